@@ -1,5 +1,7 @@
 //! The state of one CLI invocation: its global flags, its environment and its output streams.
 
+mod results;
+
 use std::cell::RefCell;
 use std::io::Write;
 use std::path::PathBuf;
@@ -8,8 +10,9 @@ use std::sync::Arc;
 use bulkhead_client::{Client, Event, Frontend};
 use bulkhead_proto::text::{printable, printable_lines};
 use clap::Args;
-use serde_json::Value;
 
+pub(crate) use self::results::ObjectName;
+use self::results::ResultState;
 use crate::args::environment::{self, ProcessEnvironment};
 use crate::args::input::prompt_without_echo;
 use crate::client::connection::ApiConnection;
@@ -19,10 +22,7 @@ use crate::client::daemon::DaemonKind;
 use crate::client::passphrase::{self, MAX_PASSPHRASE_BYTES, Passphrase};
 use crate::commands::explain::format_node_table;
 use crate::error::{CliError, CliResultExt as _, Code};
-use crate::output::{
-    self, FilterArgs, OutputFormat, OutputStyleArgs, OutputTable, ProgressDisplay, ProgressKind,
-    ProgressLines,
-};
+use crate::output::{self, OutputFormat, OutputStyleArgs, ProgressDisplay, ProgressKind, ProgressLines};
 
 /// Flags that every command accepts, at any position.
 #[derive(Debug, Clone, Default, Args)]
@@ -74,8 +74,9 @@ pub(crate) struct CliInvocation<'a> {
     pub(crate) global: GlobalOptions,
     /// The process environment.
     pub(crate) environment: ProcessEnvironment,
-    /// The stream for results.
-    pub(crate) out: &'a mut dyn Write,
+    /// The stream for results. Only the module `results` writes to it.
+    out: &'a mut dyn Write,
+    results: ResultState,
     /// The stream for progress and errors.
     pub(crate) err: &'a mut dyn Write,
     /// The exit code of the remote command that was run inside a task's container. The CLI exits with the
@@ -96,6 +97,7 @@ impl<'a> CliInvocation<'a> {
             global,
             environment: ProcessEnvironment::from_process(),
             out,
+            results: ResultState::default(),
             err,
             remote_exit_code: None,
             is_watching: false,
@@ -183,37 +185,6 @@ impl<'a> CliInvocation<'a> {
         ProgressDisplay::new(self.global.progress, self.environment.stderr_terminal, self.err)
     }
 
-    /// Prints a command's result, with control characters escaped. A closed pipe, as with `| head`, is not an
-    /// error.
-    pub(crate) fn print(&mut self, text: &str) -> Result<(), CliError> {
-        self.progress_lines = ProgressLines::default();
-        let written = self.out.write_all(printable_lines(text).as_bytes());
-        match written.and_then(|()| self.out.flush()) {
-            Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
-            written => {
-                written.or_cli_error(Code::Unwritable, "stdout", "check the destination of the output")
-            }
-        }
-    }
-
-    /// Prints the ID of an object on its own line.
-    pub(crate) fn print_id(&mut self, id: &[u8]) -> Result<(), CliError> {
-        self.print(&format!("{}\n", output::text::id(id)))
-    }
-
-    /// Prints one result, as human-readable text or as JSON.
-    pub(crate) fn show(
-        &mut self,
-        human: impl FnOnce() -> String,
-        json: impl FnOnce() -> Value,
-    ) -> Result<(), CliError> {
-        let text = match self.global.format.unwrap_or(OutputFormat::Table) {
-            OutputFormat::Table => human(),
-            format => output::document(&json(), format),
-        };
-        self.print(&text)
-    }
-
     /// Prints an informational message to stderr, unless progress output is disabled.
     pub(crate) fn info(&mut self, text: &str) {
         if self.global.progress != ProgressKind::None {
@@ -225,30 +196,6 @@ impl<'a> CliInvocation<'a> {
     pub(crate) fn print_stderr(&mut self, text: &str) {
         self.progress_lines = ProgressLines::default();
         let _ = writeln!(self.err, "{}", printable_lines(text)); // if stderr is closed, the exit code still reports the result
-    }
-
-    /// Prints the rows of `listing` that match `filters`, in the output format that the user selected.
-    pub(crate) fn list(&mut self, listing: OutputTable, filters: &FilterArgs) -> Result<(), CliError> {
-        let text = output::listing(listing, filters, self.global.style())?;
-        self.is_watching = filters.watch;
-        if self.is_watching && self.environment.stdout_terminal {
-            // Move the cursor home and clear the screen.
-            let _ = self.out.write_all(b"\x1b[H\x1b[J"); // a write error also affects the next print
-        }
-        self.print(&text)
-    }
-
-    /// Returns whether a list will be printed as a plain table. If so, the caller only needs to fetch the
-    /// data for the table's columns.
-    pub(crate) fn prints_table(&self, filters: &FilterArgs) -> bool {
-        let is_table = matches!(self.global.format, None | Some(OutputFormat::Table));
-        (is_table || self.global.quiet) && filters.is_empty()
-    }
-
-    /// Prints the result of an `inspect` command in the output format that the user selected.
-    pub(crate) fn inspect(&mut self, values: &[Value]) -> Result<(), CliError> {
-        let terminal = self.environment.stdout_terminal;
-        self.print(&output::format_inspected(values, self.global.style(), terminal)?)
     }
 
     /// Formats an ID for a table cell.

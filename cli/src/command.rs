@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches as _, Parser, Subcommand};
-use serde_json::json;
+use serde::Serialize;
 
 use self::headings::CommandHeadings as _;
 use crate::app::{CliInvocation, GlobalOptions, runtime};
@@ -216,6 +216,12 @@ enum RootCommand {
     SupportBundle(support_bundle::SupportBundleArgs),
 }
 
+/// The result of `version`.
+#[derive(Serialize)]
+struct Version {
+    version: &'static str,
+}
+
 /// Refresh interval of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -230,8 +236,10 @@ pub fn run(
     let mut app = CliInvocation::new(line.global, out, err);
     let runtime = runtime()?;
     let exit = runtime.block_on(Box::pin(dispatch(line.verb, &mut app)));
+    let finished = app.finish_results(exit.is_ok());
     app.print_credential_warnings();
     let mut exit = exit?;
+    finished?;
     while app.is_watching {
         runtime.block_on(async { tokio::time::sleep(WATCH_INTERVAL).await });
         exit = runtime.block_on(Box::pin(dispatch(parse().verb, &mut app)))?;
@@ -288,14 +296,11 @@ async fn dispatch(subcommand: RootCommand, app: &mut CliInvocation<'_>) -> Resul
         RootCommand::Health(options) => return health::run(options, app).await,
         RootCommand::Version => {
             let version = env!("CARGO_PKG_VERSION");
-            app.show(
-                || format!("bulkhead {version}\n"),
-                || json!({ "version": version }),
-            )?;
+            app.show(|| format!("bulkhead {version}\n"), || Version { version })?;
         }
-        RootCommand::Completion { shell } => app.print(&complete::script(shell)?)?,
-        RootCommand::Man { command } => app.print(&manual(&command)?)?,
-        RootCommand::Help { topic } => app.print(&help(&topic)?)?,
+        RootCommand::Completion { shell } => app.raw_output("a script")?.print(&complete::script(shell)?)?,
+        RootCommand::Man { command } => app.raw_output("a man page")?.print(&manual(&command)?)?,
+        RootCommand::Help { topic } => app.raw_output("a help text")?.print(&help(&topic)?)?,
     }
     Ok(Exit::Done)
 }

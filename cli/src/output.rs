@@ -26,7 +26,7 @@ pub(crate) enum OutputFormat {
     Json,
     /// One JSON object per line
     Jsonl,
-    /// A template such as `{{.Name}}`; results that are not cluster objects are printed as one line of JSON
+    /// A template such as `{{.Name}}`, which is filled in for each object
     Template(&'static str),
 }
 

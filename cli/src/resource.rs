@@ -8,7 +8,7 @@ use bulkhead_proto::wire::{Label, ListItem, ListRequest, RemoveRequest, object::
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::client::connection::{ApiConnection, removal};
 use crate::error::{CliError, Code};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
@@ -136,13 +136,12 @@ pub(crate) async fn inspect_as(
     app.inspect(&found)
 }
 
-/// Removes the selected objects, and prints the ID or name of each.
+/// Removes the selected objects, and prints the name of each.
 pub(crate) async fn rm(
     app: &mut CliInvocation<'_>,
     what: ObjectKindInfo,
     selectors: &[String],
     force: bool,
-    print_as: RemoveCommandOutputFormat,
 ) -> Result<(), CliError> {
     let mut connection = app.connect()?;
     for selector in selectors {
@@ -154,21 +153,22 @@ pub(crate) async fn rm(
         };
         let subject = format!("{} {selector}", what.noun);
         connection.remove(&subject, request).await?;
-        match print_as {
-            RemoveCommandOutputFormat::ById => app.print_id(object.id())?,
-            RemoveCommandOutputFormat::ByName => {
-                app.print(&format!("{}\n", object.name().unwrap_or_default()))?
-            }
-        }
+        app.show_item_name(&ObjectName::new(object.id(), object.name().unwrap_or_default()))?;
     }
     Ok(())
 }
 
-/// Whether an `rm` command prints the ID or the name of each removed object.
-#[derive(Clone, Copy)]
-pub(crate) enum RemoveCommandOutputFormat {
-    ById,
-    ByName,
+/// Returns the name of an object that the command has just changed. The change has succeeded, so if the object cannot be
+/// read, its name is `selector`, by which the user selected it.
+pub(crate) async fn name_of(
+    connection: &mut ApiConnection,
+    what: ObjectKindInfo,
+    id: &str,
+    selector: &str,
+) -> ObjectName {
+    let found = connection.one(what, id).await.ok();
+    let name = found.as_ref().and_then(any).and_then(Any::name);
+    ObjectName::with_text_id(id, name.unwrap_or(selector))
 }
 
 /// Removes unused objects after a confirmation prompt. `also` is appended to the prompt and names anything
@@ -180,6 +180,7 @@ pub(crate) async fn prune<T: StateObject>(
     also: &str,
 ) -> Result<(), CliError> {
     let noun = T::ABOUT.noun;
+    app.expect_items();
     if unused.is_empty() {
         app.info(&format!("every {noun} is used by a service"));
         return Ok(());
@@ -192,7 +193,7 @@ pub(crate) async fn prune<T: StateObject>(
     for (object, name) in unused.iter().zip(names) {
         let subject = format!("{noun} {name}");
         match connection.remove(&subject, removal(T::KIND, object.id())).await {
-            Ok(()) => app.print(&format!("{name}\n"))?,
+            Ok(()) => app.show_item_name(&ObjectName::of(object))?,
             // A stopping task or an older spec still uses the object, or it was removed concurrently.
             Err(kept) if matches!(kept.code(), Code::InUse | Code::NotFound) => app.info(&kept.to_string()),
             Err(error) => return Err(error),

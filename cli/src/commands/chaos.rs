@@ -81,6 +81,7 @@ pub(crate) struct ChaosRunArgs {
 /// Replaces this process with `bulkhead-chaos`. Returns only if that fails.
 pub(crate) async fn run(command: ChaosCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let ChaosCommand::Run(options) = command;
+    app.raw_output("a report")?;
     if app.global.socket.is_some() {
         let (reason, help) = (
             "'chaos run' needs a context",

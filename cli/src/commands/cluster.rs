@@ -22,7 +22,7 @@ use bulkhead_proto::timeouts::{ELECTION_TIMEOUTS, HeartbeatTimeouts, NODE_TIMEOU
 use bulkhead_proto::wire::{EnrollResponse, InitRequest, InitResponse, LeaveRequest, LeaveResponse, Phase};
 use clap::{Args, Subcommand};
 
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::args::parsers::duration_in;
 use crate::client::connection::{ApiConnection, READ_LOG_HINT, call_once};
 use crate::client::daemon::{self, DaemonKind};
@@ -135,7 +135,7 @@ pub(crate) struct NewClusterArgs {
     /// Allow fault injection and start with the shortest timeouts. For testing only; never use in production
     #[arg(long)]
     allow_fault_injection: bool,
-    /// Require an unlock key when a manager restarts. The key is printed after the node ID
+    /// Require an unlock key when a manager restarts. The key is printed after the node's name
     #[arg(long)]
     autolock: bool,
     /// Your user name, as the first administrator [default: your login name on this machine]
@@ -236,9 +236,13 @@ pub(crate) async fn init(options: InitArgs, app: &mut CliInvocation<'_>) -> Resu
         }
     }
     let response = create_cluster(&options, app).await?;
-    app.print_id(&response.node_id)?;
-    if !response.unlock_key.is_empty() {
-        app.print(&format!("{}\n", response.unlock_key))?;
+    let unlock_key = Some(&*response.unlock_key).filter(|key| !key.is_empty());
+    lock::show_with_key(
+        app,
+        &ObjectName::new(&response.node_id, &response.name),
+        unlock_key,
+    )?;
+    if unlock_key.is_some() {
         app.info(lock::STORE_KEY_NOTICE);
     }
     app.info(&format!(

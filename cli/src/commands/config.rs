@@ -8,16 +8,16 @@ use bulkhead_proto::wire::{Config, CreateConfigRequest, Label, ListItem};
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::args::field;
 use crate::args::parsers::file_name;
 use crate::client::connection::{ApiConnection, Control};
 use crate::commands::owner::{OwnerStackArgs, StackScopedName};
 use crate::commands::secret::{VALUE_HEADERS, read_bounded, value_cells};
 use crate::commands::service::{self, WaitOptions};
-use crate::error::{CliError, CliResultExt as _, Code, Exit};
+use crate::error::{CliError, Exit};
 use crate::output::{FilterArgs, text};
-use crate::resource::{self, PrintableObject, RemoveCommandOutputFormat, SelectorArgs};
+use crate::resource::{self, PrintableObject, SelectorArgs};
 
 /// Subcommands of `config`.
 #[derive(Debug, Subcommand)]
@@ -83,7 +83,7 @@ pub(crate) async fn run(command: ConfigCommand, app: &mut CliInvocation<'_>) -> 
             let mut connection = app.connect()?;
             let StackScopedName { name, stack } = owner.qualify(app, &mut connection, &name).await?;
             let new = CreateConfigRequest {
-                name,
+                name: name.clone(),
                 value,
                 labels: label,
                 template,
@@ -91,13 +91,13 @@ pub(crate) async fn run(command: ConfigCommand, app: &mut CliInvocation<'_>) -> 
                 ..Default::default()
             };
             let id = store(&mut connection, new).await?;
-            app.print_id(&id)?;
+            app.show_id(&ObjectName::new(&id, name))?;
         }
         ConfigCommand::Rotate { name, file, waiting } => {
             let mut connection = app.connect()?;
             let old: Config = connection.get(&name).await?;
             let new = CreateConfigRequest {
-                name: old.name,
+                name: old.name.clone(),
                 value: content(&file)?,
                 labels: old.labels,
                 template: old.template,
@@ -105,33 +105,16 @@ pub(crate) async fn run(command: ConfigCommand, app: &mut CliInvocation<'_>) -> 
                 ..Default::default()
             };
             let id = store(&mut connection, new).await?;
-            return service::wait_for_rotation(app, &mut connection, (&old.id, &id), waiting).await;
+            return service::wait_for_rotation(app, &mut connection, &old.name, (&old.id, &id), waiting)
+                .await;
         }
         ConfigCommand::Ls(filters) => resource::ls::<Config>(app, &filters).await?,
         ConfigCommand::Show { config } => {
             let config: Config = app.connect()?.get(&config).await?;
-            if app.environment.stdout_terminal {
-                app.print(&String::from_utf8_lossy(&config.value))?; // escapes control characters
-                return Ok(Exit::Done);
-            }
-            let written = app.out.write_all(&config.value).and_then(|()| app.out.flush());
-            written.or_cli_error(
-                Code::Unwritable,
-                "output",
-                "check whether the disk is full or the pipe is closed",
-            )?;
+            app.show_file(&config.value, || config.json(&ListItem::default()))?;
         }
         ConfigCommand::Inspect(args) => resource::inspect::<Config>(app, &args.selectors).await?,
-        ConfigCommand::Rm(args) => {
-            resource::rm(
-                app,
-                Config::ABOUT,
-                &args.selectors,
-                false,
-                RemoveCommandOutputFormat::ById,
-            )
-            .await?
-        }
+        ConfigCommand::Rm(args) => resource::rm(app, Config::ABOUT, &args.selectors, false).await?,
     }
     Ok(Exit::Done)
 }

@@ -5,9 +5,10 @@ use std::sync::Arc;
 
 use bulkhead_client::Frontend as _;
 use clap::Subcommand;
+use serde::Serialize;
 use serde_json::json;
 
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::client::connection::ApiConnection;
 use crate::client::context::{self, Context};
 use crate::client::credential::ClientCredential;
@@ -81,7 +82,7 @@ pub(crate) async fn run(command: ContextCommand, app: &mut CliInvocation<'_>) ->
         }
         ContextCommand::Use { name } => {
             contexts.select(&name)?;
-            app.print(&format!("{name}\n"))?;
+            app.show_name(&ObjectName::local(name))?;
         }
         ContextCommand::Export => {
             let credential = app.credential()?;
@@ -101,11 +102,11 @@ pub(crate) async fn run(command: ContextCommand, app: &mut CliInvocation<'_>) ->
                 None => Some(app.new_passphrase()?),
             };
             context.set_passphrase(&file, passphrase.as_ref())?;
-            app.print(&format!("{name}\n"))?;
+            app.show_name(&ObjectName::local(name))?;
         }
         ContextCommand::Update { name, manager } => {
             contexts.find(Some(&name))?.save_managers(&manager)?;
-            app.print(&format!("{name}\n"))?;
+            app.show_name(&ObjectName::local(name))?;
         }
         ContextCommand::Rm { names } => {
             app.confirm(&format!(
@@ -114,7 +115,7 @@ pub(crate) async fn run(command: ContextCommand, app: &mut CliInvocation<'_>) ->
             ))?;
             for name in names {
                 contexts.remove(&name)?;
-                app.print(&format!("{name}\n"))?;
+                app.show_item_name(&ObjectName::local(name))?;
             }
         }
     }
@@ -140,7 +141,17 @@ pub(super) async fn export(
         remote => Some(remote?),
     };
     let trust_root = remote.as_ref().and_then(RemoteTufRepository::key_holders_root);
-    app.print(&format!("{}\n", *credential.to_text(addresses, trust_root)?))
+    let text = credential.to_text(addresses, trust_root)?;
+    app.show(
+        || format!("{}\n", *text),
+        || ExportedCredential { credential: &text },
+    )
+}
+
+/// The result of `context export` and `login --export`.
+#[derive(Serialize)]
+struct ExportedCredential<'a> {
+    credential: &'a str,
 }
 
 /// Builds the `context ls` row of a CLI context. A context with an unreadable key is still listed, so that it

@@ -4,11 +4,12 @@ use bulkhead_client::watch::Watch;
 use bulkhead_proto::object::{KINDS, ObjectKindInfo, kind_info};
 use bulkhead_proto::wire::{Event, Kind, WatchRequest, event, object::Object as Any};
 use clap::Args;
-use serde_json::json;
+use serde::Serialize;
+use serde_json::Value;
 
 use crate::app::CliInvocation;
 use crate::error::{CliError, CliResultExt as _, Code, Exit};
-use crate::output::{OutputFormat, json_line, lines, text};
+use crate::output::{lines, text};
 use crate::view::task;
 
 /// Flags of `events`.
@@ -45,6 +46,7 @@ pub(crate) async fn run(events: EventsArgs, app: &mut CliInvocation<'_>) -> Resu
         kinds,
         oldest: events.no_follow && events.after == 0,
     };
+    app.start_stream();
     let mut watch = Watch::new(connection, request);
     loop {
         let response = tokio::select! {
@@ -53,9 +55,9 @@ pub(crate) async fn run(events: EventsArgs, app: &mut CliInvocation<'_>) -> Resu
             response = watch.next() => response?,
         };
         for event in &response.events {
-            let line = render(event, app.global.format.unwrap_or(OutputFormat::Table));
-            let line = line.ok_or("received an event of an unknown kind");
-            app.print(&line.or_cli_error(Code::Unsupported, "events", "upgrade the bulkhead CLI")?)?;
+            let entry = EventEntry::of(event).ok_or("received an event of an unknown kind");
+            let entry = entry.or_cli_error(Code::Unsupported, "events", "upgrade the bulkhead CLI")?;
+            app.show(|| entry.line(), || &entry)?;
         }
         if response.index >= end {
             return Ok(Exit::Done);
@@ -63,34 +65,51 @@ pub(crate) async fn run(events: EventsArgs, app: &mut CliInvocation<'_>) -> Resu
     }
 }
 
-/// Formats an event as a line. Returns `None` for an object of an unknown kind.
-pub(crate) fn render(event: &Event, format: OutputFormat) -> Option<String> {
-    let (action, kind, id, object) = match event.change.as_ref()? {
-        event::Change::Put(object) => {
-            let object = object.object.as_ref()?;
-            let is_new = object
-                .meta()
-                .is_some_and(|meta| meta.version == meta.created_index);
-            let action = if is_new { "created" } else { "changed" };
-            (action, object.kind(), object.id(), Some(object))
-        }
-        event::Change::Deleted(gone) => ("removed", gone.kind(), &*gone.id, None),
-    };
-    let name = object.filter(|_| kind != Kind::Cluster).and_then(Any::name);
-    let name = name.unwrap_or_default();
-    let detail = object.map(detail).unwrap_or_default();
-    let kind = kind_info(kind)?.noun;
-    let id = text::id(id);
-    if format != OutputFormat::Table {
-        return Some(json_line(&json!({
-            "index": event.index, "at": text::time(event.at), "actor": event.actor,
-            "action": action, "kind": kind, "id": id, "name": name, "detail": detail,
-        })));
+/// One change to the cluster.
+#[derive(Serialize)]
+pub(crate) struct EventEntry<'a> {
+    index: u64,
+    at: Value,
+    actor: &'a str,
+    action: &'static str,
+    kind: &'static str,
+    id: String,
+    name: &'a str,
+    detail: String,
+}
+
+impl<'a> EventEntry<'a> {
+    /// Returns `None` for an object of an unknown kind.
+    pub(crate) fn of(event: &'a Event) -> Option<Self> {
+        let (action, kind, id, object) = match event.change.as_ref()? {
+            event::Change::Put(object) => {
+                let object = object.object.as_ref()?;
+                let is_new = object
+                    .meta()
+                    .is_some_and(|meta| meta.version == meta.created_index);
+                let action = if is_new { "created" } else { "changed" };
+                (action, object.kind(), object.id(), Some(object))
+            }
+            event::Change::Deleted(gone) => ("removed", gone.kind(), &*gone.id, None),
+        };
+        let name = object.filter(|_| kind != Kind::Cluster).and_then(Any::name);
+        Some(Self {
+            index: event.index,
+            at: text::time(event.at),
+            actor: &event.actor,
+            action,
+            kind: kind_info(kind)?.noun,
+            id: text::id(id),
+            name: name.unwrap_or_default(),
+            detail: object.map(detail).unwrap_or_default(),
+        })
     }
-    let at = text::date(event.at);
-    let id = text::short(&id);
-    let words = text::joined(&[&at, kind, &id, name, action, &detail], " ");
-    Some(lines(&[format!("{words} (by {})", event.actor)]))
+
+    fn line(&self) -> String {
+        let (at, id) = (self.at.as_str().unwrap_or("-"), text::short(&self.id));
+        let words = text::joined(&[at, self.kind, &id, self.name, self.action, &self.detail], " ");
+        lines(&[format!("{words} (by {})", self.actor)])
+    }
 }
 
 /// Describes the state of an object after a change.
@@ -121,6 +140,7 @@ mod tests {
             actor: "user/x".into(),
             change: Some(change),
         };
+        let line = |event: &Event| EventEntry::of(event).map(|entry| entry.line());
         let secret = Secret {
             meta: Some(Meta {
                 version: 7,
@@ -135,7 +155,7 @@ mod tests {
             object: Some(Any::Secret(Box::new(secret))),
         }));
         assert_eq!(
-            render(&put, OutputFormat::Table).as_deref(),
+            line(&put).as_deref(),
             Some("1970-01-01T00:00:01Z secret aaaaaaaaaaaa db created (by user/x)\n")
         );
         let gone = event(event::Change::Deleted(ObjectRef {
@@ -143,10 +163,10 @@ mod tests {
             id: vec![0; 16],
         }));
         assert_eq!(
-            render(&gone, OutputFormat::Table).as_deref(),
+            line(&gone).as_deref(),
             Some("1970-01-01T00:00:01Z task aaaaaaaaaaaa removed (by user/x)\n")
         );
-        assert!(render(&gone, OutputFormat::Jsonl).is_some_and(|line| line.contains("\"index\":7")));
+        assert_eq!(serde_json::json!(EventEntry::of(&gone))["index"], 7);
         assert!(kind("colour").is_err());
     }
 }

@@ -48,8 +48,12 @@ pub(crate) struct ExecArgs {
     interactive: bool,
 }
 
+/// What `exec` writes to stdout.
+const OUTPUT: &str = "that of the command in the task";
+
 /// Runs the command until it exits, and records its exit code in `app`.
 pub(crate) async fn run(exec: ExecArgs, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
+    app.raw_output(OUTPUT)?;
     let (stdin, stdout) = (std::io::stdin(), std::io::stdout());
     let is_terminal = stdin.is_terminal() && stdout.is_terminal();
     if exec.tty && !is_terminal {
@@ -109,7 +113,7 @@ pub(crate) async fn run(exec: ExecArgs, app: &mut CliInvocation<'_>) -> Result<E
             }
         };
         let written = match unwrap_output(output, &subject)? {
-            Some(Down::Output(bytes)) => app.out.write_all(&bytes).and_then(|()| app.out.flush()),
+            Some(Down::Output(bytes)) => app.raw_output(OUTPUT)?.write(&bytes),
             Some(Down::ErrorOutput(bytes)) => app.err.write_all(&bytes).and_then(|()| app.err.flush()),
             Some(Down::End(end)) => break end,
             Some(Down::Stream(_)) => Ok(()),

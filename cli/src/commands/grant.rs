@@ -9,12 +9,12 @@ use bulkhead_proto::wire::{CreateGrantRequest, Grant, ListItem};
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
 
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::args::quantity;
 use crate::client::connection::Control;
 use crate::error::{CliError, Code};
 use crate::output::{FilterArgs, text};
-use crate::resource::{self, PrintableObject, RemoveCommandOutputFormat};
+use crate::resource::{self, PrintableObject};
 
 /// Subcommands of `grant`.
 #[derive(Debug, Subcommand)]
@@ -100,9 +100,7 @@ pub(crate) async fn run(command: GrantCommand, app: &mut CliInvocation<'_>) -> R
         GrantCommand::Create(args) => create(args, app).await,
         GrantCommand::Ls(filters) => resource::ls::<Grant>(app, &filters).await,
         GrantCommand::Inspect { grants } => resource::inspect::<Grant>(app, &grants).await,
-        GrantCommand::Rm { grants } => {
-            resource::rm(app, Grant::ABOUT, &grants, false, RemoveCommandOutputFormat::ById).await
-        }
+        GrantCommand::Rm { grants } => resource::rm(app, Grant::ABOUT, &grants, false).await,
     }
 }
 
@@ -143,7 +141,7 @@ async fn create(args: CreateGrantArgs, app: &mut CliInvocation<'_>) -> Result<()
     };
     let mut connection = app.connect()?;
     let response = connection.change("grant", request, Control::create_grant).await?;
-    app.print_id(&response.id)
+    app.show_name(&ObjectName::new(&response.id, ""))
 }
 
 /// Formats the host resource that a grant allows.

@@ -10,7 +10,7 @@ use bulkhead_proto::wire::{Group, Kind, ListItem, ListRequest, UpdateGroupReques
 use clap::{Args, Subcommand};
 
 use self::follow::GroupWaitOptions;
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::client::connection::{ApiConnection, Control, removal};
 use crate::error::{CliError, Exit};
 use crate::machines::cluster_file::ClusterFileArgs;
@@ -134,7 +134,7 @@ async fn destroy(
         connection
             .remove(&format!("group {}", group.name), removal(Kind::Group, &group.id))
             .await?;
-        app.print(&format!("{}\n", group.name))?;
+        app.show_item_name(&ObjectName::of(group))?;
     }
     Box::pin(follow::removal(app, &names, waiting)).await
 }

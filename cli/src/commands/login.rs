@@ -7,7 +7,7 @@ use bulkhead_identity::enrollment::join_token::JoinToken;
 use bulkhead_proto::limits;
 use clap::Args;
 
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::args::input;
 use crate::client::credential::ClientCredential;
 use crate::client::key::key_file_of;
@@ -61,7 +61,7 @@ pub(crate) async fn run(args: LoginArgs, app: &mut CliInvocation<'_>) -> Result<
     app.info(&format!(
         "logged in as {user}; the context '{context}' is selected"
     ));
-    app.print(&format!("{context}\n"))
+    app.show_name(&ObjectName::local(context))
 }
 
 /// Logs in, stores the credential in a new context, and selects that context. Returns the user's name.

@@ -13,6 +13,7 @@ use bulkhead_platform::net::limiter::LimitedListener;
 use bulkhead_proto::limits;
 use clap::{Args, Subcommand};
 use http::uri::Authority;
+use serde::Serialize;
 use serde_json::json;
 
 use self::bearer_token::BearerToken;
@@ -80,7 +81,13 @@ pub(crate) async fn run(command: MetricsCommand, app: &mut CliInvocation<'_>) ->
         MetricsCommand::Serve(args) => Box::pin(serve(args, app)).await,
         MetricsCommand::Runbooks => app.print(&runbooks::page()).map(|()| Exit::Done),
         MetricsCommand::Config { exporter, token } => {
-            app.print(&scrape_configuration(&exporter, &token.path(app)?))?;
+            let token_file = token.path(app)?;
+            let result = ScrapeConfiguration {
+                discovery_url: discovery_url(&exporter),
+                bearer_token_file: token_file.display().to_string(),
+                prometheus_yml: scrape_configuration(&exporter, &token_file),
+            };
+            app.show(|| result.prometheus_yml.clone(), || &result)?;
             Ok(Exit::Done)
         }
     }
@@ -120,10 +127,22 @@ async fn log_in_once(path: &Path, app: &mut CliInvocation<'_>) -> Result<(), Cli
     Ok(())
 }
 
+/// The result of `metrics config`.
+#[derive(Serialize)]
+struct ScrapeConfiguration {
+    discovery_url: String,
+    bearer_token_file: String,
+    prometheus_yml: String,
+}
+
+fn discovery_url(exporter: &Authority) -> String {
+    format!("http://{exporter}{}", targets::DISCOVERY_PATH)
+}
+
 /// Returns a complete `prometheus.yml`.
 fn scrape_configuration(exporter: &Authority, token_file: &Path) -> String {
     // A JSON string is also a YAML string. In service discovery, Prometheus 2.42 has no default `type`.
-    let url = json!(format!("http://{exporter}{}", targets::DISCOVERY_PATH));
+    let url = json!(discovery_url(exporter));
     let token_file = json!(token_file.to_string_lossy());
     format!(
         "\

@@ -5,13 +5,13 @@ use bulkhead_proto::wire::{Label, ListItem, Network};
 use clap::Subcommand;
 use serde_json::{Value, json};
 
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::args::field;
 use crate::args::parsers::member_name;
 use crate::commands::owner::OwnerStackArgs;
 use crate::error::CliError;
 use crate::output::{FilterArgs, text};
-use crate::resource::{self, PrintableObject, RemoveCommandOutputFormat, SelectorArgs};
+use crate::resource::{self, PrintableObject, SelectorArgs};
 
 /// Subcommands of `network`.
 #[derive(Debug, Subcommand)]
@@ -57,26 +57,17 @@ pub(crate) async fn run(command: NetworkCommand, app: &mut CliInvocation<'_>) ->
             let network = Network {
                 id: text::new_id().to_vec(),
                 stack: owned.prefix(),
-                name: owned.name,
+                name: owned.name.clone(),
                 labels: label,
                 keep_unused: true,
                 ..Default::default()
             };
             let id = connection.create(network).await?;
-            app.print_id(&id)
+            app.show_id(&ObjectName::new(&id, owned.name))
         }
         NetworkCommand::Ls(filters) => resource::ls::<Network>(app, &filters).await,
         NetworkCommand::Inspect(args) => resource::inspect::<Network>(app, &args.selectors).await,
-        NetworkCommand::Rm(args) => {
-            resource::rm(
-                app,
-                Network::ABOUT,
-                &args.selectors,
-                false,
-                RemoveCommandOutputFormat::ByName,
-            )
-            .await
-        }
+        NetworkCommand::Rm(args) => resource::rm(app, Network::ABOUT, &args.selectors, false).await,
     }
 }
 

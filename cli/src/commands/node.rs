@@ -14,6 +14,7 @@ use std::time::Duration;
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::describe::{availability as availability_word, node_state as state};
 use bulkhead_proto::limits;
+use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::Role;
 use bulkhead_proto::wire::{
     self, Availability, ClusterStatus, ExposedSecret, GetExposureRequest, JoinToken, Kind, Label,
@@ -25,7 +26,7 @@ use serde_json::{Value, json};
 pub(crate) use self::boot_report::degraded_warning;
 pub(crate) use self::machine::ClusterHost;
 pub(crate) use self::operations::doctor;
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::args::field;
 use crate::client::connection::{ApiConnection, Control, RequestTimeouts, removal};
 use crate::client::wait::WaitOptions;
@@ -239,7 +240,8 @@ pub(crate) async fn run(command: NodeCommand, app: &mut CliInvocation<'_>) -> Re
                 clear_alarm: update.clear_alarm,
                 ..Default::default()
             };
-            update_nodes(app, &[update.node], request).await
+            let node = update_node(app, &update.node, request).await?;
+            app.show_name(&node)
         }
         NodeCommand::Drain(options) => drain::run(app, options).await,
         NodeCommand::Pause(which) => {
@@ -327,7 +329,7 @@ async fn decide_pending_joins(
     let mut connection = app.connect()?;
     for selector in nodes {
         let id = send_node_change(&mut connection, &selector, change, (false, false)).await?;
-        app.print(&format!("{id}\n"))?;
+        app.show_item_name(&resource::name_of(&mut connection, Node::ABOUT, &id, &selector).await)?;
     }
     Ok(())
 }
@@ -366,7 +368,7 @@ async fn remove(
             removed => removed?,
         }
         connection.reset_endpoint();
-        app.print_id(&node.id)?;
+        app.show_item_name(&ObjectName::of(node))?;
         match (is_demoted || machine.manager().role().is_raft_member(), clean) {
             (false, _) => {}
             (true, true) => app.info(
@@ -396,7 +398,7 @@ async fn quarantine(
         // Select by id: see [`removal`]. The manager's id selects the whole machine.
         let id = text::id(&machine.manager().id);
         send_node_change(&mut connection, &id, NodeChange::Quarantine, (force, false)).await?;
-        app.print_id(&node.id)?;
+        app.show_item_name(&ObjectName::of(node))?;
         let held = held_secrets(&mut connection, &selector).await?;
         let names: BTreeSet<String> = held.into_iter().map(|exposed| exposed.secret_name).collect();
         app.info(&match Vec::from_iter(names).join(", ").as_str() {
@@ -428,10 +430,20 @@ async fn update_nodes(
     update: UpdateNodeRequest,
 ) -> Result<(), CliError> {
     for selector in nodes {
-        let id = send_update(&mut app.connect()?, selector, update.clone()).await?;
-        app.print_id(&id)?;
+        let node = update_node(app, selector, update.clone()).await?;
+        app.show_item_name(&node)?;
     }
     Ok(())
+}
+
+async fn update_node(
+    app: &CliInvocation<'_>,
+    selector: &str,
+    update: UpdateNodeRequest,
+) -> Result<ObjectName, CliError> {
+    let mut connection = app.connect()?;
+    let id = text::id(&send_update(&mut connection, selector, update).await?);
+    Ok(resource::name_of(&mut connection, Node::ABOUT, &id, selector).await)
 }
 
 /// Applies an update to one node, and returns its ID.

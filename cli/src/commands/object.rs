@@ -9,7 +9,7 @@ use crate::app::CliInvocation;
 use crate::commands::events::kind;
 use crate::error::CliError;
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
-use crate::resource::{self, RemoveCommandOutputFormat};
+use crate::resource;
 use crate::view::message::message_json;
 
 /// Subcommands of `debug object`.
@@ -60,7 +60,7 @@ pub(crate) async fn run(command: ObjectCommand, app: &mut CliInvocation<'_>) -> 
             .await
         }
         ObjectCommand::Rm(ObjectSelectorArgs { kind, objects }) => {
-            resource::rm(app, kind, &objects, false, RemoveCommandOutputFormat::ById).await
+            resource::rm(app, kind, &objects, false).await
         }
     }
 }

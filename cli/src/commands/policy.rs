@@ -10,9 +10,10 @@ use bulkhead_proto::limits;
 use bulkhead_proto::policy::{self, InboundPolicy, PortAccess};
 use bulkhead_proto::wire::{AccessPolicy, ListItem, Permission, Service, ServiceSpec, TrafficStats};
 use clap::{ArgGroup, Args, Subcommand};
+use serde::Serialize;
 use serde_json::json;
 
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::args::input;
 use crate::commands::{service, traffic};
 use crate::error::{CliError, Code, Exit};
@@ -127,8 +128,9 @@ pub(crate) async fn run(command: PolicyCommand, app: &mut CliInvocation<'_>) -> 
         PolicyCommand::Set { service, file, audit } => {
             let permissions = file.map(|file| read(&file)).transpose()?;
             let change = |spec: &mut ServiceSpec| set(spec, permissions.clone(), audit);
-            let spec = Box::pin(service::apply(&mut app.connect()?, &service, change)).await?;
-            app.print(&format!("{}\n", spec.name))?;
+            let (spec, response) =
+                Box::pin(service::send_update(&mut app.connect()?, &service, change)).await?;
+            app.show_name(&ObjectName::new(&response.id, &spec.name))?;
             if permissions.iter().flatten().any(lacks_port) {
                 let port = default_port(&spec)?;
                 app.info(&format!(
@@ -148,14 +150,15 @@ pub(crate) async fn run(command: PolicyCommand, app: &mut CliInvocation<'_>) -> 
             if policy.audit {
                 app.info("audit mode: no request is denied");
             }
-            app.print(&format_policy_file(&policy.permissions))?;
+            show_policy_file(app, &policy.permissions)?;
         }
         PolicyCommand::Ls { filters } => ls(app, &filters).await?,
         PolicyCommand::Rm { services } => {
             let mut connection = app.connect()?;
             for service in services {
-                let spec = Box::pin(service::apply(&mut connection, &service, remove)).await?;
-                app.print(&format!("{}\n", spec.name))?;
+                let (spec, response) =
+                    Box::pin(service::send_update(&mut connection, &service, remove)).await?;
+                app.show_item_name(&ObjectName::new(&response.id, spec.name))?;
             }
         }
         PolicyCommand::Check {
@@ -169,9 +172,7 @@ pub(crate) async fn run(command: PolicyCommand, app: &mut CliInvocation<'_>) -> 
             caller,
             request,
         } => {
-            let (exit, why) = evaluate_file(read(&file)?, &caller, &request);
-            app.print(&format!("{file}: {why}\n"))?;
-            return Ok(exit);
+            return show_decision(app, &file, evaluate_file(read(&file)?, &caller, &request));
         }
         PolicyCommand::Check {
             service: Some(service),
@@ -184,9 +185,8 @@ pub(crate) async fn run(command: PolicyCommand, app: &mut CliInvocation<'_>) -> 
             service,
             request,
         } => {
-            let (exit, why) = evaluate_in_cluster(app, &service, &caller, &request).await?;
-            app.print(&format!("{service}: {why}\n"))?;
-            return Ok(exit);
+            let decision = evaluate_in_cluster(app, &service, &caller, &request).await?;
+            return show_decision(app, &service, decision);
         }
         PolicyCommand::Check { .. } => unreachable!("clap requires --service or --file"),
         PolicyCommand::Suggest { service } => suggest(app, service).await?,
@@ -282,6 +282,34 @@ fn parse(subject: &str, text: &str) -> Result<Vec<Permission>, CliError> {
         allow: entry.allow,
     };
     Ok(entries.into_iter().map(permission).collect())
+}
+
+fn show_policy_file(app: &mut CliInvocation<'_>, permissions: &[Permission]) -> Result<(), CliError> {
+    app.show(
+        || format_policy_file(permissions),
+        || Vec::from_iter(permissions.iter().map(PolicyFileEntry::of)),
+    )
+}
+
+/// Prints the decision of a policy. `subject` is the name of the service or the file.
+fn show_decision(
+    app: &mut CliInvocation<'_>,
+    subject: &str,
+    (exit, reason): PolicyDecision,
+) -> Result<Exit, CliError> {
+    #[derive(Serialize)]
+    struct CheckResult<'a> {
+        subject: &'a str,
+        allowed: bool,
+        reason: &'a str,
+    }
+    let result = CheckResult {
+        subject,
+        allowed: exit == Exit::Done,
+        reason: &reason,
+    };
+    app.show(|| format!("{subject}: {reason}\n"), || result)?;
+    Ok(exit)
 }
 
 /// Formats permissions as a policy file, one per line.
@@ -502,7 +530,7 @@ async fn suggest(app: &mut CliInvocation<'_>, service: String) -> Result<(), Cli
     for missing in &response.missing {
         app.info(&format!("no response from: {missing}"));
     }
-    app.print(&format_policy_file(&permissions))
+    show_policy_file(app, &permissions)
 }
 
 /// Suggests policy permissions based on the requests that a service has accepted. Each distinct kind of

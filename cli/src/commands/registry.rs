@@ -10,12 +10,12 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::args::input::{self, FileOrStdinContent};
 use crate::client::connection::{Control, RequestTimeouts};
 use crate::error::{CHECK_PATH_HINT, CliError, CliResultExt as _, Code};
 use crate::output::{FilterArgs, text};
-use crate::resource::{self, PrintableObject, RemoveCommandOutputFormat};
+use crate::resource::{self, PrintableObject};
 
 /// Subcommands of `registry`.
 #[derive(Debug, Subcommand)]
@@ -68,14 +68,7 @@ pub(crate) async fn run(command: RegistryCommand, app: &mut CliInvocation<'_>) -
         RegistryCommand::Login(login) => self::login(login, app).await,
         RegistryCommand::Ls(filters) => resource::ls::<Registry>(app, &filters).await,
         RegistryCommand::Logout { registries } => {
-            resource::rm(
-                app,
-                Registry::ABOUT,
-                &registries,
-                false,
-                RemoveCommandOutputFormat::ByName,
-            )
-            .await
+            resource::rm(app, Registry::ABOUT, &registries, false).await
         }
     }
 }
@@ -96,8 +89,7 @@ async fn login(login: RegistryLoginArgs, app: &mut CliInvocation<'_>) -> Result<
     let mut connection = app.connect()?;
     let subject = format!("registry {}", login.registry);
     let set = connection.change_within(RequestTimeouts::BLOBS, &subject, request, Control::set_registry);
-    set.await?;
-    app.print(&format!("{}\n", login.registry))
+    app.show_name(&ObjectName::new(&set.await?.id, login.registry))
 }
 
 /// Reads a password, without its trailing newline.

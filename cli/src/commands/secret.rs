@@ -11,7 +11,7 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::args::field;
 use crate::args::input::{self, FileOrStdinContent};
 use crate::args::parsers::file_name;
@@ -20,7 +20,7 @@ use crate::commands::owner::{OwnerStackArgs, StackScopedName};
 use crate::commands::service::{self, WaitOptions};
 use crate::error::{CHECK_PATH_HINT, CliError, Code, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
-use crate::resource::{self, PrintableObject, RemoveCommandOutputFormat, SelectorArgs};
+use crate::resource::{self, PrintableObject, SelectorArgs};
 
 /// Subcommands of `secret`.
 #[derive(Debug, Subcommand)]
@@ -121,30 +121,22 @@ pub(crate) async fn run(command: SecretCommand, app: &mut CliInvocation<'_>) -> 
                 ..create_request((&name, &label), &value, false)
             };
             let id = send(&mut connection, request).await?;
-            app.print_id(&id)?;
+            app.show_id(&ObjectName::new(&id, name))?;
         }
         SecretCommand::Rotate { name, file, waiting } => {
             let mut connection = app.connect()?;
             let old: Secret = connection.get(&name).await?;
             let value = read_value(&file)?;
             let id = store(&mut connection, (&old.name, &old.labels), &value, true).await?;
-            return service::wait_for_rotation(app, &mut connection, (&old.id, &id), waiting).await;
+            return service::wait_for_rotation(app, &mut connection, &old.name, (&old.id, &id), waiting)
+                .await;
         }
         SecretCommand::Ls(filters) => resource::ls::<Secret>(app, &filters).await?,
         SecretCommand::Trace { secret, filters } => trace(app, &secret, &filters).await?,
         SecretCommand::Inspect(args) => {
             resource::inspect_as(app, Secret::ABOUT, &args.selectors, with_uses).await?
         }
-        SecretCommand::Rm(args) => {
-            resource::rm(
-                app,
-                Secret::ABOUT,
-                &args.selectors,
-                false,
-                RemoveCommandOutputFormat::ById,
-            )
-            .await?
-        }
+        SecretCommand::Rm(args) => resource::rm(app, Secret::ABOUT, &args.selectors, false).await?,
     }
     Ok(Exit::Done)
 }

@@ -16,7 +16,7 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
 use self::signing::{LocallyComputedDigests, ServiceDefinitionSigner};
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::client::connection::{ApiConnection, removal};
 use crate::client::wait;
 use crate::commands::{explain, image, task};
@@ -27,8 +27,10 @@ use crate::view::differences;
 use crate::view::spec::spec_json;
 
 pub(crate) use crate::client::wait::WaitOptions;
-pub(crate) use bulkhead_client::service::{apply, newest, rollback_spec, send_create, signing, spec_of};
-use bulkhead_client::service::{send_update, wait_until_removed};
+use bulkhead_client::service::wait_until_removed;
+pub(crate) use bulkhead_client::service::{
+    apply, newest, rollback_spec, send_create, send_update, signing, spec_of,
+};
 
 /// Subcommands of `service`.
 #[derive(Debug, Subcommand)]
@@ -192,7 +194,7 @@ async fn create(create: spec::CreateServiceArgs, app: &mut CliInvocation<'_>) ->
     let created = send_create(&mut connection, &spec).await?;
     image::report_admitted(app, &created.admitted_images);
     // Print the id first, so that a user who interrupts the wait still has it.
-    app.print(&format!("{}\n", text::id(&created.id)))?;
+    app.show_id(&ObjectName::new(&created.id, &spec.name))?;
     wait_for(app, &mut connection, &[spec.name], waiting).await
 }
 
@@ -246,7 +248,7 @@ async fn update(update: UpdateServiceArgs, app: &mut CliInvocation<'_>) -> Resul
             "'{caller}' can still connect: '{command}' lists permissions for it"
         ));
     }
-    app.print(&format!("{}\n", spec.name))?;
+    app.show_name(&ObjectName::new(&response.id, &spec.name))?;
     wait_for(app, &mut connection, &[spec.name], update.waiting).await
 }
 
@@ -258,8 +260,14 @@ async fn roll_back(
     waiting: WaitOptions,
 ) -> Result<Exit, CliError> {
     let older = rollback_spec(service, to)?;
-    let change = |spec: &mut ServiceSpec, ()| *spec = with_task_template(spec, &older);
-    change_each(app, vec![(text::id(&service.id), ())], change, waiting).await
+    let change = |spec: &mut ServiceSpec| {
+        *spec = with_task_template(spec, &older);
+        Ok(())
+    };
+    let mut connection = app.connect()?;
+    let spec = Box::pin(apply(&mut connection, &text::id(&service.id), change)).await?;
+    app.show_name(&ObjectName::new(&service.id, &spec.name))?;
+    wait_for(app, &mut connection, &[spec.name], waiting).await
 }
 
 /// Changes services one after the other, prints their names, and waits until all of them have converged.
@@ -276,20 +284,22 @@ async fn change_each<T: Copy>(
             change(spec, *to);
             Ok(())
         };
-        names.push(Box::pin(apply(&mut connection, selector, change)).await?.name);
+        let (spec, response) = Box::pin(send_update(&mut connection, selector, change)).await?;
+        app.show_item_name(&ObjectName::new(&response.id, &spec.name))?;
+        names.push(spec.name);
     }
-    app.print(&format!("{}\n", names.join("\n")))?;
     wait_for(app, &mut connection, &names, waiting).await
 }
 
-/// Prints the ID of a rotated secret or config, and waits until the services that use it have been updated.
+/// Prints the name of a rotated secret or config, and waits until the services that use it have been updated.
 pub(crate) async fn wait_for_rotation(
     app: &mut CliInvocation<'_>,
     connection: &mut ApiConnection,
+    name: &str,
     (old, new): (&[u8], &[u8]),
     waiting: WaitOptions,
 ) -> Result<Exit, CliError> {
-    app.print(&format!("{}\n", text::id(new)))?;
+    app.show_name(&ObjectName::new(new, name))?;
     if old == new {
         app.info("the new value is the same as the current value, so nothing was rotated");
         return Ok(Exit::Done);
@@ -408,7 +418,7 @@ pub(crate) async fn rm(
         let request = removal(Kind::Service, &service.id);
         connection.remove(&subject, request).await?;
         ids.push(text::id(&service.id));
-        app.print(&format!("{}\n", text::id(&service.id)))?;
+        app.show_item_name(&ObjectName::new(&service.id, newest(&service).name))?;
     }
     if waiting.detach {
         return Ok(Exit::Done);

@@ -159,7 +159,7 @@ pub(crate) async fn run(command: StackCommand, app: &mut CliInvocation<'_>) -> R
         StackCommand::Config(source) => {
             let application = bulkhead_compose::load(&source.load_options(app)).0.into_config();
             let text = serde_json::to_string_pretty(&application).expect("all keys are strings");
-            app.print(&format!("{text}\n"))?;
+            app.show(|| format!("{text}\n"), || &application)?;
             if !application.errors.is_empty() {
                 return Ok(Exit::Usage);
             }
@@ -256,7 +256,7 @@ async fn export(app: &mut CliInvocation<'_>, stack: &str) -> Result<(), CliError
         .collect();
     names.extend(configs.into_iter().map(|config| (config.id, config.name)));
     let (document, lost) = export::document(stack, &specs, &names);
-    app.print(&export::yaml(&document))?;
+    app.show(|| export::yaml(&document), || &document)?;
     for what in lost {
         app.info(&format!("not exported: {what}"));
     }

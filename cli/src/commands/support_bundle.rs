@@ -24,7 +24,7 @@ use self::archive::{BundleArchive, BundleFile};
 use self::redaction::redacted_json;
 use crate::app::CliInvocation;
 use crate::client::connection::{ApiConnection, Control};
-use crate::commands::events;
+use crate::commands::events::EventEntry;
 use crate::error::{CliError, Code, from_status};
 use crate::output::{OutputFormat, document, json_line, new_file, text};
 
@@ -190,7 +190,8 @@ async fn past_events(mut connection: ApiConnection, end: u64) -> BundleFile {
                 response
                     .events
                     .iter()
-                    .filter_map(|event| events::render(event, OutputFormat::Jsonl)),
+                    .filter_map(EventEntry::of)
+                    .map(|entry| json_line(&json!(entry))),
             );
             if response.index >= end {
                 return Ok(Some(lines));

@@ -53,7 +53,7 @@ pub(crate) async fn run(options: TrafficOptions, app: &mut CliInvocation<'_>) ->
             response.stats.retain(|stats| stats.denied + stats.unlisted > 0);
         }
         if options.dot {
-            app.print(&dot(&response.stats))?;
+            app.raw_output("a Graphviz graph")?.print(&dot(&response.stats))?;
             return Ok(Exit::Done);
         }
         let counts = |stats: &TrafficStats| {

@@ -5,6 +5,7 @@ mod cluster;
 
 use bulkhead_web::{Dashboard, Descriptions, LOGIN_LINK_LIFETIME};
 use clap::Args;
+use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
@@ -69,10 +70,11 @@ async fn offer_links(
     let mut entered = lines_from_terminal();
     let lifetime = text::rough_duration(LOGIN_LINK_LIFETIME);
     app.print_credential_warnings();
+    app.start_stream();
     app.info(&format!(
         "This link opens the dashboard. It works once, within {lifetime}:"
     ));
-    app.print(&format!("{}\n", new_link()?))?;
+    show_link(app, &new_link()?)?;
     app.info(&match entered {
         Some(_) => "Press Enter for another link, and Ctrl-C to stop.".to_owned(),
         None => format!(
@@ -101,8 +103,16 @@ async fn offer_links(
             _ = signaled.recv() => {}
             Some(()) = async { entered.as_mut()?.recv().await } => {}
         }
-        app.print(&format!("{}\n", new_link()?))?;
+        show_link(app, &new_link()?)?;
     }
+}
+
+fn show_link(app: &mut CliInvocation<'_>, url: &str) -> Result<(), CliError> {
+    #[derive(Serialize)]
+    struct LoginLink<'a> {
+        url: &'a str,
+    }
+    app.show(|| format!("{url}\n"), || LoginLink { url })
 }
 
 /// Reports each line that the user enters. Returns `None` unless the command runs in the foreground of a terminal,

@@ -17,7 +17,7 @@ use clap::{ArgGroup, Args, Subcommand};
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::args::parsers::{self, duration_in};
 use crate::args::quantity::in_millis;
 use crate::client::connection::Control;
@@ -217,7 +217,7 @@ async fn update(app: &mut CliInvocation<'_>, args: UpdateUserArgs) -> Result<(),
     }
     connection.change(&subject, request, Control::update_user).await?;
     lockout::warn(app, &users, |id| revoked.iter().any(|revoked| revoked == id));
-    app.print(&format!("{}\n", user.name))
+    app.show_name(&ObjectName::of(&user))
 }
 
 /// Returns the key ID of the user's only credential whose key ID starts with `prefix`.

@@ -12,7 +12,7 @@ use bulkhead_proto::wire::{CopyFiles, CreateVolumeRequest, Label, ListItem, Volu
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::args::field;
 use crate::args::parsers::{duration_in, file_name};
 use crate::args::quantity::size_value;
@@ -21,9 +21,8 @@ use crate::commands::copy::{self, CopyRequest};
 use crate::commands::owner::{OwnerStackArgs, StackScopedName};
 use crate::error::{CliError, Code};
 use crate::output::free_space::FreeSpaceCheckingWriter;
-use crate::output::new_file::binary_stdout;
 use crate::output::{FilterArgs, text};
-use crate::resource::{self, PrintableObject, RemoveCommandOutputFormat, SelectorArgs};
+use crate::resource::{self, PrintableObject, SelectorArgs};
 pub(crate) use bulkhead_client::volume::*;
 pub(crate) use replace::{RestoreVolumesArgs, restore};
 
@@ -141,9 +140,9 @@ pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> 
                 stack,
                 size_bytes: size.unwrap_or_default(),
                 labels: label,
-                ..create_request(name, node)
+                ..create_request(name.clone(), node)
             };
-            app.print_id(&create(&mut connection, request).await?)
+            app.show_name(&ObjectName::new(&create(&mut connection, request).await?, name))
         }
         VolumeCommand::Export { volume, pause } => export(app, &volume, &pause).await,
         VolumeCommand::Move { volume, node } => replace::move_volume(app, &volume, &node).await,
@@ -155,16 +154,7 @@ pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> 
         } => import(app, volume, node, replace).await,
         VolumeCommand::Ls(filters) => resource::ls::<Volume>(app, &filters).await,
         VolumeCommand::Inspect(args) => resource::inspect::<Volume>(app, &args.selectors).await,
-        VolumeCommand::Rm { volumes, force } => {
-            resource::rm(
-                app,
-                Volume::ABOUT,
-                &volumes,
-                force,
-                RemoveCommandOutputFormat::ByName,
-            )
-            .await
-        }
+        VolumeCommand::Rm { volumes, force } => resource::rm(app, Volume::ABOUT, &volumes, force).await,
         VolumeCommand::Prune => {
             let mut connection = app.connect()?;
             let mut unused = resource::unused::<Volume>(&mut connection, |volume| &volume.stack).await?;
@@ -177,7 +167,7 @@ pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> 
 
 async fn export(app: &mut CliInvocation<'_>, volume: &str, pause: &PauseTasksArgs) -> Result<(), CliError> {
     let help = "redirect the archive to a file: 'bulkhead volume export NAME > FILE'";
-    let output = FreeSpaceCheckingWriter(binary_stdout(app.environment.stdout_terminal, help)?);
+    let output = FreeSpaceCheckingWriter(app.raw_output("a tar archive")?.into_file(help)?);
     let request = pause.export_request(volume, volume.to_owned());
     let write = move |archive| copy::copy_volume_archive(archive, output);
     copy::receive(&mut app.connect()?, request, write)

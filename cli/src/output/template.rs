@@ -27,7 +27,7 @@ pub(super) fn rows(template: &str, headers: &[&str], rows: &[OutputTableRow]) ->
 }
 
 /// Renders the template for each inspected object.
-pub(super) fn objects(template: &str, values: &[Value]) -> Result<String, CliError> {
+pub(crate) fn objects(template: &str, values: &[Value]) -> Result<String, CliError> {
     let template = unescaped(template);
     values
         .iter()

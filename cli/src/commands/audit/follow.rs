@@ -9,7 +9,7 @@ use super::verify::{AuditLog, ERROR_SUBJECT, integrity_error};
 use crate::app::CliInvocation;
 use crate::client::connection::{ApiConnection, Control};
 use crate::error::CliError;
-use crate::output::{self, FilterArgs, OutputFormat, OutputTable};
+use crate::output::{FilterArgs, OutputTable};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -22,20 +22,18 @@ pub(super) async fn run(
     filters: &FilterArgs,
     app: &mut CliInvocation<'_>,
 ) -> Result<(), CliError> {
-    let mut style = app.global.style();
-    if style.format == Some(OutputFormat::Json) {
-        style.format = Some(OutputFormat::Jsonl); // a single document would never end
-    }
-    let has_header = !style.quiet && matches!(style.format, None | Some(OutputFormat::Table));
-    let (mut head, mut records, mut lines_to_skip) = (log.anchor, log.records, 0);
+    app.start_stream();
+    let (mut head, mut records, mut has_started) = (log.anchor, log.records, false);
     loop {
         for record in &records {
             head.verify_next(record)
                 .map_err(|error| integrity_error(ERROR_SUBJECT, error.to_string()))?;
         }
-        let text = output::listing(table(&records), filters, style)?;
-        app.print(&text.split_inclusive('\n').skip(lines_to_skip).collect::<String>())?;
-        lines_to_skip = usize::from(has_header);
+        if std::mem::replace(&mut has_started, true) {
+            app.continue_list(table(&records), filters)?;
+        } else {
+            app.list(table(&records), filters)?;
+        }
         if records.is_empty() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -156,11 +156,12 @@ pub(super) async fn run(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
-    if app.global.quiet {
-        app.print(&format!("{}\n", verdict.head))
+    let human = if app.global.quiet {
+        format!("{}\n", verdict.head)
     } else {
-        app.show(|| format_text(&verdict), || json(&verdict))
-    }
+        format_text(&verdict)
+    };
+    app.show(|| human, || json(&verdict))
 }
 
 fn reported_head(ManagerStatusResult { who, status }: ManagerStatusResult) -> ManagerAuditLogHead {

@@ -11,10 +11,11 @@ use bulkhead_proto::wire::{
     RotationNode, RotationPhase, RotationStatus, SignerStatus, UpdateClusterRequest,
 };
 use clap::{Args, Subcommand};
+use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::lock;
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::args::field::clap_parser;
 use crate::args::input::{self, FileOrStdinContent};
 use crate::args::parsers::duration_in;
@@ -172,12 +173,21 @@ pub(super) async fn update(update: ClusterUpdateArgs, app: &mut CliInvocation<'_
             "upgrade every node first; `bulkhead node ls` shows their versions",
         ));
     }
-    app.print_id(&updated.id)?;
+    let cluster = ObjectName::new(&updated.id, "");
     match update.autolock {
-        Some(true) => lock::show_new(&mut connection, app).await,
-        Some(false) => lock::wait_for_adoption(&mut connection, 0, app).await,
-        None => Ok(()),
+        Some(true) => lock::show_new(&mut connection, &cluster, app).await,
+        Some(false) => {
+            lock::show_with_key(app, &cluster, None)?;
+            lock::wait_for_adoption(&mut connection, 0, app).await
+        }
+        None => lock::show_with_key(app, &cluster, None),
     }
+}
+
+/// One result of `ca roots`.
+#[derive(Serialize)]
+struct TrustedRoot {
+    pem: String,
 }
 
 pub(crate) async fn run(command: CaCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
@@ -194,7 +204,10 @@ pub(crate) async fn run(command: CaCommand, app: &mut CliInvocation<'_>) -> Resu
         }
         CaCommand::Roots => {
             let roots = app.connect()?.status().await?.roots;
-            app.print(&String::from_iter(roots.iter().map(|root| pem::encode(root))))
+            let roots = Vec::from_iter(roots.iter().map(|root| TrustedRoot {
+                pem: pem::encode(root),
+            }));
+            app.show(|| roots.iter().map(|root| &*root.pem).collect(), || &roots)
         }
         CaCommand::MoveSigner(to) => {
             let request = MoveSignerRequest {

@@ -8,7 +8,7 @@ use bulkhead_proto::wire::{Instance, Volume};
 use bulkhead_providers::Machine;
 
 use super::up::select_context;
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::error::{CliError, Code};
 use crate::machines::cluster_file::{ClusterFileArgs, ClusterFileScope};
 use crate::machines::provider_error;
@@ -85,7 +85,7 @@ pub(super) async fn run(args: &ClusterFileArgs, app: &mut CliInvocation<'_>) -> 
     }
     PinnedTrustMetadata::load(&app.environment.config, &cluster.to_string())?.delete()?;
     state.remove()?;
-    app.print(&format!("{}\n", file.name))
+    app.show_name(&ObjectName::local(&file.name))
 }
 
 async fn list_contents(app: &CliInvocation<'_>) -> Result<(Vec<Instance>, Vec<Volume>), CliError> {

@@ -9,7 +9,7 @@ use bulkhead_proto::wire::{JoinRequest, Role};
 use clap::Args;
 use zeroize::Zeroizing;
 
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::args::input;
 use crate::client::join::join_with_progress;
 use crate::client::{addresses, daemon};
@@ -43,7 +43,7 @@ pub(crate) async fn run(options: ClusterJoinArgs, app: &mut CliInvocation<'_>) -
         if addresses::needs_addresses(&before, &hints.cluster.to_wire(), managers) {
             addresses::reconnect_worker(&daemon, managers.clone()).await?;
             app.info("this worker has already joined the cluster and now has the managers' addresses; the token was not used");
-            return app.print_id(&before.node_id);
+            return app.show_name(&ObjectName::new(&before.node_id, &before.name));
         }
     }
     let (listen, advertise) = match before.role() {
@@ -63,7 +63,9 @@ pub(crate) async fn run(options: ClusterJoinArgs, app: &mut CliInvocation<'_>) -
     };
     let mut progress = app.progress();
     let node = join_with_progress(&daemon, request, |step, line| progress.set(&step.step, line)).await?;
-    app.print(&format!("{node}\n"))
+    // The join has succeeded, so a daemon that does not respond now is only shown by its ID.
+    let name = daemon::local_status(&daemon).await.map(|status| status.name);
+    app.show_name(&ObjectName::with_text_id(node, name.unwrap_or_default()))
 }
 
 /// Reads a join token from a file or stdin, and validates its format before anything is sent.

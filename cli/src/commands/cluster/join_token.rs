@@ -15,14 +15,14 @@ use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::args::field;
 use crate::args::parsers::duration_in;
 use crate::args::quantity;
 use crate::client::connection::{ApiConnection, Control};
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::{FilterArgs, text};
-use crate::resource::{self, PrintableObject, RemoveCommandOutputFormat};
+use crate::resource::{self, PrintableObject};
 
 /// The text of a join token, which is a secret.
 pub(crate) type JoinToken = Zeroizing<String>;
@@ -156,19 +156,14 @@ pub(crate) async fn run(arguments: JoinTokenArgs, app: &mut CliInvocation<'_>) -
             let request = RevokeAllJoinTokensRequest { request_id };
             let revoked = connection.change(subject, request, Control::revoke_all_join_tokens);
             let ids = revoked.await?.ids;
-            ids.iter().try_for_each(|id| app.print_id(id))?;
+            app.expect_items();
+            ids.iter()
+                .try_for_each(|id| app.show_item_name(&ObjectName::new(id, "")))?;
             app.info(&format!("revoked {} join tokens", ids.len()));
             Ok(())
         }
         JoinTokenCommand::Revoke { join_tokens, .. } => {
-            resource::rm(
-                app,
-                wire::JoinToken::ABOUT,
-                &join_tokens,
-                false,
-                RemoveCommandOutputFormat::ById,
-            )
-            .await
+            resource::rm(app, wire::JoinToken::ABOUT, &join_tokens, false).await
         }
     }
 }

@@ -4,7 +4,7 @@
 use bulkhead_proto::wire::{ClusterStatus, RotateKeyRingRequest};
 use clap::Subcommand;
 
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::client::connection::Control;
 use crate::client::wait::{self, WaitOptions};
 use crate::error::CliError;
@@ -25,7 +25,7 @@ pub(super) async fn run(command: KeyRingCommand, app: &mut CliInvocation<'_>) ->
     let request_id = text::new_id().to_vec();
     let request = RotateKeyRingRequest { request_id };
     let started = connection.change(subject, request, Control::rotate_key_ring);
-    app.print_id(&started.await?.id)?;
+    app.show_name(&ObjectName::new(&started.await?.id, ""))?;
     if detach {
         return Ok(());
     }

@@ -11,10 +11,11 @@ use bulkhead_proto::wire::{
     UnlockRequest, UnlockResponse,
 };
 use clap::{Args, Subcommand};
+use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::args::input;
 use crate::client::connection::{ApiConnection, Control, READ_LOG_HINT, call_once};
 use crate::client::daemon;
@@ -60,7 +61,7 @@ pub(super) async fn run(command: UnlockKeyCommand, app: &mut CliInvocation<'_>) 
     match command {
         UnlockKeyCommand::Show { generation } => {
             let key = fetch_key(&mut connection, generation.unwrap_or_default()).await?;
-            app.print(&format!("{}\n", key.unlock_key))?;
+            show_key(app, &key)?;
             match connection.status().await?.unlock_pending {
                 pending if pending == key.generation => confirm(&mut connection, key.generation, app).await,
                 _ => Ok(()),
@@ -73,9 +74,43 @@ pub(super) async fn run(command: UnlockKeyCommand, app: &mut CliInvocation<'_>) 
             connection
                 .change(subject, request, Control::rotate_unlock_key)
                 .await?;
-            show_new(&mut connection, app).await
+            let key = fetch_key(&mut connection, 0).await?;
+            show_key(app, &key)?;
+            confirm(&mut connection, key.generation, app).await
         }
     }
+}
+
+fn show_key(app: &mut CliInvocation<'_>, key: &GetUnlockKeyResponse) -> Result<(), CliError> {
+    #[derive(Serialize)]
+    struct UnlockKeyResult<'a> {
+        unlock_key: &'a str,
+        generation: u32,
+    }
+    let (unlock_key, generation) = (&*key.unlock_key, key.generation);
+    app.show(
+        || format!("{unlock_key}\n"),
+        || UnlockKeyResult {
+            unlock_key,
+            generation,
+        },
+    )
+}
+
+/// Prints the object that a command has changed, and then the unlock key if the command has turned autolock on.
+pub(super) fn show_with_key(
+    app: &mut CliInvocation<'_>,
+    object: &ObjectName,
+    unlock_key: Option<&str>,
+) -> Result<(), CliError> {
+    #[derive(Serialize)]
+    struct ObjectWithKey<'a> {
+        #[serde(flatten)]
+        object: &'a ObjectName,
+        unlock_key: Option<&'a str>,
+    }
+    let lines = app.name_line(object) + &unlock_key.map(|key| format!("{key}\n")).unwrap_or_default();
+    app.show(|| lines, || ObjectWithKey { object, unlock_key })
 }
 
 async fn fetch_key(
@@ -88,13 +123,14 @@ async fn fetch_key(
         .await
 }
 
-/// Prints the latest unlock key, and waits until all running managers use that key.
+/// Prints the cluster and its latest unlock key, and waits until all running managers use that key.
 pub(super) async fn show_new(
     connection: &mut ApiConnection,
+    cluster: &ObjectName,
     app: &mut CliInvocation<'_>,
 ) -> Result<(), CliError> {
     let key = fetch_key(connection, 0).await?;
-    app.print(&format!("{}\n", key.unlock_key))?;
+    show_with_key(app, cluster, Some(&key.unlock_key))?;
     confirm(connection, key.generation, app).await
 }
 
@@ -186,7 +222,7 @@ pub(super) async fn unlock(options: UnlockArgs, app: &mut CliInvocation<'_>) -> 
         }
         sent => sent?,
     };
-    app.print_id(&unlocked.node_id)?;
+    app.show_name(&ObjectName::new(&unlocked.node_id, &unlocked.name))?;
     app.info(&format!("{} is unlocked", unlocked.name));
     Ok(())
 }

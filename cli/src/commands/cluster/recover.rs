@@ -10,13 +10,14 @@ use bulkhead_proto::wire::{
     restore_request::Message,
 };
 use clap::Args;
+use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
 use super::{
     ManagerAddressArgs, admin_name, backup, become_admin, connect_empty_manager, print_context_notice,
     recovery_key,
 };
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::args::input::chunks;
 use crate::client::connection::{ApiConnection, READ_LOG_HINT, call_once};
 use crate::client::daemon;
@@ -108,7 +109,7 @@ pub(super) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
         .await
     };
     let restored = become_admin(app, restore, |response| response.user.clone()).await?;
-    app.print_id(&restored.node_id)?;
+    app.show_name(&ObjectName::new(&restored.node_id, &restored.name))?;
     let summary = restored.summary.unwrap_or_default();
     let when = text::from_now(header.at);
     let index = summary.from_index;
@@ -142,6 +143,31 @@ pub(super) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
     Ok(())
 }
 
+/// The result of `cluster recover`.
+#[derive(Serialize)]
+struct RecoveryResult<'a> {
+    cluster_id: String,
+    /// The name of the only manager.
+    manager: &'a str,
+    dry_run: bool,
+    removed_managers: &'a [String],
+    forgotten: &'a [String],
+    workers: &'a [String],
+}
+
+impl<'a> RecoveryResult<'a> {
+    fn new(cluster_id: &[u8], manager: &'a str, dry_run: bool, summary: &'a RecoverySummary) -> Self {
+        Self {
+            cluster_id: text::id(cluster_id),
+            manager,
+            dry_run,
+            removed_managers: &summary.managers,
+            forgotten: &summary.forgotten,
+            workers: &summary.workers,
+        }
+    }
+}
+
 pub(super) async fn recover(options: RecoverArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let manager = app.connect_daemon()?;
     let preview = request_recovery(&manager, &options.forget, true).await?;
@@ -160,14 +186,18 @@ pub(super) async fn recover(options: RecoverArgs, app: &mut CliInvocation<'_>) -
          they would form a separate cluster (split brain)",
     );
     if options.dry_run {
-        return Ok(());
+        return app.show(String::new, || {
+            RecoveryResult::new(&preview.cluster_id, &name, true, &summary)
+        });
     }
     app.confirm("Permanently continue without the lost managers?")?;
     let response = request_recovery(&manager, &options.forget, false).await?;
-    let epoch = response.summary.unwrap_or_default().epoch;
+    let recovered = response.summary.unwrap_or_default();
+    let epoch = recovered.epoch;
     let name = response.name;
     wait_for_recovery(&manager, epoch).await?;
-    app.print_id(&response.cluster_id)?;
+    let result = RecoveryResult::new(&response.cluster_id, &name, false, &recovered);
+    app.show(|| format!("{}\n", result.cluster_id), || &result)?;
     app.info(&format!(
         "the cluster is up at epoch {epoch}; {name} is its only manager"
     ));

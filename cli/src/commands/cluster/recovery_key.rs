@@ -9,6 +9,7 @@ use bulkhead_identity::keys::recovery_key::{self, RECOVERY_FILE_BYTES, RecoveryK
 use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_proto::wire::SetRecoveryKeyRequest;
 use clap::Subcommand;
+use serde::Serialize;
 use serde_json::json;
 use zeroize::Zeroizing;
 
@@ -45,6 +46,14 @@ pub(super) async fn run(command: RecoveryKeyCommand, app: &mut CliInvocation<'_>
         RecoveryKeyCommand::Create { output, replace } => create(&output, replace, app).await,
         RecoveryKeyCommand::Show => show(app).await,
     }
+}
+
+/// The result of `backup key create`.
+#[derive(Serialize)]
+struct NewRecoveryKey<'a> {
+    fingerprint: &'a str,
+    /// The file with the private key.
+    path: String,
 }
 
 async fn create(path: &Path, replace: bool, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
@@ -90,12 +99,18 @@ async fn create(path: &Path, replace: bool, app: &mut CliInvocation<'_>) -> Resu
             discard(path);
         }
     })?;
-    let path = path.display();
+    let path = path.display().to_string();
     app.info(&format!(
         "the private key is in {path}; keep several copies in a safe location, separately from the managers"
     ));
     app.info("next: 'bulkhead backup create -o FILE'");
-    app.print(&format!("{fingerprint}\n"))
+    app.show(
+        || format!("{fingerprint}\n"),
+        || NewRecoveryKey {
+            fingerprint: &fingerprint,
+            path,
+        },
+    )
 }
 
 async fn show(app: &mut CliInvocation<'_>) -> Result<(), CliError> {

@@ -34,6 +34,7 @@ pub(super) async fn run(
     options: DevLogsArgs,
     app: &mut CliInvocation<'_>,
 ) -> Result<Exit, CliError> {
+    let mut output = app.raw_output("a daemon's log")?;
     let cluster = directory.cluster()?;
     let path = directory.log(cluster.node(&options.node)?);
     let failed = |e: std::io::Error| io_error(&path, &e);
@@ -43,12 +44,12 @@ pub(super) async fn run(
         file.seek(SeekFrom::Start(length.saturating_sub(TAIL_BYTES)))
             .map_err(failed)?;
         let text = read(&mut file, TAIL_BYTES).map_err(failed)?;
-        app.print(last_lines(&text, lines))?;
+        output.print(last_lines(&text, lines))?;
     }
     loop {
         let text = read(&mut file, CHUNK_BYTES).map_err(failed)?;
         if !text.is_empty() {
-            app.print(&text)?;
+            output.print(&text)?;
             continue;
         }
         if !options.follow {

@@ -9,7 +9,7 @@ use serde_json::json;
 use super::group::DevNodeProcess;
 use super::layout::{ClusterDir, DevCluster, DevNode, DevNodeKind, io_error, path_error};
 use super::{simulated, unit};
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::args::environment::child_command;
 use crate::client::connection::ApiConnection;
 use crate::client::daemon;
@@ -122,7 +122,7 @@ pub(super) async fn start(
         simulated::clear_ready(directory, node);
         unit::spawn(directory, node)?;
         wait_until_started(directory, node).await?;
-        app.print(&format!("{name}\n"))?;
+        app.show_item_name(&ObjectName::local(name))?;
     }
     Ok(Exit::Done)
 }
@@ -202,7 +202,7 @@ pub(super) async fn kill(
                 help,
             ));
         }
-        app.print(&format!("{}\n", node.name))?;
+        app.show_item_name(&ObjectName::local(&node.name))?;
     }
     Ok(Exit::Done)
 }

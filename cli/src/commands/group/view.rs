@@ -157,7 +157,7 @@ pub(super) fn print_plans(app: &mut CliInvocation<'_>, plans: &[GroupPlan]) -> R
     };
     app.show(
         || plans.iter().map(format_plan).collect(),
-        || plans.iter().map(plan_json).collect(),
+        || Vec::from_iter(plans.iter().map(plan_json)),
     )
 }
 

@@ -11,7 +11,7 @@ use bulkhead_proto::wire::{LocalStatus, Phase};
 use clap::Args;
 use futures::future::join_all;
 use nix::sys::statfs::{self, FsType};
-use serde_json::{Value, json};
+use serde::Serialize;
 use tokio::process::Command;
 
 use super::setup;
@@ -39,7 +39,8 @@ pub(crate) struct DoctorArgs {
     token_file: Option<PathBuf>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
 enum HostCheckSeverity {
     Ok,
     Warning,
@@ -47,9 +48,10 @@ enum HostCheckSeverity {
 }
 
 /// The result of one host check. Every result other than `Ok` includes a suggested fix.
-#[derive(Debug)]
+#[derive(Debug, Serialize)]
 struct HostCheckResult {
     check: &'static str,
+    #[serde(rename = "result")]
     severity: HostCheckSeverity,
     detail: String,
     fix: String,
@@ -95,10 +97,6 @@ impl HostCheckResult {
         }
         lines(&rows)
     }
-
-    fn json(&self) -> Value {
-        json!({ "check": self.check, "result": self.label(), "detail": self.detail, "fix": self.fix })
-    }
 }
 
 pub(crate) async fn run(options: DoctorArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
@@ -138,7 +136,7 @@ pub(crate) async fn run(options: DoctorArgs, app: &mut CliInvocation<'_>) -> Res
     findings.extend(check_managers(&managers).await);
     app.show(
         || findings.iter().map(HostCheckResult::render).collect(),
-        || findings.iter().map(HostCheckResult::json).collect(),
+        || &findings,
     )?;
     verdict(&findings)
 }

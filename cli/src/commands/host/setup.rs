@@ -9,6 +9,7 @@ use bulkhead_proto::Role;
 use bulkhead_proto::limits::MAX_NAME_CHARS;
 use bulkhead_proto::wire::{self, InitRequest, JoinRequest, LocalStatus, Node, Phase, StepState};
 use clap::Args;
+use serde::Serialize;
 use zeroize::Zeroizing;
 
 use super::{address, doctor, ssh};
@@ -211,6 +212,16 @@ fn reject_with_socket(flag: Option<&str>) -> Result<(), CliError> {
     Err(CliError::new(Code::BadField, flag, reason, help))
 }
 
+/// The result of `init` on a server.
+#[derive(Serialize)]
+struct NewCluster<'a> {
+    cluster_id: String,
+    /// The name of this node.
+    name: &'a str,
+    /// The join token for further managers.
+    token: Option<&'a str>,
+}
+
 async fn init_host(options: HostInitArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let node = &options.node;
     if let Some(destination) = options.ssh {
@@ -249,8 +260,13 @@ async fn init_host(options: HostInitArgs, app: &mut CliInvocation<'_>) -> Result
         _ => app.info("This host is already a manager; no new cluster was created."),
     }
     let name = finish_manager(node, app).await?;
+    let mut result = NewCluster {
+        cluster_id: text::id(&DaemonKind::Manager.status().await?.cluster_id),
+        name: &name,
+        token: None,
+    };
     if app.global.quiet {
-        return app.print_id(&DaemonKind::Manager.status().await?.cluster_id);
+        return app.show(|| format!("{}\n", result.cluster_id), || &result);
     }
     let token = join_token::issue_for(
         &mut DaemonKind::Manager.connect(),
@@ -259,7 +275,8 @@ async fn init_host(options: HostInitArgs, app: &mut CliInvocation<'_>) -> Result
     )
     .await?;
     app.info(&format!("Node {name} is ready. To add {INITIAL_TOKEN_USES} more managers, run this on each of them within an hour:"));
-    app.print(&format!("sudo bulkhead join {}\n", token.as_str()))?;
+    result.token = Some(token.as_str());
+    app.show(|| format!("sudo bulkhead join {}\n", token.as_str()), || &result)?;
     app.info(
         "For a machine that only runs tasks, create a token with 'sudo bulkhead cluster join-token worker'.",
     );

@@ -8,20 +8,21 @@ use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{Image, ListItem};
 use bulkhead_proto::{platform, stack_name};
 use clap::{Args, Subcommand};
+use serde::Serialize;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
 use super::load;
 use super::pack::{PackOptions, pack};
 use super::registry::{pull_from_registry, push_to_registry};
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::args::input;
 use crate::args::parsers::image_name;
 use crate::commands::owner::OwnerStackArgs;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::new_file::parent_directory;
 use crate::output::{FilterArgs, lines, text};
-use crate::resource::{self, PrintableObject, RemoveCommandOutputFormat, SelectorArgs};
+use crate::resource::{self, PrintableObject, SelectorArgs};
 use crate::view::spec::health_json;
 use bulkhead_client::image::{ImageDestination, digest, find_stored, layout_error, store};
 
@@ -137,14 +138,7 @@ pub(crate) async fn run(command: ImageCommand, app: &mut CliInvocation<'_>) -> R
         }
         ImageCommand::Rm(args) => {
             let selectors = with_own_stack(app, args.selectors).await?;
-            resource::rm(
-                app,
-                Image::ABOUT,
-                &selectors,
-                false,
-                RemoveCommandOutputFormat::ById,
-            )
-            .await
+            resource::rm(app, Image::ABOUT, &selectors, false).await
         }
         ImageCommand::Prune => {
             let mut connection = app.connect()?;
@@ -171,6 +165,14 @@ async fn with_own_stack(
     Ok(selectors)
 }
 
+/// The result of `image pack --output`.
+#[derive(Serialize)]
+struct ImageArchive<'a> {
+    name: &'a str,
+    digest: String,
+    path: String,
+}
+
 async fn pack_and_store(options: &PackImageArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let binary = input::read_required(&options.binary, MAX_BINARY_BYTES)?;
     let name = options.binary.file_name().unwrap_or_default();
@@ -182,7 +184,12 @@ async fn pack_and_store(options: &PackImageArgs, app: &mut CliInvocation<'_>) ->
     let packed = pack(&binary, &pack_options)?;
     if let Some(path) = &options.output {
         write_new(path, &packed.archive)?;
-        return app.print(&format!("{}\n", packed.manifest));
+        let archive = ImageArchive {
+            name: &options.tag,
+            digest: packed.manifest.to_string(),
+            path: path.display().to_string(),
+        };
+        return app.show(|| format!("{}\n", archive.digest), || &archive);
     }
     let mut connection = app.connect()?;
     let stack = options.owner.image_stack(&mut connection).await?;
@@ -192,7 +199,7 @@ async fn pack_and_store(options: &PackImageArgs, app: &mut CliInvocation<'_>) ->
         is_staged: false,
     };
     let id = store(app, &mut connection, &packed, destination).await?;
-    app.print_id(&id)
+    app.show_name(&ObjectName::new(&id, &options.tag))
 }
 
 impl PrintableObject for Image {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bulkhead_oci::layout::{ImageInLayout, ImageLayout};
 use bulkhead_proto::platform;
 
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::args::parsers::image_name;
 use crate::commands::owner::OwnerStackArgs;
 use crate::error::{CliError, CliResultExt as _, Code};
@@ -33,7 +33,7 @@ pub(super) fn open(app: &CliInvocation<'_>, path: Option<&Path>) -> Result<Image
     ImageLayout::from_archive("stdin".to_owned(), File::from(stdin)).map_err(layout_error)
 }
 
-/// Stores each image of a layout under its own name, or one image under the name `tag`. Prints their ids.
+/// Stores each image of a layout under its own name, or one image under the name `tag`. Prints their names.
 pub(super) async fn load(
     app: &mut CliInvocation<'_>,
     layout: ImageLayout,
@@ -61,7 +61,7 @@ pub(super) async fn load(
         };
         let id = upload(app, &mut connection, &layout, image, destination).await?;
         app.info(&format!("loaded image {name} for {}", platforms.join(" and ")));
-        app.print_id(&id)?;
+        app.show_item_name(&ObjectName::new(&id, name))?;
     }
     Ok(())
 }

@@ -5,8 +5,9 @@ use std::path::Path;
 use bulkhead_client::image::{describe_move, digest, find_stored, pull, push};
 use bulkhead_proto::stack_name;
 use bulkhead_proto::wire::{Image, PullImageRequest, PushImageRequest};
+use serde::Serialize;
 
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::commands::owner::OwnerStackArgs;
 use crate::error::CliError;
 use crate::output::text;
@@ -38,7 +39,7 @@ pub(super) async fn pull_from_registry(
             "{moved}\nservices keep their image until 'bulkhead stack deploy' or 'bulkhead service update --image'"
         ),
     });
-    app.print_id(&pulled.id)
+    app.show_name(&ObjectName::new(&pulled.id, name))
 }
 
 /// Runs `image push`.
@@ -75,5 +76,18 @@ pub(super) async fn push_to_registry(
         ));
     }
     let name = to.split('@').next().unwrap_or_default();
-    app.print(&format!("{name}@{}\n", digest(&pushed.digest)))
+    let digest = digest(&pushed.digest);
+    let pushed = PushedImage {
+        reference: format!("{name}@{digest}"),
+        digest,
+    };
+    app.show(|| format!("{}\n", pushed.reference), || &pushed)
+}
+
+/// The result of `image push`.
+#[derive(Serialize)]
+struct PushedImage {
+    /// The reference that identifies exactly the pushed content.
+    reference: String,
+    digest: String,
 }

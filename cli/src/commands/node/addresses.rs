@@ -9,7 +9,7 @@ use bulkhead_proto::selector::ObjectSelector;
 use bulkhead_proto::wire::{LocalStatus, SetAddressesRequest};
 use clap::Args;
 
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::client::addresses;
 use crate::client::connection::ApiConnection;
 use crate::client::daemon::{DaemonKind, local_status};
@@ -81,7 +81,7 @@ pub(super) async fn update(
         }
     }
     app.info("the node is ready once it reaches a majority of the managers; check with 'bulkhead node ls'");
-    app.print_id(&named.node_id)
+    app.show_name(&ObjectName::new(&named.node_id, &named.name))
 }
 
 /// Sends a worker its new advertise address, which restarts it, and then the managers' addresses. If

@@ -13,7 +13,7 @@ use prost::Message as _;
 use tokio::time::timeout;
 
 use super::boot_report;
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::client::connection::{ApiConnection, Control, RequestSideEffect, RequestTimeouts};
 use crate::client::wait::{self, WaitOptions};
 use crate::commands::exec::unwrap_output;
@@ -61,8 +61,9 @@ pub(super) async fn logs(app: &mut CliInvocation<'_>, args: NodeLogsArgs) -> Res
         sources: args.source,
     });
     let mut connection = app.connect()?;
+    let mut output = app.raw_output("a node's log")?;
     // `print` escapes the text, which the node controls.
-    let print = |bytes: Vec<u8>| app.print(&String::from_utf8_lossy(&bytes));
+    let print = |bytes: Vec<u8>| output.print(&String::from_utf8_lossy(&bytes));
     operate(&mut connection, &args.node, &args.node, operation, print).await
 }
 
@@ -133,7 +134,7 @@ pub(super) async fn reboot(app: &mut CliInvocation<'_>, args: RebootNodeArgs) ->
         let back = wait_until_back(&mut connection, &node);
         wait::with_timeout(args.waiting.patience, "node reboot", CHECK_NODE_HINT, back).await?;
     }
-    app.print_id(&node.id)
+    app.show_name(&ObjectName::of(&node))
 }
 
 /// Returns the leader's status if this connection reaches the leader, because the others learn later that a manager is down.

@@ -4,15 +4,17 @@
 use std::time::Duration;
 
 use bulkhead_proto::Code;
+use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{Availability, Node, NodeChange, NodeStatus, Role, Volume};
 
 use super::{ClusterHost, report_manager_exposure, send_node_change};
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::client::connection::ApiConnection;
 use crate::client::wait::{self, WaitOptions};
 use crate::commands::host::ssh;
 use crate::error::CliError;
 use crate::output::text;
+use crate::resource;
 
 /// Maximum time `node rm` waits for a manager to leave the quorum.
 const DEMOTION_TIMEOUT: Duration = Duration::from_secs(120);
@@ -44,7 +46,7 @@ pub(super) async fn promote(
             }
         }
         let id = send_node_change(&mut connection, &selector, NodeChange::Promote, (false, false)).await?;
-        app.print(&format!("{id}\n"))?;
+        app.show_item_name(&resource::name_of(&mut connection, Node::ABOUT, &id, &selector).await)?;
         if !waiting.detach {
             let help =
                 "the promotion continues once the standby is notified: 'bulkhead node ls' shows its role";
@@ -91,10 +93,10 @@ pub(super) async fn demote(
     waiting: WaitOptions,
 ) -> Result<(), CliError> {
     let mut connection = app.connect()?;
-    let was = ClusterHost::get(&mut connection, &node).await?.manager().clone();
+    let machine = ClusterHost::get(&mut connection, &node).await?;
     let id = send_node_change(&mut connection, &node, NodeChange::Demote, (false, clean)).await?;
-    app.print(&format!("{id}\n"))?;
-    if !was.role().is_raft_member() {
+    app.show_name(&ObjectName::of(&machine.node))?;
+    if !machine.manager().role().is_raft_member() {
         return Ok(());
     }
     if !waiting.detach {

@@ -2,9 +2,18 @@
 
 use bulkhead_client::spec::difference::between;
 use bulkhead_proto::wire::{Service, ServiceVersion};
+use serde::Serialize;
 
 use crate::app::CliInvocation;
 use crate::error::{CliError, Code, Exit};
+
+/// The result of `service diff`.
+#[derive(Serialize)]
+struct SpecDifference<'a> {
+    from: u64,
+    to: u64,
+    changes: &'a [String],
+}
 
 /// Prints the differences between two specs of a service. The exit code is 11 if there are any.
 pub(super) fn print(
@@ -30,9 +39,15 @@ pub(super) fn print(
     let spec = |version: &ServiceVersion| version.spec.clone().unwrap_or_default();
     let lines = between(&spec(from), &spec(to));
     app.info(&format!("from {} to {}:", from.number, to.number));
-    for line in &lines {
-        app.print(&format!("{line}\n"))?;
-    }
+    let result = SpecDifference {
+        from: from.number,
+        to: to.number,
+        changes: &lines,
+    };
+    app.show(
+        || lines.iter().map(|line| format!("{line}\n")).collect(),
+        || result,
+    )?;
     if lines.is_empty() {
         Ok(Exit::Done)
     } else {

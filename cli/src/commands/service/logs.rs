@@ -8,13 +8,14 @@ use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{ListItem, LogLine, LogsRequest, LogsResponse, Task};
 use clap::Args;
 use regex::Regex;
-use serde_json::json;
+use serde::Serialize;
+use serde_json::Value;
 
 use crate::app::CliInvocation;
 use crate::args::quantity::{PointInTime, since};
 use crate::client::connection::{ApiConnection, Control, RequestSideEffect, RequestTimeouts};
 use crate::error::{CliError, Exit, from_status};
-use crate::output::{OutputFormat, json_line, text};
+use crate::output::text;
 use crate::view::task;
 use bulkhead_client::task::printable_line;
 
@@ -100,6 +101,7 @@ async fn follow(
         stack,
         ..Default::default()
     };
+    app.start_stream();
     let mut titles = titles(&mut connection, &request).await?;
     let timeouts = RequestTimeouts {
         attempt: Duration::from_secs(30),
@@ -172,32 +174,48 @@ fn show(
     titles: &BTreeMap<Vec<u8>, String>,
     timestamps: bool,
 ) -> Result<(), CliError> {
-    let format = app.global.format.unwrap_or(OutputFormat::Table);
     let resolve = !app.global.no_resolve;
-    let mut out = String::new();
-    for line in &response.lines {
-        let id = text::id(&line.task_id);
-        let title = titles.get(&line.task_id).filter(|_| resolve).cloned();
-        out.push_str(&render(line, &title.unwrap_or(id), timestamps, format));
-    }
     for missing in &response.missing {
         app.info(&format!("not shown: {}", printable(missing)));
     }
-    app.print(&out)
+    for line in &response.lines {
+        let title = titles.get(&line.task_id).filter(|_| resolve).cloned();
+        let title = title.unwrap_or_else(|| text::id(&line.task_id));
+        app.show(
+            || render(line, &title, timestamps),
+            || LogEntry::new(line, &title),
+        )?;
+    }
+    Ok(())
 }
 
-fn render(line: &LogLine, title: &str, timestamps: bool, format: OutputFormat) -> String {
-    let content = String::from_utf8_lossy(&line.text);
-    if format != OutputFormat::Table {
-        let stream = if line.stderr { "stderr" } else { "stdout" };
-        let value = json!({
-            "task": title, "task_id": text::id(&line.task_id), "at": text::time(line.at),
-            "stream": stream, "text": content.trim_end_matches('\n'),
-        });
-        return json_line(&value);
+/// One line of a task's output.
+#[derive(Serialize)]
+struct LogEntry<'a> {
+    task: &'a str,
+    task_id: String,
+    at: Value,
+    stream: &'static str,
+    text: String,
+}
+
+impl<'a> LogEntry<'a> {
+    fn new(line: &LogLine, task: &'a str) -> Self {
+        Self {
+            task,
+            task_id: text::id(&line.task_id),
+            at: text::time(line.at),
+            stream: if line.stderr { "stderr" } else { "stdout" },
+            text: String::from_utf8_lossy(&line.text)
+                .trim_end_matches('\n')
+                .to_owned(),
+        }
     }
+}
+
+fn render(line: &LogLine, title: &str, timestamps: bool) -> String {
     let at = match text::time(line.at) {
-        serde_json::Value::String(time) if timestamps => format!("{time} "),
+        Value::String(time) if timestamps => format!("{time} "),
         _ => String::new(),
     };
     format!("{at}{} | {}\n", printable(title), printable_line(line))
@@ -205,6 +223,8 @@ fn render(line: &LogLine, title: &str, timestamps: bool, format: OutputFormat) -
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -231,15 +251,9 @@ mod tests {
             stderr: true,
             text: b"hi \x1b[2J\n".to_vec(),
         };
-        assert_eq!(
-            render(&line, "web.1@w1", false, OutputFormat::Table),
-            "web.1@w1 | hi \\u{1b}[2J\n"
-        );
-        assert!(
-            render(&line, "web.1@w1", true, OutputFormat::Table).starts_with("1970-01-01T00:00:01Z web.1@w1")
-        );
-        let json: serde_json::Value =
-            serde_json::from_str(&render(&line, "web.1@w1", false, OutputFormat::Jsonl)).expect("an object");
+        assert_eq!(render(&line, "web.1@w1", false), "web.1@w1 | hi \\u{1b}[2J\n");
+        assert!(render(&line, "web.1@w1", true).starts_with("1970-01-01T00:00:01Z web.1@w1"));
+        let json = json!(LogEntry::new(&line, "web.1@w1"));
         assert_eq!(
             (&json["stream"], &json["text"]),
             (&json!("stderr"), &json!("hi \u{1b}[2J"))

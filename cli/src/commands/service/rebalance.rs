@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use bulkhead_proto::wire::RebalanceServicesRequest;
 use clap::Args;
+use serde::Serialize;
 
 use super::{WaitOptions, wait_for};
 use crate::app::CliInvocation;
@@ -24,6 +25,15 @@ pub(crate) struct RebalanceArgs {
     waiting: WaitOptions,
 }
 
+/// One result of `service rebalance`: a replica, and the names of its old and new node.
+#[derive(Serialize)]
+struct TaskMove<'a> {
+    service: &'a str,
+    slot: u64,
+    from: &'a str,
+    to: &'a str,
+}
+
 pub(super) async fn run(options: RebalanceArgs, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     let mut connection = app.connect()?;
     let services = if options.services.is_empty() {
@@ -32,6 +42,7 @@ pub(super) async fn run(options: RebalanceArgs, app: &mut CliInvocation<'_>) -> 
         options.services
     };
     let (mut has_moves, mut moved) = (false, BTreeSet::new());
+    app.expect_items();
     for service in services {
         // Each round moves one update batch of tasks. The next round sees their new placement.
         loop {
@@ -44,11 +55,17 @@ pub(super) async fn run(options: RebalanceArgs, app: &mut CliInvocation<'_>) -> 
             let moves = response.await?.moves;
             has_moves |= !moves.is_empty();
             for planned in &moves {
-                let (name, slot) = (&planned.service_name, planned.slot);
-                app.print(&format!(
-                    "{name}.{slot}: from {} to {}\n",
-                    planned.from, planned.to
-                ))?;
+                let (service, slot, from, to) =
+                    (&planned.service_name, planned.slot, &planned.from, &planned.to);
+                app.show_item(
+                    || format!("{service}.{slot}: from {from} to {to}\n"),
+                    || TaskMove {
+                        service,
+                        slot: slot.into(),
+                        from,
+                        to,
+                    },
+                )?;
             }
             if moves.is_empty() || options.plan || options.waiting.detach {
                 break;

@@ -6,7 +6,6 @@ use bulkhead_client::stack::{
     PlanOptions, PlannedImage, ServiceAction, ServiceChange,
 };
 use bulkhead_proto::text::printable;
-use serde_json::json;
 
 use super::DeployOptions;
 use crate::app::CliInvocation;
@@ -18,7 +17,7 @@ use crate::view::differences;
 
 pub(super) async fn plan(app: &mut CliInvocation<'_>, wanted: &DeployOptions) -> Result<Exit, CliError> {
     let (_, plan) = make_plan(app, wanted, PlanMode::Exact).await?;
-    app.show(|| format_plan(&plan), || json!(plan))?;
+    app.show(|| format_plan(&plan), || &plan)?;
     warn_about_anonymous_volumes(app, &plan.services);
     if !plan.is_placeable {
         app.info("a service that no node can run would still be deployed, and stay pending");
@@ -51,7 +50,7 @@ pub(super) async fn deploy(
     let (mut client, plan) = make_plan(app, wanted, PlanMode::Latest).await?;
     let deployment = Box::pin(client.deploy(plan, app)).await?;
     // Print the result first, so that a user who interrupts the wait still has it.
-    app.show(|| format_deployment(&deployment), || json!(deployment))?;
+    app.show(|| format_deployment(&deployment), || &deployment)?;
     for change in &deployment.services {
         if change.action == ServiceAction::Keep {
             app.info(&format!("{}; --prune removes it", format_service(change)));

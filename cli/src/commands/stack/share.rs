@@ -1,7 +1,7 @@
 //! `stack share`: lets the services of other stacks use an object, or stops sharing it.
 
-use bulkhead_proto::object::noun;
-use bulkhead_proto::wire::{Kind, ShareObjectRequest};
+use bulkhead_proto::object::StateObject as _;
+use bulkhead_proto::wire::{Config, Image, Network, Registry, Secret, ShareObjectRequest, Volume};
 use clap::{ArgGroup, Args, ValueEnum};
 
 use crate::app::CliInvocation;
@@ -9,6 +9,7 @@ use crate::args::parsers::name;
 use crate::client::connection::Control;
 use crate::error::CliError;
 use crate::output::text;
+use crate::resource;
 
 /// Arguments of `stack share`.
 #[derive(Debug, Args)]
@@ -41,26 +42,26 @@ enum ShareableObjectKind {
 }
 
 pub(super) async fn run(args: StackShareArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
-    let kind = match args.kind {
-        ShareableObjectKind::Secret => Kind::Secret,
-        ShareableObjectKind::Config => Kind::Config,
-        ShareableObjectKind::Volume => Kind::Volume,
-        ShareableObjectKind::Network => Kind::Network,
-        ShareableObjectKind::Image => Kind::Image,
-        ShareableObjectKind::Registry => Kind::Registry,
+    let what = match args.kind {
+        ShareableObjectKind::Secret => Secret::ABOUT,
+        ShareableObjectKind::Config => Config::ABOUT,
+        ShareableObjectKind::Volume => Volume::ABOUT,
+        ShareableObjectKind::Network => Network::ABOUT,
+        ShareableObjectKind::Image => Image::ABOUT,
+        ShareableObjectKind::Registry => Registry::ABOUT,
     };
-    let subject = format!("{} {}", noun(kind), args.object);
+    let subject = format!("{} {}", what.noun, args.object);
     let request = ShareObjectRequest {
         request_id: text::new_id().to_vec(),
-        kind: kind.into(),
-        selector: args.object,
+        kind: what.kind.into(),
+        selector: args.object.clone(),
         stack_add: args.with,
         stack_rm: args.withdraw,
         force: args.force,
     };
-    let changed = app
-        .connect()?
+    let mut connection = app.connect()?;
+    let changed = connection
         .change(&subject, request, Control::share_object)
         .await?;
-    app.print_id(&changed.id)
+    app.show_name(&resource::name_of(&mut connection, what, &text::id(&changed.id), &args.object).await)
 }

@@ -7,9 +7,10 @@ use bulkhead_proto::Digest;
 use bulkhead_proto::wire::{Image, Service, ServiceSpec};
 use bulkhead_trust::{RepositoryEditor, ServiceDefinition, Target, TrustLevel, role};
 use clap::Args;
+use serde::Serialize;
 use serde_json::json;
 
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::args::parsers::{self, image_name};
 use crate::client::connection::ApiConnection;
 use crate::commands::image;
@@ -17,7 +18,7 @@ use crate::commands::owner::OwnerStackArgs;
 use crate::commands::service::signing::sign_running_services;
 use crate::commands::service::{self, newest};
 use crate::error::{CliError, Code, Exit};
-use crate::output::{FilterArgs, OutputTable, OutputTableRow, lines, text};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
 use crate::trust::os_image::{self, image_of, readable_groups};
 use crate::trust::settings::VariableValues;
 use crate::trust::{SigningSession, TrustChangeOutcome, check_image_not_revoked, image_targets};
@@ -56,6 +57,12 @@ pub(super) struct TrustRevokeArgs {
     undo: bool,
 }
 
+/// The content that a command has signed or revoked.
+#[derive(Serialize)]
+struct SignedContent<'a> {
+    digest: &'a str,
+}
+
 pub(super) async fn sign(app: &mut CliInvocation<'_>, args: TrustSignArgs) -> Result<(), CliError> {
     let mut session = SigningSession::open(&app.client()?).await?;
     session.require_key_holders()?;
@@ -73,9 +80,10 @@ pub(super) async fn sign(app: &mut CliInvocation<'_>, args: TrustSignArgs) -> Re
         let images = args.os.iter().map(|directory| os_image::open(directory));
         let images = images.collect::<Result<Vec<_>, _>>()?;
         os_image::sign_os_images(app, &mut session, &Vec::from_iter(&images)).await?;
-        return app.print(&lines(&Vec::from_iter(
-            images.iter().map(|image| image.digest().to_string()),
-        )));
+        return images.iter().try_for_each(|image| {
+            let digest = image.digest().to_string();
+            app.show_item(|| format!("{digest}\n"), || SignedContent { digest: &digest })
+        });
     }
     let policy = session.policy().clone();
     let connection = &mut session.remote.connection;
@@ -88,7 +96,9 @@ pub(super) async fn sign(app: &mut CliInvocation<'_>, args: TrustSignArgs) -> Re
         targets.extend(image_targets(&image, digest_origin(name, &image)?)?);
     }
     session.sign_targets(app, &stack, &targets).await?;
-    app.print(&format!("{}\n", args.images.join("\n")))
+    args.images
+        .iter()
+        .try_for_each(|name| app.show_item_name(&ObjectName::local(name)))
 }
 
 /// Returns a note for the signing prompt on where the digest of the image `name` came from. Fails if `name`
@@ -173,7 +183,11 @@ pub(super) async fn revoke(app: &mut CliInvocation<'_>, args: TrustRevokeArgs) -
             return Ok(());
         }
     }
-    app.print(&format!("{digest}\n"))?;
+    let digest_text = digest.to_string();
+    app.show(
+        || format!("{digest}\n"),
+        || SignedContent { digest: &digest_text },
+    )?;
     if args.undo {
         return Ok(());
     }

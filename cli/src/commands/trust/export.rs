@@ -3,12 +3,19 @@
 use std::path::Path;
 
 use bulkhead_trust::{RepositoryEditor, TargetsDocument, path, role};
+use serde::Serialize;
 use serde_json::json;
 
 use crate::app::CliInvocation;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::json_line;
 use crate::trust::SigningSession;
+
+/// The result of `trust export`.
+#[derive(Serialize)]
+struct ExportedRepository<'a> {
+    path: &'a str,
+}
 
 /// Writes the repository in the layout of the TUF specification (section 6): `metadata/` and `targets/`.
 pub(super) async fn export(app: &mut CliInvocation<'_>, directory: &Path) -> Result<(), CliError> {
@@ -43,7 +50,8 @@ pub(super) async fn export(app: &mut CliInvocation<'_>, directory: &Path) -> Res
         directory.display(),
         "specify a directory that does not exist yet",
     )?;
-    app.print(&format!("{}\n", directory.display()))
+    let path = directory.display().to_string();
+    app.show(|| format!("{path}\n"), || ExportedRepository { path: &path })
 }
 
 /// Prints the content for `/etc/bulkhead/trust`, which pins the current TUF root and trust level on a host.
@@ -52,5 +60,5 @@ pub(super) async fn print_host_file(app: &mut CliInvocation<'_>) -> Result<(), C
     let root = session.require_key_holders()?;
     let file =
         json!({ "minimum_level": session.policy().level.name(), "root": String::from_utf8_lossy(root) });
-    app.print(&json_line(&file))
+    app.show(|| json_line(&file), || &file)
 }

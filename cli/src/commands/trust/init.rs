@@ -9,6 +9,7 @@ use bulkhead_trust::{
     PublicKey, RepositoryEditor, RoleSigners, Target, TrustError, TrustLevel, TrustPolicy, path, role,
 };
 use clap::Args;
+use serde::Serialize;
 
 use super::content::running_targets;
 use super::status::guarantee;
@@ -35,6 +36,13 @@ pub(super) struct InitTrustArgs {
     /// in ssh-agent
     #[arg(long, value_name = "FILE")]
     key: Vec<PathBuf>,
+}
+
+/// The result of `trust init`.
+#[derive(Serialize)]
+struct PublishedLevel {
+    level: &'static str,
+    guarantee: &'static str,
 }
 
 pub(super) async fn init(app: &mut CliInvocation<'_>, args: InitTrustArgs) -> Result<(), CliError> {
@@ -91,11 +99,11 @@ pub(super) async fn init(app: &mut CliInvocation<'_>, args: InitTrustArgs) -> Re
         apply_level(editor, args.level, None, &running)
     };
     if Box::pin(session.submit(app, "trust init", edit)).await? == TrustChangeOutcome::Published {
-        app.print(&format!(
-            "The level is {}: {}.\n",
-            args.level,
-            guarantee(args.level)
-        ))?;
+        let (level, guarantee) = (args.level.name(), guarantee(args.level));
+        app.show(
+            || format!("The level is {level}: {guarantee}.\n"),
+            || PublishedLevel { level, guarantee },
+        )?;
     }
     for group in &groups {
         let name = &group.name;

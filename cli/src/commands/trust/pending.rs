@@ -22,7 +22,7 @@ use crate::client::connection::removal;
 use crate::error::{CliError, CliResultExt as _, Code};
 use crate::output::new_file::{create_private, parent_directory, unwritable};
 use crate::output::{lines, text};
-use crate::resource::{self, RemoveCommandOutputFormat};
+use crate::resource;
 use crate::trust::keys::SigningKeys;
 use crate::trust::remote::change_of;
 use crate::trust::review::{SigningReviewScope, TargetNotes, describe, version_of};
@@ -202,14 +202,7 @@ fn approve_offline(app: &mut CliInvocation<'_>, path: &Path) -> Result<(), CliEr
 }
 
 pub(super) async fn reject(app: &mut CliInvocation<'_>, change: &str) -> Result<(), CliError> {
-    resource::rm(
-        app,
-        PendingTrustChange::ABOUT,
-        &[change.to_owned()],
-        false,
-        RemoveCommandOutputFormat::ById,
-    )
-    .await
+    resource::rm(app, PendingTrustChange::ABOUT, &[change.to_owned()], false).await
 }
 
 pub(super) async fn import(app: &mut CliInvocation<'_>, args: TrustImportArgs) -> Result<(), CliError> {

@@ -4,7 +4,9 @@ use std::path::PathBuf;
 
 use bulkhead_trust::{PublicKey, RepositoryEditor, RoleSigners, TrustError, path, role};
 use clap::{Args, Subcommand};
+use serde::Serialize;
 use serde_json::json;
+use zeroize::Zeroizing;
 
 use super::role_name;
 use crate::app::CliInvocation;
@@ -93,6 +95,26 @@ fn rotated_role(text: &str) -> Result<String, String> {
     }
 }
 
+/// A private key that a command has generated.
+#[derive(Serialize)]
+#[serde(rename_all = "snake_case")]
+enum NewKey {
+    /// The value for `BULKHEAD_SIGNING_KEY`.
+    SigningKey(Zeroizing<String>),
+    /// The file that holds the key.
+    Path(String),
+}
+
+impl NewKey {
+    fn show(&self, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+        let text = match self {
+            Self::SigningKey(secret) => secret.as_str(),
+            Self::Path(path) => path,
+        };
+        app.show(|| format!("{text}\n"), || self)
+    }
+}
+
 pub(super) async fn run(app: &mut CliInvocation<'_>, command: SignerCommand) -> Result<(), CliError> {
     let mut session = SigningSession::open(&app.client()?).await?;
     let (args, added, removed, secret) = match command {
@@ -119,7 +141,7 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, command: SignerCommand) -> 
         }
     };
     change_keys(app, &mut session, &args.name(), &added, &removed, args.threshold).await?;
-    secret.map_or(Ok(()), |secret| app.print(&format!("{}\n", *secret)))
+    secret.map_or(Ok(()), |secret| NewKey::SigningKey(secret).show(app))
 }
 
 /// Adds and removes signing keys of a TUF role. The edit starts from the role's current keys, so it never
@@ -255,7 +277,7 @@ pub(super) fn generate_key(app: &mut CliInvocation<'_>) -> Result<(), CliError> 
     let (public, path) = keys.generate("key")?;
     keys.save_generated(app)?;
     app.info(&format!("the private key is in {}", path.display()));
-    app.print(&json_line(&json!(public)))
+    app.show(|| json_line(&json!(public)), || &public)
 }
 
 pub(super) async fn rotate(app: &mut CliInvocation<'_>, args: TrustRotateArgs) -> Result<(), CliError> {
@@ -289,13 +311,13 @@ pub(super) async fn rotate(app: &mut CliInvocation<'_>, args: TrustRotateArgs) -
         Some(path) => (read_public_key(path)?, None),
         None if args.generate => keys
             .generate_for_pipeline()
-            .map(|(key, secret)| (key, Some(secret)))?,
+            .map(|(key, secret)| (key, Some(NewKey::SigningKey(secret))))?,
         None => keys
             .generate(&args.role)
-            .map(|(key, path)| (key, Some(path.display().to_string().into())))?,
+            .map(|(key, path)| (key, Some(NewKey::Path(path.display().to_string()))))?,
     };
     change_keys(app, &mut session, &args.role, &[new], &[old], None).await?;
-    result.map_or(Ok(()), |text| app.print(&format!("{}\n", *text)))
+    result.map_or(Ok(()), |key| key.show(app))
 }
 
 /// Replaces the managers' signing key, in every TUF role that they sign, with the new key that they have

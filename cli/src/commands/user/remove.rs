@@ -74,12 +74,20 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, args: RemoveUserArgs) -> Re
         }
         let json =
             || json!({ "name": user.name, "issued": Value::from_iter(issued.iter().map(issued_json)) });
-        if args.dry_run {
-            app.show(|| format_issued(&issued, true), json)?;
-            continue;
+        let human = || {
+            if args.dry_run {
+                format_issued(&issued, true)
+            } else {
+                format!("{}\n", user.name)
+            }
+        };
+        // Since release 0.1.0, the result for one user is an object.
+        if args.users.len() == 1 {
+            app.show(human, json)?;
+        } else {
+            app.show_item(human, json)?;
         }
-        app.show(|| format!("{}\n", user.name), json)?;
-        if !issued.is_empty() {
+        if !args.dry_run && !issued.is_empty() {
             app.print_stderr(&format!("{subject} issued:\n{}", format_issued(&issued, false)));
         }
     }

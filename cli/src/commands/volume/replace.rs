@@ -10,7 +10,7 @@ use clap::Args;
 use tokio::sync::oneshot;
 
 use super::{PauseTasksArgs, find};
-use crate::app::CliInvocation;
+use crate::app::{CliInvocation, ObjectName};
 use crate::client::connection::ApiConnection;
 use crate::commands::cluster::backup::parts::{BackedUpVolume, BackupFile};
 use crate::commands::cluster::recovery_key;
@@ -112,7 +112,8 @@ pub(crate) async fn restore(app: &mut CliInvocation<'_>, args: RestoreVolumesArg
             copy::send(connection, import, decrypt).await
         };
         replace(&mut connection, &original, node, fill).await?.report(app);
-        app.print(&format!("{}\n", original.name))?;
+        // The restored volume has a new ID.
+        app.show_item_name(&ObjectName::local(&original.name))?;
     }
     Ok(())
 }

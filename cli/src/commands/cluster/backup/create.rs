@@ -21,7 +21,7 @@ use crate::commands::copy;
 use crate::commands::volume::{self, PauseTasksArgs};
 use crate::error::{CliError, Code, from_status};
 use crate::output::free_space::FreeSpaceCheckingWriter;
-use crate::output::new_file::{binary_stdout, create_private, discard, unwritable};
+use crate::output::new_file::{create_private, discard, unwritable};
 use crate::output::text;
 
 /// Maximum time to wait for the next chunk from the manager.
@@ -60,7 +60,7 @@ pub(super) async fn run(args: &CreateBackupArgs, app: &mut CliInvocation<'_>) ->
     }
     if is_stdout {
         let help = "pipe the backup to a command, or use -o to specify a file";
-        let output = binary_stdout(app.environment.stdout_terminal, help)?;
+        let output = app.raw_output("a backup")?.into_file(help)?;
         return write_backup(args, app, &output).await.map(drop);
     }
     let path = if is_directory {
