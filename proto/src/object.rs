@@ -281,7 +281,7 @@ macro_rules! objects {
 }
 
 objects! {
-    Cluster "cluster" "cluster status" {
+    Cluster "cluster" "status" {
         name: |_| Some("cluster"), // a constant name ensures that there is only one
         refers: |_| Vec::new(),
         hides: hide_keys

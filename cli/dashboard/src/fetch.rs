@@ -145,7 +145,7 @@ pub(crate) async fn with_deadline<T>(
             "the manager did not respond within {} s",
             REQUEST_TIMEOUT.as_secs()
         );
-        let hint = "`bulkhead cluster status` shows which managers are reachable";
+        let hint = "`bulkhead status` shows which managers are reachable";
         return Err(Problem::new(Code::Unreachable, &message, hint));
     };
     Ok(response?.into_inner())

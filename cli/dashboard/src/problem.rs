@@ -39,7 +39,7 @@ impl From<Status> for Problem {
     fn from(status: Status) -> Self {
         let Some(code) = status_error::code(&status) else {
             let message = format!("the connection to the manager failed: {}", status.message());
-            let hint = "`bulkhead cluster status` shows which managers are reachable";
+            let hint = "`bulkhead status` shows which managers are reachable";
             return Self::new(Code::Unreachable, &message, hint);
         };
         let hint = status.metadata().get_bin(HINT_KEY);

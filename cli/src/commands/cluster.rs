@@ -251,7 +251,7 @@ pub(crate) async fn init(options: InitArgs, app: &mut CliInvocation<'_>) -> Resu
     ));
     print_context_notice(app);
     app.info("next: 'bulkhead cluster join-token create --role worker' prints the command to join a worker;");
-    app.info("      'bulkhead cluster status' shows the cluster");
+    app.info("      'bulkhead status' shows the cluster");
     write_join_tokens(&options, app).await
 }
 

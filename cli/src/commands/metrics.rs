@@ -79,7 +79,10 @@ impl BearerTokenArgs {
 pub(crate) async fn run(command: MetricsCommand, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     match command {
         MetricsCommand::Serve(args) => Box::pin(serve(args, app)).await,
-        MetricsCommand::Runbooks => app.print(&runbooks::page()).map(|()| Exit::Done),
+        MetricsCommand::Runbooks => app
+            .raw_output("an HTML page")?
+            .print(&runbooks::page())
+            .map(|()| Exit::Done),
         MetricsCommand::Config { exporter, token } => {
             let token_file = token.path(app)?;
             let result = ScrapeConfiguration {

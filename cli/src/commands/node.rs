@@ -291,7 +291,7 @@ fn report_manager_exposure(secrets: Vec<Secret>, app: &mut CliInvocation<'_>) {
         "the former manager could decrypt every secret and the root key: the key ring and the root \
          CA are rotated automatically",
     );
-    app.info("('bulkhead cluster status' and 'bulkhead ca status' show the progress)");
+    app.info("('bulkhead status' and 'bulkhead ca status' show the progress)");
     if !secrets.is_empty() {
         let names = Vec::from_iter(secrets.into_iter().map(|secret| secret.name)).join(", ");
         app.info(&format!(

@@ -469,7 +469,7 @@ impl ApiConnection {
 
     fn timeout_error(&self, at: usize, subject: &str) -> ClientError {
         let reason = format!("{} did not respond in time", self.endpoints[at].address);
-        let help = "run 'bulkhead cluster status' to see which managers are reachable";
+        let help = "run 'bulkhead status' to see which managers are reachable";
         ClientError::new(Code::Unreachable, subject, reason, help)
     }
 

@@ -143,10 +143,9 @@ pub fn from_status(status: &Status, subject: &str) -> ClientError {
             "'bulkhead health' with the same --socket shows what the daemon is waiting for; also check \
              the versions",
         ),
-        Grpc::Unavailable | Grpc::DeadlineExceeded => (
-            Code::NoQuorum,
-            "'bulkhead cluster status' shows which managers are up",
-        ),
+        Grpc::Unavailable | Grpc::DeadlineExceeded => {
+            (Code::NoQuorum, "'bulkhead status' shows which managers are up")
+        }
         _ => (Code::Internal, "see the manager's log"),
     };
     let hint = status.metadata().get_bin(HINT_KEY);

@@ -143,7 +143,7 @@ fn binding_removed_error(access: &UserAccess) -> Status {
 pub(crate) fn lost_contact_error() -> Status {
     Code::OutcomeUnknown.to_status(
         "this manager lost contact with the cluster while handling this request",
-        "try another manager; `bulkhead cluster status` shows which managers are up",
+        "try another manager; `bulkhead status` shows which managers are up",
     )
 }
 
@@ -160,7 +160,7 @@ pub(crate) fn response_withheld_error(reason: &Status) -> Status {
 pub(crate) fn stale_replica_error() -> Status {
     Code::NoQuorum.to_status(
         "this manager's state may be out of date: it has no contact with a leader that has a quorum",
-        "try another manager, or `bulkhead cluster status`",
+        "try another manager, or `bulkhead status`",
     )
 }
 

@@ -125,13 +125,13 @@ pub(super) async fn leave(member: &ActiveManager) -> Result<(), Status> {
         Code::NotReady,
         tonic::Code::Unavailable,
         "the other managers have not removed this manager from the quorum yet",
-        "try again in a moment; `bulkhead cluster status` shows the voters",
+        "try again in a moment; `bulkhead status` shows the voters",
     ))
 }
 
 /// Sends one leave request to the leader.
 pub(super) async fn request_leave(member: &ActiveManager) -> Result<(), Status> {
-    let hint = "a majority of the managers must be running; check with `bulkhead cluster status`";
+    let hint = "a majority of the managers must be running; check with `bulkhead status`";
     let no_leader = || no_quorum("there is no leader", hint);
     let leader = member.replica.leadership().borrow().leader;
     let leader = leader.ok_or_else(no_leader)?;

@@ -304,7 +304,7 @@ pub fn propose_error_status(error: &ProposeError) -> Status {
     let (code, hint) = match error {
         ProposeError::NoLeader | ProposeError::TermOver => (
             Code::NoQuorum,
-            "try again; `bulkhead cluster status` shows which managers are unreachable",
+            "try again; `bulkhead status` shows which managers are unreachable",
         ),
         ProposeError::Busy => (Code::Busy, "try again shortly"),
         ProposeError::Full => (

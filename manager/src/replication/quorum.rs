@@ -121,7 +121,7 @@ pub(crate) async fn log_changes(context: Arc<ManagerContext>, stop: Cancellation
                     });
                     tracing::warn!(
                         errors = errors.collect::<Vec<_>>().join("; "),
-                        "this manager has no contact with a leader that has a quorum; see `bulkhead cluster status`"
+                        "this manager has no contact with a leader that has a quorum; see `bulkhead status`"
                     );
                 }
                 QuorumEvent::QuorumRestored => tracing::info!("this manager has contact with a quorum again"),

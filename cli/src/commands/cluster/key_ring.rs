@@ -41,7 +41,7 @@ pub(super) async fn run(command: KeyRingCommand, app: &mut CliInvocation<'_>) ->
             tokio::time::sleep(wait::POLL_INTERVAL).await;
         }
     };
-    let help = "run 'bulkhead cluster status' to see the progress; a manager that is down catches up when it \
+    let help = "run 'bulkhead status' to see the progress; a manager that is down catches up when it \
          returns";
     wait::with_timeout(patience, subject, help, done).await
 }

@@ -164,7 +164,7 @@ pub(super) async fn wait_for_adoption(
         let status = connection.status().await?;
         if status.unlock_generation != generation {
             let reason = "the autolock setting was changed concurrently";
-            let help = "'bulkhead cluster status' shows the current setting";
+            let help = "'bulkhead status' shows the current setting";
             return Err(CliError::new(Code::Conflict, "autolock", reason, help));
         }
         let mut lagging = status.members;

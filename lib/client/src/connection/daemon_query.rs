@@ -18,7 +18,7 @@ use crate::text;
 
 /// Timeout of a query, with all retries. It is below the timeout of a Prometheus scrape, which is 10 seconds.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(8);
-const STATUS_HINT: &str = "'bulkhead cluster status' and 'bulkhead node ls' show which nodes are up";
+const STATUS_HINT: &str = "'bulkhead status' and 'bulkhead node ls' show which nodes are up";
 
 impl ApiConnection {
     /// Lists the managers and the workers. This needs no quorum.

@@ -418,7 +418,7 @@ fn classify_status(address: &str, status: &Status) -> JoinError {
     let reason = quoted(status.message());
     if let Unavailable | DeadlineExceeded | Cancelled | Unknown = status.code() {
         let message = format!("the manager at {address} did not respond: {reason}");
-        let hint = "check `bulkhead cluster status` there, then repeat the join; the manager may have admitted this \
+        let hint = "check `bulkhead status` there, then repeat the join; the manager may have admitted this \
          node anyway, which used the join token once, but a retry counts as the same node as long as this \
          process keeps running";
         return JoinError::Unavailable(failure(Code::Unreachable, message, hint));

@@ -166,7 +166,7 @@ pub(super) fn rotate_key_ring(
         return Err(failed_precondition(
             Code::Conflict,
             "a key ring rotation is already in progress",
-            "`bulkhead cluster status` shows its progress; start the next one after it finishes",
+            "`bulkhead status` shows its progress; start the next one after it finishes",
         ));
     }
     Ok(Cluster {
@@ -220,7 +220,7 @@ fn autolock_error(error: &AutolockError) -> Status {
         ),
         AutolockError::Behind(_) => (
             Code::Unsafe,
-            "start the manager that `bulkhead cluster status` shows with that key, or remove it",
+            "start the manager that `bulkhead status` shows with that key, or remove it",
         ),
         AutolockError::KeyRing(error) => return internal("cannot use the cluster's encryption keys", error),
     };
@@ -486,7 +486,7 @@ mod tests {
         let status = confirm_unlock_key(&unconfirmed, 3).expect_err("there is none");
         assert_error(&status, Code::Conflict, "unlock key 3", "unlock-key show");
         let behind = rotate_unlock_key(&on, || Err(AutolockError::Behind(1))).expect_err("behind");
-        assert_error(&behind, Code::Unsafe, "unlock key 1", "cluster status");
+        assert_error(&behind, Code::Unsafe, "unlock key 1", "bulkhead status");
     }
 
     #[test]

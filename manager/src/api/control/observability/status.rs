@@ -1,4 +1,4 @@
-//! Builds the `cluster status` response. A manager always responds, and marks the response if its Raft replica may
+//! Builds the `bulkhead status` response. A manager always responds, and marks the response if its Raft replica may
 //! be stale.
 
 use bulkhead_proto::KeyId;
