@@ -17,6 +17,7 @@ mod ca_rotation;
 mod ca_rotation_stress;
 mod chaos;
 mod clone_detection;
+mod command_line;
 mod connection_limits;
 mod crash_recovery;
 mod dashboard;
