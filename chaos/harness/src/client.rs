@@ -1,4 +1,5 @@
-//! A user's connections to the managers. They use the same client stack as the command line, but stay open.
+//! A user's connections to chosen managers. Tests need single attempts, so they use the client library's credential and
+//! channels without its failover.
 
 use std::io::Write as _;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, chown};
@@ -7,58 +8,53 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_identity::key_file::KeyFile;
-use bulkhead_identity::tls::{self, ExpectedServerIdentity};
-use bulkhead_identity::{Credentials, Identity, user};
-use bulkhead_platform::environment::{Clock as _, Entropy as _, SystemClock, SystemEntropy};
-use bulkhead_proto::limits;
-use bulkhead_proto::wire::control_client::ControlClient;
+pub use bulkhead_client::connection::Control;
+use bulkhead_client::context::Context;
+use bulkhead_client::credential::ClientCredential;
+use bulkhead_client::key::key_file_of;
+use bulkhead_client::{Unattended, connection, login};
+use bulkhead_identity::user::UserLogin;
+use bulkhead_platform::environment::{Entropy as _, SystemEntropy};
 use bulkhead_proto::wire::{
     ChangeResponse, ClusterStatus, CreateSecretRequest, CreateUserRequest, RoleBinding,
 };
 use data_encoding::HEXLOWER;
-use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 use zeroize::Zeroizing;
 
-/// A gRPC client for one manager's control API. It uses a single connection.
-pub type Control = ControlClient<Channel>;
-
-/// A user's credentials, such as those that `init` wrote. Clones share the same identity.
+/// A user's credential, such as the one that `init` wrote. Clones share it.
 #[derive(Debug, Clone)]
 pub struct UserCredentials {
-    identity: Identity,
-    /// The key file, or `None` for an in-memory identity.
-    file: Option<PathBuf>,
-    /// The path of the user's original key file. Set only if that file belongs to another account, in which
-    /// case `file` is a copy of it.
-    original: Option<PathBuf>,
-    /// Serializes credential refreshes, so that a late response cannot replace a newer one.
-    refresh_lock: Arc<Mutex<()>>,
+    credential: Arc<ClientCredential>,
+    /// The key file in use and its original, if the original belongs to another account.
+    copied_key: Option<(PathBuf, PathBuf)>,
 }
 
 impl UserCredentials {
     /// Creates a user without a key file.
-    pub fn new(identity: Identity) -> Self {
-        Self {
-            identity,
-            file: None,
-            original: None,
-            refresh_lock: Arc::default(),
-        }
-    }
-
-    /// Loads a user's credentials from the key file of a CLI context.
     ///
     /// # Errors
-    /// Fails if the file cannot be read.
-    pub fn load(key: &Path) -> anyhow::Result<Self> {
-        let file = KeyFile::load(key)?;
+    /// Fails if the certificate is not valid for the key.
+    pub fn new(login: UserLogin) -> anyhow::Result<Self> {
         Ok(Self {
-            file: Some(key.to_owned()),
-            ..Self::new(Identity::new(file.credentials)?)
+            credential: Arc::new(ClientCredential::in_memory(key_file_of(login))?),
+            copied_key: None,
+        })
+    }
+
+    /// Loads the credential of the CLI context in `directory`.
+    ///
+    /// # Errors
+    /// Fails if its key file cannot be read.
+    pub fn load(directory: &Path) -> anyhow::Result<Self> {
+        Ok(Self {
+            credential: Arc::new(ClientCredential::from_context(
+                Context::in_directory(directory),
+                &Unattended,
+            )?),
+            copied_key: None,
         })
     }
 
@@ -68,12 +64,11 @@ impl UserCredentials {
     /// # Errors
     /// Fails if the file cannot be read or copied.
     pub fn load_copy(key: &Path, copy_dir: &Path) -> anyhow::Result<Self> {
-        let copy = copy_dir.join("user.key");
-        let content = Zeroizing::new(std::fs::read(key)?);
-        write_private(&copy, &content)?;
+        let copy = Context::in_directory(copy_dir).key_file();
+        write_private(&copy, &Zeroizing::new(std::fs::read(key)?))?;
         Ok(Self {
-            original: Some(key.to_owned()),
-            ..Self::load(&copy)?
+            copied_key: Some((copy, key.to_owned())),
+            ..Self::load(copy_dir)?
         })
     }
 
@@ -82,14 +77,7 @@ impl UserCredentials {
     /// # Errors
     /// Fails if the address is invalid.
     pub fn control(&self, address: &str) -> anyhow::Result<Control> {
-        Ok(ControlClient::new(self.channel(address)?)
-            .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
-            .max_encoding_message_size(limits::MAX_MESSAGE_BYTES))
-    }
-
-    /// Returns a counter that increases whenever the user gets a new certificate or trust bundle.
-    fn version(&self) -> u64 {
-        *self.identity.changed().borrow()
+        self.channel(address).map(connection::control)
     }
 
     /// Returns a new channel to the manager at `address`. It connects on the first call.
@@ -97,11 +85,7 @@ impl UserCredentials {
     /// # Errors
     /// Fails if the address is invalid.
     pub fn channel(&self, address: &str) -> anyhow::Result<Channel> {
-        Ok(tls::channel(
-            &self.identity,
-            address,
-            ExpectedServerIdentity::AnyManager,
-        )?)
+        Ok(connection::channel(&self.credential, address)?)
     }
 
     /// Creates a user through the manager at `address`, logs in with the new login token, and returns that
@@ -111,18 +95,16 @@ impl UserCredentials {
     /// Fails if the manager denies either request.
     pub async fn add_user(&self, address: &str, request: CreateUserRequest) -> anyhow::Result<Self> {
         let created = self.control(address)?.create_user(request).await?;
-        let token = created.get_ref().login_token.parse()?;
-        let logged_in = user::login(&token, &[address.to_owned()], &SystemClock::start()).await?;
-        Ok(Self::new(Identity::new(logged_in.credentials)?))
+        let token = login::parse_token(&created.get_ref().login_token)?;
+        Self::new(login::exchange(&token, vec![address.to_owned()]).await?)
     }
 
-    /// Renews the user's certificate if the cluster's `status` shows that a renewal is due, as the CLI does
-    /// before each command. Existing connections keep the old credentials.
+    /// Renews the user's certificate if the cluster's `status` shows that a renewal is due.
     ///
     /// # Errors
     /// See [`UserCredentials::renew`].
     pub async fn refresh_credentials(&self, address: &str, status: &ClusterStatus) -> anyhow::Result<()> {
-        if user::needs_renewal(&self.identity.current(), status, SystemClock::start().now_ms()) {
+        if self.credential.needs_renewal(status) {
             self.renew(address).await?;
         }
         Ok(())
@@ -131,35 +113,18 @@ impl UserCredentials {
     /// Gets the current root CAs and a current certificate. This also works after a missed root CA rotation.
     ///
     /// # Errors
-    /// Fails if no certificate can be issued now, or the key file cannot be written.
+    /// Fails if no certificate can be issued now, or the original of a copied key file cannot be written.
     pub async fn renew(&self, address: &str) -> anyhow::Result<()> {
-        let _guard = self.refresh_lock.lock().await;
-        let current = self.identity.current();
-        let renewed = user::renew(&current, address).await?.credentials;
-        // Replacing the identity reopens all connections, so an unchanged one is kept.
-        if renewed.certificate != current.certificate || renewed.bundle.ders() != current.bundle.ders() {
-            self.store_credentials(renewed)?;
+        let is_renewed = self.credential.renew(&[address.to_owned()]).await?;
+        anyhow::ensure!(is_renewed, "{address} did not issue a certificate");
+        if let Some((copy, original)) = &self.copied_key {
+            let owner = std::fs::metadata(original)?;
+            let next = original.with_extension("next");
+            let _ = std::fs::remove_file(&next); // left over from an interrupted process
+            write_private(&next, &Zeroizing::new(std::fs::read(copy)?))?;
+            chown(&next, Some(owner.uid()), Some(owner.gid()))?;
+            std::fs::rename(&next, original)?;
         }
-        Ok(())
-    }
-
-    /// Stores credentials for this process and for the CLI, which uses the same file.
-    fn store_credentials(&self, credentials: Credentials) -> anyhow::Result<()> {
-        let credentials = Arc::new(credentials);
-        if let Some(path) = &self.file {
-            let mut file = KeyFile::load(path)?;
-            file.credentials = credentials.clone();
-            file.save(path)?;
-            if let Some(original) = &self.original {
-                let owner = std::fs::metadata(original)?;
-                let next = original.with_extension("next");
-                let _ = std::fs::remove_file(&next); // left over from an interrupted process
-                write_private(&next, &Zeroizing::new(std::fs::read(path)?))?;
-                chown(&next, Some(owner.uid()), Some(owner.gid()))?;
-                std::fs::rename(&next, original)?;
-            }
-        }
-        self.identity.replace(credentials)?;
         Ok(())
     }
 }
@@ -181,8 +146,8 @@ pub struct ManagerClients {
     user: UserCredentials,
     endpoints: Vec<String>,
     controls: Vec<Control>,
-    /// The version of the user's identity when the connections were created.
-    version: u64,
+    /// The generation of the user's credential when the connections were created.
+    generation: u64,
 }
 
 impl ManagerClients {
@@ -191,11 +156,11 @@ impl ManagerClients {
     /// # Errors
     /// Fails if an address is invalid.
     pub fn new(user: UserCredentials, endpoints: Vec<String>) -> anyhow::Result<Self> {
-        let version = user.version();
+        let generation = user.credential.generation();
         let controls = endpoints.iter().map(|at| user.control(at));
         Ok(Self {
             controls: controls.collect::<anyhow::Result<_>>()?,
-            version,
+            generation,
             user,
             endpoints,
         })
@@ -221,7 +186,7 @@ impl ManagerClients {
     /// # Errors
     /// Fails if an address is invalid.
     pub fn control(&mut self, at: usize) -> anyhow::Result<Control> {
-        if self.version != self.user.version() {
+        if self.generation != self.user.credential.generation() {
             *self = Self::new(self.user.clone(), self.endpoints.clone())?;
         }
         Ok(self.controls[at].clone())
@@ -266,7 +231,7 @@ pub async fn create(control: &mut Control, secret: CreateSecretRequest) -> Resul
     Ok(control.create_secret(secret).await?.into_inner())
 }
 
-/// Retries a request while the manager is unavailable, as the CLI does: on a busy machine an election can
+/// Retries a request while its chosen manager is unavailable: on a busy machine an election can
 /// happen at any time. Mutating requests carry a request id, so they are safe to retry.
 ///
 /// # Errors

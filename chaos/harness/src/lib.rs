@@ -192,8 +192,8 @@ impl TestCluster {
         let node = format!("--node-timeout={}ms", as_millis(self.config.timeouts.node));
         self.run_on_node(first, &["init", "--allow-fault-injection", &election, &node])
             .await?;
-        let key = self.path().join("config/bulkhead/contexts/default/key");
-        self.admin = Some(UserCredentials::load(&key)?);
+        let context = self.path().join("config/bulkhead/contexts/default");
+        self.admin = Some(UserCredentials::load(&context)?);
 
         let mut joins = Vec::new();
         for (role, machines) in [("manager", others), ("worker", &self.workers)] {

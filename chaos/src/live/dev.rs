@@ -40,7 +40,7 @@ pub(super) async fn open(directory: &Path, cli_binary: &Path) -> anyhow::Result<
     let managers = std::fs::read_to_string(directory.join("managers")).with_context(|| {
         format!("context '{context}' not found: `bulkhead context ls` lists the contexts")
     })?;
-    let admin = UserCredentials::load(&directory.join("key"))?;
+    let admin = UserCredentials::load(directory)?;
     let mut response = Err(anyhow::anyhow!("no manager of context '{context}' responded"));
     for address in managers.lines() {
         match nodes(&mut admin.control(address)?).await {

@@ -9,7 +9,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bulkhead_harness::client::{Control, ManagerClients, UserCredentials, new_id, new_user};
 use bulkhead_harness::{nodes, status};
-use bulkhead_identity::{Certificate, Credentials, Identity, PrivateKey, TrustBundle};
+use bulkhead_identity::user::UserLogin;
+use bulkhead_identity::{Certificate, Credentials, PrivateKey, TrustBundle};
 use bulkhead_platform::unix_socket;
 use bulkhead_proto::timeouts::{HeartbeatTimeouts, as_millis};
 use bulkhead_proto::wire::local_client::LocalClient;
@@ -216,12 +217,17 @@ async fn bootstrap_cluster(context: &SimAdminContext) -> anyhow::Result<(UserCre
 }
 
 fn admin_credentials(key: PrivateKey, enrollment: EnrollResponse) -> anyhow::Result<UserCredentials> {
-    Ok(UserCredentials::new(Identity::new(Credentials {
+    let credentials = Credentials {
         key,
         certificate: Certificate::from_der(&enrollment.certificate)?,
         chain: enrollment.chain,
         bundle: TrustBundle::from_ders(enrollment.roots)?,
-    })?))
+    };
+    UserCredentials::new(UserLogin {
+        credentials,
+        name: enrollment.name,
+        managers: enrollment.managers,
+    })
 }
 
 /// Creates an image, a secret, the objects that clients compete to update, and the services. The service that

@@ -149,15 +149,24 @@ impl ContextStore {
 
     /// Returns the context with this name, which need not exist.
     pub fn at(&self, name: &str) -> Context {
-        Context {
-            name: name.to_owned(),
-            directory: self.root.join("contexts").join(name),
-            _creation_lock: None,
-        }
+        Context::in_directory(&self.root.join("contexts").join(name))
     }
 }
 
 impl Context {
+    /// Returns the context in `directory`, which need not be in a [`ContextStore`].
+    pub fn in_directory(directory: &Path) -> Self {
+        Self {
+            name: directory
+                .file_name()
+                .unwrap_or_default()
+                .to_string_lossy()
+                .into_owned(),
+            directory: directory.to_owned(),
+            _creation_lock: None,
+        }
+    }
+
     /// Returns the path of the user's key file, which [`crate::key`] reads and writes.
     pub fn key_file(&self) -> PathBuf {
         self.directory.join("key")

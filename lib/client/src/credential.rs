@@ -44,6 +44,8 @@ pub struct ClientCredential {
     trust_root: Option<Bytes>,
     /// The managers' addresses, for a credential without a context.
     addresses: Mutex<Vec<String>>,
+    /// Serializes renewals, so that a late response cannot replace a newer one.
+    renewal_turn: tokio::sync::Mutex<()>,
     /// The warnings that have not been printed yet.
     warnings: Mutex<BTreeSet<String>>,
 }
@@ -90,6 +92,7 @@ impl ClientCredential {
             stored,
             context,
             trust_root: None,
+            renewal_turn: tokio::sync::Mutex::default(),
             warnings: Mutex::default(),
         })
     }
@@ -173,12 +176,23 @@ impl ClientCredential {
             // If this fails, the renewal below gets the root CAs.
             let _ = self.install(current.with_bundle(bundle));
         }
-        needs_renewal(&self.identity.current(), status, now)
+        self.needs_renewal(status)
+    }
+
+    /// Returns whether `status` shows that the certificate should be renewed.
+    pub fn needs_renewal(&self, status: &ClusterStatus) -> bool {
+        needs_renewal(&self.identity.current(), status, text::now_ms())
+    }
+
+    /// Returns a number that increases with each new certificate or trust bundle. Open connections keep the old ones.
+    pub fn generation(&self) -> u64 {
+        *self.identity.changed().borrow()
     }
 
     /// Requests a new certificate from the managers at `addresses`, and uses the first one that is issued.
     /// Returns `false` if no manager either issued a certificate or denied the request.
-    pub(crate) async fn renew(&self, addresses: &[String]) -> Result<bool, ClientError> {
+    pub async fn renew(&self, addresses: &[String]) -> Result<bool, ClientError> {
+        let _turn = self.renewal_turn.lock().await;
         let current = self.identity.current();
         let mut attempts = FuturesUnordered::new();
         for address in addresses {
@@ -214,6 +228,12 @@ impl ClientCredential {
 
     /// Uses renewed credentials for new connections, and stores them if possible.
     fn install(&self, credentials: Credentials) -> Result<(), ClientError> {
+        let current = self.identity.current();
+        if credentials.certificate == current.certificate
+            && credentials.bundle.ders() == current.bundle.ders()
+        {
+            return Ok(());
+        }
         let credentials = Arc::new(credentials);
         let replaced = self.identity.replace(credentials.clone());
         replaced.or_error(Code::WrongPeer, "certificate", "see the manager's log")?;

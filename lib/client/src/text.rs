@@ -1,6 +1,6 @@
 //! Formats wire values for human-readable and JSON output.
 
-use bulkhead_platform::environment::{Entropy, SystemEntropy};
+use bulkhead_platform::environment::{Clock as _, Entropy, SystemClock, SystemEntropy};
 pub use bulkhead_proto::describe::{bytes, id, relative_time, role, rough_duration};
 use bulkhead_proto::ids::ID_BYTES;
 use bulkhead_proto::selector::SHORT_ID_CHARS;
@@ -36,7 +36,7 @@ pub fn date(ms: i64) -> String {
 
 /// Returns the current Unix time in milliseconds.
 pub fn now_ms() -> i64 {
-    jiff::Timestamp::now().as_millisecond()
+    SystemClock::start().now_ms()
 }
 
 /// Joins the non-empty parts with a separator.
