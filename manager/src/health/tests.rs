@@ -15,6 +15,7 @@ use bulkhead_raft::state::{create, replace};
 use prost::Message as _;
 
 use super::*;
+use crate::ca::rotation::NewRootCa;
 use crate::testing::{cluster_of, commit_at, ring};
 
 const SECOND_MS: i64 = 1_000;
@@ -195,13 +196,19 @@ impl Observation {
     fn run(&mut self, service: &str, duration_ms: i64, state: TaskState) -> &mut Self {
         self.task(service, 1, Running).wait(duration_ms);
         let newest = id(&format!("{service}.1.{}", self.attempts(service, 1)));
-        self.edit(&newest, |task: &mut Task| {
-            task.set_desired(DesiredState::Shutdown);
-            task.status = Some(TaskStatus {
+        let report = wire::TaskObserved {
+            task_id: newest.clone(),
+            node_id: id("w1"),
+            status: Some(TaskStatus {
                 state: state.into(),
                 exit_code: Some((state == Failed).into()),
                 ..Default::default()
-            });
+            }),
+        };
+        let change = wire::change::Change::TaskObserved(report).into();
+        commit_at(&mut self.state, self.now_ms, vec![change]);
+        self.edit(&newest, |task: &mut Task| {
+            task.set_desired(DesiredState::Shutdown)
         })
     }
 
@@ -494,7 +501,10 @@ fn troubled_clusters() -> [Observation; 2] {
     let mut first = Observation::healthy();
     first.has_quorum = false;
     first
-        .edit_cluster(|cluster| cluster.recovery_key = None)
+        .edit_cluster(|cluster| {
+            let root = NewRootCa::generate(cluster, START_MS).expect("random");
+            (cluster.root_certificate, cluster.recovery_key) = (root.root().to_vec(), None);
+        })
         .wait(100 * 365 * DAY_MS);
 
     let mut cluster = Observation::healthy();
@@ -548,8 +558,14 @@ fn add_troubled_nodes(cluster: &mut Observation) {
     };
     cluster.add(node("w3", Role::Worker, NodeStatus::Down));
     cluster.add(node("w4", Role::Worker, NodeStatus::NotReady));
+    cluster.add(JoinToken {
+        id: id("token of w2"),
+        companion_id: id("w2"),
+        ..Default::default()
+    });
     cluster.add(Node {
         name: "w2".into(),
+        join_token_id: id("token of w2"),
         companion_id: id("w2"),
         ..node("manager of w2", Role::Manager, NodeStatus::Ready)
     });
