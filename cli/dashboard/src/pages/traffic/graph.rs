@@ -218,7 +218,7 @@ fn vertex(cx: &PageContext<'_>, name: &str, (x, y): Point) -> Markup {
             let (tone, state) = health.state();
             (
                 tone,
-                format!("{state} · {} of {}", health.running(), health.desired()),
+                format!("{} · {} of {}", printable(state), health.running(), health.desired()),
             )
         }
         None if name.is_empty() => (Tone::Neutral, "published ports".to_owned()),
