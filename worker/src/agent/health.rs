@@ -15,6 +15,10 @@ use std::time::Duration;
 /// each failure, up to the health check's start interval.
 const INITIAL_RETRY_DELAY: Duration = Duration::from_millis(50);
 
+/// Time after a task's start from which its failed checks are reported. Most tasks fail their first checks, and each report
+/// is a write to the Raft log.
+const REPORT_DELAY: Duration = Duration::from_secs(1);
+
 /// The test that a health check performs.
 #[derive(Debug, Clone, PartialEq)]
 pub enum HealthProbe {
@@ -146,6 +150,18 @@ impl TaskHealthState {
     pub fn log_text(&self) -> Option<String> {
         let HealthCheckFailure { summary, output } = &self.last_failure;
         (!output.is_empty()).then(|| format!("(health check failed: {summary}) {output}\n"))
+    }
+
+    /// Returns the message for the status of a task that is still alive: why its latest check has failed, or an empty
+    /// string. It does not count the failures, so that it stays the same from one check to the next.
+    pub fn status_message(&self, up_for: Duration) -> String {
+        let summary = &self.last_failure.summary;
+        match (self.failures, self.passed) {
+            (0, _) => String::new(),
+            (_, true) => format!("its health check is failing: {summary}"),
+            (_, false) if up_for < REPORT_DELAY => String::new(),
+            (_, false) => format!("its health check has not passed yet: {summary}"),
+        }
     }
 
     /// Returns the reason why the task is unhealthy, if it is. That is the case after `retries` consecutive

@@ -226,6 +226,14 @@ fn plan_launched_task(
                 plan.events
                     .push((task, TaskLifecycleEvent::Running { pid: status.pid }));
             }
+            let message = health.status_message(uptime);
+            if agent_state
+                .observed
+                .get(&task)
+                .is_some_and(|observed| observed.message != message)
+            {
+                plan.events.push((task, TaskLifecycleEvent::Checked { message }));
+            }
             match (check, &given_up) {
                 (_, Some(_)) => plan.actions.push(AgentAction::Stop(status.task.clone())),
                 (Some(_), None) if !stop => plan.actions.push(AgentAction::Check(task)),

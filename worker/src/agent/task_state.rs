@@ -22,6 +22,11 @@ pub enum TaskLifecycleEvent {
         /// The task's process ID on the host.
         pid: u32,
     },
+    /// The outcome of the task's health check has changed. The state stays the same.
+    Checked {
+        /// Why the check fails, or an empty string if it passes.
+        message: String,
+    },
     /// The launcher reports that the task has exited.
     Exited {
         /// The exit details.
@@ -59,7 +64,7 @@ pub(crate) fn assigned(now_ms: i64) -> Observed {
     }
 }
 
-/// Returns the state after `event`, or `None` if the event does not advance it. Only a restart
+/// Returns the state after `event`, or `None` if the event does not apply to `state`. Only a restart
 /// changes a terminal state.
 pub(crate) fn next_state(state: State, event: &TaskLifecycleEvent) -> Option<State> {
     let after = match event {
@@ -72,6 +77,9 @@ pub(crate) fn next_state(state: State, event: &TaskLifecycleEvent) -> Option<Sta
         // A task vanishes with its host, which is not a failure of the application.
         TaskLifecycleEvent::Canceled | TaskLifecycleEvent::Vanished => State::Shutdown,
         TaskLifecycleEvent::Unhealthy { .. } => State::Failed,
+        TaskLifecycleEvent::Checked { .. } => {
+            return matches!(state, State::Starting | State::Running).then_some(state);
+        }
         TaskLifecycleEvent::Restarting { .. } => {
             return (state >= State::Complete).then_some(State::Preparing);
         }
@@ -103,6 +111,10 @@ pub(crate) fn apply_event(before: &Observed, event: &TaskLifecycleEvent, now_ms:
     match event {
         TaskLifecycleEvent::Preparing | TaskLifecycleEvent::Ready | TaskLifecycleEvent::Starting => {}
         TaskLifecycleEvent::Running { pid } => status.pid = *pid,
+        TaskLifecycleEvent::Checked { message } => {
+            status.at = before.at; // it stays the time at which the state was entered
+            status.message.clone_from(message);
+        }
         TaskLifecycleEvent::Exited { exit, .. } => record_exit(&mut status, exit),
         TaskLifecycleEvent::Rejected { reason } => status.message.clone_from(reason),
         TaskLifecycleEvent::Unhealthy { reason } => {

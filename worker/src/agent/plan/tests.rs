@@ -371,6 +371,53 @@ fn task_is_running_only_after_its_health_check_passes_and_is_stopped_when_unheal
 }
 
 #[test]
+fn reason_for_a_failing_health_check_is_reported_once_while_the_task_is_alive() {
+    let mut assigned = wire_task(1, Wanted::Running);
+    assigned.spec.as_mut().expect("a spec").health = Some(bulkhead_proto::wire::HealthCheck {
+        tcp_port: 80,
+        ..Default::default()
+    });
+    let mut agent_state = AgentState::default().ready().with_observed(1, State::Starting);
+    let assignments = complete(1, vec![assigned]);
+    agent_state.assignments.apply(assignments).expect("assignments");
+    let epoch = agent_state.assignments.task(id(1)).expect("assigned").fence;
+    agent_state = agent_state.launched(1, epoch, TaskState::Running);
+    agent_state.launched[0].started_at_ms = 0;
+    for (now_ms, outcome, expected) in [
+        (100, Err("refused"), None),
+        (
+            1_000,
+            Err("refused"),
+            Some((State::Starting, "its health check has not passed yet: refused")),
+        ),
+        (2_000, Err("refused"), None),
+        (3_000, Ok(()), Some((State::Running, ""))),
+        (
+            4_000,
+            Err("status 500"),
+            Some((State::Running, "its health check is failing: status 500")),
+        ),
+        (5_000, Err("status 500"), None),
+        (6_000, Ok(()), Some((State::Running, ""))),
+    ] {
+        agent_state.now_ms = now_ms;
+        let health = agent_state.health.entry(id(1)).or_default();
+        health.record(outcome.map_err(|summary| summary.to_owned().into()));
+        let mut reported = None;
+        for (task, event) in agent_state.plan().events {
+            if let Some(status) =
+                crate::agent::task_state::apply_event(&agent_state.observed[&task], &event, now_ms)
+            {
+                agent_state.observed.insert(task, status.clone());
+                reported = Some(status);
+            }
+        }
+        let reported = reported.as_ref().map(|status| (status.state(), &*status.message));
+        assert_eq!(reported, expected, "at {now_ms} ms");
+    }
+}
+
+#[test]
 fn exited_task_is_restarted_after_its_delay_only_while_no_manager_is_reachable() {
     let agent_state = AgentState::with(&[(1, Wanted::Running)]).ready();
     let mut agent_state = agent_state
