@@ -4,7 +4,7 @@ use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::{RoleBinding, UserRole};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
-use serde_json::json;
+use serde::Serialize;
 
 use crate::app::CliInvocation;
 use crate::args::parsers;
@@ -35,6 +35,15 @@ fn permission() -> impl TypedValueParser<Value = Permission> {
         .try_map(|name| Permission::from_name(&name).ok_or("unknown permission"))
 }
 
+/// The result of `user can-i`.
+#[derive(Serialize)]
+struct PermissionCheck<'a> {
+    allowed: bool,
+    user: &'a str,
+    permission: &'a str,
+    stack: Option<&'a str>,
+}
+
 pub(crate) async fn can_i(args: CanIArgs, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     let CanIArgs { permission, stack } = args;
     let access = app.connect()?.access().await?;
@@ -42,7 +51,12 @@ pub(crate) async fn can_i(args: CanIArgs, app: &mut CliInvocation<'_>) -> Result
     let allowed = access.allows(permission, scope);
     app.show(
         || format!("{}\n", answer(&access, permission, scope)),
-        || json!({ "allowed": allowed, "user": access.name(), "permission": permission.name(), "stack": stack }),
+        || PermissionCheck {
+            allowed,
+            user: access.name(),
+            permission: permission.name(),
+            stack: stack.as_deref(),
+        },
     )?;
     if allowed {
         return Ok(Exit::Done);

@@ -4,7 +4,8 @@ use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{LocalStatus, Phase};
 use clap::Args;
 use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
-use serde_json::json;
+use serde::Serialize;
+use serde_json::Value;
 
 use crate::app::CliInvocation;
 use crate::client::daemon::{local_status, phase_name};
@@ -20,18 +21,35 @@ pub(crate) struct HealthArgs {
     user: Option<u32>,
 }
 
+/// The result of `health`.
+#[derive(Serialize)]
+struct DaemonHealth<'a> {
+    phase: &'a str,
+    role: &'a str,
+    ready: bool,
+    leader: bool,
+    detail: &'a str,
+    name: &'a str,
+    node_id: String,
+    cluster_id: String,
+    certificate_not_after: Value,
+}
+
 pub(crate) async fn run(options: HealthArgs, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     options.user.map_or(Ok(()), become_user)?;
     let status = local_status(&app.connect_daemon()?).await?;
     app.show(
         || format!("{}\n", printable(&verdict(&status))),
-        || {
-            json!({
-                "phase": phase_name(&status), "role": text::role(status.role()), "ready": status.ready,
-                "leader": status.leader, "detail": status.detail, "name": status.name,
-                "node_id": text::id(&status.node_id), "cluster_id": text::id(&status.cluster_id),
-                "certificate_not_after": text::time(status.certificate_not_after),
-            })
+        || DaemonHealth {
+            phase: phase_name(&status),
+            role: text::role(status.role()),
+            ready: status.ready,
+            leader: status.leader,
+            detail: &status.detail,
+            name: &status.name,
+            node_id: text::id(&status.node_id),
+            cluster_id: text::id(&status.cluster_id),
+            certificate_not_after: text::time(status.certificate_not_after),
         },
     )?;
     if status.ready {

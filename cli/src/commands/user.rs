@@ -14,6 +14,7 @@ use bulkhead_proto::wire::{
 };
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args, Subcommand};
+use serde::Serialize;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
@@ -174,18 +175,29 @@ fn bindings(roles: &[UserRole], stacks: &[String]) -> Vec<RoleBinding> {
     roles.iter().flat_map(of_role).collect()
 }
 
+/// The result of `user create` and `user token`: a user, and its login token.
+#[derive(Serialize)]
+struct IssuedLoginToken<'a> {
+    id: String,
+    name: &'a str,
+    expires_at: Value,
+    token: &'a str,
+    token_expires_at: Value,
+}
+
 fn show_token(app: &mut CliInvocation<'_>, response: LoginTokenResponse) -> Result<(), CliError> {
     let (token, user) = (
         Zeroizing::new(response.login_token),
         response.user.unwrap_or_default(),
     );
-    let json = || {
-        json!({
-            "id": text::id(&user.id), "name": user.name, "expires_at": text::time(user.expires_at),
-            "token": token.as_str(), "token_expires_at": text::time(response.expires_at),
-        })
+    let result = IssuedLoginToken {
+        id: text::id(&user.id),
+        name: &user.name,
+        expires_at: text::time(user.expires_at),
+        token: &token,
+        token_expires_at: text::time(response.expires_at),
     };
-    app.show(|| format!("{}\n", token.as_str()), json)?;
+    app.show(|| format!("{}\n", token.as_str()), || result)?;
     if !app.global.quiet {
         app.info(&format!(
             "this token lets {} log in once, until {}; it is shown only once\nrun this on the user's machine:\n  \

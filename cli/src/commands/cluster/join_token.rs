@@ -12,6 +12,7 @@ use bulkhead_proto::wire::{
     self, CreateJoinTokenRequest, CreateJoinTokenResponse, Label, ListItem, RevokeAllJoinTokensRequest, Role,
 };
 use clap::{Args, Subcommand};
+use serde::Serialize;
 use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
@@ -199,21 +200,40 @@ pub(crate) async fn issue_for(
     Ok(Zeroizing::new(std::mem::take(&mut response.join_token)))
 }
 
+/// The result of `cluster join-token create`.
+#[derive(Serialize)]
+struct IssuedJoinToken<'a> {
+    id: String,
+    token: &'a str,
+    role: &'a str,
+    expires_at: Value,
+    uses: u32,
+    managers: Vec<&'a str>,
+    for_node: Option<&'a str>,
+    approve: bool,
+}
+
 pub(crate) async fn create(
     options: CreateJoinTokenArgs,
     app: &mut CliInvocation<'_>,
 ) -> Result<(), CliError> {
     let mut response = issue(&mut app.connect()?, &options).await?;
     let join_token: JoinToken = Zeroizing::new(std::mem::take(&mut response.join_token));
-    let managers: Vec<&str> = response.managers.iter().map(|m| m.address.as_str()).collect();
-    let json = || {
-        json!({
-            "id": text::id(&response.id), "token": join_token.as_str(), "role": text::role(options.role),
-            "expires_at": text::time(response.expires_at), "uses": options.uses, "managers": managers,
-            "for_node": options.for_node, "approve": options.approve,
-        })
+    let result = IssuedJoinToken {
+        id: text::id(&response.id),
+        token: &join_token,
+        role: text::role(options.role),
+        expires_at: text::time(response.expires_at),
+        uses: options.uses,
+        managers: response
+            .managers
+            .iter()
+            .map(|manager| &*manager.address)
+            .collect(),
+        for_node: options.for_node.as_deref(),
+        approve: options.approve,
     };
-    app.show(|| format!("{}\n", join_token.as_str()), json)?;
+    app.show(|| format!("{}\n", join_token.as_str()), || result)?;
     if let Some(name) = options
         .for_node
         .as_ref()

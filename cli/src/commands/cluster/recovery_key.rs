@@ -10,7 +10,7 @@ use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_proto::wire::SetRecoveryKeyRequest;
 use clap::Subcommand;
 use serde::Serialize;
-use serde_json::json;
+use serde_json::Value;
 use zeroize::Zeroizing;
 
 use super::NO_ENTROPY_HINT;
@@ -113,6 +113,13 @@ async fn create(path: &Path, replace: bool, app: &mut CliInvocation<'_>) -> Resu
     )
 }
 
+/// The result of `backup key show`.
+#[derive(Serialize)]
+struct ActiveRecoveryKey<'a> {
+    fingerprint: &'a str,
+    since: Value,
+}
+
 async fn show(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let Some(key) = app.connect()?.status().await?.recovery_key else {
         let reason = "the cluster has no recovery key, so backups cannot be created";
@@ -123,7 +130,10 @@ async fn show(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let fingerprint = recovery_key::fingerprint(&key.public);
     app.show(
         || format!("{fingerprint}, active since {}\n", text::from_now(key.since)),
-        || json!({ "fingerprint": fingerprint, "since": text::time(key.since) }),
+        || ActiveRecoveryKey {
+            fingerprint: &fingerprint,
+            since: text::time(key.since),
+        },
     )
 }
 

@@ -2,7 +2,7 @@
 
 use bulkhead_proto::wire::{IssuedAccess, IssuedKind, RemoveUserRequest, User};
 use clap::Args;
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use super::lockout;
 use crate::app::CliInvocation;
@@ -23,6 +23,13 @@ pub(crate) struct RemoveUserArgs {
     /// Only list the users, credentials and tokens that these users created
     #[arg(long)]
     dry_run: bool,
+}
+
+/// One result of `user rm`.
+#[derive(Serialize)]
+struct RemovedUser<'a> {
+    name: &'a str,
+    issued: Vec<IssuedEntry<'a>>,
 }
 
 pub(super) async fn run(app: &mut CliInvocation<'_>, args: RemoveUserArgs) -> Result<(), CliError> {
@@ -72,8 +79,10 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, args: RemoveUserArgs) -> Re
         if args.dry_run || app.global.yes {
             warn_of_lockout(app, &issued, revoke_issued);
         }
-        let json =
-            || json!({ "name": user.name, "issued": Value::from_iter(issued.iter().map(issued_json)) });
+        let result = RemovedUser {
+            name: &user.name,
+            issued: issued.iter().map(IssuedEntry::of).collect(),
+        };
         let human = || {
             if args.dry_run {
                 format_issued(&issued, true)
@@ -83,9 +92,9 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, args: RemoveUserArgs) -> Re
         };
         // Since release 0.1.0, the result for one user is an object.
         if args.users.len() == 1 {
-            app.show(human, json)?;
+            app.show(human, || result)?;
         } else {
-            app.show_item(human, json)?;
+            app.show_item(human, || result)?;
         }
         if !args.dry_run && !issued.is_empty() {
             app.print_stderr(&format!("{subject} issued:\n{}", format_issued(&issued, false)));
@@ -128,8 +137,24 @@ fn revocation_hint(access: &IssuedAccess) -> String {
     format!("revoke it with 'bulkhead {command}'")
 }
 
-fn issued_json(access: &IssuedAccess) -> Value {
-    json!({ "kind": kind_name(access.kind()), "id": id(access), "name": access.name, "revoked": access.revoked })
+/// A user, credential, token or node that a removed user has created.
+#[derive(Serialize)]
+struct IssuedEntry<'a> {
+    kind: &'static str,
+    id: String,
+    name: &'a str,
+    revoked: bool,
+}
+
+impl<'a> IssuedEntry<'a> {
+    fn of(access: &'a IssuedAccess) -> Self {
+        Self {
+            kind: kind_name(access.kind()),
+            id: id(access),
+            name: &access.name,
+            revoked: access.revoked,
+        }
+    }
 }
 
 fn id(access: &IssuedAccess) -> String {
