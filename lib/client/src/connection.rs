@@ -43,7 +43,7 @@ use crate::text;
 /// Timeout of a status probe. A manager that does not respond in time is skipped. Connecting and probing
 /// take three round trips, and a lost packet adds a second.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time after which the CLI also tries the next manager in parallel, so that an unresponsive manager delays a
+/// Time after which the client also tries the next manager in parallel, so that an unresponsive manager delays a
 /// command only briefly.
 const NEXT_PROBE_DELAY: Duration = Duration::from_millis(250);
 /// Timeout of one attempt of an ordinary request.
@@ -59,9 +59,9 @@ const RETRY_BACKOFF: BackoffPolicy = BackoffPolicy {
     max: Duration::from_millis(800),
 };
 /// Minimum time that must remain before the deadline for a retry to start. If the deadline interrupts a
-/// request, the CLI cannot know whether the request was applied.
+/// request, the client cannot know whether the request was applied.
 const MIN_ATTEMPT_TIME: Duration = Duration::from_secs(1);
-/// The time for which the CLI retries after a manager has denied its credential. The manager may not have
+/// The time for which the client retries after a manager has denied its credential. The manager may not have
 /// applied a login that has just succeeded.
 const DENIAL_RETRY_TIME: Duration = Duration::from_millis(500);
 /// Timeout for renewing a certificate, so that an unresponsive manager does not use up the timeout of the
@@ -120,7 +120,7 @@ pub enum RequestSideEffect {
     Read,
     /// An idempotent request that changes the cluster. It may have been applied even if no response arrived.
     Change,
-    /// A request that makes a change and is not idempotent. The CLI does not retry it if an earlier attempt
+    /// A request that makes a change and is not idempotent. The client does not retry it if an earlier attempt
     /// may have reached the server.
     Once,
 }
@@ -144,7 +144,7 @@ pub struct ApiConnection {
     is_chosen_current: bool,
     /// Index of the endpoint to try first the next time that a manager must be selected.
     next: usize,
-    /// The user's credential. `None` if the CLI is connected to a local Unix socket instead.
+    /// The user's credential. `None` if the client is connected to a local Unix socket instead.
     credential: Option<Arc<ClientCredential>>,
 }
 

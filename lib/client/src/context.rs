@@ -15,7 +15,7 @@ use crate::error::{ClientError, Code, ResultExt as _};
 
 /// The name of a new context if none is specified.
 pub const DEFAULT: &str = "default";
-/// Maximum number of manager addresses in a CLI context. A cluster has far fewer managers.
+/// Maximum number of manager addresses in a context. A cluster has far fewer managers.
 const MAX_ADDRESSES: usize = 64;
 /// A symbolic link to the list of addresses of another context.
 const SHARED_MANAGERS_LINK: &str = "shared-managers";
@@ -30,13 +30,13 @@ pub fn name(text: &str) -> Result<String, String> {
     Err("expected at most 63 letters, digits, '.', '_' and '-', starting with a letter or digit".into())
 }
 
-/// The directory that holds all CLI contexts. A context stores the credentials and addresses for one cluster.
+/// The directory that holds all contexts. A context stores the credentials and addresses for one cluster.
 #[derive(Debug, Clone)]
 pub struct ContextStore {
     root: PathBuf,
 }
 
-/// A CLI context: a named directory with the user's key and the managers' addresses for one cluster.
+/// A context: a named directory with the user's key and the managers' addresses for one cluster.
 #[derive(Debug, Clone)]
 pub struct Context {
     /// The context's name.
@@ -203,7 +203,7 @@ impl Context {
     }
 }
 
-/// Returns the list of manager addresses to save in the CLI context. The manager that responded comes first,
+/// Returns the list of manager addresses to save in the context. The manager that responded comes first,
 /// followed by the other managers. Returns `None` if the list equals `saved`.
 pub fn reorder(saved: &[String], responder: usize, members: &[String]) -> Option<Vec<String>> {
     let mut list = vec![saved.get(responder)?.clone()];

@@ -37,7 +37,7 @@ pub struct ClientCredential {
     stored: KeyFile,
     /// The user's current certificate, and the trusted root CAs.
     identity: Identity,
-    /// The CLI context that stores the credential, or `None` if the credential came from an environment
+    /// The context that stores the credential, or `None` if the credential came from an environment
     /// variable.
     context: Option<Context>,
     /// The pinned TUF root, if the credential came from `BULKHEAD_CREDENTIAL` and contains one.
@@ -46,7 +46,7 @@ pub struct ClientCredential {
     addresses: Mutex<Vec<String>>,
     /// Serializes renewals, so that a late response cannot replace a newer one.
     renewal_turn: tokio::sync::Mutex<()>,
-    /// The warnings that have not been printed yet.
+    /// The warnings that have not been taken yet.
     warnings: Mutex<BTreeSet<String>>,
 }
 
@@ -79,7 +79,7 @@ impl ClientCredential {
         })
     }
 
-    /// Creates a credential that exists only in memory and is not stored in a CLI context.
+    /// Creates a credential that exists only in memory and is not stored in a context.
     pub fn in_memory(file: KeyFile) -> Result<Self, ClientError> {
         Self::new(file, None)
     }
@@ -230,6 +230,7 @@ impl ClientCredential {
     fn install(&self, credentials: Credentials) -> Result<(), ClientError> {
         let current = self.identity.current();
         if credentials.certificate == current.certificate
+            && credentials.chain == current.chain
             && credentials.bundle.ders() == current.bundle.ders()
         {
             return Ok(());
@@ -255,7 +256,7 @@ impl ClientCredential {
         Ok(())
     }
 
-    /// Records a warning, which is printed when the command ends.
+    /// Records a warning for [`Self::take_warnings`].
     pub fn warn(&self, warning: String) {
         self.warnings
             .lock()
@@ -263,7 +264,7 @@ impl ClientCredential {
             .insert(warning);
     }
 
-    /// Returns the warnings that have not been printed yet.
+    /// Returns the new warnings about the credential, such as its expiry. A program should show them when it ends.
     pub fn take_warnings(&self) -> BTreeSet<String> {
         std::mem::take(&mut *self.warnings.lock().expect("no holder of the lock panics"))
     }

@@ -22,7 +22,7 @@ pub fn credential() -> Option<OsString> {
     std::env::var_os(CREDENTIAL_VARIABLE)
 }
 
-/// Returns the environment variables that a stack file can read: those that are valid UTF-8 and not the CLI's secrets.
+/// Returns the environment variables that a stack file can read: those that are valid UTF-8 and not the client's secrets.
 pub fn variables() -> Vec<(String, String)> {
     let text =
         |(name, value): (OsString, OsString)| Some((name.into_string().ok()?, value.into_string().ok()?));

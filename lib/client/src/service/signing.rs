@@ -1,7 +1,7 @@
 //! Signs what a command is about to run: its images at the trust level `images`, and also its service definitions at the
 //! level `services`.
 //!
-//! The CLI builds each definition itself. A digest that it cannot compute comes from a manager, and the review says so.
+//! The client builds each definition itself. A digest that it cannot compute comes from a manager, and the review says so.
 
 #[cfg(test)]
 mod tests;
@@ -27,7 +27,7 @@ use crate::{Client, Frontend};
 
 const REPORTED_BY_MANAGERS: &str = "as reported by the managers";
 
-/// The digests of a service's image, uploaded files and configs that the CLI knows without trusting a
+/// The digests of a service's image, uploaded files and configs that the client knows without trusting a
 /// manager.
 #[derive(Debug, Clone, Default)]
 pub struct LocallyComputedDigests {
@@ -194,7 +194,7 @@ impl ServiceDefinitionSigner {
 }
 
 /// Returns the newest spec of the service that a manager has returned for `selector`. Fails if it is another service,
-/// to which the CLI would otherwise apply the user's change, and then sign it.
+/// to which the client would otherwise apply the user's change, and then sign it.
 pub fn selected_spec(selector: &str, service: &Service) -> Result<ServiceSpec, ClientError> {
     let spec = newest(service);
     if ObjectSelector::parse(selector).matches(&service.id, Some(&spec.name)) {
@@ -291,7 +291,7 @@ pub async fn sign_running_services(
     Ok(definitions)
 }
 
-/// Looks up the image of `spec`, and sets its ID and digest in the spec. Also returns whether the CLI could
+/// Looks up the image of `spec`, and sets its ID and digest in the spec. Also returns whether the client could
 /// verify the digest without trusting a manager.
 async fn pin_image(
     connection: &mut ApiConnection,

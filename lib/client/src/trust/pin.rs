@@ -28,7 +28,7 @@ pub struct PinnedTrustMetadata {
 
 impl PinnedTrustMetadata {
     /// Reads the TUF metadata that this machine has verified for a cluster. It is empty if the machine has
-    /// never verified any. All CLI contexts of the cluster share it.
+    /// never verified any. All contexts of the cluster share it.
     pub fn load(config: &Path, cluster_id: &str) -> Result<Self, ClientError> {
         let directory = config.join("trust").join(cluster_id);
         let mut files = BTreeMap::new();

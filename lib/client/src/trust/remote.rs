@@ -202,7 +202,7 @@ impl RemoteTufRepository {
         files
     }
 
-    /// Returns the public signing key of the managers, as they report it. The CLI cannot verify this key.
+    /// Returns the public signing key of the managers, as they report it. The client cannot verify this key.
     pub fn manager_key(&self) -> Result<PublicKey, ClientError> {
         Ok(PublicKey::from_ed25519(&self.manager_key)?)
     }
