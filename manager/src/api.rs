@@ -1,5 +1,4 @@
-//! The gRPC services for users and other managers, with request validation.
+//! The gRPC services for users and other managers.
 
 pub(crate) mod control;
 pub(crate) mod peer;
-pub mod validate;

@@ -8,8 +8,8 @@ use bulkhead_proto::object::rollback_target;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::{
-    Cluster, Kind, Node, NodeKey, NodeStatus, PublishMode, PublishedPort, RestartCondition, Service,
-    ServiceSpec, Task, TaskState, Volume,
+    Cluster, Kind, Node, NodeKey, NodeStatus, PublishedPort, RestartCondition, Service, ServiceSpec, Task,
+    TaskState, Volume,
 };
 use bulkhead_proto::{NodeId, Role, limits};
 use bulkhead_raft::state::{ObjectKey, State, current_spec};
@@ -71,24 +71,6 @@ fn runs_to_completion(spec: &ServiceSpec) -> bool {
 /// Returns the volumes on a node.
 pub fn volumes_of(state: &State, node: NodeId) -> impl Iterator<Item = &Volume> {
     state.users(ObjectKey::new(Kind::Node, *node.as_bytes()))
-}
-
-/// Returns the first port of `spec` that another service publishes on the same nodes, with that service.
-/// Ports in `own_ports`, which the service already publishes, are not checked.
-pub fn find_port_conflict<'a>(
-    others: impl Iterator<Item = &'a ServiceSpec>,
-    spec: &ServiceSpec,
-    own_ports: &[PublishedPort],
-) -> Option<(&'a ServiceSpec, HostPort)> {
-    let new = spec.ports.iter().filter(|port| !own_ports.contains(port));
-    let both = others.flat_map(|other| other.ports.iter().map(move |taken| (other, taken)));
-    let mut both = both.flat_map(|(other, taken)| new.clone().map(move |port| (other, taken, port)));
-    both.find_map(|(other, taken, port)| {
-        let both_host_mode = [port, taken]
-            .iter()
-            .all(|published| published.mode() == PublishMode::Host);
-        (port.on_host() == taken.on_host() && !both_host_mode).then(|| (other, port.on_host()))
-    })
 }
 
 /// Returns the first published port of `spec` that another stack already uses. A stack keeps a port for as

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
-use crate::wire::{PortRange, PublishMode, PublishedPort};
+use crate::wire::{PortRange, PublishMode, PublishedPort, ServiceSpec};
 
 /// A port with its protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -116,6 +116,24 @@ pub fn format_url_host(host: IpAddr) -> String {
         IpAddr::V4(host) => host.to_string(),
         IpAddr::V6(host) => format!("[{host}]"),
     }
+}
+
+/// Returns the first port of `spec` that another service publishes on the same nodes, with that service.
+/// Ports in `own_ports`, which the service already publishes, are not checked.
+pub fn find_port_conflict<'a>(
+    others: impl Iterator<Item = &'a ServiceSpec>,
+    spec: &ServiceSpec,
+    own_ports: &[PublishedPort],
+) -> Option<(&'a ServiceSpec, HostPort)> {
+    let new = spec.ports.iter().filter(|port| !own_ports.contains(port));
+    let both = others.flat_map(|other| other.ports.iter().map(move |taken| (other, taken)));
+    let mut both = both.flat_map(|(other, taken)| new.clone().map(move |port| (other, taken, port)));
+    both.find_map(|(other, taken, port)| {
+        let both_host_mode = [port, taken]
+            .iter()
+            .all(|published| published.mode() == PublishMode::Host);
+        (port.on_host() == taken.on_host() && !both_host_mode).then(|| (other, port.on_host()))
+    })
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@
 //! The replacement of a task on a down node is also created earlier; see the module `outage`.
 
 mod cleanup;
-pub(crate) mod cron;
+mod cron;
 mod desired_slots;
 mod dirty_slots;
 mod drain;

@@ -1,6 +1,7 @@
 //! The conditions of jobs: services that run on a schedule, or whose completion another service waits for.
 
 use bulkhead_platform::environment::millis;
+use bulkhead_proto::cron::CronSchedule;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::Severity::Warning;
 use bulkhead_proto::wire::{Overlap, Schedule, Task, TaskState};
@@ -8,7 +9,6 @@ use bulkhead_proto::wire::{Overlap, Schedule, Task, TaskState};
 use super::replica::{CrashLoop, Replica};
 use super::services::{ObservedService, is_unschedulable};
 use super::{Condition, ConditionCode as Code, HOUR_MS, MINUTE_MS, created_at, updated_at};
-use crate::controllers::orchestrator::cron;
 
 /// Time after a scheduled time within which the leader should have started the run, even during an election.
 const START_GRACE_MS: i64 = MINUTE_MS;
@@ -57,9 +57,9 @@ fn late_run(job: &ObservedService<'_>, schedule: &Schedule) -> Option<Condition>
         None if job.spec.replicas == 0 => return None,
         None => updated_at(job.service),
     };
-    let times = cron::parse(&schedule.cron).ok()?;
-    let due_at = cron::next(&times, started_at.max(schedule.since))?;
-    let overdue_at = cron::next(&times, due_at)?.min(due_at + MAX_DELAY_MS);
+    let times = CronSchedule::parse(&schedule.cron).ok()?;
+    let due_at = times.next(started_at.max(schedule.since))?;
+    let overdue_at = times.next(due_at)?.min(due_at + MAX_DELAY_MS);
     if !job.observed.has_lasted(overdue_at, START_GRACE_MS) {
         return None;
     }

@@ -14,10 +14,10 @@ use bulkhead_identity::{
 use bulkhead_launcher::unpack::extract::extract;
 use bulkhead_launcher_protocol::log_file;
 use bulkhead_layer::{DigestComputationMode, LayerCompression, LayerError, LayerLimits, LayerReader};
-use bulkhead_manager::api::validate;
 use bulkhead_manager::ca::admission::AdmissionRequest;
 use bulkhead_manager::workers::reports::check;
 use bulkhead_platform::environment::SystemEntropy;
+use bulkhead_proto::spec::validate;
 use bulkhead_proto::wire::{self, BackupHeader};
 use bulkhead_proto::{ClusterId, NodeId, Role};
 use bulkhead_raft::state::State;

@@ -1,11 +1,10 @@
 //! Validation of the fields that many requests share, and the errors for invalid fields.
 
 use bulkhead_proto::selector::{self, NameError};
+use bulkhead_proto::spec::validate::{self, FieldError};
 use bulkhead_proto::wire::{Label, ServiceSpec};
 use bulkhead_proto::{Code, limits};
 use tonic::Status;
-
-use crate::api::validate::{self, FieldError};
 
 /// Returns the error for a field with an invalid value.
 pub(crate) fn invalid(field: &str, why: &str) -> Status {

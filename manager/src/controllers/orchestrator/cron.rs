@@ -1,11 +1,9 @@
-//! The schedules of services that run at set times. A schedule is written as in crontab(5), followed by a
-//! time zone: `0 3 * * * Europe/Berlin`.
+//! The runs of services that run at set times.
 //!
-//! Past runs are derived from the tasks, so a new leader needs no extra state and no run starts twice. On
-//! daylight saving changes, a skipped time has no run, and a repeated time has one run.
+//! Past runs are derived from the tasks, so a new leader needs no extra state and no run starts twice.
 
+use bulkhead_proto::cron::CronSchedule;
 use bulkhead_proto::wire::{self, Overlap, Schedule};
-use cronexpr::{Crontab, FallbackTimezoneOption, MakeTimestamp, ParseOptions};
 
 use super::task;
 
@@ -16,45 +14,9 @@ const START_WINDOW_MS: i64 = 60_000;
 /// hour, a day, a month, and four years (for February 29).
 const WINDOWS_MS: [i64; 5] = [60_000, 3_600_000, 86_400_000, 32 * 86_400_000, 1_462 * 86_400_000];
 
-/// A parsed cron expression. When clocks are set back, an hourly schedule runs again in the repeated hour.
-/// Other schedules do not run twice.
-#[derive(Debug)]
-pub(crate) struct CronSchedule {
-    crontab: Crontab,
-    is_hourly: bool,
-}
-
-/// Parses a cron expression. The time zone defaults to UTC.
-pub(crate) fn parse(text: &str) -> Result<CronSchedule, String> {
-    let mut options = ParseOptions::default();
-    options.fallback_timezone_option = FallbackTimezoneOption::UTC;
-    let crontab = cronexpr::parse_crontab_with(text, options).map_err(|error| error.to_string())?;
-    let hour = text.split_whitespace().nth(1);
-    Ok(CronSchedule {
-        crontab,
-        is_hourly: hour.is_some_and(|hour| hour.starts_with('*')),
-    })
-}
-
-/// Returns the first scheduled time after `after_ms`, in Unix milliseconds.
-pub(crate) fn next(cron_schedule: &CronSchedule, after_ms: i64) -> Option<i64> {
-    let after = MakeTimestamp::from_millisecond(after_ms).ok()?;
-    let found = cron_schedule.crontab.find_next(after).ok()?;
-    let at_ms = found.timestamp().as_millisecond();
-    let wall_time = found.time_zone().to_ambiguous_zoned(found.datetime());
-    let is_repeated_time = wall_time
-        .earlier()
-        .is_ok_and(|first| first.timestamp() < found.timestamp());
-    if is_repeated_time && !cron_schedule.is_hourly {
-        next(cron_schedule, at_ms)
-    } else {
-        Some(at_ms)
-    }
-}
-
 /// Returns the latest scheduled time at or before `now_ms`.
 fn latest(cron_schedule: &CronSchedule, now_ms: i64) -> Option<i64> {
-    let in_window = |after| next(cron_schedule, after).filter(|at| *at <= now_ms);
+    let in_window = |after| cron_schedule.next(after).filter(|at| *at <= now_ms);
     let window = WINDOWS_MS
         .iter()
         .find(|window| in_window(now_ms - *window).is_some())?;
@@ -86,7 +48,7 @@ pub(super) struct DueCronRuns {
 
 impl DueCronRuns {
     pub(super) fn of(schedule: &Schedule, service: &wire::Service, now_ms: i64) -> Self {
-        let cron_schedule = parse(&schedule.cron).ok(); // validated when the spec was accepted
+        let cron_schedule = CronSchedule::parse(&schedule.cron).ok(); // validated when the spec was accepted
         let in_time = |at: &i64| {
             let deadline = i64::try_from(schedule.deadline_ms).unwrap_or(i64::MAX);
             deadline == 0 || now_ms - at <= deadline
@@ -100,7 +62,7 @@ impl DueCronRuns {
             manual_run: requested_run(service),
             overlap: schedule.overlap(),
             now_ms,
-            next_at: cron_schedule.and_then(|cron_schedule| next(&cron_schedule, now_ms)),
+            next_at: cron_schedule.and_then(|cron_schedule| cron_schedule.next(now_ms)),
         }
     }
 
@@ -207,8 +169,8 @@ mod tests {
                 "2026-10-25T01:30:00Z",
             ),
         ] {
-            let cron_schedule = parse(cron).expect(cron);
-            let actual = (latest(&cron_schedule, at(now)), next(&cron_schedule, at(now)));
+            let cron_schedule = CronSchedule::parse(cron).expect(cron);
+            let actual = (latest(&cron_schedule, at(now)), cron_schedule.next(at(now)));
             assert_eq!(
                 actual,
                 (Some(at(latest_at)), Some(at(next_at))),
@@ -216,9 +178,9 @@ mod tests {
             );
         }
         assert!(
-            parse("0 3 * *").is_err()
-                && parse("61 3 * * *").is_err()
-                && parse("0 3 * * * Mars/Base").is_err()
+            CronSchedule::parse("0 3 * *").is_err()
+                && CronSchedule::parse("61 3 * * *").is_err()
+                && CronSchedule::parse("0 3 * * * Mars/Base").is_err()
         );
     }
 

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::limits;
 use bulkhead_proto::object::{self, current_spec, with_task_template};
+use bulkhead_proto::port::find_port_conflict;
 use bulkhead_proto::wire::{self, DesiredState, TaskState, UpdateState};
 use bulkhead_raft::state::State;
 
@@ -18,7 +19,7 @@ use super::update::{UpdateDecision, UpdateProgress};
 use super::{drain, outage, revision, service_removal, task, update};
 use crate::controllers::scheduler::SchedulerCache;
 use crate::plan::{AtomicChangeSet, ControllerPlan};
-use crate::queries::{find_foreign_port, find_port_conflict};
+use crate::queries::find_foreign_port;
 use crate::stack_limits;
 
 /// The tasks of a service, grouped by slot (replica position). Each slot's tasks are ordered oldest first.

@@ -2,6 +2,7 @@
 //! allowed it, why and until when.
 
 use bulkhead_proto::grant::{HostAccess, command, covers, covers_egress, missing};
+use bulkhead_proto::spec::validate::is_host_path;
 use bulkhead_proto::text::is_printable;
 use bulkhead_proto::wire::{CreateGrantRequest, Grant, Node, Service, ServiceSpec};
 use bulkhead_proto::{Code, limits};
@@ -11,7 +12,6 @@ use tonic::Status;
 use crate::api::control::change::PlannedTransaction;
 use crate::api::control::check;
 use crate::api::control::object::{current_spec, find_if_named};
-use crate::api::validate::is_host_path;
 
 /// Returns the id that the client chose for a new host access grant.
 pub(crate) fn id(request: &CreateGrantRequest) -> &[u8] {

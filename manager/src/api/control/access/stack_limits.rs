@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bulkhead_proto::constraint::{NodeAttribute, PlacementConstraint};
 use bulkhead_proto::permission::{Permission, UserAccess};
+use bulkhead_proto::spec::validate::PRIORITY_RANGE;
 use bulkhead_proto::wire::change::Change as Step;
 use bulkhead_proto::wire::precondition::Precondition as Condition;
 use bulkhead_proto::wire::{
@@ -17,7 +18,6 @@ use crate::api::control::change::{PlannedTransaction, conflict_error};
 use crate::api::control::check;
 use crate::api::control::object::{StateObject as _, current_spec};
 use crate::api::control::workloads::stacks::{MAX_PROBLEMS, derived_id, to_problem};
-use crate::api::validate::PRIORITY_RANGE;
 use crate::stack_limits::{self, DeployPermissionScope, SpecChanges, StackLimitViolation, desired_spec};
 use crate::status_error::about;
 

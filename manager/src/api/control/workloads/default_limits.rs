@@ -4,11 +4,11 @@
 //! apply, and all tasks of one spec get the same limits.
 
 use bulkhead_proto::object::task_template;
+use bulkhead_proto::spec::validate::{MAX_PIDS, MEMORY_BYTES};
 use bulkhead_proto::wire::{Cluster, ClusterSettings, Resources, ServiceSpec, UpdateClusterRequest};
 use tonic::Status;
 
 use crate::api::control::check;
-use crate::api::validate::{MAX_PIDS, MEMORY_BYTES};
 
 /// Copies the default resource limits for tasks from a request into the cluster's settings.
 pub(crate) fn update(cluster: &mut Cluster, request: &UpdateClusterRequest) -> Result<(), Status> {

@@ -4,6 +4,8 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
+use bulkhead_proto::cron::CronSchedule;
+use bulkhead_proto::port::find_port_conflict;
 use bulkhead_proto::port::format_url_host;
 use bulkhead_proto::wire::{
     Availability, Config, CreateServiceRequest, Image, ListItem, Network, Node, PublishedPort, Registry,
@@ -19,9 +21,8 @@ use crate::api::control::access::grants;
 use crate::api::control::change::{PlannedTransaction, conflict_error, new_id};
 use crate::api::control::check;
 use crate::api::control::object::{StateObject, current_spec, find, label};
-use crate::controllers::orchestrator::cron;
 use crate::controllers::orchestrator::revision::{self, ServiceRevisionError};
-use crate::queries::{completed_replicas, find_port_conflict, is_on_down_node};
+use crate::queries::{completed_replicas, is_on_down_node};
 use crate::status_error::failed_precondition;
 
 /// Computes the state changes that create a service.
@@ -344,8 +345,8 @@ pub(crate) fn summarize(state: &State, service: &Service, now_ms: i64) -> ListIt
 
 /// Returns the next run time of a scheduled service.
 fn next_run(spec: &ServiceSpec, now_ms: i64) -> Option<i64> {
-    let times = cron::parse(&spec.schedule.as_ref()?.cron).ok()?;
-    cron::next(&times, now_ms)
+    let times = CronSchedule::parse(&spec.schedule.as_ref()?.cron).ok()?;
+    times.next(now_ms)
 }
 
 /// Returns the host part of the address of a worker's published ports.

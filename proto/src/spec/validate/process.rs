@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use bulkhead_proto::limits;
-use bulkhead_proto::text::{is_printable, variable_name};
-use bulkhead_proto::wire::{self, ServiceSpec};
-
 use super::{FieldValidator, MAX_LIST_ENTRIES, TMPFS_BYTES, is_word, quoted};
+use crate::limits;
+use crate::text::{is_printable, variable_name};
+use crate::wire::{self, ServiceSpec};
 
 impl FieldValidator {
     pub(super) fn check_image(&mut self, name: &str) {
@@ -18,7 +17,7 @@ impl FieldValidator {
     }
 
     pub(super) fn check_platform(&mut self, name: &str) {
-        if !name.is_empty() && bulkhead_proto::platform::parse(name).as_deref() != Ok(name) {
+        if !name.is_empty() && crate::platform::parse(name).as_deref() != Ok(name) {
             let problem = format!("{} is not a valid platform", quoted(name));
             self.add("platform", problem, "use linux/amd64 or linux/arm64");
         }

@@ -1,12 +1,11 @@
-use bulkhead_proto::egress::EgressDestination;
-use bulkhead_proto::limits;
-use bulkhead_proto::wire::{
+use super::lifecycle::DAY_MS;
+use super::*;
+use crate::egress::EgressDestination;
+use crate::limits;
+use crate::wire::{
     Constraint, Label, PublishedPort, Resources, RestartPolicy, SecretReference, ServiceSpec, TmpfsMount,
     UpdatePolicy,
 };
-
-use super::lifecycle::DAY_MS;
-use super::*;
 
 fn valid_spec() -> ServiceSpec {
     ServiceSpec {

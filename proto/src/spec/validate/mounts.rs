@@ -2,15 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use bulkhead_proto::grant::{is_device, is_valid_device_target};
-use bulkhead_proto::wire::{self, ServiceSpec};
-use bulkhead_proto::{limits, selector};
-
 use super::{
     CLEAN_PATH_HINT, FieldValidator, MAX_LIST_ENTRIES, TMPFS_BYTES, is_clean_path, is_host_path, is_word,
     quoted,
 };
-use crate::controllers::scheduler::SLOT_PLACEHOLDER;
+use crate::grant::{is_device, is_valid_device_target};
+use crate::mount::SLOT_PLACEHOLDER;
+use crate::wire::{self, ServiceSpec};
+use crate::{limits, selector};
 
 const MAX_TMPFS_MOUNTS: usize = 16;
 /// Mount points that the sandbox reserves in every task.

@@ -2,12 +2,11 @@
 
 use std::net::IpAddr;
 
-use bulkhead_proto::template::{self, TemplateValues};
-use bulkhead_proto::text::is_alphanumeric_or;
-use bulkhead_proto::wire::ServiceSpec;
-use bulkhead_proto::{NodeId, ServiceId, TaskId, dns, limits};
-
 use super::{FieldValidator, MAX_LIST_ENTRIES, quoted};
+use crate::template::{self, TemplateValues};
+use crate::text::is_alphanumeric_or;
+use crate::wire::ServiceSpec;
+use crate::{NodeId, ServiceId, TaskId, dns, limits};
 
 /// Maximum number of DNS servers in a service spec. The node queries all of them at once.
 const MAX_DNS_SERVERS: usize = 8;

@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use bulkhead_proto::egress::EgressDestination;
-use bulkhead_proto::text::printable;
-use bulkhead_proto::wire::{self, ServiceSpec};
-use bulkhead_proto::{limits, policy};
-
 use super::{FieldValidator, MAX_LIST_ENTRIES, quoted, with_field_paths};
+use crate::egress::EgressDestination;
+use crate::text::printable;
+use crate::wire::{self, ServiceSpec};
+use crate::{limits, policy};
 
 impl FieldValidator {
     pub(super) fn check_host_network(&mut self, spec: &ServiceSpec) {

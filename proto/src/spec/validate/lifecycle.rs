@@ -1,10 +1,9 @@
 //! Validates a service's restarts, updates, schedule and health check.
 
-use bulkhead_proto::limits;
-use bulkhead_proto::wire::{self, ServiceSpec};
-
 use super::{FieldValidator, MAX_PATH_BYTES, quoted};
-use crate::controllers::orchestrator::cron;
+use crate::cron::CronSchedule;
+use crate::limits;
+use crate::wire::{self, ServiceSpec};
 
 /// The shortest time between two health checks.
 const MIN_HEALTH_INTERVAL_MS: u64 = 100;
@@ -25,7 +24,7 @@ impl FieldValidator {
         self.check_update_policy("rollback", spec.rollback.unwrap_or_default());
         self.at_most("stop_grace", spec.stop_grace_ms, DAY_MS);
         if let Some(times) = &spec.schedule {
-            if let Err(why) = cron::parse(&times.cron) {
+            if let Err(why) = CronSchedule::parse(&times.cron) {
                 let hint = "use minute, hour, day, month, day of the week and a time zone, such as '0 3 * * * Europe/Berlin'";
                 self.add("schedule", format!("{}: {why}", quoted(&times.cron)), hint);
             }

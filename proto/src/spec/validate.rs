@@ -1,5 +1,5 @@
-//! Validates a user's request before it changes the state. All errors are reported together, each with
-//! its field and a suggested correction.
+//! Validates a service spec without the cluster's state, for the managers and for `stack validate`. All errors are
+//! reported together, each with its field and a suggested correction.
 //!
 //! Anything that the launcher would reject later is rejected here, while the user is still waiting for
 //! the result. Zero and empty values mean the default. Defaults are filled in when a task starts, so that a
@@ -16,22 +16,26 @@ mod process;
 use std::fmt;
 use std::ops::RangeInclusive;
 
-use bulkhead_proto::selector::{self, NameError};
-use bulkhead_proto::text::{is_alphanumeric_or, is_printable, printable};
-use bulkhead_proto::wire::{self, ServiceSpec};
-use bulkhead_proto::{label, limits};
 use prost::Message as _;
+
+use crate::selector::{self, NameError};
+use crate::text::{is_alphanumeric_or, is_printable, printable};
+use crate::wire::{self, ServiceSpec};
+use crate::{label, limits};
 
 /// Maximum number of errors in one response. Further errors are usually repetitions.
 const MAX_ERRORS: usize = 64;
 // The launcher has the same bounds.
 const TMPFS_BYTES: RangeInclusive<u64> = 4_096..=1 << 36;
-pub(super) const MEMORY_BYTES: RangeInclusive<u64> = 4 << 20..=1 << 48;
-pub(super) const MAX_PIDS: u32 = 100_000;
+/// The range of a memory limit or reservation.
+pub const MEMORY_BYTES: RangeInclusive<u64> = 4 << 20..=1 << 48;
+/// Maximum limit on a task's processes.
+pub const MAX_PIDS: u32 = 100_000;
 /// Maximum length of a list that has no limit of its own.
 const MAX_LIST_ENTRIES: usize = limits::MAX_SPEC_LIST_ENTRIES;
 const MAX_PATH_BYTES: usize = 4_096;
-pub(super) const PRIORITY_RANGE: RangeInclusive<i32> = -1_000..=1_000;
+/// The range of a service's priority.
+pub const PRIORITY_RANGE: RangeInclusive<i32> = -1_000..=1_000;
 const CLEAN_PATH_HINT: &str = "use an absolute path without '.', '..' or '//'";
 
 /// A validation error in one field of a request.
@@ -218,7 +222,7 @@ fn quoted(text: &str) -> String {
 }
 
 /// Returns whether `path` is a host path that can be granted. This includes `/`.
-pub(crate) fn is_host_path(path: &str) -> bool {
+pub fn is_host_path(path: &str) -> bool {
     path == "/" || is_clean_path(path)
 }
 

@@ -3,11 +3,10 @@
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-use bulkhead_proto::constraint::{NodeAttribute, PlacementConstraint};
-use bulkhead_proto::limits;
-use bulkhead_proto::wire::ServiceSpec;
-
 use super::{FieldValidator, MAX_LIST_ENTRIES, MAX_PIDS, MEMORY_BYTES, PRIORITY_RANGE, is_word, quoted};
+use crate::constraint::{NodeAttribute, PlacementConstraint};
+use crate::limits;
+use crate::wire::ServiceSpec;
 
 const CPU_MILLIS: RangeInclusive<u64> = 10..=10_000_000;
 

@@ -1,0 +1,3 @@
+//! The rules for service specs.
+
+pub mod validate;
