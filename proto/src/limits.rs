@@ -57,6 +57,8 @@ pub const MAX_TASK_KEYS: usize = 256;
 pub const MAX_UPSTREAM_ENDPOINTS: usize = 256;
 /// Maximum number of replicas of a service.
 pub const MAX_REPLICAS: u32 = 100_000;
+/// Maximum number of services in a stack. All of them must fit in one transaction.
+pub const MAX_STACK_SERVICES: usize = 256;
 /// Number of replicas up to which a stack's deployers can grow it, unless its limits give another number. Each replica is a
 /// task in the replicated state, even if no node can run it.
 pub const DEFAULT_STACK_REPLICAS: u64 = 1_000;

@@ -18,6 +18,7 @@ use std::ops::RangeInclusive;
 
 use prost::Message as _;
 
+use crate::port::find_port_conflict;
 use crate::selector::{self, NameError};
 use crate::text::{is_alphanumeric_or, is_printable, printable};
 use crate::wire::{self, ServiceSpec};
@@ -112,6 +113,38 @@ pub fn validate_spec(spec: &ServiceSpec) -> Result<(), Vec<FieldError>> {
         check.add("spec", problem, "move large data into the image or a secret");
     }
     if check.0.is_empty() { Ok(()) } else { Err(check.0) }
+}
+
+/// Validates the services of a stack, each by itself and against the others. Returns each error with the name of its
+/// service, or of the stack.
+pub fn validate_stack(services: &[ServiceSpec]) -> Vec<(&str, FieldError)> {
+    if let [first, ..] = services
+        && services.len() > limits::MAX_STACK_SERVICES
+    {
+        let mut check = FieldValidator::default();
+        check.check_len("services", services, limits::MAX_STACK_SERVICES);
+        return check
+            .0
+            .into_iter()
+            .map(|error| (first.stack.as_str(), error))
+            .collect();
+    }
+    let mut errors = Vec::new();
+    for (position, spec) in services.iter().enumerate() {
+        let mut check = FieldValidator(validate_spec(spec).err().unwrap_or_default());
+        if check.0.is_empty()
+            && let Some((other, port)) = find_port_conflict(services[..position].iter(), spec, &[])
+        {
+            let problem = format!("service {} already publishes port {port}", other.name);
+            check.add(
+                "ports",
+                problem,
+                "publish another port, or use mode=host in both services",
+            );
+        }
+        errors.extend(check.0.into_iter().map(|error| (spec.name.as_str(), error)));
+    }
+    errors
 }
 
 /// Collects validation errors.

@@ -241,3 +241,27 @@ fn deployer_stays_within_the_limits_of_its_stack_and_a_rejected_deployment_chang
         }
     });
 }
+
+#[test]
+fn stack_validate_applies_the_managers_rules_without_a_cluster() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::empty();
+    let validate = |limit: &str| {
+        let file = format!(
+            "name: shop
+services:
+  web:
+    image: web:1
+    deploy: {{resources: {{limits: {{memory: {limit}}}, reservations: {{memory: 64m}}}}}}
+"
+        );
+        std::fs::write(cluster.directory().join("shop.yml"), file).expect("written");
+        cluster.run("stack validate -c shop.yml")
+    };
+    validate("64m").success();
+    validate("32m")
+        .assert_error(2, "BH-E0002")
+        .assert_contains("shop_web: limit.memory: the limit 33554432 is below the reservation");
+}

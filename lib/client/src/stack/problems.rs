@@ -8,6 +8,7 @@ use bulkhead_compose::value::mount::SLOT;
 use bulkhead_compose::value::pull_policy::PullPolicy;
 use bulkhead_compose::{ResourceDefinition, StackFileFinding, render_warnings};
 use bulkhead_proto::object::StateObject;
+use bulkhead_proto::spec::validate::validate_stack;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{
     Config, DeployStackResponse, Secret, ServiceSpec, StackChange, StackProblem, Volume,
@@ -62,6 +63,14 @@ impl LoadedStack {
     pub fn validate(&self, frontend: &mut dyn Frontend) -> Result<(), ClientError> {
         let application = &self.application;
         let mut problems = self.service_problems();
+        // The specs of an invalid file are incomplete, and would repeat its findings.
+        if problems.is_empty() && application.errors.is_empty() {
+            let errors = validate_stack(&self.specs.services).into_iter();
+            problems.extend(errors.map(|(name, error)| {
+                let reason = format!("{}: {}", error.field, error.problem);
+                DeploymentProblem::new(Code::BadField, name, &reason, error.hint)
+            }));
+        }
         problems.iter().for_each(|problem| problem.report(frontend));
         problems.extend(self.finding_problems());
         self.conclude(frontend, &problems)?;

@@ -462,3 +462,31 @@ fn long_hostname_template_is_rejected_even_if_it_expands_to_a_short_name() {
     let template = format!("web{}", r#"{{env "UNSET"}}"#.repeat(100));
     check(|spec| spec.hostname = template, &["hostname"]);
 }
+
+#[test]
+fn stack_is_checked_for_invalid_services_shared_ports_and_its_size() {
+    let publishing = |name: &str, host| ServiceSpec {
+        name: name.into(),
+        ports: vec![PublishedPort {
+            host,
+            target: 80,
+            ..Default::default()
+        }],
+        ..valid_spec()
+    };
+    let errors = |services: &[ServiceSpec]| -> Vec<String> {
+        let errors = validate_stack(services).into_iter();
+        errors
+            .map(|(name, error)| format!("{name} {}", error.field))
+            .collect()
+    };
+    let services = [
+        publishing("a", 80),
+        publishing("b", 81),
+        publishing("c", 80),
+        publishing("d", 0),
+    ];
+    assert_eq!(errors(&services), ["c ports", "d ports[0].host"]);
+    let many = vec![valid_spec(); limits::MAX_STACK_SERVICES + 1];
+    assert_eq!((errors(&many).len(), errors(&many[1..]).len()), (1, 0));
+}

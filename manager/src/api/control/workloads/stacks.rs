@@ -8,6 +8,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bulkhead_proto::limits::MAX_STACK_SERVICES;
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::{
     Config, DeployStackRequest, DeployStackResponse, Kind, Meta, Secret, Service, ServiceSpec, StackChange,
@@ -32,8 +33,6 @@ use crate::keys::key_ring::KeyRing;
 use crate::ownership;
 use crate::status_error::failed_precondition;
 
-/// Maximum number of services in a stack. All of them must fit in one transaction.
-const MAX_STACK_SERVICES: usize = 256;
 /// Maximum number of problems that a dry run reports.
 pub(crate) const MAX_PROBLEMS: usize = 200;
 
