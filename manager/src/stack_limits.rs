@@ -14,7 +14,8 @@ use std::fmt;
 
 use bulkhead_proto::constraint::{self, PlacementConstraint, TaskSecretAccess};
 use bulkhead_proto::limits::DEFAULT_STACK_REPLICAS;
-use bulkhead_proto::object::{current_spec, task_template};
+use bulkhead_proto::object::current_spec;
+use bulkhead_proto::spec::task_template;
 use bulkhead_proto::wire::{Node, Sandbox, Service, ServiceSpec, Stack, StackLimits, StackUsage};
 use bulkhead_raft::state::State;
 

@@ -8,6 +8,7 @@
 
 use std::cmp::Ordering;
 
+use crate::spec::task_template;
 use crate::wire::{
     self, Change, Kind, Meta, Object, ObjectRef, Precondition, TaskState, VersionIs, change::Change as Step,
     object::Object as Any, precondition::Precondition as Condition,
@@ -500,41 +501,6 @@ impl wire::Service {
 /// Returns the service's current spec.
 pub fn current_spec(service: &wire::Service) -> Option<&wire::ServiceSpec> {
     service.versions.last()?.spec.as_ref()
-}
-
-/// Returns a service spec that combines two versions. Fields that can change without replacing tasks, such as
-/// the replica count, come from `newest`. All others come from `older`.
-pub fn with_task_template(newest: &wire::ServiceSpec, older: &wire::ServiceSpec) -> wire::ServiceSpec {
-    wire::ServiceSpec {
-        labels: newest.labels.clone(),
-        replicas: newest.replicas,
-        restart: newest.restart,
-        update: newest.update,
-        rollback: newest.rollback,
-        schedule: newest.schedule.clone(),
-        spread: newest.spread.clone(),
-        allow_from: newest.allow_from.clone(),
-        policy: newest.policy.clone(),
-        global: newest.global,
-        max_replicas_per_node: newest.max_replicas_per_node,
-        depends_on: newest.depends_on.clone(),
-        networks: newest.networks.clone(),
-        ..older.clone()
-    }
-}
-
-/// Returns the part of `spec` that defines a task.
-pub fn task_template(spec: &wire::ServiceSpec) -> wire::ServiceSpec {
-    // Only whether the task has a network namespace matters; network membership can change while it runs.
-    let network = spec.networks.first().map(|_| wire::NetworkMember::default());
-    let nothing = wire::ServiceSpec {
-        networks: network.into_iter().collect(),
-        ..Default::default()
-    };
-    wire::ServiceSpec {
-        definition: Vec::new(), // it only describes the other fields
-        ..with_task_template(&nothing, spec)
-    }
 }
 
 /// Returns the rollback target: the newest version with a different task template.

@@ -10,7 +10,7 @@ mod settings;
 mod spec;
 pub(crate) mod value;
 
-use bulkhead_proto::object::with_task_template;
+use bulkhead_proto::spec::with_task_template;
 use bulkhead_proto::wire::{Kind, ListItem, ListRequest, Service, ServiceSpec, ServiceVersion, UpdateState};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};

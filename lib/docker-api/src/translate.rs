@@ -5,6 +5,7 @@
 
 mod compose;
 
+use bulkhead_proto::spec::DockerSpec;
 use bulkhead_proto::wire::{PublishedPort, RestartPolicy, ServiceSpec};
 use serde_json::Value;
 
@@ -87,7 +88,7 @@ impl DockerServiceSpecTranslator<'_> {
             spec: after,
             warnings,
         } = self.translate(&requested)?;
-        let mut spec = apply_differences(current, &before, &after);
+        let mut spec = DockerSpec::of(&after).apply_changes(DockerSpec::of(&before), current.clone());
         preserve_native_settings(current, &mut spec);
         // To update a tag that has moved, a client sends the same name with a digest.
         let image = "/TaskTemplate/ContainerSpec/Image";
@@ -98,42 +99,6 @@ impl DockerServiceSpecTranslator<'_> {
             spec.image_digest.clear();
         }
         Ok(TranslatedServiceSpec { spec, warnings })
-    }
-}
-
-/// Applies the changes between the specs `before` and `after` to the spec `current`, and returns the result.
-/// Fields that are equal in `before` and `after` keep their value from `current`.
-fn apply_differences(current: &ServiceSpec, before: &ServiceSpec, after: &ServiceSpec) -> ServiceSpec {
-    // The struct expression has no `..`, so a new field fails to compile until it is in one of the two lists.
-    macro_rules! merge {
-        (updatable: [$($updatable:ident),* $(,)?], kept: [$($kept:ident),* $(,)?] $(,)?) => {
-            ServiceSpec {
-                $($updatable: if after.$updatable == before.$updatable {
-                    current.$updatable.to_owned()
-                } else {
-                    after.$updatable.to_owned()
-                },)*
-                $($kept: current.$kept.to_owned(),)*
-            }
-        };
-    }
-    merge! {
-        updatable: [
-            labels, replicas, global, command, arguments, environment, user, working_dir, init, read_only,
-            stop_signal, stop_grace_ms, health, ulimits, sysctls, shm_bytes, capabilities_added,
-            capabilities_dropped, volumes, tmpfs, bind_mounts, secrets, configs, ports, networks, host_network,
-            constraints, spread, max_replicas_per_node, reservation, limit, resources, restart, update, rollback,
-            force_update, hostname, extra_hosts, dns, dns_search, dns_options, groups,
-        ],
-        kept: [
-            // A service cannot be renamed or moved to another stack.
-            name, stack,
-            // The caller updates these three together.
-            image_name, image_id, image_digest,
-            // Docker's API cannot express these.
-            files_id, sandbox, upstreams, allow_from, egress, policy, workload_api, cluster_api, depends_on,
-            schedule, priority, pack, default_limit, platform, uploads, domainname, definition, allow_exec,
-        ],
     }
 }
 

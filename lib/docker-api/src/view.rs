@@ -6,7 +6,8 @@ use std::net::Ipv4Addr;
 
 use base64::Engine as _;
 use bulkhead_proto::ids::base32_lower;
-use bulkhead_proto::object::{StateObject, current_spec, task_template};
+use bulkhead_proto::object::{StateObject, current_spec};
+use bulkhead_proto::spec::task_template;
 use bulkhead_proto::wire::{
     self, Availability, ClusterStatus, DesiredState, Label, ListItem, TaskState, UpdateState,
     object::Object as StoredObject,

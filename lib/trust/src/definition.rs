@@ -10,6 +10,7 @@
 mod tests;
 
 use bulkhead_proto::mutants::{Bug, is_injected};
+use bulkhead_proto::spec::{first_signed_difference, with_unsigned_fields};
 use bulkhead_proto::wire::{self, ConfigReference, Sandbox, SecretReference, ServiceSpec};
 use bulkhead_proto::{Digest, limits};
 use prost::Message as _;
@@ -131,7 +132,8 @@ impl ServiceDefinition {
         if self.is_tightened_by(spec) {
             actual.sandbox = self.spec.sandbox;
         }
-        first_difference(&self.spec, &actual).map_or(Ok(()), |field| Err(DefinitionError::Differs { field }))
+        first_signed_difference(&self.spec, &actual)
+            .map_or(Ok(()), |field| Err(DefinitionError::Differs { field }))
     }
 
     /// Builds a service spec from the signed fields of this definition. Only the fields that may change
@@ -198,42 +200,6 @@ impl ServiceDefinition {
     pub fn path(&self) -> String {
         path::service_definition(&self.spec.stack, &self.spec.name, self.target().digest)
     }
-}
-
-/// Divides the fields of `ServiceSpec` into those that are signed and those that may change without a
-/// signature. Every field must be listed, so a new field causes a compile error until it is classified.
-macro_rules! fields {
-    (signed: [$($signed:ident),* $(,)?], unsigned: [$($unsigned:ident),* $(,)?] $(,)?) => {
-        fn with_unsigned_fields(signed: &ServiceSpec, unsigned: &ServiceSpec) -> ServiceSpec {
-            let ServiceSpec { $($signed,)* $($unsigned: _,)* } = signed.clone();
-            let ServiceSpec { $($unsigned,)* .. } = unsigned.clone();
-            ServiceSpec { $($signed,)* $($unsigned,)* }
-        }
-
-        fn first_difference(left: &ServiceSpec, right: &ServiceSpec) -> Option<&'static str> {
-            let differences = [$((stringify!($signed), left.$signed != right.$signed)),*];
-            differences.into_iter().find(|(_, differs)| *differs).map(|(field, _)| field)
-        }
-    };
-}
-
-fields! {
-    signed: [
-        name, stack, image_name, image_digest, platform, command, arguments, environment, user, groups, working_dir,
-        init, health, stop_signal, stop_grace_ms, secrets, configs, uploads, volumes, tmpfs, bind_mounts, shm_bytes,
-        sandbox, read_only, capabilities_added, capabilities_dropped, ulimits, sysctls, limit, allow_exec, hostname,
-        domainname, extra_hosts, dns, dns_search, dns_options, ports, upstreams, egress, host_network, workload_api,
-        cluster_api,
-    ],
-    unsigned: [
-        // How many tasks run, where and when. A manager can stop, move and rerun a signed service in any case.
-        replicas, global, max_replicas_per_node, constraints, spread, pack, priority, reservation, resources, restart,
-        update, rollback, force_update, depends_on, schedule, labels,
-        // Who may connect. A manager is the CA, so it can pose as any client in any case.
-        networks, allow_from, policy,
-        // The managers set these. The definition has the digests of the content that the ids refer to.
-        image_id, files_id, default_limit, definition,
-    ],
 }
 
 /// Returns the fields of `spec` that a signed service definition covers.

@@ -10,9 +10,10 @@ use std::net::{IpAddr, SocketAddr};
 
 use bulkhead_identity::x509::workload::SpiffeIdPath;
 use bulkhead_proto::policy::{InboundPolicy, PortAccess};
+use bulkhead_proto::spec::InboundSpec;
 use bulkhead_proto::wire::{
-    AccessPolicy, Kind, NetworkMember, Node, Service, ServiceAliases, ServiceEndpoints, ServiceSpec, Task,
-    TaskEndpoint, TaskKey, TaskState, UpstreamCheck, UpstreamServices,
+    Kind, Node, Service, ServiceAliases, ServiceEndpoints, ServiceSpec, Task, TaskEndpoint, TaskKey,
+    TaskState, UpstreamCheck, UpstreamServices,
 };
 use bulkhead_proto::{NodeId, TaskId, limits, policy};
 use bulkhead_raft::state::{ChangedObject, ObjectKey, State, StateObject as _, current_spec};
@@ -82,111 +83,17 @@ pub(crate) fn services_for_node(node_tasks: &NodeTasks<'_>) -> UpstreamServices 
     }
 }
 
-/// The fields of a service's spec that decide which clients may connect to the service, and by which names.
-#[derive(PartialEq)]
-struct InboundRules<'a> {
-    allow_from: &'a [String],
-    policy: Option<&'a AccessPolicy>,
-    networks: &'a [NetworkMember],
-    /// The replica count, host name and domain name, from which the DNS names of individual replicas are
-    /// derived.
-    slots: (u32, &'a str, &'a str),
-}
-
-impl<'a> InboundRules<'a> {
-    /// Extracts the settings that proxies need from a service spec. The code destructures every field of the
-    /// spec, so adding a field causes a compile error until the field is either used or explicitly ignored
-    /// here.
-    fn from_spec(spec: &'a ServiceSpec) -> Self {
-        let ServiceSpec {
-            allow_from,
-            policy,
-            networks,
-            replicas,
-            hostname,
-            domainname,
-            // These give the service's DNS names, and never change.
-            name: _,
-            stack: _,
-            // The proxy gets these from each task's own spec.
-            ports: _,
-            upstreams: _,
-            egress: _,
-            workload_api: _,
-            cluster_api: _,
-            // Only the managers use these, to schedule and update tasks.
-            global: _,
-            max_replicas_per_node: _,
-            constraints: _,
-            spread: _,
-            platform: _,
-            priority: _,
-            pack: _,
-            reservation: _,
-            resources: _,
-            restart: _,
-            update: _,
-            rollback: _,
-            depends_on: _,
-            schedule: _,
-            force_update: _,
-            // These describe the task itself and do not affect routing.
-            labels: _,
-            image_id: _,
-            image_name: _,
-            image_digest: _,
-            command: _,
-            arguments: _,
-            environment: _,
-            user: _,
-            tmpfs: _,
-            secrets: _,
-            limit: _,
-            default_limit: _,
-            stop_grace_ms: _,
-            sandbox: _,
-            read_only: _,
-            volumes: _,
-            health: _,
-            working_dir: _,
-            stop_signal: _,
-            init: _,
-            ulimits: _,
-            sysctls: _,
-            extra_hosts: _,
-            dns: _,
-            dns_search: _,
-            dns_options: _,
-            groups: _,
-            shm_bytes: _,
-            capabilities_added: _,
-            capabilities_dropped: _,
-            files_id: _,
-            uploads: _,
-            configs: _,
-            bind_mounts: _,
-            host_network: _,
-            // The worker checks these before it starts a task or a command.
-            definition: _,
-            allow_exec: _,
-        } = spec;
-        Self {
-            allow_from,
-            policy: policy.as_ref(),
-            networks,
-            slots: (*replicas, hostname, domainname),
-        }
-    }
-}
-
 /// Returns whether the service has any inbound rules: allowed clients, a policy or a network.
 fn has_inbound_rules(spec: &ServiceSpec) -> bool {
-    let InboundRules {
+    let InboundSpec {
         allow_from,
         policy,
         networks,
-        slots: _,
-    } = InboundRules::from_spec(spec);
+        // These only give the DNS names of individual replicas.
+        replicas: _,
+        hostname: _,
+        domainname: _,
+    } = InboundSpec::of(spec);
     !allow_from.is_empty() || policy.is_some() || !networks.is_empty()
 }
 
@@ -367,7 +274,7 @@ pub(crate) fn affected_services<'a>(state: &'a State, difference: &ChangedObject
     } else if let Some((old, new)) = difference.of::<Service>() {
         let [old, new] = [old, new].map(|service| service.and_then(current_spec));
         new_restart_policy = new.filter(|new| old.is_some_and(|old| old.restart != new.restart));
-        if old.map(InboundRules::from_spec) != new.map(InboundRules::from_spec) {
+        if old.map(InboundSpec::of) != new.map(InboundSpec::of) {
             upstreams.extend(old.into_iter().chain(new));
         }
     }
@@ -469,7 +376,7 @@ pub(crate) mod testing {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{Change, DesiredState};
+    use bulkhead_proto::wire::{Change, DesiredState, NetworkMember};
     use bulkhead_raft::state::{create, replace};
 
     use super::testing::{commit, node, service, task};

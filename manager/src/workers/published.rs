@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_proto::limits::MAX_UPSTREAM_ENDPOINTS;
+use bulkhead_proto::spec::PublishedSpec;
 use bulkhead_proto::wire::{
     Node, PublishMode, Published, PublishedPort, PublishedService, Service, ServiceSpec, Task, TaskEndpoint,
 };
@@ -58,101 +59,9 @@ impl PublishedPortsCache {
     }
 }
 
-/// The parts of a service's spec that the list of published ports depends on.
-#[derive(PartialEq)]
-struct PublishedPortsCacheKey<'a> {
-    name: &'a str,
-    ports: &'a [PublishedPort],
-    has_egress: bool,
-}
-
-impl<'a> PublishedPortsCacheKey<'a> {
-    /// Extracts the fields that the list of published ports needs from a service spec. The code destructures
-    /// every field of the spec, so adding a field causes a compile error until the field is either used or
-    /// explicitly ignored here.
-    fn from_spec(spec: &'a ServiceSpec) -> Self {
-        let ServiceSpec {
-            name,
-            ports,
-            egress,
-            // Only the nodes that run the service or its clients need these.
-            stack: _,
-            upstreams: _,
-            allow_from: _,
-            policy: _,
-            networks: _,
-            workload_api: _,
-            cluster_api: _,
-            // Only the managers use these, to schedule and update tasks.
-            replicas: _,
-            global: _,
-            max_replicas_per_node: _,
-            constraints: _,
-            spread: _,
-            platform: _,
-            priority: _,
-            pack: _,
-            reservation: _,
-            resources: _,
-            restart: _,
-            update: _,
-            rollback: _,
-            depends_on: _,
-            schedule: _,
-            force_update: _,
-            // These describe the task itself and do not affect routing.
-            labels: _,
-            image_id: _,
-            image_name: _,
-            image_digest: _,
-            command: _,
-            arguments: _,
-            environment: _,
-            user: _,
-            tmpfs: _,
-            secrets: _,
-            limit: _,
-            default_limit: _,
-            stop_grace_ms: _,
-            sandbox: _,
-            read_only: _,
-            volumes: _,
-            health: _,
-            working_dir: _,
-            stop_signal: _,
-            init: _,
-            ulimits: _,
-            sysctls: _,
-            hostname: _,
-            domainname: _,
-            extra_hosts: _,
-            dns: _,
-            dns_search: _,
-            dns_options: _,
-            groups: _,
-            shm_bytes: _,
-            capabilities_added: _,
-            capabilities_dropped: _,
-            files_id: _,
-            uploads: _,
-            configs: _,
-            bind_mounts: _,
-            host_network: _,
-            // The worker checks these before it starts a task or a command.
-            definition: _,
-            allow_exec: _,
-        } = spec;
-        Self {
-            name,
-            ports,
-            has_egress: !egress.is_empty(),
-        }
-    }
-}
-
 /// Returns the ports that a service publishes on every worker.
 fn ingress_ports(spec: &ServiceSpec) -> impl Iterator<Item = &PublishedPort> {
-    let ports = PublishedPortsCacheKey::from_spec(spec).ports.iter();
+    let ports = PublishedSpec::of(spec).ports.iter();
     ports.filter(|port| port.mode() == PublishMode::Unspecified)
 }
 
@@ -161,7 +70,7 @@ fn build_list(state: &State) -> Published {
     let services: Vec<&Service> = state.services().filter(publishes).collect();
     let share = (MAX_ENDPOINTS / services.len().max(1)).clamp(1, MAX_UPSTREAM_ENDPOINTS);
     let mut specs = state.services().filter_map(current_spec);
-    let has_egress = specs.any(|spec| PublishedPortsCacheKey::from_spec(spec).has_egress);
+    let has_egress = specs.any(|spec| !PublishedSpec::of(spec).egress.is_empty());
     let nodes: BTreeSet<IpAddr> = if has_egress {
         state.nodes().filter_map(host_address).collect()
     } else {
@@ -218,7 +127,7 @@ fn affects_list(state: &State, difference: &ChangedObject<'_>) -> bool {
         old.map(at) != new.map(at)
     } else if let Some((old, new)) = difference.of::<Service>() {
         let [old, new] = [old, new].map(|service| service.and_then(current_spec));
-        old.map(PublishedPortsCacheKey::from_spec) != new.map(PublishedPortsCacheKey::from_spec)
+        old.map(PublishedSpec::of) != new.map(PublishedSpec::of)
     } else {
         task_changed(state, difference, Task::is_serving).is_some_and(is_published)
     }

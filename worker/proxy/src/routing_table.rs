@@ -12,6 +12,7 @@ use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::policy::{self, InboundPolicy, PortAccess};
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::slot::ReplicaSlotKey;
+use bulkhead_proto::spec::RoutingSpec;
 use bulkhead_proto::wire::{
     HostPortGrant, PortCertificate, ProxyConfig, ProxyTask, PublishMode, ServiceAliases, ServiceEndpoints,
     ServiceSpec, SlotNames, TaskEndpoint, Upstream, UpstreamServices,
@@ -174,9 +175,7 @@ pub struct TaskRoutes {
 impl TaskRoutes {
     /// Builds the routes for a task of `service`. Malformed egress rules are skipped, so they allow nothing.
     pub fn new(service: &str, spec: &ServiceSpec, services: &Services) -> Self {
-        // The pattern names every field, so a new field fails to compile until it is either used or listed
-        // here. The worker sends only the fields that `TaskAssignment::proxy_spec` selects.
-        let ServiceSpec {
+        let RoutingSpec {
             ports,
             upstreams,
             egress,
@@ -184,71 +183,7 @@ impl TaskRoutes {
             cluster_api,
             // `dns::external_servers` reads this.
             dns: _,
-            // The managers resolve these and send the result in `UpstreamServices`.
-            name: _,
-            stack: _,
-            allow_from: _,
-            policy: _,
-            networks: _,
-            // The TLS certificates among these arrive separately.
-            secrets: _,
-            // Only the managers use these, to schedule and update tasks.
-            replicas: _,
-            global: _,
-            max_replicas_per_node: _,
-            constraints: _,
-            spread: _,
-            platform: _,
-            priority: _,
-            pack: _,
-            reservation: _,
-            resources: _,
-            restart: _,
-            update: _,
-            rollback: _,
-            depends_on: _,
-            schedule: _,
-            force_update: _,
-            // These describe the task itself and do not affect routing.
-            labels: _,
-            image_id: _,
-            image_name: _,
-            image_digest: _,
-            command: _,
-            arguments: _,
-            environment: _,
-            user: _,
-            tmpfs: _,
-            limit: _,
-            default_limit: _,
-            stop_grace_ms: _,
-            sandbox: _,
-            read_only: _,
-            volumes: _,
-            health: _,
-            working_dir: _,
-            stop_signal: _,
-            init: _,
-            ulimits: _,
-            sysctls: _,
-            hostname: _,
-            domainname: _,
-            extra_hosts: _,
-            dns_search: _,
-            dns_options: _,
-            groups: _,
-            shm_bytes: _,
-            capabilities_added: _,
-            capabilities_dropped: _,
-            files_id: _,
-            uploads: _,
-            configs: _,
-            bind_mounts: _,
-            host_network: _,
-            // The worker checks these before it starts a task or a command.
-            definition: _,
-            allow_exec: _,
-        } = spec;
+        } = RoutingSpec::of(spec);
         let mut all_upstreams = upstreams.clone();
         all_upstreams.extend(network_upstreams(service, services));
         let egress: Vec<EgressDestination> = egress.iter().filter_map(|rule| rule.try_into().ok()).collect();

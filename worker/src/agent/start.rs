@@ -8,6 +8,7 @@ use bulkhead_launcher_protocol::message::{
     TaskResourceLimits, TaskSpec, TaskVolumeMount, Tmpfs, Ulimit, WORKLOAD_API_PATH,
 };
 use bulkhead_proto::mount::{normalize_path, unmounted_image_volumes};
+use bulkhead_proto::spec::SandboxSpec;
 use bulkhead_proto::template::TemplateValues;
 use bulkhead_proto::{limits, wire};
 use bulkhead_proxy::{DISCOVERY_API, DNS_SERVER, Services, TaskRoutes, task_address};
@@ -26,8 +27,8 @@ pub fn task_spec(
     services: &Services,
 ) -> Result<TaskSpec, String> {
     let spec = &assignment.spec;
-    // The pattern names every field, so a new field fails to compile until it is either used or listed here.
-    let wire::ServiceSpec {
+    // The pattern names every field, so a new sandbox setting fails to compile until it is used or listed here.
+    let SandboxSpec {
         user,
         read_only,
         working_dir,
@@ -51,55 +52,9 @@ pub fn task_spec(
         init: _,
         ulimits: _,
         sysctls: _,
-        hostname: _,
-        domainname: _,
-        extra_hosts: _,
-        dns: _,
-        dns_search: _,
-        dns_options: _,
         groups: _,
         shm_bytes: _,
-        ports: _,
-        upstreams: _,
-        egress: _,
-        networks: _,
-        workload_api: _,
-        cluster_api: _,
-        // The assignment has these in validated form.
-        name: _,
-        image_id: _,
-        files_id: _,
-        secrets: _,
-        configs: _,
-        // The health checker and the proxy enforce these.
-        health: _,
-        allow_from: _,
-        policy: _,
-        // These are for scheduling, restarting and updating tasks.
-        replicas: _,
-        global: _,
-        max_replicas_per_node: _,
-        constraints: _,
-        spread: _,
-        platform: _,
-        priority: _,
-        pack: _,
-        resources: _,
-        restart: _,
-        update: _,
-        rollback: _,
-        depends_on: _,
-        schedule: _,
-        force_update: _,
-        // These do not affect the sandbox.
-        labels: _,
-        image_name: _,
-        image_digest: _,
-        stack: _,
-        // The worker checks these before it starts a task or a command.
-        definition: _,
-        allow_exec: _,
-    } = spec;
+    } = SandboxSpec::of(spec);
     let user = or_default(user.clone(), image.config.user.clone());
     let sandbox = match spec.sandbox() {
         wire::Sandbox::Restricted => SandboxMode::Restricted,

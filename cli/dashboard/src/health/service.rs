@@ -1,6 +1,7 @@
 //! Counts the replicas of a service by their state, and names the state of the service.
 
-use bulkhead_proto::object::{current_spec, task_template};
+use bulkhead_proto::object::current_spec;
+use bulkhead_proto::spec::task_template;
 use bulkhead_proto::wire::{Condition, DesiredState, Service, ServiceSpec, Task, TaskState, UpdateState};
 
 use super::tone_of;

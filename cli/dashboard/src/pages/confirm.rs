@@ -2,7 +2,8 @@
 //!
 //! They do not check permissions. The managers decide, and record a denial in the audit log.
 
-use bulkhead_proto::object::{StateObject as _, current_spec, rollback_target, with_task_template};
+use bulkhead_proto::object::{StateObject as _, current_spec, rollback_target};
+use bulkhead_proto::spec::with_task_template;
 use bulkhead_proto::wire::{JoinToken, Node, PendingJoin, Service, ServiceSpec, UpdateState};
 use bulkhead_proto::{describe, limits};
 use data_encoding::HEXLOWER;

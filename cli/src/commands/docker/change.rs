@@ -14,7 +14,8 @@ use bulkhead_docker_api::{
     path_segments, url_decode,
 };
 use bulkhead_proto::limits;
-use bulkhead_proto::object::{StateObject as _, rollback_target, with_task_template};
+use bulkhead_proto::object::{StateObject as _, rollback_target};
+use bulkhead_proto::spec::with_task_template;
 use bulkhead_proto::wire::{
     Config, CreateConfigRequest, CreateVolumeRequest, DeployStackRequest, Kind, Network, Node, RemoveRequest,
     Secret, Service, ServiceSpec, UpdateNodeRequest, UpdateServiceRequest, Volume,

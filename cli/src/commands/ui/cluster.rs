@@ -1,6 +1,6 @@
 //! Connects the dashboard to the cluster, and performs its actions with the code of the corresponding commands.
 
-use bulkhead_proto::object::with_task_template;
+use bulkhead_proto::spec::with_task_template;
 use bulkhead_proto::wire::{Availability, NodeChange, ServiceSpec};
 use bulkhead_web::{Action, Cluster, Problem};
 

@@ -1,8 +1,9 @@
 //! Converts a service spec to Docker's format.
 //!
-//! Every protobuf message is destructured without `..`. A new field therefore fails to compile until it is
+//! Every protobuf message and the view `DockerSpec` are destructured without `..`. A new field therefore fails to compile until it is
 //! either converted or listed as one that Docker's API does not show.
 
+use bulkhead_proto::spec::DockerSpec;
 use bulkhead_proto::{constraint, wire};
 
 use super::{NANOS_PER_MILLI, generic_resources, id, labels};
@@ -17,16 +18,14 @@ use crate::response::{
 const DEFAULT_FILE_MODE: u32 = 0o444;
 
 pub(super) fn service_spec(spec: &wire::ServiceSpec) -> ServiceSpec {
-    let wire::ServiceSpec {
-        name,
-        stack,
+    let (name, stack, image_name) = (&spec.name, &spec.stack, &spec.image_name);
+    let DockerSpec {
         labels: service_labels,
         replicas,
         global,
         update,
         rollback,
         ports,
-        image_name,
         command,
         arguments,
         environment,
@@ -53,7 +52,6 @@ pub(super) fn service_spec(spec: &wire::ServiceSpec) -> ServiceSpec {
         capabilities_added,
         capabilities_dropped,
         limit,
-        default_limit: _,
         reservation,
         resources,
         restart,
@@ -62,31 +60,10 @@ pub(super) fn service_spec(spec: &wire::ServiceSpec) -> ServiceSpec {
         max_replicas_per_node,
         networks,
         force_update,
-        // The managers resolve these from the image names.
-        image_id: _,
-        image_digest: _,
-        files_id: _,
-        uploads: _,
-        // Docker has similar settings, but these are not reported.
-        platform: _,
+        // A client can set these, but they are not reported.
         shm_bytes: _,
-        domainname: _,
         host_network: _,
-        // Docker has no equivalent.
-        sandbox: _,
-        upstreams: _,
-        allow_from: _,
-        egress: _,
-        policy: _,
-        workload_api: _,
-        cluster_api: _,
-        depends_on: _,
-        schedule: _,
-        priority: _,
-        pack: _,
-        definition: _,
-        allow_exec: _,
-    } = spec;
+    } = DockerSpec::of(spec);
     let mounts = volumes
         .iter()
         .map(volume_mount)

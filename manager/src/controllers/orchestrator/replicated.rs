@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::limits;
-use bulkhead_proto::object::{self, current_spec, with_task_template};
+use bulkhead_proto::object::{self, current_spec};
 use bulkhead_proto::port::find_port_conflict;
+use bulkhead_proto::spec::with_task_template;
 use bulkhead_proto::wire::{self, DesiredState, TaskState, UpdateState};
 use bulkhead_raft::state::State;
 

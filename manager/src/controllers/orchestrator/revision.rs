@@ -6,7 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use bulkhead_proto::object::{rollback_target, task_template};
+use bulkhead_proto::object::rollback_target;
+use bulkhead_proto::spec::task_template;
 use bulkhead_proto::wire::{self, UpdateState};
 use bulkhead_proto::{ServiceId, limits};
 

@@ -9,6 +9,7 @@ use crate::agent::task_state::State;
 use crate::logs::forward::LogSource;
 use bulkhead_launcher_protocol::message::{TaskId as LaunchId, TaskState};
 use bulkhead_platform::sync::send_if_changed;
+use bulkhead_proto::spec::RoutingSpec;
 use bulkhead_proto::wire::DesiredState;
 use bulkhead_proto::{SecretId, TaskId, wire};
 use std::sync::Arc;
@@ -44,7 +45,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             certificates: assignment.tls_secrets.iter().map(certificate).collect(),
             task_id: assignment.task.to_wire(),
             service: assignment.service_name.clone(),
-            spec: Some(assignment.proxy_spec()),
+            spec: Some(RoutingSpec::of(&assignment.spec).to_spec()),
             own_names: own_names(assignment, services),
             ready: self.world.state_of(assignment.task) == State::Running,
             stopping: assignment.desired >= DesiredState::Shutdown,

@@ -10,7 +10,7 @@
 mod tests;
 
 use bulkhead_oci::ImageReference;
-use bulkhead_proto::object::task_template;
+use bulkhead_proto::spec::task_template;
 use bulkhead_proto::wire::{AdmissionReason, AdmittedImage, Change, Image, Service, TrustFile};
 use bulkhead_proto::{Code, Digest, stack_name};
 use bulkhead_raft::state::{State, current_spec};

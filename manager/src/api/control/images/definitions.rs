@@ -2,7 +2,7 @@
 //! these checks. The checks exist so that an update is denied before it stops a running task for a
 //! replacement that no worker would start.
 
-use bulkhead_proto::object::task_template;
+use bulkhead_proto::spec::task_template;
 use bulkhead_proto::wire::change::Change as Step;
 use bulkhead_proto::wire::{Change, Config, Image, Service, ServiceSpec};
 use bulkhead_proto::{Code, Digest};

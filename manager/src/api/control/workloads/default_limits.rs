@@ -3,7 +3,7 @@
 //! The defaults are copied into a service's spec, so that `stack plan` and `service inspect` show the values that
 //! apply, and all tasks of one spec get the same limits.
 
-use bulkhead_proto::object::task_template;
+use bulkhead_proto::spec::task_template;
 use bulkhead_proto::spec::validate::{MAX_PIDS, MEMORY_BYTES};
 use bulkhead_proto::wire::{Cluster, ClusterSettings, Resources, ServiceSpec, UpdateClusterRequest};
 use tonic::Status;

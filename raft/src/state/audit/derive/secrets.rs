@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use bulkhead_proto::limits;
-use bulkhead_proto::object::{current_spec, task_template};
+use bulkhead_proto::object::current_spec;
+use bulkhead_proto::spec::task_template;
 use bulkhead_proto::wire::{AuditAction as Action, Kind, Service, Task};
 
 use super::AuditRecordBuilder;
