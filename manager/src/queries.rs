@@ -123,6 +123,11 @@ pub fn newest_spec_of<'a>(state: &'a State, task: &Task) -> Option<&'a ServiceSp
     current_spec(state.by_id(&task.service_id)?)
 }
 
+/// Returns a task's priority. It changes without replacing tasks, so it comes from the service's newest spec.
+pub(crate) fn priority_of(state: &State, task: &Task) -> i32 {
+    newest_spec_of(state, task).map_or(0, |spec| spec.priority)
+}
+
 /// Returns the role in the certificate of a node's key.
 pub(crate) fn role_of(key: &NodeKey) -> Option<Role> {
     Some(Certificate::from_der(&key.certificate).ok()?.subject().role)

@@ -108,7 +108,8 @@ pub(crate) fn check(
         let adds_no_task = old.is_some_and(|old| {
             task_template(old) == task_template(new) && replica_count(state, new) <= replica_count(state, old)
         });
-        if !adds_no_task {
+        let raises_priority = old.is_some_and(|old| new.priority > old.priority);
+        if !adds_no_task || raises_priority {
             violations.extend(rules::violations(&limits, new));
         }
     }
@@ -124,26 +125,14 @@ pub(crate) fn check(
     violations
 }
 
-/// Returns the stack limits that a service's automatic rollback would violate. The spec `rollback` has the
-/// task template of the spec `older`, and the service's current number of replicas.
-pub(crate) fn check_rollback(
-    state: &State,
-    older: &ServiceSpec,
-    rollback: &ServiceSpec,
-) -> Vec<StackLimitViolation> {
+/// Returns the stack limits that a service's automatic rollback would violate. The spec `rollback` has an
+/// older task template, and the service's current priority and number of replicas.
+pub(crate) fn check_rollback(state: &State, rollback: &ServiceSpec) -> Vec<StackLimitViolation> {
     if rollback.stack.is_empty() {
         return Vec::new();
     }
-    // The older priority was approved only for the older replica count. A deployer of the stack may have
-    // added replicas since.
-    let current = state.named::<Service>(&rollback.name).and_then(current_spec);
-    let raises_priority = current.is_none_or(|current| rollback.priority > current.priority);
-    let scope = match raises_priority && replica_count(state, rollback) > replica_count(state, older) {
-        true => DeployPermissionScope::Stack,
-        false => DeployPermissionScope::Cluster,
-    };
     let changes = SpecChanges::from([(rollback.name.as_str(), Some(rollback))]);
-    check(state, &rollback.stack, &changes, scope)
+    check(state, &rollback.stack, &changes, DeployPermissionScope::Cluster)
 }
 
 /// Returns the resources that the services of `stack` use now, and the stack limits that they exceed.

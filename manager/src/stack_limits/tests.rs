@@ -259,17 +259,15 @@ fn automatic_rollback_cannot_exceed_the_limits_of_the_stack() {
         priority: 100,
         ..spec("db", 1, 100)
     };
-    for (replicas, expected) in [
-        (1, &[][..]),
-        (10, &[StackLimitRule::MaxPriority, StackLimitRule::Memory][..]),
-    ] {
+    for (replicas, expected) in [(1, &[][..]), (10, &[StackLimitRule::Memory][..])] {
         let failing = revision::revise(&service(1, older.clone()), spec("db", replicas, 10), 0);
         let state = state(memory_limit(100), [create(failing.expect("revised"))]);
-        let rollback = ServiceSpec {
-            replicas,
-            ..older.clone()
-        };
-        let violations = check_rollback(&state, &older, &rollback);
+        let rollback = bulkhead_proto::spec::with_task_template(&spec("db", replicas, 10), &older);
+        assert_eq!(
+            rollback.priority, 0,
+            "the older priority was not approved for more replicas"
+        );
+        let violations = check_rollback(&state, &rollback);
         assert_eq!(
             Vec::from_iter(violations.iter().map(|violation| violation.rule)),
             expected
@@ -305,4 +303,18 @@ fn deployer_cannot_create_more_than_the_default_number_of_replicas_unless_the_li
     assert_eq!(violated(&unlimited, &many), [StackLimitRule::Replicas]);
     let raised = state(limits(|limits| limits.replicas = Some(2_000)), []);
     assert_eq!(violated(&raised, &many), []);
+}
+
+#[test]
+fn deployer_can_lower_a_priority_but_not_raise_it_above_the_limit() {
+    let with_priority = |priority| ServiceSpec {
+        priority,
+        ..spec("db", 1, 100)
+    };
+    let state = state(StackLimits::default(), [create(service(1, with_priority(5)))]);
+    assert_eq!(
+        violated(&state, &[with_priority(6)]),
+        [StackLimitRule::MaxPriority]
+    );
+    assert_eq!(violated(&state, &[with_priority(4)]), []);
 }

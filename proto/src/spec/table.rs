@@ -69,7 +69,7 @@ spec_table! {
     constraints: Vec<Constraint>            = ReplacesTasks, Unsigned, [docker];
     spread: Vec<String>                     = KeepsTasks,    Unsigned, [docker];
     pack: bool                              = ReplacesTasks, Unsigned, [];
-    priority: i32                           = ReplacesTasks, Unsigned, [];
+    priority: i32                           = KeepsTasks,    Unsigned, [];
     reservation: Option<Resources>          = ReplacesTasks, Unsigned, [sandbox docker];
     resources: Vec<GenericResource>         = ReplacesTasks, Unsigned, [docker];
     restart: Option<RestartPolicy>          = KeepsTasks,    Unsigned, [docker];

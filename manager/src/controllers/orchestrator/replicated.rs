@@ -290,7 +290,7 @@ impl<'a> ReconcilePass<'a> {
         if let Some(port) = find_foreign_port(self.state, &rollback, &self.spec.ports) {
             return Err(format!("its port {port} is now published outside of its stack"));
         }
-        if let Some(violation) = stack_limits::check_rollback(self.state, older, &rollback).first() {
+        if let Some(violation) = stack_limits::check_rollback(self.state, &rollback).first() {
             return Err(violation.to_string());
         }
         let others = self.state.services().filter_map(current_spec);

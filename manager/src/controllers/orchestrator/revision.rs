@@ -212,4 +212,15 @@ mod tests {
             "scaling adds no version"
         );
     }
+
+    #[test]
+    fn changing_only_the_priority_keeps_the_tasks() {
+        let urgent = wire::ServiceSpec {
+            priority: 5,
+            ..spec("web", 3, "a:1")
+        };
+        let revised = revise(&service(), urgent.clone(), 6).expect("revised");
+        assert_eq!((numbers(&revised), revised.update), (vec![1], None));
+        assert_eq!(revised.versions[0].spec, Some(urgent));
+    }
 }

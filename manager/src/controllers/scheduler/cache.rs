@@ -12,12 +12,12 @@ use std::sync::Arc;
 
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::{DesiredState, Kind, Node, Object, Service, Task, TaskState};
-use bulkhead_raft::state::{ChangedObject, ObjectKey, State, StateObject as _};
+use bulkhead_raft::state::{ChangedObject, ObjectKey, State, StateObject as _, current_spec};
 use imbl::OrdMap;
 
 use super::node_info::{Id, NodeUsageChange};
 use super::node_set::NodeSet;
-use crate::queries::spec_of;
+use crate::queries::{priority_of, spec_of};
 
 /// A version of the cluster state, with the indexes that the scheduler needs.
 #[derive(Debug, Default)]
@@ -44,14 +44,13 @@ struct PendingTask {
 }
 
 impl PendingTask {
-    /// Returns the sort key of a task that needs a node. The key never changes, because the priority of a
-    /// spec version is fixed.
+    /// Returns the sort key of a task that needs a node.
     fn of(state: &State, task: &Task) -> Option<Self> {
         if !needs_node(task) {
             return None;
         }
         Some(Self {
-            priority: Reverse(spec_of(state, task).map_or(0, |spec| spec.priority)),
+            priority: Reverse(priority_of(state, task)),
             since_ms: task.desired_since,
             service: id(&task.service_id)?,
             slot: task.slot,
@@ -83,6 +82,7 @@ impl SchedulerCache {
     /// Advances the scheduler cache to a newer cluster state, and calls `on_change` for each changed object.
     pub(crate) fn follow(&mut self, state: State, mut on_change: impl FnMut(&ChangedObject<'_>)) {
         let older = std::mem::replace(&mut self.state, state.clone());
+        let mut priority_changed = false;
         for difference in state.since(&older) {
             if let Some((old, new)) = difference.of::<Task>() {
                 if let Some(task) = old {
@@ -101,7 +101,16 @@ impl SchedulerCache {
             {
                 self.nodes.set(id, difference.new.cloned());
             }
+            if let Some((Some(old), Some(new))) = difference.of::<Service>() {
+                let priority = |service| current_spec(service).map(|spec| spec.priority);
+                priority_changed |= priority(old) != priority(new);
+            }
             on_change(&difference);
+        }
+        if priority_changed {
+            let with_new_key = |task: Arc<Object>| Some((PendingTask::of(&state, Task::of(&task)?)?, task));
+            let pending = std::mem::take(&mut self.pending).into_values();
+            self.pending = pending.filter_map(with_new_key).collect();
         }
     }
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use bulkhead_proto::wire::{DesiredState, ServiceSpec, Task};
+use bulkhead_proto::wire::{DesiredState, Service, ServiceSpec, Task};
 use bulkhead_raft::state::{State, StateObject as _, current_spec};
 
 use super::cache::{SchedulerCache, id};
@@ -15,7 +15,7 @@ use super::node_info::{Id, NodeInfo, NodeUsageChange};
 use super::reservations::{NodeIndex, UncommittedReservations};
 use crate::controllers::orchestrator::task;
 use crate::plan::AtomicChangeSet;
-use crate::queries::spec_of;
+use crate::queries::{newest_spec_of, priority_of, spec_of};
 
 /// Maximum number of pending tasks for which one scheduling pass preempts other tasks. The next pass handles
 /// the rest.
@@ -124,7 +124,9 @@ impl<'a> PreemptionPlanner<'a> {
             .lowest
             .get_or_insert_with(|| priorities().min().unwrap_or(i32::MAX));
         let kind = (request.service, spec_version, request.volume_node());
-        if request.spec.priority <= lowest || self.checks_left == 0 || self.failed_specs.contains(&kind) {
+        // The newest spec has the priority of all of the service's tasks.
+        let newest = current_spec(state.by_id::<Service>(&request.service.to_be_bytes())?)?;
+        if newest.priority <= lowest || self.checks_left == 0 || self.failed_specs.contains(&kind) {
             return None;
         }
         if self.preemptions_left == 0 {
@@ -138,7 +140,7 @@ impl<'a> PreemptionPlanner<'a> {
             .map(|node_index| (node_index, reservations.node_info(node_index)));
         let infos = infos.filter(|(_, info)| lacks_only_capacity(info, request));
         let candidates =
-            infos.filter_map(|(node_index, info)| self.select_victims(node_index, info, request));
+            infos.filter_map(|(node_index, info)| self.select_victims(node_index, info, request, newest));
         let best = candidates.take(MAX_CANDIDATES).min_by_key(|candidate| {
             (
                 candidate.max_victim_priority,
@@ -171,6 +173,7 @@ impl<'a> PreemptionPlanner<'a> {
         node_index: NodeIndex,
         info: &NodeInfo,
         request: &PlacementRequest<'_>,
+        newest: &ServiceSpec,
     ) -> Option<PreemptionCandidate<'a>> {
         let state = self.cache.state();
         let node = info.node().key()?;
@@ -182,11 +185,13 @@ impl<'a> PreemptionPlanner<'a> {
             let is_same_service = id(&task.service_id) == Some(request.service);
             // A run-once task would never be restarted.
             let is_once = spec.restart.is_some_and(|policy| policy.once);
-            may_preempt(request.spec, spec) && !is_same_service && !is_once
+            let is_outranked = newest_spec_of(state, task).is_some_and(|victim| may_preempt(newest, victim));
+            is_outranked && !is_same_service && !is_once
         });
         // Tasks that are already stopping come first, then the lowest priority, then the most recently
         // started.
-        preemptible.sort_by_key(|(task, spec)| (spec.priority, std::cmp::Reverse(task.desired_since)));
+        preemptible
+            .sort_by_key(|(task, _)| (priority_of(state, task), std::cmp::Reverse(task.desired_since)));
         let mut remaining = info.clone();
         let count = |remaining: &mut NodeInfo, (task, spec): (&Task, &ServiceSpec), count| {
             remaining.adjust(id(&task.service_id).unwrap_or_default(), spec, count);
@@ -211,7 +216,7 @@ impl<'a> PreemptionPlanner<'a> {
         }
         let (stopping, victims): (Vec<_>, Vec<_>) =
             chosen.into_iter().partition(|(task, _)| is_stopping(task));
-        let max_victim_priority = victims.iter().map(|(_, spec)| spec.priority).max();
+        let max_victim_priority = victims.iter().map(|(task, _)| priority_of(state, task)).max();
         let has_any = !stopping.is_empty() || !victims.is_empty();
         let tasks = |of: Vec<(&'a Task, _)>| of.into_iter().map(|(task, _)| task).collect();
         let fits = is_enough(&remaining) && has_any && victims.len() <= MAX_VICTIMS_PER_TASK;
@@ -254,7 +259,11 @@ pub(super) fn preempt_task(
     } else {
         "a service of another stack"
     };
-    let reason = format!("preempted by {service} (priority {})", spec.priority);
+    let newest = state.named::<Service>(&spec.name).and_then(current_spec);
+    let reason = format!(
+        "preempted by {service} (priority {})",
+        newest.unwrap_or(spec).priority
+    );
     step.replace(Task {
         eviction_reason: reason,
         ..task::with_desired_state(victim, DesiredState::Shutdown, now_ms)

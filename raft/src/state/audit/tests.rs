@@ -470,6 +470,14 @@ fn secret_access_changes_produce_one_audit_record_each() {
         ],
     );
     check(
+        "a priority is recorded as by a manager of release 0.1",
+        vec![service(&[SECRET], |spec| spec.priority = 5)],
+        &[
+            "change KIND_SERVICE web priority",
+            "grant KIND_SECRET secret-6 KIND_SERVICE web image web:1, changed: priority",
+        ],
+    );
+    check(
         "a label does not affect the tasks",
         vec![service(&[SECRET], |spec| spec.labels = vec![Label::default()])],
         &["change KIND_SERVICE web labels"],

@@ -220,3 +220,49 @@ fn service_of_a_stack_needs_a_positive_priority_to_preempt_another_stack() {
         assert_eq!(is_stopping, is_preempted, "{victim_stack} {priority}");
     }
 }
+
+/// Returns `service` with a second spec version, which differs only in its priority.
+fn with_newer_priority(mut service: wire::Service, priority: i32) -> wire::Service {
+    let mut version = service.versions[0].clone();
+    version.number = 2;
+    version.spec.as_mut().expect("a spec").priority = priority;
+    service.versions.push(version);
+    service
+}
+
+#[test]
+fn priority_of_the_newest_spec_applies_to_tasks_of_older_versions() {
+    for (running, waiting, expected) in [
+        ((0, 9), (5, 5), ""),
+        ((9, 0), (5, 5), "(priority 5)"),
+        ((5, 5), (0, 9), "(priority 9)"),
+        ((5, 5), (9, 0), ""),
+    ] {
+        let service = |id, (old, new)| with_newer_priority(with_priority(id, 300, old), new);
+        let mut cluster = ClusterFixture {
+            nodes: vec![node(1, 300)],
+            services: vec![service(7, running), service(9, waiting)],
+            tasks: vec![assigned_task(7, 1, 1), pending(9, 1)],
+        };
+        cluster.run_pass();
+        let reason = &cluster.tasks[0].eviction_reason;
+        let priority = reason.find('(').map_or("", |at| &reason[at..]);
+        assert_eq!(priority, expected, "{running:?} {waiting:?}");
+    }
+}
+
+#[test]
+fn changing_a_priority_reorders_the_pending_tasks() {
+    let cluster = ClusterFixture {
+        nodes: vec![],
+        services: vec![with_priority(7, 300, 1), with_priority(9, 300, 0)],
+        tasks: vec![pending(7, 1), pending(9, 1)],
+    };
+    let mut cache = cluster.cache();
+    let mut state = cache.state().clone();
+    let raised = bulkhead_raft::state::replace(with_priority(9, 300, 2));
+    crate::testing::commit(&mut state, vec![raised]);
+    cache.follow(state, |_| {});
+    let order: Vec<u8> = cache.pending_tasks().map(|task| task.service_id[0]).collect();
+    assert_eq!(order, [9, 7]);
+}

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bulkhead_proto::limits;
 use bulkhead_proto::object::current_spec;
 use bulkhead_proto::spec::task_template;
-use bulkhead_proto::wire::{AuditAction as Action, Kind, Service, Task};
+use bulkhead_proto::wire::{AuditAction as Action, Kind, Service, ServiceSpec, Task};
 
 use super::AuditRecordBuilder;
 use crate::state::{ObjectKey, StateObject};
@@ -29,9 +29,12 @@ impl AuditRecordBuilder<'_> {
         if spec.secrets.is_empty() || old == Some(spec) {
             return;
         }
-        let changed_fields = old.map_or_else(Vec::new, |old| {
-            task_template(old).changed_fields(&task_template(spec))
-        });
+        // The priority replaced tasks in release 0.1, and managers of both releases must derive the same records.
+        let audited = |spec: &ServiceSpec| ServiceSpec {
+            priority: spec.priority,
+            ..task_template(spec)
+        };
+        let changed_fields = old.map_or_else(Vec::new, |old| audited(old).changed_fields(&audited(spec)));
         let had = |(id, is_file): (&[u8], bool)| {
             let mut before = old.into_iter().flat_map(|old| &old.secrets);
             before.any(|reference| reference.secret_id == id && (reference.tls_port == 0 || !is_file))
