@@ -9,6 +9,7 @@ use std::path::PathBuf;
 
 use bulkhead_client::stack::{LoadedStack, PlanId};
 use bulkhead_compose::{LoadOptions, export};
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{Config, ListItem, Secret, Service, ServiceSpec, Volume};
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -259,6 +260,12 @@ async fn export(app: &mut CliInvocation<'_>, stack: &str) -> Result<(), CliError
     app.show(|| export::yaml(&document), || &document)?;
     for what in lost {
         app.info(&format!("not exported: {what}"));
+    }
+    if let Err(error) = GatedFeature::StoredPullPolicy.require(connection.status().await?.feature_version) {
+        app.info(&format!(
+            "not exported: pull_policy, because {error}; {}, and deploy again",
+            error.hint()
+        ));
     }
     Ok(())
 }

@@ -77,6 +77,7 @@ pub fn spec_json(spec: &ServiceSpec) -> Value {
         "constraints": list(&spec.constraints, constraint::text),
         "resources": spec.resources.iter().map(|resource| (&*resource.name, resource.amount)).collect::<Value>(),
         "platform": (!spec.platform.is_empty()).then_some(&spec.platform),
+        "pull_policy": (!spec.pull_policy.is_empty()).then_some(&spec.pull_policy),
         "priority": spec.priority,
         "placement": if spec.pack { "pack" } else { "spread" },
         "spread": spec.spread,

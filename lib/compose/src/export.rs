@@ -238,6 +238,7 @@ mod tests {
 services:
   web:
     image: web:1
+    pull_policy: every_12h
     command: ["serve", "$$HOME", "yes", "a: b"]
     environment: {A: "1", B: "x=y"}
     labels: {traefik.enable: "true"}

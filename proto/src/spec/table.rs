@@ -85,6 +85,9 @@ spec_table! {
     allow_from: Vec<String>                 = KeepsTasks,    Unsigned, [inbound];
     policy: Option<AccessPolicy>            = KeepsTasks,    Unsigned, [inbound];
 
+    // Only a record of the stack file. The digest that the policy led to is signed.
+    pull_policy: String                     = KeepsTasks,    Unsigned, [];
+
     // The managers set these. The definition has the digests of the content that the ids refer to.
     image_id: Vec<u8>                       = ReplacesTasks, Unsigned, [];
     files_id: Vec<u8>                       = ReplacesTasks, Unsigned, [];

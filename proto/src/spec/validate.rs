@@ -83,6 +83,7 @@ pub fn validate_spec(spec: &ServiceSpec) -> Result<(), Vec<FieldError>> {
     check.at_most("replicas", spec.replicas, limits::MAX_REPLICAS);
     check.check_image(&spec.image_name);
     check.check_platform(&spec.platform);
+    check.check_pull_policy(&spec.pull_policy);
     // A single empty word removes the image's entrypoint.
     if spec.command != [""] {
         check.check_command("command", &spec.command);

@@ -44,7 +44,8 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
     SchemaKey::<ServiceBuilder>::field("image", Text(|object| &mut object.spec.image_name))
         .note("each deployment pins the tag to a digest, which all replicas run"),
     SchemaKey::custom("pull_policy", pull_policy)
-        .note("by default, each deployment checks whether the tag of a pulled image has moved"),
+        .note("by default, each deployment checks whether the tag of a pulled image has moved")
+        .export(|object| json!(object.spec.pull_policy)),
     SchemaKey::unread("pull_refresh_after").not_applied("write pull_policy: every_DURATION"),
     SchemaKey::custom("platform", platform)
         .note("its tasks run only on nodes of this platform, like linux/arm64")
@@ -273,8 +274,12 @@ fn words(reader: &mut StackFileReader<'_>, name: &str, node: &YamlNode) -> Optio
     words
 }
 
-fn pull_policy(reader: &mut StackFileReader<'_>, node: &YamlNode, _: &mut ServiceBuilder) {
-    reader.service.pull_policy = reader.parse(node, PullPolicy::EXPECTED, PullPolicy::parse);
+fn pull_policy(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
+    let with_text = |text: &str| Some((PullPolicy::parse(text)?, text.to_owned()));
+    if let Some((policy, text)) = reader.parse(node, PullPolicy::EXPECTED, with_text) {
+        reader.service.pull_policy = Some(policy);
+        to.spec.pull_policy = text;
+    }
     reader.show("pull_policy", node.text());
 }
 

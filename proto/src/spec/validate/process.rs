@@ -23,6 +23,18 @@ impl FieldValidator {
         }
     }
 
+    /// Checks that the pull policy is safe to store and to print. Only clients interpret it.
+    pub(super) fn check_pull_policy(&mut self, policy: &str) {
+        if policy.len() > limits::MAX_NAME_CHARS || !is_printable(policy) {
+            let problem = format!("{} is not a valid pull policy", quoted(policy));
+            self.add(
+                "pull_policy",
+                problem,
+                "use a policy such as always, missing or daily",
+            );
+        }
+    }
+
     pub(super) fn check_command(&mut self, field: &str, words: &[String]) {
         self.check_arguments(field, words);
         if words.first().is_some_and(String::is_empty) {

@@ -5,6 +5,7 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use bulkhead_proto::cron::CronSchedule;
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::port::find_port_conflict;
 use bulkhead_proto::port::format_url_host;
 use bulkhead_proto::wire::{
@@ -177,6 +178,11 @@ pub(crate) fn resolve(
     let mut spec = requested.clone();
     if let Some(current) = current.filter(|old| old.global && spec.global) {
         spec.replicas = current.replicas; // the leader maintains this count
+    }
+    // The client has already applied the policy, and stack files that release 0.1 deploys must stay valid.
+    let feature_version = state.cluster().map_or(0, |cluster| cluster.feature_version);
+    if !GatedFeature::StoredPullPolicy.is_enabled(feature_version) {
+        spec.pull_policy.clear();
     }
     resolve_references(state, &mut spec, with)?;
     if let Some(schedule) = &mut spec.schedule {

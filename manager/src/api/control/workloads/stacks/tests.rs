@@ -441,3 +441,25 @@ fn stack_deploy_dry_run_reports_each_violated_stack_limit() {
         assert!(problem.message.contains(rule), "{problem:?}");
     }
 }
+
+#[test]
+fn pull_policy_is_stored_from_feature_version_2_without_replacing_tasks() {
+    for (feature_version, stored) in [(1, ""), (2, "daily")] {
+        let cluster = Cluster {
+            root_certificate: b"a root".to_vec(),
+            feature_version,
+            ..cluster_of(&ring(1), [0xC1; 16], 0)
+        };
+        let objects = [cluster.into_object(), image(1, "web:1")];
+        let mut state = testing::state(objects.map(|object| Step::Create(object).into()));
+        commit(&mut state, &request(5, vec![spec("web", &[])]));
+        let daily = ServiceSpec {
+            pull_policy: "daily".into(),
+            ..spec("web", &[])
+        };
+        commit(&mut state, &request(6, vec![daily]));
+        let service = find::<Service>(&state, "shop_web").expect("deployed");
+        assert_eq!(service.versions.len(), 1);
+        assert_eq!(current_spec(service).expect("a spec").pull_policy, stored);
+    }
+}
