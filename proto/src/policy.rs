@@ -253,18 +253,23 @@ pub fn port_number(resource: &str) -> Option<u16> {
     resource.split_once('/')?.1.parse().ok()
 }
 
+/// The text after the colon of an allowed client is not a port number.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("'{}' is not a port", crate::text::quoted(.0))]
+pub struct ClientPortError(String);
+
 /// Splits an allowed client, such as `web` or `web:5432`, into the service's name and the port.
 ///
 /// # Errors
 /// Fails if the entry has an invalid port.
-pub fn parse_client(entry: &str) -> Result<(&str, Option<u16>), String> {
+pub fn parse_client(entry: &str) -> Result<(&str, Option<u16>), ClientPortError> {
     let Some((name, port)) = entry.split_once(':') else {
         return Ok((entry, None));
     };
     match port.parse::<NonZeroU16>() {
         // Each entry has one spelling, so that it can be removed by its text.
         Ok(number) if number.to_string() == port => Ok((name, Some(number.get()))),
-        Ok(_) | Err(_) => Err(format!("'{}' is not a port", crate::text::quoted(port))),
+        Ok(_) | Err(_) => Err(ClientPortError(port.to_owned())),
     }
 }
 

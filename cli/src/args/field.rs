@@ -68,7 +68,7 @@ pub(crate) fn published_ports(text: &str) -> Result<Vec<PublishedPort>, CliError
     });
     let help =
         "write PORT:TASK_PORT, like 8080:80, 127.0.0.1:8080:80 or 53:53/udp, or published=8080,target=80";
-    ports.map_err(|reason| field_error("publish", reason, help))
+    ports.map_err(|error| field_error("publish", error.to_string(), help))
 }
 
 /// Parses `53` or `53/udp`.

@@ -26,14 +26,24 @@ impl PointInTime {
     }
 }
 
+/// A text is neither a duration nor a time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PointInTimeError;
+
+impl std::fmt::Display for PointInTimeError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("write a duration like 10m, or a time like 2026-01-31T12:00:00Z")
+    }
+}
+
+impl std::error::Error for PointInTimeError {}
+
 /// Parses a duration like `10m`, or a time like `2026-01-31T12:00:00Z`.
-pub fn since(text: &str) -> Result<PointInTime, String> {
+pub fn since(text: &str) -> Result<PointInTime, PointInTimeError> {
     if let Ok(duration) = duration(text) {
         return Ok(PointInTime::Ago(duration));
     }
-    let time: jiff::Timestamp = text
-        .parse()
-        .map_err(|_| "write a duration like 10m, or a time like 2026-01-31T12:00:00Z")?;
+    let time: jiff::Timestamp = text.parse().map_err(|_| PointInTimeError)?;
     Ok(PointInTime::At(time.as_millisecond()))
 }
 

@@ -42,5 +42,5 @@ pub use loader::{LoadOptions, load};
 pub use model::{
     BuildDefinition, BuildSecret, ComposeApplication, LocalDirectory, ResourceDefinition, ServiceDefinition,
 };
-pub use spec::{StackServiceSpecs, build_specs, cluster_name, service_of};
+pub use spec::{InvalidServiceError, StackServiceSpecs, build_specs, cluster_name, service_of};
 pub use syntax::variables::InterpolationVariables;

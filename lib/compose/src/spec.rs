@@ -88,9 +88,17 @@ fn conflicting_build(application: &ComposeApplication, service: &ServiceDefiniti
     })
 }
 
+/// A generated stack file is invalid, or has a setting that Bulkhead never allows.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{}", .problems.join("; "))]
+pub struct InvalidServiceError {
+    /// Each problem, with its fix.
+    pub problems: Vec<String>,
+}
+
 /// Returns the spec of the only service in a generated stack file, with notes on settings that were not
 /// applied as requested.
-pub fn service_of(document: &Value) -> Result<(ServiceSpec, Vec<String>), String> {
+pub fn service_of(document: &Value) -> Result<(ServiceSpec, Vec<String>), InvalidServiceError> {
     let mut application = read_document(&document.to_string().replace('$', "$$"));
     // The document describes a Swarm service, which always has a restart policy.
     for service in &mut application.services {
@@ -108,7 +116,7 @@ pub fn service_of(document: &Value) -> Result<(ServiceSpec, Vec<String>), String
         .collect();
     match specs.services.into_iter().next().filter(|_| blocking.is_empty()) {
         Some(spec) => Ok((spec, notes)),
-        None => Err(blocking.join("; ")),
+        None => Err(InvalidServiceError { problems: blocking }),
     }
 }
 

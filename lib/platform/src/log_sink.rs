@@ -90,12 +90,29 @@ const RETRYABLE: [StatusCode; 5] = [
     StatusCode::GATEWAY_TIMEOUT,
 ];
 
-impl FromStr for LogSink {
-    type Err = String;
+/// The reason why a text is not the URL of a log sink.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum LogSinkUrlError {
+    /// The URL is malformed, or has an unknown scheme.
+    #[error(
+        "expected syslog+tls://HOST:6514, otlp+https://HOST:4318 or file:/PATH; on this host, \
+         syslog+tcp://127.0.0.1:514 and otlp+http://127.0.0.1:4318 are also allowed"
+    )]
+    Malformed,
+    /// The URL names another host, and a scheme without TLS.
+    #[error("logs would be sent to {host} unencrypted; use {secure_scheme}, or a collector on this host")]
+    Unencrypted {
+        /// The collector's host.
+        host: String,
+        /// The same scheme with TLS.
+        secure_scheme: String,
+    },
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
-        const HELP: &str = "expected syslog+tls://HOST:6514, otlp+https://HOST:4318 or file:/PATH; on this host, \
-         syslog+tcp://127.0.0.1:514 and otlp+http://127.0.0.1:4318 are also allowed";
+impl FromStr for LogSink {
+    type Err = LogSinkUrlError;
+
+    fn from_str(text: &str) -> Result<Self, LogSinkUrlError> {
         if let Some(path) = text
             .strip_prefix("file:")
             .map(|rest| rest.trim_start_matches("//"))
@@ -103,13 +120,16 @@ impl FromStr for LogSink {
             return if path.starts_with('/') {
                 Ok(Self::new(LogSinkKind::File, path, false))
             } else {
-                Err(HELP.into())
+                Err(LogSinkUrlError::Malformed)
             };
         }
-        let uri: Uri = text.parse().map_err(|_| HELP)?;
+        let uri: Uri = text.parse().map_err(|_| LogSinkUrlError::Malformed)?;
         let is_plain =
             |authority: &&Authority| !authority.as_str().contains('@') && authority.port_u16().is_some();
-        let at = uri.authority().filter(is_plain).ok_or(HELP)?;
+        let at = uri
+            .authority()
+            .filter(is_plain)
+            .ok_or(LogSinkUrlError::Malformed)?;
         let path = uri.path_and_query().map_or("", |target| target.as_str());
         let path = match path.trim_end_matches('/') {
             "" => "/v1/logs",
@@ -121,16 +141,16 @@ impl FromStr for LogSink {
             "syslog+tcp" => (LogSinkKind::Syslog, false),
             "otlp+https" => (LogSinkKind::Otlp(path.to_owned()), true),
             "otlp+http" => (LogSinkKind::Otlp(path.to_owned()), false),
-            _ => return Err(HELP.into()),
+            _ => return Err(LogSinkUrlError::Malformed),
         };
         let host = at.host();
         let bare = host.trim_matches(['[', ']']);
         let is_loopback = bare == "localhost" || bare.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
         if !is_secure && !is_loopback {
-            let secure = scheme.replace("tcp", "tls").replace("http", "https");
-            return Err(format!(
-                "logs would be sent to {host} unencrypted; use {secure}, or a collector on this host"
-            ));
+            return Err(LogSinkUrlError::Unencrypted {
+                host: host.to_owned(),
+                secure_scheme: scheme.replace("tcp", "tls").replace("http", "https"),
+            });
         }
         Ok(Self::new(kind, at.as_str(), is_secure))
     }

@@ -19,10 +19,13 @@ impl HostTrustPin {
     /// Parses the content of a trust file. The root is not verified here.
     ///
     /// # Errors
-    /// Returns a message for the host's administrator.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        serde_json::from_str(text).map_err(|error| {
-            format!("the host's trust file is invalid ({error}); replace it with the output of `bulkhead trust pin`")
-        })
+    /// Fails if the text is not JSON, or has an unknown key or trust level.
+    pub fn parse(text: &str) -> Result<Self, HostTrustPinError> {
+        serde_json::from_str(text).map_err(HostTrustPinError)
     }
 }
+
+/// A host's trust file is malformed. The message is for the host's administrator.
+#[derive(Debug, thiserror::Error)]
+#[error("the host's trust file is invalid ({0}); replace it with the output of `bulkhead trust pin`")]
+pub struct HostTrustPinError(serde_json::Error);

@@ -39,7 +39,7 @@ pub use definition::{ContentDigests, DefinitionError, DefinitionSalt, ServiceDef
 pub use document::{Delegation, RootDocument, Target, TargetsDocument, parse_expiry};
 pub use editor::RepositoryEditor;
 pub use error::TrustError;
-pub use host_pin::HostTrustPin;
+pub use host_pin::{HostTrustPin, HostTrustPinError};
 pub use key::{Ed25519Signer, PublicKey, RoleSigners, Signer};
 pub use os_image::check_os_image;
 pub use policy::{PublisherRule, TrustLevel, TrustPolicy};

@@ -21,7 +21,7 @@ const STOP_GRACE_MS: u64 = limits::STOP_GRACE.as_secs() * 1_000;
 ///
 /// # Errors
 /// Returns the reason why the task is rejected, for its status message.
-pub fn task_spec(
+pub(super) fn task_spec(
     assignment: &TaskAssignment,
     image: &AssignedImage,
     services: &Services,

@@ -208,7 +208,8 @@ impl TrustState {
     fn open(directory: &Path, host_file: Option<&str>) -> Result<Self, String> {
         let host = host_file
             .map(HostTrustPin::parse)
-            .transpose()?
+            .transpose()
+            .map_err(|error| error.to_string())?
             .unwrap_or_default();
         let (record, files, epoch) = PersistedTrustState::open(directory, &host)?;
         let mut state = Self {

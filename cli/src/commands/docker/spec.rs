@@ -13,7 +13,8 @@ pub(super) fn translator(networks: &[DockerObject]) -> DockerServiceSpecTranslat
 }
 
 fn load_compose(file: &Value) -> Result<TranslatedServiceSpec, TranslateError> {
-    let (spec, warnings) = bulkhead_compose::service_of(file).map_err(TranslateError::Invalid)?;
+    let (spec, warnings) =
+        bulkhead_compose::service_of(file).map_err(|error| TranslateError::Invalid(error.to_string()))?;
     Ok(TranslatedServiceSpec { spec, warnings })
 }
 

@@ -88,7 +88,11 @@ pub(super) fn extra_hosts(reader: &mut StackFileReader<'_>, node: &YamlNode, to:
                     .push(host.address.clone());
                 to.spec.extra_hosts.push(host);
             }
-            Err(help) => reader.bad_value(&location, format!("'{text}' is not a valid host entry"), help),
+            Err(error) => reader.bad_value(
+                &location,
+                format!("'{text}' is not a valid host entry"),
+                error.to_string(),
+            ),
         }
     }
     let shown: BTreeMap<_, _> = shown

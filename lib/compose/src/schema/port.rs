@@ -75,7 +75,8 @@ pub(crate) fn read(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut S
                 .filter(|address| !matches!(&**address, "" | "::" | "[::]")); // all addresses, which is the default
             publish.ports()
         });
-        let Ok(ports) = ports.map_err(|what| reader.bad_value(&item.location, what, HELP)) else {
+        let Ok(ports) = ports.map_err(|error| reader.bad_value(&item.location, error.to_string(), HELP))
+        else {
             continue;
         };
         if ports

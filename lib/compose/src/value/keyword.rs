@@ -2,6 +2,8 @@
 
 use bulkhead_proto::wire::{FailureAction, Overlap, RestartCondition, Sandbox};
 
+use super::ValueError;
+
 /// A table that maps keywords to the values of a protobuf enum. The default keyword is the one that maps to
 /// 0, or the last one if none does.
 #[derive(Debug, Clone, Copy)]
@@ -41,9 +43,13 @@ impl KeywordToEnumMap {
     }
 
     /// Returns the value of a keyword. The error lists the accepted keywords.
-    pub fn number(self, text: &str) -> Result<i32, String> {
+    pub fn number(self, text: &str) -> Result<i32, ValueError> {
         let known = self.0.iter().find(|(word, _)| *word == text);
-        known.map(|(_, number)| *number).ok_or_else(|| self.expected())
+        known
+            .map(|(_, number)| *number)
+            .ok_or_else(|| ValueError::Keyword {
+                expected: self.expected(),
+            })
     }
 
     /// Returns the keyword of a value, or the default keyword if the value is unknown.
@@ -54,7 +60,7 @@ impl KeywordToEnumMap {
     }
 
     /// Returns [`KeywordToEnumMap::number`] as a closure, for command-line parsers.
-    pub fn parser(self) -> impl Fn(&str) -> Result<i32, String> + Clone + Send + Sync + 'static {
+    pub fn parser(self) -> impl Fn(&str) -> Result<i32, ValueError> + Clone + Send + Sync + 'static {
         move |text| self.number(text)
     }
 }

@@ -3,6 +3,8 @@
 use bulkhead_proto::grant::is_device;
 use bulkhead_proto::wire::{BindMount, ServiceSpec, TmpfsMount, VolumeMount};
 
+use super::ValueError;
+
 /// Placeholder for the replica's slot number in a volume name.
 pub const SLOT: &str = "{{.Task.Slot}}";
 
@@ -65,8 +67,7 @@ pub(crate) fn clear(spec: &mut ServiceSpec, path: &str) {
 }
 
 /// Parses Docker's device syntax: `/dev/ttyUSB0`, optionally followed by a container path and permissions.
-pub fn device(text: &str) -> Result<ServiceMount, String> {
-    const HELP: &str = "use /dev/NAME or /dev/NAME:/dev/OTHER; append :r for read-only access";
+pub fn device(text: &str) -> Result<ServiceMount, ValueError> {
     let (mut source, mut path, mut read_only) = (None, None, false);
     for part in text.split(':') {
         match part {
@@ -74,10 +75,10 @@ pub fn device(text: &str) -> Result<ServiceMount, String> {
             "rw" | "rwm" | "w" | "rm" | "wm" | "m" => {}
             part if is_device(part) && source.is_none() => source = Some(part),
             part if is_device(part) && path.is_none() => path = Some(part),
-            _ => return Err(HELP.into()),
+            _ => return Err(ValueError::Device),
         }
     }
-    let source = source.ok_or(HELP)?;
+    let source = source.ok_or(ValueError::Device)?;
     Ok(ServiceMount::host(source, path.unwrap_or(source), read_only))
 }
 

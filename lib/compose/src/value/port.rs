@@ -17,9 +17,32 @@ pub struct PublishSpec {
     pub mode: PublishMode,
 }
 
+/// The reason why a published port is invalid. A variant holds the part of the text that is wrong.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PublishError {
+    #[error("'{0}' repeats a key")]
+    RepeatedKey(String),
+    #[error("unknown option '{0}'")]
+    UnknownOption(String),
+    #[error("the target port is missing")]
+    MissingTarget,
+    #[error("the two port ranges differ in length")]
+    RangeLengths,
+    #[error("'{0}' is neither tcp nor udp")]
+    Protocol(String),
+    #[error("'{0}' is not an IP address")]
+    Address(String),
+    #[error("'{0}' is not a specific address: omit it to publish on all IPv4 and IPv6 addresses")]
+    UnspecifiedAddress(String),
+    #[error("'{0}' is not a port from 1 to 65535")]
+    Port(String),
+    #[error("'{0}' is a range whose end is below its start")]
+    ReversedRange(String),
+}
+
 impl PublishSpec {
     /// Parses `8080:80`, `127.0.0.1:8080:80`, `53:53/udp` or `6000-6002:5000-5002`.
-    pub fn short(text: &str) -> Result<Self, String> {
+    pub fn short(text: &str) -> Result<Self, PublishError> {
         let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
         let mut parts = ports.rsplitn(3, ':').map(str::to_owned);
         Ok(Self {
@@ -32,11 +55,11 @@ impl PublishSpec {
     }
 
     /// Parses `published=8080,target=80,mode=host`.
-    pub fn long(text: &str) -> Result<Self, String> {
+    pub fn long(text: &str) -> Result<Self, PublishError> {
         let mut all = Self::default();
         for part in text.split(',') {
             let once = |slot: &mut Option<String>, value: &str| match slot.replace(value.to_owned()) {
-                Some(_) => Err(format!("'{part}' repeats a key")),
+                Some(_) => Err(PublishError::RepeatedKey(part.to_owned())),
                 None => Ok(()),
             };
             match part.split_once('=') {
@@ -46,18 +69,18 @@ impl PublishSpec {
                 Some(("mode", "ingress")) => all.mode = PublishMode::Unspecified,
                 Some(("mode", "host")) => all.mode = PublishMode::Host,
                 Some(("protocol", protocol)) => all.udp = is_udp(protocol)?,
-                _ => return Err(format!("unknown option '{part}'")),
+                _ => return Err(PublishError::UnknownOption(part.to_owned())),
             }
         }
         Ok(all)
     }
 
     /// Pairs each host port with its target port. An unspecified host port is 0.
-    pub fn ports(&self) -> Result<Vec<PublishedPort>, String> {
-        let targets = range(self.target.as_deref().ok_or("the target port is missing")?)?;
+    pub fn ports(&self) -> Result<Vec<PublishedPort>, PublishError> {
+        let targets = range(self.target.as_deref().ok_or(PublishError::MissingTarget)?)?;
         let hosts = self.host.as_deref().map(range).transpose()?;
         if hosts.as_ref().is_some_and(|hosts| hosts.len() != targets.len()) {
-            return Err("the two port ranges differ in length".to_owned());
+            return Err(PublishError::RangeLengths);
         }
         let mut like = PublishedPort {
             udp: self.udp,
@@ -77,37 +100,35 @@ impl PublishSpec {
     }
 }
 
-fn is_udp(protocol: &str) -> Result<bool, String> {
+fn is_udp(protocol: &str) -> Result<bool, PublishError> {
     match &*protocol.to_lowercase() {
         "tcp" => Ok(false),
         "udp" => Ok(true),
-        other => Err(format!("'{other}' is neither tcp nor udp")),
+        other => Err(PublishError::Protocol(other.to_owned())),
     }
 }
 
 /// Parses an IP address. Brackets around an IPv6 address are optional.
-fn address(text: &str) -> Result<IpAddr, String> {
+fn address(text: &str) -> Result<IpAddr, PublishError> {
     let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
     let address = bare.unwrap_or(text).parse();
-    match address.map_err(|_| format!("'{text}' is not an IP address"))? {
-        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Err(format!(
-            "'{text}' is not a specific address: omit it to publish on all IPv4 and IPv6 addresses"
-        )),
+    match address.map_err(|_| PublishError::Address(text.to_owned()))? {
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Err(PublishError::UnspecifiedAddress(text.to_owned())),
         address => Ok(address),
     }
 }
 
 /// Parses a port or a range such as `6000-6002`.
-fn range(text: &str) -> Result<std::ops::Range<u32>, String> {
+fn range(text: &str) -> Result<std::ops::Range<u32>, PublishError> {
     let port = |number: &str| match number.parse::<u16>() {
         Ok(port) if port > 0 && number.bytes().all(|b| b.is_ascii_digit()) => Ok(u32::from(port)),
-        _ => Err(format!("'{number}' is not a port from 1 to 65535")),
+        _ => Err(PublishError::Port(number.to_owned())),
     };
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     let (first, last) = (port(first)?, port(last)?);
     if first <= last {
         Ok(first..last + 1)
     } else {
-        Err(format!("'{text}' is a range whose end is below its start"))
+        Err(PublishError::ReversedRange(text.to_owned()))
     }
 }

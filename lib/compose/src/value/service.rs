@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use bulkhead_proto::egress::{EgressDestination, EgressError};
+use bulkhead_proto::egress::EgressDestination;
 use bulkhead_proto::wire::{
     self, Constraint, Label, RestartCondition, RestartPolicy, ServiceSpec, UpdatePolicy,
 };
 use bulkhead_proto::{dns, limits};
 
 use crate::error::ComposeError;
+use crate::value::ValueError;
 use crate::value::quantity::in_millis;
 
 /// Returns a spec with the default settings.
@@ -51,19 +52,17 @@ pub fn constraint(text: &str) -> Result<Constraint, ComposeError> {
 
 /// Parses a spread preference, which names the node label used to distribute tasks evenly. Accepts a bare
 /// label key, or Docker's `spread=node.labels.zone`.
-pub fn spread(text: &str) -> Result<String, String> {
+pub fn spread(text: &str) -> Result<String, ValueError> {
     let key = text.strip_prefix("spread=").unwrap_or(text);
     match key.strip_prefix("node.labels.").unwrap_or(key) {
-        "" => Err("write the key of a label that nodes have, like zone".into()),
-        key if key.starts_with("node.") || key.starts_with("engine.") => {
-            Err("replicas are spread over labels of nodes, like node.labels.zone".into())
-        }
+        "" => Err(ValueError::EmptySpread),
+        key if key.starts_with("node.") || key.starts_with("engine.") => Err(ValueError::SpreadAttribute),
         key => Ok(key.to_owned()),
     }
 }
 
 /// Parses a ratio from 0 to 1 into thousandths.
-pub fn ratio(text: &str) -> Result<u32, String> {
+pub fn ratio(text: &str) -> Result<u32, ValueError> {
     let share = text
         .parse::<f64>()
         .ok()
@@ -75,7 +74,7 @@ pub fn ratio(text: &str) -> Result<u32, String> {
     )]
     share
         .map(|ratio| (ratio * 1_000.0).round() as u32)
-        .ok_or_else(|| "write a number from 0 to 1, like 0.1".into())
+        .ok_or(ValueError::Ratio)
 }
 
 /// Returns the command that runs `script` in the image's shell.
@@ -100,9 +99,11 @@ pub fn capability_name(text: &str) -> String {
 }
 
 /// Parses an egress destination, like `api.example.com:443`.
-pub fn egress(text: &str) -> Result<wire::Egress, String> {
-    let wrong = |error: EgressError| format!("{error}; {}", error.hint());
-    Ok(text.parse::<EgressDestination>().map_err(wrong)?.into())
+pub fn egress(text: &str) -> Result<wire::Egress, ValueError> {
+    Ok(text
+        .parse::<EgressDestination>()
+        .map_err(ValueError::Egress)?
+        .into())
 }
 
 /// Formats an egress destination in the syntax that [`egress`] parses.
@@ -112,16 +113,15 @@ pub fn egress_text(destination: &wire::Egress) -> String {
 }
 
 /// Parses an entry of `/etc/hosts` in Docker's syntax: `NAME:ADDRESS` or `NAME=ADDRESS`.
-pub fn extra_host(text: &str) -> Result<wire::ExtraHost, &'static str> {
-    const HELP: &str = "write NAME:ADDRESS, like db.example.com:192.0.2.1";
-    let (name, address) = text.split_once(['=', ':']).ok_or(HELP)?;
+pub fn extra_host(text: &str) -> Result<wire::ExtraHost, ValueError> {
+    let (name, address) = text.split_once(['=', ':']).ok_or(ValueError::ExtraHost)?;
     let address = address.trim().trim_start_matches('[').trim_end_matches(']');
     let is_address = address == dns::HOST_GATEWAY || address.parse::<IpAddr>().is_ok();
     let host = wire::ExtraHost {
         name: name.trim().to_owned(),
         address: address.to_owned(),
     };
-    is_address.then_some(host).ok_or(HELP)
+    is_address.then_some(host).ok_or(ValueError::ExtraHost)
 }
 
 /// Formats an entry of `/etc/hosts` in the syntax that [`extra_host`] parses.

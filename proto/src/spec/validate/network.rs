@@ -53,8 +53,12 @@ impl FieldValidator {
     pub(super) fn check_upstreams(&mut self, spec: &ServiceSpec) {
         let called: Vec<_> = spec.upstreams.iter().map(|upstream| &*upstream.service).collect();
         for (field, entry) in with_field_paths("allow_from", &spec.allow_from, MAX_LIST_ENTRIES) {
-            if let Err(problem) = policy::parse_client(entry) {
-                self.add(&field, problem, "write SERVICE or SERVICE:PORT, like web:5432");
+            if let Err(error) = policy::parse_client(entry) {
+                self.add(
+                    &field,
+                    error.to_string(),
+                    "write SERVICE or SERVICE:PORT, like web:5432",
+                );
             }
         }
         for (field, names) in [

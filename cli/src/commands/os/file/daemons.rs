@@ -56,9 +56,8 @@ fn read_sink(section: YamlField<'_>, key: &str) -> (Option<String>, Option<Strin
     }
     let read_url = |field: YamlField<'_>| {
         let url = field.text()?;
-        let report = |reason| field.report(reason, "correct the destination");
         url.parse::<LogSink>()
-            .map_err(report)
+            .map_err(|error| field.report(error.to_string(), "correct the destination"))
             .ok()
             .map(|_| url.to_owned())
     };
