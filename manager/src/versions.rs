@@ -24,9 +24,9 @@ pub struct MinorRelease {
 }
 
 impl MinorRelease {
-    /// Returns the release that a node reports, or `None` if that is not a semantic version.
-    pub(crate) fn of(description: &NodeDescription) -> Option<Self> {
-        let mut numbers = description.binary_version.split('.').map(str::parse);
+    /// Returns the release of a semantic version, or `None` for any other text.
+    pub(crate) fn parse(version: &str) -> Option<Self> {
+        let mut numbers = version.split('.').map(str::parse);
         Some(Self {
             major: numbers.next()?.ok()?,
             minor: numbers.next()?.ok()?,
@@ -105,12 +105,12 @@ pub(crate) fn check_joining_node(
     description: Option<&NodeDescription>,
 ) -> Result<(), UnsupportedVersionError> {
     check_feature_version(cluster, description)?;
-    let Some(node) = description.and_then(MinorRelease::of) else {
+    let Some(node) = description.and_then(|about| MinorRelease::parse(&about.binary_version)) else {
         return Ok(());
     };
     let distant = queries::managers(state)
         .filter(|manager| manager.quarantined_at == 0)
-        .filter_map(|manager| MinorRelease::of(manager.description.as_ref()?))
+        .filter_map(|manager| MinorRelease::parse(&manager.description.as_ref()?.binary_version))
         .find(|manager| !manager.works_with(node));
     distant.map_or(Ok(()), |manager| {
         Err(UnsupportedVersionError::Skew { node, manager })

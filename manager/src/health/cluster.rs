@@ -1,11 +1,15 @@
 //! The conditions of the quorum, and of the cluster as a whole.
 
+use std::collections::BTreeSet;
+
 use bulkhead_proto::describe::relative_time;
+use bulkhead_proto::feature::{self, FEATURE_VERSION};
 use bulkhead_proto::wire::Severity::{Advice, Critical, Notice, Warning};
 use bulkhead_proto::wire::{Availability, MemberStatus, Node};
 
 use super::{Condition, ConditionCode as Code, MINUTE_MS, Observation};
 use crate::queries;
+use crate::versions::{self, MinorRelease};
 
 /// Time for which a cluster may tolerate no failure, for example while a manager restarts or a third one joins.
 const NO_TOLERANCE_GRACE_MS: i64 = 10 * MINUTE_MS;
@@ -17,6 +21,7 @@ pub(super) fn conditions(observed: &Observation) -> Vec<Condition> {
     conditions.extend(managers_run_tasks(observed));
     let descriptions = queries::machines(&observed.state).filter_map(|node| node.description.as_ref());
     conditions.extend(version_skew(descriptions.map(|about| &*about.binary_version)));
+    conditions.extend(feature_version(observed));
     conditions.extend(reenrollment(observed));
     conditions
 }
@@ -91,26 +96,42 @@ fn managers_run_tasks(observed: &Observation) -> Option<Condition> {
 
 /// Returns a warning if the nodes are more than one minor release apart.
 pub(super) fn version_skew<'a>(versions: impl Iterator<Item = &'a str>) -> Option<Condition> {
-    let releases = Vec::from_iter(versions.filter_map(minor_release));
-    let ((old_major, old_minor), (new_major, new_minor)) = (*releases.iter().min()?, *releases.iter().max()?);
-    // Only the release notes say which minor release is the last one before a major release.
-    let is_supported = match new_major - old_major {
-        0 => new_minor - old_minor <= 1,
-        1 => new_minor == 0,
-        _ => false,
-    };
-    (!is_supported).then(|| {
-        let summary = format!("nodes run releases {old_major}.{old_minor} and {new_major}.{new_minor}");
+    let releases = Vec::from_iter(versions.filter_map(MinorRelease::parse));
+    let (oldest, newest) = (*releases.iter().min()?, *releases.iter().max()?);
+    (!oldest.works_with(newest)).then(|| {
+        let summary = format!("nodes run releases {oldest} and {newest}");
         Condition::new(Code::VersionSkew, Warning, summary)
             .because("only consecutive minor releases work together; upgrade the oldest nodes")
             .suggest("node ls")
     })
 }
 
-/// Returns the major and minor numbers of a semantic version.
-fn minor_release(version: &str) -> Option<(u32, u32)> {
-    let mut numbers = version.split('.').map(str::parse::<u32>);
-    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+/// Returns a warning for each node that lacks the cluster's feature version, or advice if that version can be raised.
+fn feature_version(observed: &Observation) -> Vec<Condition> {
+    let state = &observed.state;
+    let Some(cluster) = state.cluster() else {
+        return Vec::new();
+    };
+    let active = cluster.feature_version;
+    if active < FEATURE_VERSION && versions::check_raise(state, cluster, FEATURE_VERSION).is_ok() {
+        let summary =
+            format!("the cluster uses feature version {active}, and every node supports {FEATURE_VERSION}");
+        let condition = Condition::new(Code::FeatureVersionRaisable, Advice, summary)
+            .because("raising it enables new features, and rules out a rollback to the previous release");
+        let command = feature::raise_command(FEATURE_VERSION);
+        return vec![Condition { command, ..condition }];
+    }
+    let described = state.nodes().filter(|node| node.description.is_some());
+    let too_old = described.filter(|node| node.lacks_feature_version(active));
+    let names: BTreeSet<&str> = too_old.map(|node| node.name.as_str()).collect();
+    let condition = |name: &str| {
+        let summary = format!("node {name} does not support the cluster's feature version {active}");
+        Condition::new(Code::NodeTooOld, Warning, summary)
+            .about(name)
+            .because("it cannot take part in the cluster until it runs the managers' release")
+            .suggest(&format!("node inspect {name}"))
+    };
+    names.into_iter().map(condition).collect()
 }
 
 fn reenrollment(observed: &Observation) -> Option<Condition> {

@@ -46,6 +46,8 @@ conditions! {
     ManagerCount: Cluster, Operators;
     ManagersRunTasks: Cluster, Operators;
     VersionSkew: Cluster, Operators;
+    NodeTooOld: Node, Operators;
+    FeatureVersionRaisable: Cluster, Operators;
     ReenrollmentOpen: Cluster, Operators;
 
     NodeCloned: Node, Operators;

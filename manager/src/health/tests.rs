@@ -1,6 +1,7 @@
 use std::collections::BTreeSet;
 
 use bulkhead_platform::metrics::Scrape;
+use bulkhead_proto::feature::FEATURE_VERSION;
 use bulkhead_proto::wire::Severity::{Advice, Critical, Notice, Warning};
 use bulkhead_proto::wire::TaskState::{Complete, Failed, Pending, Preparing, Running, Shutdown};
 use bulkhead_proto::wire::{
@@ -57,6 +58,10 @@ fn scheduled(cron: &str, overlap: Overlap) -> impl FnOnce(&mut ServiceSpec) {
 impl Observation {
     /// Returns a cluster without any condition, with three managers and the workers `w1` and `w2`.
     fn healthy() -> Self {
+        Self::at_feature_version(FEATURE_VERSION)
+    }
+
+    fn at_feature_version(feature_version: u32) -> Self {
         let member = |name: &str| MemberStatus {
             name: name.to_owned(),
             voter: true,
@@ -74,6 +79,7 @@ impl Observation {
         cluster.add(Cluster {
             recovery_key: Some(RecoveryKey::default()),
             last_backup_at: START_MS,
+            feature_version,
             ..cluster_of(&ring(1), [1; 16], START_MS)
         });
         for name in ["w1", "w2"] {
@@ -82,7 +88,7 @@ impl Observation {
                 name: name.to_owned(),
                 role: Role::Worker.into(),
                 status: NodeStatus::Ready.into(),
-                description: Some(NodeDescription::default()),
+                description: Some(NodeDescription::of_this_release()),
                 ..Default::default()
             });
         }
@@ -434,6 +440,27 @@ fn one_manager_or_an_even_number_of_managers_is_advice() {
 }
 
 #[test]
+fn raising_the_feature_version_is_advised_once_every_node_supports_it() {
+    let mut cluster = Observation::at_feature_version(1);
+    cluster
+        .describe("w1", |about| about.feature_version = 1)
+        .expect(&[])
+        .describe("w1", |about| about.feature_version = FEATURE_VERSION)
+        .expect(&[("FeatureVersionRaisable", Advice)]);
+    let command = format!("bulkhead cluster update --feature-version {FEATURE_VERSION}");
+    assert_eq!(cluster.conditions()[0].command, command);
+}
+
+#[test]
+fn node_that_was_rolled_back_after_the_feature_version_was_raised_is_a_warning() {
+    let mut cluster = Observation::healthy();
+    cluster
+        .describe("w1", |about| about.feature_version = 1)
+        .expect(&[("NodeTooOld", Warning)]);
+    assert_eq!(cluster.conditions()[0].name, "w1");
+}
+
+#[test]
 fn only_consecutive_minor_releases_are_a_supported_version_skew() {
     for (list, is_supported) in [
         ("0.1.0 0.1.7", true),
@@ -498,7 +525,7 @@ fn large_failure_is_counted_within_the_message_limit_and_hides_no_other_code() {
 
 /// Returns clusters that have every condition between them.
 fn troubled_clusters() -> [Observation; 2] {
-    let mut first = Observation::healthy();
+    let mut first = Observation::at_feature_version(1);
     first.has_quorum = false;
     first
         .edit_cluster(|cluster| {
@@ -526,6 +553,7 @@ fn troubled_clusters() -> [Observation; 2] {
         });
     });
     add_troubled_nodes(&mut cluster);
+    cluster.describe("w2", |about| about.feature_version = 1);
     add_troubled_services(&mut cluster);
     for name in ["1.root", "2.root"] {
         cluster.add(TrustFile {
