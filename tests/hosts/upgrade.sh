@@ -1,11 +1,14 @@
 #!/usr/bin/env bash
-# upgrade.sh FROM TO: upgrades three machines under load, one after another, and then rolls one back. Each machine runs a
-# manager and a worker. FROM and TO are directories of binaries. The test fails if a task restarts or a request fails.
+# upgrade.sh FROM TO: upgrades three machines under load, one after another, rolls one back and upgrades it again, and
+# raises the feature version. Each machine runs a manager and a worker. FROM and TO are directories of binaries. The test
+# fails if a task restarts or a request fails.
 . "$(dirname "$0")/lib.sh"
 [ $# = 2 ] && [ -d "$1" ] && [ -d "$2" ] || fail "usage: upgrade.sh FROM_DIRECTORY TO_DIRECTORY"
 from=$(realpath "$1") to=$(realpath "$2")
 [ "$from" != "$to" ] || fail "FROM and TO are the same directory"
 readonly HOSTS=(a b c)
+# The highest feature version of the binaries in TO.
+readonly FEATURE_VERSION=2
 
 # Sends requests to a host's published port. The task that receives one calls another service.
 send_requests() {
@@ -38,14 +41,66 @@ install_binaries() {
     eventually "all managers are reachable" has_all_managers
     eventually "all nodes are ready" prints 6 ready_nodes
     eventually "the worker of $host reports its version" prints "$version" version_of "worker-$host"
-    # Both releases must be able to write, and to read what the other one wrote.
+    check_writes "$host"
+}
+
+# Checks that both releases can write and can read what the other one wrote, and that no task was restarted.
+check_writes() {
     steps=$((steps + 1))
-    echo "$host" | bulkhead secret create "after-$steps" - >/dev/null
+    echo "$1" | bulkhead secret create "after-$steps" - >/dev/null
     bin=$from prints "$steps" count_secrets || fail "the old CLI cannot list the secrets"
     "$to/bulkhead" cluster status | grep '^version'
     prints "$original_tasks" tasks || fail "a task was restarted"
 }
-count_secrets() { bulkhead secret ls -q | wc -l; }
+count_secrets() { bulkhead "$@" secret ls -q | wc -l; }
+
+feature_version() { "$to/bulkhead" status --format json | grep -oE '"feature_version": *[0-9]+' | grep -oE '[0-9]+' || true; }
+raise() { "$to/bulkhead" cluster update --feature-version $FEATURE_VERSION; }
+status_has() { "$to/bulkhead" status >"$work/status" || true; grep -e "$1" "$work/status"; }
+
+# Deploys a stack with a pull policy, which only feature version 2 stores, and prints its export and the notes on it.
+export_pull_policy() {
+    echo 'services: {idle: {image: "probe:1", pull_policy: never, deploy: {replicas: 0}}}' >"$work/gated.yml"
+    "$to/bulkhead" stack deploy -c "$work/gated.yml" gated >/dev/null
+    "$to/bulkhead" stack export gated 2>&1
+}
+
+# Raises the feature version. Host c must run the old release.
+raise_feature_version() {
+    local output
+    if raise; then fail "the feature version was raised although c runs the old release"; fi
+    prints "$old_feature_version" feature_version || fail "the denied raise changed the feature version"
+    output=$(export_pull_policy)
+    [[ $output == *"--feature-version $FEATURE_VERSION"* && $output != *"pull_policy: never"* ]] ||
+        fail "the pull policy was stored too early, or the export does not name the command: $output"
+    install_binaries c "$to"
+    eventually "the status advises to raise the feature version" status_has "--feature-version $FEATURE_VERSION"
+    raise >/dev/null
+    eventually "the feature version is raised" prints $FEATURE_VERSION feature_version
+    output=$(export_pull_policy)
+    [[ $output == *"pull_policy: never"* ]] || fail "the pull policy was not stored: $output"
+    "$to/bulkhead" service update --priority 7 api >/dev/null
+    check_writes c
+}
+
+# Starts the old release on c after the raise. It must say why it cannot run, and leave its data usable.
+check_late_rollback() {
+    stop c worker
+    stop c manager
+    spawn c manager setpriv --reuid $MANAGER_UID --clear-groups timeout 60 "$from/bulkhead-manager" --data "$work/c/manager"
+    if wait "${pids[c/manager]}"; then fail "the old manager exited successfully"; fi
+    tail -n 5 "$work/c/manager.log" | grep -E 'needs feature version|newer release' || fail "the old manager did not exit with the reason"
+    bin=$from start_worker c
+    eventually "the old worker is told the reason" grep 'uses feature version' "$work/c/worker.log"
+    eventually "the status names the old worker" status_has "worker-c does not support"
+    stop c worker
+    start_manager c
+    start_worker c
+    eventually "all managers are reachable" has_all_managers
+    eventually "all nodes are ready" prints 6 ready_nodes
+    eventually "the manager of c has its data" prints "$steps" count_secrets --socket "$(manager_socket c)"
+    if grep 'lost its Raft data' "$work/c/manager.log"; then fail "the old manager damaged its store"; fi
+}
 
 bin=$from steps=0
 for number in "${!HOSTS[@]}"; do add_host "${HOSTS[number]}" "192.0.2.1$number"; done
@@ -54,12 +109,13 @@ for host in "${HOSTS[@]:1}"; do join_cluster manager "$host" --advertise "${addr
 for host in "${HOSTS[@]}"; do join_cluster worker "$host"; done
 pack_probe
 # With one replica of `api` and two of `web`, some requests always cross nodes and have no other replica to use.
-bulkhead service create --name api --allow-from web probe:1 serve >/dev/null
+bulkhead service create --name api --priority 5 --allow-from web probe:1 serve >/dev/null
 bulkhead service create --name web --replicas 2 --upstream api --publish 8080:80 probe:1 serve >/dev/null
 for host in "${HOSTS[@]}"; do
     eventually "$host serves requests" prints ok curl -sS --max-time 5 "http://${addresses[$host]}:8080/relay/api:80/health"
 done
 original_tasks=$(tasks)
+old_feature_version=$(feature_version)
 
 clients=()
 for host in "${HOSTS[@]}"; do
@@ -68,12 +124,15 @@ for host in "${HOSTS[@]}"; do
 done
 for host in "${HOSTS[@]}"; do install_binaries "$host" "$to"; done
 install_binaries c "$from"
+# Both releases must also start new tasks.
+bin=$to
+bulkhead service create --name everywhere --mode global probe:1 serve >/dev/null
+original_tasks=$(tasks)
+[ "$old_feature_version" = $FEATURE_VERSION ] || raise_feature_version
 touch "$work/stop"
 wait "${clients[@]}"
 for host in "${HOSTS[@]}"; do grep -q '^ok ' "$work/$host/responses" || fail "no request to $host succeeded"; done
 if grep -v '^ok ' "$work"/*/responses >&2; then fail "these requests failed"; fi
 
-# Both releases must also start new tasks.
-bin=$to
-bulkhead service create --name everywhere --mode global probe:1 serve >/dev/null
+[ "$old_feature_version" = $FEATURE_VERSION ] || check_late_rollback
 echo "Passed: $(cat "$work"/*/responses | wc -l) requests succeeded, and no task was restarted."
