@@ -21,13 +21,18 @@ const MAX_ADDRESSES: usize = 64;
 const SHARED_MANAGERS_LINK: &str = "shared-managers";
 const PERMISSIONS_HINT: &str = "check the directory's owner and mode";
 
+/// A text is not a valid context name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("expected at most 63 letters, digits, '.', '_' and '-', starting with a letter or digit")]
+pub struct ContextNameError;
+
 /// Validates a context name, which becomes a directory name.
-pub fn name(text: &str) -> Result<String, String> {
+pub fn name(text: &str) -> Result<String, ContextNameError> {
     let inner = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
     if text.len() <= 63 && text.starts_with(|c: char| c.is_ascii_alphanumeric()) && text.chars().all(inner) {
         return Ok(text.to_owned());
     }
-    Err("expected at most 63 letters, digits, '.', '_' and '-', starting with a letter or digit".into())
+    Err(ContextNameError)
 }
 
 /// The directory that holds all contexts. A context stores the credentials and addresses for one cluster.
