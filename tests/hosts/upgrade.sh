@@ -54,7 +54,7 @@ check_writes() {
 }
 count_secrets() { bulkhead "$@" secret ls -q | wc -l; }
 
-feature_version() { "$to/bulkhead" status --format json | grep -oE '"feature_version": *[0-9]+' | grep -oE '[0-9]+' || true; }
+feature_version() { "$from/bulkhead" cluster status --format json | grep -oE '"feature_version": *[0-9]+' | grep -oE '[0-9]+'; }
 raise() { "$to/bulkhead" cluster update --feature-version $FEATURE_VERSION; }
 status_has() { "$to/bulkhead" status >"$work/status" || true; grep -e "$1" "$work/status"; }
 
