@@ -9,12 +9,10 @@ use bulkhead_proto::port::HostPort;
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::{
     Cluster, Kind, Node, NodeKey, NodeStatus, PublishedPort, RestartCondition, Service, ServiceSpec, Task,
-    TaskState, Volume,
+    TaskState, UpdateState, Volume,
 };
 use bulkhead_proto::{NodeId, Role, limits};
 use bulkhead_raft::state::{ObjectKey, State, current_spec};
-
-use crate::controllers::orchestrator::update;
 
 /// Returns all managers, standbys and workers. Skips the legacy node objects that older releases created for
 /// users, which have no role and grant nothing.
@@ -96,12 +94,22 @@ pub fn find_foreign_port(state: &State, spec: &ServiceSpec, own_ports: &[Publish
     new.map(PublishedPort::on_host).find(|port| taken.contains(port))
 }
 
+/// Returns whether a rolling update of the service is running or paused. A paused update counts, because new
+/// tasks may still run alongside old ones. During an update, the service's replicas depend on each
+/// other.
+pub(crate) fn is_update_in_progress(service: &Service) -> bool {
+    matches!(
+        service.update_state(),
+        UpdateState::Updating | UpdateState::Paused
+    )
+}
+
 /// Returns the specs that a service's tasks run with or may start with: the current spec, those of its live
 /// tasks, and the rollback target of an unfinished update.
 pub fn active_specs<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a ServiceSpec> {
     let live = state.users_of::<Task>(service).filter(|task| task.is_live());
     let mut numbers: BTreeSet<u64> = live.map(|task| task.spec_version).collect();
-    let rollback = rollback_target(service).filter(|_| update::is_in_progress(service));
+    let rollback = rollback_target(service).filter(|_| is_update_in_progress(service));
     numbers.extend(
         service
             .versions

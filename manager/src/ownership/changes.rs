@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use bulkhead_proto::mount::SLOT_PLACEHOLDER;
 use bulkhead_proto::object::noun;
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::stack_name::share_command;
@@ -16,7 +17,6 @@ use tonic::Status;
 
 use super::consent::{mounted_volumes, not_shared_error, references};
 use super::{is_shared_with, owner_stack, recorded_owner, reserving_stack};
-use crate::controllers::scheduler::SLOT_PLACEHOLDER;
 use crate::queries::find_foreign_port;
 use crate::trust::check_may_change_role;
 

@@ -3,6 +3,7 @@
 //! A service outside any stack may use every object. It cannot come from a stack file, and only a user who
 //! may change every stack can create it.
 
+use bulkhead_proto::mount::{SLOT_PLACEHOLDER, may_use};
 use bulkhead_proto::object::noun;
 use bulkhead_proto::stack_name::share_command;
 use bulkhead_proto::wire::object::Object as Any;
@@ -12,7 +13,6 @@ use bulkhead_raft::state::{ObjectKey, State, current_spec};
 use tonic::Status;
 
 use super::{is_shared_with, recorded_owner, reserving_stack};
-use crate::controllers::scheduler::{SLOT_PLACEHOLDER, may_use};
 use crate::queries::active_specs;
 
 /// Returns the images, secrets and configs that `spec` refers to, and the networks listed in `networks`. Each

@@ -14,11 +14,12 @@ use bulkhead_proto::wire::{
 };
 use bulkhead_raft::state::{ChangedObject, ObjectKey, State, StateObject as _, current_spec};
 
-use crate::controllers::orchestrator::update::{UpdateProgress, is_in_progress, policy};
+use crate::controllers::orchestrator::update::{UpdateProgress, policy};
 use crate::controllers::orchestrator::{self, ReplicaSlotsToReconcile};
 use crate::controllers::scheduler::{self, SchedulerCache, is_equivalent_for_scheduling, needs_node};
 use crate::ownership::shared_with;
 use crate::plan::ControllerPlan;
+use crate::queries::is_update_in_progress;
 
 /// Maximum number of steps (atomic groups of changes) that one reconciliation pass collects before it defers
 /// the remaining services. It limits the pass's memory use and how long the pass blocks the leader's loop.
@@ -335,7 +336,11 @@ fn is_routine_progress(state: &State, old: &Task, new: &Task) -> bool {
     let may_have_predecessor =
         new.desired() == DesiredState::Ready || new.attempt > 1 && service.is_some_and(starts_first);
     let is_same = (old.desired, &old.eviction_reason) == (new.desired, &new.eviction_reason);
-    old.is_live() && new.is_live() && is_same && !may_have_predecessor && !service.is_some_and(is_in_progress)
+    old.is_live()
+        && new.is_live()
+        && is_same
+        && !may_have_predecessor
+        && !service.is_some_and(is_update_in_progress)
 }
 
 #[cfg(test)]

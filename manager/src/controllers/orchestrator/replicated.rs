@@ -20,7 +20,7 @@ use super::update::{UpdateDecision, UpdateProgress};
 use super::{drain, outage, revision, service_removal, task, update};
 use crate::controllers::scheduler::SchedulerCache;
 use crate::plan::{AtomicChangeSet, ControllerPlan};
-use crate::queries::find_foreign_port;
+use crate::queries::{find_foreign_port, is_update_in_progress};
 use crate::stack_limits;
 
 /// The tasks of a service, grouped by slot (replica position). Each slot's tasks are ordered oldest first.
@@ -84,7 +84,7 @@ pub(crate) fn plan(
     if service.removing {
         return service_removal::plan(cache, service, dirty, now_ms);
     }
-    if known.is_none() && update::is_in_progress(service) {
+    if known.is_none() && is_update_in_progress(service) {
         *dirty = ReplicaSlotsToReconcile::all();
     }
     let slots = collect_slots(cache, service, dirty);

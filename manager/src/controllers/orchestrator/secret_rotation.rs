@@ -7,8 +7,9 @@ use bulkhead_proto::object::{current_spec, rollback_target};
 use bulkhead_proto::wire::{Config, Kind, Secret, Service, ServiceSpec, Task};
 use bulkhead_raft::state::{ObjectKey, State};
 
-use super::{revision, update};
+use super::revision;
 use crate::plan::{AtomicChangeSet, ControllerPlan};
+use crate::queries::is_update_in_progress;
 
 /// A replaced secret or config, and the id of its successor.
 #[derive(Debug, Clone, Copy)]
@@ -98,7 +99,7 @@ fn with_new_value(
     let live = state.users_of::<Task>(service).filter(|task| task.is_live());
     let mut kept: BTreeSet<u64> = live.map(|task| task.spec_version).collect();
     // An update in progress may have to roll back to the value that worked.
-    let may_roll_back = update::is_in_progress(service);
+    let may_roll_back = is_update_in_progress(service);
     kept.extend(
         rollback_target(service)
             .filter(|_| may_roll_back)

@@ -19,16 +19,6 @@ pub(crate) use self::progress::UpdateProgress;
 use super::cron::DueCronRuns;
 use super::replicated::Slots;
 
-/// Returns whether a rolling update of the service is running or paused. A paused update counts, because new
-/// tasks may still run alongside old ones. During an update, the service's replicas depend on each
-/// other.
-pub(crate) fn is_in_progress(service: &wire::Service) -> bool {
-    matches!(
-        service.update_state(),
-        UpdateState::Updating | UpdateState::Paused
-    )
-}
-
 /// Returns the effective policy: the rollback policy during a rollback, if there is one, and otherwise the
 /// update policy.
 pub(crate) fn policy(service: &wire::Service, spec: &wire::ServiceSpec) -> UpdatePolicy {

@@ -218,7 +218,12 @@ fn vertex(cx: &PageContext<'_>, name: &str, (x, y): Point) -> Markup {
             let (tone, state) = health.state();
             (
                 tone,
-                format!("{} · {} of {}", printable(state), health.running(), health.desired()),
+                format!(
+                    "{} · {} of {}",
+                    printable(state),
+                    health.running(),
+                    health.desired()
+                ),
             )
         }
         None if name.is_empty() => (Tone::Neutral, "published ports".to_owned()),
