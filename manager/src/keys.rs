@@ -2,3 +2,4 @@
 
 pub(crate) mod autolock;
 pub mod key_ring;
+pub(crate) mod secrets;

@@ -28,6 +28,7 @@ mod testing;
 mod ticker;
 mod trust;
 pub mod versions;
+mod volumes;
 pub mod workers;
 
 pub use context::ManagerContext;

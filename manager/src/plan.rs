@@ -95,6 +95,12 @@ impl AtomicChangeSet {
         }
     }
 
+    /// Appends the preconditions and the changes of another step.
+    pub fn append(&mut self, other: AtomicChangeSet) {
+        self.preconditions.extend(other.preconditions);
+        self.changes.extend(other.changes);
+    }
+
     /// Adds the precondition that the object is unchanged since it was read.
     pub fn unless_changed(&mut self, read: &impl StateObject) {
         self.preconditions.push(unchanged(read));

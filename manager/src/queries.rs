@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bulkhead_identity::Certificate;
+use bulkhead_proto::ids::base32_lower;
 use bulkhead_proto::object::rollback_target;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
@@ -13,6 +14,18 @@ use bulkhead_proto::wire::{
 };
 use bulkhead_proto::{NodeId, Role, limits};
 use bulkhead_raft::state::{ObjectKey, State, current_spec};
+
+/// Formats an id as base32.
+pub(crate) fn id_text(id: &[u8]) -> String {
+    base32_lower().encode(id)
+}
+
+/// Returns the name of the node with this id, or an empty string if there is none.
+pub(crate) fn node_name(state: &State, id: &[u8]) -> String {
+    state
+        .by_id::<Node>(id)
+        .map_or_else(String::new, |node| node.name.clone())
+}
 
 /// Returns all managers, standbys and workers. Skips the legacy node objects that older releases created for
 /// users, which have no role and grant nothing.

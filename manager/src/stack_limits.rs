@@ -12,12 +12,14 @@ mod usage;
 use std::collections::BTreeMap;
 use std::fmt;
 
+use bulkhead_proto::Code;
 use bulkhead_proto::constraint::{self, PlacementConstraint, TaskSecretAccess};
 use bulkhead_proto::limits::DEFAULT_STACK_REPLICAS;
 use bulkhead_proto::object::current_spec;
 use bulkhead_proto::spec::task_template;
 use bulkhead_proto::wire::{Node, Sandbox, Service, ServiceSpec, Stack, StackLimits, StackUsage};
 use bulkhead_raft::state::State;
+use tonic::Status;
 
 pub(crate) use self::size::{MAX_STACK_BYTES, oversized_stack};
 use self::usage::{LimitedResource, replica_count};
@@ -69,6 +71,14 @@ impl fmt::Display for StackLimitViolation {
             self.detail
         )
     }
+}
+
+pub(crate) fn violation_error(stack: &str, violation: &StackLimitViolation) -> Status {
+    let flag = violation.rule.name();
+    Code::StackLimit.to_status(
+        violation.to_string(),
+        format!("stay within the limit, or ask an administrator to change it: bulkhead stack limit {stack} --{flag} VALUE"),
+    )
 }
 
 /// The scope of the deploy permission of the user who changes a stack: specific stacks, or the whole cluster.

@@ -17,6 +17,7 @@ pub(crate) mod published;
 pub(crate) mod rate_limit;
 pub mod reports;
 pub(crate) mod revocation;
+pub(crate) mod routing;
 pub(crate) mod secrets;
 pub(crate) mod session_fencing;
 mod sessions;

@@ -51,7 +51,7 @@ use self::cluster::backup;
 use self::images::{pull, registries, trust};
 use self::nodes::{join_tokens, providers};
 use self::observability::{audit, status, traffic, usage};
-use self::storage::{volume_replacement, volumes};
+use self::storage::volumes;
 use self::workloads::{configs, logs, progress, rebalance, secrets, services, tasks};
 use crate::auth::authz::Principal;
 use crate::auth::visibility;
@@ -61,6 +61,7 @@ use crate::controllers::{key_ring_renewal, raft_membership};
 use crate::images::ImageRegistry;
 use crate::keys::autolock::{self, AutolockError};
 use crate::replication::peers::PeerManagers;
+use crate::volumes::NewVolumeEncryptionKey;
 use crate::workers::execs::ExecOutputStream;
 
 pub(crate) use observability::health::health;
@@ -408,7 +409,7 @@ impl Service for ControlService {
         &self,
         request: Request<wire::CreateVolumeRequest>,
     ) -> ControlResult<ChangeResponse> {
-        let key = volumes::NewVolumeEncryptionKey::generate(&*self.context.entropy)?;
+        let key = NewVolumeEncryptionKey::generate(&*self.context.entropy)?;
         let plan_new = |state: &_, request: &wire::CreateVolumeRequest| {
             let cluster = cluster(state)?;
             // A replacement has a temporary name, so its key is labeled with the name of the original.
@@ -424,8 +425,7 @@ impl Service for ControlService {
         &self,
         request: Request<wire::ReplaceVolumeRequest>,
     ) -> ControlResult<ChangeResponse> {
-        self.change(request, Kind::Volume, volume_replacement::finish)
-            .await
+        self.change(request, Kind::Volume, volumes::replace).await
     }
 
     async fn get_exposure(

@@ -8,6 +8,7 @@ use tonic::Status;
 
 use super::object::{StateObject, id_text};
 use super::remove::{describe_object, in_use, users};
+use crate::plan::AtomicChangeSet;
 use crate::status_error::error_status;
 
 /// Returns the cluster object from `state`. The authorization layer has already checked that `state` is up to
@@ -100,6 +101,13 @@ impl PlannedTransaction {
 
     pub(crate) fn delete<T: StateObject>(self, object: &T) -> Self {
         self.with(delete(object))
+    }
+
+    /// Appends changes that were planned outside the API, with their preconditions.
+    pub(crate) fn with_all(mut self, step: AtomicChangeSet) -> Self {
+        self.preconditions.extend(step.preconditions);
+        self.changes.extend(step.changes);
+        self
     }
 
     pub(crate) fn with(mut self, change: impl Into<Change>) -> Self {

@@ -11,8 +11,8 @@ use tonic::Status;
 use super::access::grants;
 use super::nodes::groups;
 use super::object::{all_from, current_spec, find_any, node_name, resolve_kind};
-use super::storage::volumes;
 use super::workloads::{services, tasks};
+use crate::volumes::mounting_services;
 
 /// Maximum size of a page: half of the gRPC message size limit, so that one more large object still fits.
 const MAX_PAGE_BYTES: usize = limits::MAX_MESSAGE_BYTES / 2;
@@ -75,7 +75,7 @@ pub(super) fn to_list_item(state: &State, object: &Any, now_ms: i64) -> ListItem
         _ => ListItem::default(),
     };
     let mut services: Vec<String> = match object {
-        Any::Volume(volume) => names(volumes::mounting_services(state, volume)),
+        Any::Volume(volume) => names(mounting_services(state, volume)),
         Any::Grant(grant) => names(grants::services(state, grant)),
         other => names(other.key().into_iter().flat_map(|key| state.users(key))),
     };

@@ -1,6 +1,5 @@
 //! Finds the object that a request names, by its name, its id or a prefix of its id.
 
-use bulkhead_proto::ids::base32_lower;
 use bulkhead_proto::object::{ObjectKindInfo, kind_info};
 use bulkhead_proto::selector::{ObjectSelector, SHORT_ID_CHARS};
 use bulkhead_proto::wire::{Kind, Node, object::Object as Any};
@@ -10,24 +9,13 @@ pub(crate) use bulkhead_raft::state::{StateObject, current_spec};
 use tonic::Status;
 
 use super::check;
+pub(super) use crate::queries::{id_text, node_name};
 
 /// Maximum number of objects that an error message lists when a name or id is unknown or ambiguous.
 const MAX_CANDIDATES: usize = 5;
 /// Maximum length of a selector, which is the name or id that a user gives for an object. Image references
 /// are the longest names.
 const MAX_SELECTOR_CHARS: usize = limits::MAX_IMAGE_REFERENCE_CHARS;
-
-/// Formats an id as base32.
-pub(crate) fn id_text(id: &[u8]) -> String {
-    base32_lower().encode(id)
-}
-
-/// Returns the name of the node with this id, or an empty string if there is none.
-pub(crate) fn node_name(state: &State, id: &[u8]) -> String {
-    state
-        .by_id::<Node>(id)
-        .map_or_else(String::new, |node| node.name.clone())
-}
 
 /// Resolves the kind of object that a request is about.
 pub(crate) fn resolve_kind(kind: Kind) -> Result<ObjectKindInfo, Status> {

@@ -1,5 +1,4 @@
 //! Volumes and their content.
 
 pub(crate) mod volume_mover;
-pub(crate) mod volume_replacement;
 pub(crate) mod volumes;

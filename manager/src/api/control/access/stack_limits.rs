@@ -18,7 +18,9 @@ use crate::api::control::change::{PlannedTransaction, conflict_error};
 use crate::api::control::check;
 use crate::api::control::object::{StateObject as _, current_spec};
 use crate::api::control::workloads::stacks::{MAX_PROBLEMS, derived_id, to_problem};
-use crate::stack_limits::{self, DeployPermissionScope, SpecChanges, StackLimitViolation, desired_spec};
+use crate::stack_limits::{
+    self, DeployPermissionScope, SpecChanges, StackLimitViolation, desired_spec, violation_error,
+};
 use crate::status_error::about;
 
 /// Plans to replace the limits of a stack. The stack need not have services yet.
@@ -176,14 +178,6 @@ fn changes_by_stack(changes: &[Change]) -> BTreeMap<&str, SpecChanges<'_>> {
         }
     }
     stacks
-}
-
-pub(crate) fn violation_error(stack: &str, violation: &StackLimitViolation) -> Status {
-    let flag = violation.rule.name();
-    Code::StackLimit.to_status(
-        violation.to_string(),
-        format!("stay within the limit, or ask an administrator to change it: bulkhead stack limit {stack} --{flag} VALUE"),
-    )
 }
 
 /// Returns the key of the object that stores a stack's limits. The key depends only on the stack's name, so

@@ -15,6 +15,7 @@ use crate::api::control::object::StateObject;
 use crate::api::control::workloads::secrets;
 use crate::images::registry_client::{RegistryCredentials, RemoteRegistry, RemoteRegistryError};
 use crate::keys::key_ring::KeyRing;
+use crate::keys::secrets::owned_secret;
 use crate::status_error::{error_status, internal};
 
 /// Validates a registry's settings, and returns a client that uses them.
@@ -65,7 +66,7 @@ pub(crate) fn set(
         let id = new_id(&request.secret_id)?;
         let about = ("registry-login", "registry", &*request.name);
         secret_id = id.to_vec();
-        plan = plan.create(secrets::owned_secret(id, about, password, cluster, ring)?);
+        plan = plan.create(owned_secret(id, about, password, cluster, ring)?);
     }
     let new = Registry {
         id: id.to_vec(),

@@ -12,12 +12,12 @@ use tonic::Status;
 
 use crate::api::control::change::request_id;
 use crate::api::control::object::{StateObject as _, find};
-use crate::api::control::workloads::exec::{ServingManager, serving_manager};
 use crate::api::control::{ControlService, check};
 use crate::auth::authz::Principal;
 use crate::context::ManagerContext;
 use crate::status_error::failed_precondition;
 use crate::workers::execs::ExecOutputStream;
+use crate::workers::routing::{ServingManager, serving_manager};
 
 /// Maximum number of log sources in a request.
 const MAX_SOURCES: usize = 8;

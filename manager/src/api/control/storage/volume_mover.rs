@@ -20,16 +20,16 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
-use self::plan::MoveAttempt;
-use super::volumes::NewVolumeEncryptionKey;
-use crate::api::control::change::{PlannedTransaction, cluster, rejected};
-use crate::api::control::object::id_text;
+use self::plan::{MoveAttempt, obstacle};
+use crate::auth::authz::stale_replica_error;
 use crate::context::{MAX_CONFLICT_ATTEMPTS, ManagerContext};
 use crate::plan::AtomicChangeSet;
+use crate::queries::id_text;
 use crate::replication::peers::PeerManagers;
 use crate::replication::proposer::propose_error_status;
 use crate::status_error::contention_error;
 use crate::ticker::Ticker;
+use crate::volumes::NewVolumeEncryptionKey;
 
 /// Interval at which the leader looks for due moves, and at which an attempt checks whether it is still wanted.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -121,7 +121,7 @@ impl VolumeMover {
         let actor = context.proposer.own_actor();
         let key = NewVolumeEncryptionKey::generate(&*context.entropy)?;
         self.commit(|state| {
-            let cluster = cluster(state)?;
+            let cluster = state.cluster().ok_or_else(stale_replica_error)?;
             plan::begin(state, attempt, actor, |name| {
                 key.seal(name, cluster, &context.key_ring)
             })
@@ -147,24 +147,12 @@ impl VolumeMover {
     }
 
     /// Commits the changes that `decide` plans, and waits until they are applied. Plans again after a conflict.
-    async fn commit(
-        &self,
-        decide: impl Fn(&State) -> Result<PlannedTransaction, Status>,
-    ) -> Result<(), Status> {
+    async fn commit(&self, decide: impl Fn(&State) -> Result<AtomicChangeSet, Status>) -> Result<(), Status> {
         let ManagerContext {
             replica, proposer, ..
         } = &*self.context;
         for _ in 0..MAX_CONFLICT_ATTEMPTS {
-            let PlannedTransaction {
-                preconditions,
-                changes,
-                ..
-            } = decide(&replica.state())?;
-            let Some(step) = (AtomicChangeSet {
-                preconditions,
-                changes,
-            })
-            .if_any() else {
+            let Some(step) = decide(&replica.state())?.if_any() else {
                 return Ok(());
             };
             let outcome = proposer.propose_in_term(self.term, step).await;
@@ -173,7 +161,7 @@ impl VolumeMover {
             match outcome.rejection {
                 None => return Ok(()),
                 Some(rejection) if rejection.code() == RejectionCode::Stale => {}
-                Some(rejection) => return Err(rejected(&replica.state(), &rejection)),
+                Some(rejection) => return Err(obstacle(rejection.detail)),
             }
         }
         Err(contention_error())

@@ -1,44 +1,16 @@
 //! Creates and removes named volumes. The node that hosts a volume deletes its content.
 
-use bulkhead_platform::environment::Entropy;
-use bulkhead_proto::wire::{Cluster, CreateVolumeRequest, Node, Secret, Service, ServiceSpec, Task, Volume};
-use bulkhead_proto::{Code, limits, stack_name};
+use bulkhead_proto::limits;
+use bulkhead_proto::wire::{CreateVolumeRequest, Node, ReplaceVolumeRequest, Secret, Volume};
 use bulkhead_raft::state::State;
 use tonic::Status;
-use zeroize::Zeroizing;
 
-use super::volume_replacement;
 use crate::api::control::change::PlannedTransaction;
 use crate::api::control::check;
-use crate::api::control::object::{current_spec, describe, find_if_named, label};
+use crate::api::control::object::{describe, find_if_named, label};
 use crate::api::control::remove::in_use;
-use crate::api::control::workloads::secrets;
-use crate::controllers::scheduler::may_use;
-use crate::keys::key_ring::KeyRing;
 use crate::ownership::new_owner;
-use crate::queries;
-use crate::status_error::{failed_precondition, internal};
-
-/// Encryption key for a fixed-size volume, and the id of the secret that stores it.
-pub(crate) struct NewVolumeEncryptionKey {
-    id: [u8; 16],
-    value: Zeroizing<[u8; limits::VOLUME_KEY_BYTES]>,
-}
-
-impl NewVolumeEncryptionKey {
-    pub(crate) fn generate(entropy: &dyn Entropy) -> Result<Self, Status> {
-        let (mut id, mut value) = ([0; 16], Zeroizing::new([0; limits::VOLUME_KEY_BYTES]));
-        let filled = entropy.fill(&mut id).and_then(|()| entropy.fill(&mut *value));
-        filled.map_err(|error| internal("cannot get random bytes", &error))?;
-        Ok(Self { id, value })
-    }
-
-    /// Encrypts the key and returns the secret that stores it.
-    pub(crate) fn seal(&self, volume: &str, cluster: &Cluster, ring: &KeyRing) -> Result<Secret, Status> {
-        let about = ("volume-key", "volume", volume);
-        secrets::owned_secret(self.id, about, &*self.value, cluster, ring)
-    }
-}
+use crate::volumes::{self, live_tasks, mounting_services, replacement};
 
 /// Plans the creation of a volume. If no node is given, the volume is bound to the node of the first task
 /// that uses it. `key` is called only for a fixed-size volume.
@@ -56,58 +28,24 @@ pub(crate) fn create(
             "the volume size, if given, must be between 16 MiB and 16 TiB",
         ));
     }
-    let mut volume = Volume {
+    let node = find_if_named::<Node>(state, &request.node)?;
+    let volume = Volume {
         id: request.volume_id.clone(),
         name: request.name.clone(),
         labels: request.labels.clone(),
+        node_id: node.map(|node| node.id.clone()).unwrap_or_default(),
         size_bytes: request.size_bytes,
+        replaces: request.replaces.clone(),
         stack: new_owner(state, &request.stack, &request.name),
         ..Default::default()
     };
-    let mut plan = PlannedTransaction::about(&volume.id);
-    if let Some(node) = find_if_named::<Node>(state, &request.node)? {
-        if !node.role().runs_tasks() {
-            return Err(Code::Invalid.to_status(
-                format!(
-                    "node {} is not a worker; only workers can have volumes",
-                    label(node)
-                ),
-                "specify a worker; `bulkhead node ls` shows the roles",
-            ));
-        }
-        let sizeless = node
-            .description
-            .as_ref()
-            .is_some_and(|description| description.no_volume_size);
-        if request.size_bytes > 0 && sizeless {
-            return Err(failed_precondition(
-                Code::Invalid,
-                format!("node {} does not support volumes with a size", label(node)),
-                "specify another worker; `bulkhead node inspect` shows what this node lacks",
-            ));
-        }
-        plan = plan.unless_changed(node);
-        volume.node_id.clone_from(&node.id);
-    }
-    if !request.replaces.is_empty() {
-        plan = volume_replacement::begin(plan, state, &mut volume, &request.replaces)?;
-    }
-    if let Some(node) = state.by_id::<Node>(&volume.node_id)
-        && let Some(violation) = crate::stack_limits::check_node(state, &volume.stack, node)
-    {
-        return Err(crate::api::control::access::stack_limits::violation_error(
-            &volume.stack,
-            &violation,
-        ));
-    }
-    if request.size_bytes > 0 {
-        let mut secret = key()?;
-        secret.name = stack_name::with_prefix(&volume.stack, &secret.name);
-        secret.stack.clone_from(&volume.stack);
-        volume.secret_id.clone_from(&secret.id);
-        plan = plan.create(secret);
-    }
-    Ok(plan.create(volume))
+    Ok(PlannedTransaction::about(&volume.id).with_all(volumes::create(state, volume, key)?))
+}
+
+/// Plans to replace a volume with the one that a client has filled.
+pub(crate) fn replace(state: &State, request: &ReplaceVolumeRequest) -> Result<PlannedTransaction, Status> {
+    let finished = replacement::finish(state, &request.replacement_id)?;
+    Ok(PlannedTransaction::about(&request.replacement_id).with_all(finished))
 }
 
 /// Plans the removal of an unused volume. The record remains until its node confirms that the content is
@@ -121,50 +59,14 @@ pub(crate) fn remove(state: &State, volume: &Volume, force: bool) -> Result<Plan
         return Err(in_use(&format!("volume {}", label(volume)), &users));
     }
     if force || state.by_id::<Node>(&volume.node_id).is_none() {
-        let plan = PlannedTransaction::about(&volume.id)
-            .unless_changed(volume)
-            .delete(volume);
-        return Ok(secrets::delete_owned_secret(plan, state, &volume.secret_id));
+        return Ok(PlannedTransaction::about(&volume.id).with_all(volumes::delete(state, volume)));
     }
     Ok(PlannedTransaction::edit(volume, |volume| volume.removing = true))
 }
 
-/// Fails if a non-terminal task uses the volume.
-pub(crate) fn check_no_live_tasks(state: &State, volume: &Volume) -> Result<(), Status> {
-    let Some(task) = live_tasks(state.unrestricted(), volume).next() else {
-        return Ok(());
-    };
-    if !state.contains(task) {
-        return Err(in_use(
-            &format!("volume {}", volume.name),
-            &[describe(state, task)],
-        ));
-    }
-    let service = queries::newest_spec_of(state, task).map_or("", |spec| &*spec.name);
-    Err(Code::InUse.to_status(
-        format!("a task of {service} uses volume {}", volume.name),
-        format!("stop it first: `bulkhead service scale {service}=0`"),
-    ))
-}
-
-/// Returns the non-terminal tasks that use the volume.
-pub(crate) fn live_tasks<'a>(state: &'a State, volume: &'a Volume) -> impl Iterator<Item = &'a Task> {
-    state.users_of::<Task>(volume).filter(|task| task.is_live())
-}
-
-/// Returns the services that mount the volume, or whose mount template can match it.
-pub(crate) fn mounting_services<'a>(
-    state: &'a State,
-    volume: &'a Volume,
-) -> impl Iterator<Item = &'a Service> {
-    let mounts = |spec: &ServiceSpec| spec.volumes.iter().any(|mount| may_use(mount, &volume.name));
-    state
-        .services()
-        .filter(move |service| !service.removing && current_spec(service).is_some_and(mounts))
-}
-
 #[cfg(test)]
 mod tests {
+    use bulkhead_proto::Code;
     use bulkhead_proto::wire::Role;
     use bulkhead_proto::wire::{TaskState, TaskStatus, VolumeMount};
 

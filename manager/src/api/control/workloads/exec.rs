@@ -6,30 +6,23 @@ use std::time::Duration;
 use bulkhead_proto::permission::Permission;
 use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::exec_input::Message;
-use bulkhead_proto::wire::peer_client::PeerClient;
 use bulkhead_proto::wire::{
-    AuditAction, DesiredState, ExecCommand, ExecInput, ExecStart, Node, Service, Task, TaskState, Volume,
+    AuditAction, DesiredState, ExecCommand, ExecInput, ExecStart, Service, Task, TaskState, Volume,
 };
-use bulkhead_proto::{Code, NodeId, limits};
+use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::State;
-use futures::stream::iter;
-use futures::{FutureExt as _, StreamExt as _};
 use prost::Message as _;
 use tokio::time::timeout;
-use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 use crate::api::control::ControlService;
 use crate::api::control::check;
-use crate::api::control::object::{StateObject as _, find, id_text, node_name};
-use crate::api::control::storage::{volume_replacement, volumes};
+use crate::api::control::object::{StateObject as _, find, node_name};
 use crate::auth::authz::Principal;
-use crate::context::ManagerContext;
 use crate::queries;
-use crate::replication::peers::PeerManagers;
-use crate::workers::execs::{
-    ExecInputSource, ExecOutputStream, ExecTarget, guarded_input, with_guard, worker_unreachable,
-};
+use crate::volumes::replacement;
+use crate::workers::execs::{ExecOutputStream, ExecTarget};
+use crate::workers::routing::{manager_of_target, open_exec};
 
 /// Time limit for receiving the first message of an exec stream, which specifies the command.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
@@ -95,8 +88,7 @@ pub(crate) fn target<'a>(
     let copy = command.copy.as_ref();
     let fills = copy.is_some_and(|copy| !matches!(copy.way, Some(Way::Out(_))));
     if fills {
-        volumes::check_no_live_tasks(state, volume)?;
-        volume_replacement::check_import(state, volume)?;
+        replacement::check_import(state, volume)?;
     }
     Ok(ExecTarget::Volume(volume))
 }
@@ -162,12 +154,6 @@ fn audit_detail(state: &State, target: ExecTarget<'_>, command: &ExecCommand) ->
     format!("{what:.NAME_CHARS$} in {location} on node {node}")
 }
 
-/// The manager through which a node is reached.
-pub(crate) enum ServingManager {
-    Local,
-    Remote(PeerClient<Channel>),
-}
-
 impl ControlService {
     /// Runs a user's command on a worker, through the manager that has the worker's session.
     pub(crate) async fn run_exec(
@@ -192,66 +178,8 @@ impl ControlService {
             audit_detail(&state, target, &command),
         )
         .await?;
-        open(&self.context, &self.peers, &state, target, command, input).await
+        open_exec(&self.context, &self.peers, &state, target, command, input).await
     }
-}
-
-/// Starts a command or a copy that has been authorized and audited.
-pub(crate) async fn open(
-    context: &ManagerContext,
-    peers: &PeerManagers,
-    state: &State,
-    target: ExecTarget<'_>,
-    command: ExecCommand,
-    input: impl ExecInputSource,
-) -> Result<ExecOutputStream, Status> {
-    let ServingManager::Remote(mut manager) = manager_of_target(context, peers, state, target)? else {
-        let opener = (state.unrestricted(), &context.key_ring);
-        return context.sessions.exec(opener, target, command, input).await;
-    };
-    let mut start = ExecStart {
-        command: Some(command),
-        ..Default::default()
-    };
-    match target {
-        ExecTarget::Task(task) => start.task = id_text(&task.id),
-        ExecTarget::Volume(volume) => start.volume = id_text(&volume.id),
-    }
-    let message = Some(Message::Start(start));
-    let (input, input_guard) = guarded_input(input);
-    let all = iter([ExecInput { message }]).chain(input).boxed();
-    let response = manager.relay_exec(all).boxed().await?;
-    Ok(with_guard(response.into_inner(), input_guard))
-}
-
-fn manager_of_target(
-    context: &ManagerContext,
-    peers: &PeerManagers,
-    state: &State,
-    target: ExecTarget<'_>,
-) -> Result<ServingManager, Status> {
-    let node = state.by_id::<Node>(target.node_id());
-    node.and_then(|node| serving_manager(context, peers, node))
-        .ok_or_else(worker_unreachable)
-}
-
-/// Returns the manager that has the session of a worker. A manager serves itself.
-pub(crate) fn serving_manager(
-    context: &ManagerContext,
-    peers: &PeerManagers,
-    node: &Node,
-) -> Option<ServingManager> {
-    let id = NodeId::try_from(node.id()).ok()?;
-    if id == context.node || context.sessions.has(id) {
-        return Some(ServingManager::Local);
-    }
-    let member = if node.role().is_raft_member() {
-        node.member_id
-    } else {
-        node.session.as_ref()?.member_id
-    };
-    let other = Some(member).filter(|id| *id != context.replica.member())?;
-    peers.client(other).map(ServingManager::Remote)
 }
 
 #[cfg(test)]
@@ -259,6 +187,7 @@ mod tests {
     use bulkhead_proto::wire::{CopyFiles, Role, TaskStatus};
 
     use super::*;
+    use crate::api::control::object::id_text;
     use crate::api::control::testing::{assert_error, image, node, service, state, task, volume};
 
     fn fixture() -> State {

@@ -1,16 +1,17 @@
 //! Secrets: encrypted before any other component sees them, and never returned.
 
 use bulkhead_proto::limits;
-use bulkhead_proto::wire::{Cluster, CreateSecretRequest, Kind, Label, Secret};
-use bulkhead_raft::state::{ObjectKey, State};
+use bulkhead_proto::wire::{Cluster, CreateSecretRequest, Kind, Secret};
+use bulkhead_raft::state::State;
 use subtle::ConstantTimeEq as _;
 use tonic::Status;
 
 use super::values;
 use crate::api::control::change::{PlannedTransaction, cluster, new_id};
 use crate::api::control::check;
-use crate::api::control::object::{StateObject, id_text};
+use crate::api::control::object::StateObject;
 use crate::keys::key_ring::KeyRing;
+use crate::keys::secrets::encrypted_secret;
 use crate::status_error::internal;
 
 /// Encrypts `value`, and plans to store it as a new secret or as the new value of an existing secret. The
@@ -54,37 +55,6 @@ fn has_value(secret: &Secret, value: &[u8], cluster: &Cluster, ring: &KeyRing) -
     let known = ring.open(cluster, key, sealed);
     let known = known.map_err(|error| internal("cannot decrypt secrets", &error))?;
     Ok(known.ct_eq(value).into())
-}
-
-/// Returns a secret with the encrypted value, and no name or labels yet.
-fn encrypted_secret(id: [u8; 16], value: &[u8], cluster: &Cluster, ring: &KeyRing) -> Result<Secret, Status> {
-    let sealed = ring
-        .seal(cluster, ObjectKey::new(Kind::Secret, id), value)
-        .map_err(|error| internal("cannot encrypt secrets", &error))?;
-    Ok(Secret {
-        id: id.to_vec(),
-        value: Some(sealed),
-        size: u32::try_from(value.len()).unwrap_or(u32::MAX),
-        ..Default::default()
-    })
-}
-
-/// Builds a secret that belongs to another object, such as a volume's encryption key. The secret is named
-/// after its purpose and labeled with the owner's name.
-pub(crate) fn owned_secret(
-    id: [u8; 16],
-    (purpose, kind, name): (&str, &str, &str),
-    value: &[u8],
-    cluster: &Cluster,
-    ring: &KeyRing,
-) -> Result<Secret, Status> {
-    let mut secret = encrypted_secret(id, value, cluster, ring)?;
-    secret.name = format!("{purpose}-{:.12}", id_text(&id));
-    secret.labels.push(Label {
-        key: kind.to_owned(),
-        value: name.to_owned(),
-    });
-    Ok(secret)
 }
 
 /// Adds the deletion of an object's secret to `plan`, if the secret exists.

@@ -10,7 +10,7 @@ use bulkhead_proto::Code;
 use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::exec_input::Message as Input;
 use bulkhead_proto::wire::exec_output::Message as Output;
-use bulkhead_proto::wire::{CopyFiles, EndOfInput, ExecCommand, ExecInput, ExecStart};
+use bulkhead_proto::wire::{CopyFiles, EndOfInput, ExecCommand, ExecInput};
 use futures::StreamExt as _;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, interval, timeout};
@@ -19,13 +19,14 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::plan::{MoveAttempt, obstacle};
-use crate::api::control::object::{id_text, node_name};
-use crate::api::control::workloads::exec;
 use crate::auth::authz::stale_replica_error;
 use crate::context::ManagerContext;
+use crate::queries::node_name;
 use crate::replication::peers::PeerManagers;
 use crate::status_error::{about, code};
-use crate::workers::execs::ExecOutputStream;
+use crate::volumes::{self, replacement};
+use crate::workers::execs::{ExecOutputStream, ExecTarget};
+use crate::workers::routing::open_exec;
 
 /// Maximum time in which the source sends nothing, or the destination accepts nothing.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -143,10 +144,7 @@ impl CopyProcess {
         volume_id: &[u8],
         way: Way,
     ) -> Result<Self, Status> {
-        let requested = ExecStart {
-            volume: id_text(volume_id),
-            ..Default::default()
-        };
+        let is_import = !matches!(way, Way::Out(_));
         let command = ExecCommand {
             copy: Some(CopyFiles {
                 way: Some(way),
@@ -163,13 +161,16 @@ impl CopyProcess {
                 return Err(stale_replica_error());
             }
             let state = context.replica.state();
-            let target = exec::target(&state, &requested, &command)?;
+            let volume = volumes::existing(&state, volume_id)?;
+            if is_import {
+                replacement::check_import(&state, volume)?;
+            }
             let (input, queued) = mpsc::channel(QUEUE_CAPACITY);
-            let opened = exec::open(
+            let opened = open_exec(
                 context,
                 peers,
                 &state,
-                target,
+                ExecTarget::Volume(volume),
                 command.clone(),
                 ReceiverStream::new(queued).map(Ok),
             );

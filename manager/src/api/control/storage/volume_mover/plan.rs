@@ -8,15 +8,14 @@ use std::collections::BTreeSet;
 use bulkhead_proto::Code;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{
-    AuditAction, AuditNote, CreateVolumeRequest, Label, Node, NodeStatus, ReplaceVolumeRequest, Secret,
-    Volume, VolumeMove, change::Change,
+    AuditAction, AuditNote, Label, Node, NodeStatus, Secret, Volume, VolumeMove, change::Change,
 };
-use bulkhead_raft::state::State;
+use bulkhead_raft::state::{State, StateObject as _};
 use tonic::Status;
 
-use super::super::{volume_replacement, volumes};
-use crate::api::control::change::PlannedTransaction;
-use crate::api::control::object::{StateObject as _, id_text, node_name};
+use crate::plan::AtomicChangeSet;
+use crate::queries::{id_text, node_name};
+use crate::volumes::{self, replacement};
 
 /// Maximum number of abandoned replacements that one transaction removes.
 const MAX_DISCARDS_PER_PASS: usize = 4;
@@ -66,14 +65,15 @@ pub(super) fn due_volumes<'a>(state: &'a State, running: &[&MoveAttempt], now_ms
 }
 
 /// Plans the removal of the leader's replacements that no running attempt fills.
-pub(super) fn discard_abandoned(state: &State, running: &[&MoveAttempt]) -> PlannedTransaction {
+pub(super) fn discard_abandoned(state: &State, running: &[&MoveAttempt]) -> AtomicChangeSet {
     let is_abandoned = |volume: &&Volume| {
         is_leaders_replacement(volume) && running.iter().all(|attempt| attempt.replacement_id != volume.id)
     };
-    let abandoned = state.volumes().filter(is_abandoned).take(MAX_DISCARDS_PER_PASS);
-    abandoned.fold(PlannedTransaction::default(), |plan, volume| {
-        volume_replacement::discard(plan, state, volume)
-    })
+    let mut step = AtomicChangeSet::default();
+    for volume in state.volumes().filter(is_abandoned).take(MAX_DISCARDS_PER_PASS) {
+        step.append(volumes::discard(state, volume));
+    }
+    step
 }
 
 fn is_leaders_replacement(volume: &Volume) -> bool {
@@ -96,7 +96,7 @@ pub(super) fn begin(
     attempt: &MoveAttempt,
     actor: &str,
     key: impl Fn(&str) -> Result<Secret, Status>,
-) -> Result<PlannedTransaction, Status> {
+) -> Result<AtomicChangeSet, Status> {
     let original = original(state, attempt)?;
     check_nodes_are_up(state, attempt)?;
     // Creating a replacement removes the others, and a user may be restoring the volume.
@@ -109,10 +109,10 @@ pub(super) fn begin(
             other.name
         )));
     }
-    let request = CreateVolumeRequest {
-        volume_id: attempt.replacement_id.clone(),
+    let copy = Volume {
+        id: attempt.replacement_id.clone(),
         name: format!("replacement-{}", id_text(&attempt.replacement_id)),
-        node: id_text(&attempt.destination_id),
+        node_id: attempt.destination_id.clone(),
         size_bytes: original.size_bytes,
         replaces: original.id.clone(),
         labels: vec![Label {
@@ -121,8 +121,10 @@ pub(super) fn begin(
         }],
         ..Default::default()
     };
-    let plan = volumes::create(state, &request, || key(&original.name))?;
-    Ok(plan.with(audit_note(state, attempt, actor, original, "copying")))
+    let mut step = volumes::create(state, copy, || key(&original.name))?;
+    step.changes
+        .push(audit_note(state, attempt, actor, original, "copying").into());
+    Ok(step)
 }
 
 /// Fails if a running copy should be aborted.
@@ -132,26 +134,20 @@ pub(super) fn check_copying(state: &State, attempt: &MoveAttempt) -> Result<(), 
             "a task or a user used the volume during the copy".to_owned(),
         ));
     }
-    volume_replacement::existing(state, &attempt.replacement_id)?;
+    volumes::existing(state, &attempt.replacement_id)?;
     check_nodes_are_up(state, attempt)
 }
 
 /// Plans the step that replaces the original with its complete copy.
-pub(super) fn finish(
-    state: &State,
-    attempt: &MoveAttempt,
-    actor: &str,
-) -> Result<PlannedTransaction, Status> {
+pub(super) fn finish(state: &State, attempt: &MoveAttempt, actor: &str) -> Result<AtomicChangeSet, Status> {
     original(state, attempt)?;
     // The source deletes its data after this step, so the only other copy must not be on a node that has just failed.
     check_node_is_up(state, &attempt.destination_id, "destination")?;
-    let request = ReplaceVolumeRequest {
-        replacement_id: attempt.replacement_id.clone(),
-        ..Default::default()
-    };
-    let replacement = volume_replacement::existing(state, &attempt.replacement_id)?;
-    let plan = volume_replacement::finish(state, &request)?;
-    Ok(plan.with(audit_note(state, attempt, actor, replacement, "moved")))
+    let copy = volumes::existing(state, &attempt.replacement_id)?;
+    let mut step = replacement::finish(state, &copy.id)?;
+    step.changes
+        .push(audit_note(state, attempt, actor, copy, "moved").into());
+    Ok(step)
 }
 
 /// Plans to store why an attempt failed. The plan is empty if the move has been canceled or has another destination.
@@ -160,13 +156,13 @@ pub(super) fn record_failure(
     attempt: &MoveAttempt,
     reason: &str,
     retry_at: i64,
-) -> PlannedTransaction {
+) -> AtomicChangeSet {
     let failed = VolumeMove {
         node_id: attempt.destination_id.clone(),
         error: printable(reason).chars().take(MAX_ERROR_CHARS).collect(),
         retry_at,
     };
-    let store = |volume: &Volume| PlannedTransaction::edit(volume, |volume| volume.r#move = Some(failed));
+    let store = |volume: &Volume| AtomicChangeSet::editing(volume, |volume| volume.r#move = Some(failed));
     original(state, attempt).map(store).unwrap_or_default()
 }
 

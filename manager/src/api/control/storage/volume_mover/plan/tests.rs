@@ -1,17 +1,23 @@
-use bulkhead_proto::wire::{Role, TaskState, TaskStatus};
+use bulkhead_proto::wire::{Role, Task, TaskState, TaskStatus};
 use bulkhead_raft::state::StateObject;
 
 use super::*;
-use crate::api::control::object::find;
-use crate::api::control::testing::{apply_plan, image, node, plan, service, state, task, volume};
+use crate::testing::objects::{apply_changes, image, node, service, state, task, volume};
 
-fn commit(state: &mut State, plan: PlannedTransaction) {
+fn commit(state: &mut State, step: AtomicChangeSet) {
+    assert!(!step.changes.is_empty(), "a change was expected");
     let request = u128::from(state.index()).to_be_bytes();
-    apply_plan(state, &request, plan);
+    apply_changes(state, &request, step);
 }
 
-fn edit<T: StateObject + PartialEq>(state: &mut State, name: &str, change: impl FnOnce(&mut T)) {
-    let edited = PlannedTransaction::edit(find::<T>(state, name).expect(name), change);
+fn create(state: &mut State, object: impl StateObject) {
+    let mut step = AtomicChangeSet::default();
+    step.create(object);
+    commit(state, step);
+}
+
+fn edit<T: StateObject>(state: &mut State, name: &str, change: impl FnOnce(&mut T)) {
+    let edited = AtomicChangeSet::editing(state.named::<T>(name).expect(name), change);
     commit(state, edited);
 }
 
@@ -42,10 +48,10 @@ fn cluster() -> State {
 }
 
 fn data(state: &State) -> &Volume {
-    find(state, "data").expect("the name always refers to a volume")
+    state.named("data").expect("the name always refers to a volume")
 }
 
-fn try_begin(state: &State, attempt: &MoveAttempt) -> Result<PlannedTransaction, Status> {
+fn try_begin(state: &State, attempt: &MoveAttempt) -> Result<AtomicChangeSet, Status> {
     let key = Secret {
         id: vec![11; 16],
         name: "volume-key".into(),
@@ -80,10 +86,7 @@ fn move_waits_until_no_task_uses_the_volume() {
         });
     });
     assert_eq!(due(&state, &[], 0), ["data"]);
-    commit(
-        &mut state,
-        PlannedTransaction::default().with(Change::Create(user)),
-    );
+    create(&mut state, Task::of(&user).expect("a task").clone());
     assert_eq!(due(&state, &[], 0), [""; 0]);
 }
 
@@ -118,7 +121,7 @@ fn finished_move_keeps_the_size_owner_labels_and_sharing_and_is_audited() {
         size_bytes: 1 << 30,
         ..data(&state).clone()
     };
-    commit(&mut state, PlannedTransaction::default().create(original.clone()));
+    create(&mut state, original.clone());
     let attempt = MoveAttempt::new(&original, [30; 16]);
     let begun = try_begin(&state, &attempt).expect("the move can start");
     commit(&mut state, begun);
@@ -126,7 +129,7 @@ fn finished_move_keeps_the_size_owner_labels_and_sharing_and_is_audited() {
     let finished = finish(&state, &attempt, "manager/leader").expect("the copy is current");
     commit(&mut state, finished);
 
-    let moved = find::<Volume>(&state, "shop_db").expect("the name is kept");
+    let moved = state.named::<Volume>("shop_db").expect("the name is kept");
     let expected = Volume {
         meta: moved.meta.clone(),
         id: vec![30; 16],
@@ -154,7 +157,7 @@ fn new_leader_removes_the_unfinished_copy_and_keeps_the_original() {
     let mut state = cluster();
     let attempt = start(&mut state);
     assert!(discard_abandoned(&state, &[&attempt]).changes.is_empty());
-    let discarded = plan(discard_abandoned(&state, &[]));
+    let discarded = discard_abandoned(&state, &[]);
     commit(&mut state, discarded);
     assert!(state.by_id::<Volume>(&[30; 16]).is_some_and(|copy| copy.removing));
     assert!(finish(&state, &attempt, "manager/leader").is_err());
@@ -187,7 +190,7 @@ fn outdated_copy_is_aborted_and_never_replaces_the_original() {
 fn failure_is_stored_escaped_and_delays_the_next_attempt() {
     let mut state = cluster();
     let attempt = start(&mut state);
-    let failed = plan(record_failure(&state, &attempt, &"\x1b[2J".repeat(1_000), 50));
+    let failed = record_failure(&state, &attempt, &"\x1b[2J".repeat(1_000), 50);
     commit(&mut state, failed);
     let error = data(&state)
         .r#move
@@ -204,14 +207,14 @@ fn failure_is_stored_escaped_and_delays_the_next_attempt() {
 #[test]
 fn replacement_of_a_user_is_not_removed() {
     let mut state = cluster();
-    let request = CreateVolumeRequest {
-        volume_id: vec![29; 16],
+    let restored = Volume {
+        id: vec![29; 16],
         name: "restored".into(),
-        node: "other".into(),
+        node_id: vec![6; 16],
         replaces: vec![20; 16],
         ..Default::default()
     };
-    let created = volumes::create(&state, &request, || unreachable!("the volume has no size"));
+    let created = volumes::create(&state, restored, || unreachable!("the volume has no size"));
     commit(&mut state, created.expect("the volume is unused"));
     assert!(discard_abandoned(&state, &[]).changes.is_empty());
     let error = try_begin(&state, &MoveAttempt::new(data(&state), [30; 16])).expect_err("a user is at work");
