@@ -8,3 +8,4 @@ pub mod leader;
 pub mod orchestrator;
 pub(crate) mod raft_membership;
 pub(crate) mod scheduler;
+pub(crate) mod volume_mover;

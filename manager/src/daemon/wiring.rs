@@ -16,7 +16,7 @@ use crate::auth::authz::{AuthzLayer, KeyRegistry, RpcAuthorizer, RpcRateLimiter}
 use crate::ca::ClusterCa;
 use crate::ca::external_signer::{self, SignerClient};
 use crate::context::ManagerContext;
-use crate::controllers::{clock_offsets, clone_alarms, groups, leader, raft_membership};
+use crate::controllers::{clock_offsets, clone_alarms, groups, leader, raft_membership, volume_mover};
 use crate::dispatcher::{self, DispatcherService};
 use crate::enrollment::EnrollmentService;
 use crate::enrollment::authentication::AuthenticationService;
@@ -197,7 +197,7 @@ impl ManagerComponents {
         );
         let signers = external_signer::watch(self.replica.clone(), self.ca.clone(), stop());
         tasks.spawn("external signers", signers);
-        let mover = control::storage::volume_mover::run(context(), self.peers.clone(), stop());
+        let mover = volume_mover::run(context(), self.peers.clone(), stop());
         tasks.spawn("the volume mover", mover);
         let collection = images::collect_garbage(self.registry.clone(), context(), stop());
         tasks.spawn("image collection", collection);

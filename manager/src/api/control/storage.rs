@@ -1,4 +1,3 @@
 //! Volumes and their content.
 
-pub(crate) mod volume_mover;
 pub(crate) mod volumes;
