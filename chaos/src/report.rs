@@ -1,4 +1,4 @@
-//! The report of a run: a directory with `report.json`, `report.md`, `timeline.svg` and `timeline.png`.
+//! The report of a run: a directory with `report.json`, `report.md` and `timeline.svg`.
 
 pub(crate) mod markdown;
 pub(crate) mod picture;
@@ -138,12 +138,10 @@ pub(crate) fn write(
     page: &[String],
     timeline: &TimelineChart,
 ) -> io::Result<()> {
-    let picture = timeline.draw();
     fs::create_dir_all(directory)?;
     fs::write(directory.join("report.json"), serde_json::to_vec_pretty(json)?)?;
     fs::write(directory.join("report.md"), page.join("\n\n") + "\n")?;
-    fs::write(directory.join("timeline.svg"), picture.svg())?;
-    fs::write(directory.join("timeline.png"), picture.png()?)
+    fs::write(directory.join("timeline.svg"), timeline.draw().svg())
 }
 
 /// The number of times that one kind of event occurred in a run, and the number required for sufficient test
@@ -390,11 +388,6 @@ mod tests {
         }
         let svg = fs::read_to_string(directory.path().join("timeline.svg")).expect("the file exists");
         assert!(svg.contains(">m3</text>"), "a lane for each member");
-        assert!(
-            fs::read(directory.path().join("timeline.png"))
-                .expect("the file exists")
-                .starts_with(b"\x89PNG")
-        );
     }
 
     #[test]
