@@ -3,7 +3,7 @@
 //! The order of the steps protects the token's secret: it is sent only over a connection that chains to the
 //! root that the token names. Several addresses are tried in turn with one key and one request id, so that a
 //! retry after a lost response does not use the token twice. The same holds for the next call with the same
-//! [`JoinAttemptStore`].
+//! [`JoinAttemptStore`]. While the managers elect a leader, the node repeats its request.
 //!
 //! If the token requires approval, the node polls until an administrator has decided. That state is stored on disk
 //! ([`JoinAttemptStore::persistent`]), so that a restarted daemon resumes waiting as the same node.
@@ -41,6 +41,9 @@ pub const MAX_JOIN_ADDRESSES: usize = 16;
 /// Timeout of the RPC with which a node joins the cluster. It allows time to commit the use of the join
 /// token, and for a leader election.
 const ENROLL_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time for which a node repeats its join while the managers cannot commit it. It covers several elections.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which a joining node asks whether an administrator has approved its join.
 const APPROVAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of a response, which has a certificate, the root CAs and the managers.
@@ -155,6 +158,11 @@ impl JoinError {
         matches!(self, Self::Dial(DialError::Tls { source, .. }) if closed.contains(&source.kind()))
     }
 
+    /// Returns whether a manager of the cluster received the request, but had no leader or did not respond.
+    fn may_be_election(&self) -> bool {
+        matches!(self, Self::Unavailable(failure) if failure.code == Code::Unreachable)
+    }
+
     /// Returns whether a retry may succeed.
     fn is_retryable(&self) -> bool {
         !matches!(self, Self::Final(failure) if failure.code != Code::Busy)
@@ -168,7 +176,8 @@ impl JoinError {
 /// retry counts as the same node.
 ///
 /// # Errors
-/// Fails with the [`JoinError`] of the last address that was tried.
+/// Fails with the [`JoinError`] of the last manager that received the request, or else of the last address. If the
+/// managers have no leader, that takes 30 seconds.
 pub async fn enroll(
     mut request: JoinOptions,
     attempts: &JoinAttemptStore,
@@ -202,7 +211,11 @@ pub async fn enroll(
         clock,
     };
     let steps = ProgressReporter(Some(steps));
-    let verified = match joiner.try_managers(&steps).await {
+    let first = match joiner.try_managers(&steps).await {
+        Err(error) if error.may_be_election() => Box::pin(joiner.wait_for_leader(&steps)).await,
+        result => result,
+    };
+    let verified = match first {
         Ok(verified) if verified.response.pending_until != 0 => {
             attempts.persist(&request);
             Box::pin(joiner.wait_for_approval(&verified.response, &steps)).await
@@ -236,17 +249,35 @@ struct JoinClient<'a> {
 impl JoinClient<'_> {
     /// Sends the join request to each manager in turn, until one succeeds or fails permanently.
     async fn try_managers(&self, steps: &ProgressReporter) -> Result<VerifiedJoinResponse, JoinError> {
-        let (last, others) = self
-            .request
-            .addresses
-            .split_last()
-            .expect("there is at least one address");
-        for address in others {
-            if let decided @ (Ok(_) | Err(JoinError::Final(_))) = self.enroll_at(address, steps).await {
-                return decided;
+        let mut reported: Option<JoinError> = None;
+        for address in &self.request.addresses {
+            match self.enroll_at(address, steps).await {
+                decided @ (Ok(_) | Err(JoinError::Final(_))) => return decided,
+                // The leader that has failed may be the last address.
+                Err(error)
+                    if !error.may_be_election()
+                        && reported.as_ref().is_some_and(JoinError::may_be_election) => {}
+                Err(error) => reported = Some(error),
             }
         }
-        self.enroll_at(last, steps).await
+        Err(reported.expect("there is at least one address"))
+    }
+
+    /// Repeats the join request until a manager decides it, for at most [`LEADER_TIMEOUT`].
+    async fn wait_for_leader(&self, steps: &ProgressReporter) -> Result<VerifiedJoinResponse, JoinError> {
+        const STEP: &str = "token";
+        let detail = "for the managers to elect a leader".to_owned();
+        steps.report(STEP, StepState::Waiting, detail, None).await;
+        let deadline = self.clock.monotonic() + LEADER_TIMEOUT;
+        let decision = loop {
+            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+            match self.try_managers(&ProgressReporter(None)).await {
+                Err(error) if error.is_retryable() && self.clock.monotonic() < deadline => {}
+                decision => break decision,
+            }
+        };
+        steps.report_end(STEP, "", decision.as_ref().err()).await;
+        decision
     }
 
     /// Polls the managers until an administrator approves or rejects this node's join, or the join token expires.

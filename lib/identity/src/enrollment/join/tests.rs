@@ -25,6 +25,8 @@ struct FakeManager {
     role: Role,
     clock_ahead_ms: i64,
     failure: Option<(tonic::Code, Code)>,
+    /// Number of requests that find no leader.
+    leaderless: Arc<Mutex<u32>>,
     /// Number of "approval pending" responses to send before the certificate.
     waits: Arc<Mutex<u32>>,
     retired_roots: Vec<Vec<u8>>,
@@ -55,6 +57,11 @@ impl Service for FakeManager {
                 .metadata_mut()
                 .insert_bin(HINT_KEY, MetadataValue::from_bytes("make another".as_bytes()));
             return Err(status);
+        }
+        let mut left = self.leaderless.lock().expect("not poisoned");
+        if *left > 0 {
+            *left -= 1;
+            return Err(Code::NoQuorum.to_status("there is no leader", "try again"));
         }
         let mut waits = self.waits.lock().expect("waits");
         if *waits > 0 {
@@ -103,6 +110,7 @@ impl FakeManager {
             role,
             clock_ahead_ms: 0,
             failure: None,
+            leaderless: Arc::default(),
             waits: Arc::default(),
             retired_roots: Vec::new(),
             requests,
@@ -132,6 +140,22 @@ impl FakeManager {
     }
 }
 
+/// A clock on which [`LEADER_TIMEOUT`] passes after three further readings of the monotonic time.
+#[derive(Debug, Default)]
+struct SteppingClock(Mutex<Duration>);
+
+impl Clock for SteppingClock {
+    fn wall_millis(&self) -> u64 {
+        now_ms().unsigned_abs()
+    }
+
+    fn monotonic(&self) -> Duration {
+        let mut now = self.0.lock().expect("not poisoned");
+        *now += LEADER_TIMEOUT / 3;
+        *now
+    }
+}
+
 /// Returns a worker's join options.
 fn request(addresses: &[&str], join_token: JoinToken) -> JoinOptions {
     JoinOptions {
@@ -153,7 +177,13 @@ async fn join(
 ) -> (Result<JoinOutcome, JoinError>, Vec<JoinProgress>) {
     let request = request(addresses, join_token);
     let (send, mut receive) = mpsc::channel(64);
-    let outcome = enroll(request, &JoinAttemptStore::default(), &SystemClock::start(), send).await;
+    let outcome = enroll(
+        request,
+        &JoinAttemptStore::default(),
+        &SteppingClock::default(),
+        send,
+    )
+    .await;
     let mut steps = Vec::new();
     while let Some(step) = receive.recv().await {
         steps.push(step);
@@ -200,7 +230,7 @@ async fn join_retried_after_lost_response_does_not_create_second_node() {
     let mut manager = FakeManager::new(Role::Worker);
     manager.failure = Some((tonic::Code::Unavailable, Code::NoQuorum));
     let (address, _server) = manager.serve().await;
-    let (attempts, clock) = (JoinAttemptStore::default(), SystemClock::start());
+    let (attempts, clock) = (JoinAttemptStore::default(), SteppingClock::default());
     let ask = async |name: &str| {
         let mut request = request(&[&address], manager.join_token());
         request.name = name.to_owned();
@@ -225,6 +255,24 @@ async fn join_retried_after_lost_response_does_not_create_second_node() {
         ask("b").await,
         first,
         "different parameters make a different node"
+    );
+}
+
+#[tokio::test]
+async fn join_is_repeated_as_the_same_node_until_the_managers_have_elected_a_leader() {
+    let manager = FakeManager::new(Role::Worker);
+    *manager.leaderless.lock().expect("not poisoned") = 2;
+    let (follower, _server) = manager.serve().await;
+    let dead_leader = "127.0.0.1:1";
+    let (outcome, steps) = join(&[&follower, dead_leader], manager.join_token()).await;
+    outcome.expect("joined after the election");
+    assert!(steps.iter().any(|step| step.state() == StepState::Waiting));
+    let requests = manager.requests.lock().expect("not poisoned");
+    assert_eq!(requests.len(), 3);
+    assert!(
+        requests
+            .iter()
+            .all(|request| request.request_id == requests[0].request_id)
     );
 }
 
