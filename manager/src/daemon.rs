@@ -38,7 +38,7 @@ use bulkhead_identity::key_file::{KeyFile, KeyFileError};
 use bulkhead_identity::{LocalConnection, listen_local};
 use bulkhead_identity::{UnlockKey, UnlockKeyError};
 use bulkhead_platform::error::error_chain;
-use bulkhead_platform::grpc::UnaryRequestCheckLayer;
+use bulkhead_platform::grpc::{UnaryRequestCheckLayer, traced_server};
 use bulkhead_platform::hardening;
 use bulkhead_platform::init_client::InitClient;
 use bulkhead_proto::Role;
@@ -50,7 +50,6 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tonic::transport::Server;
 use zeroize::Zeroizing;
 
 use self::environment::disk_error;
@@ -443,7 +442,7 @@ async fn serve_local(
     mut incoming: impl Stream<Item = io::Result<LocalConnection>> + Unpin + Send + 'static,
 ) {
     let (waiting, connections) = mpsc::channel(BACKLOG);
-    let server = Server::builder()
+    let server = traced_server()
         .layer(UnaryRequestCheckLayer)
         .add_service(local::server(&daemon))
         .serve_with_incoming_shutdown(

@@ -1,6 +1,7 @@
-//! Rejects an RPC that sends more than one message, or none, to a method that takes exactly one.
+//! The gRPC server of the daemons. It gives each RPC a tracing span, and rejects an RPC that sends more than one
+//! message, or none, to a method that takes exactly one.
 //!
-//! By default, the gRPC server reads the first message and ignores the rest. A client that sent two would
+//! By default, a gRPC server reads the first message and ignores the rest. A client that sent two would
 //! assume that both were handled, and could keep the call open forever.
 
 use std::pin::Pin;
@@ -12,11 +13,19 @@ use http_body::Frame;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{Bytes, http::Request};
+use tonic::transport::Server;
 use tower::Layer;
 use tower::util::MapRequest;
 
+use crate::logging;
+
 /// Size of a gRPC message prefix: the compression flag and the length.
 const PREFIX_BYTES: u64 = 5;
+
+/// Returns a server that runs each RPC, including its layers, in a [`logging::rpc_span`].
+pub fn traced_server() -> Server {
+    Server::builder().trace_fn(|request| logging::rpc_span(request.uri().path()))
+}
 
 /// A tower layer that rejects a gRPC request unless it has exactly one message. The check applies to all
 /// methods, including unknown ones, except for client-streaming methods.

@@ -3,6 +3,9 @@
 //! Many log lines are triggered by clients, some of them unauthenticated, and contain what they sent. So each
 //! field is truncated and escaped, and each call site is rate-limited. Suppressed lines are counted and the
 //! count is logged. The cluster's audit log has the complete record of denied requests.
+//!
+//! Each RPC and each reconciliation has a span, whose fields prefix the lines that are logged in it. Spans have the
+//! level `debug` and the target `spans`, so they cost nothing unless the filter enables them, as `info,spans=debug` does.
 
 mod recent;
 
@@ -11,9 +14,10 @@ use std::fmt::{self, Write as _};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use bulkhead_proto::Method;
 use tokio::time::sleep;
-use tracing::field::Field;
-use tracing::{Event, Level, Subscriber};
+use tracing::field::{Empty, Field};
+use tracing::{Event, Level, Span, Subscriber};
 use tracing_subscriber::field::MakeExt as _;
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::fmt::format::debug_fn;
@@ -51,6 +55,19 @@ pub fn start(filter: EnvFilter) -> LogRateLimiter {
 /// [`bulkhead_proto::limits::MAX_DAEMON_LOG_BYTES`] bytes.
 pub fn recent_lines() -> String {
     RECENT_LINES.text()
+}
+
+/// Returns the span of an RPC with the HTTP/2 path `path`, which is untrusted. The server records `actor` once it knows
+/// the caller.
+pub fn rpc_span(path: &str) -> Span {
+    let method = || Method::from_path(path).map_or("unknown", Method::path);
+    tracing::debug_span!(target: "spans", "rpc", method = method(), actor = Empty)
+}
+
+/// Returns the span of one pass of a control loop. `term` is the Raft term, if only the leader runs the loop. A pass
+/// about a single object records `object.id`.
+pub fn reconcile_span(controller: &'static str, term: Option<u64>) -> Span {
+    tracing::debug_span!(target: "spans", "reconcile", controller, raft.term = term, object.id = Empty)
 }
 
 fn subscriber<W>(filter: EnvFilter, counts: LogRateLimiter, writer: W) -> impl Subscriber + Send + Sync
@@ -210,15 +227,40 @@ mod tests {
 
     /// Returns the lines that are logged during `run`.
     fn logged(run: impl FnOnce(&LogRateLimiter, &FakeClock)) -> Vec<String> {
+        logged_with("info", run)
+    }
+
+    fn logged_with(filter: &str, run: impl FnOnce(&LogRateLimiter, &FakeClock)) -> Vec<String> {
         let (reader, writer) = std::io::pipe().expect("a pipe");
         let reading = std::thread::spawn(move || std::io::read_to_string(reader).expect("text"));
         let clock = Arc::new(FakeClock::default());
         let counts = LogRateLimiter::new(clock.clone());
         let writer = Mutex::new(writer);
-        let subscriber = subscriber(EnvFilter::new("info"), counts.clone(), writer);
+        let subscriber = subscriber(EnvFilter::new(filter), counts.clone(), writer);
         tracing::subscriber::with_default(subscriber, || run(&counts, &clock));
         let text = reading.join().expect("no panic");
         text.lines().map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn spans_prefix_log_lines_only_if_the_filter_enables_them() {
+        let work = |_: &LogRateLimiter, _: &FakeClock| {
+            let rpc = rpc_span(Method::ControlWatch.path());
+            rpc.record("actor", "user/a")
+                .in_scope(|| tracing::info!("served"));
+            rpc_span("/forged").in_scope(|| tracing::info!("denied"));
+            reconcile_span("groups", Some(7)).in_scope(|| tracing::info!("planned"));
+        };
+        let lines = logged_with("info,spans=debug", work);
+        assert_eq!(lines.len(), 3);
+        for (line, span) in lines.iter().zip([
+            r#"rpc{method="/bulkhead.v1.Control/Watch" actor="user/a"}"#,
+            r#"rpc{method="unknown"}"#,
+            r#"reconcile{controller="groups" raft.term=7}"#,
+        ]) {
+            assert!(line.contains(span), "{line}");
+        }
+        assert!(!logged(work).concat().contains('{'));
     }
 
     #[test]

@@ -15,11 +15,13 @@ use std::time::Duration;
 
 use bulkhead_groups::{GroupAction, GroupStep, due_at, is_outdated};
 use bulkhead_platform::environment::random;
+use bulkhead_platform::logging::reconcile_span;
 use bulkhead_proto::wire::{Cluster, Group, GroupPlanStep, Instance, InstancePhase, Node, Volume};
 use bulkhead_raft::RaftMembership;
 use bulkhead_raft::state::State;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 
 use self::image_copy::ImageCopier;
 use crate::context::ManagerContext;
@@ -82,7 +84,10 @@ async fn lead(context: &ManagerContext, registry: &ImageRegistry, term: u64) {
     loop {
         let state = context.replica.state();
         let delay = match has_groups(&state) {
-            true => Some(run_pass(context, term, &state, &mut copier).await),
+            true => {
+                let pass = run_pass(context, term, &state, &mut copier);
+                Some(pass.instrument(reconcile_span("groups", Some(term))).await)
+            }
             false => None,
         };
         tokio::select! {

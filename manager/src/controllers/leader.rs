@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_platform::environment::blocking;
+use bulkhead_platform::logging::reconcile_span;
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::{NodeStatus, RejectionCode};
 use bulkhead_proto::{NodeId, limits};
@@ -21,6 +22,7 @@ use futures::StreamExt as _;
 use futures::stream::FuturesOrdered;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 
 pub use batch::pack;
 pub(crate) use maintenance::run_maintenance;
@@ -108,6 +110,7 @@ impl LeaderLoop<'_> {
         let mut ticks = aligned_interval(LIVENESS_CHECK_INTERVAL, &context.replica);
         loop {
             ticks.tick().await;
+            let span = reconcile_span("liveness", Some(self.term));
             let now = context.clock.monotonic();
             let state = context.replica.state();
             let timeout = queries::timeouts(&state).node;
@@ -123,6 +126,7 @@ impl LeaderLoop<'_> {
             let verdict = liveness.verdict(now);
             if let (LivenessVerdict::Frozen { silent, .. }, false) = (&verdict, was_frozen) {
                 tracing::warn!(
+                    parent: &span,
                     ?silent,
                     "many workers missed their heartbeats at the same time; none is marked as down until \
                      most of them reconnect"
@@ -133,7 +137,7 @@ impl LeaderLoop<'_> {
             let plan = plan_node_status(&state, &alive, &suspects, &verdict, context.now_ms());
             drop(state);
             // The next tick retries anything that was not committed.
-            let _retried_next_tick = self.propose(plan).await;
+            let _retried_next_tick = self.propose(plan).instrument(span).await;
         }
     }
 
@@ -147,7 +151,8 @@ impl LeaderLoop<'_> {
         let mut backoff = RETRY_BACKOFF.start();
         loop {
             let started = self.context.clock.monotonic();
-            let passed = self.pass(&mut queue).await;
+            let span = reconcile_span("orchestration", Some(self.term));
+            let passed = self.pass(&mut queue).instrument(span).await;
             let duration = self.context.clock.monotonic().saturating_sub(started);
             self.context.metrics.record_pass(duration);
             match passed {

@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bulkhead_platform::logging::reconcile_span;
 use bulkhead_proto::Code;
 use bulkhead_proto::wire::PrepareRemovalRequest;
 use bulkhead_raft::{MembershipError, RaftMembership, RaftReplica, VoterReconcileProgress};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
+use tracing::Instrument as _;
 
 use crate::context::ManagerContext;
 use crate::replication::membership::monitor::ManagerMonitor;
@@ -128,23 +130,30 @@ pub(crate) async fn run(context: Arc<ManagerContext>, stop: CancellationToken) {
         }
         let step = monitor.status(&state, &members, context.now_ms());
         let step = step.or_else(|| monitor.evict_overdue(&state, replica.member(), &members));
-        match step
+        if let Some(action) = step
             .map(MembershipAction::Commit)
             .or_else(|| plan(&state, &members))
         {
-            None => {}
-            Some(MembershipAction::Commit(step)) => {
-                // A rejected or failed proposal is planned again on the next tick.
-                let proposed = context.proposer.propose_in_term(term, step).await;
-                tracing::debug!(
-                    ?proposed,
-                    "proposed an update of the managers' membership records in the cluster state"
-                );
-            }
-            Some(MembershipAction::Reconcile { voters, to_remove }) => {
-                if let Err(error) = reconcile(replica, &voters, to_remove).await {
-                    tracing::debug!(%error, "the Raft membership change did not complete; will check again");
-                }
+            execute(&context, term, action)
+                .instrument(reconcile_span("membership", Some(term)))
+                .await;
+        }
+    }
+}
+
+async fn execute(context: &ManagerContext, term: u64, action: MembershipAction) {
+    match action {
+        MembershipAction::Commit(step) => {
+            // A rejected or failed proposal is planned again on the next tick.
+            let proposed = context.proposer.propose_in_term(term, step).await;
+            tracing::debug!(
+                ?proposed,
+                "proposed an update of the managers' membership records in the cluster state"
+            );
+        }
+        MembershipAction::Reconcile { voters, to_remove } => {
+            if let Err(error) = reconcile(&context.replica, &voters, to_remove).await {
+                tracing::debug!(%error, "the Raft membership change did not complete; will check again");
             }
         }
     }

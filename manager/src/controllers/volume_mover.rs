@@ -14,11 +14,13 @@ use std::time::Duration;
 
 use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_platform::environment::{millis, random};
+use bulkhead_platform::logging::reconcile_span;
 use bulkhead_proto::wire::RejectionCode;
 use bulkhead_raft::state::State;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
+use tracing::Instrument as _;
 
 use self::plan::{MoveAttempt, obstacle};
 use crate::auth::authz::stale_replica_error;
@@ -87,11 +89,16 @@ impl VolumeMover {
                 let count = counts
                     .entry((volume.id.clone(), attempt.destination_id.clone()))
                     .or_default();
+                let span = reconcile_span("volume mover", Some(self.term));
+                span.record("object.id", id_text(&volume.id));
                 let task = self
                     .clone()
                     .run_attempt(attempt.clone(), RETRY_BACKOFF.delay(*count));
                 *count = count.saturating_add(1);
-                running.push((attempt, AbortOnDropHandle::new(tokio::spawn(task))));
+                running.push((
+                    attempt,
+                    AbortOnDropHandle::new(tokio::spawn(task.instrument(span))),
+                ));
             }
         }
     }

@@ -11,7 +11,7 @@ use bulkhead_identity::key_file::{KeyFile, ManagerKeyFileState};
 use bulkhead_identity::tls::{self, ExpectedServerIdentity, Incoming};
 use bulkhead_identity::{Certificate, PeerIdentity, PinnedKeys};
 use bulkhead_platform::error::error_chain;
-use bulkhead_platform::grpc::UnaryRequestCheckLayer;
+use bulkhead_platform::grpc::{UnaryRequestCheckLayer, traced_server};
 use bulkhead_platform::net::NetworkListener;
 use bulkhead_proto::wire::Node;
 use bulkhead_raft::encryption::DataKeys;
@@ -29,7 +29,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::transport::server::Connected;
-use tonic::transport::{Channel, Server};
+use tonic::transport::Channel;
 
 use super::client::{self, ManagerTarget};
 use super::environment::{ManagerEnvironment, ReplicaObserver, disk_error};
@@ -294,7 +294,7 @@ async fn serve<T>(
 ) where
     T: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
 {
-    let server = Server::builder()
+    let server = traced_server()
         .layer(authz)
         .layer(UnaryRequestCheckLayer)
         .add_routes(routes);

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bulkhead_platform::environment::{blocking, millis};
 use bulkhead_platform::error::error_chain;
+use bulkhead_platform::logging::reconcile_span;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{Cluster, Image, Outcome, PendingTrustChange, RejectionCode, Service, TrustFile};
 use bulkhead_raft::state::{State, StateObject};
@@ -18,6 +19,7 @@ use bulkhead_trust::{
     TrustPolicy, TrustedRepository, cosign, path, role,
 };
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 
 use super::keys::unless_published;
 use super::{
@@ -58,7 +60,10 @@ pub(crate) async fn run(context: Arc<ManagerContext>, stop: CancellationToken) {
         let cluster_version = context.replica.state().cluster().map(StateObject::version);
         let check = Some((term, cluster_version, context.now_ms() / millis(CHECK_INTERVAL)));
         if check != last_check
-            && commit_next_step(&context, term).await == MaintenanceStepOutcome::NothingToCommit
+            && commit_next_step(&context, term)
+                .instrument(reconcile_span("trust", Some(term)))
+                .await
+                == MaintenanceStepOutcome::NothingToCommit
         {
             last_check = check;
         }

@@ -26,6 +26,7 @@ use bulkhead_launcher_protocol::message::{
     DISK_FULL, LauncherEvent, Request, TaskId as LaunchId, TaskSignal, TaskSpec, TaskStatus,
 };
 use bulkhead_platform::error::error_chain;
+use bulkhead_platform::logging::reconcile_span;
 use bulkhead_proto::wire::session_up::Message as Up;
 use bulkhead_proto::wire::{Applied, VolumesRemoved};
 use bulkhead_proto::{Digest, TaskId, VolumeId, limits, wire};
@@ -335,6 +336,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
 
     /// Runs one reconciliation pass and returns how long the loop may sleep.
     fn reconcile(&mut self) -> io::Result<Duration> {
+        let _span = reconcile_span("agent", None).entered();
         self.world.blobs = self.blobs.list()?.into_keys().collect();
         self.prune_state()?;
         self.publish_proxy_config();

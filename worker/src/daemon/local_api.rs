@@ -2,7 +2,7 @@
 //! and to join or leave a cluster.
 
 use crate::daemon::member::JoinedWorker;
-use bulkhead_platform::grpc::UnaryRequestCheckLayer;
+use bulkhead_platform::grpc::{UnaryRequestCheckLayer, traced_server};
 use bulkhead_platform::hardening::DaemonKind;
 use bulkhead_proto::status_error::error_status;
 use bulkhead_proto::wire::local_server::{self, LocalServer};
@@ -108,7 +108,7 @@ pub(crate) fn serve<F: Future<Output = ()> + Send + 'static>(
         commands,
     })
     .max_decoding_message_size(limits::MAX_MESSAGE_BYTES);
-    let server = tonic::transport::Server::builder()
+    let server = traced_server()
         .layer(UnaryRequestCheckLayer)
         .add_service(service)
         .serve_with_incoming_shutdown(incoming, stop);

@@ -100,6 +100,7 @@ where
                 Some(info) => Principal::new(&info.peer, info.address, info.opened_ms),
                 None => Principal::new(&PeerIdentity::Anonymous, None, 0),
             };
+            tracing::Span::current().record("actor", principal.actor.as_str());
             let path = request.uri().path().to_owned();
             let method = Method::from_path(&path);
             let started = authorizer.clock.monotonic();

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_platform::error::error_chain;
+use bulkhead_platform::logging::reconcile_span;
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 
 use crate::ca::ClusterCa;
 use crate::ca::rotation::{self, NewRootSigningReadiness};
@@ -23,15 +25,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) async fn run_maintenance(context: Arc<ManagerContext>, ca: ClusterCa, stop: CancellationToken) {
     let mut ticker = Ticker::new(POLL_INTERVAL, &context.replica, &stop);
     while ticker.next().await {
-        while step(&context, &ca).await && !stop.is_cancelled() {}
+        while let Some(term) = context.leading()
+            && step(&context, &ca, term)
+                .instrument(reconcile_span("rotation", Some(term)))
+                .await
+            && !stop.is_cancelled()
+        {}
     }
 }
 
 /// Commits the next due step of a root CA or key rotation. Returns `false` if no step is due or the commit failed.
-async fn step(context: &ManagerContext, ca: &ClusterCa) -> bool {
-    let Some(term) = context.leading() else {
-        return false;
-    };
+async fn step(context: &ManagerContext, ca: &ClusterCa, term: u64) -> bool {
     let (state, now) = (context.replica.state(), context.now_ms());
     let signer = NewRootSigningReadiness::of(&state, ca.signers());
     let planned = rotation::plan(&state, signer, now).or_else(|| autolock::plan(&state));
