@@ -300,6 +300,8 @@ codes! {
     OsImageDenied = "BH-E0412", Denied, "OS image not allowed";
     /// An operation needs `bulkhead-init`, which does not run on the node.
     NoOsImage = "BH-E0413", Failed, "node does not run the OS image";
+    /// The leader could not move a volume, which is unchanged.
+    VolumeNotMoved = "BH-E0450", Failed, "volume not moved";
     /// A bug in this binary or in the cluster.
     Internal = "BH-E0150", Failed, "internal error";
 }

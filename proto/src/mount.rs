@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::wire::{BindMount, ServiceSpec, VolumeMount};
+use crate::wire::{BindMount, ServiceSpec, VolumeMount, VolumeMove};
 
 /// Mount points that the sandbox provides. Image volumes at or below these paths are ignored.
 const SANDBOX_PATHS: [&str; 5] = ["/proc", "/sys", "/dev", "/tmp", "/run/secrets"];
@@ -63,6 +63,16 @@ pub fn normalize_path(path: &str) -> String {
         }
     }
     parts.iter().map(|part| format!("/{part}")).collect()
+}
+
+impl VolumeMove {
+    /// The `retry_at` of a move that the leader has given up.
+    pub const NEVER: i64 = i64::MAX;
+
+    /// Returns whether the leader still tries to move the volume.
+    pub fn is_active(&self) -> bool {
+        self.retry_at != Self::NEVER
+    }
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! `volume`: data that outlives the tasks that use it.
 
+mod relocate;
 mod replace;
 
 use std::time::Duration;
@@ -8,7 +9,7 @@ use bulkhead_platform::environment::millis;
 use bulkhead_proto::limits;
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::copy_files::Way;
-use bulkhead_proto::wire::{CopyFiles, CreateVolumeRequest, Label, ListItem, Volume};
+use bulkhead_proto::wire::{CopyFiles, CreateVolumeRequest, Label, ListItem, Volume, VolumeMove};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
@@ -86,12 +87,7 @@ pub(crate) enum VolumeCommand {
         replace: bool,
     },
     /// Move a volume that no task uses to another worker. The volume stays on its node until the copy is complete
-    Move {
-        /// Name or ID; the first 12 characters of an ID are enough
-        volume: String,
-        /// The worker that will store the volume
-        node: String,
-    },
+    Move(relocate::MoveVolumeArgs),
     /// Old spelling of 'backup restore --volume'
     #[command(hide = true)]
     Restore(RestoreVolumesArgs),
@@ -145,7 +141,7 @@ pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> 
             app.show_name(&ObjectName::new(&create(&mut connection, request).await?, name))
         }
         VolumeCommand::Export { volume, pause } => export(app, &volume, &pause).await,
-        VolumeCommand::Move { volume, node } => replace::move_volume(app, &volume, &node).await,
+        VolumeCommand::Move(args) => relocate::run(app, args).await,
         VolumeCommand::Restore(args) => restore(app, args).await,
         VolumeCommand::Import {
             volume,
@@ -234,6 +230,7 @@ impl PrintableObject for Volume {
                 (false, node) => match &self.r#move {
                     None => node.into(),
                     Some(wanted) if wanted.error.is_empty() => format!("{node}, moving"),
+                    Some(wanted) if wanted.is_active() => format!("{node}, retrying move"),
                     Some(_) => format!("{node}, move failed"),
                 },
             },
@@ -253,13 +250,13 @@ impl PrintableObject for Volume {
                 (true, ..) => "removing",
                 (_, true, _) => "unused",
                 (_, _, true) => "lost",
-                _ if self.r#move.is_some() => "moving",
+                _ if self.r#move.as_ref().is_some_and(VolumeMove::is_active) => "moving",
                 _ => "ready",
             },
             "move": self.r#move.as_ref().map(|wanted| json!({
                 "node_id": text::id(&wanted.node_id),
                 "error": wanted.error,
-                "retry_at": text::time(wanted.retry_at),
+                "retry_at": wanted.is_active().then(|| text::time(wanted.retry_at)),
             })),
             "services": list_item.services,
         });

@@ -428,6 +428,12 @@ impl Service for ControlService {
         self.change(request, Kind::Volume, volumes::replace).await
     }
 
+    async fn move_volume(&self, request: Request<wire::MoveVolumeRequest>) -> ControlResult<ChangeResponse> {
+        let caller = Principal::of(&request)?;
+        let start = |state: &_, request: &_| volumes::request_move(state, &caller.access, request);
+        self.change(request, Kind::Volume, start).await
+    }
+
     async fn get_exposure(
         &self,
         request: Request<wire::GetExposureRequest>,

@@ -1,4 +1,4 @@
-//! The leader's loop that moves the volumes whose `move` field is set. It takes the same steps as `bulkhead volume move`: it
+//! The leader's loop that moves the volumes whose `move` field is set, by `bulkhead volume move` or by a node group. It
 //! creates a replacement on the destination, copies the files, and then replaces the original.
 //!
 //! The original is unchanged until the last step, and the destination has synced the copy to its disk by then. Only that
@@ -12,8 +12,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_platform::backoff::BackoffPolicy;
-use bulkhead_platform::environment::{millis, random};
+use bulkhead_platform::environment::random;
 use bulkhead_platform::logging::reconcile_span;
 use bulkhead_proto::wire::RejectionCode;
 use bulkhead_raft::state::State;
@@ -23,6 +22,7 @@ use tonic::Status;
 use tracing::Instrument as _;
 
 use self::plan::{MoveAttempt, obstacle};
+pub(crate) use self::plan::{check_nodes_are_up, is_moved_by_group};
 use crate::auth::authz::stale_replica_error;
 use crate::context::{MAX_CONFLICT_ATTEMPTS, ManagerContext};
 use crate::plan::AtomicChangeSet;
@@ -35,11 +35,6 @@ use crate::volumes::NewVolumeEncryptionKey;
 
 /// Interval at which the leader looks for due moves, and at which an attempt checks whether it is still wanted.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The delay after a failed attempt. Each attempt adds audit records, so a move that keeps failing is retried rarely.
-const RETRY_BACKOFF: BackoffPolicy = BackoffPolicy {
-    initial: Duration::from_secs(2),
-    max: Duration::from_secs(600),
-};
 
 /// Moves volumes while this manager is the leader, until `stop` is canceled.
 pub(crate) async fn run(context: Arc<ManagerContext>, peers: PeerManagers, stop: CancellationToken) {
@@ -65,8 +60,8 @@ impl VolumeMover {
     /// Starts attempts and removes abandoned replacements until the term ends, which aborts the running attempts.
     async fn lead(&self, ticker: &mut Ticker) {
         let mut running: Vec<(MoveAttempt, AbortOnDropHandle<()>)> = Vec::new();
-        // The number of attempts for each volume and destination.
-        let mut counts: BTreeMap<(Vec<u8>, Vec<u8>), u32> = BTreeMap::new();
+        // The number of attempts for each volume.
+        let mut counts: BTreeMap<Vec<u8>, u32> = BTreeMap::new();
         while ticker.next().await && self.context.leading() == Some(self.term) {
             running.retain(|(_, task)| !task.is_finished());
             let attempts: Vec<&MoveAttempt> = running.iter().map(|(attempt, _)| attempt).collect();
@@ -78,23 +73,19 @@ impl VolumeMover {
                 );
             }
             let state = self.context.replica.state();
-            counts.retain(|(volume, destination), _| {
-                plan::moving_volume(&state, volume, destination).is_some()
+            counts.retain(|id, _| {
+                attempts.iter().any(|attempt| attempt.volume_id == *id) || plan::is_being_retried(&state, id)
             });
             for volume in plan::due_volumes(&state, &attempts, self.context.now_ms()) {
                 let Ok(replacement_id) = random(&*self.context.entropy) else {
                     break; // the next pass tries again
                 };
-                let attempt = MoveAttempt::new(volume, replacement_id);
-                let count = counts
-                    .entry((volume.id.clone(), attempt.destination_id.clone()))
-                    .or_default();
+                let count = counts.entry(volume.id.clone()).or_default();
+                let attempt = MoveAttempt::new(volume, replacement_id, *count);
+                *count = attempt.number;
                 let span = reconcile_span("volume mover", Some(self.term));
                 span.record("object.id", id_text(&volume.id));
-                let task = self
-                    .clone()
-                    .run_attempt(attempt.clone(), RETRY_BACKOFF.delay(*count));
-                *count = count.saturating_add(1);
+                let task = self.clone().run_attempt(attempt.clone());
                 running.push((
                     attempt,
                     AbortOnDropHandle::new(tokio::spawn(task.instrument(span))),
@@ -103,17 +94,22 @@ impl VolumeMover {
         }
     }
 
-    /// Runs one attempt. If it fails, stores the reason in the volume, and delays the next attempt by `retry_delay`.
-    async fn run_attempt(self, attempt: MoveAttempt, retry_delay: Duration) {
+    /// Runs one attempt. If it fails, stores the reason in the volume.
+    async fn run_attempt(self, attempt: MoveAttempt) {
         let volume = id_text(&attempt.volume_id);
         let Err(error) = Box::pin(self.move_volume(&attempt)).await else {
             tracing::info!(target: "audit", volume, "moved a volume to another worker");
             return;
         };
         tracing::warn!(volume, error = error.message(), "could not move a volume");
-        let retry_at = self.context.now_ms().saturating_add(millis(retry_delay));
-        let stored =
-            self.commit(|state| Ok(plan::record_failure(state, &attempt, error.message(), retry_at)));
+        let stored = self.commit(|state| {
+            Ok(plan::record_failure(
+                state,
+                &attempt,
+                &error,
+                self.context.now_ms(),
+            ))
+        });
         if let Err(error) = stored.await {
             tracing::debug!(
                 volume,

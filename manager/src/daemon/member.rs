@@ -28,8 +28,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
-use tonic::transport::server::Connected;
 use tonic::transport::Channel;
+use tonic::transport::server::Connected;
 
 use super::client::{self, ManagerTarget};
 use super::environment::{ManagerEnvironment, ReplicaObserver, disk_error};

@@ -159,7 +159,7 @@ impl Method {
             M::ControlCreateObject | M::ControlRemoveObject
             | M::ControlCreateService | M::ControlUpdateService
             | M::ControlCreateSecret | M::ControlCreateConfig
-            | M::ControlCreateVolume | M::ControlReplaceVolume
+            | M::ControlCreateVolume | M::ControlReplaceVolume | M::ControlMoveVolume
             | M::ControlCreateImage | M::ControlShareObject => users(DEPLOY, B::WRITE),
             M::ControlDeployStack | M::ControlRebalanceServices => users(DEPLOY, B::SCAN),
             M::ControlPushBlob | M::ControlPullImage => users(DEPLOY, B::STREAM),

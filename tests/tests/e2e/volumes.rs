@@ -1,6 +1,8 @@
 //! Tests volumes through the CLI.
 
 use bulkhead_tests::{TestCluster, eventually, may_run, text};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
 /// Runs `bulkhead-probe` once with a volume mounted, and returns the probe's listing of the volume's
 /// contents.
@@ -203,7 +205,7 @@ fn volume_moves_to_another_node_with_its_data_and_is_unchanged_if_the_move_fails
 
     cluster.ok("dev kill worker-3");
     let failed = cluster.run("volume move data worker-3");
-    assert_ne!(failed.code, 0, "{}", failed.describe());
+    failed.assert_error(1, "BH-E0450").assert_contains("worker-3");
     assert_eq!(text(&cluster.list("volume inspect data")[0], "node"), "worker-1");
 
     cluster.ok("volume move data worker-2");
@@ -217,4 +219,38 @@ fn volume_moves_to_another_node_with_its_data_and_is_unchanged_if_the_move_fails
             .count();
         (left == 0).then_some(()).ok_or_else(|| cluster.ok("volume ls"))
     });
+}
+
+#[test]
+fn volume_move_survives_its_client_and_the_death_of_the_leader() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(3, 2);
+    cluster.pack("web:1");
+    cluster.ok("volume create data --node worker-1");
+    append_and_list(&cluster, "first", "data:/data", "one");
+    let volumes = || cluster.list("volume ls");
+
+    // The copy cannot finish while its source is paused.
+    let source = Pid::from_raw(cluster.pid("worker-1", "bulkhead-worker"));
+    kill(source, Signal::SIGSTOP).expect("it runs");
+    cluster.ok("volume move --detach data worker-2");
+    eventually("the leader has started the copy", || {
+        (volumes().len() > 1)
+            .then_some(())
+            .ok_or("there is no copy".to_owned())
+    });
+    cluster.ok("dev kill leader");
+    kill(source, Signal::SIGCONT).expect("it is paused");
+    eventually(
+        "the next leader has moved the volume, and removed all other copies",
+        || {
+            let volumes = volumes();
+            let is_done = volumes.len() == 1 && text(&volumes[0], "node") == "worker-2";
+            is_done.then_some(()).ok_or(format!("{volumes:?}"))
+        },
+    );
+    let seen = append_and_list(&cluster, "second", "data:/data", "two");
+    assert!(seen.contains(" one two"), "{seen}");
 }

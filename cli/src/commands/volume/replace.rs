@@ -1,21 +1,18 @@
-//! `volume move` and `backup restore --volume`. Both fill a new volume, which replaces the original only when it is complete.
+//! `backup restore --volume`. It fills a new volume, which replaces the original only when it is complete.
 
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use bulkhead_proto::object::StateObject as _;
-use bulkhead_proto::wire::{Node, Volume};
+use bulkhead_proto::wire::Volume;
 use clap::Args;
-use tokio::sync::oneshot;
 
-use super::{PauseTasksArgs, find};
 use crate::app::{CliInvocation, ObjectName};
 use crate::client::connection::ApiConnection;
 use crate::commands::cluster::backup::parts::{BackedUpVolume, BackupFile};
 use crate::commands::cluster::recovery_key;
-use crate::commands::copy::{self, CopyRequest, CopyWarnings};
-use crate::error::{CliError, CliResultExt as _, Code};
+use crate::commands::copy;
+use crate::error::{CliError, Code};
 use crate::output::text;
 use bulkhead_client::volume::{find_or_create, replace};
 
@@ -33,62 +30,6 @@ pub(crate) struct RestoreVolumesArgs {
     /// The worker that will store the volumes [default: each volume's current node]
     #[arg(long)]
     pub(crate) node: Option<String>,
-}
-
-pub(super) async fn move_volume(
-    app: &mut CliInvocation<'_>,
-    volume: &str,
-    node: &str,
-) -> Result<(), CliError> {
-    let (mut connection, mut source) = (app.connect()?, app.connect()?);
-    let original = find(&mut connection, volume).await?;
-    let destination = connection.one(Node::ABOUT, node).await?;
-    if destination
-        .of::<Node>()
-        .is_some_and(|node| node.id == original.node_id)
-    {
-        app.info(&format!("volume {} is already on {node}", original.name));
-        return Ok(());
-    }
-    let export = PauseTasksArgs::default().export_request(&original.name, text::id(&original.id));
-    let fill =
-        async |connection: &mut ApiConnection, import| relay(&mut source, export, connection, import).await;
-    replace(&mut connection, &original, node.to_owned(), fill)
-        .await?
-        .report(app);
-    app.info(&format!("volume {} is now on {node}", original.name));
-    Ok(())
-}
-
-/// Copies the content of one volume to another, streaming it through the CLI process.
-async fn relay(
-    source: &mut ApiConnection,
-    export: CopyRequest,
-    destination: &mut ApiConnection,
-    import: CopyRequest,
-) -> Result<CopyWarnings, CliError> {
-    let (to_export, from_import) = oneshot::channel();
-    let (to_import, from_export) = oneshot::channel();
-    // The export starts only after the manager has accepted the import, which proves that no task uses the original.
-    let upload = copy::send(destination, import, move |writer| {
-        drop(to_export.send(writer)); // fails only if the copy has already failed
-        from_export.blocking_recv().map_err(io::Error::other)
-    });
-    let download = async {
-        let writer = from_import
-            .await
-            .or_cli_error(Code::Internal, "volume move", "try again")?;
-        let forward = move |archive| match copy::copy_volume_archive(archive, writer) {
-            // The import has ended, and reports its own result.
-            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-            copied => copied,
-        };
-        let warnings = copy::receive(source, export, forward).await?;
-        let _ = to_import.send(()); // fails only if the copy has already failed
-        Ok::<_, CliError>(warnings)
-    };
-    let (_, warnings) = tokio::try_join!(upload, download)?;
-    Ok(warnings)
 }
 
 pub(crate) async fn restore(app: &mut CliInvocation<'_>, args: RestoreVolumesArgs) -> Result<(), CliError> {

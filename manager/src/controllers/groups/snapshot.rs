@@ -4,7 +4,9 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_groups::{ClusterSnapshot, ManagerSnapshot, NodeSnapshot, VolumeSnapshot};
-use bulkhead_proto::wire::{Availability, Cluster, Group, Instance, Kind, Node, Service, Task, Volume};
+use bulkhead_proto::wire::{
+    Availability, Cluster, Group, Instance, Kind, Node, Service, Task, Volume, VolumeMove,
+};
 use bulkhead_raft::RaftMembership;
 use bulkhead_raft::state::{ObjectKey, State, current_spec};
 use bulkhead_trust::TrustLevel;
@@ -101,7 +103,7 @@ fn describe_volumes(state: &State) -> Vec<VolumeSnapshot> {
             name: volume.name.clone(),
             node_id: volume.node_id.clone(),
             is_temporary: volume.removing || !volume.replaces.is_empty(),
-            pending_move: volume.r#move.clone(),
+            pending_move: volume.r#move.clone().filter(VolumeMove::is_active),
             unsuitable_nodes,
             is_import_denied: *requires_definitions
                 && definition_that_allows_writes(state, &volume.name).is_empty(),

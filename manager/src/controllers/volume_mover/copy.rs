@@ -125,7 +125,7 @@ fn check_progress(copied_bytes: u64, elapsed: Duration) -> Result<(), Status> {
         return Ok(());
     };
     Err(obstacle(format!(
-        "the copy {problem}; `bulkhead volume move` has no such limit"
+        "the copy {problem}; `bulkhead volume export` and `volume import --replace` have no such limit"
     )))
 }
 

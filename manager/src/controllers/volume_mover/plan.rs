@@ -4,19 +4,32 @@
 mod tests;
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
+use bulkhead_platform::backoff::BackoffPolicy;
+use bulkhead_platform::environment::millis;
 use bulkhead_proto::Code;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{
-    AuditAction, AuditNote, Label, Node, NodeStatus, Secret, Volume, VolumeMove, change::Change,
+    AuditAction, AuditNote, Instance, InstancePhase, Label, Node, NodeStatus, Secret, Volume, VolumeMove,
+    change::Change,
 };
 use bulkhead_raft::state::{State, StateObject as _};
 use tonic::Status;
 
 use crate::plan::AtomicChangeSet;
 use crate::queries::{id_text, node_name};
+use crate::status_error::code;
 use crate::volumes::{self, replacement};
 
+/// The delay after a failed attempt. Each attempt adds audit records, so a move that keeps failing is retried rarely.
+const RETRY_BACKOFF: BackoffPolicy = BackoffPolicy {
+    initial: Duration::from_secs(2),
+    max: Duration::from_secs(600),
+};
+/// Number of failed attempts after which a leader gives up a user's move. They last long enough for the workers to
+/// reconnect after a failover.
+const MAX_USER_ATTEMPTS: u32 = 4;
 /// Maximum number of abandoned replacements that one transaction removes.
 const MAX_DISCARDS_PER_PASS: usize = 4;
 /// Maximum length of the reason for a failure, which may quote a worker.
@@ -32,17 +45,29 @@ pub(super) struct MoveAttempt {
     pub(super) replacement_id: Vec<u8>,
     pub(super) source_id: Vec<u8>,
     pub(super) destination_id: Vec<u8>,
+    /// Counts the attempts of this leader for this move, from 1.
+    pub(super) number: u32,
 }
 
 impl MoveAttempt {
-    pub(super) fn new(volume: &Volume, replacement_id: [u8; 16]) -> Self {
+    pub(super) fn new(volume: &Volume, replacement_id: [u8; 16], earlier_attempts: u32) -> Self {
         Self {
             volume_id: volume.id.clone(),
             replacement_id: replacement_id.to_vec(),
             source_id: volume.node_id.clone(),
             destination_id: volume.r#move.clone().unwrap_or_default().node_id,
+            number: earlier_attempts.saturating_add(1),
         }
     }
+}
+
+/// Returns whether a node group is replacing the machine of `volume`. The group then chooses the destination, stops the
+/// volume's tasks, and decides when to give up.
+pub(crate) fn is_moved_by_group(state: &State, volume: &Volume) -> bool {
+    let is_draining = |instance: &Instance| {
+        instance.phase() == InstancePhase::Draining && instance.node_id == volume.node_id
+    };
+    !volume.node_id.is_empty() && state.all::<Instance>().any(is_draining)
 }
 
 /// Returns the volumes for which an attempt should start now. A node is the source of one move at a time, and never waits
@@ -55,7 +80,8 @@ pub(super) fn due_volumes<'a>(state: &'a State, running: &[&MoveAttempt], now_ms
             .as_ref()
             .is_some_and(|wanted| wanted.retry_at <= now_ms && wanted.node_id != volume.node_id)
             && !volume.removing
-            && volumes::live_tasks(state, volume).next().is_none()
+            // A user's move fails instead of waiting, because nothing is stopping the tasks.
+            && (volumes::live_tasks(state, volume).next().is_none() || !is_moved_by_group(state, volume))
     };
     state
         .volumes()
@@ -82,12 +108,12 @@ fn is_leaders_replacement(volume: &Volume) -> bool {
         && volume.labels.iter().any(|label| label.key == MOVER_LABEL)
 }
 
-/// Returns the volume with this id, if it should still move to this destination.
-pub(super) fn moving_volume<'a>(state: &'a State, id: &[u8], destination_id: &[u8]) -> Option<&'a Volume> {
-    let is_wanted = |wanted: &VolumeMove| wanted.node_id == destination_id;
-    state
+/// Returns whether the move of the volume with this id has failed, and will be tried again.
+pub(super) fn is_being_retried(state: &State, id: &[u8]) -> bool {
+    let wanted = state
         .by_id::<Volume>(id)
-        .filter(|volume| !volume.removing && volume.r#move.as_ref().is_some_and(is_wanted))
+        .and_then(|volume| volume.r#move.as_ref());
+    wanted.is_some_and(|wanted| wanted.is_active() && !wanted.error.is_empty())
 }
 
 /// Plans the creation of the replacement. `key` encrypts a new key for the volume with the given name.
@@ -98,14 +124,14 @@ pub(super) fn begin(
     key: impl Fn(&str) -> Result<Secret, Status>,
 ) -> Result<AtomicChangeSet, Status> {
     let original = original(state, attempt)?;
-    check_nodes_are_up(state, attempt)?;
+    check_nodes_are_up(state, &attempt.source_id, &attempt.destination_id)?;
     // Creating a replacement removes the others, and a user may be restoring the volume.
     if let Some(other) = state.by_id::<Volume>(&original.replacement)
         && !other.removing
         && !is_leaders_replacement(other)
     {
         return Err(obstacle(format!(
-            "a user is moving or restoring the volume; wait for that command, or run `bulkhead volume rm {}`",
+            "a user is restoring the volume; wait for that command, or run `bulkhead volume rm {}`",
             other.name
         )));
     }
@@ -135,7 +161,7 @@ pub(super) fn check_copying(state: &State, attempt: &MoveAttempt) -> Result<(), 
         ));
     }
     volumes::existing(state, &attempt.replacement_id)?;
-    check_nodes_are_up(state, attempt)
+    check_nodes_are_up(state, &attempt.source_id, &attempt.destination_id)
 }
 
 /// Plans the step that replaces the original with its complete copy.
@@ -150,30 +176,53 @@ pub(super) fn finish(state: &State, attempt: &MoveAttempt, actor: &str) -> Resul
     Ok(step)
 }
 
-/// Plans to store why an attempt failed. The plan is empty if the move has been canceled or has another destination.
+/// Plans to store why an attempt failed, and when the next one starts. The plan is empty if the move has been canceled or
+/// has another destination.
 pub(super) fn record_failure(
     state: &State,
     attempt: &MoveAttempt,
-    reason: &str,
-    retry_at: i64,
+    error: &Status,
+    now_ms: i64,
 ) -> AtomicChangeSet {
+    let Ok(volume) = original(state, attempt) else {
+        return AtomicChangeSet::default();
+    };
+    // The message names a service, which may belong to a stack that the volume's readers cannot see.
+    let reason = if code(error) == Some(Code::InUse) {
+        "a task uses the volume"
+    } else {
+        error.message()
+    };
+    let retry_at = if attempt.number < MAX_USER_ATTEMPTS || is_moved_by_group(state, volume) {
+        now_ms.saturating_add(millis(RETRY_BACKOFF.delay(attempt.number - 1)))
+    } else {
+        VolumeMove::NEVER
+    };
     let failed = VolumeMove {
         node_id: attempt.destination_id.clone(),
         error: printable(reason).chars().take(MAX_ERROR_CHARS).collect(),
         retry_at,
     };
-    let store = |volume: &Volume| AtomicChangeSet::editing(volume, |volume| volume.r#move = Some(failed));
-    original(state, attempt).map(store).unwrap_or_default()
+    AtomicChangeSet::editing(volume, |volume| volume.r#move = Some(failed))
 }
 
+/// Returns the volume of an attempt, if it should still move to the attempt's destination.
 fn original<'a>(state: &'a State, attempt: &MoveAttempt) -> Result<&'a Volume, Status> {
-    let volume = moving_volume(state, &attempt.volume_id, &attempt.destination_id);
-    volume.ok_or_else(|| obstacle("the move was canceled".to_owned()))
+    let is_wanted = |wanted: &VolumeMove| wanted.node_id == attempt.destination_id;
+    state
+        .by_id::<Volume>(&attempt.volume_id)
+        .filter(|volume| !volume.removing && volume.r#move.as_ref().is_some_and(is_wanted))
+        .ok_or_else(|| obstacle("the move was canceled".to_owned()))
 }
 
-fn check_nodes_are_up(state: &State, attempt: &MoveAttempt) -> Result<(), Status> {
-    check_node_is_up(state, &attempt.source_id, "source")?;
-    check_node_is_up(state, &attempt.destination_id, "destination")
+/// Fails if one of the nodes of a move is gone, down or quarantined.
+pub(crate) fn check_nodes_are_up(
+    state: &State,
+    source_id: &[u8],
+    destination_id: &[u8],
+) -> Result<(), Status> {
+    check_node_is_up(state, source_id, "source")?;
+    check_node_is_up(state, destination_id, "destination")
 }
 
 fn check_node_is_up(state: &State, id: &[u8], side: &str) -> Result<(), Status> {
@@ -200,5 +249,8 @@ fn audit_note(state: &State, attempt: &MoveAttempt, actor: &str, volume: &Volume
 
 /// Returns an error whose message users read in the volume's `move` field.
 pub(super) fn obstacle(reason: String) -> Status {
-    Code::Conflict.to_status(reason, "the leader tries again")
+    Code::VolumeNotMoved.to_status(
+        reason,
+        "the volume is unchanged; fix the cause, and repeat the command",
+    )
 }

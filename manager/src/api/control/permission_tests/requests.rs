@@ -114,6 +114,11 @@ pub(super) async fn about_stack(
             request_id: new_id(),
             replacement_id: service.id()
         }),
+        Method::ControlMoveVolume => call!(MoveVolumeRequest {
+            request_id: new_id(),
+            selector: existing,
+            node: "worker-1"
+        }),
         Method::ControlCreateService => call!(CreateServiceRequest {
             request_id: new_id(),
             service_id: new_id(),

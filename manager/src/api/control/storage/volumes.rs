@@ -1,14 +1,18 @@
-//! Creates and removes named volumes. The node that hosts a volume deletes its content.
+//! Creates, moves and removes named volumes. The node that hosts a volume deletes its content.
 
-use bulkhead_proto::limits;
-use bulkhead_proto::wire::{CreateVolumeRequest, Node, ReplaceVolumeRequest, Secret, Volume};
+use bulkhead_proto::permission::{Permission, UserAccess};
+use bulkhead_proto::wire::{
+    CreateVolumeRequest, MoveVolumeRequest, Node, ReplaceVolumeRequest, Secret, Volume, VolumeMove,
+};
+use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
 use crate::api::control::change::PlannedTransaction;
 use crate::api::control::check;
-use crate::api::control::object::{describe, find_if_named, label};
+use crate::api::control::object::{describe, find, find_if_named, label};
 use crate::api::control::remove::in_use;
+use crate::controllers::volume_mover;
 use crate::ownership::new_owner;
 use crate::volumes::{self, live_tasks, mounting_services, replacement};
 
@@ -48,6 +52,54 @@ pub(crate) fn replace(state: &State, request: &ReplaceVolumeRequest) -> Result<P
     Ok(PlannedTransaction::about(&request.replacement_id).with_all(finished))
 }
 
+/// Plans to store or to cancel a move, which the leader's [`volume_mover`] carries out.
+pub(crate) fn request_move(
+    state: &State,
+    access: &UserAccess,
+    request: &MoveVolumeRequest,
+) -> Result<PlannedTransaction, Status> {
+    // The move of an earlier attempt may have finished, and removed the volume with this id.
+    if state.unrestricted().audit().has_request(&request.request_id) {
+        return Ok(PlannedTransaction::default());
+    }
+    let volume = volumes::existing(state, &find::<Volume>(state, &request.selector)?.id)?;
+    access.require(Permission::Deploy, &volume.stack)?;
+    if volume_mover::is_moved_by_group(state.unrestricted(), volume) {
+        return Err(Code::InUse.to_status(
+            format!(
+                "volume {} is on a node that is being replaced, so the leader chooses its next node",
+                volume.name
+            ),
+            "wait until `bulkhead volume ls` shows the new node",
+        ));
+    }
+    let destination = find_if_named::<Node>(state, &request.node)?;
+    let Some(destination) = destination.filter(|node| node.id != volume.node_id) else {
+        return Ok(PlannedTransaction::edit(volume, |volume| volume.r#move = None));
+    };
+    if !volume.replaces.is_empty() {
+        return Err(Code::Invalid.to_status(
+            format!("volume {} is an unfinished copy", volume.name),
+            "move the original instead",
+        ));
+    }
+    volumes::check_node(state, volume, destination)?;
+    volumes::check_no_live_tasks(state, volume)?;
+    if volume.node_id.is_empty() {
+        // There is no content to copy.
+        let placed = PlannedTransaction::edit(volume, |volume| volume.node_id.clone_from(&destination.id));
+        return Ok(placed.unless_changed(destination));
+    }
+    volume_mover::check_nodes_are_up(state.unrestricted(), &volume.node_id, &destination.id)?;
+    let wanted = VolumeMove {
+        node_id: destination.id.clone(),
+        ..VolumeMove::default()
+    };
+    Ok(PlannedTransaction::edit(volume, |volume| {
+        volume.r#move = Some(wanted)
+    }))
+}
+
 /// Plans the removal of an unused volume. The record remains until its node confirms that the content is
 /// deleted. With `force`, or if the node has left the cluster, the record is deleted immediately.
 pub(crate) fn remove(state: &State, volume: &Volume, force: bool) -> Result<PlannedTransaction, Status> {
@@ -66,12 +118,11 @@ pub(crate) fn remove(state: &State, volume: &Volume, force: bool) -> Result<Plan
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::Code;
     use bulkhead_proto::wire::Role;
     use bulkhead_proto::wire::{TaskState, TaskStatus, VolumeMount};
 
     use super::*;
-    use crate::api::control::object::{StateObject as _, find};
+    use crate::api::control::object::StateObject as _;
     use crate::api::control::testing::{
         apply_plan, assert_error, image, node, plan, service, state, task, volume,
     };
@@ -143,6 +194,65 @@ mod tests {
             "'../x'",
             "letters",
         );
+    }
+
+    fn move_request(id: u8, volume: &str, node: &str) -> MoveVolumeRequest {
+        MoveVolumeRequest {
+            request_id: vec![id; 16],
+            selector: volume.into(),
+            node: node.into(),
+        }
+    }
+
+    #[test]
+    fn move_is_stored_for_the_leader_until_it_is_canceled() {
+        let mut state = state([
+            node(4, "old", Role::Worker),
+            node(5, "new", Role::Worker),
+            volume(20, "data", 4),
+        ]);
+        let admin = UserAccess::admin("root");
+        for (id, node, expected) in [(1, "new", Some(vec![5; 16])), (2, "", None)] {
+            let request = move_request(id, "data", node);
+            let decided = plan(request_move(&state, &admin, &request).expect("planned"));
+            apply_plan(&mut state, &request.request_id, decided);
+            let data = find::<Volume>(&state, "data").expect("kept");
+            assert_eq!(data.node_id, [4; 16]);
+            assert_eq!(data.r#move.clone().map(|wanted| wanted.node_id), expected);
+        }
+        let delayed = request_move(&state, &admin, &move_request(1, "data", "new"));
+        assert!(delayed.is_ok_and(|retry| retry.changes.is_empty()));
+    }
+
+    #[test]
+    fn move_that_cannot_succeed_is_rejected() {
+        let state = state([
+            node(4, "old", Role::Worker),
+            node(5, "new", Role::Worker),
+            node(6, "boss", Role::Manager),
+            image(1, "web:1"),
+            service(9, "shop", 1, |spec| spec.image_id = vec![1; 16]),
+            volume(20, "data", 4),
+            volume(21, "busy", 4),
+            volume(22, "lost", 7),
+            task(30, 9, |task| {
+                task.node_id = vec![4; 16];
+                task.volumes = vec![vec![21; 16]];
+            }),
+        ]);
+        for (name, node, code, message) in [
+            ("data", "boss", Code::Invalid, "is not a worker"),
+            ("busy", "new", Code::InUse, "a task of shop"),
+            (
+                "lost",
+                "new",
+                Code::VolumeNotMoved,
+                "source node is not in the cluster",
+            ),
+        ] {
+            let rejected = request_move(&state, &UserAccess::admin("root"), &move_request(1, name, node));
+            assert_error(&rejected.expect_err(name), code, message, "");
+        }
     }
 
     #[test]

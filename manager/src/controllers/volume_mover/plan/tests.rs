@@ -1,4 +1,4 @@
-use bulkhead_proto::wire::{Role, Task, TaskState, TaskStatus};
+use bulkhead_proto::wire::{Group, Role, Task, TaskState, TaskStatus};
 use bulkhead_raft::state::StateObject;
 
 use super::*;
@@ -61,7 +61,7 @@ fn try_begin(state: &State, attempt: &MoveAttempt) -> Result<AtomicChangeSet, St
 }
 
 fn start(state: &mut State) -> MoveAttempt {
-    let attempt = MoveAttempt::new(data(state), [30; 16]);
+    let attempt = MoveAttempt::new(data(state), [30; 16], 0);
     let begun = try_begin(state, &attempt).expect("the move can start");
     commit(state, begun);
     attempt
@@ -74,9 +74,26 @@ fn due(state: &State, running: &[&MoveAttempt], now_ms: i64) -> Vec<String> {
         .collect()
 }
 
-#[test]
-fn move_waits_until_no_task_uses_the_volume() {
-    let mut state = cluster();
+/// Makes a node group drain the node `old`.
+fn drain_source(state: &mut State) {
+    let group = Group {
+        id: vec![50; 16],
+        name: "workers".into(),
+        ..Default::default()
+    };
+    let instance = Instance {
+        id: vec![51; 16],
+        name: "old".into(),
+        group_id: group.id.clone(),
+        node_id: vec![4; 16],
+        phase: InstancePhase::Draining.into(),
+        ..Default::default()
+    };
+    create(state, group);
+    create(state, instance);
+}
+
+fn start_task(state: &mut State) {
     let user = task(40, 9, |task| {
         task.node_id = vec![4; 16];
         task.volumes = vec![vec![20; 16]];
@@ -85,9 +102,44 @@ fn move_waits_until_no_task_uses_the_volume() {
             ..Default::default()
         });
     });
+    create(state, Task::of(&user).expect("a task").clone());
+}
+
+fn fail(state: &mut State, earlier_attempts: u32, error: &Status) -> VolumeMove {
+    let attempt = MoveAttempt::new(data(state), [30; 16], earlier_attempts);
+    let failed = record_failure(state, &attempt, error, 0);
+    commit(state, failed);
+    data(state).r#move.clone().expect("the failure is stored")
+}
+
+#[test]
+fn move_of_a_group_waits_until_no_task_uses_the_volume() {
+    let mut state = cluster();
+    drain_source(&mut state);
     assert_eq!(due(&state, &[], 0), ["data"]);
-    create(&mut state, Task::of(&user).expect("a task").clone());
+    start_task(&mut state);
     assert_eq!(due(&state, &[], 0), [""; 0]);
+}
+
+#[test]
+fn move_of_a_user_fails_if_a_task_uses_the_volume_and_does_not_name_its_service() {
+    let mut state = cluster();
+    start_task(&mut state);
+    assert_eq!(due(&state, &[], 0), ["data"]);
+    let error = try_begin(&state, &MoveAttempt::new(data(&state), [30; 16], 0)).expect_err("in use");
+    assert_eq!(fail(&mut state, 0, &error).error, "a task uses the volume");
+}
+
+#[test]
+fn leader_gives_up_the_move_of_a_user_but_not_that_of_a_group() {
+    let (mut state, error) = (cluster(), obstacle("the disk is full".into()));
+    assert!(fail(&mut state, MAX_USER_ATTEMPTS - 2, &error).is_active());
+    assert!(is_being_retried(&state, &[20; 16]));
+    assert!(!fail(&mut state, MAX_USER_ATTEMPTS - 1, &error).is_active());
+    assert_eq!(due(&state, &[], i64::MAX - 1), [""; 0]);
+    assert!(!is_being_retried(&state, &[20; 16]));
+    drain_source(&mut state);
+    assert!(fail(&mut state, 100, &error).is_active());
 }
 
 #[test]
@@ -105,7 +157,7 @@ fn move_does_not_wait_for_the_moves_of_other_nodes() {
     let state = cluster();
     let slow = Vec::from_iter((100..116).map(|node| MoveAttempt {
         source_id: vec![node; 16],
-        ..MoveAttempt::new(data(&state), [node; 16])
+        ..MoveAttempt::new(data(&state), [node; 16], 0)
     }));
     assert_eq!(due(&state, &Vec::from_iter(&slow), 0), ["data"]);
 }
@@ -122,7 +174,7 @@ fn finished_move_keeps_the_size_owner_labels_and_sharing_and_is_audited() {
         ..data(&state).clone()
     };
     create(&mut state, original.clone());
-    let attempt = MoveAttempt::new(&original, [30; 16]);
+    let attempt = MoveAttempt::new(&original, [30; 16], 0);
     let begun = try_begin(&state, &attempt).expect("the move can start");
     commit(&mut state, begun);
     check_copying(&state, &attempt).expect("nothing has changed");
@@ -165,7 +217,7 @@ fn new_leader_removes_the_unfinished_copy_and_keeps_the_original() {
         (&data(&state).node_id[..], data(&state).removing),
         (&[4; 16][..], false)
     );
-    assert!(try_begin(&state, &MoveAttempt::new(data(&state), [31; 16])).is_ok());
+    assert!(try_begin(&state, &MoveAttempt::new(data(&state), [31; 16], 0)).is_ok());
 }
 
 #[test]
@@ -190,7 +242,7 @@ fn outdated_copy_is_aborted_and_never_replaces_the_original() {
 fn failure_is_stored_escaped_and_delays_the_next_attempt() {
     let mut state = cluster();
     let attempt = start(&mut state);
-    let failed = record_failure(&state, &attempt, &"\x1b[2J".repeat(1_000), 50);
+    let failed = record_failure(&state, &attempt, &obstacle("\x1b[2J".repeat(1_000)), 50);
     commit(&mut state, failed);
     let error = data(&state)
         .r#move
@@ -198,10 +250,17 @@ fn failure_is_stored_escaped_and_delays_the_next_attempt() {
         .expect("the move is still wanted")
         .error;
     assert!(error.len() == MAX_ERROR_CHARS && !error.contains('\x1b'));
-    assert_eq!((due(&state, &[], 49).len(), due(&state, &[], 50).len()), (0, 1));
+    assert_eq!(
+        (due(&state, &[], 2_049).len(), due(&state, &[], 2_050).len()),
+        (0, 1)
+    );
 
     move_to(&mut state, "data", 6);
-    assert!(record_failure(&state, &attempt, "late", 50).changes.is_empty());
+    assert!(
+        record_failure(&state, &attempt, &obstacle("late".into()), 50)
+            .changes
+            .is_empty()
+    );
 }
 
 #[test]
@@ -217,6 +276,7 @@ fn replacement_of_a_user_is_not_removed() {
     let created = volumes::create(&state, restored, || unreachable!("the volume has no size"));
     commit(&mut state, created.expect("the volume is unused"));
     assert!(discard_abandoned(&state, &[]).changes.is_empty());
-    let error = try_begin(&state, &MoveAttempt::new(data(&state), [30; 16])).expect_err("a user is at work");
+    let error =
+        try_begin(&state, &MoveAttempt::new(data(&state), [30; 16], 0)).expect_err("a user is at work");
     assert!(error.message().contains("volume rm restored"), "{error}");
 }

@@ -1,0 +1,107 @@
+//! `volume move`: asks the leader to move a volume, and follows its progress.
+
+use bulkhead_proto::wire::{MoveVolumeRequest, Node, Volume};
+use clap::Args;
+
+use crate::app::{CliInvocation, ObjectName};
+use crate::client::connection::{ApiConnection, Control};
+use crate::client::wait::{self, WaitOptions};
+use crate::error::{CliError, Code, Exit};
+use crate::output::text;
+
+const PROGRESS_HINT: &str =
+    "'bulkhead volume ls' shows the progress, and 'bulkhead volume move --cancel' stops the move";
+
+/// Flags of `volume move`.
+#[derive(Debug, Args)]
+// The duration of a copy depends on its size, and the leader ends one that makes no progress.
+#[command(mut_arg("wait_timeout", |flag| flag.default_value("0")))]
+pub(crate) struct MoveVolumeArgs {
+    /// Name or ID; the first 12 characters of an ID are enough
+    volume: String,
+    /// The worker that will store the volume
+    #[arg(required_unless_present = "cancel")]
+    node: Option<String>,
+    /// Cancel the volume's move, or clear the error of a move that has failed
+    #[arg(long, conflicts_with_all = ["node", "detach", "wait_timeout"])]
+    cancel: bool,
+    #[command(flatten)]
+    waiting: WaitOptions,
+}
+
+pub(super) async fn run(app: &mut CliInvocation<'_>, args: MoveVolumeArgs) -> Result<(), CliError> {
+    let mut connection = app.connect()?;
+    let volume: Volume = connection.get(&args.volume).await?;
+    let destination: Option<Node> = match &args.node {
+        Some(node) if !args.cancel => Some(connection.get(node).await?),
+        _ => None,
+    };
+    let subject = format!("volume {}", volume.name);
+    let request = MoveVolumeRequest {
+        request_id: text::new_id().to_vec(),
+        selector: text::id(&volume.id),
+        node: destination
+            .as_ref()
+            .map(|node| text::id(&node.id))
+            .unwrap_or_default(),
+    };
+    connection.change(&subject, request, Control::move_volume).await?;
+    match destination {
+        None => app.info(&format!("{subject} stays on its node")),
+        Some(node) if node.id == volume.node_id => {
+            app.info(&format!("{subject} is already on {}", node.name))
+        }
+        Some(node) => {
+            app.info(&format!("moving {subject} to {}", node.name));
+            if !args.waiting.detach {
+                let moved = wait_until_moved(app, &mut connection, &volume.name, &node.id);
+                wait::with_timeout(args.waiting.patience, &subject, PROGRESS_HINT, Box::pin(moved)).await?;
+                app.info(&format!("{subject} is now on {}", node.name));
+            }
+        }
+    }
+    // The moved volume has a new ID.
+    app.show_name(&ObjectName::local(&volume.name))
+}
+
+/// Waits until the volume `name` is on the node `destination`. The move gives it a new ID.
+async fn wait_until_moved(
+    app: &mut CliInvocation<'_>,
+    connection: &mut ApiConnection,
+    name: &str,
+    destination: &[u8],
+) -> Result<(), CliError> {
+    let mut reported = String::new();
+    loop {
+        tokio::time::sleep(wait::POLL_INTERVAL).await;
+        let volume: Volume = match connection.get(name).await {
+            // The next leader continues the move.
+            Err(error) if error.exit() == Exit::NoQuorum => continue,
+            found => found?,
+        };
+        if volume.node_id == destination {
+            return Ok(());
+        }
+        let reason = match volume.r#move.filter(|wanted| wanted.node_id == destination) {
+            Some(wanted) if wanted.is_active() => {
+                if wanted.error != reported && !wanted.error.is_empty() {
+                    app.info(&format!(
+                        "an attempt failed, and the leader tries again: {}",
+                        wanted.error
+                    ));
+                }
+                reported = wanted.error;
+                continue;
+            }
+            Some(wanted) => wanted.error,
+            None => "the move was canceled, or got another destination".to_owned(),
+        };
+        let help = "the volume has lost no data; fix the cause, and repeat the command";
+        return Err(CliError::new(
+            Code::VolumeNotMoved,
+            format!("volume {name}"),
+            reason,
+            help,
+        ));
+    }
+}
