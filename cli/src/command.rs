@@ -260,7 +260,7 @@ async fn dispatch(subcommand: RootCommand, app: &mut CliInvocation<'_>) -> Resul
         RootCommand::Backup(subcommand) => Box::pin(cluster::backup::run(subcommand, app)).await?,
         RootCommand::Explain(options) => explain::run(options, app).await?,
         RootCommand::Debug(subcommand) => debug::run(subcommand, app).await?,
-        RootCommand::Node(subcommand) => node::run(subcommand, app).await?,
+        RootCommand::Node(subcommand) => Box::pin(node::run(subcommand, app)).await?,
         RootCommand::Group(subcommand) => return Box::pin(group::run(subcommand, app)).await,
         RootCommand::Service(subcommand) => return Box::pin(service::run(subcommand, app)).await,
         RootCommand::Stack(subcommand) => return stack::run(subcommand, app).await,

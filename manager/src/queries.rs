@@ -33,6 +33,11 @@ pub(crate) fn machines(state: &State) -> impl Iterator<Item = &Node> {
     state.nodes().filter(|node| node.role().is_specified())
 }
 
+/// Returns the cluster's active feature version.
+pub(crate) fn feature_version(state: &State) -> u32 {
+    state.cluster().map_or(0, |cluster| cluster.feature_version)
+}
+
 /// Returns the cluster's heartbeat timeouts for detecting failed nodes.
 pub fn timeouts(state: &State) -> HeartbeatTimeouts {
     HeartbeatTimeouts::of(state.cluster())

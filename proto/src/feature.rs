@@ -17,6 +17,8 @@ pub const FEATURE_VERSION: u32 = 2;
 pub enum GatedFeature {
     /// The field `ServiceSpec.pull_policy`.
     StoredPullPolicy,
+    /// The field `Node.reboot`.
+    ManagerReboots,
 }
 
 impl GatedFeature {
@@ -24,6 +26,7 @@ impl GatedFeature {
     const fn row(self) -> (u32, &'static str) {
         match self {
             Self::StoredPullPolicy => (2, "storing a service's pull policy"),
+            Self::ManagerReboots => (2, "storing a manager's reboot"),
         }
     }
 

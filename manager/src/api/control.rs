@@ -713,6 +713,16 @@ impl Service for ControlService {
         self.run_node_operation(&caller, request).await.map(Response::new)
     }
 
+    type RebootNodeStream = ExecOutputStream;
+
+    async fn reboot_node(
+        &self,
+        request: Request<wire::RebootNodeRequest>,
+    ) -> ControlResult<Self::RebootNodeStream> {
+        let (caller, request) = split(request)?;
+        self.reboot(&caller, &request).await.map(Response::new)
+    }
+
     type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
 
     async fn watch(&self, request: Request<wire::WatchRequest>) -> ControlResult<Self::WatchStream> {

@@ -28,6 +28,16 @@ const RESYNC_INTERVAL: Duration = Duration::from_millis(500);
 /// Time limit for the leader's response before a forced removal, and for the leadership transfer that may follow.
 const PREPARE_REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Returns the Raft membership, including which members the leader considers alive.
+pub(crate) async fn members_from_leader(
+    context: &ManagerContext,
+    peers: &PeerManagers,
+) -> Result<RaftMembership, Status> {
+    /// No member has this id, so the leader keeps its leadership.
+    const NO_MEMBER: u64 = 0;
+    members_for_removal(context, peers, NO_MEMBER).await
+}
+
 /// Returns the Raft membership, including which members are alive, so that any manager can decide whether
 /// `member` may be removed by force. Asks the leader for it. If `member` is the leader, waits until it has
 /// transferred leadership.

@@ -80,10 +80,15 @@ pub(crate) fn volume(id: u8, name: &str, node: u8) -> Object {
 
 /// Returns a state that contains a cluster and `objects`.
 pub(crate) fn state(objects: impl IntoIterator<Item = Object>) -> State {
+    state_at_version(FEATURE_VERSION, objects)
+}
+
+/// Like [`state`], for a cluster with this feature version.
+pub(crate) fn state_at_version(feature_version: u32, objects: impl IntoIterator<Item = Object>) -> State {
     let cluster = wrap(Any::Cluster(Box::new(bulkhead_proto::wire::Cluster {
         id: vec![0xC1; 16],
         root_certificate: b"a root".to_vec(),
-        feature_version: FEATURE_VERSION,
+        feature_version,
         ..Default::default()
     })));
     let mut state = State::default();

@@ -5,12 +5,13 @@ use std::time::Duration;
 use bulkhead_proto::wire::exec_output::Message;
 use bulkhead_proto::wire::node_operation::Operation;
 use bulkhead_proto::wire::{
-    ClusterStatus, DiagnoseOptions, MemberStatus, Node, NodeLogsOptions, NodeOperation, NodeStatus,
-    OperateNodeRequest, OsReport, RebootOptions,
+    DiagnoseOptions, ExecOutput, Node, NodeLogsOptions, NodeOperation, NodeStatus, OperateNodeRequest,
+    OsReport, RebootNodeRequest,
 };
 use clap::Args;
 use prost::Message as _;
 use tokio::time::timeout;
+use tonic::Streaming;
 
 use super::boot_report;
 use crate::app::{CliInvocation, ObjectName};
@@ -64,7 +65,7 @@ pub(super) async fn logs(app: &mut CliInvocation<'_>, args: NodeLogsArgs) -> Res
     let mut output = app.raw_output("a node's log")?;
     // `print` escapes the text, which the node controls.
     let print = |bytes: Vec<u8>| output.print(&String::from_utf8_lossy(&bytes));
-    operate(&mut connection, &args.node, &args.node, operation, print).await
+    operate(&mut connection, &args.node, operation, print).await
 }
 
 pub(crate) async fn doctor(app: &mut CliInvocation<'_>, node: &str) -> Result<(), CliError> {
@@ -81,7 +82,6 @@ pub(crate) async fn doctor(app: &mut CliInvocation<'_>, node: &str) -> Result<()
     };
     operate(
         &mut app.connect()?,
-        node,
         node,
         Operation::Diagnose(DiagnoseOptions {}),
         collect,
@@ -112,19 +112,25 @@ pub(super) async fn reboot(app: &mut CliInvocation<'_>, args: RebootNodeArgs) ->
     let mut connection = app.connect()?;
     let node: Node = connection.get(&args.node).await?;
     app.confirm(&format!("Reboot {}?", node.name))?;
-    if node.role().is_raft_member() && !args.force {
-        check_manager_can_reboot(&node, &leader_status(&mut connection).await?)?;
-    }
-    let operation = Operation::Reboot(RebootOptions {});
-    match operate(
-        &mut connection,
-        &node.name,
-        &text::id(&node.id),
-        operation,
-        |_| Ok(()),
-    )
-    .await
-    {
+    let subject = format!("node {}", node.name);
+    let request = RebootNodeRequest {
+        request_id: text::new_id().to_vec(),
+        selector: text::id(&node.id),
+        force: args.force,
+    };
+    let send = async |mut control: Control| control.reboot_node(request.clone()).await;
+    let accepted = async {
+        let output = connection
+            .call(
+                RequestSideEffect::Once,
+                RequestTimeouts::default(),
+                &subject,
+                send,
+            )
+            .await?;
+        read_output(output, &subject, IDLE_TIMEOUT, Code::OutcomeUnknown, |_| Ok(())).await
+    };
+    match accepted.await {
         // A daemon may stop before its response arrives. The time of its next boot shows whether the node has rebooted.
         Err(error) if error.code() == Code::OutcomeUnknown && !args.waiting.detach => {}
         accepted => accepted?,
@@ -135,59 +141,6 @@ pub(super) async fn reboot(app: &mut CliInvocation<'_>, args: RebootNodeArgs) ->
         wait::with_timeout(args.waiting.patience, "node reboot", CHECK_NODE_HINT, back).await?;
     }
     app.show_name(&ObjectName::of(&node))
-}
-
-/// Returns the leader's status if this connection reaches the leader, because the others learn later that a manager is down.
-async fn leader_status(connection: &mut ApiConnection) -> Result<ClusterStatus, CliError> {
-    let is_from_leader = |status: &ClusterStatus| {
-        !status.stale
-            && status
-                .members
-                .iter()
-                .any(|member| member.leader && member.node_id == status.node_id)
-    };
-    let results = connection.each_status().await?;
-    match results
-        .into_iter()
-        .filter_map(|result| result.status.ok())
-        .find(is_from_leader)
-    {
-        Some(status) => Ok(status),
-        None => connection.status().await,
-    }
-}
-
-/// Fails if the cluster would lose its quorum while this manager reboots, or if the manager would stay locked.
-fn check_manager_can_reboot(node: &Node, status: &ClusterStatus) -> Result<(), CliError> {
-    let voters: Vec<&MemberStatus> = status.members.iter().filter(|member| member.voter).collect();
-    let is_voter = voters.iter().any(|member| member.node_id == node.id);
-    let remaining = voters
-        .iter()
-        .filter(|member| member.reachable && member.node_id != node.id)
-        .count();
-    let (reason, help) = if status.autolock {
-        (
-            "autolock is on, and the manager would wait for an unlock key on a machine without a shell"
-                .to_owned(),
-            "turn autolock off first, or repeat with --force",
-        )
-    } else if is_voter && voters.len() > 1 && remaining <= voters.len() / 2 {
-        (
-            format!(
-                "only {remaining} of {} managers would remain, which is not a quorum",
-                voters.len()
-            ),
-            "start or add another manager first, or repeat with --force to accept an outage of the cluster's API",
-        )
-    } else {
-        return Ok(());
-    };
-    Err(CliError::new(
-        Code::Unsafe,
-        format!("node {}", node.name),
-        reason,
-        help,
-    ))
 }
 
 /// Waits until the node has reported another boot, and is ready.
@@ -210,23 +163,16 @@ async fn wait_until_back(connection: &mut ApiConnection, before: &Node) -> Resul
     }
 }
 
-/// Runs an operation on the node that `selector` matches, and passes its output to `consume`. `name` is used in error
-/// messages. A reboot is never sent twice.
+/// Runs a read-only operation on the node that `selector` matches, and passes its output to `consume`.
 async fn operate(
     connection: &mut ApiConnection,
-    name: &str,
     selector: &str,
     operation: Operation,
-    mut consume: impl FnMut(Vec<u8>) -> Result<(), CliError>,
+    consume: impl FnMut(Vec<u8>) -> Result<(), CliError>,
 ) -> Result<(), CliError> {
-    let subject = format!("node {name}");
-    let (effect, idle_timeout, lost) = match &operation {
-        Operation::Reboot(_) => (RequestSideEffect::Once, IDLE_TIMEOUT, Code::OutcomeUnknown),
-        Operation::Logs(logs) if logs.follow => (RequestSideEffect::Read, Duration::MAX, Code::Unreachable),
-        Operation::Logs(_) | Operation::Diagnose(_) => {
-            (RequestSideEffect::Read, IDLE_TIMEOUT, Code::Unreachable)
-        }
-    };
+    let subject = format!("node {selector}");
+    let follows = matches!(&operation, Operation::Logs(logs) if logs.follow);
+    let idle_timeout = if follows { Duration::MAX } else { IDLE_TIMEOUT };
     let request = OperateNodeRequest {
         request_id: text::new_id().to_vec(),
         selector: selector.to_owned(),
@@ -235,11 +181,27 @@ async fn operate(
         }),
     };
     let send = async |mut control: Control| control.operate_node(request.clone()).await;
-    let mut output = connection
-        .call(effect, RequestTimeouts::default(), &subject, send)
+    let output = connection
+        .call(
+            RequestSideEffect::Read,
+            RequestTimeouts::default(),
+            &subject,
+            send,
+        )
         .await?;
+    read_output(output, &subject, idle_timeout, Code::Unreachable, consume).await
+}
+
+/// Passes the output of an operation to `consume`. Fails with the code `lost` if the output is incomplete.
+async fn read_output(
+    mut output: Streaming<ExecOutput>,
+    subject: &str,
+    idle_timeout: Duration,
+    lost: Code,
+    mut consume: impl FnMut(Vec<u8>) -> Result<(), CliError>,
+) -> Result<(), CliError> {
     while let Ok(part) = timeout(idle_timeout, output.message()).await {
-        match unwrap_output(part, &subject) {
+        match unwrap_output(part, subject) {
             Ok(Some(Message::Output(bytes))) => consume(bytes)?,
             Ok(Some(Message::End(end))) if end.exit_code == Some(0) => return Ok(()),
             Ok(Some(Message::End(end))) => {
@@ -253,45 +215,4 @@ async fn operate(
     }
     let reason = "the connection to the node was lost before its response was complete";
     Err(CliError::new(lost, subject, reason, CHECK_NODE_HINT))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Returns whether the first manager may reboot. Each manager is a reachable voter (`v`), an unreachable voter (`x`) or a
-    /// learner (`l`).
-    fn may_reboot(managers: &str, autolock: bool) -> bool {
-        let member = |(id, kind)| MemberStatus {
-            node_id: vec![id],
-            voter: kind != 'l',
-            reachable: kind != 'x',
-            ..Default::default()
-        };
-        let status = ClusterStatus {
-            members: (0..).zip(managers.chars()).map(member).collect(),
-            autolock,
-            ..Default::default()
-        };
-        let node = Node {
-            id: vec![0],
-            ..Default::default()
-        };
-        check_manager_can_reboot(&node, &status).is_ok()
-    }
-
-    #[test]
-    fn manager_reboot_is_refused_if_it_would_lose_the_quorum() {
-        for managers in ["v", "vvv", "xvv", "lvv", "vvvvx", "vl"] {
-            assert!(may_reboot(managers, false), "{managers}");
-        }
-        for managers in ["vv", "vvx", "vvl", "vvvx", "vvvxx"] {
-            assert!(!may_reboot(managers, false), "{managers}");
-        }
-    }
-
-    #[test]
-    fn manager_reboot_is_refused_while_autolock_is_on() {
-        assert!(!may_reboot("vvv", true));
-    }
 }

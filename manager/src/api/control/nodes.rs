@@ -6,6 +6,7 @@ pub(crate) mod node_operations;
 pub(crate) mod node_query;
 pub(crate) mod pending_joins;
 pub(crate) mod providers;
+mod reboot;
 
 use bulkhead_proto::wire::Role;
 use bulkhead_proto::wire::{

@@ -4,17 +4,23 @@
 
 use bulkhead_proto::text::is_alphanumeric_or;
 use bulkhead_proto::wire::node_operation::Operation;
-use bulkhead_proto::wire::{AuditAction, Node, NodeOperation, OperateNodeRequest, RelayNodeOperationRequest};
-use bulkhead_proto::{Code, NodeId, RequestId};
+use bulkhead_proto::wire::{
+    AuditAction, Kind, Node, NodeOperation, OperateNodeRequest, RebootNodeRequest, RebootOptions,
+    RelayNodeOperationRequest, change::Change,
+};
+use bulkhead_proto::{Code, NodeId};
 use bulkhead_raft::state::State;
 use futures::{FutureExt as _, StreamExt as _};
 use tonic::Status;
 
-use crate::api::control::change::request_id;
+use super::reboot;
+use crate::api::control::change::{MAX_PLAN_ATTEMPTS, conflict_error, request_id};
 use crate::api::control::object::{StateObject as _, find};
+use crate::api::control::observability::audit;
 use crate::api::control::{ControlService, check};
 use crate::auth::authz::Principal;
 use crate::context::ManagerContext;
+use crate::controllers::raft_membership;
 use crate::status_error::failed_precondition;
 use crate::workers::execs::ExecOutputStream;
 use crate::workers::routing::{ServingManager, serving_manager};
@@ -33,38 +39,81 @@ impl ControlService {
     ) -> Result<ExecOutputStream, Status> {
         let id = request_id(&request.request_id)?;
         let operation = parse_operation(request.operation)?;
-        let state = self.view(caller);
-        let node = find_node_with_init(&state, &request.selector)?;
-        let (action, detail) = audit_entry(&operation);
-        let is_reboot = matches!(operation, Operation::Reboot(_));
-        if is_reboot && is_audited(&state, id) {
-            return Err(reboot_outcome_unknown(
-                "this request has already been sent to the node",
-            ));
-        }
-        let manager = serving_manager(&self.context, &self.peers, node).ok_or_else(node_unreachable)?;
-        self.record_request(caller, id, action, Some(node.reference()), detail)
-            .await?;
-        let output = match manager {
-            ServingManager::Local => run_locally(&self.context, &node.id, operation).await,
-            ServingManager::Remote(mut manager) => {
-                let relayed = manager.relay_node_operation(RelayNodeOperationRequest {
-                    node_id: node.id.clone(),
-                    operation: Some(NodeOperation {
-                        operation: Some(operation),
-                    }),
-                });
-                relayed
-                    .boxed()
-                    .await
-                    .map(|response| response.into_inner().boxed())
+        let detail = match &operation {
+            Operation::Logs(logs) if logs.sources.is_empty() => "logs".to_owned(),
+            Operation::Logs(logs) => format!("logs of {}", logs.sources.join(", ")),
+            Operation::Diagnose(_) => "checks".to_owned(),
+            Operation::Reboot(_) => {
+                let request = RebootNodeRequest {
+                    request_id: request.request_id,
+                    selector: request.selector,
+                    force: false,
+                };
+                return self.reboot(caller, &request).await;
             }
         };
-        match output {
-            // Clients retry other errors, but the node may have received the request.
-            Err(error) if is_reboot => Err(reboot_outcome_unknown(error.message())),
-            output => output,
+        let state = self.view(caller);
+        let node = find_node_with_init(&state, &request.selector)?;
+        let manager = serving_manager(&self.context, &self.peers, node).ok_or_else(node_unreachable)?;
+        self.record_request(caller, id, AuditAction::Read, Some(node.reference()), detail)
+            .await?;
+        self.send_operation(manager, &node.id, operation).await
+    }
+
+    /// Checks that the cluster can spare a node, commits its reboot, and then sends the request to the node at most once.
+    pub(crate) async fn reboot(
+        &self,
+        caller: &Principal,
+        request: &RebootNodeRequest,
+    ) -> Result<ExecOutputStream, Status> {
+        let id = request_id(&request.request_id)?;
+        for _ in 0..MAX_PLAN_ATTEMPTS {
+            let raft = raft_membership::members_from_leader(&self.context, &self.peers).await?;
+            let state = self.view(caller);
+            let node = find_node_with_init(&state, &request.selector)?;
+            if state.audit().has_request(&request.request_id) {
+                return Err(reboot_outcome_unknown(
+                    "this request has already been sent to the node",
+                ));
+            }
+            let manager = serving_manager(&self.context, &self.peers, node).ok_or_else(node_unreachable)?;
+            if !request.force {
+                reboot::check(&state, node, &raft, self.now())?;
+            }
+            let note = audit::note(
+                caller,
+                AuditAction::Exec,
+                Some(node.reference()),
+                "reboot".to_owned(),
+            );
+            let plan = reboot::plan(&state, node, self.now()).with(Change::Note(note));
+            if self.commit(caller, id, Kind::Node, plan).await?.is_some() {
+                let output = self.send_operation(manager, &node.id, Operation::Reboot(RebootOptions {}));
+                // Clients retry other errors, but the node may have received the request.
+                return output
+                    .await
+                    .map_err(|error| reboot_outcome_unknown(error.message()));
+            }
         }
+        Err(conflict_error("a manager"))
+    }
+
+    async fn send_operation(
+        &self,
+        manager: ServingManager,
+        node_id: &[u8],
+        operation: Operation,
+    ) -> Result<ExecOutputStream, Status> {
+        let ServingManager::Remote(mut manager) = manager else {
+            return run_locally(&self.context, node_id, operation).await;
+        };
+        let relayed = manager.relay_node_operation(RelayNodeOperationRequest {
+            node_id: node_id.to_vec(),
+            operation: Some(NodeOperation {
+                operation: Some(operation),
+            }),
+        });
+        Ok(relayed.boxed().await?.into_inner().boxed())
     }
 }
 
@@ -110,23 +159,6 @@ fn find_node_with_init<'a>(state: &'a State, selector: &str) -> Result<&'a Node,
         .ok_or_else(|| no_init(&format!("node {}", node.name)))
 }
 
-fn audit_entry(operation: &Operation) -> (AuditAction, String) {
-    match operation {
-        Operation::Logs(logs) if logs.sources.is_empty() => (AuditAction::Read, "logs".to_owned()),
-        Operation::Logs(logs) => (AuditAction::Read, format!("logs of {}", logs.sources.join(", "))),
-        Operation::Diagnose(_) => (AuditAction::Read, "checks".to_owned()),
-        Operation::Reboot(_) => (AuditAction::Exec, "reboot".to_owned()),
-    }
-}
-
-/// Returns whether the audit log has a record of this request.
-fn is_audited(state: &State, request: RequestId) -> bool {
-    state
-        .audit()
-        .records()
-        .any(|record| record.request_id == request.as_bytes())
-}
-
 fn no_init(subject: &str) -> Status {
     Code::NoOsImage.to_status(
         format!("{subject} does not run under bulkhead-init"),
@@ -151,11 +183,16 @@ fn reboot_outcome_unknown(reason: &str) -> Status {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{AuditNote, NodeLogsOptions, Role, change::Change, object::Object as Any};
+    use bulkhead_proto::status_error::code;
+    use bulkhead_proto::wire::Role;
+    use bulkhead_proto::wire::control_client::ControlClient;
+    use bulkhead_proto::wire::{NodeLogsOptions, object::Object as Any};
+    use bulkhead_raft::state::replace;
 
     use super::*;
     use crate::api::control::change::PlannedTransaction;
     use crate::api::control::testing::{apply_plan, assert_error, node, state, viewer_of};
+    use crate::testing::TestManager;
 
     fn state_with_report() -> State {
         let mut state = state([node(4, "image", Role::Worker), node(5, "debian", Role::Worker)]);
@@ -210,18 +247,31 @@ mod tests {
         assert!(parse_operation(Some(NodeOperation::default())).is_err());
     }
 
-    #[test]
-    fn repeated_reboot_request_is_recognized_by_its_audit_record() {
-        let mut state = state([]);
-        let request = RequestId::from_bytes([3; 16]);
-        assert!(!is_audited(&state, request));
-        let note = Change::Note(AuditNote {
-            action: audit_entry(&Operation::Reboot(Default::default())).0.into(),
-            actor: "local".into(),
-            count: 1,
-            ..Default::default()
-        });
-        apply_plan(&mut state, &[3; 16], PlannedTransaction::default().with(note));
-        assert!(is_audited(&state, request));
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn reboot_of_a_manager_is_committed_before_it_is_sent_and_is_never_sent_twice() {
+        let manager = TestManager::start().await;
+        let record = || {
+            manager
+                .replica
+                .state()
+                .node(manager.node)
+                .cloned()
+                .expect("the manager")
+        };
+        let mut reported = record();
+        reported.description.get_or_insert_default().os = Some(Default::default());
+        manager.commit(vec![replace(reported)]).await;
+        let request = RebootNodeRequest {
+            request_id: vec![3; 16],
+            selector: "manager-1".into(),
+            force: false,
+        };
+        for expected in ["does not run under bulkhead-init", "has already been sent"] {
+            let mut admin = ControlClient::new(manager.channel(&manager.admin));
+            let error = admin.reboot_node(request.clone()).await.expect_err(expected);
+            assert_eq!(code(&error), Some(Code::OutcomeUnknown));
+            assert!(error.message().contains(expected), "{error}");
+            assert!(record().reboot.is_some());
+        }
     }
 }

@@ -37,20 +37,30 @@ impl ControlService {
         object: Option<ObjectRef>,
         detail: String,
     ) -> Result<(), Status> {
-        let note = AuditNote {
-            action: action.into(),
-            actor: caller.actor.clone(),
-            address: caller.ip().map_or_else(String::new, |ip| ip.to_string()),
-            object,
-            detail,
-            count: 1,
-        };
+        let note = note(caller, action, object, detail);
         if repeats_recent_read(&self.state(), &note, self.now()) {
             return Ok(());
         }
         let plan = PlannedTransaction::default().with(Change::Note(note));
         self.commit(caller, request, Kind::Cluster, plan).await?;
         Ok(())
+    }
+}
+
+/// Returns the audit note for an action of `caller`.
+pub(crate) fn note(
+    caller: &Principal,
+    action: AuditAction,
+    object: Option<ObjectRef>,
+    detail: String,
+) -> AuditNote {
+    AuditNote {
+        action: action.into(),
+        actor: caller.actor.clone(),
+        address: caller.ip().map_or_else(String::new, |ip| ip.to_string()),
+        object,
+        detail,
+        count: 1,
     }
 }
 
