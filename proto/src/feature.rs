@@ -19,6 +19,8 @@ pub enum GatedFeature {
     StoredPullPolicy,
     /// The field `Node.reboot`.
     ManagerReboots,
+    /// The method `Peer.QueryManager`.
+    ManagerRelay,
 }
 
 impl GatedFeature {
@@ -27,6 +29,7 @@ impl GatedFeature {
         match self {
             Self::StoredPullPolicy => (2, "storing a service's pull policy"),
             Self::ManagerReboots => (2, "storing a manager's reboot"),
+            Self::ManagerRelay => (2, "relaying a request to another manager"),
         }
     }
 

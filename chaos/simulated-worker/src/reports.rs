@@ -36,6 +36,7 @@ pub(crate) fn respond(query: &Query, name: &str, now_ms: i64) -> Report {
                 daemon: "worker".into(),
                 text: format!("{SIMULATED_MESSAGE}\n"),
             }],
+            ..Default::default()
         }),
     }
 }

@@ -547,8 +547,7 @@ impl Service for ControlService {
         request: Request<wire::GetMetricsRequest>,
     ) -> ControlResult<wire::GetMetricsResponse> {
         let (caller, request) = split(request)?;
-        let text = self.read_metrics(&caller, &request.worker).await?;
-        Ok(Response::new(wire::GetMetricsResponse { text }))
+        self.read_metrics(&caller, request).await.map(Response::new)
     }
 
     async fn list_metrics_targets(
@@ -564,8 +563,7 @@ impl Service for ControlService {
         request: Request<wire::GetDaemonLogsRequest>,
     ) -> ControlResult<wire::GetDaemonLogsResponse> {
         let (caller, request) = split(request)?;
-        let logs = self.read_daemon_logs(&caller, &request.worker).await?;
-        Ok(Response::new(wire::GetDaemonLogsResponse { logs }))
+        self.read_daemon_logs(&caller, request).await.map(Response::new)
     }
 
     async fn push_blob(

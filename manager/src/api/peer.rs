@@ -1,5 +1,5 @@
 //! The manager-to-manager gRPC service, in addition to Raft: forwarding, read indexes, joining and leaving,
-//! blobs, logs, exec and operations on nodes.
+//! blobs, logs, metrics, exec and operations on nodes.
 
 #[cfg(test)]
 mod tests;
@@ -7,6 +7,7 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bulkhead_platform::environment::blocking;
 use bulkhead_proto::wire::peer_server::{Peer, PeerServer};
 use bulkhead_proto::wire::{self, Availability, KeyRingEpoch, Node, Transaction};
 use bulkhead_proto::{Code, MemberId, NodeId, TaskId, limits};
@@ -18,8 +19,10 @@ use prost::Message as _;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::api::control::nodes::node_operations;
+use crate::api::control::observability::monitoring;
 use crate::api::control::workloads::exec;
 use crate::auth::authz::{Principal, stale_replica_error};
+use crate::ca::ClusterCa;
 use crate::context::ManagerContext;
 use crate::controllers::raft_membership;
 use crate::enrollment::request_id;
@@ -43,16 +46,25 @@ const RETRY_HINT: &str = "the caller retries automatically";
 pub(crate) struct PeerService {
     context: Arc<ManagerContext>,
     registry: ImageRegistry,
+    ca: ClusterCa,
 }
 
 type RpcResult<T> = Result<Response<T>, Status>;
 
 impl PeerService {
     /// Creates the gRPC server that handles requests from the other managers.
-    pub(crate) fn server(context: Arc<ManagerContext>, registry: ImageRegistry) -> PeerServer<Self> {
-        PeerServer::new(Self { context, registry })
-            .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
-            .max_encoding_message_size(limits::MAX_MESSAGE_BYTES)
+    pub(crate) fn server(
+        context: Arc<ManagerContext>,
+        registry: ImageRegistry,
+        ca: ClusterCa,
+    ) -> PeerServer<Self> {
+        PeerServer::new(Self {
+            context,
+            registry,
+            ca,
+        })
+        .max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
+        .max_encoding_message_size(limits::MAX_MESSAGE_BYTES)
     }
 
     /// Returns the calling manager's node record.
@@ -292,6 +304,13 @@ impl Peer for PeerService {
         let operation = node_operations::parse_operation(request.operation)?;
         let output = node_operations::run_locally(&self.context, &request.node_id, operation);
         output.await.map(Response::new)
+    }
+
+    async fn query_manager(&self, request: Request<wire::NodeQuery>) -> RpcResult<wire::NodeReport> {
+        let (context, ca, query) = (self.context.clone(), self.ca.clone(), request.into_inner().query);
+        let report = blocking(move || monitoring::own_report(&context, ca.signers(), query.as_ref())).await;
+        let report = report.map_err(|error| internal("failed to collect its metrics or logs", &error))??;
+        Ok(Response::new(wire::NodeReport { report: Some(report) }))
     }
 
     type RelayExecStream = ExecOutputStream;

@@ -164,7 +164,7 @@ impl ManagerComponents {
         let network = Routes::new(enrollment.clone().into_server())
             .add_service(AuthenticationService::server(enrollment))
             .add_service(dispatcher)
-            .add_service(PeerService::server(context, registry))
+            .add_service(PeerService::server(context, registry, self.ca.clone()))
             .add_service(control.clone().into_server())
             .add_service(control.clone().into_discovery_server())
             .add_service(health.clone());

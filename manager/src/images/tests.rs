@@ -269,6 +269,10 @@ impl Peer for FakeBlobPeerService {
         unsupported()
     }
 
+    async fn query_manager(&self, _: Request<wire::NodeQuery>) -> RpcResult<wire::NodeReport> {
+        unsupported()
+    }
+
     type RelayExecStream = BoxStream<'static, Result<wire::ExecOutput, Status>>;
     async fn relay_exec(&self, _: Request<Streaming<wire::ExecInput>>) -> RpcResult<Self::RelayExecStream> {
         unsupported()

@@ -200,6 +200,10 @@ impl Method {
             M::RaftVote | M::RaftPreVote | M::RaftInstallSnapshot | M::RaftTransferLeader => raft_members(B::BULK),
             M::PeerForward | M::PeerReadIndex | M::PeerHasSession
             | M::PeerRelayLogs | M::PeerRelayExec | M::PeerRelayNodeOperation => only(&[Manager], B::REPLICATION),
+            M::PeerQueryManager => RpcAuthorizationRule {
+                key_check: CallerKeyCheck::ListedMaybeStale,
+                ..only(&[Manager], B::SCAN)
+            },
             M::PeerReportLiveness | M::PeerReplicateBlob | M::PeerPullBlob => only(&[Manager], B::BULK),
             M::PeerRegisterEnvelopeKey | M::PeerJoinRaft | M::PeerLeaveRaft
             | M::PeerPrepareRemoval | M::PeerReadmit => only(&[Manager], B::NODE),

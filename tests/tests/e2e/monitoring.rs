@@ -95,7 +95,7 @@ fn exporter_and_support_bundle_report_dead_nodes_and_reveal_no_secret() {
     let login_token = cluster.ok("user create prometheus --role metrics");
     let join_token = cluster.ok("cluster join-token create --role worker -q");
 
-    let (directory, output) = unpacked_bundle(&cluster, "healthy");
+    let (directory, output) = unpacked_bundle(&cluster, "healthy", "");
     let read = |path: &str| std::fs::read_to_string(directory.join(path)).expect(path);
     assert_eq!(read("missing.txt"), "", "{}", output.describe());
     assert!(read("objects/services.jsonl").contains("PASSWORD=[redacted]"));
@@ -131,7 +131,7 @@ fn exporter_and_support_bundle_report_dead_nodes_and_reveal_no_secret() {
     let targets: Value = serde_json::from_str(&exporter.get("/targets").1).expect("JSON");
     assert_eq!(targets.as_array().map(Vec::len), Some(3), "{targets}");
 
-    let (directory, output) = unpacked_bundle(&cluster, "without-quorum");
+    let (directory, output) = unpacked_bundle(&cluster, "without-quorum", "");
     output.assert_contains("the bundle is incomplete");
     let read = |path: &str| std::fs::read_to_string(directory.join(path)).expect(path);
     assert!(read("missing.txt").contains("managers/manager-2/daemons.log: "));
@@ -139,11 +139,43 @@ fn exporter_and_support_bundle_report_dead_nodes_and_reveal_no_secret() {
     assert!(read("managers/manager-1/status.json").contains("\"stale\": true"));
 }
 
+#[test]
+fn client_that_reaches_one_manager_gets_the_metrics_and_logs_of_the_others() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(2, 0);
+    let flags = format!("--socket {}", cluster.socket("manager-1").display());
+    let (directory, output) = unpacked_bundle(&cluster, "relayed", &flags);
+    let read = |path: &str| std::fs::read_to_string(directory.join(path)).expect(path);
+    let missing = read("missing.txt");
+    assert!(
+        !missing.contains("metrics.txt") && !missing.contains("daemons.log"),
+        "{}",
+        output.describe()
+    );
+    for (node, is_relayed) in [("manager-1", false), ("manager-2", true)] {
+        let log = read(&format!("managers/{node}/daemons.log"));
+        assert!(
+            cluster.log(node).contains(log.lines().nth(1).expect("a line")),
+            "{node}: {log}"
+        );
+        // Only the second manager has served the requests for the first bundle as a peer.
+        let (directory, _) = unpacked_bundle(&cluster, node, &flags);
+        let metrics = std::fs::read_to_string(directory.join(format!("managers/{node}/metrics.txt")));
+        assert_eq!(
+            metrics.expect("metrics").contains("Peer/QueryManager"),
+            is_relayed,
+            "{node}"
+        );
+    }
+}
+
 /// Creates a support bundle, and unpacks it into the directory `name`.
-fn unpacked_bundle(cluster: &TestCluster, name: &str) -> (PathBuf, CommandOutput) {
+fn unpacked_bundle(cluster: &TestCluster, name: &str, flags: &str) -> (PathBuf, CommandOutput) {
     let directory = cluster.directory().join(name);
     let archive = directory.with_extension("tar.gz");
-    let output = cluster.run(&format!("debug bundle -o {}", archive.display()));
+    let output = cluster.run(&format!("debug bundle {flags} -o {}", archive.display()));
     assert_eq!(output.code, 0, "{}", output.describe());
     assert_eq!(
         archive

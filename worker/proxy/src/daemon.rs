@@ -329,7 +329,10 @@ fn report(mesh: &ServiceMesh, query: &Query) -> Option<Report> {
                 daemon: DaemonKind::Proxy.to_string(),
                 text: logging::recent_lines(),
             }];
-            Some(Report::DaemonLogs(GetDaemonLogsResponse { logs }))
+            Some(Report::DaemonLogs(GetDaemonLogsResponse {
+                logs,
+                ..Default::default()
+            }))
         }
         Query::Usage(_) => None,
     }

@@ -116,7 +116,10 @@ impl NodeReporter {
                 text: log.text,
             }));
         }
-        GetDaemonLogsResponse { logs }
+        GetDaemonLogsResponse {
+            logs,
+            ..Default::default()
+        }
     }
 }
 

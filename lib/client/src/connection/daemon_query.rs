@@ -1,5 +1,6 @@
 //! Asks one particular daemon about itself, for its metrics or its logs.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use bulkhead_proto::Code;
@@ -7,7 +8,8 @@ use bulkhead_proto::wire::{
     DaemonLog, GetDaemonLogsRequest, GetMetricsRequest, ListMetricsTargetsRequest,
     ListMetricsTargetsResponse, MetricsTarget, Role,
 };
-use tokio::time::timeout;
+use futures::future::{Either, select};
+use tokio::time::{sleep, timeout};
 use tonic::{Response, Status};
 
 use super::renewal::may_need_new_certificate;
@@ -18,6 +20,8 @@ use crate::text;
 
 /// Timeout of a query, with all retries. It is below the timeout of a Prometheus scrape, which is 10 seconds.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(8);
+/// Time after which a query that a manager has not answered directly is also sent through another manager.
+const RELAY_DELAY: Duration = Duration::from_millis(250);
 const STATUS_HINT: &str = "'bulkhead status' and 'bulkhead node ls' show which nodes are up";
 
 impl ApiConnection {
@@ -29,52 +33,69 @@ impl ApiConnection {
 
     /// Returns a daemon's metrics in Prometheus's text format. A worker's text is untrusted.
     pub async fn daemon_metrics(&self, daemon: &MetricsTarget) -> Result<String, ClientError> {
-        let request = |worker| GetMetricsRequest { worker };
-        Ok(self
-            .query_daemon(daemon, request, Control::get_metrics)
-            .await?
-            .text)
+        let (worker, manager_id) = selectors(daemon);
+        let request = GetMetricsRequest { worker, manager_id };
+        let response = self.query_daemon(daemon, request, Control::get_metrics, |response| {
+            &response.manager_id
+        });
+        Ok(response.await?.text)
     }
 
     /// Returns the latest log lines of a manager, or of a worker and its proxy. A worker's text is untrusted.
     pub async fn daemon_logs(&self, daemon: &MetricsTarget) -> Result<Vec<DaemonLog>, ClientError> {
-        let request = |worker| GetDaemonLogsRequest { worker };
-        Ok(self
-            .query_daemon(daemon, request, Control::get_daemon_logs)
-            .await?
-            .logs)
+        let (worker, manager_id) = selectors(daemon);
+        let request = GetDaemonLogsRequest { worker, manager_id };
+        let response = self.query_daemon(daemon, request, Control::get_daemon_logs, |response| {
+            &response.manager_id
+        });
+        Ok(response.await?.logs)
     }
 
-    /// Queries a manager directly, and a worker through any manager. `request` takes the worker's selector.
+    /// Queries a daemon through any manager. A manager is also queried directly, because it may be cut off from the
+    /// others. `reporter` returns the manager that a response is about.
     async fn query_daemon<Q: Clone, R>(
         &self,
         daemon: &MetricsTarget,
-        request: impl FnOnce(String) -> Q,
+        request: Q,
         method: impl AsyncFn(&mut Control, Q) -> Result<Response<R>, Status>,
+        reporter: fn(&R) -> &[u8],
     ) -> Result<R, ClientError> {
         let subject = format!("{} {}", text::role(daemon.role()), daemon.node_name);
-        let is_manager = daemon.role() == Role::Manager;
-        let request = request(if is_manager {
-            String::new()
-        } else {
-            text::id(&daemon.node_id)
-        });
         let call = async |mut control| method(&mut control, request.clone()).await;
-        let query = async {
-            if is_manager {
-                let control = self.connect_to_manager(daemon, &subject).await?;
-                let response = call(control)
-                    .await
-                    .map_err(|status| from_status(&status, &subject))?;
-                return Ok(response.into_inner());
-            }
+        let relay = async || {
             let timeouts = RequestTimeouts {
                 attempt: QUERY_TIMEOUT,
                 total: QUERY_TIMEOUT,
             };
             self.clone()
-                .call(RequestSideEffect::Read, timeouts, &subject, call)
+                .call(RequestSideEffect::Read, timeouts, &subject, &call)
                 .await
+        };
+        let direct = async {
+            let control = self.connect_to_manager(daemon, &subject).await?;
+            let response = call(control)
+                .await
+                .map_err(|status| from_status(&status, &subject))?;
+            Ok(response.into_inner())
+        };
+        let relayed = async {
+            sleep(RELAY_DELAY).await;
+            let response = relay().await?;
+            if reporter(&response) != daemon.node_id {
+                let reason = "it cannot be reached directly, and the responding manager is too old to relay the request";
+                return Err(ClientError::new(Code::Unreachable, &subject, reason, STATUS_HINT));
+            }
+            Ok(response)
+        };
+        let query = async {
+            if daemon.role() != Role::Manager {
+                return relay().await;
+            }
+            match select(pin!(direct), pin!(relayed)).await {
+                Either::Left((Ok(response), _)) | Either::Right((Ok(response), _)) => Ok(response),
+                Either::Left((Err(_), relayed)) => relayed.await,
+                Either::Right((Err(error), direct)) => direct.await.map_err(|_: ClientError| error),
+            }
         };
         timeout(QUERY_TIMEOUT, Box::pin(query)).await.unwrap_or_else(|_| {
             let reason = format!("no response within {} s", QUERY_TIMEOUT.as_secs());
@@ -107,5 +128,14 @@ impl ApiConnection {
             Err(status) => (format!("{address}: {}", root_cause(&status)), STATUS_HINT),
         };
         Err(ClientError::new(Code::Unreachable, subject, reason, help))
+    }
+}
+
+/// Returns the worker's selector and the manager's ID for a request about `daemon`. One of them is empty.
+fn selectors(daemon: &MetricsTarget) -> (String, Vec<u8>) {
+    if daemon.role() == Role::Manager {
+        (String::new(), daemon.node_id.clone())
+    } else {
+        (text::id(&daemon.node_id), Vec::new())
     }
 }

@@ -181,6 +181,7 @@ async fn statistics_cost(bench: &mut BenchmarkRun) -> anyhow::Result<BenchmarkRe
             control
                 .get_metrics(GetMetricsRequest {
                     worker: worker.name.clone(),
+                    ..Default::default()
                 })
                 .await?;
             sleep(SCRAPE_INTERVAL).await;

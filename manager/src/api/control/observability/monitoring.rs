@@ -1,4 +1,5 @@
-//! The cluster's health, and the metrics and the latest log lines of this manager and of the workers.
+//! The cluster's health, and the metrics and the latest log lines of the managers and the workers. A manager relays
+//! requests about the others.
 //!
 //! These methods also work without a quorum, because that is when they are needed most. The caller is then authorized
 //! from the last state that this manager knows.
@@ -6,13 +7,15 @@
 use std::time::Duration;
 
 use bulkhead_platform::logging;
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::permission::UserAccess;
 use bulkhead_proto::text::printable_lines;
 use bulkhead_proto::wire::node_query::Query;
 use bulkhead_proto::wire::node_report::Report;
 use bulkhead_proto::wire::{
-    AuditAction, ClusterHealth, DaemonLog, DaemonLogsQuery, ListMetricsTargetsResponse, MetricsQuery,
-    MetricsTarget, Node,
+    AuditAction, ClusterHealth, DaemonLog, DaemonLogsQuery, GetDaemonLogsRequest, GetDaemonLogsResponse,
+    GetMetricsRequest, GetMetricsResponse, ListMetricsTargetsResponse, MetricsQuery, MetricsTarget, Node,
+    NodeQuery,
 };
 use bulkhead_proto::{Code, Method, NodeId, limits};
 use bulkhead_raft::state::State;
@@ -23,8 +26,11 @@ use crate::api::control::object::{companion, find};
 use crate::api::control::{ControlService, check};
 use crate::auth::authz::Principal;
 use crate::auth::users;
+use crate::ca::external_signer::SignerClient;
+use crate::context::ManagerContext;
 use crate::health::Observation;
 use crate::metrics::scrape_member;
+use crate::queries;
 use crate::status_error::failed_precondition;
 use crate::{ca, health};
 
@@ -32,6 +38,8 @@ use crate::{ca, health};
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The detail of that record. It does not name the daemon, so that a support bundle causes one record per manager at most.
 const AUDIT_DETAIL: &str = "daemon logs";
+/// Time limit for the response of another manager.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(4);
 /// The daemons whose logs a worker may report.
 const WORKER_DAEMONS: [&str; 2] = ["worker", "proxy"];
 /// Maximum length of the reason that a worker gives for a failure.
@@ -51,36 +59,43 @@ impl ControlService {
         scan.run(move || Ok(health::evaluate(&observed, &access))).await
     }
 
-    /// Returns the metrics of the worker that `selector` names, or of this manager if it is empty.
-    pub(crate) async fn read_metrics(&self, caller: &Principal, selector: &str) -> Result<String, Status> {
+    /// Returns the metrics of the daemon that the request selects.
+    pub(crate) async fn read_metrics(
+        &self,
+        caller: &Principal,
+        request: GetMetricsRequest,
+    ) -> Result<GetMetricsResponse, Status> {
         self.authorize_again(caller, Method::ControlGetMetrics)?;
-        if selector.is_empty() {
-            let scan = self.scans.acquire(&caller.access).await;
-            let (context, ca) = (self.context.clone(), self.ca.clone());
-            return scan
-                .run(move || Ok(scrape_member(&context, ca.signers()).encode()))
-                .await;
-        }
-        self.ask_worker(selector, Query::Metrics(MetricsQuery {}), validate_metrics)
-            .await
+        let GetMetricsRequest { worker, manager_id } = request;
+        let query = Query::Metrics(MetricsQuery {});
+        let text = if selects_worker(&worker, &manager_id)? {
+            self.ask_worker(&worker, query, validate_metrics).await?
+        } else if let Report::Metrics(text) = self.ask_manager(caller, &manager_id, query).await? {
+            text
+        } else {
+            return Err(manager_error("it sent a different report"));
+        };
+        Ok(GetMetricsResponse { text, manager_id })
     }
 
-    /// Returns the latest log lines of the worker that `selector` names, or of this manager if it is empty.
+    /// Returns the latest log lines of the daemon that the request selects.
     pub(crate) async fn read_daemon_logs(
         &self,
         caller: &Principal,
-        selector: &str,
-    ) -> Result<Vec<DaemonLog>, Status> {
+        request: GetDaemonLogsRequest,
+    ) -> Result<GetDaemonLogsResponse, Status> {
         self.authorize_again(caller, Method::ControlGetDaemonLogs)?;
         self.audit_daemon_logs(caller).await;
-        if selector.is_empty() {
-            return Ok(vec![DaemonLog {
-                daemon: "manager".to_owned(),
-                text: logging::recent_lines(),
-            }]);
-        }
-        self.ask_worker(selector, Query::DaemonLogs(DaemonLogsQuery {}), validate_logs)
-            .await
+        let GetDaemonLogsRequest { worker, manager_id } = request;
+        let query = Query::DaemonLogs(DaemonLogsQuery {});
+        let logs = if selects_worker(&worker, &manager_id)? {
+            self.ask_worker(&worker, query, validate_logs).await?
+        } else if let Report::DaemonLogs(report) = self.ask_manager(caller, &manager_id, query).await? {
+            report.logs
+        } else {
+            return Err(manager_error("it sent a different report"));
+        };
+        Ok(GetDaemonLogsResponse { logs, manager_id })
     }
 
     /// Returns the managers and the workers. Standbys have no API through which they could be scraped.
@@ -143,6 +158,31 @@ impl ControlService {
         }
     }
 
+    /// Returns the report of the manager with this id, or of this manager if the id is empty.
+    async fn ask_manager(&self, caller: &Principal, id: &[u8], query: Query) -> Result<Report, Status> {
+        if id.is_empty() || id == self.context.node.as_bytes() {
+            let (scan, context) = (self.scans.acquire(&caller.access).await, self.context.clone());
+            let ca = self.ca.clone();
+            return scan
+                .run(move || own_report(&context, ca.signers(), Some(&query)))
+                .await;
+        }
+        let state = self.state();
+        GatedFeature::ManagerRelay.require(queries::feature_version(&state))?;
+        let manager = queries::managers(&state).find(|manager| manager.id == id);
+        let client = manager.and_then(|manager| self.peers.client(manager.member_id));
+        drop(state);
+        let mut client = client.ok_or_else(|| manager_error("it is not a Raft member"))?;
+        let response = Box::pin(client.query_manager(NodeQuery { query: Some(query) }));
+        let response = timeout(RELAY_TIMEOUT, response).await;
+        let response = response.map_err(|_| manager_error("it did not respond in time"))?;
+        let report = response
+            .map_err(|status| manager_error(status.message()))?
+            .into_inner()
+            .report;
+        report.ok_or_else(|| manager_error("it sent no report"))
+    }
+
     /// Sends `query` to the worker that `selector` names, and returns the part of its report that `validate` accepts.
     async fn ask_worker<T>(
         &self,
@@ -161,6 +201,43 @@ impl ControlService {
             )
         })
     }
+}
+
+/// Returns the metrics or the logs of this manager. Metrics scan the cluster state, so call this on a blocking thread.
+pub(crate) fn own_report(
+    context: &ManagerContext,
+    signers: &SignerClient,
+    query: Option<&Query>,
+) -> Result<Report, Status> {
+    match query {
+        Some(Query::Metrics(_)) => Ok(Report::Metrics(scrape_member(context, signers).encode())),
+        Some(Query::DaemonLogs(_)) => Ok(Report::DaemonLogs(GetDaemonLogsResponse {
+            logs: vec![DaemonLog {
+                daemon: "manager".to_owned(),
+                text: logging::recent_lines(),
+            }],
+            ..Default::default()
+        })),
+        Some(Query::Usage(_)) | None => Err(check::invalid(
+            "query",
+            "a manager reports only its metrics and its logs",
+        )),
+    }
+}
+
+fn selects_worker(worker: &str, manager_id: &[u8]) -> Result<bool, Status> {
+    if !worker.is_empty() && !manager_id.is_empty() {
+        return Err(check::invalid("worker", "select either a worker or a manager"));
+    }
+    Ok(!worker.is_empty())
+}
+
+fn manager_error(reason: &str) -> Status {
+    failed_precondition(
+        Code::NotReady,
+        format!("cannot relay the request to the manager: {reason}"),
+        "`bulkhead node ls` shows whether the manager is reachable",
+    )
 }
 
 /// Returns the id and the name of the worker on the machine that `selector` names.
@@ -208,8 +285,6 @@ fn validate_logs(report: Report) -> Result<Vec<DaemonLog>, String> {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::GetDaemonLogsResponse;
-
     use super::*;
 
     fn logs(logs: &[(&str, &str)]) -> Vec<DaemonLog> {
@@ -221,7 +296,10 @@ mod tests {
     }
 
     fn report(sent: &[(&str, &str)]) -> Report {
-        Report::DaemonLogs(GetDaemonLogsResponse { logs: logs(sent) })
+        Report::DaemonLogs(GetDaemonLogsResponse {
+            logs: logs(sent),
+            ..Default::default()
+        })
     }
 
     #[test]

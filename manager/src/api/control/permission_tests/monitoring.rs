@@ -3,7 +3,7 @@
 use bulkhead_identity::keys::recovery_key::RecoveryKey;
 use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_proto::wire::{self, AuditAction, RoleBinding, UserRole};
-use bulkhead_proto::{Code, Method, status_error};
+use bulkhead_proto::{Code, Method, Role, status_error};
 use bulkhead_raft::state::replace;
 use bytes::Bytes;
 use futures::stream;
@@ -79,6 +79,22 @@ async fn manager_without_a_quorum_serves_metrics_and_daemon_logs_only_to_permitt
     ] {
         assert_eq!(call(channel, method).await.code(), expected, "{method:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn manager_without_a_quorum_reports_to_other_managers_but_not_to_workers() {
+    let manager = TestManager::start().await;
+    let peer = manager.channel(&manager.add_node(Role::Manager, "manager-2").await);
+    let worker = manager.channel(&manager.add_node(Role::Worker, "worker-1").await);
+    manager.replica.shutdown().await;
+    wait_until(|| !manager.fresh.is_fresh()).await;
+    let query = wire::NodeQuery {
+        query: Some(wire::node_query::Query::Metrics(wire::MetricsQuery {})),
+    };
+    let request = || TestRpcRequest::new(Method::PeerQueryManager, &query);
+    let metrics = request().send(&peer).await.text();
+    assert!(metrics.contains("bulkhead_manager_has_quorum 0\n"), "{metrics}");
+    assert_eq!(request().send(&worker).await.code(), Some(Code::Denied));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
