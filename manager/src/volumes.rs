@@ -1,6 +1,7 @@
 //! The changes to named volumes that both the API and the leader plan. The node that hosts a volume stores and deletes
 //! its content.
 
+pub(crate) mod expiry;
 pub(crate) mod replacement;
 
 use bulkhead_platform::environment::Entropy;

@@ -21,6 +21,8 @@ pub enum GatedFeature {
     ManagerReboots,
     /// The method `Peer.QueryManager`.
     ManagerRelay,
+    /// The field `Volume.expires_at`.
+    ProvisionalVolumes,
 }
 
 impl GatedFeature {
@@ -30,6 +32,7 @@ impl GatedFeature {
             Self::StoredPullPolicy => (2, "storing a service's pull policy"),
             Self::ManagerReboots => (2, "storing a manager's reboot"),
             Self::ManagerRelay => (2, "relaying a request to another manager"),
+            Self::ProvisionalVolumes => (2, "the expiry of volumes"),
         }
     }
 

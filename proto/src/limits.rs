@@ -233,6 +233,8 @@ pub const JOIN_TOKEN_VALIDITY_MAX: Duration = Duration::from_secs(30 * 86_400);
 /// Time for which the cluster keeps an expired join token. During this time, a join with the token fails as
 /// expired; afterward it fails as unknown.
 pub const JOIN_TOKEN_RETENTION: Duration = Duration::from_secs(86_400);
+/// Time after which the leader removes a volume that was filled for a deployment, if nothing has used it.
+pub const PROVISIONAL_VOLUME_LIFETIME: Duration = Duration::from_secs(86_400);
 /// Default number of uses of a join token.
 pub const JOIN_TOKEN_USES: u32 = 1;
 /// Maximum number of uses of a join token.

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use crate::wire::{BindMount, ServiceSpec, VolumeMount, VolumeMove};
+use crate::wire::{BindMount, ServiceSpec, Volume, VolumeMount, VolumeMove};
 
 /// Mount points that the sandbox provides. Image volumes at or below these paths are ignored.
 const SANDBOX_PATHS: [&str; 5] = ["/proc", "/sys", "/dev", "/tmp", "/run/secrets"];
@@ -63,6 +63,13 @@ pub fn normalize_path(path: &str) -> String {
         }
     }
     parts.iter().map(|part| format!("/{part}")).collect()
+}
+
+impl Volume {
+    /// Returns whether the volume may hold anything other than the copy of a deployment that was never committed.
+    pub fn may_have_data(&self) -> bool {
+        !self.node_id.is_empty() && self.expires_at == 0
+    }
 }
 
 impl VolumeMove {

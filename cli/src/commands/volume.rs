@@ -202,7 +202,7 @@ async fn import(
             Some(node) => node,
             None => replace::current_node(&mut connection, &original).await?,
         };
-        replace(&mut connection, &original, node, fill).await?
+        replace(&mut connection, &original, node, VolumeLifetime::Permanent, fill).await?
     } else {
         fill(&mut connection, import_request(&volume, volume.clone())).await?
     };
@@ -227,6 +227,7 @@ impl PrintableObject for Volume {
                 (false, "") => "lost with its node".into(),
                 (false, node) if self.removing => format!("{node}, being removed"),
                 (false, node) if !self.replaces.is_empty() => format!("{node}, unfinished copy"),
+                (false, node) if self.expires_at != 0 => format!("{node}, not deployed"),
                 (false, node) => match &self.r#move {
                     None => node.into(),
                     Some(wanted) if wanted.error.is_empty() => format!("{node}, moving"),
@@ -258,6 +259,7 @@ impl PrintableObject for Volume {
                 "error": wanted.error,
                 "retry_at": wanted.is_active().then(|| text::time(wanted.retry_at)),
             })),
+            "expires_at": (self.expires_at != 0).then(|| text::time(self.expires_at)),
             "services": list_item.services,
         });
         resource::with_common_fields(self, &self.name, &self.labels, fields)

@@ -12,6 +12,15 @@ use crate::error::{ClientError, Code};
 use crate::text;
 pub(crate) use seed::seed;
 
+/// Whether a new volume is kept if nothing ever uses it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum VolumeLifetime {
+    /// It is kept until a user removes it.
+    Permanent,
+    /// It holds a copy for a deployment, and expires unless that is committed.
+    Provisional,
+}
+
 /// Returns the volume that `selector` matches.
 pub async fn find(connection: &mut ApiConnection, selector: &str) -> Result<Volume, ClientError> {
     let item = connection.one(Volume::ABOUT, selector).await?;
@@ -55,11 +64,16 @@ pub fn import_request(name: &str, selector: String) -> CopyRequest {
 }
 
 /// Returns the cluster's volume that has the name of `stored`. Creates it if it does not exist.
-pub async fn find_or_create(connection: &mut ApiConnection, stored: &Volume) -> Result<Volume, ClientError> {
+pub async fn find_or_create(
+    connection: &mut ApiConnection,
+    stored: &Volume,
+    lifetime: VolumeLifetime,
+) -> Result<Volume, ClientError> {
     let request = CreateVolumeRequest {
         size_bytes: stored.size_bytes,
         labels: stored.labels.clone(),
         stack: stored.stack.clone(),
+        provisional: lifetime == VolumeLifetime::Provisional,
         ..create_request(stored.name.clone(), None)
     };
     match create(connection, request).await {
@@ -74,6 +88,7 @@ pub async fn replace(
     connection: &mut ApiConnection,
     original: &Volume,
     node: String,
+    lifetime: VolumeLifetime,
     fill: impl AsyncFnOnce(&mut ApiConnection, CopyRequest) -> Result<CopyWarnings, ClientError>,
 ) -> Result<CopyWarnings, ClientError> {
     let subject = format!("volume {}", original.name);
@@ -82,6 +97,7 @@ pub async fn replace(
         volume_id: id.to_vec(),
         size_bytes: original.size_bytes,
         replaces: original.id.clone(),
+        provisional: lifetime == VolumeLifetime::Provisional,
         ..create_request(format!("replacement-{}", text::id(&id)), Some(node))
     };
     connection

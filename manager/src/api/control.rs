@@ -415,7 +415,9 @@ impl Service for ControlService {
             // A replacement has a temporary name, so its key is labeled with the name of the original.
             let original = state.by_id::<wire::Volume>(&request.replaces);
             let name = original.map_or(&request.name, |original| &original.name);
-            volumes::create(state, request, || key.seal(name, cluster, &self.context.key_ring))
+            volumes::create(state, request, self.now(), || {
+                key.seal(name, cluster, &self.context.key_ring)
+            })
         };
         self.create(request, Kind::Volume, |request| &request.volume_id, plan_new)
             .await

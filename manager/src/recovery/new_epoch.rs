@@ -12,7 +12,7 @@
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::ids::base32_lower;
 use bulkhead_proto::selector::ObjectSelector;
-use bulkhead_proto::wire::{self, Change, Cluster, Group, Node, Transaction, User};
+use bulkhead_proto::wire::{self, Change, Cluster, Group, Node, Transaction, User, Volume};
 use bulkhead_proto::{NodeId, limits};
 use bulkhead_raft::state::{FatalApplyError, IntoObject, State, create, delete, replace};
 use prost::Message as _;
@@ -97,7 +97,14 @@ pub(crate) fn start_new_epoch<T: IntoObject>(
     let is_kept = |node: &Node| options.keep.is_some_and(|keep| node.id == keep.as_bytes());
     let mut forgotten = Vec::new();
     let mut forgotten_users: Vec<&User> = Vec::new();
-    let mut changes = Vec::new();
+    // A volume that was provisional at the time of a backup may have been used since.
+    let provisional = from.volumes().filter(|volume| volume.expires_at != 0);
+    let mut changes = Vec::from_iter(provisional.map(|volume| {
+        replace(Volume {
+            expires_at: 0,
+            ..volume.clone()
+        })
+    }));
     for selector in options.forget {
         let named = match find(from, selector)? {
             ExcludedNodeOrUser::Node(node) => node,
@@ -425,6 +432,20 @@ mod tests {
         apply(&mut initial.state, 21, vec![create(group)]);
         let state = recovered(&initial, &[]).expect("recovered").state;
         assert!(state.named::<Group>("workers").expect("kept").suspended);
+    }
+
+    #[test]
+    fn recovery_ends_the_expiry_of_volumes() {
+        let mut initial = fixture();
+        let volume = Volume {
+            id: vec![9; 16],
+            name: "copy".into(),
+            expires_at: 5,
+            ..Default::default()
+        };
+        apply(&mut initial.state, 21, vec![create(volume)]);
+        let state = recovered(&initial, &[]).expect("recovered").state;
+        assert_eq!(state.named::<Volume>("copy").expect("kept").expires_at, 0);
     }
 
     #[test]

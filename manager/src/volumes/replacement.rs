@@ -19,8 +19,21 @@ use crate::status_error::failed_precondition;
 pub(super) fn begin(state: &State, replacement: &mut Volume) -> Result<AtomicChangeSet, Status> {
     let original = existing(state, &replacement.replaces)?;
     check_no_live_tasks(state, original)?;
+    if replacement.expires_at != 0 && original.may_have_data() {
+        return Err(Code::Conflict.to_status(
+            format!(
+                "volume {} may hold data, so a deployment cannot fill it",
+                original.name
+            ),
+            "repeat the command",
+        ));
+    }
     let mut step = AtomicChangeSet::editing(original, |original| {
-        original.replacement.clone_from(&replacement.id)
+        original.replacement.clone_from(&replacement.id);
+        // A new copy for a deployment postpones the expiry, and any other content ends it.
+        if original.expires_at != 0 {
+            original.expires_at = replacement.expires_at;
+        }
     });
     let is_abandoned = |volume: &&Volume| volume.replaces == original.id && !volume.removing;
     for abandoned in state.volumes().filter(is_abandoned) {
@@ -91,6 +104,7 @@ pub(crate) fn finish(state: &State, replacement_id: &[u8]) -> Result<AtomicChang
         shared_with: original.shared_with.clone(),
         replaces: Vec::new(),
         has_data: true,
+        expires_at: original.expires_at,
         ..replacement.clone()
     });
     Ok(step)

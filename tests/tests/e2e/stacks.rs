@@ -1,6 +1,8 @@
 //! Stacks deploy completely or not at all, discover each other, and roll back when a new version fails.
 
 use bulkhead_tests::{TestCluster, eventually, may_run};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
 const SHOP: &str = r#"
 services:
@@ -186,6 +188,53 @@ services:
     let deployment = cluster.ok("stack deploy -c shop.yml shop");
     assert!(deployment.contains("./data on worker-2"), "{deployment}");
     assert!(in_task("keep /data").contains("seed row"));
+}
+
+#[test]
+fn copy_of_an_interrupted_deployment_is_provisional_until_the_next_one_is_committed() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    cluster.pack("web:1");
+    let directory = cluster.directory();
+    let file = r#"services: {db: {image: "web:1", user: "0", volumes: ["./data:/data"]}}"#;
+    std::fs::write(directory.join("shop.yml"), file).expect("written");
+    std::fs::create_dir(directory.join("data")).expect("created");
+    std::fs::write(directory.join("data/kept"), "seed\n").expect("written");
+    let expiries = || {
+        let volumes = cluster.list("volume ls").into_iter();
+        let kept = volumes.filter(|volume| volume["state"] != "removing");
+        Vec::from_iter(kept.map(|volume| !volume["expires_at"].is_null()))
+    };
+
+    // The copy cannot finish while the worker is paused.
+    let worker = Pid::from_raw(cluster.pid("worker-1", "bulkhead-worker"));
+    kill(worker, Signal::SIGSTOP).expect("it runs");
+    let mut deployment = cluster
+        .command("stack deploy -c shop.yml shop")
+        .spawn()
+        .expect("started");
+    eventually("the deployment has created the volume and its copy", || {
+        (expiries().len() == 2)
+            .then_some(())
+            .ok_or_else(|| cluster.ok("volume ls"))
+    });
+    deployment
+        .kill()
+        .and_then(|()| deployment.wait())
+        .expect("killed");
+    kill(worker, Signal::SIGCONT).expect("it is paused");
+    assert_eq!(expiries(), [true, true]);
+
+    cluster.until_all_ready();
+    cluster.ok("stack deploy -c shop.yml shop");
+    assert_eq!(expiries(), [false]);
+    assert!(
+        cluster
+            .ok("exec shop_db -- /bin/bulkhead-probe keep /data")
+            .contains("seed")
+    );
 }
 
 #[test]

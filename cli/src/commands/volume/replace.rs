@@ -14,7 +14,7 @@ use crate::commands::cluster::recovery_key;
 use crate::commands::copy;
 use crate::error::{CliError, Code};
 use crate::output::text;
-use bulkhead_client::volume::{find_or_create, replace};
+use bulkhead_client::volume::{VolumeLifetime, find_or_create, replace};
 
 /// The volumes to restore from a backup.
 #[derive(Debug, Args)]
@@ -42,7 +42,7 @@ pub(crate) async fn restore(app: &mut CliInvocation<'_>, args: RestoreVolumesArg
     ))?;
     let mut connection = app.connect()?;
     for stored in volumes {
-        let original = find_or_create(&mut connection, &stored.volume).await?;
+        let original = find_or_create(&mut connection, &stored.volume, VolumeLifetime::Permanent).await?;
         let node = match &args.node {
             Some(node) => node.clone(),
             None => current_node(&mut connection, &original).await?,
@@ -52,7 +52,9 @@ pub(crate) async fn restore(app: &mut CliInvocation<'_>, args: RestoreVolumesArg
             let decrypt = move |archive| stored.write_archive(&key, archive);
             copy::send(connection, import, decrypt).await
         };
-        replace(&mut connection, &original, node, fill).await?.report(app);
+        replace(&mut connection, &original, node, VolumeLifetime::Permanent, fill)
+            .await?
+            .report(app);
         // The restored volume has a new ID.
         app.show_item_name(&ObjectName::local(&original.name))?;
     }

@@ -79,7 +79,7 @@ async fn find_node(connection: &mut ApiConnection, name: &str) -> Result<Option<
                 help,
             ))
         }
-        Some(volume) if !volume.node_id.is_empty() => Ok(Some(item.node_name.clone())),
+        Some(volume) if volume.may_have_data() => Ok(Some(item.node_name.clone())),
         _ => Ok(None),
     }
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use bulkhead_compose::{LocalDirectoryEntry, LocalDirectoryEntryKind, LocalFileAccess, LocalFileError};
 use bulkhead_proto::wire::Volume;
 
-use super::{find_or_create, replace};
+use super::{VolumeLifetime, find_or_create, replace};
 use crate::connection::ApiConnection;
 use crate::copy::{self, CopyWarnings};
 use crate::error::{ClientError, Code};
@@ -17,7 +17,8 @@ const MAX_TASK_ID: u32 = 65_534;
 
 /// Copies `directory` to the volume `wanted` on `node`. Fails if a task has ever used the volume.
 ///
-/// The copy gets the volume's name only when it is complete, so an interrupted copy leaves the volume unused.
+/// The copy gets the volume's name only when it is complete, so an interrupted copy leaves the volume unused. A new
+/// volume expires unless a service mounts it.
 pub(crate) async fn seed(
     connection: &mut ApiConnection,
     wanted: &Volume,
@@ -25,8 +26,8 @@ pub(crate) async fn seed(
     file_access: LocalFileAccess,
     directory: PathBuf,
 ) -> Result<CopyWarnings, ClientError> {
-    let volume = find_or_create(connection, wanted).await?;
-    if !volume.node_id.is_empty() {
+    let volume = find_or_create(connection, wanted, VolumeLifetime::Provisional).await?;
+    if volume.may_have_data() {
         let (subject, reason) = (
             format!("volume {}", wanted.name),
             "another command has just created the volume",
@@ -44,7 +45,7 @@ pub(crate) async fn seed(
         })
         .await
     };
-    replace(connection, &volume, node, fill).await
+    replace(connection, &volume, node, VolumeLifetime::Provisional, fill).await
 }
 
 /// Writes a directory as a tar archive, with owners, modes and times. Symlinks are not followed. Sockets, pipes and

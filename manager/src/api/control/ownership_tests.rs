@@ -372,11 +372,11 @@ fn volume_copy_and_encryption_key_belong_to_the_same_stack_as_the_volume() {
     let key = || Ok(Secret::of(&secret(31, "volume-key")).expect("a secret").clone());
     let mut state = cluster();
     let stolen = commit(&mut state, &deployer("shop"), |view| {
-        volumes::create(view, &request, key)
+        volumes::create(view, &request, 0, key)
     });
     assert_eq!(code(stolen), Some(Code::NotFound));
     commit(&mut state, &deployer("billing"), |view| {
-        volumes::create(view, &request, key)
+        volumes::create(view, &request, 0, key)
     })
     .expect("the owner");
     assert_eq!(
@@ -479,7 +479,7 @@ fn volume_cannot_be_created_on_a_node_that_the_limits_of_its_stack_exclude() {
             node: node.into(),
             ..Default::default()
         };
-        let create = |view: &State| volumes::create(view, &request, || Ok(Secret::default()));
+        let create = |view: &State| volumes::create(view, &request, 0, || Ok(Secret::default()));
         assert_eq!(
             code(commit(&mut state, &deployer("shop"), create)),
             expected,

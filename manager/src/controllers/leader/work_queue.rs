@@ -20,6 +20,7 @@ use crate::controllers::scheduler::{self, SchedulerCache, is_equivalent_for_sche
 use crate::ownership::shared_with;
 use crate::plan::ControllerPlan;
 use crate::queries::is_update_in_progress;
+use crate::volumes;
 
 /// Maximum number of steps (atomic groups of changes) that one reconciliation pass collects before it defers
 /// the remaining services. It limits the pass's memory use and how long the pass blocks the leader's loop.
@@ -106,6 +107,7 @@ impl WorkQueue {
         if std::mem::take(&mut self.changes.grants_changed) || !is_sweep_scheduled {
             plan = orchestrator::delete_expired(state, now_ms);
             plan.append(orchestrator::plan_image_retention(state, now_ms));
+            plan.append(volumes::expiry::plan(state, now_ms));
             let latest = now_ms + EXPIRY_SWEEP_INTERVAL_MS;
             self.next_sweep_ms = plan.wake_at_ms.take().map_or(latest, |at| at.min(latest));
         }

@@ -102,14 +102,15 @@ impl<'a> VolumePlacements<'a> {
                 volume.node_id = node.to_vec();
                 self.placed.insert(name, volume.clone());
             }
-            // The task may change the volume, so a move that is in progress must not complete.
+            // The task may change the volume, so a move that is in progress must not complete, and it must not expire.
             volume.replacement.clear();
+            volume.expires_at = 0;
             ids.push(volume.id.clone());
             if is_new {
                 step.create(volume);
-            } else if stored_volume
-                .is_some_and(|stored| stored.node_id.is_empty() || !stored.replacement.is_empty())
-            {
+            } else if stored_volume.is_some_and(|stored| {
+                stored.node_id.is_empty() || !stored.replacement.is_empty() || stored.expires_at != 0
+            }) {
                 // Every task repeats the write, because the step that first changed the volume may be rejected
                 // while this one commits.
                 step.replace(volume);
@@ -303,6 +304,21 @@ mod tests {
         run_pass(&mut state);
         assert_eq!(nodes(&state), [Some(2); 2]);
         assert!(state.volumes().all(|volume| volume.replacement.is_empty()));
+    }
+
+    #[test]
+    fn scheduling_a_task_ends_the_expiry_of_its_volume() {
+        let mut state = cluster_with_pending_tasks(&["data"], 1);
+        let volume = Volume {
+            id: vec![7; 16],
+            name: "data".into(),
+            node_id: vec![2; 16],
+            expires_at: 5,
+            ..Default::default()
+        };
+        commit(&mut state, vec![], vec![create(volume)]);
+        run_pass(&mut state);
+        assert_eq!(state.volumes().next().map(|volume| volume.expires_at), Some(0));
     }
 
     /// Checks that a task and its volume stay together, although the transactions of a plan are proposed

@@ -1,5 +1,7 @@
 //! Creates, moves and removes named volumes. The node that hosts a volume deletes its content.
 
+use bulkhead_platform::environment::millis;
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::{
     CreateVolumeRequest, MoveVolumeRequest, Node, ReplaceVolumeRequest, Secret, Volume, VolumeMove,
@@ -14,6 +16,7 @@ use crate::api::control::object::{describe, find, find_if_named, label};
 use crate::api::control::remove::in_use;
 use crate::controllers::volume_mover;
 use crate::ownership::new_owner;
+use crate::queries;
 use crate::volumes::{self, live_tasks, mounting_services, replacement};
 
 /// Plans the creation of a volume. If no node is given, the volume is bound to the node of the first task
@@ -21,6 +24,7 @@ use crate::volumes::{self, live_tasks, mounting_services, replacement};
 pub(crate) fn create(
     state: &State,
     request: &CreateVolumeRequest,
+    now_ms: i64,
     key: impl Fn() -> Result<Secret, Status>,
 ) -> Result<PlannedTransaction, Status> {
     check::file_name(&request.name)?;
@@ -40,6 +44,13 @@ pub(crate) fn create(
         node_id: node.map(|node| node.id.clone()).unwrap_or_default(),
         size_bytes: request.size_bytes,
         replaces: request.replaces.clone(),
+        expires_at: if request.provisional
+            && GatedFeature::ProvisionalVolumes.is_enabled(queries::feature_version(state))
+        {
+            now_ms.saturating_add(millis(limits::PROVISIONAL_VOLUME_LIFETIME))
+        } else {
+            0
+        },
         stack: new_owner(state, &request.stack, &request.name),
         ..Default::default()
     };
@@ -126,6 +137,7 @@ mod tests {
     use crate::api::control::testing::{
         apply_plan, assert_error, image, node, plan, service, state, task, volume,
     };
+    use crate::testing::objects::state_at_version;
 
     /// Computes the state changes that remove the volume with this name.
     fn remove_by_name(state: &State, name: &str, force: bool) -> Result<PlannedTransaction, Status> {
@@ -150,7 +162,7 @@ mod tests {
             size_bytes: 1 << 30,
             ..Default::default()
         };
-        let decided = plan(create(&state, &request, key).expect("planned"));
+        let decided = plan(create(&state, &request, 0, key).expect("planned"));
         apply_plan(&mut state, &[5; 16], decided);
         let secret = state.by_id::<Secret>(&[11; 16]).expect("created with the volume");
         let users = crate::api::control::remove::users(&state, secret.key().expect("an id"));
@@ -158,6 +170,30 @@ mod tests {
         let decided = plan(remove_by_name(&state, "data", true).expect("planned"));
         apply_plan(&mut state, &[4; 16], decided);
         assert!(state.by_id::<Secret>(&[11; 16]).is_none());
+    }
+
+    #[test]
+    fn only_a_provisional_volume_expires_and_only_if_the_feature_version_allows_it() {
+        let state = state([]);
+        let expiry = |state: &State, provisional| {
+            let request = CreateVolumeRequest {
+                volume_id: vec![9; 16],
+                name: "data".into(),
+                provisional,
+                ..Default::default()
+            };
+            let decided = create(state, &request, 5, key).expect("planned");
+            crate::plan::written::<Volume>(&decided.changes)
+                .next()
+                .expect("a volume")
+                .expires_at
+        };
+        assert_eq!(
+            expiry(&state, true),
+            5 + millis(limits::PROVISIONAL_VOLUME_LIFETIME)
+        );
+        assert_eq!(expiry(&state, false), 0);
+        assert_eq!(expiry(&state_at_version(1, []), true), 0);
     }
 
     #[test]
@@ -170,9 +206,9 @@ mod tests {
             node: node.into(),
             ..Default::default()
         };
-        let error = create(&state, &request("boss"), key).expect_err("a manager");
+        let error = create(&state, &request("boss"), 0, key).expect_err("a manager");
         assert_error(&error, Code::Invalid, "is not a worker", "specify a worker");
-        let decided = plan(create(&state, &request("here"), key).expect("planned"));
+        let decided = plan(create(&state, &request("here"), 0, key).expect("planned"));
         apply_plan(&mut state, &[5; 16], decided);
         let created = find::<Volume>(&state, "shop_db-data").expect("there");
         assert_eq!(created.node_id, [4; 16]);
@@ -181,7 +217,7 @@ mod tests {
             size_bytes: 1 << 20,
             ..request("here")
         };
-        let error = create(&state, &tiny, key).expect_err("no file system fits");
+        let error = create(&state, &tiny, 0, key).expect_err("no file system fits");
         assert_error(&error, Code::OverLimit, "16 MiB", "limit");
         let odd = CreateVolumeRequest {
             volume_id: vec![8; 16],
@@ -189,7 +225,7 @@ mod tests {
             ..request("")
         };
         assert_error(
-            &create(&state, &odd, key).expect_err("a path"),
+            &create(&state, &odd, 0, key).expect_err("a path"),
             Code::BadField,
             "'../x'",
             "letters",

@@ -7,7 +7,7 @@ use bulkhead_proto::permission::Permission;
 use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::exec_input::Message;
 use bulkhead_proto::wire::{
-    AuditAction, DesiredState, ExecCommand, ExecInput, ExecStart, Service, Task, TaskState, Volume,
+    AuditAction, DesiredState, ExecCommand, ExecInput, ExecStart, Kind, Service, Task, TaskState, Volume,
 };
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::State;
@@ -16,6 +16,7 @@ use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
 use crate::api::control::ControlService;
+use crate::api::control::change::{PlannedTransaction, conflict_error};
 use crate::api::control::check;
 use crate::api::control::object::{StateObject as _, find, node_name};
 use crate::auth::authz::Principal;
@@ -85,12 +86,27 @@ pub(crate) fn target<'a>(
             "its name can be reused once the removal has finished",
         ));
     }
-    let copy = command.copy.as_ref();
-    let fills = copy.is_some_and(|copy| !matches!(copy.way, Some(Way::Out(_))));
-    if fills {
+    if is_import(command) {
         replacement::check_import(state, volume)?;
     }
     Ok(ExecTarget::Volume(volume))
+}
+
+fn is_import(command: &ExecCommand) -> bool {
+    command
+        .copy
+        .as_ref()
+        .is_some_and(|copy| !matches!(copy.way, Some(Way::Out(_))))
+}
+
+/// Plans to end the expiry of a provisional volume before a user adds files to it. A deployment imports only into a
+/// replacement.
+fn plan_to_keep(target: ExecTarget<'_>, command: &ExecCommand) -> Option<PlannedTransaction> {
+    let ExecTarget::Volume(volume) = target else {
+        return None;
+    };
+    (is_import(command) && volume.expires_at != 0 && volume.replaces.is_empty())
+        .then(|| PlannedTransaction::edit(volume, |volume| volume.expires_at = 0))
 }
 
 /// Finds a running task by its id, by `NAME.SLOT`, or as the first task of a service.
@@ -171,6 +187,12 @@ impl ControlService {
             ExecTarget::Task(task) => state.by_id::<Service>(&task.service_id).map(Service::reference),
             ExecTarget::Volume(volume) => Some(volume.reference()),
         };
+        if let Some(plan) = plan_to_keep(target, &command) {
+            let committed = self
+                .commit(caller, self.own_request()?, Kind::Volume, plan)
+                .await?;
+            committed.ok_or_else(|| conflict_error("the volume"))?;
+        }
         self.record(
             caller,
             AuditAction::Exec,
@@ -274,6 +296,32 @@ mod tests {
             "shop",
             "stop it",
         );
+    }
+
+    #[test]
+    fn import_ends_the_expiry_of_a_volume_unless_it_fills_a_replacement() {
+        let is_kept = |way, replaces| {
+            let volume = Volume {
+                id: vec![20; 16],
+                expires_at: 5,
+                replaces,
+                ..Default::default()
+            };
+            let copy = Some(CopyFiles {
+                way: Some(way),
+                ..Default::default()
+            });
+            plan_to_keep(
+                ExecTarget::Volume(&volume),
+                &ExecCommand {
+                    copy,
+                    ..Default::default()
+                },
+            )
+            .is_some()
+        };
+        assert!(is_kept(Way::All(true), Vec::new()));
+        assert!(!is_kept(Way::All(true), vec![21; 16]) && !is_kept(Way::Out("/".into()), Vec::new()));
     }
 
     #[test]
