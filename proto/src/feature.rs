@@ -23,6 +23,8 @@ pub enum GatedFeature {
     ManagerRelay,
     /// The field `Volume.expires_at`.
     ProvisionalVolumes,
+    /// Claiming an instance again derives no audit record, because managers aggregate these claims.
+    AggregatedClaims,
 }
 
 impl GatedFeature {
@@ -33,6 +35,7 @@ impl GatedFeature {
             Self::ManagerReboots => (2, "storing a manager's reboot"),
             Self::ManagerRelay => (2, "relaying a request to another manager"),
             Self::ProvisionalVolumes => (2, "the expiry of volumes"),
+            Self::AggregatedClaims => (2, "aggregating a provider's audit records"),
         }
     }
 

@@ -204,6 +204,16 @@ impl AuditBuffer {
         self.note(AuditAction::Read, actor, from, what.to_owned());
     }
 
+    /// Records that a provider has replaced the join token of an instance that it had claimed before.
+    pub(crate) fn record_repeated_claim(&self, actor: &str, from: Option<IpAddr>) {
+        self.note(
+            AuditAction::Change,
+            actor,
+            from,
+            "claimed an instance again".to_owned(),
+        );
+    }
+
     /// Records that this manager was unlocked with the unlock key.
     pub(crate) fn record_unlock(&self, actor: &str, generation: u32) {
         let what = format!("with unlock key {generation}");

@@ -96,19 +96,15 @@ impl AuditLog {
             .is_some_and(|(recorded, _)| (0..quiet).contains(&at.saturating_sub(*recorded)))
     }
 
-    /// Returns the retained audit records that count against quotas at the time `at`: those of the quota period.
+    /// Returns the number of retained audit records that count against the quota of `actor` at the time `at`.
     /// Records of denied requests do not count, because they have their own limit.
-    pub fn in_quota_period(&self, at: i64) -> impl Iterator<Item = &Arc<AuditRecord>> {
+    pub(super) fn count_recent(&self, actor: &str, at: i64) -> usize {
         let start = at.saturating_sub(bulkhead_platform::environment::millis(limits::AUDIT_QUOTA_WINDOW));
         self.records
             .iter()
-            .filter(move |record| record.at > start && record.action() != AuditAction::Deny)
-    }
-
-    /// Returns the number of audit records that count against the quota of `actor` at the time `at`.
-    pub(super) fn count_recent(&self, actor: &str, at: i64) -> usize {
-        self.in_quota_period(at)
-            .filter(|record| record.actor == actor)
+            .filter(|record| {
+                record.at > start && record.action() != AuditAction::Deny && record.actor == actor
+            })
             .count()
     }
 

@@ -5,7 +5,6 @@
 
 mod claim;
 mod orders;
-mod quota;
 mod reports;
 #[cfg(test)]
 mod tests;
@@ -15,11 +14,14 @@ use std::time::Duration;
 
 use bulkhead_platform::rate_limit::{KeyedRateLimiter, RateLimit};
 use bulkhead_platform::sync::lock;
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{
-    ClaimInstanceRequest, ClaimInstanceResponse, Group, Instance, SyncMachinesRequest, SyncMachinesResponse,
+    ClaimInstanceRequest, ClaimInstanceResponse, Group, GroupSpec, Instance, InstancePhase, JoinToken,
+    SyncMachinesRequest, SyncMachinesResponse,
 };
-use bulkhead_proto::{Code, Role};
+use bulkhead_proto::{Code, Digest, Role};
 use bulkhead_raft::state::{ObjectKey, State, StateObject as _};
+use prost::Message as _;
 use tonic::Status;
 
 use self::reports::MachineInventory;
@@ -27,23 +29,31 @@ use super::groups::MAX_INSTANCES;
 use super::join_tokens::token_text;
 use crate::api::control::access::users::IssuingUser;
 use crate::api::control::change::cluster;
-use crate::api::control::observability::audit;
 use crate::api::control::{ControlService, check};
 use crate::auth::authz::{Principal, stale_replica_error};
+use crate::queries;
 use crate::status_error::contention_error;
 use crate::trust::os_images;
 
 /// The rate at which the reports about one machine are written to the Raft log. A change beyond it is written later,
 /// because each request lists all machines again.
 const REPORT_RATE_LIMIT: RateLimit = RateLimit::events(10, Duration::from_secs(10));
-/// The rate at which one instance can be claimed. Each claim is a Raft log entry and an audit record.
+/// The rate at which one instance can be claimed. Each claim is a Raft log entry.
 const CLAIM_RATE_LIMIT: RateLimit = RateLimit::events(10, Duration::from_secs(60));
+/// Time in which a group may replace each of its machines once, in the long run.
+const REPLACEMENT_INTERVAL_MS: u32 = 3_600_000;
+/// The rate at which a group gets new machines, in tokens of a millisecond. It allows 20 replacements of all machines at
+/// once. Each machine causes several audit records, so without a limit a provider could flush the audit log.
+const MACHINE_RATE_LIMIT: RateLimit =
+    RateLimit::events(20 * REPLACEMENT_INTERVAL_MS, Duration::from_millis(1));
 
-/// The limits on how often a provider may cause a write for each of its instances.
+/// The limits on how often a provider may cause a write for each of its instances and groups.
 #[derive(Debug)]
 pub(crate) struct ProviderRateLimits {
     reports: Mutex<KeyedRateLimiter<Option<ObjectKey>>>,
     claims: Mutex<KeyedRateLimiter<Option<ObjectKey>>>,
+    /// Keyed by group and template, so that the failures of one template do not delay its correction.
+    machines: Mutex<KeyedRateLimiter<Digest>>,
 }
 
 impl Default for ProviderRateLimits {
@@ -53,6 +63,7 @@ impl Default for ProviderRateLimits {
         Self {
             reports: limiter(REPORT_RATE_LIMIT),
             claims: limiter(CLAIM_RATE_LIMIT),
+            machines: Mutex::new(KeyedRateLimiter::new(MACHINE_RATE_LIMIT, MAX_INSTANCES)),
         }
     }
 }
@@ -114,18 +125,24 @@ impl ControlService {
                 let detail = format_args!("claim: instance {} has a revoked OS image", instance.name);
                 context.notes.record_denial(&caller.actor, caller.ip(), detail);
             })?;
-            quota::check(state, caller, self.now()).inspect_err(|_| {
-                context
-                    .notes
-                    .record_denial(&caller.actor, caller.ip(), "claim: audit quota exceeded");
-            })?;
-            let mut step = claim::plan(state, &provider, instance, &secret, self.now())?;
-            step.preconditions.extend(audit::quota(&caller.access));
-            Ok(Some(step))
+            if instance.phase() == InstancePhase::Pending {
+                self.charge_new_machine(caller, state, instance)?;
+            }
+            Ok(Some(claim::plan(
+                state,
+                &provider,
+                instance,
+                &secret,
+                self.now(),
+            )?))
         };
         // The secret of an earlier attempt is lost, so a retry must not be deduplicated by the client's request id.
+        let is_repeated = self.state().by_id::<JoinToken>(&request.instance_id).is_some();
         let index = context.change(&caller.actor, self.own_request()?, plan).await?;
         let state = self.state();
+        if is_repeated && GatedFeature::AggregatedClaims.is_enabled(queries::feature_version(&state)) {
+            context.notes.record_repeated_claim(&caller.actor, caller.ip());
+        }
         let instance = state
             .by_id::<Instance>(&request.instance_id)
             .ok_or_else(contention_error)?;
@@ -136,6 +153,39 @@ impl ControlService {
             join_token: token_text(&state, role, secret)?,
         })
     }
+
+    /// Counts a new machine against the limit of its group. Fails if the group has had too many.
+    fn charge_new_machine(
+        &self,
+        caller: &Principal,
+        state: &State,
+        instance: &Instance,
+    ) -> Result<(), Status> {
+        let spec = active_group(state, instance).and_then(|group| group.spec.as_ref());
+        let template = instance.template.clone().unwrap_or_default().encode_to_vec();
+        let key = Digest::of(&[&instance.group_id[..], &template].concat());
+        let now = self.context.clock.monotonic();
+        if lock(&self.provider_limits.machines).try_spend(key, spec.map_or(0, machine_cost_ms), now) {
+            return Ok(());
+        }
+        self.context
+            .notes
+            .record_denial(&caller.actor, caller.ip(), "claim: too many new machines");
+        Err(Code::Busy.to_status(
+            format!("the group of instance {} has replaced its machines too often", instance.name),
+            "find out why machines fail with `bulkhead group inspect`; the limit allows each machine one replacement per hour",
+        ))
+    }
+}
+
+/// Returns what a new machine costs of [`MACHINE_RATE_LIMIT`]. A group can replace all its machines in each
+/// [`REPLACEMENT_INTERVAL_MS`], or twice within their maximum age if that is more often.
+fn machine_cost_ms(spec: &GroupSpec) -> u64 {
+    let interval_ms = match spec.max_age_ms {
+        0 => REPLACEMENT_INTERVAL_MS.into(),
+        max_age_ms => (max_age_ms / 2).min(REPLACEMENT_INTERVAL_MS.into()),
+    };
+    interval_ms / u64::from(spec.size.max(1))
 }
 
 /// Returns whether the user with the name `provider` creates and destroys the machine of `instance`.

@@ -10,7 +10,7 @@ use bulkhead_proto::wire::{
     JoinToken, Kind, Label, MachineAction, MachineReport, MachineState, MachineStatus, Node, OsImage,
     RemoveUserRequest, RoleBinding, User, UserRole, Volume,
 };
-use bulkhead_proto::{Digest, limits, status_error};
+use bulkhead_proto::{NodeId, limits, status_error};
 use bulkhead_raft::state::{create, replace};
 use bulkhead_trust::TrustPolicy;
 use tonic::transport::Channel;
@@ -227,16 +227,11 @@ async fn instance_token_admits_one_node_with_the_name_and_labels_of_its_instance
     let state = cluster.manager.replica.state();
     let expires_at = state.by_id::<JoinToken>(&INSTANCE).expect("stored").expires_at;
     assert!(expires_at <= cluster.manager.now_ms() + 15 * 60_000);
-    let claims = state
+    let first_claim = state
         .audit()
         .records()
-        .filter(|record| record.actor_name == "cloud");
-    assert_eq!(
-        claims
-            .map(|record| record.detail.ends_with("for instance workers-a"))
-            .collect::<Vec<_>>(),
-        [true, true]
-    );
+        .find(|record| record.actor_name == "cloud");
+    assert!(first_claim.is_some_and(|record| record.detail.ends_with("for instance workers-a")));
 
     assert_eq!(cluster.join(&first, "").await, Err(Some(Code::JoinTokenRejected)));
     assert_eq!(cluster.join(&second, "db").await, Err(Some(Code::JoinTokenName)));
@@ -464,40 +459,92 @@ async fn hostile_provider_cannot_flood_the_raft_log_or_the_audit_log() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn provider_that_keeps_replacing_machines_is_charged_for_the_records_of_the_managers() {
+async fn repeated_claims_share_an_audit_record() {
     let cluster = ProviderTestCluster::start().await;
-    let template = cluster.instance().template;
-    cluster
-        .edit_group(|group| {
-            let spec = group.spec.get_or_insert_default();
-            (spec.size, spec.template) = (1, template);
-        })
-        .await;
-    let note = AuditNote {
-        action: AuditAction::Exec.into(),
-        count: 1,
-        actor: cluster.manager.proposer.own_actor().to_owned(),
-        ..Default::default()
+    for _ in 0..4 {
+        claim(&cluster.cloud).await.expect("not joined yet");
+    }
+    let records = || {
+        let state = cluster.manager.replica.state();
+        Vec::from_iter(
+            state
+                .audit()
+                .records()
+                .filter(|record| record.actor_name == "cloud")
+                .cloned(),
+        )
     };
-    for _ in 0..2 {
-        let notes = vec![wire::change::Change::Note(note.clone()).into(); limits::AUDIT_QUOTA as usize / 2];
-        cluster.manager.commit(notes).await;
-    }
-    for _ in 0..3 {
-        claim(&cluster.cloud)
-            .await
-            .expect("a group of one machine may need three claims");
-    }
-    assert_eq!(claim(&cluster.cloud).await, Err(Some(Code::AuditQuota)));
-    assert_eq!(cluster.denial("claim: audit quota").await.actor_name, "cloud");
+    let is_repetition = |record: &Arc<AuditRecord>| record.detail == "claimed an instance again";
+    wait_until(|| records().iter().any(is_repetition)).await;
+    // Repetitions after the first flush wait for the next record.
+    assert_eq!(records().len(), 2, "{:?}", records());
+}
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_machines_are_limited_by_the_size_of_their_group_and_not_by_the_audit_log() {
+    let cluster = ProviderTestCluster::start().await;
     cluster
-        .edit_group(|group| group.spec.get_or_insert_default().max_age_ms = 86_400_000)
+        .edit_group(|group| group.spec.get_or_insert_default().size = 2)
         .await;
-    claim(&cluster.cloud)
-        .await
-        .expect("the maximum age needs another one");
-    assert_eq!(claim(&cluster.cloud).await, Err(Some(Code::AuditQuota)));
+    let state = cluster.manager.replica.state();
+    let provider = NodeId::try_from(&*state.named::<User>("cloud").expect("created").id).expect("an id");
+    for actor in [
+        cluster.manager.proposer.own_actor().to_owned(),
+        format!("user/{provider}"),
+    ] {
+        let note = AuditNote {
+            action: AuditAction::Exec.into(),
+            count: 1,
+            actor,
+            ..Default::default()
+        };
+        for _ in 0..2 {
+            let notes =
+                vec![wire::change::Change::Note(note.clone()).into(); limits::AUDIT_QUOTA as usize / 2];
+            cluster.manager.commit(notes).await;
+        }
+    }
+    let claim_new = async |number: u8, template| {
+        let id = vec![100 + number; 16];
+        let instance = Instance {
+            id: id.clone(),
+            name: format!("workers-{number}"),
+            meta: None,
+            template,
+            ..cluster.instance()
+        };
+        cluster.manager.commit(vec![create(instance)]).await;
+        let request = ClaimInstanceRequest {
+            instance_id: id,
+            ..Default::default()
+        };
+        let response = cluster.cloud.clone().claim_instance(request).await;
+        response.map(drop).map_err(|status| status_error::code(&status))
+    };
+    let mut template = cluster.instance().template;
+    // The bucket refills during the test, which allows one machine beyond 20 for each of the two.
+    for number in 0..=40 {
+        assert_eq!(claim_new(number, template.clone()).await, Ok(()), "{number}");
+    }
+    assert_eq!(claim_new(41, template.clone()).await, Err(Some(Code::Busy)));
+    assert_eq!(cluster.denial("claim: too many").await.actor_name, "cloud");
+    template.get_or_insert_default().labels.clear();
+    assert_eq!(claim_new(42, template).await, Ok(()));
+}
+
+#[test]
+fn short_maximum_age_raises_the_limit_on_new_machines() {
+    let cost = |size, max_age_ms| {
+        machine_cost_ms(&GroupSpec {
+            size,
+            max_age_ms,
+            ..Default::default()
+        })
+    };
+    assert_eq!(
+        [cost(3, 0), cost(3, 86_400_000), cost(3, 60_000)],
+        [1_200_000, 1_200_000, 10_000]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
