@@ -10,7 +10,7 @@ use bulkhead_tests::{CommandOutputReader, TestCluster, eventually, may_run, text
 const PLANTED: &str = "planted5d1f8a37";
 
 /// A running `bulkhead ui`, and a session in it.
-struct Dashboard {
+pub(crate) struct Dashboard {
     _command: CommandOutputReader,
     address: String,
     prefix: String,
@@ -18,7 +18,7 @@ struct Dashboard {
 }
 
 impl Dashboard {
-    fn log_in(cluster: &TestCluster, flags: &str) -> Self {
+    pub(crate) fn log_in(cluster: &TestCluster, flags: &str) -> Self {
         let mut command = CommandOutputReader::start(
             &mut cluster.command(&format!("ui --no-open --progress none {flags}")),
         );
@@ -72,7 +72,7 @@ impl Dashboard {
     }
 
     /// Waits until a page contains `words`, and returns it.
-    fn until(&self, path: &str, words: &str) -> String {
+    pub(crate) fn until(&self, path: &str, words: &str) -> String {
         eventually(words, || {
             let page = self.get(path);
             if page.contains(words) { Ok(page) } else { Err(page) }

@@ -33,6 +33,7 @@ mod exec;
 mod external_signer;
 mod first_services;
 mod groups;
+mod health;
 mod host_access;
 mod hosts;
 mod image_updates;

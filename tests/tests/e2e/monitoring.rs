@@ -196,14 +196,14 @@ fn unpacked_bundle(cluster: &TestCluster, name: &str, flags: &str) -> (PathBuf, 
 }
 
 /// A running `bulkhead metrics serve`.
-struct Exporter {
+pub(crate) struct Exporter {
     _process: CommandOutputReader,
     address: String,
     token: String,
 }
 
 impl Exporter {
-    fn start(cluster: &TestCluster, login_token: &str) -> Self {
+    pub(crate) fn start(cluster: &TestCluster, login_token: &str) -> Self {
         let (config, address) = (
             cluster.directory().join("exporter"),
             format!("{}.200:9743", cluster.network()),
@@ -227,7 +227,7 @@ impl Exporter {
     }
 
     /// Waits until `path` responds with `text`.
-    fn until(&self, path: &str, text: &str) {
+    pub(crate) fn until(&self, path: &str, text: &str) {
         eventually(&format!("{path} contains {text}"), || match self.get(path) {
             (200, body) if body.contains(text) => Ok(()),
             (status, body) => Err(format!("{status}: {body}")),

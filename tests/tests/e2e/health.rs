@@ -1,0 +1,96 @@
+//! The managers' conditions, as `status`, the dashboard and Prometheus show them.
+
+use bulkhead_tests::{CommandOutput, TestCluster, bin_dir, eventually, may_run, text};
+
+use crate::dashboard::Dashboard;
+use crate::monitoring::Exporter;
+
+/// Waits until `status` has this exit code, and exactly these problems, each written as `CODE NAME`.
+fn until_problems(cluster: &TestCluster, flags: &str, exit_code: i32, expected: &[&str]) {
+    eventually(&format!("the problems are {expected:?}"), || {
+        let output = cluster.run(&format!("status --format json {flags}"));
+        let status: serde_json::Value = serde_json::from_str(&output.out).map_err(|_| output.describe())?;
+        let conditions = status["conditions"].as_array().into_iter().flatten();
+        let problems =
+            conditions.filter(|found| found["severity"] == "warning" || found["severity"] == "critical");
+        let problems =
+            Vec::from_iter(problems.map(|found| format!("{} {}", text(found, "code"), text(found, "name"))));
+        (problems == expected && output.code == exit_code)
+            .then_some(())
+            .ok_or_else(|| output.describe())
+    });
+}
+
+#[test]
+fn crash_loop_and_failing_job_are_reported_everywhere_until_they_are_fixed() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    let probe = bin_dir().join("bulkhead-probe");
+    cluster.ok(&format!(
+        "image pack {} -t probe:1 --entrypoint /bin/bulkhead-probe",
+        probe.display()
+    ));
+    cluster.ok("service create --name fine --replicas 2 probe:1 serve");
+    until_problems(&cluster, "", 0, &[]);
+    cluster.run("status").assert_contains("Advice:").success();
+
+    // `exit` fails with the code that follows it. The job's schedule is not due during the test.
+    cluster.ok("service create --detach --name web --restart-delay 100ms probe:1 exit 1");
+    let mut create_job = cluster.command("service create --detach --name dump --schedule");
+    create_job.args(["0 0 29 2 *", "probe:1", "exit", "1"]);
+    CommandOutput::run(&mut create_job, b"").success();
+    cluster.ok("service restart --detach dump");
+    until_problems(&cluster, "", 13, &["ServiceCrashLooping web", "JobFailed dump"]);
+    let status = cluster.run("status").assert_contains("0 of 1 replicas run");
+    let status = status
+        .assert_contains("exited with code 1")
+        .assert_contains("bulkhead service logs dump");
+    assert_eq!(status.code, 13, "{}", status.describe());
+    // Scripts for release 0.1.0 rely on this exit code and this field.
+    assert!(
+        cluster.json("cluster status")["attention"]
+            .to_string()
+            .contains("job dump")
+    );
+
+    let dashboard = Dashboard::log_in(&cluster, "");
+    let exporter = Exporter::start(&cluster, &cluster.ok("user create prometheus --role metrics"));
+    for code in ["ServiceCrashLooping", "JobFailed"] {
+        dashboard.until("", code);
+        exporter.until(
+            "/metrics/manager/manager-1",
+            &format!("bulkhead_condition{{code=\"{code}\""),
+        );
+    }
+    cluster.add_user("tenant", "--role viewer --stack shop");
+    until_problems(&cluster, "--context tenant", 0, &[]);
+
+    cluster.ok("service update --args serve web");
+    until_problems(&cluster, "", 12, &["JobFailed dump"]);
+    cluster.ok("service update --detach --args exit dump");
+    cluster.ok("service restart --detach dump");
+    until_problems(&cluster, "", 0, &[]);
+    dashboard.until("", "The cluster is healthy.");
+}
+
+#[test]
+fn reason_for_a_failing_health_check_is_shown_while_the_task_starts() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    cluster.pack("web:1");
+    // Nothing listens on port 81.
+    cluster.ok("service create --detach --name web --health-http 81/ --health-start-period 1h web:1");
+    for line in ["service ps web", "status"] {
+        eventually(&format!("'{line}' shows the reason"), || {
+            let output = cluster.ok(line);
+            output
+                .contains("its health check has not passed yet: ")
+                .then_some(())
+                .ok_or(output)
+        });
+    }
+}
