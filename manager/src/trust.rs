@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use bulkhead_oci::ImageReference;
 use bulkhead_platform::environment::millis;
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::{ExpiringTrustRole, Image, Node, TrustFile, TrustWarnings};
 use bulkhead_proto::{Code, Digest, stack_name};
@@ -222,8 +223,25 @@ pub(crate) fn root_published_at(state: &State) -> i64 {
 pub(crate) fn workers_behind(state: &State) -> impl Iterator<Item = &Node> {
     let newest_root = root_version(state);
     state.nodes().filter(move |node| {
-        let description = node.description.as_ref();
-        description.is_some_and(|about| (1..newest_root).contains(&about.trust_root_version))
+        // The version covers workers that are down, and clusters at feature version 1.
+        let version = node
+            .description
+            .as_ref()
+            .map_or(0, |about| about.trust_root_version);
+        node.trust_root_outdated_since != 0 || ![0, newest_root].contains(&version)
+    })
+}
+
+/// Returns the node object of a worker that reports the TUF root with this digest, or `None` if the object stays the same.
+/// The digest is compared because a reset starts the versions again.
+pub(crate) fn with_reported_root(state: &State, worker: &Node, digest: &[u8], now_ms: i64) -> Option<Node> {
+    if digest.is_empty() || !GatedFeature::TrustRootTracking.is_enabled(state.cluster()?.feature_version) {
+        return None;
+    }
+    let is_outdated = Digest::of(&current_file(state, role::ROOT)?.content).as_bytes() != digest;
+    (is_outdated != (worker.trust_root_outdated_since != 0)).then(|| Node {
+        trust_root_outdated_since: if is_outdated { now_ms } else { 0 },
+        ..worker.clone()
     })
 }
 

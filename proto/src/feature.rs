@@ -25,6 +25,8 @@ pub enum GatedFeature {
     ProvisionalVolumes,
     /// Claiming an instance again derives no audit record, because managers aggregate these claims.
     AggregatedClaims,
+    /// The field `Node.trust_root_outdated_since`.
+    TrustRootTracking,
 }
 
 impl GatedFeature {
@@ -36,6 +38,7 @@ impl GatedFeature {
             Self::ManagerRelay => (2, "relaying a request to another manager"),
             Self::ProvisionalVolumes => (2, "the expiry of volumes"),
             Self::AggregatedClaims => (2, "aggregating a provider's audit records"),
+            Self::TrustRootTracking => (2, "tracking the trust root of each worker"),
         }
     }
 

@@ -359,10 +359,14 @@ impl ManagerSession {
                     if ![0, self.agent_summary.borrow().trust_root_version].contains(&stream.announced_root) {
                         return Err(SessionError::NewTrustRoot);
                     }
-                    let now = self.clock.now_ms();
+                    let root = self.agent_summary.borrow().trust_root_digest;
+                    let beat = wire::Heartbeat {
+                        now: self.clock.now_ms(),
+                        trust_root_digest: root.map_or_else(Vec::new, |digest| digest.as_bytes().to_vec()),
+                    };
                     // If the queue is full, the stream has stalled and the heartbeat timeout will close the
                     // session.
-                    let _ = up.try_send(message(Up::Heartbeat(wire::Heartbeat { now })));
+                    let _ = up.try_send(message(Up::Heartbeat(beat)));
                 }
                 _ = stream.rekeyed.changed() => return Err(SessionError::Rekeyed),
                 true = host_shutdown(&mut self.agent_summary), if !stream.announced_shutdown => return Err(SessionError::HostShutdown),

@@ -85,7 +85,7 @@ async fn run_session(
             biased;
             received = down.message() => received.map_err(closed)?.context(STOPPED_MESSAGE)?,
             _ = heartbeat.tick() => {
-                send(Up::Heartbeat(Heartbeat { now: clock.now_ms() })).await?;
+                send(Up::Heartbeat(Heartbeat { now: clock.now_ms(), ..Default::default() })).await?;
                 continue;
             }
         };

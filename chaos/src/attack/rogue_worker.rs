@@ -72,7 +72,11 @@ impl RogueWorkerSession {
         let message = message
             .map_err(|_| AttackBlockReason::TimedOut)??
             .ok_or(AttackBlockReason::Closed)?;
-        self.send(Up::Heartbeat(Heartbeat { now: now_ms() })).await?;
+        self.send(Up::Heartbeat(Heartbeat {
+            now: now_ms(),
+            ..Default::default()
+        }))
+        .await?;
         message.message.ok_or(AttackBlockReason::Closed)
     }
 

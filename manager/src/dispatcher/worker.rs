@@ -153,6 +153,29 @@ impl ConnectedWorker {
         }
     }
 
+    /// Plans the update of the worker's node object, if the TUF root with this digest has become outdated or current.
+    pub(super) fn plan_trust_root(&self, digest: &[u8]) -> Option<AtomicChangeSet> {
+        let state = self.context.replica.state();
+        let record = state.node(self.node)?;
+        let new = crate::trust::with_reported_root(&state, record, digest, self.context.now_ms())?;
+        self.spend(new.encoded_len());
+        Some(AtomicChangeSet::replacing(record, new))
+    }
+
+    /// Tries once to commit a change of the worker's node object.
+    pub(super) async fn commit_once(self, step: AtomicChangeSet) -> Result<(), Status> {
+        if let Some(request) = self.context.request_id()
+            && let Err(error) = self
+                .context
+                .proposer
+                .commit(&self.caller.actor, request, step)
+                .await
+        {
+            tracing::debug!(node = %self.node, %error, "failed to update a worker's node object");
+        }
+        Ok(())
+    }
+
     /// Deletes the records and keys of the volumes that this node was asked to remove. Other ids are ignored.
     pub(super) async fn delete_removed_volumes(self, ids: Vec<Vec<u8>>) -> Result<(), Status> {
         let context = &self.context;

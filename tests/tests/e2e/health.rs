@@ -94,3 +94,26 @@ fn reason_for_a_failing_health_check_is_shown_while_the_task_starts() {
         });
     }
 }
+
+#[test]
+fn worker_that_keeps_its_trust_root_after_a_reset_is_listed() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    cluster.pack("web:1");
+    // A running task shows that the worker has pinned the first root.
+    cluster.ok("service create --name web web:1");
+    assert!(!cluster.ok("status").contains("trust root"));
+    cluster.ok(&format!(
+        "trust reset -y --socket {}",
+        cluster.socket("manager-1").display()
+    ));
+    eventually("the worker is listed", || {
+        let output = cluster.run("status");
+        let is_listed = output
+            .out
+            .contains("worker worker-1 has not accepted the newest trust root");
+        is_listed.then_some(()).ok_or_else(|| output.describe())
+    });
+}

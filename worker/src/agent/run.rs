@@ -98,6 +98,8 @@ pub struct AgentStateSummary {
     pub host_shutting_down: bool,
     /// The version of the TUF root that this node trusts, or 0 if it has none.
     pub trust_root_version: u64,
+    /// The digest of that root.
+    pub trust_root_digest: Option<bulkhead_proto::Digest>,
 }
 
 /// The progress of notifying the managers that the host is shutting down.

@@ -174,6 +174,19 @@ impl WorkerTrustStore {
         repository.map_or(0, TrustedRepository::root_version)
     }
 
+    /// Returns the digest of the trusted root. After a reset, a version no longer identifies a root.
+    pub(crate) fn root_digest(&self) -> Option<bulkhead_proto::Digest> {
+        let state = lock(&self.state);
+        let root = state
+            .as_ref()
+            .ok()?
+            .repository
+            .as_ref()?
+            .accepted_files()
+            .get(role::ROOT)?;
+        Some(bulkhead_proto::Digest::of(root))
+    }
+
     /// Discards the unverified TUF metadata from the previous manager. Call this when the first assignments of a
     /// new manager session arrive.
     pub(crate) fn start_session(&self) {

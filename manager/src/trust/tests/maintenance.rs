@@ -276,3 +276,51 @@ fn image_of_a_running_service_is_signed_again_when_its_publisher_is_trusted_agai
         assert_eq!(cluster.is_signed(&path), Ok(is_listed));
     }
 }
+
+#[test]
+fn worker_that_keeps_a_root_from_before_a_reset_is_behind_although_the_versions_are_equal() {
+    use bulkhead_proto::wire::{Cluster, Node, Role};
+
+    use crate::testing::{cluster_of, ring, state};
+    use crate::trust::with_reported_root;
+
+    let mut worker = Node {
+        id: vec![7; 16],
+        name: "w1".into(),
+        role: Role::Worker.into(),
+        ..Default::default()
+    };
+    worker.description.get_or_insert_default().trust_root_version = 1;
+    let after_reset = |feature_version, worker: &Node| {
+        let cluster = Cluster {
+            feature_version,
+            ..cluster_of(&ring(1), [1; 16], 0)
+        };
+        let root = TrustFile {
+            id: vec![8; 16],
+            name: "1.root".into(),
+            content: b"new".to_vec(),
+            ..Default::default()
+        };
+        state([create(cluster), create(root), create(worker.clone())])
+    };
+    let report = |feature_version, worker: &Node, root: &[u8]| {
+        let digest = bulkhead_proto::Digest::of(root);
+        with_reported_root(
+            &after_reset(feature_version, worker),
+            worker,
+            digest.as_bytes(),
+            5,
+        )
+    };
+    let behind = |worker: &Node| warnings(&after_reset(2, worker), &admin(), 0).workers_behind;
+    assert_eq!(report(1, &worker, b"old"), None, "release 0.1.0 cannot store it");
+    assert_eq!(report(2, &worker, b"new"), None);
+    let outdated = report(2, &worker, b"old").expect("a change");
+    assert_eq!(
+        (behind(&worker), behind(&outdated)),
+        (vec![], vec!["w1".to_owned()])
+    );
+    assert_eq!(report(2, &outdated, b"old"), None);
+    assert_eq!(report(2, &outdated, b"new"), Some(worker));
+}

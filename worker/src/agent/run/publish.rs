@@ -21,6 +21,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             tasks: self.world.observed.keys().copied().collect(),
             host_shutting_down: self.world.host_shutting_down,
             trust_root_version: self.trust.root_version(),
+            trust_root_digest: self.trust.root_digest(),
         };
         send_if_changed(&self.summary, known);
     }

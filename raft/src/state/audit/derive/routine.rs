@@ -42,6 +42,7 @@ pub(super) fn routine_fields(object: &Any) -> impl Iterator<Item = FieldNames> {
             "clock_ahead_ms",
             "clock_measured_at",
             "trusts",
+            "trust_root_outdated_since",
             "issuer",
             "superseded",
             "verified_address",
