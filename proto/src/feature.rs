@@ -27,6 +27,8 @@ pub enum GatedFeature {
     AggregatedClaims,
     /// The field `Node.trust_root_outdated_since`.
     TrustRootTracking,
+    /// The method `Peer.GetSigners`.
+    SharedSignerHealth,
 }
 
 impl GatedFeature {
@@ -39,6 +41,7 @@ impl GatedFeature {
             Self::ProvisionalVolumes => (2, "the expiry of volumes"),
             Self::AggregatedClaims => (2, "aggregating a provider's audit records"),
             Self::TrustRootTracking => (2, "tracking the trust root of each worker"),
+            Self::SharedSignerHealth => (2, "asking all managers about an external signer"),
         }
     }
 

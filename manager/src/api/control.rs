@@ -261,7 +261,8 @@ impl Service for ControlService {
         &self,
         _: Request<wire::GetRotationRequest>,
     ) -> ControlResult<wire::RotationStatus> {
-        let status = ca::rotation::status(&self.state(), self.ca.signers(), self.now());
+        let signers = ca::external_signer::survey(&self.context, self.ca.signers(), &self.peers).await;
+        let status = ca::rotation::status(&self.state(), signers, self.now());
         Ok(Response::new(status))
     }
 

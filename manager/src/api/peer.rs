@@ -22,7 +22,7 @@ use crate::api::control::nodes::node_operations;
 use crate::api::control::observability::monitoring;
 use crate::api::control::workloads::exec;
 use crate::auth::authz::{Principal, stale_replica_error};
-use crate::ca::ClusterCa;
+use crate::ca::{ClusterCa, rotation};
 use crate::context::ManagerContext;
 use crate::controllers::raft_membership;
 use crate::enrollment::request_id;
@@ -240,6 +240,13 @@ impl Peer for PeerService {
         let epoch = state.cluster().ok_or_else(stale_replica_error)?.epoch;
         tracing::warn!(target: "audit", actor, raft.member = member_id, "a manager that lost its Raft data was added back as a new Raft member");
         Ok(Response::new(wire::ReadmitResponse { member_id, epoch }))
+    }
+
+    async fn get_signers(&self, _: Request<wire::GetSignersRequest>) -> RpcResult<wire::GetSignersResponse> {
+        let state = self.context.replica.state();
+        let cluster = state.cluster().ok_or_else(stale_replica_error)?;
+        let signers = rotation::signers(cluster, Some(self.ca.signers()));
+        Ok(Response::new(wire::GetSignersResponse { signers }))
     }
 
     async fn has_session(

@@ -5,6 +5,7 @@
 //! `docs/reference/external-signer.md`.
 
 mod exchange;
+mod survey;
 #[cfg(test)]
 mod tests;
 mod watch;
@@ -26,6 +27,7 @@ use bulkhead_proto::{KeyId, limits};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
+pub(crate) use survey::survey;
 pub(crate) use watch::{external_signers, watch};
 
 /// An error from requesting a certificate from an external signer.

@@ -210,6 +210,9 @@ impl Peer for FakeBlobPeerService {
         Err(Status::unimplemented(""))
     }
 
+    async fn get_signers(&self, _: Request<wire::GetSignersRequest>) -> RpcResult<wire::GetSignersResponse> {
+        unsupported()
+    }
     async fn forward(&self, _: Request<wire::ForwardRequest>) -> RpcResult<wire::ForwardResponse> {
         unsupported()
     }

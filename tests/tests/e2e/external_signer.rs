@@ -102,8 +102,8 @@ fn on_each_manager(cluster: &TestCluster, line: &str) -> Vec<String> {
     managers(cluster).iter().map(run).collect()
 }
 
-/// Waits until a manager reports that the external signer is failing (if `fails` is true), or until all
-/// report that it works (if it is false).
+/// Waits until all managers report that the external signer is failing (if `fails` is true), or that it
+/// works (if it is false).
 fn wait_for_signer_state(cluster: &TestCluster, fails: bool) {
     eventually("the signer's state is known", || {
         let statuses = on_each_manager(cluster, "ca status --format json");
@@ -111,7 +111,7 @@ fn wait_for_signer_state(cluster: &TestCluster, fails: bool) {
             .iter()
             .map(|status| serde_json::from_str::<Value>(status).expect("JSON")["signers"][0].take());
         let known = if fails {
-            signers.any(|signer| !signer["failing_since"].is_null())
+            signers.all(|signer| !signer["failing_since"].is_null())
         } else {
             signers.all(|signer| signer["failing_since"].is_null() && !signer["last_success_at"].is_null())
         };
@@ -171,8 +171,8 @@ fn external_ca_signs_certificates_and_the_cluster_tolerates_its_outage() {
     wait_for_signer_state(&cluster, true);
     assert!(
         on_each_manager(&cluster, "cluster status")
-            .concat()
-            .contains("is failing (SignerFailing for ")
+            .iter()
+            .all(|status| status.contains("is failing (SignerFailing for "))
     );
     cluster.secret("meanwhile", b"value");
     kept_roots();

@@ -48,11 +48,7 @@ const MAX_REASON_CHARS: usize = 200;
 impl ControlService {
     /// Returns the conditions that the caller may see.
     pub(crate) async fn read_health(&self, caller: &Principal) -> Result<ClusterHealth, Status> {
-        let signers = self
-            .state()
-            .cluster()
-            .map(|cluster| ca::rotation::signers(cluster, Some(self.ca.signers())));
-        let signers = signers.unwrap_or_default();
+        let signers = ca::external_signer::survey(&self.context, self.ca.signers(), &self.peers).await;
         let scan = self.scans.acquire(&caller.access).await;
         let access = self.authorize_again(caller, Method::ControlGetHealth)?;
         let observed = Observation::read(&self.context, signers);
