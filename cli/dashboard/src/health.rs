@@ -7,7 +7,7 @@ pub(crate) mod fixtures;
 mod service;
 
 use bulkhead_proto::describe;
-use bulkhead_proto::wire::{DesiredState, MemberStatus, Node, NodeStatus, Task, TaskState};
+use bulkhead_proto::wire::{Condition, DesiredState, Kind, MemberStatus, Node, NodeStatus, Task, TaskState};
 
 pub(crate) use self::conditions::{Conditions, tone_of};
 pub(crate) use self::service::ServiceHealth;
@@ -89,15 +89,13 @@ impl<'a> Host<'a> {
         if let (Some(state), None) = (manager, self.companion) {
             return state;
         }
-        let has_failed_daemon = manager.is_some_and(|(tone, _)| tone == Tone::Bad)
-            || self
-                .companion
-                .is_some_and(|node| node.status() == NodeStatus::Down);
-        let report = self.node.description.as_ref().and_then(|about| about.os.as_ref());
-        let has_failed_check = report.is_some_and(|report| report.checks.iter().any(|check| !check.passed));
+        let has_problem = cluster
+            .conditions
+            .of(Kind::Node, &self.node.name)
+            .any(Condition::is_problem);
         let tone = match self.node.status() {
             _ if self.node.quarantined_at != 0 => return (Tone::Bad, "quarantined"),
-            NodeStatus::Ready if has_failed_daemon || has_failed_check => return (Tone::Warning, "degraded"),
+            NodeStatus::Ready if has_problem => return (Tone::Warning, "degraded"),
             NodeStatus::Ready => Tone::Good,
             NodeStatus::Unspecified | NodeStatus::Unknown | NodeStatus::NotReady | NodeStatus::Suspect => {
                 Tone::Warning
@@ -115,7 +113,9 @@ impl<'a> Host<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::fixtures::{node, service, snapshot, task};
+    use bulkhead_proto::wire::Severity;
+
+    use super::fixtures::{condition, conditions, node, service, snapshot, task};
     use super::*;
 
     #[test]
@@ -127,20 +127,15 @@ mod tests {
     }
 
     #[test]
-    fn machine_with_a_ready_worker_and_an_unreachable_manager_is_degraded() {
-        let (cluster, worker) = (Snapshot::default(), node(NodeStatus::Ready));
-        for (reachable, want) in [(true, "ready"), (false, "degraded")] {
-            let member = MemberStatus {
-                reachable,
-                voter: true,
-                ..Default::default()
-            };
-            let host = Host {
-                node: &worker,
-                companion: Some(&worker),
-                member: Some(&member),
-            };
-            assert_eq!(host.state(&cluster).1, want);
+    fn machine_with_a_ready_worker_is_degraded_if_the_managers_report_a_problem_for_it() {
+        for (severity, want) in [(Severity::Notice, "ready"), (Severity::Warning, "degraded")] {
+            let worker = node(NodeStatus::Ready);
+            let mut cluster = Snapshot::default();
+            cluster.conditions = conditions([Condition {
+                kind: Kind::Node.into(),
+                ..condition(&worker.name, severity)
+            }]);
+            assert_eq!(Host::of(&cluster, &worker).state(&cluster).1, want);
         }
     }
 }

@@ -6,29 +6,27 @@ use bulkhead_proto::wire::{ClusterHealth, Condition, Kind, Severity};
 
 use crate::ui::{Tone, count};
 
-/// A manager's report on the cluster's health, indexed by service.
+/// A manager's report on the cluster's health, indexed by object.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Conditions {
     /// `None` if the manager's release does not report it.
     health: Option<ClusterHealth>,
-    /// The positions of each service's conditions in `health`.
-    by_service: HashMap<String, Vec<usize>>,
+    /// The positions of each object's conditions in `health`.
+    by_object: HashMap<(Kind, String), Vec<usize>>,
 }
 
 impl Conditions {
     pub(crate) fn new(health: Option<ClusterHealth>) -> Self {
         // The index changes with each commit, and would make every report differ from the previous one.
         let health = health.map(|health| ClusterHealth { index: 0, ..health });
-        let mut by_service: HashMap<String, Vec<usize>> = HashMap::new();
+        let mut by_object: HashMap<(Kind, String), Vec<usize>> = HashMap::new();
         for (position, condition) in health.iter().flat_map(|health| &health.conditions).enumerate() {
-            if condition.kind() == Kind::Service {
-                by_service
-                    .entry(condition.name.clone())
-                    .or_default()
-                    .push(position);
-            }
+            by_object
+                .entry((condition.kind(), condition.name.clone()))
+                .or_default()
+                .push(position);
         }
-        Self { health, by_service }
+        Self { health, by_object }
     }
 
     /// Returns all conditions, the most urgent first.
@@ -36,9 +34,9 @@ impl Conditions {
         self.health.as_ref().map_or(&[], |health| &health.conditions)
     }
 
-    /// Returns the conditions of one service, the most urgent first.
-    pub(crate) fn of_service<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a Condition> + use<'a> {
-        let positions = self.by_service.get(name).into_iter().flatten();
+    /// Returns the conditions of one object, the most urgent first.
+    pub(crate) fn of<'a>(&'a self, kind: Kind, name: &str) -> impl Iterator<Item = &'a Condition> + use<'a> {
+        let positions = self.by_object.get(&(kind, name.to_owned())).into_iter().flatten();
         positions.map(|position| &self.all()[*position])
     }
 

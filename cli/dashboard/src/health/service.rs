@@ -2,7 +2,9 @@
 
 use bulkhead_proto::object::current_spec;
 use bulkhead_proto::spec::task_template;
-use bulkhead_proto::wire::{Condition, DesiredState, Service, ServiceSpec, Task, TaskState, UpdateState};
+use bulkhead_proto::wire::{
+    Condition, DesiredState, Kind, Service, ServiceSpec, Task, TaskState, UpdateState,
+};
 
 use super::tone_of;
 use crate::model::Snapshot;
@@ -41,7 +43,7 @@ impl<'a> ServiceHealth<'a> {
         let spec = current_spec(service)?;
         let problems = cluster
             .conditions
-            .of_service(&spec.name)
+            .of(Kind::Service, &spec.name)
             .filter(|condition| condition.is_problem());
         let mut health = Self {
             service,

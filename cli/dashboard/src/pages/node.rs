@@ -2,7 +2,7 @@
 
 use bulkhead_proto::describe;
 use bulkhead_proto::permission::Permission;
-use bulkhead_proto::wire::{Availability, GetUsageRequest, GetUsageResponse, Node, Task, Volume};
+use bulkhead_proto::wire::{Availability, GetUsageRequest, GetUsageResponse, Kind, Node, Task, Volume};
 use maud::{Markup, html};
 
 use super::{Page, nodes, task_list, usage};
@@ -71,6 +71,7 @@ fn problem(cx: &PageContext<'_>, host: &Host<'_>) -> Markup {
         @for record in [node].into_iter().chain(host.companion) {
             @if !record.status_reason.is_empty() { p.message { (ui::text(&record.status_reason)) } }
         }
+        @for condition in cx.cluster.conditions.of(Kind::Node, &node.name) { p { (ui::text(&condition.summary)) } }
         @for check in failed_checks {
             p { "The check " code { (ui::text(&check.name)) } " expected " (ui::text(&check.expected)) ", and found " (ui::text(&check.actual)) "." }
         }

@@ -6,7 +6,7 @@ mod versions;
 use bulkhead_proto::describe;
 use bulkhead_proto::object::rollback_target;
 use bulkhead_proto::permission::Permission;
-use bulkhead_proto::wire::{ExplainRequest, GetUsageRequest, LogsRequest, Service, UpdateState};
+use bulkhead_proto::wire::{ExplainRequest, GetUsageRequest, Kind, LogsRequest, Service, UpdateState};
 use maud::{Markup, html};
 
 use super::{Page, logs, placement, replicas, task_list, usage};
@@ -98,7 +98,7 @@ fn summary(cx: &PageContext<'_>, health: &ServiceHealth<'_>) -> Markup {
         }
     };
     html! {
-        @for condition in cx.cluster.conditions.of_service(&health.spec.name) {
+        @for condition in cx.cluster.conditions.of(Kind::Service, &health.spec.name) {
             (ui::notice(tone_of(condition), &condition.summary, html! {
                 @if !condition.cause.is_empty() { p { (ui::text(&condition.cause)) } }
                 @if !condition.command.is_empty() { (ui::command(&condition.command)) }
