@@ -42,6 +42,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .bytes("bulkhead.v1.ForwardRequest.transaction")
         // Boxed, so that each entry in a list of changes is not as large as the largest object kind.
         .boxed(".bulkhead.v1.Object.object")
+        .boxed(".bulkhead.v1.MachineView.companion")
         // Messages that may hold secrets have a hand-written, redacted `Debug`.
         .skip_debug([
             "bulkhead.v1.AssignedSecret",

@@ -18,6 +18,7 @@ pub mod grant;
 pub mod ids;
 pub mod label;
 pub mod limits;
+mod machine;
 pub mod method;
 pub mod mount;
 pub mod mutants;

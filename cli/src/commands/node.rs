@@ -476,7 +476,7 @@ async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), Cli
         Vec::new()
     };
     let now = text::now_ms();
-    let mut rows: Vec<OutputTableRow> = ClusterHost::group(&nodes)
+    let mut rows: Vec<OutputTableRow> = ClusterHost::all(&items)
         .iter()
         .map(|machine| row(app, machine, &status))
         .collect();

@@ -5,7 +5,7 @@ mod versions;
 
 use bulkhead_identity::keys::recovery_key::fingerprint;
 use bulkhead_proto::permission::Permission;
-use bulkhead_proto::wire::{ClusterHealth, ClusterStatus, GetHealthRequest, MemberStatus, Node};
+use bulkhead_proto::wire::{ClusterHealth, ClusterStatus, GetHealthRequest, Kind, ListRequest, MemberStatus};
 use serde_json::{Value, json};
 
 use self::conditions::{ConditionJson, UNKNOWN_HEALTH};
@@ -56,12 +56,12 @@ pub(crate) async fn show(app: &mut CliInvocation<'_>) -> Result<Option<ClusterHe
     // A manager counts only the tasks that the user may see.
     let counts_tasks = lists_nodes || access.is_none_or(|access| access.allows_anywhere(Permission::Metrics));
     let tasks = counts_tasks.then(|| format_tasks(&status));
-    let nodes: Vec<Node> = if lists_nodes {
-        connection.all().await?
+    let nodes = if lists_nodes {
+        connection.list(ListRequest::of(Kind::Node)).await?
     } else {
         Vec::new()
     };
-    let machines = ClusterHost::group(&nodes);
+    let machines = ClusterHost::all(&nodes);
     app.show(
         || format_text(&status, &machines, tasks, health.as_ref(), text::now_ms()),
         || {

@@ -164,7 +164,16 @@ async fn objects(mut connection: ApiConnection, kind: ObjectKindInfo) -> BundleF
         ..ListRequest::of(kind.kind)
     };
     // The spec of a task is one of its service's versions.
-    let line = |item| json_line(&redacted_json("ListItem", &ListItem { spec: None, ..item }));
+    let line = |item| {
+        json_line(&redacted_json(
+            "ListItem",
+            &ListItem {
+                spec: None,
+                machine: None,
+                ..item
+            },
+        ))
+    };
     let content = connection
         .list(request)
         .await

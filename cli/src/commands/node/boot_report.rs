@@ -49,42 +49,26 @@ pub(super) fn json(report: &OsReport) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{NodeStatus, OsCheck};
+    use bulkhead_proto::wire::OsCheck;
 
-    use super::super::ClusterHost;
     use super::*;
 
-    fn machine(status: NodeStatus, passed: bool) -> ClusterHost {
-        let check = OsCheck {
-            name: "kernel.kptr_restrict".into(),
-            passed,
-            ..Default::default()
-        };
-        let mut node = Node::default();
-        node.set_status(status);
-        node.description
-            .get_or_insert_default()
-            .os
-            .get_or_insert_default()
-            .checks = vec![check];
-        ClusterHost {
-            node,
-            companion: None,
-        }
-    }
-
     #[test]
-    fn failed_check_marks_a_ready_node_as_degraded() {
-        let (healthy, degraded) = (
-            machine(NodeStatus::Ready, true),
-            machine(NodeStatus::Ready, false),
-        );
-        assert_eq!(
-            (healthy.state(), degraded_warning(&healthy.node)),
-            ("ready", None)
-        );
-        assert_eq!(degraded.state(), "degraded");
-        assert!(degraded_warning(&degraded.node).is_some_and(|text| text.contains("kernel.kptr_restrict")));
-        assert_eq!(machine(NodeStatus::Down, false).state(), "down");
+    fn warning_names_the_failed_check() {
+        for passed in [true, false] {
+            let mut node = Node::default();
+            let report = node
+                .description
+                .get_or_insert_default()
+                .os
+                .get_or_insert_default();
+            report.checks.push(OsCheck {
+                name: "kernel.kptr_restrict".into(),
+                passed,
+                ..Default::default()
+            });
+            let is_named = degraded_warning(&node).map(|text| text.contains("kernel.kptr_restrict"));
+            assert_eq!(is_named, (!passed).then_some(true));
+        }
     }
 }

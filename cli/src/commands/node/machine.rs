@@ -1,8 +1,9 @@
-//! Presents the one or two records of a machine as one node.
+//! Presents a machine as one node, from the managers' view of it.
 
 use std::collections::BTreeMap;
 
-use bulkhead_proto::wire::{ClusterStatus, Node, NodeStatus};
+use bulkhead_proto::object::StateObject as _;
+use bulkhead_proto::wire::{ClusterStatus, ListItem, MachineView, Node};
 use serde_json::Value;
 
 use crate::client::connection::ApiConnection;
@@ -19,42 +20,46 @@ pub(crate) struct ClusterHost {
     pub(crate) node: Node,
     /// The node object of the manager or standby manager, if the machine also runs a worker.
     pub(crate) companion: Option<Node>,
+    state: String,
 }
 
 impl ClusterHost {
-    /// Groups node objects by the machine that they run on.
-    pub(crate) fn group(nodes: &[Node]) -> Vec<Self> {
-        let by_id: BTreeMap<&[u8], &Node> = nodes.iter().map(|node| (&*node.id, node)).collect();
-        let machine = |node: &Node| Self {
-            companion: by_id.get(&*node.companion_id).copied().cloned(),
-            node: node.clone(),
+    fn new(node: Node, view: MachineView) -> Self {
+        let (node, companion) = match view.companion.map(|other| *other) {
+            Some(other) if !node.holds_name() => (other, Some(node)),
+            companion => (node, companion),
         };
-        nodes
-            .iter()
-            .filter(|node| node.holds_name())
-            .map(machine)
+        let state = view.state;
+        Self {
+            node,
+            companion,
+            state,
+        }
+    }
+
+    /// Returns the machines in a list of all nodes.
+    pub(crate) fn all(items: &[ListItem]) -> Vec<Self> {
+        let nodes = || items.iter().filter_map(|item| Some((item.of::<Node>()?, item)));
+        // A manager of release 0.1.0 serves no views.
+        let unjoined = nodes().filter(|(_, item)| item.machine.is_none());
+        let unjoined = BTreeMap::from_iter(unjoined.map(|(node, _)| (&node.id, node)));
+        let join = |node: &Node| MachineView::of(node, unjoined.get(&node.companion_id).copied().cloned());
+        nodes()
+            .filter(|(node, _)| node.holds_name())
+            .map(|(node, item)| Self::new(node.clone(), item.machine.clone().unwrap_or_else(|| join(node))))
             .collect()
     }
 
     /// Fetches a machine by its name, or by the node ID of its worker or manager.
     pub(crate) async fn get(connection: &mut ApiConnection, selector: &str) -> Result<Self, CliError> {
-        let node: Node = connection.get(selector).await?;
-        if node.companion_id.is_empty() {
-            return Ok(Self {
-                node,
-                companion: None,
-            });
-        }
-        let other: Node = connection.get(&text::id(&node.companion_id)).await?;
-        let (node, companion) = if node.holds_name() {
-            (node, other)
-        } else {
-            (other, node)
+        let item = connection.one(Node::ABOUT, selector).await?;
+        let node: Node = item.of().cloned().unwrap_or_default();
+        let view = match item.machine {
+            Some(view) => view,
+            None if node.companion_id.is_empty() => MachineView::of(&node, None),
+            None => MachineView::of(&node, Some(connection.get(&text::id(&node.companion_id)).await?)),
         };
-        Ok(Self {
-            node,
-            companion: Some(companion),
-        })
+        Ok(Self::new(node, view))
     }
 
     /// Restricts a command to the machine's worker if `worker_only` is set, by removing the manager's node
@@ -70,10 +75,7 @@ impl ClusterHost {
             ));
         }
         let companion = self.companion.filter(|_| !worker_only);
-        Ok(Self {
-            node: self.node,
-            companion,
-        })
+        Ok(Self { companion, ..self })
     }
 
     /// Returns the node object of the manager or standby manager, or else the machine's only node object.
@@ -102,15 +104,8 @@ impl ClusterHost {
 
     /// Returns the state of the machine: `degraded` if one of its two daemons is down, or if it is ready but failed a check
     /// at boot.
-    pub(crate) fn state(&self) -> &'static str {
-        let is_down = |node: &Node| node.status() == NodeStatus::Down;
-        let has_failed_check =
-            self.node.status() == NodeStatus::Ready && super::degraded_warning(&self.node).is_some();
-        if is_down(&self.node) == is_down(self.manager()) && !has_failed_check {
-            super::state(&self.node)
-        } else {
-            "degraded"
-        }
+    pub(crate) fn state(&self) -> &str {
+        &self.state
     }
 
     /// Returns the machine's JSON representation. If the machine runs both a worker and a manager, the field

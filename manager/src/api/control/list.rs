@@ -2,15 +2,15 @@
 
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
-    Kind, ListItem, ListRequest, ListResponse, Object, Service, object::Object as Any,
+    Kind, ListItem, ListRequest, ListResponse, MachineView, Node, Object, Service, object::Object as Any,
 };
-use bulkhead_raft::state::{IntoObject as _, State};
+use bulkhead_raft::state::{IntoObject as _, State, StateObject as _};
 use prost::Message as _;
 use tonic::Status;
 
 use super::access::grants;
 use super::nodes::groups;
-use super::object::{all_from, current_spec, find_any, node_name, resolve_kind};
+use super::object::{all_from, companion, current_spec, find_any, node_name, resolve_kind};
 use super::workloads::{services, tasks};
 use crate::volumes::mounting_services;
 
@@ -71,7 +71,10 @@ pub(super) fn to_list_item(state: &State, object: &Any, now_ms: i64) -> ListItem
         Any::Task(task) => tasks::list_details(state, task),
         Any::Group(group) => groups::summarize(state, group),
         Any::Instance(instance) => groups::instance_details(state, instance),
-        Any::Node(node) => groups::node_details(state, node),
+        Any::Node(node) => ListItem {
+            machine: Some(machine_view(state, node)),
+            ..groups::node_details(state, node)
+        },
         _ => ListItem::default(),
     };
     let mut services: Vec<String> = match object {
@@ -88,6 +91,16 @@ pub(super) fn to_list_item(state: &State, object: &Any, now_ms: i64) -> ListItem
         services,
         ..more
     }
+}
+
+/// Returns the view of a node's machine. It is derived from the redacted nodes, so it reveals none of their hidden fields.
+fn machine_view(state: &State, node: &Node) -> MachineView {
+    let shown = |node: &Node| {
+        let mut object = node.shown().into_any();
+        state.redact(&mut object);
+        Node::of_any(&object).cloned().expect("redaction keeps the kind")
+    };
+    MachineView::of(&shown(node), companion(state, node).map(shown))
 }
 
 /// Returns `object` without the fields that are hidden from the user whose view `state` is.
@@ -155,5 +168,71 @@ mod tests {
             let found = query(Kind::Config, selector);
             assert_eq!(found[0].of::<Config>().expect("a config").value, value);
         }
+    }
+}
+
+#[cfg(test)]
+mod machine_tests {
+    use bulkhead_proto::wire::{JoinToken, NodeStatus, OsCheck, Role};
+
+    use super::*;
+    use crate::api::control::testing::{node, state, viewer_of};
+
+    /// Returns a cluster whose only machine runs a ready worker and a manager.
+    fn cluster(manager_status: NodeStatus, passed: bool) -> State {
+        let (mut worker, mut manager) = (node(1, "a", Role::Worker), node(2, "a", Role::Manager));
+        let record = Node::of_mut(&mut worker).expect("a node");
+        record.set_status(NodeStatus::Ready);
+        let report = record
+            .description
+            .get_or_insert_default()
+            .os
+            .get_or_insert_default();
+        report.checks.push(OsCheck {
+            passed,
+            ..Default::default()
+        });
+        let record = Node::of_mut(&mut manager).expect("a node");
+        (record.companion_id, record.status_reason) = (vec![1; 16], "private".into());
+        record.set_status(manager_status);
+        record.join_token_id = vec![3; 16];
+        let token = JoinToken {
+            id: vec![3; 16],
+            companion_id: vec![1; 16],
+            ..Default::default()
+        };
+        state([worker, token.into_object(), manager])
+    }
+
+    fn views(state: &State) -> Vec<MachineView> {
+        let listed = list(state, &ListRequest::of(Kind::Node), 0)
+            .expect("a list")
+            .objects;
+        listed.into_iter().filter_map(|item| item.machine).collect()
+    }
+
+    #[test]
+    fn both_nodes_of_a_machine_are_listed_with_each_other_and_with_the_same_state() {
+        for (manager_status, passed, expected) in [
+            (NodeStatus::Unknown, true, "ready"),
+            (NodeStatus::Down, true, "degraded"),
+            (NodeStatus::Ready, false, "degraded"),
+        ] {
+            let views = views(&cluster(manager_status, passed));
+            let found = views
+                .iter()
+                .map(|view| (view.companion.as_deref().map(Node::role), &*view.state));
+            assert_eq!(
+                Vec::from_iter(found),
+                [(Some(Role::Manager), expected), (Some(Role::Worker), expected)]
+            );
+        }
+    }
+
+    #[test]
+    fn machine_view_reveals_no_hidden_field_to_the_user_of_a_stack() {
+        let views = views(&viewer_of("shop", &cluster(NodeStatus::Ready, false)));
+        let manager = views[0].companion.as_ref().expect("a manager");
+        assert_eq!((&*views[0].state, &*manager.status_reason), ("ready", ""));
     }
 }

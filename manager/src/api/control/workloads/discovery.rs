@@ -65,6 +65,7 @@ fn redact_task(task: &mut Task) {
 /// that the API does not expose is cleared.
 fn redact_item(state: &State, listed: &mut ListItem) {
     listed.spec = listed.spec.as_ref().map(|spec| public_spec(state, spec));
+    listed.machine = None;
     match listed.object.as_mut().and_then(|object| object.object.as_mut()) {
         Some(Any::Service(service)) => redact_service(state, service),
         Some(Any::Task(task)) => redact_task(task),
@@ -305,5 +306,16 @@ mod tests {
         };
         super::redact_item(&state([]), &mut other);
         assert_eq!(other, ListItem::default(), "tasks see four kinds of objects");
+        let mut worker = ListItem {
+            object: Some(crate::api::control::testing::node(
+                1,
+                "a",
+                bulkhead_proto::wire::Role::Worker,
+            )),
+            machine: Some(Default::default()),
+            ..Default::default()
+        };
+        super::redact_item(&state([]), &mut worker);
+        assert_eq!(worker.machine, None, "it has all fields of the other node");
     }
 }
