@@ -52,7 +52,7 @@ impl<'a> Replica<'a> {
 pub(crate) struct CrashLoop<'a> {
     /// The task that exited last.
     pub(super) last: &'a Task,
-    /// The time of the earliest exit that the slot's history still has.
+    /// The time of the first exit, or 0 if earlier ones may have left the slot's history.
     pub(super) since_ms: i64,
     longest_run_ms: i64,
 }
@@ -64,7 +64,10 @@ impl<'a> CrashLoop<'a> {
         let short = Vec::from_iter(exits.take_while(|task| run_ms(task) < LONG_RUN_MS));
         (short.len() >= CRASH_LOOP_EXITS).then(|| Self {
             last: short[0],
-            since_ms: updated_at(short[short.len() - 1]),
+            since_ms: short
+                .last()
+                .filter(|first| first.restarts == 0)
+                .map_or(0, |first| updated_at(*first)),
             longest_run_ms: short.iter().map(|task| run_ms(task)).max().unwrap_or(0),
         })
     }
