@@ -41,6 +41,7 @@ pub mod status_error;
 pub mod template;
 pub mod text;
 pub mod timeouts;
+mod traffic;
 pub mod usage;
 pub mod wire;
 

@@ -83,6 +83,8 @@ struct ServicePairTrafficCounters {
     stats: TrafficStats,
     total_duration: Duration,
     last_seen: Option<Instant>,
+    last_denied: Option<Instant>,
+    last_failed: Option<Instant>,
 }
 
 /// Number of connections of one task that the kernel denied, by destination and by whether they were UDP.
@@ -174,6 +176,7 @@ impl TrafficCounters {
         self.update(edge, |count| {
             count.stats.denied += denied;
             count.last_seen = Some(Instant::now());
+            count.last_denied = count.last_seen;
             reference.clone_into(&mut count.stats.reference);
         });
     }
@@ -184,6 +187,7 @@ impl TrafficCounters {
         self.update(edge, |count| {
             count.stats.failed += failed;
             count.last_seen = Some(Instant::now());
+            count.last_failed = count.last_seen;
         });
     }
 
@@ -255,6 +259,8 @@ impl TrafficCounters {
             request: edge.request.clone(),
             total_duration_ms: millis(count.total_duration),
             last_ms_ago: millis(count.last_seen.map(|at| at.elapsed()).unwrap_or_default()),
+            last_denied_ms_ago: count.last_denied.map(|at| millis(at.elapsed())),
+            last_failed_ms_ago: count.last_failed.map(|at| millis(at.elapsed())),
             ..count.stats.clone()
         };
         lock(&self.edges).iter().map(one).collect()
@@ -335,6 +341,25 @@ mod tests {
         let stats = &counters.snapshot()[0];
         assert_eq!((stats.allowed, stats.denied, stats.failed), (0, 2, 3));
         assert_eq!(stats.denial_reason(), DenialReason::ClusterHost);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn allowed_traffic_does_not_make_a_denial_or_a_failure_recent() {
+        let counters = TrafficCounters::default();
+        counters.record_denied(&edge(""), 1, "");
+        tokio::time::advance(Duration::from_secs(2)).await;
+        counters.record_failed(&edge(""), 1);
+        tokio::time::advance(Duration::from_secs(3)).await;
+        drop(counters.record_allowed(edge(""), true));
+        let stats = &counters.snapshot()[0];
+        assert_eq!(
+            (
+                stats.ms_since_denial(),
+                stats.ms_since_failure(),
+                stats.last_ms_ago
+            ),
+            (Some(5_000), Some(3_000), 0)
+        );
     }
 
     #[test]

@@ -7,6 +7,9 @@ use bulkhead_proto::wire::TrafficStats;
 
 use crate::query::Traffic;
 
+/// For how many minutes a denial or a failure marks its edge. The counters themselves never decrease.
+pub(super) const PROBLEM_WINDOW_MINUTES: u64 = 5;
+
 /// One entry of the traffic counters.
 #[derive(Debug)]
 pub(super) struct Flow<'a> {
@@ -63,13 +66,17 @@ pub(super) struct Edge<'a> {
     pub(super) destination: &'a str,
     pub(super) per_second: f64,
     pub(super) allowed: u64,
+    /// The failures of the flows that had one within [`PROBLEM_WINDOW_MINUTES`].
     pub(super) failed: u64,
+    /// The denials of the flows that had one within [`PROBLEM_WINDOW_MINUTES`].
     pub(super) denied: u64,
 }
 
 /// Sums the flows between different services. Returns the edges that fit into a graph of the given size, ordered by their
-/// names, and the number of the others. Edges with denials or failures are kept first, and then the busiest.
+/// names, and the number of the others. Edges with recent denials or failures are kept first, and then
+/// the busiest.
 pub(super) fn edges<'a>(flows: &[Flow<'a>], max_vertices: usize, max_edges: usize) -> (Vec<Edge<'a>>, usize) {
+    let is_recent = |age_ms: u64| age_ms < PROBLEM_WINDOW_MINUTES * 60_000;
     let mut pairs: BTreeMap<(&str, &str), Edge<'a>> = BTreeMap::new();
     for flow in flows
         .iter()
@@ -83,8 +90,12 @@ pub(super) fn edges<'a>(flows: &[Flow<'a>], max_vertices: usize, max_edges: usiz
         });
         edge.per_second += flow.per_second.unwrap_or(0.0);
         edge.allowed = edge.allowed.saturating_add(flow.stats.allowed);
-        edge.failed = edge.failed.saturating_add(flow.stats.failed);
-        edge.denied = edge.denied.saturating_add(flow.stats.denied);
+        if flow.stats.ms_since_failure().is_some_and(is_recent) {
+            edge.failed = edge.failed.saturating_add(flow.stats.failed);
+        }
+        if flow.stats.ms_since_denial().is_some_and(is_recent) {
+            edge.denied = edge.denied.saturating_add(flow.stats.denied);
+        }
     }
     let total = pairs.len();
     let mut edges = Vec::from_iter(pairs.into_values());
@@ -142,6 +153,39 @@ mod tests {
         assert_eq!(rates(&traffic), [Some(3.0), None, Some(0.5)]);
         traffic.latest.response.missing.push("node w1: timeout".into());
         assert_eq!(rates(&traffic), [None; 3]);
+    }
+
+    #[test]
+    fn edge_is_marked_only_while_its_denials_and_failures_are_recent() {
+        let (recent, old) = (Some(299_000), Some(301_000));
+        for (last_denied_ms_ago, last_failed_ms_ago, last_ms_ago, expected) in [
+            (recent, recent, 0, (2, 3)),
+            (old, recent, 0, (0, 3)),
+            (old, old, 0, (0, 0)),
+            // A node of the previous release reports only its latest traffic.
+            (None, None, 0, (2, 3)),
+            (None, None, 301_000, (0, 0)),
+        ] {
+            let mut latest = sample(0, &[("web", "db", 10, 2)]);
+            latest.response.stats[0] = TrafficStats {
+                failed: 3,
+                last_denied_ms_ago,
+                last_failed_ms_ago,
+                last_ms_ago,
+                ..latest.response.stats[0].clone()
+            };
+            let traffic = Traffic {
+                previous: None,
+                latest,
+            };
+            let (edges, _) = edges(&Flow::all(&traffic), 2, 1);
+            assert_eq!(
+                (edges[0].denied, edges[0].failed),
+                expected,
+                "{:?}",
+                traffic.latest.response.stats
+            );
+        }
     }
 
     #[test]

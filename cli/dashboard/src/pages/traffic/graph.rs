@@ -9,7 +9,7 @@ use bulkhead_proto::wire::Service;
 use maud::{Markup, html};
 
 use super::OUTSIDE;
-use super::flow::{self, Edge, Flow, format_rate};
+use super::flow::{self, Edge, Flow, PROBLEM_WINDOW_MINUTES, format_rate};
 use super::layout::{Layout, arrange};
 use crate::context::PageContext;
 use crate::health::ServiceHealth;
@@ -77,7 +77,7 @@ pub(super) fn render(cx: &PageContext<'_>, flows: &[Flow<'_>]) -> Markup {
             @for (tone, meaning) in [(Tone::Neutral, "allowed"), (Tone::Warning, "some failed"), (Tone::Bad, "some denied")] {
                 li { svg.edge-sample.edge.(tone.class()) aria-hidden="true" { path d="M0 4h28" {} } (meaning) }
             }
-            li { "Select a service to see only its traffic." }
+            li { "An edge stays marked for " (PROBLEM_WINDOW_MINUTES) " minutes. Select a service to see only its traffic." }
             @if omitted > 0 { li { (ui::status(Tone::Warning, &format!("{} not drawn; use the filter", ui::count(omitted, "more edge")))) } }
         }
     }

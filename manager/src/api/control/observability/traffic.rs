@@ -115,7 +115,10 @@ fn add(all: &mut TrafficTotals, stats: TrafficStats, only: Option<&str>) {
         Entry::Occupied(mut known) => {
             let known = known.get_mut();
             known.allowed = known.allowed.saturating_add(stats.allowed);
-            if stats.denied > 0 && (known.denied == 0 || stats.last_ms_ago < known.last_ms_ago) {
+            let latest = |ages: [Option<u64>; 2]| ages.into_iter().flatten().min();
+            known.last_denied_ms_ago = latest([known.ms_since_denial(), stats.ms_since_denial()]);
+            known.last_failed_ms_ago = latest([known.ms_since_failure(), stats.ms_since_failure()]);
+            if known.last_denied_ms_ago == stats.ms_since_denial() {
                 known.denial_reason = stats.denial_reason;
             }
             known.denied = known.denied.saturating_add(stats.denied);
@@ -172,6 +175,7 @@ mod tests {
             allowed: passed,
             failed: passed,
             last_ms_ago,
+            last_failed_ms_ago: Some(last_ms_ago),
             reference: reference.into(),
             ..Default::default()
         };
@@ -185,5 +189,30 @@ mod tests {
         }
         let all: Vec<_> = all.into_values().collect();
         assert_eq!(all, [stats("web", 7, 10, "new")]);
+    }
+
+    #[test]
+    fn sum_has_the_latest_denial_of_any_worker() {
+        let stats = |denied, last_denied_ms_ago, last_ms_ago| TrafficStats {
+            denied,
+            last_denied_ms_ago,
+            last_ms_ago,
+            ..Default::default()
+        };
+        let (busy, without_denials) = (stats(1, Some(900), 0), stats(0, None, 0));
+        let of_previous_release = stats(1, None, 500);
+        for (reports, expected) in [
+            ([busy.clone(), stats(1, Some(700), 700)], 700),
+            ([without_denials.clone(), busy.clone()], 900),
+            ([of_previous_release.clone(), without_denials], 500),
+            ([busy, of_previous_release], 500),
+        ] {
+            let mut all = TrafficTotals::new();
+            for report in reports {
+                add(&mut all, report, None);
+            }
+            let ages = Vec::from_iter(all.values().map(TrafficStats::ms_since_denial));
+            assert_eq!(ages, [Some(expected)]);
+        }
     }
 }
