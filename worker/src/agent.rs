@@ -23,3 +23,4 @@ pub(crate) use inventory::{InventoryTask, TaskInventory};
 pub use plan::{AgentAction, AgentActionPlan, AgentState, plan};
 pub use reporter::TaskStatusReporter;
 pub use run::{AgentError, AgentMessage, AgentOutput, AgentStateSummary, BlobFetcher, WorkerAgent};
+pub(crate) use start::MeshSupport;

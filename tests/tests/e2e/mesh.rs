@@ -120,6 +120,26 @@ fn connections_between_services_require_permission_from_the_destination() {
 }
 
 #[test]
+fn attempts_of_a_service_without_any_network_are_counted_as_denied() {
+    if !may_run() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    cluster.pack("web:1");
+    cluster.ok("service create -d --name web web:1");
+    cluster.until_running("web", 1);
+    let results = cluster.ok("exec -T web -- /bin/bulkhead-probe call 192.0.2.1:443 db:5432");
+    assert_eq!(
+        Vec::from_iter(results.lines()),
+        ["192.0.2.1:443 connection refused", "db:5432 no such name"]
+    );
+    assert_eq!(denied_and_failed(&cluster, "192.0.2.1", 443), (1, 0));
+    let rows = cluster.list("traffic web --denied");
+    let is_lookup = |row: &serde_json::Value| row["to"] == "db" && row["request"] == "DNS";
+    assert!(rows.iter().any(is_lookup), "{rows:?}");
+}
+
+#[test]
 fn replicas_reach_each_other_by_host_name_before_they_are_healthy_and_after_replacement() {
     if !may_run() {
         return;

@@ -13,7 +13,7 @@ use super::assignments::{AssignmentError, EpochAndCommitIndex, NodeAssignments};
 use super::health::probe::run_probe;
 use super::plan::{AgentAction, AgentState, plan};
 use super::reporter::TaskStatusReporter;
-use super::start::{expand_template, task_spec};
+use super::start::{MeshSupport, expand_template, task_spec};
 use super::trust::{TrustDenial, WorkerTrustStore};
 use super::{AssignedImageLayer, TaskAssignment, TaskInventory};
 use crate::agent::records::TaskRecords;
@@ -139,6 +139,8 @@ pub struct WorkerAgent<F, N> {
     port_errors: watch::Receiver<PortErrors>,
     now_ms: N,
     world: AgentState,
+    /// Whether this node has the mesh. Set it before the agent runs.
+    pub(crate) mesh: MeshSupport,
     reporter: TaskStatusReporter,
     operations: JoinSet<(AgentAction, Result<AgentActionOutcome, AgentActionError>)>,
     images: ImageGarbageCollector,
@@ -188,6 +190,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             fetch: Arc::new(fetch),
             port_errors,
             now_ms,
+            mesh: MeshSupport::Available,
             reporter: TaskStatusReporter::default(),
             operations: JoinSet::new(),
             images,

@@ -16,6 +16,13 @@ use bulkhead_proxy::{DISCOVERY_API, DNS_SERVER, Services, TaskRoutes, task_addre
 /// Default time between SIGTERM and SIGKILL.
 const STOP_GRACE_MS: u64 = limits::STOP_GRACE.as_secs() * 1_000;
 
+/// Whether a node can redirect its tasks' traffic to the proxy, which needs root and a kernel with BPF.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MeshSupport {
+    Available,
+    Unavailable,
+}
+
 /// Builds the launcher's spec for a task. `services` are the services of this node's tasks and their
 /// upstreams.
 ///
@@ -97,9 +104,19 @@ pub(super) fn task_spec(
     })
 }
 
-/// Returns whether a task needs more than a loopback interface: it uses the mesh, or it publishes a port and
-/// so sees client addresses.
-pub(super) fn has_network(assignment: &TaskAssignment, services: &Services) -> bool {
+/// Returns whether the proxy of `node` serves a task.
+///
+/// The proxy also serves a task that may connect to nothing, so that its attempts are counted as denied. On a node
+/// without the mesh, the proxy could not see those attempts, and is not started for such a task.
+pub(super) fn needs_proxy(assignment: &TaskAssignment, services: &Services, node: MeshSupport) -> bool {
+    match node {
+        MeshSupport::Available => !assignment.spec.host_network,
+        MeshSupport::Unavailable => has_allowed_traffic(assignment, services),
+    }
+}
+
+/// Returns whether a task may open or receive any connection through the proxy.
+pub(super) fn has_allowed_traffic(assignment: &TaskAssignment, services: &Services) -> bool {
     let spec = &assignment.spec;
     !spec.ports.is_empty() || !spec.networks.is_empty() || requires_mesh(assignment, services)
 }
@@ -125,7 +142,8 @@ fn network(assignment: &TaskAssignment, services: &Services) -> Option<TaskNetwo
         .clone()
         .into_iter()
         .filter(|(name, _)| is_listed(name));
-    has_network(assignment, services).then(|| TaskNetworkConfig {
+    // A launcher without the mesh ignores a network that is not required.
+    (!assignment.spec.host_network).then(|| TaskNetworkConfig {
         address: task_address(assignment.task),
         dns_server: DNS_SERVER,
         open: routes.allowed_destinations(services),
@@ -339,6 +357,37 @@ mod tests {
 
     fn words(text: &str) -> Vec<String> {
         text.split_whitespace().map(String::from).collect()
+    }
+
+    #[test]
+    fn task_without_allowed_traffic_is_served_by_the_proxy_only_on_a_node_with_the_mesh() {
+        let isolated = wire::ServiceSpec::default();
+        let published = wire::ServiceSpec {
+            ports: vec![Default::default()],
+            ..Default::default()
+        };
+        let on_host = wire::ServiceSpec {
+            host_network: true,
+            ..Default::default()
+        };
+        for (spec, expected) in [
+            (isolated, [true, false]),
+            (published, [true, true]),
+            (on_host, [false, false]),
+        ] {
+            let mut assignment =
+                TaskAssignment::try_from(wire_task(1, wire::DesiredState::Running)).expect("assignment");
+            assignment.spec = spec;
+            let services = Services::default();
+            let nodes = [MeshSupport::Available, MeshSupport::Unavailable];
+            assert_eq!(
+                nodes.map(|node| needs_proxy(&assignment, &services, node)),
+                expected
+            );
+            // None of these tasks may be rejected by a launcher that lacks the mesh.
+            let is_required = network(&assignment, &services).map(|network| network.required);
+            assert_eq!(is_required, expected[0].then_some(false));
+        }
     }
 
     #[test]

@@ -1,10 +1,9 @@
 //! The worker as a cluster member. Runs the agent, the session, the proxy client and certificate renewal,
 //! until one of them exits or the node leaves the cluster.
 
-use crate::agent::WorkerAgent;
 use crate::agent::records::TaskRecords;
 use crate::agent::trust::WorkerTrustStore;
-use crate::agent::{AgentError, AgentMessage};
+use crate::agent::{AgentError, AgentMessage, MeshSupport, WorkerAgent};
 use crate::daemon::advertise;
 use crate::daemon::cert_renewal;
 use crate::daemon::health_endpoint::{self, NodeHealth};
@@ -203,7 +202,7 @@ async fn spawn_components(
     let (port_errors, ports) = watch::channel(bulkhead_proxy::PortErrors::new());
     let now_ms = move || clock.now_ms();
     let trust = WorkerTrustStore::open(&node.config.records(), node.trust_file.as_deref());
-    let agent = WorkerAgent::new(
+    let mut agent = WorkerAgent::new(
         node.runtime.clone(),
         blobs,
         records,
@@ -213,6 +212,9 @@ async fn spawn_components(
         now_ms,
     )
     .map_err(AgentError::Disk)?;
+    if node.description.no_mesh {
+        agent.mesh = MeshSupport::Unavailable;
+    }
     let (count, counts) = mpsc::channel(CHANNEL_CAPACITY);
     let (queries, pending_queries) = mpsc::channel(CHANNEL_CAPACITY);
     let (inputs, from_session) = mpsc::channel(CHANNEL_CAPACITY);

@@ -1,7 +1,7 @@
 //! The worker's client for the proxy. It sends the proxy its configuration and forwards the proxy's requests
 //! to a manager.
 //!
-//! The proxy is started for the first task that has a network, or the first published port. While no worker
+//! The proxy is started for the first task that it serves, or the first published port. While no worker
 //! is running, the proxy keeps its last configuration.
 
 use crate::daemon::member::JoinedWorker;
@@ -74,7 +74,11 @@ pub(crate) async fn run(
     while configs.has_changed().is_ok() {
         if !configs.borrow_and_update().as_deref().is_some_and(needs_proxy) {
             member.serves_published_ports.send_replace(true);
-            let _ = configs.changed().await; // an error ends the loop
+            tokio::select! {
+                _ = configs.changed() => {} // an error ends the loop
+                // No proxy runs, so no traffic was counted.
+                Some(reply) = stats_requests.recv() => drop(reply.send(Vec::new())),
+            }
             continue;
         }
         let (result, pause) = match member.node.runtime.connect_peer().await {

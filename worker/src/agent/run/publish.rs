@@ -4,7 +4,7 @@
 use super::{AgentStateSummary, BlobFetcher, WorkerAgent};
 use crate::agent::TaskAssignment;
 use crate::agent::names::own_names;
-use crate::agent::start::has_network;
+use crate::agent::start::{has_allowed_traffic, needs_proxy};
 use crate::agent::task_state::State;
 use crate::logs::forward::LogSource;
 use bulkhead_launcher_protocol::message::{TaskId as LaunchId, TaskState};
@@ -54,12 +54,12 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         let running = self.launched_assignments(|state| *state == TaskState::Running);
         let tasks: Vec<_> = running
             .filter(|assignment| {
-                has_network(assignment, services) && !self.altered.contains(&assignment.task)
+                needs_proxy(assignment, services, self.mesh) && !self.altered.contains(&assignment.task)
             })
             .map(local_task)
             .collect();
         let restartable = self.world.assignments.tasks().filter(|assignment| {
-            assignment.desired == DesiredState::Running && has_network(assignment, services)
+            assignment.desired == DesiredState::Running && needs_proxy(assignment, services, self.mesh)
         });
         let restartable_task_ids: Vec<_> = restartable.map(|assignment| assignment.task.to_wire()).collect();
         let upstream_services = &self.world.assignments.wire_services;
@@ -121,8 +121,13 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         send_if_changed(&self.log_sources, Arc::new(sources.collect()));
     }
 
-    /// Returns whether the task is in the proxy's configuration, and so may have just received a connection.
+    /// Returns whether the task may have just received a connection through the proxy.
     pub(super) fn receives_traffic(&self, id: &LaunchId) -> bool {
+        let assignments = &self.world.assignments;
+        let assignment = assignments.task_by_launcher_id(id);
+        if assignment.is_some_and(|assignment| !has_allowed_traffic(assignment, &assignments.services)) {
+            return false;
+        }
         let proxy_config = self.proxy_config.borrow();
         let mut tasks = proxy_config.iter().flat_map(|config| &config.tasks);
         let task = id.as_str().parse::<TaskId>();

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
+use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
     GetTrafficStatsResponse, LogRequest, Service, ServiceSpec, TaskState, TrafficStats,
 };
-use bulkhead_proto::{limits, policy};
 use bulkhead_raft::state::State;
 use futures::{FutureExt as _, StreamExt as _, stream};
 use tonic::Status;
@@ -19,20 +19,13 @@ use crate::api::control::workloads::logs::LogQuery;
 use crate::auth::visibility::shows_all_stacks;
 use crate::queries;
 
-/// Returns whether workers count any of this service's network traffic.
-fn has_counted_traffic(spec: &ServiceSpec) -> bool {
-    let declared = !spec.upstreams.is_empty() || !spec.egress.is_empty() || !spec.ports.is_empty();
-    declared || !spec.networks.is_empty() || policy::callers(spec).next().is_some()
-}
-
 /// Returns one query for traffic statistics per node that proxies traffic. Each query names a task on its
 /// node, because queries are routed to nodes by task, like log requests. The failed tasks of the service
 /// `only` count too, because denied traffic may be the reason why they failed.
 fn queries(state: &State, only: Option<&str>) -> Vec<LogQuery> {
     let proxied = state.tasks().filter(|task| {
         let has_failed = |spec: &ServiceSpec| task.state() == TaskState::Failed && only == Some(&*spec.name);
-        let is_relevant =
-            |spec: &ServiceSpec| (task.is_live() || has_failed(spec)) && has_counted_traffic(spec);
+        let is_relevant = |spec: &ServiceSpec| (task.is_live() || has_failed(spec)) && !spec.host_network;
         queries::spec_of(state, task).is_some()
             && queries::newest_spec_of(state, task).is_some_and(is_relevant)
     });
