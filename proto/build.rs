@@ -32,7 +32,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = PathBuf::from(std::env::var_os("OUT_DIR").ok_or("cargo sets OUT_DIR")?);
     let files = FILES.map(|name| format!("proto/bulkhead/{name}.proto"));
     let descriptors = protox::compile(files, ["proto"])?;
-    std::fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
+    // Only the test that generates the API reference reads the comments. The binaries embed the rest.
+    std::fs::write(out.join("commented_descriptors.bin"), descriptors.encode_to_vec())?;
+    let mut embedded = descriptors.clone();
+    for file in &mut embedded.file {
+        file.source_code_info = None;
+    }
+    std::fs::write(out.join("descriptors.bin"), embedded.encode_to_vec())?;
     std::fs::write(out.join("methods.rs"), methods(&descriptors))?;
     std::fs::write(out.join("changed_fields.rs"), changed_fields(&descriptors))?;
     tonic_prost_build::configure()

@@ -1,5 +1,7 @@
 //! The gRPC methods, and who may call each of them how often.
 
+#[cfg(test)]
+mod api_reference;
 mod budget;
 #[cfg(test)]
 mod reference;

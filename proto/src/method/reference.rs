@@ -4,11 +4,10 @@ use super::{CallerClass, Method, RequiredPermission, RpcRateLimit};
 use crate::object::KINDS;
 use crate::wire::UserRole;
 
-const PAGE_PATH: &str = "../docs/reference/permissions.md";
 const MARKER: &str =
     "<!-- The rest of this page is generated: UPDATE_GOLDEN=1 cargo test -p bulkhead-proto reference -->\n";
 
-fn permission(required: RequiredPermission) -> String {
+pub(super) fn permission(required: RequiredPermission) -> String {
     match required {
         RequiredPermission::None => "none".to_owned(),
         RequiredPermission::InStack(permission) => format!("`{permission}` in the stack"),
@@ -92,14 +91,28 @@ fn methods() -> String {
     table("Methods", &columns, rows.into_iter())
 }
 
+/// Compares the generated part of the page at `path` with `expected`, or replaces it if `UPDATE_GOLDEN` is 1.
+pub(super) fn check_page(path: &str, expected: &str) {
+    let page = std::fs::read_to_string(path).expect("the page exists");
+    let (introduction, generated) = page.split_once(MARKER).expect("the page has the marker");
+    if std::env::var_os("UPDATE_GOLDEN").is_some_and(|value| value == "1") {
+        std::fs::write(path, [introduction, MARKER, expected].concat()).expect("the page is writable");
+    } else {
+        let difference = generated
+            .lines()
+            .zip(expected.lines())
+            .find(|(old, new)| old != new);
+        assert!(
+            generated == expected,
+            "{path} is out of date at {difference:?}\n{MARKER}"
+        );
+    }
+}
+
 #[test]
 fn permissions_reference_page_matches_the_authorization_table() {
-    let page = std::fs::read_to_string(PAGE_PATH).expect("the page exists");
-    let (introduction, tables) = page.split_once(MARKER).expect("the page has the marker");
-    let expected = [roles(), kinds(), methods()].concat();
-    if std::env::var_os("UPDATE_GOLDEN").is_some_and(|value| value == "1") {
-        std::fs::write(PAGE_PATH, [introduction, MARKER, &expected].concat()).expect("the page is writable");
-    } else {
-        assert_eq!(tables, expected, "regenerate the page: {MARKER}");
-    }
+    check_page(
+        "../docs/reference/permissions.md",
+        &[roles(), kinds(), methods()].concat(),
+    );
 }
