@@ -15,7 +15,7 @@ mod spawned_manager;
 mod wait;
 
 pub use bulkhead_harness::scan::{LeakedSecretSearchPatterns, SecretOccurrence, search_files, search_memory};
-pub use bulkhead_test_requirements::{has_root as may_run, has_tool as installed};
+pub use bulkhead_test_requirements::{has_root, has_tool};
 pub use cluster::{TestCluster, bin_dir, get, text};
 pub use command_output::CommandOutput;
 pub use isolation::TestResourceReservation;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use bulkhead_tests::{SpawnedManager, TestCluster, eventually, may_run, text};
+use bulkhead_tests::{SpawnedManager, TestCluster, eventually, has_root, text};
 
 /// Runs a command on the local socket of a node, and asserts success.
 fn on(cluster: &TestCluster, node: &str, line: &str) -> String {
@@ -32,7 +32,7 @@ fn start_database(cluster: &TestCluster) -> String {
 
 #[test]
 fn cluster_continues_after_one_manager_and_then_all_managers_change_their_addresses() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(3, 1);
@@ -99,7 +99,7 @@ fn cluster_continues_after_one_manager_and_then_all_managers_change_their_addres
 
 #[test]
 fn rebooted_worker_rejoins_with_its_volume_after_the_cluster_is_restored_at_a_new_address() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(1, 1);
@@ -141,7 +141,7 @@ fn rebooted_worker_rejoins_with_its_volume_after_the_cluster_is_restored_at_a_ne
 
 #[test]
 fn reinstalled_worker_takes_over_its_old_node_with_a_join_token_for_that_name() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(1, 1);
@@ -174,7 +174,7 @@ fn reinstalled_worker_takes_over_its_old_node_with_a_join_token_for_that_name() 
 
 #[test]
 fn leader_can_be_force_removed_by_a_request_to_the_leader_or_to_a_follower() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(3, 0);

@@ -1,7 +1,7 @@
 //! Three typical applications, with the probe as every image: a voting app with a queue and a database, sites
 //! behind a reverse proxy that discovers them, and monitoring with an agent on each node.
 
-use bulkhead_tests::{TestCluster, eventually, may_run};
+use bulkhead_tests::{TestCluster, eventually, has_root};
 use serde_json::Value;
 
 const VOTE: &str = r#"
@@ -50,7 +50,7 @@ fn list_via(cluster: &TestCluster, port: u16, list: &str) -> Vec<Value> {
 
 #[test]
 fn example_stacks_run_as_specified() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 2);

@@ -2,11 +2,11 @@
 
 use std::process::Command;
 
-use bulkhead_tests::{CommandOutput, TestResourceReservation, bin_dir, may_run};
+use bulkhead_tests::{CommandOutput, TestResourceReservation, bin_dir, has_root};
 
 #[test]
 fn every_simulated_attack_is_rejected_with_its_expected_error() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let place = TestResourceReservation::acquire();

@@ -3,7 +3,7 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use bulkhead_tests::{CommandOutputReader, SpawnedManager, TestCluster, eventually, may_run, text};
+use bulkhead_tests::{CommandOutputReader, SpawnedManager, TestCluster, eventually, has_root, text};
 use serde_json::Value;
 
 /// Returns a join token with this cluster's root digest and an unknown secret.
@@ -60,7 +60,7 @@ fn wrong_join_tokens_are_counted(cluster: &TestCluster) -> String {
 
 #[test]
 fn every_manager_records_each_operation_once_in_its_audit_log() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(3, 2);
@@ -195,7 +195,7 @@ fn every_manager_records_each_operation_once_in_its_audit_log() {
 
 #[test]
 fn audit_log_can_be_followed_and_its_forwarding_resumes_without_gaps_after_a_restart() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     // The manager runs as its own user. It cannot write to the sink until the directory is opened up.

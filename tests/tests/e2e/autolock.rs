@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bulkhead_identity::UnlockKey;
 use bulkhead_identity::key_file::{KeyFile, KeyFileError};
-use bulkhead_tests::{CommandOutputReader, TestCluster, eventually, may_run};
+use bulkhead_tests::{CommandOutputReader, TestCluster, eventually, has_root};
 
 /// A secret value that must not appear in plaintext on any manager's disk.
 const CANARY: &[u8] = b"canary-5f0d3c1e-of-the-locked";
@@ -66,7 +66,7 @@ fn unlock(cluster: &TestCluster, node: &str, key: &UnlockKey) {
 
 #[test]
 fn locked_managers_wait_for_the_unlock_key_and_then_catch_up_with_the_cluster() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(3, 1);
@@ -151,7 +151,7 @@ fn locked_managers_wait_for_the_unlock_key_and_then_catch_up_with_the_cluster() 
 
 #[test]
 fn autolocked_manager_leaves_no_plaintext_on_disk_whenever_it_crashes() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let kills = std::env::var("BULKHEAD_TEST_KILLS").map_or(KILLS, |count| count.parse().expect("a count"));

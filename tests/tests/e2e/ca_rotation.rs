@@ -3,14 +3,14 @@
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::thread;
 
-use bulkhead_tests::{CommandOutputReader, TestCluster, eventually, may_run, text};
+use bulkhead_tests::{CommandOutputReader, TestCluster, eventually, has_root, text};
 use serde_json::Value;
 
 use crate::openssl::{accepts_client, key_file_of, openssl, pem, presented, verifies};
 
 #[test]
 fn root_ca_rotates_under_load_and_offline_nodes_rejoin() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(3, 3);
@@ -145,7 +145,7 @@ pub(crate) fn managers(cluster: &TestCluster) -> Vec<String> {
 /// rotation in each phase by preventing one worker from writing its key file.
 #[test]
 fn openssl_accepts_the_certificates_in_each_phase_of_a_root_ca_rotation() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(3, 2);
@@ -257,7 +257,7 @@ pub(crate) fn until_lagging(cluster: &TestCluster, phase: &str, nodes: &[&str]) 
 
 #[test]
 fn ca_rotation_can_be_canceled_and_can_use_a_custom_root_ca() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(3, 1);

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread;
 
-use bulkhead_tests::{TestCluster, eventually, may_run, text};
+use bulkhead_tests::{TestCluster, eventually, has_root, text};
 
 const ROTATIONS: usize = 10;
 const PORT: u16 = 8080;
@@ -11,7 +11,7 @@ const PORT: u16 = 8080;
 #[test]
 #[ignore = "runs in `make test-full ONLY=rotation`"]
 fn ten_root_ca_rotations_under_load_cause_no_failed_request_or_task_restart() {
-    assert!(may_run(), "this test requires root");
+    assert!(has_root(), "this test requires root");
     let cluster = TestCluster::up(3, 2);
     cluster.pack("web:1");
     cluster.ok(&format!(

@@ -3,7 +3,7 @@
 
 use std::process::{Child, Command, Stdio};
 
-use bulkhead_tests::{CommandOutput, SpawnedManager, TestCluster, bin_dir, eventually, may_run};
+use bulkhead_tests::{CommandOutput, SpawnedManager, TestCluster, bin_dir, eventually, has_root};
 
 /// Returns a `bulkhead-chaos` command with its own state directory.
 fn chaos(directory: &std::path::Path, line: &str) -> Command {
@@ -25,7 +25,7 @@ fn campaign(directory: &std::path::Path, line: &str) -> Command {
 
 #[test]
 fn short_chaos_run_with_mixed_faults_passes_and_leaks_no_resources() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let directory = tempfile::tempdir().expect("create a temporary directory");
@@ -68,7 +68,7 @@ fn short_chaos_run_with_mixed_faults_passes_and_leaks_no_resources() {
 
 #[test]
 fn minor_faults_cause_no_leader_election_and_no_task_restart() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let directory = tempfile::tempdir().expect("create a temporary directory");
@@ -96,7 +96,7 @@ fn minor_faults_cause_no_leader_election_and_no_task_restart() {
 
 #[test]
 fn cleanup_reverts_changes_of_killed_fault_injector() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let directory = tempfile::tempdir().expect("create a temporary directory");
@@ -176,7 +176,7 @@ impl Drop for KillOnDrop {
 
 #[test]
 fn scenario_runs_against_existing_test_cluster() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(1, 1);
@@ -229,7 +229,7 @@ fn scenario_runs_against_existing_test_cluster() {
 
 #[test]
 fn chaos_run_rejects_cluster_that_does_not_allow_fault_injection() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::empty();
@@ -271,7 +271,7 @@ fn chaos_run_rejects_cluster_that_does_not_allow_fault_injection() {
 
 #[test]
 fn interrupted_chaos_run_reverts_its_faults() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(1, 2);

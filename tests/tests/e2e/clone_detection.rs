@@ -9,14 +9,14 @@ use bulkhead_identity::enrollment::reenroll::{CertificateRenewalError, reenroll}
 use bulkhead_identity::tls::ExpectedServerIdentity;
 use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_proto::{CODE_KEY, limits};
-use bulkhead_tests::{TestCluster, eventually, may_run, text};
+use bulkhead_tests::{TestCluster, eventually, has_root, text};
 use serde_json::Value;
 
 use crate::openssl::key_file_of;
 
 #[test]
 fn reuse_of_an_old_node_key_revokes_a_worker_but_only_raises_an_alarm_for_a_manager() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(3, 2);

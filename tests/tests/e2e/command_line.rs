@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use bulkhead_tests::{TestCluster, bin_dir, may_run, text};
+use bulkhead_tests::{TestCluster, bin_dir, has_root, text};
 use serde_json::{Value, json};
 
 const POLICY: &str =
@@ -11,7 +11,7 @@ const STACK_FILE: &str = "services:\n  app:\n    image: web:1\n";
 
 #[test]
 fn commands_print_json_names_and_the_same_result_under_their_old_spelling() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 1);

@@ -3,7 +3,7 @@
 use bulkhead_identity::{TrustBundle, tls};
 use bulkhead_proto::wire::GetRootRequest;
 use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
-use bulkhead_tests::{TestCluster, may_run};
+use bulkhead_tests::{TestCluster, has_root};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
@@ -15,7 +15,7 @@ const ANONYMOUS_CLIENTS: usize = 1_200;
 
 #[test]
 fn requests_and_logins_succeed_during_connection_flood() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 0);

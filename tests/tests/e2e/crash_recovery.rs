@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use bulkhead_tests::{TestCluster, eventually, may_run};
+use bulkhead_tests::{TestCluster, eventually, has_root};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -10,7 +10,7 @@ const MANAGERS: &str = "manager-1 manager-2 manager-3";
 
 #[test]
 fn daemon_crashes_lose_no_acknowledged_write() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(3, 2);

@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use bulkhead_tests::{CommandOutputReader, TestCluster, eventually, may_run, text};
+use bulkhead_tests::{CommandOutputReader, TestCluster, eventually, has_root, text};
 
 /// The text that the test puts wherever users put secrets.
 const PLANTED: &str = "planted5d1f8a37";
@@ -93,7 +93,7 @@ fn between<'a>(text: &'a str, start: &str, end: &str) -> &'a str {
 
 #[test]
 fn dashboard_follows_the_cluster_within_the_permissions_of_its_user() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(1, 1);

@@ -8,14 +8,14 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use bulkhead_tests::{CommandOutput, TestCluster, eventually, may_run};
+use bulkhead_tests::{CommandOutput, TestCluster, eventually, has_root};
 
 /// The alignment of frames in the Raft log.
 const BLOCK_BYTES: u64 = 4096;
 
 #[test]
 fn corrupt_or_shared_data_directory_is_never_used() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(3, 1);

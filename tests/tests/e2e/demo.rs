@@ -4,14 +4,14 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use bulkhead_tests::{TestCluster, bin_dir, may_run};
+use bulkhead_tests::{TestCluster, bin_dir, has_root};
 
 /// Two screens.
 const MAX_LINES: usize = 100;
 
 #[test]
 fn demo_succeeds_and_leaves_nothing_behind_on_the_host() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     // Dropping this checks for leaks.

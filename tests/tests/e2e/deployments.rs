@@ -3,7 +3,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use bulkhead_tests::{TestCluster, bin_dir, may_run, text};
+use bulkhead_tests::{TestCluster, bin_dir, has_root, text};
 
 /// Writes a stack file with the service `web`.
 pub(crate) fn write_stack(cluster: &TestCluster, service: &str) {
@@ -39,7 +39,7 @@ pub(crate) fn assert_conflict(cluster: &TestCluster, id: &str) {
 
 #[test]
 fn plan_and_deployment_are_printed_as_json() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 1);
@@ -62,7 +62,7 @@ fn plan_and_deployment_are_printed_as_json() {
 
 #[test]
 fn reviewed_deployment_fails_if_a_tag_has_moved_in_the_cluster() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 1);
@@ -83,7 +83,7 @@ fn reviewed_deployment_fails_if_a_tag_has_moved_in_the_cluster() {
 #[test]
 fn wait_times_out_only_without_progress() {
     const TIMEOUT: Duration = Duration::from_secs(10);
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 1);

@@ -5,11 +5,11 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use bulkhead_tests::{TestCluster, eventually, may_run, text};
+use bulkhead_tests::{TestCluster, eventually, has_root, text};
 
 #[test]
 fn cluster_is_restored_from_backup_on_empty_manager() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(3, 2);
@@ -80,7 +80,7 @@ fn cluster_is_restored_from_backup_on_empty_manager() {
 
 #[test]
 fn scheduled_backup_restores_the_cluster_and_its_volume_on_new_hosts() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(1, 1);
@@ -169,7 +169,7 @@ fn scheduled_backup_restores_the_cluster_and_its_volume_on_new_hosts() {
 /// and the old node's tasks move to other nodes.
 #[test]
 fn wiped_worker_rejoins_as_new_node() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(1, 2);
@@ -381,7 +381,7 @@ fn kill(pid: u64) {
 
 #[test]
 fn cluster_recovers_from_one_surviving_manager() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(3, 1);

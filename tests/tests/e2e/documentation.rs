@@ -9,7 +9,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 
-use bulkhead_tests::{CommandOutput, TestCluster, may_run};
+use bulkhead_tests::{CommandOutput, TestCluster, has_root};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 
@@ -20,7 +20,7 @@ const MACHINE_NETWORK: &str = "198.19.77";
 
 #[test]
 fn shell_commands_in_the_documentation_run_successfully() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");

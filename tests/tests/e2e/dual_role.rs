@@ -1,6 +1,6 @@
 //! A machine that is both a manager and a worker is one node.
 
-use bulkhead_tests::{SpawnedManager, TestCluster, eventually, may_run, text};
+use bulkhead_tests::{SpawnedManager, TestCluster, eventually, has_root, text};
 use serde_json::json;
 
 /// Starts a manager that joins under the name of the worker `node`, so that the machine has both roles.
@@ -21,7 +21,7 @@ fn add_manager(cluster: &TestCluster, node: &str) -> SpawnedManager {
 
 #[test]
 fn removing_the_worker_role_of_a_dual_role_node_keeps_its_manager_name_and_labels() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(2, 1);
@@ -43,7 +43,7 @@ fn removing_the_worker_role_of_a_dual_role_node_keeps_its_manager_name_and_label
 
 #[test]
 fn machine_that_is_both_manager_and_worker_is_managed_as_one_node() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(2, 2);

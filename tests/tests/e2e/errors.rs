@@ -2,12 +2,12 @@
 
 use std::net::TcpListener;
 
-use bulkhead_tests::{TestCluster, eventually, may_run, text};
+use bulkhead_tests::{TestCluster, eventually, has_root, text};
 use serde_json::Value;
 
 #[test]
 fn cli_failures_are_reported_with_a_reason() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 1);

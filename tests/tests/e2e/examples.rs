@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use bulkhead_tests::{CommandOutput, TestCluster, eventually, may_run};
+use bulkhead_tests::{CommandOutput, TestCluster, eventually, has_root};
 
 /// Deploys the stack file in `examples/NAME` as the stack `name`.
 fn deploy_example(cluster: &TestCluster, name: &str) {
@@ -24,7 +24,7 @@ fn wait_for_response(cluster: &TestCluster, path: &str, expected: &str) {
 
 #[test]
 fn example_stacks_deploy_and_serve_requests() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 2);
@@ -43,7 +43,7 @@ fn example_stacks_deploy_and_serve_requests() {
 
 #[test]
 fn example_program_deploys_a_stack_with_the_client_library() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 1);

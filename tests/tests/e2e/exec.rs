@@ -1,10 +1,10 @@
 //! Tests `exec` and `cp` through any manager, and health checks.
 
-use bulkhead_tests::{TestCluster, eventually, may_run};
+use bulkhead_tests::{TestCluster, eventually, has_root};
 
 #[test]
 fn exec_and_cp_work_through_any_manager() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(2, 1);
@@ -70,7 +70,7 @@ fn exec_and_cp_work_through_any_manager() {
 
 #[test]
 fn task_is_reported_as_running_only_after_its_health_check_passes() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 1);

@@ -5,7 +5,7 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
 
-use bulkhead_tests::{SpawnedManager, TestCluster, eventually, may_run, text};
+use bulkhead_tests::{SpawnedManager, TestCluster, eventually, has_root, text};
 use serde_json::Value;
 
 use crate::ca_rotation::{
@@ -121,7 +121,7 @@ fn wait_for_signer_state(cluster: &TestCluster, fails: bool) {
 
 #[test]
 fn external_ca_signs_certificates_and_the_cluster_tolerates_its_outage() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(3, 1);
@@ -202,7 +202,7 @@ fn external_ca_signs_certificates_and_the_cluster_tolerates_its_outage() {
 /// signer signs only worker certificates. The test cancels it in the phase that issues new certificates.
 #[test]
 fn ca_rotation_stuck_on_external_signer_can_be_canceled() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(3, 1);

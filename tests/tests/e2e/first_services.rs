@@ -3,11 +3,11 @@
 use std::path::Path;
 use std::process::Command;
 
-use bulkhead_tests::{CommandOutput, TestCluster, bin_dir, eventually, installed, may_run};
+use bulkhead_tests::{CommandOutput, TestCluster, bin_dir, eventually, has_root, has_tool};
 
 #[test]
 fn image_that_starts_as_root_switches_its_user_and_keeps_its_volume_across_a_reboot() {
-    if !may_run() || !installed("busybox") {
+    if !has_root() || !has_tool("busybox") {
         return;
     }
     let cluster = TestCluster::up(1, 1);
@@ -29,7 +29,7 @@ fn image_that_starts_as_root_switches_its_user_and_keeps_its_volume_across_a_reb
 
 #[test]
 fn service_that_fits_no_node_fails_with_the_reason() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 1);
@@ -42,7 +42,7 @@ fn service_that_fits_no_node_fails_with_the_reason() {
 
 #[test]
 fn image_of_a_deployer_runs_only_after_a_key_holder_has_deployed_it() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 1);

@@ -10,7 +10,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use bulkhead_proto::Digest;
-use bulkhead_tests::{eventually, installed, may_run, text, within};
+use bulkhead_tests::{eventually, has_root, has_tool, text, within};
 
 use self::fixture::{GroupCluster, MachineProvider};
 
@@ -19,7 +19,7 @@ const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[test]
 fn cluster_from_a_file_heals_and_replaces_every_machine_without_a_failed_request() {
-    if !may_run() || !installed("jq") {
+    if !has_root() || !has_tool("jq") {
         return;
     }
     let machines = GroupCluster::new(MachineProvider::Namespaces);
@@ -40,7 +40,7 @@ fn cluster_from_a_file_heals_and_replaces_every_machine_without_a_failed_request
 #[test]
 #[ignore = "runs in `make test-full ONLY=groups`"]
 fn same_cluster_file_works_with_the_docker_provider() {
-    if !may_run() || !installed("docker") {
+    if !has_root() || !has_tool("docker") {
         return;
     }
     let machines = GroupCluster::new(MachineProvider::Docker);
@@ -53,7 +53,7 @@ fn same_cluster_file_works_with_the_docker_provider() {
 #[test]
 #[ignore = "runs in `make test-full ONLY=groups`"]
 fn short_maximum_age_replaces_every_machine_twice_while_services_keep_working() {
-    if !may_run() || !installed("jq") {
+    if !has_root() || !has_tool("jq") {
         return;
     }
     let machines = GroupCluster::new(MachineProvider::Namespaces);
@@ -79,7 +79,7 @@ fn short_maximum_age_replaces_every_machine_twice_while_services_keep_working() 
 #[test]
 #[ignore = "runs in `make test-full ONLY=groups`"]
 fn broken_image_stops_the_update_after_the_first_batch() {
-    if !may_run() || !installed("jq") {
+    if !has_root() || !has_tool("jq") {
         return;
     }
     let machines = GroupCluster::new(MachineProvider::Namespaces);
@@ -114,7 +114,7 @@ fn broken_image_stops_the_update_after_the_first_batch() {
 #[test]
 #[ignore = "runs in `make test-full ONLY=groups`"]
 fn cluster_up_after_a_power_cut_starts_the_same_machines_and_the_provider() {
-    if !may_run() || !installed("jq") {
+    if !has_root() || !has_tool("jq") {
         return;
     }
     let machines = GroupCluster::new(MachineProvider::Namespaces);
@@ -136,7 +136,7 @@ fn cluster_up_after_a_power_cut_starts_the_same_machines_and_the_provider() {
 #[test]
 #[ignore = "runs in `make test-full ONLY=groups`"]
 fn stopped_machine_with_a_revoked_image_does_not_start_even_without_managers() {
-    if !may_run() || !installed("jq") {
+    if !has_root() || !has_tool("jq") {
         return;
     }
     let machines = GroupCluster::new(MachineProvider::Namespaces);

@@ -1,6 +1,6 @@
 //! The managers' conditions, as `status`, the dashboard and Prometheus show them.
 
-use bulkhead_tests::{CommandOutput, TestCluster, bin_dir, eventually, may_run, text};
+use bulkhead_tests::{CommandOutput, TestCluster, bin_dir, eventually, has_root, text};
 
 use crate::dashboard::Dashboard;
 use crate::monitoring::Exporter;
@@ -23,7 +23,7 @@ fn until_problems(cluster: &TestCluster, flags: &str, exit_code: i32, expected: 
 
 #[test]
 fn crash_loop_and_failing_job_are_reported_everywhere_until_they_are_fixed() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 1);
@@ -77,7 +77,7 @@ fn crash_loop_and_failing_job_are_reported_everywhere_until_they_are_fixed() {
 
 #[test]
 fn reason_for_a_failing_health_check_is_shown_while_the_task_starts() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 1);
@@ -97,7 +97,7 @@ fn reason_for_a_failing_health_check_is_shown_while_the_task_starts() {
 
 #[test]
 fn worker_that_keeps_its_trust_root_after_a_reset_is_listed() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 1);

@@ -4,7 +4,7 @@ use std::io::Read as _;
 use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
 
-use bulkhead_tests::{TestCluster, eventually, may_run, text};
+use bulkhead_tests::{TestCluster, eventually, has_root, text};
 
 /// Starts a syslog receiver that appends everything it receives to one string.
 fn receiver() -> (u16, Arc<Mutex<String>>) {
@@ -29,7 +29,7 @@ fn receiver() -> (u16, Arc<Mutex<String>>) {
 
 #[test]
 fn higher_priority_task_gets_scarce_host_resources_and_task_logs_are_forwarded_to_syslog() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let (port, taken) = receiver();

@@ -5,10 +5,10 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::process::Command;
 
-use bulkhead_tests::{CommandOutput, TestCluster, bin_dir, installed, may_run};
+use bulkhead_tests::{CommandOutput, TestCluster, bin_dir, has_root, has_tool};
 
 fn run_script(name: &str, arguments: &[&OsStr]) {
-    if !may_run() || !installed("curl") {
+    if !has_root() || !has_tool("curl") {
         return;
     }
     // Dropping this checks for leaks.

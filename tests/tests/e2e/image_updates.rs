@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use bulkhead_tests::{TestCluster, bin_dir, eventually, may_run, text};
+use bulkhead_tests::{TestCluster, bin_dir, eventually, has_root, text};
 
 /// The offset of `e_machine` in an ELF header, and its values for amd64 and arm64.
 const ELF_MACHINE_OFFSET: usize = 18;
@@ -10,7 +10,7 @@ const ELF_MACHINES: [(u8, &str); 2] = [(62, "amd64"), (183, "arm64")];
 
 #[test]
 fn reloading_an_image_moves_its_tag_and_a_foreign_architecture_task_stays_pending() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 1);

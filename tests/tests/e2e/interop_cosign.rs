@@ -8,7 +8,7 @@ use std::fs;
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
-use bulkhead_tests::{CommandOutput, TestCluster, eventually, installed, may_run, text};
+use bulkhead_tests::{CommandOutput, TestCluster, eventually, has_root, has_tool, text};
 
 use crate::interop_image::{build, run};
 use crate::interop_registry::KillOnDrop;
@@ -56,7 +56,7 @@ fn start_registry(cluster: &TestCluster, address: &str) -> KillOnDrop {
 #[test]
 #[ignore = "runs in `make test-full ONLY=interop`"]
 fn publisher_rule_admits_only_images_that_cosign_or_skopeo_signed_with_its_key() {
-    if !may_run() || !REQUIRED_TOOLS.iter().all(|tool| installed(tool)) {
+    if !has_root() || !REQUIRED_TOOLS.iter().all(|tool| has_tool(tool)) {
         return;
     }
     let cluster = TestCluster::up(1, 2);

@@ -4,14 +4,14 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use bulkhead_tests::{CommandOutput, TestCluster, eventually, installed, may_run};
+use bulkhead_tests::{CommandOutput, TestCluster, eventually, has_root, has_tool};
 
 const REQUIRED_TOOLS: [&str; 3] = ["umoci", "busybox", "skopeo"];
 
 #[test]
 #[ignore = "runs in `make test-full ONLY=interop`"]
 fn image_built_by_a_third_party_tool_runs() {
-    if !may_run() || !REQUIRED_TOOLS.iter().all(|tool| installed(tool)) {
+    if !has_root() || !REQUIRED_TOOLS.iter().all(|tool| has_tool(tool)) {
         return;
     }
     let cluster = TestCluster::up(1, 1);

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use bulkhead_tests::{TestCluster, eventually, get, installed, may_run, text};
+use bulkhead_tests::{TestCluster, eventually, get, has_root, has_tool, text};
 
 use crate::deployments::{assert_conflict, pack_version, plan_id, write_stack};
 
@@ -66,7 +66,7 @@ fn registry(directory: &Path, address: &str) -> KillOnDrop {
 #[test]
 #[ignore = "runs in `make test-full ONLY=interop`"]
 fn image_is_pulled_from_private_registry() {
-    if !may_run() || !REQUIRED_TOOLS.iter().all(|tool| installed(tool)) {
+    if !has_root() || !REQUIRED_TOOLS.iter().all(|tool| has_tool(tool)) {
         return;
     }
     let cluster = TestCluster::up(3, 1);
@@ -147,7 +147,7 @@ fn image_is_pulled_from_private_registry() {
 #[test]
 #[ignore = "runs in `make test-full ONLY=interop`"]
 fn reviewed_deployment_fails_if_a_tag_has_moved_in_the_registry() {
-    if !may_run() || !installed("docker-registry") {
+    if !has_root() || !has_tool("docker-registry") {
         return;
     }
     let cluster = TestCluster::up(1, 1);

@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use bulkhead_tests::{CommandOutput, SpawnedManager, TestCluster, eventually, may_run, text};
+use bulkhead_tests::{CommandOutput, SpawnedManager, TestCluster, eventually, has_root, text};
 use serde_json::Value;
 
 #[test]
 fn invalid_join_token_is_rejected_with_a_reason() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 0);
@@ -67,7 +67,7 @@ fn invalid_join_token_is_rejected_with_a_reason() {
 
 #[test]
 fn joining_node_withholds_its_token_from_the_wrong_cluster_and_foreign_users_are_denied() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 0);
@@ -112,7 +112,7 @@ fn joining_node_withholds_its_token_from_the_wrong_cluster_and_foreign_users_are
 
 #[test]
 fn pending_join_approval_survives_restarts() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 0);
@@ -173,7 +173,7 @@ fn pending_join_approval_survives_restarts() {
 
 #[test]
 fn join_token_argument_is_accepted_and_erased_from_the_process_command_line() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 0);
@@ -214,7 +214,7 @@ fn join_token_argument_is_accepted_and_erased_from_the_process_command_line() {
 
 #[test]
 fn all_join_tokens_can_be_revoked_and_wrong_guesses_do_not_lock_out_a_valid_token() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 0);

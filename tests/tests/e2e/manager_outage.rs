@@ -3,7 +3,7 @@
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use bulkhead_tests::{TestCluster, eventually, may_run, text};
+use bulkhead_tests::{TestCluster, eventually, has_root, text};
 
 fn kill_task(pid: u64) {
     let pid = Pid::from_raw(i32::try_from(pid).expect("a process id"));
@@ -19,7 +19,7 @@ fn wait_for_ok(cluster: &TestCluster, node: &str, port: u16, path: &str) {
 
 #[test]
 fn worker_restarts_crashed_tasks_during_a_manager_outage_and_they_keep_running_afterward() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(1, 2);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use bulkhead_tests::{CommandOutput, TestCluster, bin_dir, eventually, may_run, text};
+use bulkhead_tests::{CommandOutput, TestCluster, bin_dir, eventually, has_root, text};
 
 use crate::openssl::openssl;
 
@@ -48,7 +48,7 @@ fn denied_and_failed(cluster: &TestCluster, destination: &str, port: u16) -> (u6
 
 #[test]
 fn connections_between_services_require_permission_from_the_destination() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 2);
@@ -121,7 +121,7 @@ fn connections_between_services_require_permission_from_the_destination() {
 
 #[test]
 fn attempts_of_a_service_without_any_network_are_counted_as_denied() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 1);
@@ -141,7 +141,7 @@ fn attempts_of_a_service_without_any_network_are_counted_as_denied() {
 
 #[test]
 fn replicas_reach_each_other_by_host_name_before_they_are_healthy_and_after_replacement() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 2);
@@ -179,7 +179,7 @@ fn replicas_reach_each_other_by_host_name_before_they_are_healthy_and_after_repl
 /// node.
 #[test]
 fn each_http_request_between_services_is_checked_against_the_destinations_policy() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 2);
@@ -289,7 +289,7 @@ fn each_http_request_between_services_is_checked_against_the_destinations_policy
 
 #[test]
 fn published_port_responds_on_every_worker() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(1, 2);
@@ -520,7 +520,7 @@ impl Drop for ExternalHost {
 
 #[test]
 fn egress_is_limited_to_declared_destinations() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 1);

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::Command;
 
-use bulkhead_tests::{CommandOutput, CommandOutputReader, TestCluster, eventually, may_run};
+use bulkhead_tests::{CommandOutput, CommandOutputReader, TestCluster, eventually, has_root};
 use serde_json::Value;
 
 const RULES: &str = include_str!("../../../examples/prometheus/alerts.yml");
@@ -80,7 +80,7 @@ fn every_alert_has_a_runbook_and_a_unit_test() {
 
 #[test]
 fn exporter_and_support_bundle_report_dead_nodes_and_reveal_no_secret() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(2, 1);
@@ -141,7 +141,7 @@ fn exporter_and_support_bundle_report_dead_nodes_and_reveal_no_secret() {
 
 #[test]
 fn client_that_reaches_one_manager_gets_the_metrics_and_logs_of_the_others() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(2, 0);

@@ -13,14 +13,14 @@ use bulkhead_proto::wire::{
     CreateSecretRequest, GetClusterStatusRequest, Kind, ListRequest, RaftMessage, ReadIndexRequest,
     RenewRequest,
 };
-use bulkhead_tests::{CommandOutput, TestCluster, installed, may_run};
+use bulkhead_tests::{CommandOutput, TestCluster, has_root, has_tool};
 use tonic::transport::Channel;
 
 use crate::openssl::{key_file, pem, x509};
 
 #[test]
 fn traffic_is_tls_1_3_and_rpcs_are_limited_by_role() {
-    if !may_run() || !installed("openssl") {
+    if !has_root() || !has_tool("openssl") {
         return;
     }
     let cluster = TestCluster::up(1, 1);

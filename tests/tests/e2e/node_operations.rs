@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use bulkhead_proto::Digest;
-use bulkhead_tests::{CommandOutputReader, TestCluster, bin_dir, eventually, may_run, text};
+use bulkhead_tests::{CommandOutputReader, TestCluster, bin_dir, eventually, has_root, text};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
@@ -137,7 +137,7 @@ fn audited(cluster: &TestCluster, node: &str, action: &str) -> Vec<String> {
 
 #[test]
 fn only_administrators_operate_nodes_and_every_operation_is_audited() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 0);

@@ -2,12 +2,12 @@
 
 use std::fs;
 
-use bulkhead_tests::{CommandOutputReader, TestCluster, eventually, may_run, text};
+use bulkhead_tests::{CommandOutputReader, TestCluster, eventually, has_root, text};
 use serde_json::Value;
 
 #[test]
 fn routine_cluster_operations_succeed() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(3, 3);

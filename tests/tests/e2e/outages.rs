@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use bulkhead_tests::{TestCluster, eventually, may_run, text};
+use bulkhead_tests::{TestCluster, eventually, has_root, text};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -15,7 +15,7 @@ fn until_listed(cluster: &TestCluster, node: &str, state: &str) {
 
 #[test]
 fn unresponsive_worker_gets_no_new_tasks_and_keeps_its_running_tasks_when_it_returns() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(1, 3);
@@ -80,7 +80,7 @@ fn unresponsive_worker_gets_no_new_tasks_and_keeps_its_running_tasks_when_it_ret
 
 #[test]
 fn power_cut_does_not_count_as_a_restart_attempt() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(1, 1);

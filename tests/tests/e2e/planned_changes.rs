@@ -2,14 +2,14 @@
 
 use std::fs;
 
-use bulkhead_tests::{TestCluster, bin_dir, eventually, may_run, text};
+use bulkhead_tests::{TestCluster, bin_dir, eventually, has_root, text};
 
 /// The port on which the workers of a `dev` cluster serve their health check.
 const HEALTH_PORT: u16 = 7445;
 
 #[test]
 fn old_task_keeps_running_until_its_node_has_fetched_the_new_image() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 1);
@@ -47,7 +47,7 @@ fn old_task_keeps_running_until_its_node_has_fetched_the_new_image() {
 
 #[test]
 fn node_drain_moves_replicas_one_at_a_time_and_fails_the_node_health_check() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 2);

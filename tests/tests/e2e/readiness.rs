@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use bulkhead_tests::{TestCluster, eventually, may_run, text};
+use bulkhead_tests::{TestCluster, eventually, has_root, text};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 /// A read-only tmpfs that is unmounted on drop.
@@ -31,7 +31,7 @@ impl Drop for ReadOnlyMount {
 
 #[test]
 fn node_whose_sandbox_fails_is_not_ready_and_receives_no_task() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 2);

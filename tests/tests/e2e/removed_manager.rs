@@ -11,13 +11,13 @@ use bulkhead_proto::status_error::code;
 use bulkhead_proto::wire::RaftMessage;
 use bulkhead_proto::wire::raft_client::RaftClient;
 use bulkhead_proto::{ClusterId, Code};
-use bulkhead_tests::{TestCluster, eventually, may_run};
+use bulkhead_tests::{TestCluster, eventually, has_root};
 
 use crate::openssl::key_file_of;
 
 #[test]
 fn restarted_manager_rejects_a_peer_that_was_removed_while_it_was_offline() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(4, 0);

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use bulkhead_tests::{TestCluster, eventually, may_run, text};
+use bulkhead_tests::{TestCluster, eventually, has_root, text};
 
 #[test]
 fn node_promotion_and_demotion_under_load_cause_no_failed_write() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_standbys(3, 0, 1);
@@ -69,7 +69,7 @@ fn promoted_and_demoted(cluster: &TestCluster) {
 
 #[test]
 fn manager_demotion_preserves_quorum_and_promotion_waits_for_the_standby_manager() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_standbys(2, 1, 1);

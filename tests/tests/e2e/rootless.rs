@@ -1,13 +1,13 @@
 //! Tests a cluster that runs as a non-root user.
 
-use bulkhead_tests::{TestCluster, eventually, installed, may_run};
+use bulkhead_tests::{TestCluster, eventually, has_root, has_tool};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 #[test]
 fn rootless_cluster_runs_tasks_and_reports_which_features_are_unavailable() {
     // Root is needed to create the non-root user.
-    if !may_run() || !installed("newuidmap") {
+    if !has_root() || !has_tool("newuidmap") {
         return;
     }
     let cluster = TestCluster::up_rootless(1, 2);

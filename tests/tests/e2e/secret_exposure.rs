@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use std::io::Read;
 
 use bulkhead_tests::{
-    LeakedSecretSearchPatterns, SecretOccurrence, TestCluster, eventually, may_run, search_files,
+    LeakedSecretSearchPatterns, SecretOccurrence, TestCluster, eventually, has_root, search_files,
     search_memory, text,
 };
 
 #[test]
 fn secret_does_not_leak_to_disks_logs_or_other_processes() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(3, 2);

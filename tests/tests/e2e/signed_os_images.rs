@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
 use bulkhead_proto::Digest;
-use bulkhead_tests::{CommandOutput, CommandOutputReader, TestCluster, bin_dir, eventually, may_run};
+use bulkhead_tests::{CommandOutput, CommandOutputReader, TestCluster, bin_dir, eventually, has_root};
 
 use crate::signed_services::sign;
 
@@ -77,7 +77,7 @@ fn until_metadata_is_rejected(cluster: &TestCluster, group: &str) {
 
 #[test]
 fn provider_boots_only_signed_os_images_even_if_the_managers_lower_the_level() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 0);
@@ -153,7 +153,7 @@ fn provider_boots_only_signed_os_images_even_if_the_managers_lower_the_level() {
 
 #[test]
 fn container_in_os_yml_is_built_into_a_directory_that_the_launcher_runs() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::empty();

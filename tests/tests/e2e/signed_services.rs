@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use bulkhead_tests::{CommandOutput, TestCluster, eventually, may_run, text};
+use bulkhead_tests::{CommandOutput, TestCluster, eventually, has_root, text};
 
 use crate::disaster_recovery::{empty_dir, restore};
 
@@ -24,7 +24,7 @@ pub(crate) fn until_running_on(cluster: &TestCluster, service: &str, node: &str)
 
 #[test]
 fn scaling_draining_restarting_rotating_a_secret_and_rolling_back_need_no_signature() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 2);
@@ -58,7 +58,7 @@ fn scaling_draining_restarting_rotating_a_secret_and_rolling_back_need_no_signat
 
 #[test]
 fn revoked_image_is_neither_signed_nor_started_until_the_revocation_is_undone() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 1);
@@ -83,7 +83,7 @@ fn revoked_image_is_neither_signed_nor_started_until_the_revocation_is_undone() 
 
 #[test]
 fn restored_cluster_fails_over_and_deploys_although_services_were_signed_after_the_backup() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(1, 2);

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use bulkhead_proto::limits;
-use bulkhead_tests::{TestCluster, may_run};
+use bulkhead_tests::{TestCluster, has_root};
 
 /// The link sends one chunk per interval, which is 32 KiB/s.
 const CHUNK_BYTES: usize = 4 << 10;
@@ -35,7 +35,7 @@ fn forward(listener: &TcpListener, manager: &str) -> io::Result<()> {
 
 #[test]
 fn write_that_outlasts_the_request_timeout_has_a_known_outcome() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 1);

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use bulkhead_tests::{CommandOutput, TestCluster, bin_dir, installed, may_run};
+use bulkhead_tests::{CommandOutput, TestCluster, bin_dir, has_root, has_tool};
 
 const STACK: &str = r#"
 name: shop
@@ -26,7 +26,7 @@ services:
 #[test]
 #[ignore = "runs in `make test-full ONLY=interop`"]
 fn stack_deploy_builds_the_image_and_restarts_tasks_only_if_the_image_changed() {
-    if !may_run() || !installed("buildah") {
+    if !has_root() || !has_tool("buildah") {
         return;
     }
     let cluster = TestCluster::up(1, 1);

@@ -2,7 +2,7 @@
 
 use std::process::{Command, Stdio};
 
-use bulkhead_tests::{CommandOutput, TestCluster, eventually, may_run};
+use bulkhead_tests::{CommandOutput, TestCluster, eventually, has_root};
 use nix::sys::signal::Signal;
 
 /// Returns a `chaos run` command for a scenario with one fault.
@@ -22,7 +22,7 @@ fn free_port() -> u16 {
 
 #[test]
 fn chaos_test_of_a_stack_measures_downtime_and_reverts_its_faults() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(1, 1);
@@ -82,7 +82,7 @@ fn chaos_test_of_a_stack_measures_downtime_and_reverts_its_faults() {
 
 #[test]
 fn replicated_stack_serves_every_request_while_the_leader_fails_over_with_the_default_timeouts() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(3, 2);

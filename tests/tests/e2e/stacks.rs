@@ -1,6 +1,6 @@
 //! Stacks deploy completely or not at all, discover each other, and roll back when a new version fails.
 
-use bulkhead_tests::{TestCluster, eventually, may_run};
+use bulkhead_tests::{TestCluster, eventually, has_root};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -67,7 +67,7 @@ fn wait_for_response(cluster: &TestCluster, target: &str, expected: &str) {
 
 #[test]
 fn stacks_are_deployed_atomically_and_their_services_can_connect_and_roll_back() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 2);
@@ -151,7 +151,7 @@ fn stacks_are_deployed_atomically_and_their_services_can_connect_and_roll_back()
 
 #[test]
 fn redeploying_a_stack_updates_mounted_configuration_but_keeps_volume_data() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 2);
@@ -192,7 +192,7 @@ services:
 
 #[test]
 fn copy_of_an_interrupted_deployment_is_provisional_until_the_next_one_is_committed() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 1);
@@ -239,7 +239,7 @@ fn copy_of_an_interrupted_deployment_is_provisional_until_the_next_one_is_commit
 
 #[test]
 fn deployer_stays_within_the_limits_of_its_stack_and_a_rejected_deployment_changes_nothing() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 1);
@@ -293,7 +293,7 @@ fn deployer_stays_within_the_limits_of_its_stack_and_a_rejected_deployment_chang
 
 #[test]
 fn stack_validate_applies_the_managers_rules_without_a_cluster() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::empty();

@@ -1,6 +1,6 @@
 //! The resource usage that `stats` reports, compared with a known load.
 
-use bulkhead_tests::{TestCluster, bin_dir, eventually, may_run};
+use bulkhead_tests::{TestCluster, bin_dir, eventually, has_root};
 use serde_json::Value;
 
 const HELD_BYTES: u64 = 64 << 20;
@@ -30,7 +30,7 @@ fn uptime_ms() -> u64 {
 
 #[test]
 fn stats_agree_with_a_known_load_and_are_hidden_from_the_viewers_of_other_stacks() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 1);

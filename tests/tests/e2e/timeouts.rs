@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bulkhead_tests::{TestCluster, eventually, may_run};
+use bulkhead_tests::{TestCluster, eventually, has_root};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -33,7 +33,7 @@ fn use_longest_timeouts(cluster: &TestCluster) {
 
 #[test]
 fn longer_timeouts_tolerate_a_stalled_leader_and_worker() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(3, 2);
@@ -64,7 +64,7 @@ fn longer_timeouts_tolerate_a_stalled_leader_and_worker() {
 
 #[test]
 fn killed_leader_is_replaced_without_waiting_for_the_election_timeout() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(3, 0);
@@ -85,7 +85,7 @@ fn killed_leader_is_replaced_without_waiting_for_the_election_timeout() {
 
 #[test]
 fn worker_keeps_its_tasks_when_its_restart_takes_longer_than_the_node_timeout() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(1, 1);

@@ -1,10 +1,10 @@
 //! Key holders take over the trust repository, share it, and rotate its keys.
 
-use bulkhead_tests::{CommandOutput, TestCluster, may_run, text};
+use bulkhead_tests::{CommandOutput, TestCluster, has_root, text};
 
 #[test]
 fn tuf_keys_can_be_created_shared_and_rotated_without_restarting_tasks() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(1, 2);

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use bulkhead_tests::{CommandOutput, TestCluster, bin_dir, may_run};
+use bulkhead_tests::{CommandOutput, TestCluster, bin_dir, has_root};
 
 /// A stack file that tries to copy the job's credential into its service.
 const STACK_FILE: &str = "services:
@@ -13,7 +13,7 @@ const STACK_FILE: &str = "services:
 
 #[test]
 fn ci_credential_is_limited_to_its_stack_survives_ca_rotations_and_can_be_revoked() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 1);
@@ -80,7 +80,7 @@ fn ci_credential_is_limited_to_its_stack_survives_ca_rotations_and_can_be_revoke
 
 #[test]
 fn command_does_not_present_what_a_user_may_see_as_the_whole_cluster() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 0);

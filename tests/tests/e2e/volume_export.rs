@@ -4,7 +4,7 @@ use std::fs;
 use std::io::Read as _;
 use std::process::{Child, Command, Stdio};
 
-use bulkhead_tests::{CommandOutput, TestCluster, eventually, may_run};
+use bulkhead_tests::{CommandOutput, TestCluster, eventually, has_root};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -56,7 +56,7 @@ fn until_paused(pid: u64, expected: bool, what: &str) {
 
 #[test]
 fn export_of_a_volume_in_use_is_consistent_and_does_not_wait_for_the_client() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 1);
@@ -91,7 +91,7 @@ fn export_of_a_volume_in_use_is_consistent_and_does_not_wait_for_the_client() {
 
 #[test]
 fn task_paused_for_a_volume_export_resumes_even_if_the_export_fails() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(1, 1);

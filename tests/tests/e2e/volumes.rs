@@ -1,6 +1,6 @@
 //! Tests volumes through the CLI.
 
-use bulkhead_tests::{TestCluster, eventually, may_run, text};
+use bulkhead_tests::{TestCluster, eventually, has_root, text};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -18,7 +18,7 @@ fn append_and_list(cluster: &TestCluster, service: &str, mount: &str, word: &str
 
 #[test]
 fn volume_persists_until_removed() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(1, 2);
@@ -105,7 +105,7 @@ fn volume_persists_until_removed() {
 
 #[test]
 fn volume_with_lost_data_cannot_be_mounted_or_exported_until_it_is_restored() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 1);
@@ -153,7 +153,7 @@ fn volume_with_lost_data_cannot_be_mounted_or_exported_until_it_is_restored() {
 
 #[test]
 fn replica_number_placeholder_in_a_volume_name_gives_each_replica_its_own_volume() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(1, 2);
@@ -190,7 +190,7 @@ fn replica_number_placeholder_in_a_volume_name_gives_each_replica_its_own_volume
 
 #[test]
 fn volume_moves_to_another_node_with_its_data_and_is_unchanged_if_the_move_fails() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(1, 3);
@@ -223,7 +223,7 @@ fn volume_moves_to_another_node_with_its_data_and_is_unchanged_if_the_move_fails
 
 #[test]
 fn volume_move_survives_its_client_and_the_death_of_the_leader() {
-    if !may_run() {
+    if !has_root() {
         return;
     }
     let cluster = TestCluster::up(3, 2);
