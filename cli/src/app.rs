@@ -15,14 +15,15 @@ pub(crate) use self::results::ObjectName;
 use self::results::ResultState;
 use crate::args::environment::{self, ProcessEnvironment};
 use crate::args::input::prompt_without_echo;
-use crate::client::connection::ApiConnection;
-use crate::client::context::{ContextStore, DEFAULT, name as context_name};
-use crate::client::credential::ClientCredential;
 use crate::client::daemon::DaemonKind;
-use crate::client::passphrase::{self, MAX_PASSPHRASE_BYTES, Passphrase};
 use crate::commands::explain::format_node_table;
-use crate::error::{CliError, CliResultExt as _, Code};
+use crate::error::{CliError, Code};
 use crate::output::{self, OutputFormat, OutputStyleArgs, ProgressDisplay, ProgressKind, ProgressLines};
+use bulkhead_client::connection::ApiConnection;
+use bulkhead_client::context::{ContextStore, DEFAULT, name as context_name};
+use bulkhead_client::credential::ClientCredential;
+use bulkhead_client::error::ResultExt as _;
+use bulkhead_client::passphrase::{self, MAX_PASSPHRASE_BYTES, Passphrase};
 
 /// Flags that every command accepts, at any position.
 #[derive(Debug, Clone, Default, Args)]
@@ -280,5 +281,5 @@ fn prompt_for_passphrase(question: &str) -> Result<Passphrase, CliError> {
 /// Builds the single-threaded runtime for a command.
 pub(crate) fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
     let built = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    built.or_cli_error(Code::Internal, "runtime", "check the limit on open files")
+    built.or_error(Code::Internal, "runtime", "check the limit on open files")
 }

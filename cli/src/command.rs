@@ -12,6 +12,7 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use bulkhead_client::error::ResultExt as _;
 use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches as _, Parser, Subcommand};
 use serde::Serialize;
@@ -24,7 +25,7 @@ use crate::commands::{
     group, health, host, image, login, metrics, network, node, object, os, policy, registry, secret, service,
     stack, stats, status, support_bundle, task, traffic, trust, ui, user, volume,
 };
-use crate::error::{CliError, CliResultExt as _, Code, Exit};
+use crate::error::{CliError, Code, Exit};
 
 /// The `bulkhead` command line.
 #[derive(Debug, Parser)]
@@ -308,7 +309,7 @@ async fn dispatch(subcommand: RootCommand, app: &mut CliInvocation<'_>) -> Resul
 fn manual(path: &[String]) -> Result<String, CliError> {
     let mut page = Vec::new();
     let rendered = clap_mangen::Man::new(find_subcommand(path)?).render(&mut page);
-    rendered.or_cli_error(Code::Unwritable, "manual", "try again")?;
+    rendered.or_error(Code::Unwritable, "manual", "try again")?;
     // The synopsis joins alternative flags into one word, which can be longer than a line.
     Ok(String::from_utf8_lossy(&page).replace(r"\fR|\fB\-\-", r"\fR | \fB\-\-"))
 }

@@ -14,7 +14,6 @@ mod commands;
 mod error;
 mod output;
 mod resource;
-mod trust;
 mod view;
 
 use bulkhead_providers::{daemon as provider, host as machines};

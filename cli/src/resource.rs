@@ -2,6 +2,7 @@
 
 use std::marker::PhantomData;
 
+use bulkhead_client::connection::{ApiConnection, removal};
 use bulkhead_proto::object::{ObjectKindInfo, StateObject};
 use bulkhead_proto::permission::Permission;
 use bulkhead_proto::wire::{Label, ListItem, ListRequest, RemoveRequest, object::Object as Any};
@@ -9,7 +10,6 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::app::{CliInvocation, ObjectName};
-use crate::client::connection::{ApiConnection, removal};
 use crate::error::{CliError, Code};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
 

@@ -8,13 +8,14 @@
 use std::fs::File;
 use std::io;
 
+use bulkhead_client::error::ResultExt as _;
 use bulkhead_proto::object::StateObject;
 use bulkhead_proto::text::printable_lines;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
 use super::CliInvocation;
-use crate::error::{CliError, CliResultExt as _, Code};
+use crate::error::{CliError, Code};
 use crate::output::{self, FilterArgs, OutputFormat, OutputTable, ProgressLines, new_file, template, text};
 
 /// The object that a command has created, changed or removed.
@@ -149,7 +150,7 @@ impl<'a> CliInvocation<'a> {
             return self.show(|| String::from_utf8_lossy(content).into_owned(), value);
         }
         let help = "check whether the disk is full or the pipe is closed";
-        self.write(content).or_cli_error(Code::Unwritable, "output", help)
+        self.write(content).or_error(Code::Unwritable, "output", help)
     }
 
     /// Prints the rows of `listing` that match `filters`.
@@ -223,9 +224,7 @@ impl<'a> CliInvocation<'a> {
         self.progress_lines = ProgressLines::default();
         match self.write(printable_lines(text).as_bytes()) {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-            written => {
-                written.or_cli_error(Code::Unwritable, "stdout", "check the destination of the output")
-            }
+            written => written.or_error(Code::Unwritable, "stdout", "check the destination of the output"),
         }
     }
 
@@ -255,7 +254,7 @@ impl RawOutput<'_, '_> {
 }
 
 fn to_json(value: impl Serialize) -> Result<Value, CliError> {
-    serde_json::to_value(value).or_cli_error(Code::Internal, "output", "omit --format")
+    serde_json::to_value(value).or_error(Code::Internal, "output", "omit --format")
 }
 
 #[cfg(test)]

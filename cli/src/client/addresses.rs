@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use bulkhead_client::connection::{ApiConnection, READ_LOG_HINT, call_once};
 use bulkhead_proto::wire::{LocalStatus, Phase, SetAddressesRequest, SetAddressesResponse};
 use tokio::time::{Instant, sleep};
 
-use crate::client::connection::{ApiConnection, READ_LOG_HINT, call_once};
 use crate::client::daemon::local_status;
 use crate::error::{CliError, Code};
 

@@ -3,14 +3,15 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bulkhead_client::connection::ApiConnection;
+use bulkhead_client::error::ResultExt as _;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{GetLocalStatusRequest, LocalStatus, Phase};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
 use crate::args::environment::child_command;
-use crate::client::connection::ApiConnection;
-use crate::error::{CliError, CliResultExt as _, Code, from_status};
+use crate::error::{CliError, Code, from_status};
 
 /// Maximum time a daemon may take to respond or to become ready on a slow host.
 pub(crate) const READY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -140,7 +141,7 @@ impl DaemonKind {
             .args([verb, "--now", "--quiet", &unit])
             .output()
             .await;
-        let output = output.or_cli_error(Code::HostCheckFailed, "systemctl", &help)?;
+        let output = output.or_error(Code::HostCheckFailed, "systemctl", &help)?;
         if output.status.success() {
             return Ok(());
         }

@@ -1,8 +1,8 @@
 //! Follows the steps of a join, and turns them into progress lines and a result.
 
+use bulkhead_client::connection::ApiConnection;
 use bulkhead_proto::wire::{JoinProgress, JoinRequest, StepState};
 
-use crate::client::connection::ApiConnection;
 use crate::error::{CliError, Code, from_status};
 use crate::output::text;
 

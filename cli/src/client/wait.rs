@@ -6,7 +6,6 @@ use std::time::Duration;
 use clap::{ArgAction, Args};
 
 use crate::args::quantity;
-pub(crate) use crate::client::connection::follow_managers;
 use crate::error::{CliError, Code};
 
 /// Polling interval of a waiting command. Faster updates would not be readable.

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::time::Duration;
 
+use bulkhead_client::error::ResultExt as _;
 use bulkhead_proto::object::{KINDS, StateObject as _, current_spec};
 use bulkhead_proto::wire::{ListItem, ListRequest, Service};
 use clap::{Arg, Command, CommandFactory, Parser};
@@ -16,7 +17,7 @@ use clap_complete::{ArgValueCompleter, CompleteEnv, CompletionCandidate};
 
 use super::CommandLine;
 use crate::app::{CliInvocation, runtime};
-use crate::error::{CliError, CliResultExt as _, Code};
+use crate::error::{CliError, Code};
 use crate::output::text;
 use crate::resource::any;
 
@@ -58,7 +59,7 @@ pub(crate) fn script(shell: Shell) -> Result<String, CliError> {
     let mut script = Vec::new();
     let written =
         completer.write_registration(COMPLETE_ENV_VAR, "bulkhead", "bulkhead", "bulkhead", &mut script);
-    written.or_cli_error(Code::Internal, "completion", "try again")?;
+    written.or_error(Code::Internal, "completion", "try again")?;
     Ok(String::from_utf8_lossy(&script).into_owned())
 }
 

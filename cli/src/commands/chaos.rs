@@ -3,11 +3,12 @@
 
 use std::os::unix::process::CommandExt as _;
 
+use bulkhead_client::error::ResultExt as _;
 use clap::{Args, Subcommand};
 
 use crate::app::CliInvocation;
 use crate::args::environment::child_command;
-use crate::error::{CliError, CliResultExt as _, Code};
+use crate::error::{CliError, Code};
 
 const CHAOS_BINARY: &str = "bulkhead-chaos";
 
@@ -102,8 +103,7 @@ pub(crate) async fn run(command: ChaosCommand, app: &mut CliInvocation<'_>) -> R
             help,
         ));
     }
-    let executable =
-        std::env::current_exe().or_cli_error(Code::NotFound, CHAOS_BINARY, "is /proc mounted?")?;
+    let executable = std::env::current_exe().or_error(Code::NotFound, CHAOS_BINARY, "is /proc mounted?")?;
     let binary = executable.with_file_name(CHAOS_BINARY);
     let error = child_command(&binary)
         .arg("stack")
@@ -111,7 +111,7 @@ pub(crate) async fn run(command: ChaosCommand, app: &mut CliInvocation<'_>) -> R
         .env("BULKHEAD_CONTEXT", &context) // for the user's check
         .exec();
     let help = "keep bulkhead-chaos in the same directory as bulkhead; 'make' builds both";
-    Err(error).or_cli_error(Code::NotFound, binary.display(), help)
+    Err(error).or_error(Code::NotFound, binary.display(), help)
 }
 
 impl ChaosRunArgs {

@@ -16,6 +16,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use bulkhead_client::connection::{ApiConnection, READ_LOG_HINT, call_once};
+use bulkhead_client::error::ResultExt as _;
 use bulkhead_identity::PrivateKey;
 use bulkhead_proto::limits;
 use bulkhead_proto::timeouts::{ELECTION_TIMEOUTS, HeartbeatTimeouts, NODE_TIMEOUTS, as_millis};
@@ -24,10 +26,9 @@ use clap::{Args, Subcommand};
 
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::parsers::duration_in;
-use crate::client::connection::{ApiConnection, READ_LOG_HINT, call_once};
 use crate::client::daemon::{self, DaemonKind};
 use crate::commands::status;
-use crate::error::{CliError, CliResultExt as _, Code};
+use crate::error::{CliError, Code};
 use crate::machines::cluster_file::ClusterFileArgs;
 use crate::output::text;
 
@@ -340,8 +341,8 @@ fn print_context_notice(app: &mut CliInvocation<'_>) {
 
 /// Generates a key and its certificate signing request.
 fn new_key() -> Result<(PrivateKey, Vec<u8>), CliError> {
-    let key = PrivateKey::generate().or_cli_error(Code::Internal, "key", NO_ENTROPY_HINT)?;
-    let csr = key.csr().or_cli_error(Code::Internal, "key", NO_ENTROPY_HINT)?;
+    let key = PrivateKey::generate().or_error(Code::Internal, "key", NO_ENTROPY_HINT)?;
+    let csr = key.csr().or_error(Code::Internal, "key", NO_ENTROPY_HINT)?;
     Ok((key, csr))
 }
 

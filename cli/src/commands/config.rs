@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_proto::limits;
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{Config, CreateConfigRequest, Label, ListItem};
@@ -11,7 +12,6 @@ use serde_json::{Value, json};
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::field;
 use crate::args::parsers::file_name;
-use crate::client::connection::{ApiConnection, Control};
 use crate::commands::owner::{OwnerStackArgs, StackScopedName};
 use crate::commands::secret::{VALUE_HEADERS, read_bounded, value_cells};
 use crate::commands::service::{self, WaitOptions};

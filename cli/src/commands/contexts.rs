@@ -4,20 +4,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bulkhead_client::Frontend as _;
+use bulkhead_client::connection::ApiConnection;
+use bulkhead_client::context::{self, Context};
+use bulkhead_client::credential::ClientCredential;
+use bulkhead_client::key::KeyFileSummary;
+use bulkhead_client::passphrase::Passphrase;
+use bulkhead_client::trust::pin::PinnedTrustMetadata;
+use bulkhead_client::trust::remote::RemoteTufRepository;
 use clap::Subcommand;
 use serde::Serialize;
 use serde_json::json;
 
 use crate::app::{CliInvocation, ObjectName};
-use crate::client::connection::ApiConnection;
-use crate::client::context::{self, Context};
-use crate::client::credential::ClientCredential;
-use crate::client::key::KeyFileSummary;
-use crate::client::passphrase::Passphrase;
 use crate::error::{CliError, Code};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
-use crate::trust::pin::PinnedTrustMetadata;
-use crate::trust::remote::RemoteTufRepository;
 
 /// Subcommands of `context`.
 #[derive(Debug, Subcommand)]

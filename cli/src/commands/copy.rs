@@ -9,12 +9,13 @@ mod unpack;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use bulkhead_client::connection::ApiConnection;
+use bulkhead_client::error::ResultExt as _;
 use bulkhead_proto::wire::copy_files::Way;
 use clap::Args;
 
 use crate::app::CliInvocation;
-use crate::client::connection::ApiConnection;
-use crate::error::{CliError, CliResultExt as _, Code};
+use crate::error::{CliError, Code};
 pub(crate) use archive::copy_volume_archive;
 pub(crate) use bulkhead_client::copy::*;
 
@@ -66,7 +67,7 @@ async fn download(
     target: &Path,
 ) -> Result<CopyWarnings, CliError> {
     let destination = unpack::destination(source, target);
-    let destination = destination.or_cli_error(Code::Unwritable, &request.subject, LOCAL_PATH_HINT)?;
+    let destination = destination.or_error(Code::Unwritable, &request.subject, LOCAL_PATH_HINT)?;
     let root = source.file_name().map(ToOwned::to_owned);
     let (report, skipped_links) = std::sync::mpsc::sync_channel(1);
     let consume = move |archive| {

@@ -13,6 +13,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bulkhead_client::connection::ApiConnection;
 use bulkhead_docker_api::response::{DistributionInspect, SystemInfo};
 use bulkhead_docker_api::view::NoReachableAddresses;
 use bulkhead_docker_api::{
@@ -37,7 +38,6 @@ use tokio::sync::Mutex;
 use tonic::Status;
 
 use crate::app::CliInvocation;
-use crate::client::connection::ApiConnection;
 use crate::commands::image;
 use crate::commands::owner::OwnerStackArgs;
 use crate::error::{CliError, Code, Exit};

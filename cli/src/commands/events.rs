@@ -1,5 +1,6 @@
 //! `events`: streams changes to the cluster.
 
+use bulkhead_client::error::ResultExt as _;
 use bulkhead_client::watch::Watch;
 use bulkhead_proto::object::{KINDS, ObjectKindInfo, kind_info};
 use bulkhead_proto::wire::{Event, Kind, WatchRequest, event, object::Object as Any};
@@ -8,7 +9,7 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::app::CliInvocation;
-use crate::error::{CliError, CliResultExt as _, Code, Exit};
+use crate::error::{CliError, Code, Exit};
 use crate::output::{lines, text};
 use crate::view::task;
 
@@ -56,7 +57,7 @@ pub(crate) async fn run(events: EventsArgs, app: &mut CliInvocation<'_>) -> Resu
         };
         for event in &response.events {
             let entry = EventEntry::of(event).ok_or("received an event of an unknown kind");
-            let entry = entry.or_cli_error(Code::Unsupported, "events", "upgrade the bulkhead CLI")?;
+            let entry = entry.or_error(Code::Unsupported, "events", "upgrade the bulkhead CLI")?;
             app.show(|| entry.line(), || &entry)?;
         }
         if response.index >= end {

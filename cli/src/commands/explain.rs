@@ -1,12 +1,12 @@
 //! `explain`: shows which scheduler filters reject each node, and suggests the smallest fix.
 
+use bulkhead_client::connection::Control;
 use bulkhead_compose::value::service::egress_text;
 use bulkhead_proto::wire::{Egress, ExplainRequest, ExplainResponse, Task, UpstreamCheck};
 use clap::Args;
 use serde_json::{Value, json};
 
 use crate::app::CliInvocation;
-use crate::client::connection::Control;
 use crate::commands::traffic::fetch_denial_hints;
 use crate::error::{CliError, Code};
 use crate::output::{lines, table, text};

@@ -3,6 +3,7 @@
 use std::num::NonZeroU16;
 use std::time::Duration;
 
+use bulkhead_client::connection::Control;
 use bulkhead_proto::grant::is_device;
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{CreateGrantRequest, Grant, ListItem};
@@ -11,7 +12,6 @@ use serde_json::{Value, json};
 
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::quantity;
-use crate::client::connection::Control;
 use crate::error::{CliError, Code};
 use crate::output::{FilterArgs, text};
 use crate::resource::{self, PrintableObject};

@@ -4,6 +4,7 @@ pub(crate) mod commit;
 pub(crate) mod follow;
 pub(crate) mod view;
 
+use bulkhead_client::connection::{ApiConnection, Control, removal};
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::update_group_request::Change;
 use bulkhead_proto::wire::{Group, Kind, ListItem, ListRequest, UpdateGroupRequest};
@@ -11,7 +12,6 @@ use clap::{Args, Subcommand};
 
 use self::follow::GroupWaitOptions;
 use crate::app::{CliInvocation, ObjectName};
-use crate::client::connection::{ApiConnection, Control, removal};
 use crate::error::{CliError, Exit};
 use crate::machines::cluster_file::ClusterFileArgs;
 use crate::output::{FilterArgs, text};

@@ -3,20 +3,20 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use bulkhead_client::credential::ClientCredential;
+use bulkhead_client::key::key_file_of;
+use bulkhead_client::login::{exchange, parse_token};
+use bulkhead_client::passphrase::Passphrase;
+use bulkhead_client::trust::pin::PinnedTrustMetadata;
 use bulkhead_identity::enrollment::join_token::JoinToken;
 use bulkhead_proto::limits;
 use clap::Args;
 
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::input;
-use crate::client::credential::ClientCredential;
-use crate::client::key::key_file_of;
-use crate::client::login::{exchange, parse_token};
-use crate::client::passphrase::Passphrase;
 use crate::commands::cluster::parse_advertise_address;
 use crate::commands::contexts;
 use crate::error::{CHECK_PATH_HINT, CliError, Code};
-use crate::trust::pin::PinnedTrustMetadata;
 
 /// Flags of `login`.
 #[derive(Debug, Args)]

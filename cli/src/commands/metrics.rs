@@ -8,6 +8,9 @@ mod targets;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use bulkhead_client::connection::ApiConnection;
+use bulkhead_client::error::ResultExt as _;
+use bulkhead_client::login::parse_token;
 use bulkhead_platform::net::NetworkListener;
 use bulkhead_platform::net::limiter::LimitedListener;
 use bulkhead_proto::limits;
@@ -19,10 +22,8 @@ use serde_json::json;
 use self::bearer_token::BearerToken;
 use crate::app::CliInvocation;
 use crate::args::input;
-use crate::client::connection::ApiConnection;
-use crate::client::login::parse_token;
 use crate::commands::login::create_context;
-use crate::error::{CHECK_PATH_HINT, CliError, CliResultExt as _, Code, Exit};
+use crate::error::{CHECK_PATH_HINT, CliError, Code, Exit};
 
 const DEFAULT_ADDRESS: &str = "127.0.0.1:9743";
 /// Maximum number of open connections. Prometheus spreads its scrapes over the scrape interval, but the scrape of an
@@ -99,7 +100,7 @@ pub(crate) async fn run(command: MetricsCommand, app: &mut CliInvocation<'_>) ->
 async fn serve(args: ServeArgs, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     let token = BearerToken::load_or_create(&args.token.path(app)?)?;
     let listener = NetworkListener::bind(&args.listen.to_string()).await;
-    let listener = listener.or_cli_error(
+    let listener = listener.or_error(
         Code::CannotListen,
         args.listen,
         "choose another address with --listen",

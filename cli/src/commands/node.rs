@@ -28,7 +28,6 @@ pub(crate) use self::machine::ClusterHost;
 pub(crate) use self::operations::doctor;
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::field;
-use crate::client::connection::{ApiConnection, Control, RequestTimeouts, removal};
 use crate::client::wait::WaitOptions;
 use crate::commands::host::ssh;
 use crate::commands::secret;
@@ -36,6 +35,7 @@ use crate::commands::task;
 use crate::error::{CliError, Code};
 use crate::output::{FilterArgs, OutputFormat, OutputTable, OutputTableRow, text};
 use crate::resource::{self, SelectorArgs};
+use bulkhead_client::connection::{ApiConnection, Control, RequestTimeouts, removal};
 
 /// The feature name that a worker reports for each sandbox feature that is unavailable on its machine.
 const FALLBACK_FEATURE: &str = "fallback";

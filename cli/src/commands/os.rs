@@ -5,6 +5,7 @@ mod template;
 
 use std::path::{Path, PathBuf};
 
+use bulkhead_client::error::ResultExt as _;
 use bulkhead_compose::YamlDocument;
 use bulkhead_os_builder::{BuildError, OsImageDirectory};
 use bulkhead_platform::error::error_chain;
@@ -13,7 +14,7 @@ use serde_json::{Value, json};
 
 use self::file::OsFileReader;
 use crate::app::CliInvocation;
-use crate::error::{CliError, CliResultExt as _, Code};
+use crate::error::{CliError, Code};
 use crate::machines::image_error;
 use crate::output::new_file::parent_directory;
 
@@ -50,7 +51,7 @@ pub(crate) fn run(command: OsCommand, app: &mut CliInvocation<'_>) -> Result<(),
 
 fn build(file: &Path, output: Option<PathBuf>, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let document = YamlDocument::read(file);
-    let document = document.or_cli_error(
+    let document = document.or_error(
         Code::OsBuild,
         file.display(),
         "'bulkhead os init' writes an os.yml",

@@ -1,12 +1,12 @@
 //! Decides which stack owns an object that a command creates.
 
+use bulkhead_client::connection::ApiConnection;
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::stack_name;
 use clap::Args;
 
 use crate::app::CliInvocation;
 use crate::args::parsers;
-use crate::client::connection::ApiConnection;
 use crate::error::CliError;
 
 /// The `--stack` flag, which names the stack that owns a new object.

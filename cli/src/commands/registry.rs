@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use bulkhead_client::connection::{Control, RequestTimeouts};
+use bulkhead_client::error::ResultExt as _;
 use bulkhead_identity::x509::pem;
 use bulkhead_proto::limits;
 use bulkhead_proto::object::StateObject as _;
@@ -12,8 +14,7 @@ use zeroize::Zeroizing;
 
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::input::{self, FileOrStdinContent};
-use crate::client::connection::{Control, RequestTimeouts};
-use crate::error::{CHECK_PATH_HINT, CliError, CliResultExt as _, Code};
+use crate::error::{CHECK_PATH_HINT, CliError, Code};
 use crate::output::{FilterArgs, text};
 use crate::resource::{self, PrintableObject};
 
@@ -115,7 +116,7 @@ fn certificate(path: &Path) -> Result<Vec<u8>, CliError> {
         source: subject,
         bytes,
     } = input::read(path, limits::MAX_PEM_BYTES, CHECK_PATH_HINT)?;
-    pem::certificate(&bytes).or_cli_error(Code::BadField, subject, "specify a PEM file with one certificate")
+    pem::certificate(&bytes).or_error(Code::BadField, subject, "specify a PEM file with one certificate")
 }
 
 fn trust(registry: &Registry) -> &'static str {

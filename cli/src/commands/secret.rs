@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_proto::limits;
 use bulkhead_proto::object::StateObject;
 use bulkhead_proto::wire::{
@@ -15,7 +16,6 @@ use crate::app::{CliInvocation, ObjectName};
 use crate::args::field;
 use crate::args::input::{self, FileOrStdinContent};
 use crate::args::parsers::file_name;
-use crate::client::connection::{ApiConnection, Control};
 use crate::commands::owner::{OwnerStackArgs, StackScopedName};
 use crate::commands::service::{self, WaitOptions};
 use crate::error::{CHECK_PATH_HINT, CliError, Code, Exit};

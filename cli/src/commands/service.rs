@@ -10,6 +10,7 @@ mod settings;
 mod spec;
 pub(crate) mod value;
 
+use bulkhead_client::connection::{ApiConnection, removal};
 use bulkhead_proto::spec::with_task_template;
 use bulkhead_proto::wire::{Kind, ListItem, ListRequest, Service, ServiceSpec, ServiceVersion, UpdateState};
 use clap::{Args, Subcommand};
@@ -17,7 +18,6 @@ use serde_json::{Value, json};
 
 use self::signing::{LocallyComputedDigests, ServiceDefinitionSigner};
 use crate::app::{CliInvocation, ObjectName};
-use crate::client::connection::{ApiConnection, removal};
 use crate::client::wait;
 use crate::commands::{explain, image, task};
 use crate::error::{CliError, Code, Exit};

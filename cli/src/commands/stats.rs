@@ -1,11 +1,11 @@
 //! `stats`: shows the live resource usage of tasks or nodes against their limits.
 
+use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_proto::wire::{GetUsageRequest, GetUsageResponse, NodeUsage, TaskUsage};
 use clap::Args;
 use serde_json::json;
 
 use crate::app::CliInvocation;
-use crate::client::connection::{ApiConnection, Control};
 use crate::error::{CliError, Code};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
 

@@ -3,6 +3,7 @@
 pub(crate) mod conditions;
 mod versions;
 
+use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_identity::keys::recovery_key::fingerprint;
 use bulkhead_proto::permission::Permission;
 use bulkhead_proto::wire::{ClusterHealth, ClusterStatus, GetHealthRequest, Kind, ListRequest, MemberStatus};
@@ -12,7 +13,6 @@ use self::conditions::{ConditionJson, UNKNOWN_HEALTH};
 use self::versions::ClusterVersions;
 use crate::app::CliInvocation;
 use crate::args::quantity::millis_or_never_text;
-use crate::client::connection::{ApiConnection, Control};
 use crate::commands::cluster::ca;
 use crate::commands::node::ClusterHost;
 use crate::error::{CliError, Code, Exit};

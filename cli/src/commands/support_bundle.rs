@@ -8,6 +8,7 @@ mod redaction;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_proto::object::{ObjectKindInfo, kind_info, plural};
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{
@@ -23,7 +24,6 @@ use tokio::time::{Instant, timeout, timeout_at};
 use self::archive::{BundleArchive, BundleFile};
 use self::redaction::redacted_json;
 use crate::app::CliInvocation;
-use crate::client::connection::{ApiConnection, Control};
 use crate::commands::events::EventEntry;
 use crate::error::{CliError, Code, from_status};
 use crate::output::{OutputFormat, document, json_line, new_file, text};

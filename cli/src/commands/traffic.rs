@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bulkhead_client::connection::Control;
 use bulkhead_proto::wire::{GetTrafficStatsRequest, GetTrafficStatsResponse, TrafficStats};
 use clap::Args;
 use serde_json::{Value, json};
 
 use crate::app::CliInvocation;
-use crate::client::connection::Control;
 use crate::error::{CliError, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
 pub(crate) use bulkhead_client::traffic::{destination_label, fetch_denial_hints, format_hints};

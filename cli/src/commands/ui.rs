@@ -3,6 +3,7 @@
 mod browser;
 mod cluster;
 
+use bulkhead_client::error::ResultExt as _;
 use bulkhead_web::{Dashboard, Descriptions, LOGIN_LINK_LIFETIME};
 use clap::Args;
 use serde::Serialize;
@@ -12,7 +13,7 @@ use tokio::sync::mpsc;
 use self::cluster::DashboardCluster;
 use crate::app::CliInvocation;
 use crate::commands::{audit, events, grant, group};
-use crate::error::{CliError, CliResultExt as _, Code, Exit};
+use crate::error::{CliError, Code, Exit};
 use crate::output::text;
 
 const DESCRIPTIONS: Descriptions = Descriptions {
@@ -40,7 +41,7 @@ pub(crate) async fn run(args: UiArgs, app: &mut CliInvocation<'_>) -> Result<Exi
     connection.status().await?;
     let cluster = DashboardCluster::new(connection);
     let bound = Dashboard::bind(args.port.unwrap_or(0), cluster.name(), DESCRIPTIONS).await;
-    let dashboard = bound.or_cli_error(
+    let dashboard = bound.or_error(
         Code::CannotListen,
         "--port",
         "choose another port, or omit --port",
@@ -57,11 +58,11 @@ async fn offer_links(
     args: &UiArgs,
     app: &mut CliInvocation<'_>,
 ) -> Result<Exit, CliError> {
-    let listen = |kind| signal(kind).or_cli_error(Code::Internal, "signals", "check the limit on open files");
+    let listen = |kind| signal(kind).or_error(Code::Internal, "signals", "check the limit on open files");
     let new_link = || {
         dashboard
             .create_login_link()
-            .or_cli_error(Code::Internal, "login link", "try again")
+            .or_error(Code::Internal, "login link", "try again")
     };
     dashboard.loaded().await;
     let mut interrupted = listen(SignalKind::interrupt())?;

@@ -6,6 +6,7 @@ mod remove;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use bulkhead_client::connection::Control;
 use bulkhead_proto::limits;
 use bulkhead_proto::selector::SHORT_ID_CHARS;
 use bulkhead_proto::wire::{
@@ -21,7 +22,6 @@ use zeroize::Zeroizing;
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::parsers::{self, duration_in};
 use crate::args::quantity::in_millis;
-use crate::client::connection::Control;
 use crate::commands::auth;
 use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, text};

@@ -5,6 +5,7 @@ mod replace;
 
 use std::time::Duration;
 
+use bulkhead_client::connection::ApiConnection;
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::limits;
 use bulkhead_proto::object::StateObject as _;
@@ -17,7 +18,6 @@ use crate::app::{CliInvocation, ObjectName};
 use crate::args::field;
 use crate::args::parsers::{duration_in, file_name};
 use crate::args::quantity::size_value;
-use crate::client::connection::ApiConnection;
 use crate::commands::copy::{self, CopyRequest};
 use crate::commands::owner::{OwnerStackArgs, StackScopedName};
 use crate::error::{CliError, Code};

@@ -7,7 +7,9 @@ use std::path::Path;
 
 pub(crate) use bulkhead_client::input::parent_directory;
 
-use crate::error::{CliError, CliResultExt as _, Code};
+use bulkhead_client::error::ResultExt as _;
+
+use crate::error::{CliError, Code};
 
 /// Creates a new file with mode 0600. Call this before generating the file's content, such as a key. An
 /// unwritable path is then detected before there is any content to lose.
@@ -42,7 +44,5 @@ pub(crate) fn binary_stdout(is_terminal: bool, help: &str) -> Result<File, CliEr
     }
     // Write through a duplicate descriptor, because the CLI holds the lock on stdout.
     let output = std::io::stdout().as_fd().try_clone_to_owned();
-    output
-        .map(File::from)
-        .or_cli_error(Code::Unwritable, "output", help)
+    output.map(File::from).or_error(Code::Unwritable, "output", help)
 }

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_proto::audit::AuditChainHead;
 use bulkhead_proto::wire::{AuditRecord, ListAuditRequest};
 
 use super::verify::{AuditLog, ERROR_SUBJECT, integrity_error};
 use crate::app::CliInvocation;
-use crate::client::connection::{ApiConnection, Control};
 use crate::error::CliError;
 use crate::output::{FilterArgs, OutputTable};
 

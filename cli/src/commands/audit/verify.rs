@@ -2,12 +2,12 @@
 //! manager's head and with a previously saved head. All verification happens in the CLI; no manager is
 //! trusted to do it.
 
+use bulkhead_client::connection::{ApiConnection, Control, ManagerStatusResult};
 use bulkhead_proto::audit::AuditChainHead;
 use bulkhead_proto::wire::{AuditRecord, ListAuditRequest};
 use serde_json::{Value, json};
 
 use crate::app::CliInvocation;
-use crate::client::connection::{ApiConnection, Control, ManagerStatusResult};
 use crate::client::wait::POLL_INTERVAL;
 use crate::error::{CliError, Code};
 use crate::output::lines;

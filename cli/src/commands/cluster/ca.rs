@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bulkhead_client::connection::{ApiConnection, Control, RequestTimeouts};
 use bulkhead_identity::x509::pem::{self, PemError};
 use bulkhead_platform::external_tls::Url;
 use bulkhead_proto::limits;
@@ -20,7 +21,6 @@ use crate::args::field::clap_parser;
 use crate::args::input::{self, FileOrStdinContent};
 use crate::args::parsers::duration_in;
 use crate::args::quantity::{in_millis, millis_or_never, size};
-use crate::client::connection::{ApiConnection, Control, RequestTimeouts};
 use crate::client::wait::{self, WaitOptions};
 use crate::error::{CHECK_PATH_HINT, CliError, Code};
 use crate::output::{lines, table, text};

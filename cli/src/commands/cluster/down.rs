@@ -3,6 +3,7 @@
 //! The command asks the drivers for the machines, so it needs no quorum. It removes the state directory last, so it can be
 //! run again after a failure.
 
+use bulkhead_client::trust::pin::PinnedTrustMetadata;
 use bulkhead_proto::ClusterId;
 use bulkhead_proto::wire::{Instance, Volume};
 use bulkhead_providers::Machine;
@@ -14,7 +15,6 @@ use crate::machines::cluster_file::{ClusterFileArgs, ClusterFileScope};
 use crate::machines::provider_error;
 use crate::machines::state::{ClusterStateDirectory, ProviderDirectory};
 use crate::provider::process;
-use crate::trust::pin::PinnedTrustMetadata;
 
 /// Maximum number of machines that shut down at the same time.
 const MAX_CONCURRENT_DESTROYS: usize = 16;

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::str::FromStr as _;
 
+use bulkhead_client::error::ResultExt as _;
 use bulkhead_identity::enrollment::join_token::JoinToken;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{JoinRequest, Role};
@@ -13,7 +14,7 @@ use crate::app::{CliInvocation, ObjectName};
 use crate::args::input;
 use crate::client::join::join_with_progress;
 use crate::client::{addresses, daemon};
-use crate::error::{CHECK_PATH_HINT, CliError, CliResultExt as _, Code};
+use crate::error::{CHECK_PATH_HINT, CliError, Code};
 
 /// The join token, and the settings of the daemon that joins.
 #[derive(Debug, Args)]
@@ -79,7 +80,7 @@ pub(crate) fn read_join_token(path: &Path) -> Result<Zeroizing<String>, CliError
     } else {
         &input.source
     };
-    JoinToken::from_str(text).or_cli_error(Code::BadJoinToken, location, help)?;
+    JoinToken::from_str(text).or_error(Code::BadJoinToken, location, help)?;
     Ok(Zeroizing::new(text.to_owned()))
 }
 

@@ -5,6 +5,8 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::time::Duration;
 
+use bulkhead_client::connection::{ApiConnection, Control};
+use bulkhead_client::error::ResultExt as _;
 use bulkhead_identity::key_file::replace;
 use bulkhead_proto::limits;
 use bulkhead_proto::object::StateObject as _;
@@ -20,8 +22,7 @@ use crate::app::{CliInvocation, ObjectName};
 use crate::args::field;
 use crate::args::parsers::duration_in;
 use crate::args::quantity;
-use crate::client::connection::{ApiConnection, Control};
-use crate::error::{CliError, CliResultExt as _, Code};
+use crate::error::{CliError, Code};
 use crate::output::{FilterArgs, text};
 use crate::resource::{self, PrintableObject};
 
@@ -337,7 +338,7 @@ fn write_file(directory: &Path, join_token: &str) -> Result<(), CliError> {
         replace(&path, format!("{join_token}\n").as_bytes())
     };
     let help = "specify an existing, writable directory";
-    write().or_cli_error(Code::Unwritable, path.display(), help)
+    write().or_error(Code::Unwritable, path.display(), help)
 }
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
 //! `cluster key-ring`: rotates the keys that encrypt secrets in the cluster state and the data on each
 //! manager's disk.
 
+use bulkhead_client::connection::Control;
 use bulkhead_proto::wire::{ClusterStatus, RotateKeyRingRequest};
 use clap::Subcommand;
 
 use crate::app::{CliInvocation, ObjectName};
-use crate::client::connection::Control;
 use crate::client::wait::{self, WaitOptions};
 use crate::error::CliError;
 use crate::output::text;

@@ -4,6 +4,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bulkhead_client::connection::{ApiConnection, Control, READ_LOG_HINT, call_once};
+use bulkhead_client::error::ResultExt as _;
 use bulkhead_identity::UnlockKey;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
@@ -17,10 +19,9 @@ use zeroize::Zeroizing;
 
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::input;
-use crate::client::connection::{ApiConnection, Control, READ_LOG_HINT, call_once};
 use crate::client::daemon;
 use crate::client::wait;
-use crate::error::{CHECK_PATH_HINT, CliError, CliResultExt as _, Code};
+use crate::error::{CHECK_PATH_HINT, CliError, Code};
 use crate::output::text;
 
 /// Timeout for an unlock. The manager replays its log before it responds.
@@ -248,7 +249,7 @@ fn from_file(path: &Path) -> Result<UnlockKey, CliError> {
 fn parse(text: &str, subject: &str) -> Result<UnlockKey, CliError> {
     let help =
         "copy the complete key; 'bulkhead cluster unlock-key show' prints it if another manager is running";
-    text.parse().or_cli_error(Code::WrongUnlockKey, subject, help)
+    text.parse().or_error(Code::WrongUnlockKey, subject, help)
 }
 
 /// Prompts for the key without echo. Without a terminal, reads it from stdin.
@@ -260,7 +261,7 @@ fn prompt_for_key(app: &CliInvocation<'_>, generation: u32) -> Result<UnlockKey,
         &format!("unlock key {generation}: "),
         limits::MAX_UNLOCK_KEY_TEXT_BYTES,
     );
-    let line = line.or_cli_error(
+    let line = line.or_error(
         Code::Unreadable,
         "the terminal",
         "pass the unlock key with --key-file",

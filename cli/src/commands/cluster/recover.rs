@@ -4,6 +4,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use bulkhead_client::connection::{ApiConnection, READ_LOG_HINT, call_once};
 use bulkhead_identity::keys::recovery_key::fingerprint;
 use bulkhead_proto::wire::{
     Phase, RecoverRequest, RecoverResponse, RecoverySummary, RestoreOptions, RestoreRequest,
@@ -19,7 +20,6 @@ use super::{
 };
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::input::chunks;
-use crate::client::connection::{ApiConnection, READ_LOG_HINT, call_once};
 use crate::client::daemon;
 use crate::error::{CliError, Code};
 use crate::output::text;

@@ -5,6 +5,8 @@ use std::io::Write as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use bulkhead_client::connection::Control;
+use bulkhead_client::error::ResultExt as _;
 use bulkhead_identity::keys::recovery_key::{self, RECOVERY_FILE_BYTES, RecoveryKey};
 use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_proto::wire::SetRecoveryKeyRequest;
@@ -16,8 +18,7 @@ use zeroize::Zeroizing;
 use super::NO_ENTROPY_HINT;
 use crate::app::CliInvocation;
 use crate::args::input;
-use crate::client::connection::Control;
-use crate::error::{CliError, CliResultExt as _, Code};
+use crate::error::{CliError, Code};
 use crate::output::new_file::{create_private, discard, unwritable};
 use crate::output::text;
 
@@ -66,11 +67,8 @@ async fn create(path: &Path, replace: bool, app: &mut CliInvocation<'_>) -> Resu
     let mut connection = app.connect_daemon()?;
     let mut file = create_private(path)?;
     let created = async {
-        let key = RecoveryKey::generate(&SystemEntropy).or_cli_error(
-            Code::Internal,
-            ERROR_SUBJECT,
-            NO_ENTROPY_HINT,
-        )?;
+        let key =
+            RecoveryKey::generate(&SystemEntropy).or_error(Code::Internal, ERROR_SUBJECT, NO_ENTROPY_HINT)?;
         let cluster = text::id(&connection.status().await?.cluster_id);
         let content = Zeroizing::new(format!(
             "# Recovery key {} of the Bulkhead cluster {cluster}.\n\
@@ -156,5 +154,5 @@ pub(crate) fn read(path: &Path, app: &mut CliInvocation<'_>) -> Result<RecoveryK
         ""
     };
     let help = "copy the complete file; the key is the line that starts with BULKHEAD-RECOVERY-1";
-    RecoveryKey::parse(content).or_cli_error(Code::BadField, &input.source, help)
+    RecoveryKey::parse(content).or_error(Code::BadField, &input.source, help)
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bulkhead_proto::ClusterId;
+use bulkhead_providers::trust::provider::ProviderTrustStore;
 use bulkhead_providers::{CreateRequest, MachineState};
 use bulkhead_trust::{MetadataFiles, MetadataFreshness};
 use tokio::time::timeout;
@@ -12,7 +13,6 @@ use crate::error::{CliError, Code};
 use crate::machines::cluster_file::ProviderSection;
 use crate::machines::provider_error;
 use crate::machines::state::ProviderDirectory;
-use crate::trust::provider::ProviderTrustStore;
 
 /// How long the managers have to send the current trust metadata.
 const METADATA_TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,6 +6,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use bulkhead_client::connection::{ApiConnection, Control};
+use bulkhead_client::error::ResultExt as _;
+use bulkhead_client::login::{exchange, parse_token};
+use bulkhead_client::trust::remote::RemoteTufRepository;
 use bulkhead_identity::enrollment::join::JoinError;
 use bulkhead_identity::user::{BootstrapSecret, fetch_bootstrap_token};
 use bulkhead_os_protocol::instance::{BootstrapConfig, Enrollment, InstanceConfig, MachineRole};
@@ -21,16 +25,13 @@ use zeroize::Zeroizing;
 use super::restart::{ImageCheck, start_stopped_machines};
 use super::{NO_ENTROPY_HINT, admin_name};
 use crate::app::CliInvocation;
-use crate::client::connection::{ApiConnection, Control};
-use crate::client::login::{exchange, parse_token};
 use crate::commands::group::{CommitArgs, commit, follow};
-use crate::error::{CliError, CliResultExt as _, Code, Exit};
+use crate::error::{CliError, Code, Exit};
 use crate::machines::cluster_file::{ClusterFile, ClusterFileScope, GroupSection};
 use crate::machines::state::{ClusterRecord, ClusterStateDirectory, ProviderDirectory};
 use crate::machines::{provider_error, settings_of};
 use crate::output::text;
 use crate::provider::{self, process};
-use crate::trust::remote::RemoteTufRepository;
 
 /// The epoch of a new cluster.
 const FIRST_EPOCH: u64 = 1;
@@ -77,7 +78,7 @@ pub(super) async fn run(args: &ClusterUpArgs, app: &mut CliInvocation<'_>) -> Re
 
     if let Some(secret) = record.bootstrap_secret.take() {
         if !has_context {
-            let secret = secret.parse().or_cli_error(
+            let secret = secret.parse().or_error(
                 Code::Unreadable,
                 state.path().display(),
                 "run 'bulkhead cluster down'",
@@ -194,7 +195,7 @@ fn new_record(managers: &GroupSection) -> Result<ClusterRecord, CliError> {
     let group = bulkhead_groups::new_group(text::new_id(), &managers.name, &managers.spec);
     let first = bulkhead_groups::first_instance(&group, text::now_ms(), text::new_id());
     let name = first.expect("a valid group of managers has an instance").name;
-    let secret = BootstrapSecret::generate().or_cli_error(Code::Internal, "login token", NO_ENTROPY_HINT)?;
+    let secret = BootstrapSecret::generate().or_error(Code::Internal, "login token", NO_ENTROPY_HINT)?;
     Ok(ClusterRecord::new(
         ClusterId::from_bytes(text::new_id()),
         name,

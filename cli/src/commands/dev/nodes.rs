@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use bulkhead_client::connection::ApiConnection;
 use bulkhead_proto::wire::{LocalStatus, Phase};
 use serde_json::json;
 
@@ -11,7 +12,6 @@ use super::layout::{ClusterDir, DevCluster, DevNode, DevNodeKind, io_error, path
 use super::{simulated, unit};
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::environment::child_command;
-use crate::client::connection::ApiConnection;
 use crate::client::daemon;
 use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};

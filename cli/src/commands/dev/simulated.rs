@@ -8,6 +8,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
+use bulkhead_client::connection::ApiConnection;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::Role;
 use serde_json::json;
@@ -17,7 +18,6 @@ use super::layout::{
 };
 use super::nodes::{POLL_INTERVAL, wait_for_node};
 use super::unit;
-use crate::client::connection::ApiConnection;
 use crate::commands::cluster::join_token;
 use crate::error::CliError;
 use crate::output::{OutputTableRow, ProgressDisplay};

@@ -7,6 +7,7 @@ use std::net::TcpListener;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use bulkhead_client::connection::ApiConnection;
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::{JoinProgress, JoinRequest, Role, StepState};
 use clap::Args;
@@ -16,7 +17,6 @@ use super::group::cgroup2_mount_point;
 use super::layout::{ClusterDir, DevCluster, DevNode, DevNodeKind, io_error, path_error, subnet};
 use super::{nodes, simulated, unit};
 use crate::app::CliInvocation;
-use crate::client::connection::ApiConnection;
 use crate::client::join;
 use crate::commands::cluster::{InitArgs, JoinToken, create_cluster, join_token};
 use crate::commands::node;

@@ -1,5 +1,6 @@
 //! Handlers for the Docker API requests that change the cluster. They are served only with `--allow-changes`.
 
+use bulkhead_client::connection::{ApiConnection, Control, removal};
 use bulkhead_compose::value::pull_policy::PullPolicy;
 use bulkhead_docker_api::request::{
     self, ConfigSpec, NameAndLabels, NetworkCreateRequest, NodeSpec, SecretSpec, VolumeCreateOptions,
@@ -29,7 +30,6 @@ use serde_json::Value;
 use super::DockerClientSession;
 use super::api_error;
 use super::spec::translator;
-use crate::client::connection::{ApiConnection, Control, removal};
 use crate::commands::{config, image, secret, service};
 use crate::error::{CliError, Code};
 use crate::output::text;

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_docker_api::{Body, QueryParameters, events};
 use bulkhead_proto::wire::{WatchRequest, WatchResponse};
 use futures::StreamExt as _;
 
-use crate::client::connection::{ApiConnection, Control};
 use crate::error::CliError;
 use crate::output::text;
 

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_docker_api::logs::{self, LogSource};
 use bulkhead_docker_api::{Body, DockerObject, QueryParameters};
 use bulkhead_proto::wire::{LogLine, LogsRequest, LogsResponse, Task};
 
-use crate::client::connection::{ApiConnection, Control};
 use crate::error::CliError;
 use crate::output::text;
 

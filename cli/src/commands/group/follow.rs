@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bulkhead_client::connection::ApiConnection;
+use bulkhead_client::connection::follow_managers;
 use bulkhead_proto::wire::{
     Group, GroupPlan, GroupPlanAction, GroupPlans, Instance, InstancePhase, InstanceTemplate, UpdateState,
 };
@@ -11,8 +13,7 @@ use tokio::time::sleep;
 
 use super::view;
 use crate::app::CliInvocation;
-use crate::client::connection::ApiConnection;
-use crate::client::wait::{WaitOptions, follow_managers, with_timeout};
+use crate::client::wait::{WaitOptions, with_timeout};
 use crate::error::{CliError, Code, Exit};
 use crate::output::{ProgressDisplay, text};
 

@@ -2,11 +2,12 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
+use bulkhead_client::error::ResultExt as _;
 use bulkhead_platform::net::dial::resolve;
 use bulkhead_proto::limits::MANAGER_PORT;
 use nix::net::if_::InterfaceFlags;
 
-use crate::error::{CliError, CliResultExt as _, Code};
+use crate::error::{CliError, Code};
 
 /// Name prefixes of interfaces that lead only to containers or virtual machines on this host.
 const LOCAL_BRIDGES: [&str; 7] = ["docker", "br-", "veth", "virbr", "lxcbr", "cni", "podman"];
@@ -14,7 +15,7 @@ const LOCAL_BRIDGES: [&str; 7] = ["docker", "br-", "veth", "virbr", "lxcbr", "cn
 /// Returns the address of the only network interface that other hosts can reach, as `IP:PORT`.
 pub(super) fn detect() -> Result<String, CliError> {
     let interfaces = nix::ifaddrs::getifaddrs();
-    let interfaces = interfaces.or_cli_error(Code::BadField, "--advertise", "add --advertise ADDRESS")?;
+    let interfaces = interfaces.or_error(Code::BadField, "--advertise", "add --advertise ADDRESS")?;
     let active = interfaces.filter(|interface| interface.flags.contains(InterfaceFlags::IFF_UP));
     let addresses = active.filter_map(|interface| {
         let address = interface.address?;

@@ -4,6 +4,8 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use bulkhead_client::connection::{READ_LOG_HINT, call_once};
+use bulkhead_client::error::ResultExt as _;
 use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTokenMetadata};
 use bulkhead_proto::Role;
 use bulkhead_proto::limits::MAX_NAME_CHARS;
@@ -14,12 +16,11 @@ use zeroize::Zeroizing;
 
 use super::{address, doctor, ssh};
 use crate::app::CliInvocation;
-use crate::client::connection::{READ_LOG_HINT, call_once};
 use crate::client::daemon::{DaemonKind, READY_TIMEOUT};
 use crate::client::{addresses, join};
 use crate::commands::cluster::join_token::CreateJoinTokenArgs;
 use crate::commands::cluster::{self, ManagerAddressArgs, join_token, read_join_token};
-use crate::error::{CliError, CliResultExt as _, Code};
+use crate::error::{CliError, Code};
 use crate::output::text;
 
 /// Number of times that the join token printed by `init` can be used. Two more machines can join with it,
@@ -523,12 +524,12 @@ pub(super) fn token_hints(text: &str) -> Result<JoinTokenMetadata, CliError> {
     let help = "copy the whole token, or create a new one with 'bulkhead cluster join-token'";
     let token = text
         .parse::<JoinToken>()
-        .or_cli_error(Code::BadJoinToken, "join token", help)?;
+        .or_error(Code::BadJoinToken, "join token", help)?;
     let hints = token
         .hints()
         .cloned()
         .ok_or("the token contains no manager address");
-    hints.or_cli_error(Code::BadJoinToken, "join token", help)
+    hints.or_error(Code::BadJoinToken, "join token", help)
 }
 
 pub(super) fn require_root(command: &str) -> Result<(), CliError> {

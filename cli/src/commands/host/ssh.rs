@@ -5,6 +5,9 @@
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
+use bulkhead_client::connection::{ApiConnection, removal};
+use bulkhead_client::error::ResultExt as _;
+use bulkhead_client::login::parse_token;
 use bulkhead_proto::limits::{MANAGER_PORT, MAX_JOIN_TOKEN_BYTES};
 use bulkhead_proto::wire::{Kind, Node, Role};
 use clap::Args;
@@ -15,12 +18,10 @@ use zeroize::Zeroizing;
 use super::setup::{NodeSetupArgs, token_hints};
 use crate::app::CliInvocation;
 use crate::args::environment::child_command;
-use crate::client::connection::{ApiConnection, removal};
 use crate::client::daemon::DaemonKind;
-use crate::client::login::parse_token;
 use crate::commands::cluster::{admin_name, join_token};
 use crate::commands::login;
-use crate::error::{CliError, CliResultExt as _, Code};
+use crate::error::{CliError, Code};
 use crate::output::text;
 
 /// Maximum number of bytes kept from a remote command's stdout.
@@ -221,7 +222,7 @@ fn bulkhead_command(arguments: &[&str], node: Option<&NodeSetupArgs>) -> Result<
 }
 
 fn quote<'a>(words: impl IntoIterator<Item = &'a str>) -> Result<String, CliError> {
-    shlex::try_join(words).or_cli_error(
+    shlex::try_join(words).or_error(
         Code::BadField,
         "ssh",
         "remove the control characters from the arguments",
@@ -246,7 +247,7 @@ async fn run(
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn();
-    let mut child = child.or_cli_error(Code::RemoteFailed, "ssh", "install an OpenSSH client")?;
+    let mut child = child.or_error(Code::RemoteFailed, "ssh", "install an OpenSSH client")?;
     let mut stdin = child.stdin.take().expect("stdin is piped");
     let mut stdout = child.stdout.take().expect("stdout is piped");
     let mut stderr = BufReader::new(child.stderr.take().expect("stderr is piped"));
@@ -280,7 +281,7 @@ async fn run(
     let status = child
         .wait()
         .await
-        .or_cli_error(Code::RemoteFailed, destination, help)?;
+        .or_error(Code::RemoteFailed, destination, help)?;
     if !status.success() {
         return Err(CliError::new(
             Code::RemoteFailed,

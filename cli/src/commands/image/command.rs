@@ -3,6 +3,8 @@
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
+use bulkhead_client::error::ResultExt as _;
+use bulkhead_client::image::{ImageDestination, digest, find_stored, layout_error, store};
 use bulkhead_oci::layout::{BlobDescriptor, ImageInLayout};
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{Image, ListItem};
@@ -19,12 +21,11 @@ use crate::app::{CliInvocation, ObjectName};
 use crate::args::input;
 use crate::args::parsers::image_name;
 use crate::commands::owner::OwnerStackArgs;
-use crate::error::{CliError, CliResultExt as _, Code};
+use crate::error::{CliError, Code};
 use crate::output::new_file::parent_directory;
 use crate::output::{FilterArgs, lines, text};
 use crate::resource::{self, PrintableObject, SelectorArgs};
 use crate::view::spec::health_json;
-use bulkhead_client::image::{ImageDestination, digest, find_stored, layout_error, store};
 
 /// Maximum size of a binary to pack; it is held in memory.
 const MAX_BINARY_BYTES: usize = 512 << 20;
@@ -278,7 +279,7 @@ fn write_new(path: &Path, content: &[u8]) -> Result<(), CliError> {
         file.persist_noclobber(path).map(drop).map_err(|e| e.error)
     };
     let help = "choose a new name in a writable directory";
-    write().or_cli_error(Code::Unwritable, path.display(), help)
+    write().or_error(Code::Unwritable, path.display(), help)
 }
 
 fn checked_json(image: &ImageInLayout) -> Value {

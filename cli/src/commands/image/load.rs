@@ -5,14 +5,15 @@ use std::os::fd::AsFd as _;
 use std::path::Path;
 use std::sync::Arc;
 
+use bulkhead_client::error::ResultExt as _;
+use bulkhead_client::image::{ImageDestination, find_as, layout_error, upload};
 use bulkhead_oci::layout::{ImageInLayout, ImageLayout};
 use bulkhead_proto::platform;
 
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::parsers::image_name;
 use crate::commands::owner::OwnerStackArgs;
-use crate::error::{CliError, CliResultExt as _, Code};
-use bulkhead_client::image::{ImageDestination, find_as, layout_error, upload};
+use crate::error::{CliError, Code};
 
 /// Opens an archive or a layout directory. Reads stdin if `path` is `-` or absent.
 pub(super) fn open(app: &CliInvocation<'_>, path: Option<&Path>) -> Result<ImageLayout, CliError> {
@@ -29,7 +30,7 @@ pub(super) fn open(app: &CliInvocation<'_>, path: Option<&Path>) -> Result<Image
         ));
     }
     let stdin = std::io::stdin().as_fd().try_clone_to_owned();
-    let stdin = stdin.or_cli_error(Code::Unreadable, "stdin", help)?;
+    let stdin = stdin.or_error(Code::Unreadable, "stdin", help)?;
     ImageLayout::from_archive("stdin".to_owned(), File::from(stdin)).map_err(layout_error)
 }
 
@@ -73,7 +74,7 @@ fn find_all(layout: &ImageLayout) -> Result<Vec<(String, ImageInLayout)>, CliErr
     let mut images = Vec::new();
     for name in layout.image_names() {
         let name = name.ok_or_else(|| unnamed("the archive contains an image without a name"))?;
-        let valid_name = image_name(name).or_cli_error(Code::BadField, format!("name '{name}'"), help)?;
+        let valid_name = image_name(name).or_error(Code::BadField, format!("name '{name}'"), help)?;
         images.push((valid_name, layout.find(Some(name)).map_err(layout_error)?));
     }
     if images.is_empty() {

@@ -3,6 +3,8 @@
 //! The output is reproducible: the archive contains no timestamp, host name or user name, so digests can be
 //! compared across machines.
 
+use bulkhead_client::error::ResultExt as _;
+use bulkhead_client::image::{PackedImage, archive_error, single_layer_image};
 use bulkhead_compose::value::file::owned_by_root;
 use bulkhead_oci::write_tar;
 use clap::Args;
@@ -10,8 +12,7 @@ use serde_json::json;
 
 use super::elf;
 use crate::args::parsers::{numeric_user, variable};
-use crate::error::{CliError, CliResultExt as _, Code};
-use bulkhead_client::image::{PackedImage, archive_error, single_layer_image};
+use crate::error::{CliError, Code};
 
 /// The unprivileged user that a packed image runs as by default. Unlike the ID of `nobody`, this ID is not
 /// shared with other software.
@@ -43,7 +44,7 @@ pub(crate) struct PackOptions {
 pub(crate) fn pack(binary: &[u8], options: &PackOptions) -> Result<PackedImage, CliError> {
     let name = &options.binary_name;
     let help = "link the binary statically: a musl target, or -C target-feature=+crt-static";
-    let architecture = elf::static_architecture(binary).or_cli_error(Code::NotStaticBinary, name, help)?;
+    let architecture = elf::static_architecture(binary).or_error(Code::NotStaticBinary, name, help)?;
     if name.is_empty() || name.len() > 90 || name.contains(['/', '\0']) || matches!(name.as_str(), "." | "..")
     {
         let help = "rename the file: at most 90 bytes, no '/'";

@@ -8,13 +8,14 @@ use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::Path;
 
+use bulkhead_client::error::ResultExt as _;
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
 use subtle::ConstantTimeEq as _;
 use zeroize::Zeroizing;
 
 use crate::args::input;
-use crate::error::{CHECK_PATH_HINT, CliError, CliResultExt as _, Code};
+use crate::error::{CHECK_PATH_HINT, CliError, Code};
 use crate::output::new_file::{create_private, parent_directory};
 use crate::output::text;
 

@@ -7,6 +7,9 @@ use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::time::Duration;
 
+use bulkhead_client::connection::ApiConnection;
+use bulkhead_client::connection::follow_managers;
+use bulkhead_client::error::ResultExt as _;
 use bulkhead_platform::http_server::{response, serve_connection, text_response};
 use bulkhead_platform::metrics;
 use bulkhead_platform::net::limiter::LimitedListener;
@@ -22,9 +25,7 @@ use tokio::time::sleep;
 use super::bearer_token::BearerToken;
 use super::targets::{DISCOVERY_PATH, ScrapeTargets};
 use crate::app::CliInvocation;
-use crate::client::connection::ApiConnection;
-use crate::client::wait::follow_managers;
-use crate::error::{CliError, CliResultExt as _, Code, Exit};
+use crate::error::{CliError, Code, Exit};
 
 /// The interval at which the exporter lists the daemons, and checks whether its certificate is due for renewal.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
@@ -49,7 +50,7 @@ pub(super) async fn run(
     app: &mut CliInvocation<'_>,
 ) -> Result<Exit, CliError> {
     let terminate = signal(SignalKind::terminate());
-    let mut terminate = terminate.or_cli_error(Code::Internal, "SIGTERM", "check the limit on open files")?;
+    let mut terminate = terminate.or_error(Code::Internal, "SIGTERM", "check the limit on open files")?;
     let exporter = Exporter {
         token,
         targets: RefCell::default(),

@@ -5,13 +5,13 @@
 
 use std::net::SocketAddr;
 
+use bulkhead_client::connection::ApiConnection;
 use bulkhead_proto::selector::ObjectSelector;
 use bulkhead_proto::wire::{LocalStatus, SetAddressesRequest};
 use clap::Args;
 
 use crate::app::{CliInvocation, ObjectName};
 use crate::client::addresses;
-use crate::client::connection::ApiConnection;
 use crate::client::daemon::{DaemonKind, local_status};
 use crate::commands::cluster::{parse_advertise_address, parse_listen_address};
 use crate::error::{CliError, Code};

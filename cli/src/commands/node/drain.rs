@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use bulkhead_client::connection::ApiConnection;
 use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_proto::object::current_spec;
 use bulkhead_proto::restart;
@@ -11,7 +12,6 @@ use bulkhead_proto::wire::{
 
 use super::{NodeChangeArgs, availability_update, update_nodes};
 use crate::app::CliInvocation;
-use crate::client::connection::ApiConnection;
 use crate::client::wait;
 use crate::error::{CliError, Code};
 use crate::output::ProgressDisplay;

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use bulkhead_client::connection::ApiConnection;
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{ClusterStatus, ListItem, MachineView, Node};
 use serde_json::Value;
 
-use crate::client::connection::ApiConnection;
 use crate::error::{CliError, Code};
 use crate::output::text;
 

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use bulkhead_client::connection::{ApiConnection, Control, RequestSideEffect, RequestTimeouts};
+use bulkhead_client::error::ResultExt as _;
 use bulkhead_proto::wire::exec_output::Message;
 use bulkhead_proto::wire::node_operation::Operation;
 use bulkhead_proto::wire::{
@@ -15,10 +17,9 @@ use tonic::Streaming;
 
 use super::boot_report;
 use crate::app::{CliInvocation, ObjectName};
-use crate::client::connection::{ApiConnection, Control, RequestSideEffect, RequestTimeouts};
 use crate::client::wait::{self, WaitOptions};
 use crate::commands::exec::unwrap_output;
-use crate::error::{CliError, CliResultExt as _, Code, Exit};
+use crate::error::{CliError, Code, Exit};
 use crate::output::{table, text};
 
 /// Maximum time without output from a node, unless the command follows its logs.
@@ -87,7 +88,7 @@ pub(crate) async fn doctor(app: &mut CliInvocation<'_>, node: &str) -> Result<()
         collect,
     )
     .await?;
-    let report = OsReport::decode(&encoded[..]).or_cli_error(Code::UnexpectedResponse, &subject, help)?;
+    let report = OsReport::decode(&encoded[..]).or_error(Code::UnexpectedResponse, &subject, help)?;
     let rows = report.checks.iter().map(|check| {
         let result = if check.passed { "ok" } else { "failed" };
         vec![

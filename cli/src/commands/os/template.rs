@@ -4,13 +4,14 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
+use bulkhead_client::error::ResultExt as _;
 use bulkhead_os_builder::{BINARIES, PinnedFile, is_valid_image_name};
 use bulkhead_os_protocol::system::MKE2FS_PATH;
 use clap::Args;
 
 use super::file::NAME_SYNTAX;
 use crate::app::CliInvocation;
-use crate::error::{CliError, CliResultExt as _, Code};
+use crate::error::{CliError, Code};
 use crate::output::new_file::parent_directory;
 
 pub(super) const FILE_NAME: &str = "os.yml";
@@ -59,7 +60,7 @@ pub(super) fn write(args: &OsInitArgs, app: &mut CliInvocation<'_>) -> Result<()
     let help = "choose a writable directory that has no os.yml";
     fs::create_dir_all(&args.directory)
         .and_then(|()| File::create_new(&path)?.write_all(text.as_bytes()))
-        .or_cli_error(Code::Unwritable, path.display(), help)?;
+        .or_error(Code::Unwritable, path.display(), help)?;
     app.info(&format!(
         "Wrote {0}; build the image with 'bulkhead os build {0}'",
         path.display()
@@ -73,7 +74,7 @@ fn render(args: &OsInitArgs) -> Result<String, CliError> {
         Some(directory) => directory.clone(),
         None => {
             let executable =
-                std::env::current_exe().or_cli_error(Code::Unreadable, "bulkhead", "use --binaries")?;
+                std::env::current_exe().or_error(Code::Unreadable, "bulkhead", "use --binaries")?;
             parent_directory(&executable).to_owned()
         }
     };
@@ -104,7 +105,7 @@ fn render(args: &OsInitArgs) -> Result<String, CliError> {
 /// Returns the lines `source` and `sha256`. The path is relative if the file is inside `base`.
 fn render_pin(path: &Path, base: &Path, indent: &str) -> Result<String, CliError> {
     let digest = PinnedFile::compute_pin(path);
-    let digest = digest.or_cli_error(
+    let digest = digest.or_error(
         Code::Unreadable,
         path.display(),
         "check --binaries and --packages",

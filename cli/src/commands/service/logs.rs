@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bulkhead_client::connection::{ApiConnection, Control, RequestSideEffect, RequestTimeouts};
+use bulkhead_client::task::printable_line;
 use bulkhead_proto::selector::SHORT_ID_CHARS;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{ListItem, LogLine, LogsRequest, LogsResponse, Task};
@@ -13,11 +15,9 @@ use serde_json::Value;
 
 use crate::app::CliInvocation;
 use crate::args::quantity::{PointInTime, since};
-use crate::client::connection::{ApiConnection, Control, RequestSideEffect, RequestTimeouts};
 use crate::error::{CliError, Exit, from_status};
 use crate::output::text;
 use crate::view::task;
-use bulkhead_client::task::printable_line;
 
 /// Flags of `service logs`.
 #[derive(Debug, Args)]

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use bulkhead_client::connection::Control;
 use bulkhead_proto::wire::RebalanceServicesRequest;
 use clap::Args;
 use serde::Serialize;
 
 use super::{WaitOptions, wait_for};
 use crate::app::CliInvocation;
-use crate::client::connection::Control;
 use crate::error::{CliError, Exit};
 use crate::output::text;
 

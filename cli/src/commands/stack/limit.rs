@@ -1,5 +1,6 @@
 //! `stack limit`: shows and changes the limits of a stack.
 
+use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_compose::value::keyword::SANDBOX;
 use bulkhead_compose::value::service::constraint;
 use bulkhead_proto::object::StateObject as _;
@@ -13,7 +14,6 @@ use serde_json::{Value, json};
 
 use crate::app::CliInvocation;
 use crate::args::quantity;
-use crate::client::connection::{ApiConnection, Control};
 use crate::error::{CliError, Code, from_status};
 use crate::output::text;
 

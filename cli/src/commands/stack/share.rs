@@ -1,12 +1,12 @@
 //! `stack share`: lets the services of other stacks use an object, or stops sharing it.
 
+use bulkhead_client::connection::Control;
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{Config, Image, Network, Registry, Secret, ShareObjectRequest, Volume};
 use clap::{ArgGroup, Args, ValueEnum};
 
 use crate::app::CliInvocation;
 use crate::args::parsers::name;
-use crate::client::connection::Control;
 use crate::error::CliError;
 use crate::output::text;
 use crate::resource;

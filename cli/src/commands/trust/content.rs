@@ -3,8 +3,12 @@
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
+use bulkhead_client::connection::ApiConnection;
+use bulkhead_client::trust::settings::VariableValues;
+use bulkhead_client::trust::{SigningSession, TrustChangeOutcome, check_image_not_revoked, image_targets};
 use bulkhead_proto::Digest;
 use bulkhead_proto::wire::{Image, Service, ServiceSpec};
+use bulkhead_providers::trust::os_image::{self, image_of, readable_groups};
 use bulkhead_trust::{RepositoryEditor, ServiceDefinition, Target, TrustLevel, role};
 use clap::Args;
 use serde::Serialize;
@@ -12,16 +16,12 @@ use serde_json::json;
 
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::parsers::{self, image_name};
-use crate::client::connection::ApiConnection;
 use crate::commands::image;
 use crate::commands::owner::OwnerStackArgs;
 use crate::commands::service::signing::sign_running_services;
 use crate::commands::service::{self, newest};
 use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
-use crate::trust::os_image::{self, image_of, readable_groups};
-use crate::trust::settings::VariableValues;
-use crate::trust::{SigningSession, TrustChangeOutcome, check_image_not_revoked, image_targets};
 
 const REPORTED_BY_MANAGERS: &str = "as reported by the managers";
 

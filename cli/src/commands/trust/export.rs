@@ -2,14 +2,15 @@
 
 use std::path::Path;
 
+use bulkhead_client::error::ResultExt as _;
+use bulkhead_client::trust::SigningSession;
 use bulkhead_trust::{RepositoryEditor, TargetsDocument, path, role};
 use serde::Serialize;
 use serde_json::json;
 
 use crate::app::CliInvocation;
-use crate::error::{CliError, CliResultExt as _, Code};
+use crate::error::{CliError, Code};
 use crate::output::json_line;
-use crate::trust::SigningSession;
 
 /// The result of `trust export`.
 #[derive(Serialize)]
@@ -45,7 +46,7 @@ pub(super) async fn export(app: &mut CliInvocation<'_>, directory: &Path) -> Res
         }
         std::fs::write(targets.join(path::POLICY), policy.unwrap_or_default())
     };
-    write().or_cli_error(
+    write().or_error(
         Code::Unwritable,
         directory.display(),
         "specify a directory that does not exist yet",

@@ -4,7 +4,12 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use bulkhead_client::connection::Control;
+use bulkhead_client::trust::keys::read_public_key;
+use bulkhead_client::trust::pin::PinnedTrustMetadata;
+use bulkhead_client::trust::{SigningSession, TrustChangeOutcome};
 use bulkhead_proto::wire::{GetTrustMetadataRequest, ResetTrustRequest};
+use bulkhead_providers::trust::os_image::{image_of, readable_groups};
 use bulkhead_trust::{
     PublicKey, RepositoryEditor, RoleSigners, Target, TrustError, TrustLevel, TrustPolicy, path, role,
 };
@@ -14,13 +19,8 @@ use serde::Serialize;
 use super::content::running_targets;
 use super::status::guarantee;
 use crate::app::CliInvocation;
-use crate::client::connection::Control;
 use crate::error::{CliError, Code};
 use crate::output::text;
-use crate::trust::keys::read_public_key;
-use crate::trust::os_image::{image_of, readable_groups};
-use crate::trust::pin::PinnedTrustMetadata;
-use crate::trust::{SigningSession, TrustChangeOutcome};
 
 /// Flags of `trust init`.
 #[derive(Debug, Args)]

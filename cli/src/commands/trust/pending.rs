@@ -4,6 +4,12 @@ use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
+use bulkhead_client::connection::removal;
+use bulkhead_client::error::ResultExt as _;
+use bulkhead_client::trust::keys::SigningKeys;
+use bulkhead_client::trust::remote::change_of;
+use bulkhead_client::trust::review::{SigningReviewScope, TargetNotes, describe, version_of};
+use bulkhead_client::trust::{SigningSession, no_key};
 use bulkhead_proto::ids::base32_lower;
 use bulkhead_proto::limits;
 use bulkhead_proto::object::StateObject as _;
@@ -18,15 +24,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::app::CliInvocation;
 use crate::args::input;
-use crate::client::connection::removal;
-use crate::error::{CliError, CliResultExt as _, Code};
+use crate::error::{CliError, Code};
 use crate::output::new_file::{create_private, parent_directory, unwritable};
 use crate::output::{lines, text};
 use crate::resource;
-use crate::trust::keys::SigningKeys;
-use crate::trust::remote::change_of;
-use crate::trust::review::{SigningReviewScope, TargetNotes, describe, version_of};
-use crate::trust::{SigningSession, no_key};
 
 const MAX_CHANGE_FILE_BYTES: usize = 64 << 20;
 
@@ -72,7 +73,7 @@ impl OfflineSigningRequest {
         let file = serde_json::from_slice(&input::read_required(path, MAX_CHANGE_FILE_BYTES)?);
         let help =
             "use a file from 'bulkhead trust approve ID --output FILE'; import TUF metadata with --role";
-        file.or_cli_error(Code::Unreadable, path.display(), help)
+        file.or_error(Code::Unreadable, path.display(), help)
     }
 
     fn change(&self) -> MetadataChange {
@@ -210,7 +211,7 @@ pub(super) async fn import(app: &mut CliInvocation<'_>, args: TrustImportArgs) -
     let Some(name) = args.role else {
         let file = OfflineSigningRequest::read(&args.file)?;
         let id = base32_lower().decode(file.id.as_bytes());
-        let id = id.or_cli_error(Code::Unreadable, args.file.display(), "export the change again")?;
+        let id = id.or_error(Code::Unreadable, args.file.display(), "export the change again")?;
         return session
             .send(app, &id, &file.change(), "signed offline")
             .await

@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use bulkhead_client::trust::SigningSession;
+use bulkhead_client::trust::keys::read_public_key;
 use bulkhead_trust::{PublisherRule, RepositoryEditor, RoleSigners, TrustError, path, role};
 use clap::Subcommand;
 use serde_json::json;
@@ -9,8 +11,6 @@ use serde_json::json;
 use crate::app::CliInvocation;
 use crate::error::{CliError, Code};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow};
-use crate::trust::SigningSession;
-use crate::trust::keys::read_public_key;
 
 /// Subcommands of `trust publisher`.
 #[derive(Debug, Subcommand)]

@@ -2,6 +2,9 @@
 
 use std::path::PathBuf;
 
+use bulkhead_client::trust::SigningSession;
+use bulkhead_client::trust::keys::{SigningKeys, read_public_key};
+use bulkhead_client::trust::remote::RemoteTufRepository;
 use bulkhead_trust::{PublicKey, RepositoryEditor, RoleSigners, TrustError, path, role};
 use clap::{Args, Subcommand};
 use serde::Serialize;
@@ -13,9 +16,6 @@ use crate::app::CliInvocation;
 use crate::args::parsers;
 use crate::error::{CliError, Code};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, json_line};
-use crate::trust::SigningSession;
-use crate::trust::keys::{SigningKeys, read_public_key};
-use crate::trust::remote::RemoteTufRepository;
 
 /// The argument of `trust rotate` that selects all TUF roles that the managers sign.
 const MANAGERS: &str = "managers";

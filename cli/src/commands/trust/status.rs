@@ -1,6 +1,9 @@
 //! `trust status`: shows what the cluster's signatures guarantee, and what needs attention.
 
+use bulkhead_client::trust::SigningSession;
+use bulkhead_client::trust::remote::change_of;
 use bulkhead_proto::wire::{Condition, Kind, PendingTrustChange};
+use bulkhead_providers::trust::os_image::{image_of, readable_groups};
 use bulkhead_trust::{RepositoryEditor, RoleSigners, SignedContent, TrustLevel, role};
 use serde_json::{Value, json};
 
@@ -9,9 +12,6 @@ use crate::commands::status::{conditions, fetch_health};
 use crate::error::{CliError, Code};
 use crate::output::{lines, table, text};
 use crate::resource;
-use crate::trust::SigningSession;
-use crate::trust::os_image::{image_of, readable_groups};
-use crate::trust::remote::change_of;
 
 /// Returns a description of what a trust level guarantees.
 pub(super) fn guarantee(level: TrustLevel) -> &'static str {

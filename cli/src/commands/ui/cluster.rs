@@ -1,10 +1,10 @@
 //! Connects the dashboard to the cluster, and performs its actions with the code of the corresponding commands.
 
+use bulkhead_client::connection::ApiConnection;
 use bulkhead_proto::spec::with_task_template;
 use bulkhead_proto::wire::{Availability, NodeChange, ServiceSpec};
 use bulkhead_web::{Action, Cluster, Problem};
 
-use crate::client::connection::ApiConnection;
 use crate::commands::{node, service};
 use crate::error::CliError;
 

@@ -1,12 +1,12 @@
 //! `user rm`: revokes a user, and offers to revoke the access that the user issued.
 
+use bulkhead_client::connection::Control;
 use bulkhead_proto::wire::{IssuedAccess, IssuedKind, RemoveUserRequest, User};
 use clap::Args;
 use serde::Serialize;
 
 use super::lockout;
 use crate::app::CliInvocation;
-use crate::client::connection::Control;
 use crate::error::CliError;
 use crate::output::{table, text};
 

@@ -1,10 +1,10 @@
 //! `volume move`: asks the leader to move a volume, and follows its progress.
 
+use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_proto::wire::{MoveVolumeRequest, Node, Volume};
 use clap::Args;
 
 use crate::app::{CliInvocation, ObjectName};
-use crate::client::connection::{ApiConnection, Control};
 use crate::client::wait::{self, WaitOptions};
 use crate::error::{CliError, Code, Exit};
 use crate::output::text;

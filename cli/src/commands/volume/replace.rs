@@ -3,18 +3,18 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use bulkhead_client::connection::ApiConnection;
+use bulkhead_client::volume::{VolumeLifetime, find_or_create, replace};
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::Volume;
 use clap::Args;
 
 use crate::app::{CliInvocation, ObjectName};
-use crate::client::connection::ApiConnection;
 use crate::commands::cluster::backup::parts::{BackedUpVolume, BackupFile};
 use crate::commands::cluster::recovery_key;
 use crate::commands::copy;
 use crate::error::{CliError, Code};
 use crate::output::text;
-use bulkhead_client::volume::{VolumeLifetime, find_or_create, replace};
 
 /// The volumes to restore from a backup.
 #[derive(Debug, Args)]

@@ -6,6 +6,7 @@ use std::num::NonZeroUsize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_identity::backup::read_header;
 use bulkhead_proto::limits;
 use bulkhead_proto::permission::Permission;
@@ -16,7 +17,6 @@ use tokio::time::timeout;
 use super::directory::BackupDirectory;
 use super::{inspect_header, parts};
 use crate::app::CliInvocation;
-use crate::client::connection::{ApiConnection, Control};
 use crate::commands::copy;
 use crate::commands::volume::{self, PauseTasksArgs};
 use crate::error::{CliError, Code, from_status};

@@ -10,6 +10,7 @@ use std::io::{self, Read, Seek as _, SeekFrom, Write};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use bulkhead_client::error::ResultExt as _;
 use bulkhead_identity::backup::{BackupDecryptor, BackupEncryptor, BackupError, find_part_end, read_header};
 use bulkhead_identity::keys::recovery_key::RecoveryKey;
 use bulkhead_platform::environment::SystemEntropy;
@@ -19,7 +20,7 @@ use prost::Message as _;
 use zeroize::Zeroizing;
 
 use super::{backup_error, corrupt_backup};
-use crate::error::{CliError, CliResultExt as _};
+use crate::error::CliError;
 
 /// Encrypts a volume's metadata and tar archive, and writes them as the part of the backup file that `header`
 /// describes. `fill` writes the archive. If it fails, the part has no last chunk, and does not verify.
