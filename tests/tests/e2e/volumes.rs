@@ -1,5 +1,8 @@
 //! Tests volumes through the CLI.
 
+use std::io::Write as _;
+use std::process::Stdio;
+
 use bulkhead_tests::{TestCluster, eventually, has_root, text};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -253,4 +256,45 @@ fn volume_move_survives_its_client_and_the_death_of_the_leader() {
     );
     let seen = append_and_list(&cluster, "second", "data:/data", "two");
     assert!(seen.contains(" one two"), "{seen}");
+}
+
+#[test]
+fn volume_that_is_being_imported_moves_only_with_all_of_its_files() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 2);
+    let content = "x".repeat(1 << 20);
+    std::fs::write(cluster.directory().join("file"), &content).expect("write the file");
+    let mut tar = std::process::Command::new("tar");
+    let archive = tar.args(["-c", "file"]).current_dir(cluster.directory()).output();
+    let archive = archive.expect("tar runs").stdout;
+    let (first_half, second_half) = archive.split_at(archive.len() / 2);
+
+    let mut import = cluster.command("volume import data --node worker-1");
+    let mut import = import.stdin(Stdio::piped()).spawn().expect("the import starts");
+    let mut input = import.stdin.take().expect("a pipe");
+    input.write_all(first_half).expect("the import reads");
+    let wait_for = |what: &str, line: &str| {
+        eventually(what, || {
+            let output = cluster.run(line);
+            let is_rejected = output.describe().contains("files are being imported");
+            is_rejected.then_some(()).ok_or_else(|| output.describe())
+        });
+    };
+    wait_for("the import has reached the worker", "volume export data");
+    cluster.ok("volume move --detach data worker-2");
+    wait_for("an attempt to move the volume fails", "volume inspect data");
+    input.write_all(second_half).expect("the import reads");
+    drop(input);
+    assert!(import.wait().expect("the import ends").success());
+
+    eventually("the volume has moved", || {
+        let node = text(&cluster.list("volume inspect data")[0], "node");
+        (node == "worker-2").then_some(()).ok_or(node)
+    });
+    assert!(
+        cluster.ok("volume export data").contains(&content),
+        "the file is incomplete"
+    );
 }

@@ -1,6 +1,7 @@
 //! Serves a manager's requests to execute commands in tasks. The worker opens a separate stream for each
 //! command, and kills the process when its stream closes. Operations on the node itself use the same kind of stream.
 
+use super::volume_copies::VolumeCopies;
 use crate::agent::exec::{self, ExecError, ExecInput, ExecProcess, exec_output};
 use crate::agent::trust::WorkerTrustStore;
 use bulkhead_launcher_client::LauncherClient;
@@ -30,6 +31,7 @@ const OUTPUT_QUEUE_CAPACITY: usize = 4;
 pub(super) async fn serve(
     request: wire::ExecRequest,
     others: usize,
+    copies: VolumeCopies,
     runtime: LauncherClient,
     trust: WorkerTrustStore,
     clock: Arc<dyn Clock>,
@@ -44,10 +46,13 @@ pub(super) async fn serve(
             tracing::warn!(target: "audit", %denial, "denied an exec or cp request");
             return Err(ExecError::Denied(denial));
         }
-        Ok(exec::start(&runtime, exec::launcher_request(request)?).await?)
+        let copy = copies.begin(&request)?;
+        let (to, process) = exec::start(&runtime, exec::launcher_request(request)?).await?;
+        Ok((to, process, copy))
     };
     let end = match started.await {
-        Ok((to, exec_process)) => relay_io(to, &exec_process, &up, &mut input).await,
+        // The copy ends before the client learns the result, so that the client can start the next one at once.
+        Ok((to, exec_process, _copy)) => relay_io(to, &exec_process, &up, &mut input).await,
         Err(error) => Some(wire::ExecEnd {
             error: error.to_string(),
             ..Default::default()
