@@ -27,6 +27,10 @@ pub enum GatedFeature {
     AggregatedClaims,
     /// The field `Node.trust_root_outdated_since`.
     TrustRootTracking,
+    /// Changing the priority of a spec version. The scheduler of release 0.1 relies on it being constant.
+    PriorityInPlace,
+    /// Keeping a `Volume.move` that the leader has given up. Release 0.1 would take it for a pending move.
+    AbandonedMoves,
     /// The method `Peer.GetSigners`.
     SharedSignerHealth,
 }
@@ -41,6 +45,8 @@ impl GatedFeature {
             Self::ProvisionalVolumes => (2, "the expiry of volumes"),
             Self::AggregatedClaims => (2, "aggregating a provider's audit records"),
             Self::TrustRootTracking => (2, "tracking the trust root of each worker"),
+            Self::PriorityInPlace => (2, "changing a priority within a spec version"),
+            Self::AbandonedMoves => (2, "storing why a volume's move was given up"),
             Self::SharedSignerHealth => (2, "asking all managers about an external signer"),
         }
     }

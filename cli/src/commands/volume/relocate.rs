@@ -94,6 +94,10 @@ async fn wait_until_moved(
                 continue;
             }
             Some(wanted) => wanted.error,
+            // Before feature version 2, the leader removes a move that it gives up.
+            None if !reported.is_empty() => {
+                format!("the move was given up or canceled after this error: {reported}")
+            }
             None => "the move was canceled, or got another destination".to_owned(),
         };
         let help = "the volume has lost no data; fix the cause, and repeat the command";

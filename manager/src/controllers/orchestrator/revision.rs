@@ -55,23 +55,29 @@ pub fn revise(
     }
     let mut service = service.clone();
     let paused = service.update_state() == UpdateState::Paused;
-    let number = match service.versions.last_mut() {
-        Some(newest) => {
-            let old = newest.spec.take().unwrap_or_default();
-            if old.name != spec.name {
-                return Err(ServiceRevisionError::Renamed { was: old.name });
-            }
-            let retried = paused && old == spec;
-            if task_template(&old) == task_template(&spec) && !retried {
-                newest.spec = Some(spec.clone());
-                share_definition(&mut service, &spec);
-                return Ok(service);
-            }
-            newest.spec = Some(old);
-            newest.number + 1
+    if let Some(newest) = service.versions.last_mut() {
+        let old = newest.spec.take().unwrap_or_default();
+        if old.name != spec.name {
+            return Err(ServiceRevisionError::Renamed { was: old.name });
         }
-        None => 1,
-    };
+        let retried = paused && old == spec;
+        if task_template(&old) == task_template(&spec) && !retried {
+            newest.spec = Some(spec.clone());
+            share_definition(&mut service, &spec);
+            return Ok(service);
+        }
+        newest.spec = Some(old);
+    }
+    add_version(service, spec, now_ms)
+}
+
+/// Returns the service with `spec` as a new version, and starts an update to it.
+pub(crate) fn add_version(
+    mut service: wire::Service,
+    spec: wire::ServiceSpec,
+    now_ms: i64,
+) -> Result<wire::Service, ServiceRevisionError> {
+    let number = service.versions.last().map_or(1, |newest| newest.number + 1);
     if service.versions.len() >= limits::MAX_SPEC_VERSIONS {
         return Err(ServiceRevisionError::TooManyVersions);
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::Code;
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{
     AuditAction, AuditNote, Instance, InstancePhase, Label, Node, NodeStatus, Secret, Volume, VolumeMove,
@@ -18,7 +19,7 @@ use bulkhead_raft::state::{State, StateObject as _};
 use tonic::Status;
 
 use crate::plan::AtomicChangeSet;
-use crate::queries::{id_text, node_name};
+use crate::queries::{feature_version, id_text, node_name};
 use crate::status_error::code;
 use crate::volumes::{self, replacement};
 
@@ -195,8 +196,10 @@ pub(super) fn record_failure(
     };
     let retry_at = if attempt.number < MAX_USER_ATTEMPTS || is_moved_by_group(state, volume) {
         now_ms.saturating_add(millis(RETRY_BACKOFF.delay(attempt.number - 1)))
-    } else {
+    } else if GatedFeature::AbandonedMoves.is_enabled(feature_version(state)) {
         VolumeMove::NEVER
+    } else {
+        return AtomicChangeSet::editing(volume, |volume| volume.r#move = None);
     };
     let failed = VolumeMove {
         node_id: attempt.destination_id.clone(),

@@ -29,6 +29,7 @@ use super::groups::MAX_INSTANCES;
 use super::join_tokens::token_text;
 use crate::api::control::access::users::IssuingUser;
 use crate::api::control::change::cluster;
+use crate::api::control::observability::audit;
 use crate::api::control::{ControlService, check};
 use crate::auth::authz::{Principal, stale_replica_error};
 use crate::queries;
@@ -114,6 +115,9 @@ impl ControlService {
             return Err(stale_replica_error());
         }
         let secret = self.new_token_secret()?;
+        let is_repeated = self.state().by_id::<JoinToken>(&request.instance_id).is_some();
+        let are_claims_aggregated =
+            GatedFeature::AggregatedClaims.is_enabled(queries::feature_version(&self.state()));
         let plan = |state: &State| {
             let provider = IssuingUser::of_provider(state, caller, self.now())?;
             let instance = claim::find_claimable(state, &provider, &request.instance_id)?;
@@ -128,19 +132,16 @@ impl ControlService {
             if instance.phase() == InstancePhase::Pending {
                 self.charge_new_machine(caller, state, instance)?;
             }
-            Ok(Some(claim::plan(
-                state,
-                &provider,
-                instance,
-                &secret,
-                self.now(),
-            )?))
+            let mut step = claim::plan(state, &provider, instance, &secret, self.now())?;
+            if is_repeated && !are_claims_aggregated {
+                step.preconditions.extend(audit::quota(&caller.access));
+            }
+            Ok(Some(step))
         };
         // The secret of an earlier attempt is lost, so a retry must not be deduplicated by the client's request id.
-        let is_repeated = self.state().by_id::<JoinToken>(&request.instance_id).is_some();
         let index = context.change(&caller.actor, self.own_request()?, plan).await?;
         let state = self.state();
-        if is_repeated && GatedFeature::AggregatedClaims.is_enabled(queries::feature_version(&state)) {
+        if is_repeated && are_claims_aggregated {
             context.notes.record_repeated_claim(&caller.actor, caller.ip());
         }
         let instance = state

@@ -68,11 +68,22 @@ pub(crate) fn revised(
     spec: ServiceSpec,
     now_ms: i64,
 ) -> Result<Service, ServiceRevisionError> {
-    match revision::revise(service, spec.clone(), now_ms) {
+    let needs_version = current_spec(service).is_some_and(|current| current.priority != spec.priority)
+        && !GatedFeature::PriorityInPlace.is_enabled(crate::queries::feature_version(state));
+    let revise = |service: &Service| {
+        let new = revision::revise(service, spec.clone(), now_ms)?;
+        match current_spec(&new) {
+            Some(spec) if needs_version && new.versions.len() == service.versions.len() => {
+                revision::add_version(service.clone(), spec.clone(), now_ms)
+            }
+            _ => Ok(new),
+        }
+    };
+    match revise(service) {
         Err(ServiceRevisionError::TooManyVersions) => {
             let mut short = service.clone();
             revision::prune_versions(&mut short, &in_use(state, service));
-            revision::revise(&short, spec, now_ms)
+            revise(&short)
         }
         revised => revised,
     }
@@ -408,6 +419,21 @@ mod tests {
             selector: "shop".into(),
             spec: Some(spec),
             version: find::<Service>(state, "shop").expect("there").version(),
+        }
+    }
+
+    #[test]
+    fn priority_changes_within_a_spec_version_only_from_feature_version_2() {
+        for (feature_version, priorities) in [(1, &[0, 7][..]), (2, &[7])] {
+            let state = crate::testing::objects::state_at_version(feature_version, []);
+            let old = revision::create(ServiceId::from_bytes([9; 16]), spec(), 0);
+            let urgent = ServiceSpec {
+                priority: 7,
+                ..spec()
+            };
+            let new = revised(&state, &old, urgent, 1).expect("revised");
+            let specs = new.versions.iter().flat_map(|version| &version.spec);
+            assert_eq!(Vec::from_iter(specs.map(|spec| spec.priority)), priorities);
         }
     }
 

@@ -2,7 +2,7 @@ use bulkhead_proto::wire::{Group, Role, Task, TaskState, TaskStatus};
 use bulkhead_raft::state::StateObject;
 
 use super::*;
-use crate::testing::objects::{apply_changes, image, node, service, state, task, volume};
+use crate::testing::objects::{apply_changes, image, node, service, state, state_at_version, task, volume};
 
 fn commit(state: &mut State, step: AtomicChangeSet) {
     assert!(!step.changes.is_empty(), "a change was expected");
@@ -279,4 +279,15 @@ fn replacement_of_a_user_is_not_removed() {
     let error =
         try_begin(&state, &MoveAttempt::new(data(&state), [30; 16], 0)).expect_err("a user is at work");
     assert!(error.message().contains("volume rm restored"), "{error}");
+}
+
+#[test]
+fn move_that_is_given_up_is_removed_while_managers_of_release_0_1_may_lead() {
+    let nodes = [node(4, "old", Role::Worker), node(5, "new", Role::Worker)];
+    let mut state = state_at_version(1, nodes.into_iter().chain([volume(20, "data", 4)]));
+    move_to(&mut state, "data", 5);
+    let attempt = MoveAttempt::new(data(&state), [30; 16], MAX_USER_ATTEMPTS - 1);
+    let failed = record_failure(&state, &attempt, &obstacle("the disk is full".into()), 0);
+    commit(&mut state, failed);
+    assert_eq!(data(&state).r#move, None);
 }
