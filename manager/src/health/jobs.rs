@@ -44,7 +44,7 @@ fn failed_run<'a>(job: &ObservedService<'_>, replica: Replica<'a>) -> Option<&'a
     let mut since_success = replica.attempts.iter().rev().copied().take_while(is_failure);
     // A run that a later one has replaced is reported as overrunning.
     let given_up = since_success.find(|task| task.state() != TaskState::Shutdown && job.is_final(task));
-    given_up.or_else(|| Some(CrashLoop::find(replica.exits().take_while(is_failure))?.last))
+    given_up.or_else(|| Some(CrashLoop::find(job.spec, replica.exits().take_while(is_failure))?.last))
 }
 
 /// Returns a condition if a run is overdue, because the previous one has not ended or because nothing has started it.

@@ -1,12 +1,14 @@
 //! The history of one replica, and the definition of a crash loop. Commands that wait for a service use it too.
 
+use bulkhead_platform::environment::millis;
+use bulkhead_proto::limits;
 use bulkhead_proto::wire::{DesiredState, ServiceSpec, Task, TaskState};
 
 use super::{MINUTE_MS, created_at, updated_at};
 
 /// Number of consecutive short runs that make a crash loop.
 const CRASH_LOOP_EXITS: usize = 3;
-/// A run that lasts this long is not short.
+/// A run is not short if it lasts this much longer than its health check takes to fail.
 const LONG_RUN_MS: i64 = 10 * MINUTE_MS;
 /// Minimum time for which a replica must stay up to end its crash loop.
 const MIN_RECOVERY_MS: i64 = 30_000;
@@ -47,7 +49,7 @@ impl<'a> Replica<'a> {
     }
 }
 
-/// A replica's latest runs, if there are at least [`CRASH_LOOP_EXITS`] and each has ended within [`LONG_RUN_MS`].
+/// A replica's latest runs, if there are at least [`CRASH_LOOP_EXITS`] and each was short (see [`LONG_RUN_MS`]).
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CrashLoop<'a> {
     /// The task that exited last.
@@ -58,10 +60,11 @@ pub(crate) struct CrashLoop<'a> {
 }
 
 impl<'a> CrashLoop<'a> {
-    /// Returns the crash loop in `exits`, which are ordered newest first.
-    pub(crate) fn find(exits: impl Iterator<Item = &'a Task>) -> Option<Self> {
+    /// Returns the crash loop in `exits`, which are tasks of `spec` and ordered newest first.
+    pub(crate) fn find(spec: &ServiceSpec, exits: impl Iterator<Item = &'a Task>) -> Option<Self> {
+        let long_run_ms = LONG_RUN_MS.saturating_add(time_to_fail_ms(spec));
         let run_ms = |task: &Task| updated_at(task).saturating_sub(started_at(task));
-        let short = Vec::from_iter(exits.take_while(|task| run_ms(task) < LONG_RUN_MS));
+        let short = Vec::from_iter(exits.take_while(|task| run_ms(task) < long_run_ms));
         (short.len() >= CRASH_LOOP_EXITS).then(|| Self {
             last: short[0],
             since_ms: short
@@ -83,4 +86,24 @@ impl<'a> CrashLoop<'a> {
 /// Returns the time from which a task was allowed to start.
 fn started_at(task: &Task) -> i64 {
     created_at(task).max(task.start_after)
+}
+
+/// Returns the longest time for which a task runs if it never passes its service's health check.
+fn time_to_fail_ms(spec: &ServiceSpec) -> i64 {
+    let Some(check) = spec.health.as_ref().filter(|check| !check.none) else {
+        return 0;
+    };
+    let or_default = |value_ms: u64, default| match value_ms {
+        0 => millis(default),
+        _ => i64::try_from(value_ms).unwrap_or(i64::MAX),
+    };
+    let attempt_ms = or_default(check.interval_ms, limits::HEALTH_INTERVAL)
+        .saturating_add(or_default(check.timeout_ms, limits::HEALTH_TIMEOUT));
+    let retries = match check.retries {
+        0 => limits::HEALTH_RETRIES,
+        retries => retries,
+    };
+    attempt_ms
+        .saturating_mul(retries.into())
+        .saturating_add_unsigned(check.start_period_ms)
 }

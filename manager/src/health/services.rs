@@ -119,6 +119,7 @@ impl<'a> ObservedService<'a> {
             conditions.push(condition.suggest(&format!("service logs {name}")));
         }
         conditions.extend(self.unschedulable(&states.unschedulable, severity));
+        conditions.extend(self.global_without_nodes());
         let due_at = |replica: &&MissingReplica<'_>| replica.since_ms.saturating_add(replica.grace_ms);
         if let Some(first) = states.missing.iter().min_by_key(due_at) {
             let is_overdue = self.observed.has_lasted(first.since_ms, first.grace_ms);
@@ -157,7 +158,7 @@ impl<'a> ObservedService<'a> {
                 let is_current = |task: &Task| current_versions.contains(&task.spec_version);
                 task.spec_version == newest.spec_version || (is_current(task) && is_current(newest))
             };
-            let crash_loop = CrashLoop::find(replica.exits().take_while(has_same_template))
+            let crash_loop = CrashLoop::find(spec, replica.exits().take_while(has_same_template))
                 .filter(|found| !serving.is_some_and(|task| found.is_ended_by(task, self.observed.now_ms)));
             if is_unschedulable(newest) {
                 states.unschedulable.push(newest);
@@ -237,6 +238,23 @@ impl<'a> ObservedService<'a> {
         .since(created_at(oldest))
         .because(&task_reason(oldest, false));
         Some(condition.suggest(&format!("explain {name}")))
+    }
+
+    /// Returns a condition for a global service that no node can run. It has no task that could wait for one.
+    fn global_without_nodes(&self) -> Option<Condition> {
+        let is_stranded =
+            |replica: &Replica<'_>| queries::is_on_down_node(&self.observed.state, replica.newest());
+        let has_no_nodes = match &self.replicas[..] {
+            [] => self.spec.replicas == 0,
+            replicas => replicas.iter().all(is_stranded),
+        };
+        (self.spec.global && has_no_nodes).then(|| {
+            let (name, since_ms) = (&self.spec.name, updated_at(self.service));
+            let is_overdue = self.observed.has_lasted(since_ms, PLACEMENT_GRACE_MS);
+            let severity = if is_overdue { Critical } else { Notice };
+            let summary = format!("the global service {name} runs on no node");
+            Condition::new(Code::ServiceUnschedulable, severity, summary).suggest(&format!("explain {name}"))
+        })
     }
 
     fn paused_update(&self) -> Option<Condition> {

@@ -288,6 +288,31 @@ fn neither_rare_exits_nor_those_of_a_replaced_spec_are_a_crash_loop() {
 }
 
 #[test]
+fn replica_that_never_passes_a_slow_health_check_is_in_a_crash_loop() {
+    let mut cluster = Observation::healthy();
+    cluster.service("db", 1, |spec| {
+        spec.health.get_or_insert_default().start_period_ms = 30 * MINUTE_MS.unsigned_abs();
+    });
+    cluster
+        .crash("db", 3, 32 * MINUTE_MS)
+        .expect(&[("ServiceCrashLooping", Critical)]);
+}
+
+#[test]
+fn global_service_that_runs_on_no_node_is_critical() {
+    let mut cluster = Observation::healthy();
+    cluster
+        .service("agent", 0, |spec| spec.global = true)
+        .expect(&[("ServiceUnschedulable", Notice)])
+        .wait(MINUTE_MS)
+        .expect(&[("ServiceUnschedulable", Critical)]);
+    cluster.task("agent", 1, Running).expect(&[]);
+    cluster
+        .set_status("w1", NodeStatus::Down)
+        .expect(&[("ServiceUnschedulable", Critical), ("NodeDown", Warning)]);
+}
+
+#[test]
 fn starting_replica_is_a_problem_only_after_its_grace_period() {
     let mut cluster = Observation::healthy();
     cluster

@@ -9,8 +9,8 @@ use std::time::Duration;
 use bulkhead_proto::restart;
 use bulkhead_proto::wire::object::Object as Any;
 use bulkhead_proto::wire::{
-    FailingReplica, GetServiceProgressRequest, ListItem, ReplicaCount, ReplicaProgress, RestartPolicy,
-    Service, ServiceProgress, ServiceSpec, Task, TaskState,
+    FailingReplica, GetServiceProgressRequest, ListItem, ReplicaCount, ReplicaProgress, Service,
+    ServiceProgress, ServiceSpec, Task, TaskState,
 };
 use bulkhead_raft::RaftReplica;
 use bulkhead_raft::state::{State, StateObject as _, current_spec};
@@ -58,7 +58,7 @@ fn summarize_replicas(
 ) -> ServiceProgress {
     let rules = StartRules {
         current_versions: revision::up_to_date_versions(service),
-        restart: spec.restart.unwrap_or_default(),
+        spec,
         exits_after,
     };
     let describe = |slot, newest: Option<&Task>| ReplicaProgress {
@@ -158,15 +158,15 @@ enum StartOutcome<'a> {
 }
 
 /// The inputs that decide the [`StartOutcome`] of a service's replicas.
-struct StartRules {
+struct StartRules<'s> {
     /// The spec versions that have the service's current task template.
     current_versions: BTreeSet<u64>,
-    restart: RestartPolicy,
+    spec: &'s ServiceSpec,
     /// The index after which an exit counts toward a crash loop.
     exits_after: u64,
 }
 
-impl StartRules {
+impl StartRules<'_> {
     fn is_current(&self, task: &Task) -> bool {
         self.current_versions.contains(&task.spec_version)
     }
@@ -177,14 +177,15 @@ impl StartRules {
         let Some(last) = exits.clone().next() else {
             return StartOutcome::Undecided;
         };
-        let restarts = |status| restart::should_restart(status, last.restarts, &self.restart);
+        let policy = self.spec.restart.unwrap_or_default();
+        let restarts = |status| restart::should_restart(status, last.restarts, &policy);
         let will_restart = last.status.as_ref().is_some_and(restarts);
         let exits = exits.filter(|task| task.version() > self.exits_after);
         let exit_count = exits.clone().count();
         let is_final = last.attempt == replica.newest().attempt && !will_restart;
         if is_final && last.state() == TaskState::Complete {
             StartOutcome::Done
-        } else if is_final || CrashLoop::find(exits).is_some() {
+        } else if is_final || CrashLoop::find(self.spec, exits).is_some() {
             StartOutcome::Failing {
                 last,
                 exit_count,

@@ -2,7 +2,7 @@ use bulkhead_proto::Code;
 use bulkhead_proto::wire::TaskState::{
     Assigned, Complete, Failed, Lost, Pending, Rejected, Running, Shutdown, Starting, Unspecified,
 };
-use bulkhead_proto::wire::{DesiredState, RestartCondition, ServiceVersion, TaskStatus};
+use bulkhead_proto::wire::{DesiredState, RestartCondition, RestartPolicy, ServiceVersion, TaskStatus};
 
 use super::*;
 use crate::api::control::testing::{assert_error, service, state, task, viewer_of};
