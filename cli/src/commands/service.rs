@@ -350,13 +350,22 @@ pub(crate) async fn wait_for(
     names: &[String],
     waiting: WaitOptions,
 ) -> Result<Exit, CliError> {
+    let converged = bulkhead_client::service::wait(connection, names, waiting.patience.limit(), app);
+    Box::pin(unless_detached(names, waiting, converged)).await
+}
+
+/// Waits for `converged`, which is about the services `names`, until the user interrupts it.
+pub(crate) async fn unless_detached(
+    names: &[String],
+    waiting: WaitOptions,
+    converged: impl Future<Output = Result<(), CliError>>,
+) -> Result<Exit, CliError> {
     let Some(first) = names.first().filter(|_| !waiting.detach) else {
         return Ok(Exit::Done);
     };
     let subject = format!("service {}", names.join(", "));
     let help = format!("'bulkhead service ps {first}' shows the progress");
-    let all = bulkhead_client::service::wait(connection, names, waiting.patience.limit(), app);
-    wait::until_interrupted(&subject, &help, all).await?;
+    wait::until_interrupted(&subject, &help, converged).await?;
     Ok(Exit::Done)
 }
 

@@ -12,6 +12,7 @@ use bulkhead_proto::wire::{
 use crate::connection::{ApiConnection, Control};
 use crate::error::{ClientError, Code};
 use crate::text;
+pub(crate) use convergence::wait_for_updates;
 pub use convergence::{wait, wait_until_removed};
 
 /// Maximum number of attempts to update a service. An attempt fails if a manager changes the service at the

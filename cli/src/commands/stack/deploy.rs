@@ -61,7 +61,13 @@ pub(super) async fn deploy(
         }
     }
     warn_about_anonymous_volumes(app, &deployment.services);
-    service::wait_for(app, &mut client.connection, &deployment.service_names, waiting).await
+    let converged = client.wait(&deployment, waiting.patience.limit(), app);
+    Box::pin(service::unless_detached(
+        &deployment.service_names,
+        waiting,
+        converged,
+    ))
+    .await
 }
 
 /// Reads and plans the stack. `--if-index` overrides `mode`.

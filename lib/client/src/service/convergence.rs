@@ -70,7 +70,7 @@ struct ServiceWatcher {
     stable_at: BTreeMap<Vec<u8>, Instant>,
     /// The time at which the latest summary was evaluated.
     evaluated_at: Option<Instant>,
-    /// Whether an update was seen in progress.
+    /// Whether the caller has started an update, or one was seen in progress.
     updating: bool,
     /// The oldest unscheduled replica, and the time since which no node could run it.
     pending_since: Option<(u64, Instant)>,
@@ -188,10 +188,23 @@ pub async fn wait(
     patience: Option<Duration>,
     frontend: &mut dyn Frontend,
 ) -> Result<(), ClientError> {
-    let mut watched: Vec<_> = names
-        .iter()
-        .map(|name| (name, ServiceWatcher::starting_at(text::now_ms())))
-        .collect();
+    wait_for_updates(connection, names, &[], patience, frontend).await
+}
+
+/// Like [`wait`], for a caller that has started an update of the services `updated`. Their rollback is an error even if
+/// it has finished before the wait begins.
+pub(crate) async fn wait_for_updates(
+    connection: &mut ApiConnection,
+    names: &[String],
+    updated: &[&String],
+    patience: Option<Duration>,
+    frontend: &mut dyn Frontend,
+) -> Result<(), ClientError> {
+    let watcher = |name| ServiceWatcher {
+        updating: updated.contains(&name),
+        ..ServiceWatcher::starting_at(text::now_ms())
+    };
+    let mut watched = Vec::from_iter(names.iter().map(|name| (name, watcher(name))));
     let mut progressed_at = Instant::now();
     while let Some(&(first, _)) = watched.first() {
         let deadline = patience.and_then(|patience| progressed_at.checked_add(patience));

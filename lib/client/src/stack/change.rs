@@ -92,7 +92,8 @@ impl ServiceChange {
         Ok(all)
     }
 
-    fn of(change: &StackChange) -> Self {
+    /// Describes a change without what only its image can tell.
+    pub(super) fn of(change: &StackChange) -> Self {
         let empty = ServiceSpec::default();
         let (before, after) = (change.before.as_ref(), change.after.as_ref());
         let spec = after.or(before).unwrap_or(&empty);

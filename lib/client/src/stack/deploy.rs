@@ -6,7 +6,9 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::plan::{PlanSteps, PlannedPull, image_conflict};
-use super::{LoadedStack, LocalVolume, ObjectChange, Plan, ServiceChange, StagedImage, storage};
+use super::{
+    LoadedStack, LocalVolume, ObjectChange, Plan, ServiceAction, ServiceChange, StagedImage, storage,
+};
 use crate::connection::ApiConnection;
 use crate::{Client, ClientError, Code, Frontend, image, service};
 
@@ -77,8 +79,17 @@ impl Client {
         }
         let response = response?;
         image::report_admitted(frontend, &response.admitted_images);
+        // The deployment is committed, so a failure to describe it must not be reported as its failure.
+        let described = Box::pin(ServiceChange::all(connection, &response, false)).await;
+        let services = described.unwrap_or_else(|error| {
+            frontend.warn(&format!(
+                "warning: could not look up the volumes that the images declare: {}",
+                error.reason()
+            ));
+            response.changes.iter().map(ServiceChange::of).collect()
+        });
         Ok(Deployment {
-            services: Box::pin(ServiceChange::all(connection, &response, false)).await?,
+            services,
             stack: stack.name.clone(),
             index: response.index,
             service_names: stack
@@ -99,13 +110,11 @@ impl Client {
         patience: Option<Duration>,
         frontend: &mut dyn Frontend,
     ) -> Result<(), ClientError> {
-        service::wait(
-            &mut self.connection,
-            &deployment.service_names,
-            patience,
-            frontend,
-        )
-        .await
+        let changes = deployment.services.iter();
+        let updated = changes.filter(|change| change.action == ServiceAction::Replace);
+        let updated = Vec::from_iter(updated.map(|change| &change.name));
+        let names = &deployment.service_names;
+        service::wait_for_updates(&mut self.connection, names, &updated, patience, frontend).await
     }
 }
 
