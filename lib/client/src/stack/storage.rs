@@ -84,6 +84,22 @@ async fn find_node(connection: &mut ApiConnection, name: &str) -> Result<Option<
     }
 }
 
+/// A volume that a deployment has created.
+pub(super) struct CreatedVolume {
+    name: String,
+    /// The volume as it was after the deployment had filled it.
+    filled: Option<Volume>,
+}
+
+impl CreatedVolume {
+    /// Returns whether `current`, which has this name, holds nothing but the deployment's copy. Replacing its content
+    /// changes its ID, and any other use ends its expiry.
+    fn is_disposable(&self, current: &Volume) -> bool {
+        let is_same = |filled: &Volume| filled.id == current.id && filled.expires_at == current.expires_at;
+        current.node_id.is_empty() || self.filled.as_ref().is_some_and(is_same)
+    }
+}
+
 /// Copies each local directory that has content to its volume, unless the volume already has data. Adds the
 /// volumes that it creates to `created`.
 pub(super) async fn seed_volumes(
@@ -92,7 +108,7 @@ pub(super) async fn seed_volumes(
     stack: &LoadedStack,
     options: &PlanOptions,
     volumes: &[LocalVolume],
-    created: &mut Vec<String>,
+    created: &mut Vec<CreatedVolume>,
 ) -> Result<(), ClientError> {
     for LocalVolume {
         name,
@@ -131,9 +147,6 @@ pub(super) async fn seed_volumes(
         };
         frontend.info(&format!("copying {path} to volume {name} on {node}"));
         let is_new = |change: &StackObjectChange| change.kind() == Kind::Volume && change.name == *name;
-        if plan.object_changes.iter().any(is_new) {
-            created.push(name.clone());
-        }
         let wanted = Volume {
             name: name.clone(),
             stack: stack.name.clone(),
@@ -147,21 +160,32 @@ pub(super) async fn seed_volumes(
             file_access,
             stack.directory.join(path),
         );
-        Box::pin(seeded).await?.report(frontend);
+        let seeded = Box::pin(seeded).await;
+        if plan.object_changes.iter().any(is_new) {
+            let filled = match seeded {
+                Ok(_) => connection.get::<Volume>(name).await.ok(),
+                Err(_) => None,
+            };
+            let name = name.clone();
+            created.push(CreatedVolume { name, filled });
+        }
+        seeded?.report(frontend);
     }
     Ok(())
 }
 
-/// Removes the volumes that a rejected deployment has created. They hold only copies of local directories, and the
+/// Removes the volumes that a rejected deployment has created, unless another command has put data into them. The
 /// managers refuse to remove a volume that a service mounts.
 pub(super) async fn remove_volumes(
     frontend: &mut dyn Frontend,
     connection: &mut ApiConnection,
-    names: &[String],
+    volumes: &[CreatedVolume],
 ) {
-    for name in names {
+    for created in volumes {
+        let name = &created.name;
         let subject = format!("volume {name}");
         let removed = match connection.get::<Volume>(name).await {
+            Ok(volume) if !created.is_disposable(&volume) => continue,
             Ok(volume) => {
                 connection
                     .remove(&subject, removal(Kind::Volume, &volume.id))
@@ -252,5 +276,28 @@ mod tests {
             ["/cache", "/data"]
         );
         assert_eq!(anonymous_paths(&mounting("kept", "/data"), &image), [""; 0]);
+    }
+
+    #[test]
+    fn failed_deployment_removes_no_volume_that_another_command_has_filled() {
+        let volume = |id: u8, node_id: &[u8], expires_at| Volume {
+            id: vec![id],
+            node_id: node_id.to_vec(),
+            expires_at,
+            ..Volume::default()
+        };
+        let created = |filled| CreatedVolume {
+            name: "data".into(),
+            filled,
+        };
+        let own = created(Some(volume(1, b"node", 9)));
+        assert!(own.is_disposable(&volume(1, b"node", 9)));
+        assert!(
+            !own.is_disposable(&volume(1, b"node", 0)),
+            "an import has added files"
+        );
+        assert!(!own.is_disposable(&volume(2, b"node", 9)), "it was replaced");
+        assert!(created(None).is_disposable(&volume(1, b"", 9)));
+        assert!(!created(None).is_disposable(&volume(1, b"node", 0)));
     }
 }
