@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use bulkhead_client::stack::{LoadedStack, PlanId};
+use bulkhead_client::{Event, Frontend as _};
 use bulkhead_compose::{LoadOptions, export};
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{Config, ListItem, Secret, Service, ServiceSpec, Volume};
@@ -190,6 +191,13 @@ pub(crate) async fn run(command: StackCommand, app: &mut CliInvocation<'_>) -> R
 fn validate(app: &mut CliInvocation<'_>, source: &StackFileOptions) -> Result<(), CliError> {
     let stack = LoadedStack::read(&source.load_options(app));
     let findings = stack.findings();
+    let mut events = Vec::new();
+    let outcome = stack.validate(&mut |event: Event| events.push(event));
+    let problems = Vec::from_iter(
+        events
+            .iter()
+            .filter(|event| matches!(event, Event::Problem { .. })),
+    );
     app.show(
         || {
             findings
@@ -197,9 +205,10 @@ fn validate(app: &mut CliInvocation<'_>, source: &StackFileOptions) -> Result<()
                 .map(|finding| finding.render(stack.file()) + "\n")
                 .collect()
         },
-        || json!({ "stack": stack.name(), "findings": findings }),
+        || json!({ "stack": stack.name(), "valid": outcome.is_ok(), "findings": findings, "problems": problems }),
     )?;
-    stack.validate(app)
+    events.into_iter().for_each(|event| app.report(event));
+    outcome
 }
 
 /// Returns the services of a stack. Fails if it has none.
@@ -257,7 +266,7 @@ async fn export(app: &mut CliInvocation<'_>, stack: &str) -> Result<(), CliError
         .collect();
     names.extend(configs.into_iter().map(|config| (config.id, config.name)));
     let (document, lost) = export::document(stack, &specs, &names);
-    app.show(|| export::yaml(&document), || &document)?;
+    app.show(|| export::yaml(&document), || export::json(&document))?;
     for what in lost {
         app.info(&format!("not exported: {what}"));
     }

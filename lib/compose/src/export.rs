@@ -189,6 +189,24 @@ fn file(source: &str, target: &str, owner: Option<FileOwner>) -> Value {
     file
 }
 
+/// Returns the document as a stack file in JSON, in which `$` is escaped as in [`yaml`].
+pub fn json(value: &Value) -> Value {
+    match value {
+        Value::Object(map) => map
+            .iter()
+            .map(|(key, value)| (escape(key), json(value)))
+            .collect(),
+        Value::Array(items) => items.iter().map(json).collect(),
+        Value::String(text) => escape(text).into(),
+        other => other.clone(),
+    }
+}
+
+/// Escapes `$`, which would start a variable.
+fn escape(text: &str) -> String {
+    text.replace('$', "$$")
+}
+
 /// Formats the document as YAML. Strings are JSON-quoted unless they are plain words.
 pub fn yaml(value: &Value) -> String {
     let entry = |(key, value): (&String, &Value)| {
@@ -220,8 +238,7 @@ fn scalar(value: &Value) -> String {
     };
     match value.as_str() {
         Some(text) if is_plain(text) => text.to_owned(),
-        // Escape `$`, which would start a variable.
-        Some(text) => Value::from(text.replace('$', "$$")).to_string(),
+        Some(text) => Value::from(escape(text)).to_string(),
         None => value.to_string(),
     }
 }
@@ -303,9 +320,8 @@ configs: {conf: {external: true}}
         let before = read(text);
         let (document, omitted) = document("shop", &before, &NamesById::new());
         assert_eq!(omitted, [""; 0]);
-        let exported = yaml(&document);
-        for (after, before) in read(&exported).iter().zip(&before) {
-            assert_eq!(after, before, "{exported}");
+        for exported in [yaml(&document), super::json(&document).to_string()] {
+            assert_eq!(read(&exported), before, "{exported}");
         }
     }
 }

@@ -313,4 +313,8 @@ services:
     validate("32m")
         .assert_error(2, "BH-E0002")
         .assert_contains("shop_web: limit.memory: the limit 33554432 is below the reservation");
+    let output = cluster.run("--format json stack validate -c shop.yml");
+    let result: serde_json::Value = serde_json::from_str(&output.out).expect("one JSON document");
+    assert_eq!((output.code, &result["valid"]), (2, &false.into()), "{result}");
+    assert_eq!(result["problems"][0]["code"], "BH-E0002", "{result}");
 }
