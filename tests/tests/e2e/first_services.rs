@@ -38,6 +38,13 @@ fn service_that_fits_no_node_fails_with_the_reason() {
         .run("service create --name big --reserve-memory 900g web:1")
         .assert_error(7, "BH-E0102")
         .assert_contains("memory");
+    // Neither is a schedule accepted that would never start a run.
+    let create = |schedule: &str| {
+        let mut command = cluster.command("service create -d --name job --schedule");
+        CommandOutput::run(command.args([schedule, "web:1"]), b"")
+    };
+    assert_eq!(create("0 0 31 2 *").assert_contains("no date matches").code, 2);
+    create("0 0 29 2 *").success();
 }
 
 #[test]

@@ -24,7 +24,15 @@ impl FieldValidator {
         self.check_update_policy("rollback", spec.rollback.unwrap_or_default());
         self.at_most("stop_grace", spec.stop_grace_ms, DAY_MS);
         if let Some(times) = &spec.schedule {
-            if let Err(why) = CronSchedule::parse(&times.cron) {
+            let problem = match CronSchedule::parse(&times.cron) {
+                // The search covers four years, and so includes a February 29.
+                Ok(schedule) => schedule
+                    .next(0)
+                    .is_none()
+                    .then(|| "no date matches it".to_owned()),
+                Err(error) => Some(error.to_string()),
+            };
+            if let Some(why) = problem {
                 let hint = "use minute, hour, day, month, day of the week and a time zone, such as '0 3 * * * Europe/Berlin'";
                 self.add("schedule", format!("{}: {why}", quoted(&times.cron)), hint);
             }
