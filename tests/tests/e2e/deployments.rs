@@ -52,6 +52,11 @@ fn plan_and_deployment_are_printed_as_json() {
     assert_eq!(plan["services"][0]["name"], "shop_web");
     assert_eq!(plan["services"][0]["action"], "create");
 
+    let id = text(&plan, "id");
+    assert_conflict(
+        &cluster,
+        &format!("99999999-{}", id.split_once('-').expect("INDEX-HASH").1),
+    );
     let deployment = cluster.json(&format!("stack deploy -d --if-index {} shop", text(&plan, "id")));
     assert_eq!(
         text(&deployment["services"][0], "image_digest"),

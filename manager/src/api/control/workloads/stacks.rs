@@ -26,7 +26,7 @@ use crate::api::control::change::{MAX_PLAN_ATTEMPTS, PlannedTransaction, conflic
 use crate::api::control::images::admission;
 use crate::api::control::object::{StateObject, current_spec};
 use crate::api::control::{ControlService, check};
-use crate::auth::authz::Principal;
+use crate::auth::authz::{Principal, stale_replica_error};
 use crate::controllers::orchestrator::revision;
 use crate::controllers::scheduler::{SchedulerCache, explain};
 use crate::keys::key_ring::KeyRing;
@@ -66,6 +66,20 @@ impl ControlService {
         caller: &Principal,
         request: &DeployStackRequest,
     ) -> Result<DeployStackResponse, Status> {
+        // A later index would let every change pass. The plan may come from a manager that is ahead of this one.
+        let is_from_the_future = || request.if_index > self.state().index();
+        if is_from_the_future() && !self.context.fresh.catch_up(&self.peers).await {
+            return Err(stale_replica_error());
+        }
+        if is_from_the_future() {
+            return Err(Code::Conflict.to_status(
+                format!(
+                    "this cluster has not reached index {}, so the plan is not its own",
+                    request.if_index
+                ),
+                "plan the stack again with `bulkhead stack plan`",
+            ));
+        }
         let id = request_id(&request.request_id)?;
         for _ in 0..MAX_PLAN_ATTEMPTS {
             let state = self.view(caller);
