@@ -292,12 +292,16 @@ impl<'a> ObservedService<'a> {
             let request = PlacementRequest::new(state, &self.service.id, spec);
             request.is_some_and(|request| others.any(|other| request.suits(other)))
         };
-        let (severity, cause, verb) = if has_volumes(spec) {
-            (Advice, "their volumes are on that node", "ps")
+        let (severity, cause, command) = if has_volumes(spec) {
+            (Advice, "their volumes are on that node", "service ps")
         } else if spec.pack {
-            (Advice, "the service packs its replicas", "ps")
+            (Advice, "the service packs its replicas", "service ps")
         } else if has_other_worker() {
-            (Warning, "another worker could run some of them", "rebalance")
+            (
+                Warning,
+                "another worker could run some of them",
+                "service rebalance",
+            )
         } else {
             (Advice, "no other worker can run them", "explain")
         };
@@ -307,7 +311,7 @@ impl<'a> ObservedService<'a> {
             serving.len()
         );
         let condition = Condition::new(Code::ServiceOnOneNode, severity, summary).because(cause);
-        Some(condition.suggest(&format!("service {verb} {name}")))
+        Some(condition.suggest(&format!("{command} {name}")))
     }
 
     /// Returns whether a task has terminated, and the restart policy does not replace it.

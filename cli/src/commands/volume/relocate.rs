@@ -1,7 +1,7 @@
 //! `volume move`: asks the leader to move a volume, and follows its progress.
 
 use bulkhead_client::connection::{ApiConnection, Control};
-use bulkhead_proto::wire::{MoveVolumeRequest, Node, Volume};
+use bulkhead_proto::wire::{MoveVolumeRequest, Node, Volume, VolumeMove};
 use clap::Args;
 
 use crate::app::{CliInvocation, ObjectName};
@@ -46,31 +46,38 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, args: MoveVolumeArgs) -> Re
             .unwrap_or_default(),
     };
     connection.change(&subject, request, Control::move_volume).await?;
+    let mut id = volume.id.clone();
     match destination {
         None => app.info(&format!("{subject} stays on its node")),
         Some(node) if node.id == volume.node_id => {
-            app.info(&format!("{subject} is already on {}", node.name))
+            let is_moving = volume.r#move.as_ref().is_some_and(VolumeMove::is_active);
+            let canceled = if is_moving {
+                ", and its move is canceled"
+            } else {
+                ""
+            };
+            app.info(&format!("{subject} is already on {}{canceled}", node.name));
         }
         Some(node) => {
             app.info(&format!("moving {subject} to {}", node.name));
             if !args.waiting.detach {
                 let moved = wait_until_moved(app, &mut connection, &volume.name, &node.id);
-                wait::with_timeout(args.waiting.patience, &subject, PROGRESS_HINT, Box::pin(moved)).await?;
+                id = wait::with_timeout(args.waiting.patience, &subject, PROGRESS_HINT, Box::pin(moved))
+                    .await?;
                 app.info(&format!("{subject} is now on {}", node.name));
             }
         }
     }
-    // The moved volume has a new ID.
-    app.show_name(&ObjectName::local(&volume.name))
+    app.show_name(&ObjectName::new(&id, &volume.name))
 }
 
-/// Waits until the volume `name` is on the node `destination`. The move gives it a new ID.
+/// Waits until the volume `name` is on the node `destination`. Returns the new ID that the move gives it.
 async fn wait_until_moved(
     app: &mut CliInvocation<'_>,
     connection: &mut ApiConnection,
     name: &str,
     destination: &[u8],
-) -> Result<(), CliError> {
+) -> Result<Vec<u8>, CliError> {
     let mut reported = String::new();
     loop {
         tokio::time::sleep(wait::POLL_INTERVAL).await;
@@ -80,7 +87,7 @@ async fn wait_until_moved(
             found => found?,
         };
         if volume.node_id == destination {
-            return Ok(());
+            return Ok(volume.id);
         }
         let reason = match volume.r#move.filter(|wanted| wanted.node_id == destination) {
             Some(wanted) if wanted.is_active() => {
