@@ -707,6 +707,7 @@ fn feature_version_is_raised_only_by_a_transaction_of_that_version_and_if_every_
     let worker = |feature_version| {
         object(Any::Node(Box::new(Node {
             id: vec![2; 16],
+            name: "worker".into(),
             role: Role::Worker.into(),
             description: Some(NodeDescription {
                 feature_version,
