@@ -19,7 +19,7 @@ const GOLDEN_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/err
 /// The source directories, in groups that call each other's helpers.
 const SOURCE_DIRECTORIES: [&[&str]; 2] = [
     &["src", "../lib/client/src", "../machines/provider/src"],
-    &["../manager/src"],
+    &["../manager/src", "../proto/src/spec"],
 ];
 /// The heading in the golden file for error texts whose error code is chosen in another place.
 const NO_CODE_HEADING: &str = "code chosen at run time";
