@@ -71,6 +71,8 @@ enum ManagerDemotionStep {
 /// Returns the next step in demoting this manager to a standby. `record` is this manager's node object, or
 /// `None` if its Raft replica is out of date.
 fn decide(record: Option<&Node>, prepared: bool) -> ManagerDemotionStep {
+    // The replica may still have received the change of its own role, which also clears the request.
+    let record = record.filter(|node| !node.role().is_promotable());
     let is_demoted = record.map(|node| node.is_demotion_requested());
     match (is_demoted, prepared) {
         (Some(true), false) => ManagerDemotionStep::Prepare,
@@ -159,6 +161,10 @@ mod tests {
         let wanted = record(WireRole::Standby, Availability::Active);
         let leaving = record(WireRole::Standby, Availability::Drain);
         let own = record(WireRole::Unspecified, Availability::Active);
+        let standby = Node {
+            role: WireRole::Standby.into(),
+            ..own.clone()
+        };
         for (record, prepared, step, what) in [
             (None, false, ManagerDemotionStep::Nothing, "a stale manager"),
             (Some(&own), false, ManagerDemotionStep::Nothing, "a manager"),
@@ -185,6 +191,12 @@ mod tests {
                 true,
                 ManagerDemotionStep::PollRole,
                 "or no manager accepts it as a peer anymore",
+            ),
+            (
+                Some(&standby),
+                true,
+                ManagerDemotionStep::PollRole,
+                "a completed demotion is not a canceled one",
             ),
             (
                 Some(&leaving),
