@@ -1,6 +1,9 @@
 //! Prints results as tables, JSON or ids, in the same way for every resource.
 //!
 //! Only ids in tables are ever shortened, and only to a length that is still a unique prefix in practice.
+//!
+//! The JSON of a result is defined by a type that derives `Serialize`. It is converted to a `Value` before it is printed, so
+//! that filters and templates can look up its fields, and its keys are always sorted. Times are RFC 3339, or null if unset.
 
 pub(crate) mod free_space;
 pub(crate) mod new_file;
@@ -9,6 +12,7 @@ pub(crate) mod template;
 
 use bulkhead_proto::text::{printable, printable_json};
 use clap::Args;
+use serde::Serialize;
 use serde_json::Value;
 use unicode_width::UnicodeWidthStr as _;
 
@@ -83,7 +87,7 @@ pub(crate) struct OutputTableRow {
     pub(crate) id: String,
     /// The table cells.
     pub(crate) cells: Vec<String>,
-    /// The JSON representation. Filters match its scalar fields.
+    /// The JSON representation, from [`to_value`]. Filters match its scalar fields.
     pub(crate) json: Value,
 }
 
@@ -96,6 +100,14 @@ pub(crate) struct OutputTable {
     pub(crate) keys: &'static [&'static str],
     /// The rows.
     pub(crate) rows: Vec<OutputTableRow>,
+}
+
+/// Converts a result to the form that filters, templates and the JSON printers read.
+///
+/// # Panics
+/// Panics if `result` has no JSON form, which requires a field such as a path or a map whose keys are not strings.
+pub(crate) fn to_value(result: impl Serialize) -> Value {
+    serde_json::to_value(result).expect("strings, numbers and maps with string keys can be serialized")
 }
 
 /// Filters, sorts and formats a list.

@@ -5,16 +5,19 @@ use std::marker::PhantomData;
 use bulkhead_client::connection::{ApiConnection, removal};
 use bulkhead_proto::object::{ObjectKindInfo, StateObject};
 use bulkhead_proto::permission::Permission;
-use bulkhead_proto::wire::{Label, ListItem, ListRequest, RemoveRequest, object::Object as Any};
+use bulkhead_proto::wire::{ListItem, ListRequest, RemoveRequest, object::Object as Any};
 use clap::Args;
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::app::{CliInvocation, ObjectName};
 use crate::error::{CliError, Code};
-use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, text, to_value};
 
 /// An object kind that the CLI can print. `list_item` holds the details that managers add to an object in a list.
 pub(crate) trait PrintableObject: StateObject {
+    /// The object's JSON representation.
+    type Json: Serialize;
+
     /// The columns of a list.
     const HEADERS: &'static [&'static str];
     /// The fields that a filter may use, in addition to `label`.
@@ -24,11 +27,12 @@ pub(crate) trait PrintableObject: StateObject {
     fn cells(&self, list_item: &ListItem, app: &CliInvocation<'_>) -> Vec<String>;
 
     /// Returns the object's JSON representation.
-    fn json(&self, list_item: &ListItem) -> Value;
+    fn json(&self, list_item: &ListItem) -> Self::Json;
 
     /// Returns the name by which a list is sorted.
-    fn title(&self, list_item: &ListItem) -> Value {
-        self.json(list_item)["name"].take()
+    fn title(&self, list_item: &ListItem) -> String {
+        let json = to_value(self.json(list_item));
+        json["name"].as_str().unwrap_or_default().to_owned()
     }
 }
 
@@ -57,19 +61,30 @@ pub(crate) fn updated_by(object: &impl StateObject) -> &str {
     object.meta().map_or("", |meta| &meta.last_actor)
 }
 
-/// Adds to the JSON of an object the fields that all objects with a name and labels have.
-pub(crate) fn with_common_fields(
-    object: &impl StateObject,
-    name: &str,
-    labels: &[Label],
-    mut json: Value,
-) -> Value {
-    json["id"] = text::id(object.id()).into();
-    json["name"] = name.into();
-    json["labels"] = text::labels(labels);
-    json["created_at"] = text::time(created_at(object));
-    json["updated_by"] = updated_by(object).into();
-    json
+/// The JSON fields that several kinds of named objects share.
+#[derive(Serialize)]
+pub(crate) struct CommonFields {
+    id: String,
+    name: String,
+    created_at: Option<String>,
+    updated_by: String,
+}
+
+impl CommonFields {
+    pub(crate) fn of(object: &impl StateObject, name: &str) -> Self {
+        Self {
+            id: text::id(object.id()),
+            name: name.to_owned(),
+            created_at: text::time(created_at(object)),
+            updated_by: updated_by(object).to_owned(),
+        }
+    }
+}
+
+/// The only field that is read from the JSON of a row in an unfiltered table.
+#[derive(Serialize)]
+struct SortKey {
+    name: String,
 }
 
 /// Prints all objects of a kind.
@@ -95,9 +110,11 @@ pub(crate) fn list<T: PrintableObject>(
             id: text::id(object.id()),
             cells: object.cells(item, app),
             json: if is_table {
-                json!({ "name": object.title(item) })
+                to_value(SortKey {
+                    name: object.title(item),
+                })
             } else {
-                object.json(item)
+                to_value(object.json(item))
             },
         })
     };
@@ -121,14 +138,14 @@ pub(crate) async fn inspect<T: PrintableObject>(
 }
 
 /// Like [`inspect`], with a custom function for an object's JSON, which may send further requests.
-pub(crate) async fn inspect_as(
+pub(crate) async fn inspect_as<J: Serialize>(
     app: &mut CliInvocation<'_>,
     what: ObjectKindInfo,
     selectors: &[String],
-    json: impl AsyncFn(&mut ApiConnection, &str, &ListItem) -> Result<Option<Value>, CliError>,
+    json: impl AsyncFn(&mut ApiConnection, &str, &ListItem) -> Result<Option<J>, CliError>,
 ) -> Result<(), CliError> {
     let mut connection = app.connect()?;
-    let mut found = Vec::new();
+    let mut found: Vec<J> = Vec::new();
     for selector in selectors {
         let item = connection.one(what, selector).await?;
         found.extend(json(&mut connection, selector, &item).await?);

@@ -184,9 +184,10 @@ impl<'a> CliInvocation<'a> {
     }
 
     /// Prints the result of an `inspect` command.
-    pub(crate) fn inspect(&mut self, values: &[Value]) -> Result<(), CliError> {
+    pub(crate) fn inspect(&mut self, results: &[impl Serialize]) -> Result<(), CliError> {
+        let values = results.iter().map(to_json).collect::<Result<Vec<_>, _>>()?;
         let terminal = self.environment.stdout_terminal;
-        self.print(&output::format_inspected(values, self.global.style(), terminal)?)
+        self.print(&output::format_inspected(&values, self.global.style(), terminal)?)
     }
 
     /// Returns stdout for output that has no JSON form, such as an archive. `what` names that output in the error.

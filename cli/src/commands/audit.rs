@@ -151,9 +151,7 @@ pub(crate) fn detail(record: &AuditRecord) -> String {
         _ => "",
     };
     let key = record.key_id.get(..8).map(|start| format!("key {}", hex(start)));
-    let until = text::time(record.until)
-        .as_str()
-        .map(|time| format!("until {time}"));
+    let until = text::time(record.until).map(|time| format!("until {time}"));
     let count = (record.count > 1).then(|| format!("{} times", record.count));
     let [related, key, until, count] = [related, key, until, count].map(Option::unwrap_or_default);
     text::joined(&[role, &record.detail, &related, &key, &until, &count], "; ")

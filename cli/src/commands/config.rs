@@ -1,5 +1,6 @@
 //! `config`: configuration files for services. Anyone with read access to the cluster can read them.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use bulkhead_client::connection::{ApiConnection, Control};
@@ -7,7 +8,7 @@ use bulkhead_proto::limits;
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{Config, CreateConfigRequest, Label, ListItem};
 use clap::Subcommand;
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::field;
@@ -17,7 +18,7 @@ use crate::commands::secret::{VALUE_HEADERS, read_bounded, value_cells};
 use crate::commands::service::{self, WaitOptions};
 use crate::error::{CliError, Exit};
 use crate::output::{FilterArgs, text};
-use crate::resource::{self, PrintableObject, SelectorArgs};
+use crate::resource::{self, CommonFields, PrintableObject, SelectorArgs};
 
 /// Subcommands of `config`.
 #[derive(Debug, Subcommand)]
@@ -139,7 +140,27 @@ fn content(file: &std::path::Path) -> Result<Vec<u8>, CliError> {
     read_bounded(file, "config", limits::MAX_CONFIG_BYTES, help).map(|bytes| bytes.to_vec())
 }
 
+/// A config in the JSON output.
+#[derive(Serialize)]
+pub(crate) struct ConfigJson {
+    #[serde(flatten)]
+    common: CommonFields,
+    labels: BTreeMap<String, String>,
+    stack: String,
+    shared_with: Vec<String>,
+    /// In bytes.
+    size: u32,
+    /// The ID of the successor, after a rotation.
+    replaced_by: Option<String>,
+    template: bool,
+    /// List responses omit the content.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    content: Option<String>,
+}
+
 impl PrintableObject for Config {
+    type Json = ConfigJson;
+
     const HEADERS: &'static [&'static str] = VALUE_HEADERS;
     const KEYS: &'static [&'static str] = &["id", "name", "stack"];
 
@@ -147,17 +168,16 @@ impl PrintableObject for Config {
         value_cells(app, self, (&self.name, &self.stack), self.size)
     }
 
-    fn json(&self, _: &ListItem) -> Value {
-        let replaced_by = (!self.successor.is_empty()).then(|| text::id(&self.successor));
-        let fields = json!({
-            "size": self.size, "template": self.template, "replaced_by": replaced_by,
-            "stack": self.stack, "shared_with": self.shared_with,
-        });
-        let mut shown = resource::with_common_fields(self, &self.name, &self.labels, fields);
-        // List responses omit the content.
-        if !self.value.is_empty() {
-            shown["content"] = String::from_utf8_lossy(&self.value).into();
+    fn json(&self, _: &ListItem) -> ConfigJson {
+        ConfigJson {
+            common: CommonFields::of(self, &self.name),
+            labels: text::labels(&self.labels),
+            stack: self.stack.clone(),
+            shared_with: self.shared_with.clone(),
+            size: self.size,
+            replaced_by: (!self.successor.is_empty()).then(|| text::id(&self.successor)),
+            template: self.template,
+            content: (!self.value.is_empty()).then(|| String::from_utf8_lossy(&self.value).into_owned()),
         }
-        shown
     }
 }

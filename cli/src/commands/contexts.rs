@@ -13,11 +13,10 @@ use bulkhead_client::trust::pin::PinnedTrustMetadata;
 use bulkhead_client::trust::remote::RemoteTufRepository;
 use clap::Subcommand;
 use serde::Serialize;
-use serde_json::json;
 
 use crate::app::{CliInvocation, ObjectName};
 use crate::error::{CliError, Code};
-use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, text, to_value};
 
 /// Subcommands of `context`.
 #[derive(Debug, Subcommand)]
@@ -154,6 +153,19 @@ struct ExportedCredential<'a> {
     credential: &'a str,
 }
 
+/// A context in `context ls`.
+#[derive(Serialize)]
+struct ContextJson<'a> {
+    id: &'a str,
+    name: &'a str,
+    current: bool,
+    cluster_id: &'a str,
+    managers: &'a [String],
+    user: &'a str,
+    /// Whether a passphrase protects the key.
+    passphrase: bool,
+}
+
 /// Builds the `context ls` row of a CLI context. A context with an unreadable key is still listed, so that it
 /// can be removed.
 fn row(context: &Context, current: bool) -> OutputTableRow {
@@ -169,9 +181,14 @@ fn row(context: &Context, current: bool) -> OutputTableRow {
             user.clone(),
             managers.join(" "),
         ],
-        json: json!({
-            "id": context.name, "name": context.name, "current": current, "cluster_id": cluster,
-            "managers": managers, "user": user, "passphrase": has_passphrase,
+        json: to_value(ContextJson {
+            id: &context.name,
+            name: &context.name,
+            current,
+            cluster_id: &cluster,
+            managers: &managers,
+            user: &user,
+            passphrase: has_passphrase,
         }),
     }
 }

@@ -6,7 +6,6 @@ use bulkhead_proto::object::{KINDS, ObjectKindInfo, kind_info};
 use bulkhead_proto::wire::{Event, Kind, WatchRequest, event, object::Object as Any};
 use clap::Args;
 use serde::Serialize;
-use serde_json::Value;
 
 use crate::app::CliInvocation;
 use crate::error::{CliError, Code, Exit};
@@ -70,7 +69,7 @@ pub(crate) async fn run(events: EventsArgs, app: &mut CliInvocation<'_>) -> Resu
 #[derive(Serialize)]
 pub(crate) struct EventEntry<'a> {
     index: u64,
-    at: Value,
+    at: Option<String>,
     actor: &'a str,
     action: &'static str,
     kind: &'static str,
@@ -107,7 +106,7 @@ impl<'a> EventEntry<'a> {
     }
 
     fn line(&self) -> String {
-        let (at, id) = (self.at.as_str().unwrap_or("-"), text::short(&self.id));
+        let (at, id) = (self.at.as_deref().unwrap_or("-"), text::short(&self.id));
         let words = text::joined(&[at, self.kind, &id, self.name, self.action, &self.detail], " ");
         lines(&[format!("{words} (by {})", self.actor)])
     }

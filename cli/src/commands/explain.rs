@@ -4,15 +4,16 @@ use bulkhead_client::connection::Control;
 use bulkhead_compose::value::service::egress_text;
 use bulkhead_proto::wire::{Egress, ExplainRequest, ExplainResponse, Task, UpstreamCheck};
 use clap::Args;
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::app::CliInvocation;
 use crate::commands::traffic::fetch_denial_hints;
 use crate::error::{CliError, Code};
 use crate::output::{lines, table, text};
 use crate::resource::PrintableObject as _;
+use crate::view::policy_file::PolicyFileEntry;
 use crate::view::spec::format_service_port;
-use crate::view::{policy_file, task};
+use crate::view::task::{self, TaskJson};
 
 /// Arguments of `explain`.
 #[derive(Debug, Args)]
@@ -140,27 +141,88 @@ pub(crate) fn format_node_table(response: &ExplainResponse) -> String {
     table(&["NODE", "FILTER", "REASON", "FIX"], rows)
 }
 
-fn json(response: &ExplainResponse) -> Value {
-    json!({
-        "subject": response.subject,
-        "schedulable": response.placeable,
-        "schedulable_when_empty": response.schedulable_when_empty,
-        "nearest_fix": response.nearest_fix,
-        "nodes": response.nodes.iter().map(|node| json!({
-            "node_id": text::id(&node.node_id),
-            "node": node.node_name,
-            "failures": node.failures.iter().map(|r| json!({
-                "filter": r.filter, "reason": r.reason, "fix": r.fix,
-            })).collect::<Vec<_>>(),
-        })).collect::<Vec<_>>(),
-        "upstreams": response.upstreams.iter().map(|check| json!({
-            "service": check.service, "port": check.port, "ready_tasks": check.ready_tasks, "denial_reason": check.denial_reason, "fix": check.fix,
-            "permissions": policy_file::json(&check.permissions),
-            "allowed_ports": check.ports,
-        })).collect::<Vec<_>>(),
-        "egress": response.egress.iter().map(egress_text).collect::<Vec<_>>(),
-        "pending": response.pending.iter().filter_map(|item| Some(item.of::<Task>()?.json(item))).collect::<Vec<_>>(),
-    })
+/// The result of `explain`.
+#[derive(Serialize)]
+struct Explanation<'a> {
+    subject: &'a str,
+    schedulable: bool,
+    schedulable_when_empty: bool,
+    nearest_fix: &'a str,
+    nodes: Vec<NodeVerdictJson<'a>>,
+    upstreams: Vec<UpstreamCheckJson<'a>>,
+    egress: Vec<String>,
+    pending: Vec<TaskJson>,
+}
+
+#[derive(Serialize)]
+struct NodeVerdictJson<'a> {
+    node_id: String,
+    node: &'a str,
+    /// The scheduler's filters that reject the node.
+    failures: Vec<FilterFailureJson<'a>>,
+}
+
+#[derive(Serialize)]
+struct FilterFailureJson<'a> {
+    filter: &'a str,
+    reason: &'a str,
+    fix: &'a str,
+}
+
+#[derive(Serialize)]
+struct UpstreamCheckJson<'a> {
+    service: &'a str,
+    port: u32,
+    ready_tasks: u32,
+    denial_reason: &'a str,
+    fix: &'a str,
+    permissions: Vec<PolicyFileEntry>,
+    allowed_ports: &'a [u32],
+}
+
+fn json(response: &ExplainResponse) -> Explanation<'_> {
+    Explanation {
+        subject: &response.subject,
+        schedulable: response.placeable,
+        schedulable_when_empty: response.schedulable_when_empty,
+        nearest_fix: &response.nearest_fix,
+        nodes: response
+            .nodes
+            .iter()
+            .map(|node| NodeVerdictJson {
+                node_id: text::id(&node.node_id),
+                node: &node.node_name,
+                failures: node
+                    .failures
+                    .iter()
+                    .map(|failure| FilterFailureJson {
+                        filter: &failure.filter,
+                        reason: &failure.reason,
+                        fix: &failure.fix,
+                    })
+                    .collect(),
+            })
+            .collect(),
+        upstreams: response
+            .upstreams
+            .iter()
+            .map(|check| UpstreamCheckJson {
+                service: &check.service,
+                port: check.port,
+                ready_tasks: check.ready_tasks,
+                denial_reason: &check.denial_reason,
+                fix: &check.fix,
+                permissions: check.permissions.iter().map(PolicyFileEntry::of).collect(),
+                allowed_ports: &check.ports,
+            })
+            .collect(),
+        egress: response.egress.iter().map(egress_text).collect(),
+        pending: response
+            .pending
+            .iter()
+            .filter_map(|item| Some(item.of::<Task>()?.json(item)))
+            .collect(),
+    }
 }
 
 #[cfg(test)]

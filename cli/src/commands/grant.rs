@@ -8,7 +8,7 @@ use bulkhead_proto::grant::is_device;
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{CreateGrantRequest, Grant, ListItem};
 use clap::{Args, Subcommand, ValueEnum};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::quantity;
@@ -155,7 +155,28 @@ pub(crate) fn format_resource(grant: &Grant) -> String {
     }
 }
 
+/// A grant in the JSON output.
+#[derive(Serialize)]
+pub(crate) struct GrantJson {
+    id: String,
+    host_path: String,
+    host_network: bool,
+    host_port: Option<u32>,
+    read_only: bool,
+    stack: String,
+    service: String,
+    node: String,
+    reason: String,
+    expires_at: Option<String>,
+    /// The services that use the grant.
+    services: Vec<String>,
+    created_at: Option<String>,
+    created_by: String,
+}
+
 impl PrintableObject for Grant {
+    type Json = GrantJson;
+
     const HEADERS: &'static [&'static str] =
         &["ID", "ACCESS", "GRANTEE", "NODE", "EXPIRES", "USED BY", "REASON"];
     const KEYS: &'static [&'static str] = &["id", "host_path", "stack", "service", "node"];
@@ -180,21 +201,21 @@ impl PrintableObject for Grant {
         ]
     }
 
-    fn json(&self, list_item: &ListItem) -> Value {
-        json!({
-            "id": text::id(&self.id),
-            "host_path": self.host_path,
-            "host_network": self.host_network,
-            "host_port": (self.host_port != 0).then_some(self.host_port),
-            "read_only": self.read_only,
-            "stack": self.stack,
-            "service": self.service,
-            "node": list_item.node_name,
-            "reason": self.reason,
-            "expires_at": text::time(self.expires_at),
-            "services": list_item.services,
-            "created_at": text::time(resource::created_at(self)),
-            "created_by": resource::updated_by(self),
-        })
+    fn json(&self, list_item: &ListItem) -> GrantJson {
+        GrantJson {
+            id: text::id(&self.id),
+            host_path: self.host_path.clone(),
+            host_network: self.host_network,
+            host_port: (self.host_port != 0).then_some(self.host_port),
+            read_only: self.read_only,
+            stack: self.stack.clone(),
+            service: self.service.clone(),
+            node: list_item.node_name.clone(),
+            reason: self.reason.clone(),
+            expires_at: text::time(self.expires_at),
+            services: list_item.services.clone(),
+            created_at: text::time(resource::created_at(self)),
+            created_by: resource::updated_by(self).to_owned(),
+        }
     }
 }

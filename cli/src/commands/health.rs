@@ -5,7 +5,6 @@ use bulkhead_proto::wire::{LocalStatus, Phase};
 use clap::Args;
 use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
 use serde::Serialize;
-use serde_json::Value;
 
 use crate::app::CliInvocation;
 use crate::client::daemon::{local_status, phase_name};
@@ -32,7 +31,7 @@ struct DaemonHealth<'a> {
     name: &'a str,
     node_id: String,
     cluster_id: String,
-    certificate_not_after: Value,
+    certificate_not_after: Option<String>,
 }
 
 pub(crate) async fn run(options: HealthArgs, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {

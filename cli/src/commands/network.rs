@@ -1,9 +1,11 @@
 //! `network`: manages networks. Services in the same network may connect to each other.
 
+use std::collections::BTreeMap;
+
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{Label, ListItem, Network};
 use clap::Subcommand;
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::field;
@@ -11,7 +13,7 @@ use crate::args::parsers::member_name;
 use crate::commands::owner::OwnerStackArgs;
 use crate::error::CliError;
 use crate::output::{FilterArgs, text};
-use crate::resource::{self, PrintableObject, SelectorArgs};
+use crate::resource::{self, CommonFields, PrintableObject, SelectorArgs};
 
 /// Subcommands of `network`.
 #[derive(Debug, Subcommand)]
@@ -71,7 +73,20 @@ pub(crate) async fn run(command: NetworkCommand, app: &mut CliInvocation<'_>) ->
     }
 }
 
+/// A network in the JSON output.
+#[derive(Serialize)]
+pub(crate) struct NetworkJson {
+    #[serde(flatten)]
+    common: CommonFields,
+    labels: BTreeMap<String, String>,
+    stack: String,
+    shared_with: Vec<String>,
+    services: Vec<String>,
+}
+
 impl PrintableObject for Network {
+    type Json = NetworkJson;
+
     const HEADERS: &'static [&'static str] = &["ID", "NAME", "STACK", "SERVICES"];
     const KEYS: &'static [&'static str] = &["id", "name", "stack"];
 
@@ -85,9 +100,13 @@ impl PrintableObject for Network {
         ]
     }
 
-    fn json(&self, list_item: &ListItem) -> Value {
-        let fields =
-            json!({ "stack": self.stack, "shared_with": self.shared_with, "services": list_item.services });
-        resource::with_common_fields(self, &self.name, &self.labels, fields)
+    fn json(&self, list_item: &ListItem) -> NetworkJson {
+        NetworkJson {
+            common: CommonFields::of(self, &self.name),
+            labels: text::labels(&self.labels),
+            stack: self.stack.clone(),
+            shared_with: self.shared_with.clone(),
+            services: list_item.services.clone(),
+        }
     }
 }

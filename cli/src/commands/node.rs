@@ -8,7 +8,7 @@ mod machine;
 mod operations;
 mod role;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bulkhead_platform::environment::millis;
@@ -21,10 +21,11 @@ use bulkhead_proto::wire::{
     ListRequest, Node, NodeChange, NodeRequest, NodeStatus, RemoveRequest, Secret, UpdateNodeRequest,
 };
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 pub(crate) use self::boot_report::degraded_warning;
 pub(crate) use self::machine::ClusterHost;
+use self::machine::MachineJson;
 pub(crate) use self::operations::doctor;
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::field;
@@ -33,7 +34,7 @@ use crate::commands::host::ssh;
 use crate::commands::secret;
 use crate::commands::task;
 use crate::error::{CliError, Code};
-use crate::output::{FilterArgs, OutputFormat, OutputTable, OutputTableRow, text};
+use crate::output::{FilterArgs, OutputFormat, OutputTable, OutputTableRow, text, to_value};
 use crate::resource::{self, SelectorArgs};
 use bulkhead_client::connection::{ApiConnection, Control, RequestTimeouts, removal};
 
@@ -207,6 +208,16 @@ fn availability(text: &str) -> Result<Availability, String> {
     }
 }
 
+/// The result of `node inspect`.
+#[derive(Serialize)]
+struct InspectedMachine {
+    #[serde(flatten)]
+    machine: MachineJson,
+    /// The secrets that the machine has held. Only with `--exposure`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    exposure: Option<Vec<secret::ExposureJson>>,
+}
+
 pub(crate) async fn run(command: NodeCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     match command {
         NodeCommand::Add(options) => Box::pin(ssh::add(options, app)).await,
@@ -217,12 +228,14 @@ pub(crate) async fn run(command: NodeCommand, app: &mut CliInvocation<'_>) -> Re
             let status = connection.status().await?;
             let mut found = Vec::new();
             for selector in &nodes {
-                let mut node = ClusterHost::get(&mut connection, selector).await?.json(&status);
-                if exposure {
+                let machine = ClusterHost::get(&mut connection, selector).await?.json(&status);
+                let exposure = if exposure {
                     let held = held_secrets(&mut connection, selector).await?;
-                    node["exposure"] = held.iter().map(secret::exposed_json).collect();
-                }
-                found.push(node);
+                    Some(held.iter().map(secret::exposed_json).collect())
+                } else {
+                    None
+                };
+                found.push(InspectedMachine { machine, exposure });
             }
             app.inspect(&found)
         }
@@ -476,9 +489,10 @@ async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), Cli
         Vec::new()
     };
     let now = text::now_ms();
+    let members = age::members(&items);
     let mut rows: Vec<OutputTableRow> = ClusterHost::all(&items)
         .iter()
-        .map(|machine| row(app, machine, &status))
+        .map(|machine| row(app, machine, &status, &members))
         .collect();
     let waiting = join_tokens.iter().filter(|token| token.expires_at > now);
     let waiting =
@@ -489,7 +503,7 @@ async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), Cli
             .map(|(join_token, who)| pending_join_row(app, join_token, who)),
     );
     let listing = OutputTable {
-        headers: age::add_columns(&HEADERS, &mut rows, &items, now),
+        headers: age::add_columns(&HEADERS, &mut rows, &members, now),
         keys: &[
             "id",
             "name",
@@ -532,7 +546,21 @@ async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), Cli
     Ok(())
 }
 
-fn row(app: &CliInvocation<'_>, machine: &ClusterHost, status: &ClusterStatus) -> OutputTableRow {
+/// A machine in `node ls`.
+#[derive(Serialize)]
+struct ListedMachine {
+    #[serde(flatten)]
+    machine: MachineJson,
+    #[serde(flatten)]
+    membership: Option<age::MembershipJson>,
+}
+
+fn row(
+    app: &CliInvocation<'_>,
+    machine: &ClusterHost,
+    status: &ClusterStatus,
+    members: &age::GroupMembers<'_>,
+) -> OutputTableRow {
     let node = &machine.node;
     let id = text::id(&node.id);
     let json = machine.json(status);
@@ -544,12 +572,16 @@ fn row(app: &CliInvocation<'_>, machine: &ClusterHost, status: &ClusterStatus) -
         format!("{}{simulated}", machine.state()),
         availability_word(node).into(),
         machine.manager().address.clone(),
-        if json["leader"] == true { "leader" } else { "" }.into(),
+        if json.node.leader { "leader" } else { "" }.into(),
         format_clock_offset(node),
         text::from_now(issued_at(node)),
         text::from_now(not_after(node)),
         machine.versions().join(","),
     ];
+    let json = to_value(ListedMachine {
+        machine: json,
+        membership: members.get(&id).copied().map(age::json),
+    });
     OutputTableRow { id, cells, json }
 }
 
@@ -586,6 +618,24 @@ pub(crate) fn clone_warning(node: &Node) -> Option<String> {
     ))
 }
 
+/// A node in `node ls` that waits for approval.
+#[derive(Serialize)]
+struct PendingJoinJson<'a> {
+    id: &'a str,
+    name: &'a str,
+    role: &'static str,
+    state: &'static str,
+    /// The address from which the request came.
+    address: &'a str,
+    /// The address that the node claims.
+    advertised: &'a str,
+    key_id: String,
+    /// The ID of the join token.
+    token: String,
+    since: Option<String>,
+    until: Option<String>,
+}
+
 /// Returns the `node ls` row for a pending join.
 fn pending_join_row(
     app: &CliInvocation<'_>,
@@ -593,17 +643,17 @@ fn pending_join_row(
     pending: &wire::PendingJoin,
 ) -> OutputTableRow {
     let id = text::id(&pending.node_id);
-    let json = json!({
-        "id": id,
-        "name": pending.name,
-        "role": text::role(join_token.role()),
-        "state": "waiting",
-        "address": pending.source_address,
-        "advertised": pending.address,
-        "key_id": text::hex(&pending.key_id),
-        "token": text::id(&join_token.id),
-        "since": text::time(pending.since),
-        "until": text::time(join_token.expires_at),
+    let json = to_value(PendingJoinJson {
+        id: &id,
+        name: &pending.name,
+        role: text::role(join_token.role()),
+        state: "waiting",
+        address: &pending.source_address,
+        advertised: &pending.address,
+        key_id: text::hex(&pending.key_id),
+        token: text::id(&join_token.id),
+        since: text::time(pending.since),
+        until: text::time(join_token.expires_at),
     });
     let version = pending
         .description
@@ -656,63 +706,156 @@ pub(crate) fn summary(node: &Node) -> String {
     format!("{role} {} {}{clone}", state(node), availability_word(node))
 }
 
-/// Returns a node's JSON representation.
-pub(crate) fn json(node: &Node, status: &ClusterStatus) -> Value {
+/// A node object in the JSON output.
+#[derive(Serialize)]
+struct NodeJson {
+    id: String,
+    name: String,
+    role: &'static str,
+    address: String,
+    state: String,
+    state_reason: String,
+    state_since: Option<String>,
+    availability: &'static str,
+    simulated: bool,
+    leader: bool,
+    desired_role: &'static str,
+    voter: bool,
+    member_id: u64,
+    labels: BTreeMap<String, String>,
+    /// Negative if the node's clock is behind, and null if it has not been measured.
+    clock_ahead_ms: Option<i64>,
+    clock_measured_at: Option<String>,
+    certificate_not_after: Option<String>,
+    certificate_issued_at: Option<String>,
+    keys: Vec<NodeKeyJson>,
+    clone_alarm: Option<CloneAlarmJson>,
+    description: Option<NodeDescriptionJson>,
+    os: Option<boot_report::BootReportJson>,
+    created_at: Option<String>,
+}
+
+#[derive(Serialize)]
+struct NodeKeyJson {
+    key_id: String,
+    not_before: Option<String>,
+    not_after: Option<String>,
+}
+
+#[derive(Serialize)]
+struct CloneAlarmJson {
+    at: Option<String>,
+    address: String,
+    key_id: String,
+}
+
+fn json(node: &Node, status: &ClusterStatus) -> NodeJson {
     let manager = node.role().is_raft_member();
     let member = status.members.iter().find(|m| manager && m.node_id == node.id);
-    let about = node.description.as_ref();
-    json!({
-        "id": text::id(&node.id),
-        "name": node.name,
-        "role": text::role(node.role()),
-        "address": node.address,
-        "state": state(node),
-        "state_reason": node.status_reason,
-        "state_since": text::time(node.status_since),
-        "availability": availability_word(node),
-        "simulated": is_simulated(node),
-        "leader": member.is_some_and(|m| m.leader),
-        "desired_role": match node.wanted_role() {
+    NodeJson {
+        id: text::id(&node.id),
+        name: node.name.clone(),
+        role: text::role(node.role()),
+        address: node.address.clone(),
+        state: state(node).to_owned(),
+        state_reason: node.status_reason.clone(),
+        state_since: text::time(node.status_since),
+        availability: availability_word(node),
+        simulated: is_simulated(node),
+        leader: member.is_some_and(|m| m.leader),
+        desired_role: match node.wanted_role() {
             Role::Unspecified => text::role(node.role()),
             wanted @ (Role::Manager | Role::Worker | Role::User | Role::Standby) => text::role(wanted),
         },
-        "voter": member.is_some_and(|m| m.voter),
-        "member_id": node.member_id,
-        "labels": text::labels(&node.labels),
-        "clock_ahead_ms": (node.clock_measured_at != 0).then_some(node.clock_ahead_ms),
-        "clock_measured_at": text::time(node.clock_measured_at),
-        "certificate_not_after": text::time(not_after(node)),
-        "certificate_issued_at": text::time(issued_at(node)),
-        "keys": node.keys.iter().map(|key| json!({
-            "key_id": text::hex(&key.key_id),
-            "not_before": text::time(key.not_before),
-            "not_after": text::time(key.not_after),
-        })).collect::<Vec<_>>(),
-        "clone_alarm": node.clone_alarm.as_ref().map(|clone| json!({
-            "at": text::time(clone.at),
-            "address": clone.address,
-            "key_id": text::hex(&clone.key_id),
-        })),
-        "description": about.map(|about| json!({
-            "hostname": about.hostname,
-            "architecture": about.architecture,
-            "operating_system": about.operating_system,
-            "kernel": about.kernel,
-            "cpu_millis": about.cpu_millis,
-            "memory_bytes": about.memory_bytes,
-            "binary_version": about.binary_version,
-            "allowed_paths": about.allowed_paths.iter()
-                .map(|entry| json!({ "path": entry.path, "read_only": entry.read_only })).collect::<Vec<_>>(),
-            "allows_host_network": about.allows_host_network,
-            "resources": about.resources.iter()
-                .map(|resource| (resource.name.clone(), resource.amount.into())).collect::<serde_json::Map<String, Value>>(),
-            "features": about.features.iter().filter(|f| f.name != FALLBACK_FEATURE)
-                .map(|f| (f.name.clone(), Value::String(f.state.clone()))).collect::<serde_json::Map<_, _>>(),
-            "fallbacks": about.features.iter().filter(|f| f.name == FALLBACK_FEATURE).map(|f| &f.state).collect::<Vec<_>>(),
-        })),
-        "os": boot_report::of(node).map(boot_report::json),
-        "created_at": text::time(resource::created_at(node)),
-    })
+        voter: member.is_some_and(|m| m.voter),
+        member_id: node.member_id,
+        labels: text::labels(&node.labels),
+        clock_ahead_ms: (node.clock_measured_at != 0).then_some(node.clock_ahead_ms),
+        clock_measured_at: text::time(node.clock_measured_at),
+        certificate_not_after: text::time(not_after(node)),
+        certificate_issued_at: text::time(issued_at(node)),
+        keys: node
+            .keys
+            .iter()
+            .map(|key| NodeKeyJson {
+                key_id: text::hex(&key.key_id),
+                not_before: text::time(key.not_before),
+                not_after: text::time(key.not_after),
+            })
+            .collect(),
+        clone_alarm: node.clone_alarm.as_ref().map(|clone| CloneAlarmJson {
+            at: text::time(clone.at),
+            address: clone.address.clone(),
+            key_id: text::hex(&clone.key_id),
+        }),
+        description: node.description.as_ref().map(description_json),
+        os: boot_report::of(node).map(boot_report::json),
+        created_at: text::time(resource::created_at(node)),
+    }
+}
+
+/// What a node reports about itself.
+#[derive(Serialize)]
+struct NodeDescriptionJson {
+    hostname: String,
+    architecture: String,
+    operating_system: String,
+    kernel: String,
+    /// Thousandths of a CPU.
+    cpu_millis: u64,
+    memory_bytes: u64,
+    binary_version: String,
+    allowed_paths: Vec<AllowedPathJson>,
+    allows_host_network: bool,
+    /// The amount of each generic resource, by name.
+    resources: BTreeMap<String, u64>,
+    /// The state of each feature, by name.
+    features: BTreeMap<String, String>,
+    fallbacks: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct AllowedPathJson {
+    path: String,
+    read_only: bool,
+}
+
+fn description_json(about: &wire::NodeDescription) -> NodeDescriptionJson {
+    NodeDescriptionJson {
+        hostname: about.hostname.clone(),
+        architecture: about.architecture.clone(),
+        operating_system: about.operating_system.clone(),
+        kernel: about.kernel.clone(),
+        cpu_millis: about.cpu_millis,
+        memory_bytes: about.memory_bytes,
+        binary_version: about.binary_version.clone(),
+        allowed_paths: about
+            .allowed_paths
+            .iter()
+            .map(|entry| AllowedPathJson {
+                path: entry.path.clone(),
+                read_only: entry.read_only,
+            })
+            .collect(),
+        allows_host_network: about.allows_host_network,
+        resources: about
+            .resources
+            .iter()
+            .map(|resource| (resource.name.clone(), resource.amount))
+            .collect(),
+        features: about
+            .features
+            .iter()
+            .filter(|f| f.name != FALLBACK_FEATURE)
+            .map(|f| (f.name.clone(), f.state.clone()))
+            .collect(),
+        fallbacks: about
+            .features
+            .iter()
+            .filter(|f| f.name == FALLBACK_FEATURE)
+            .map(|f| f.state.clone())
+            .collect(),
+    }
 }
 
 /// Formats a node's clock offset, as last measured by its manager.

@@ -8,9 +8,10 @@ use std::path::{Path, PathBuf};
 use bulkhead_client::error::ResultExt as _;
 use bulkhead_compose::YamlDocument;
 use bulkhead_os_builder::{BuildError, OsImageDirectory};
+use bulkhead_os_protocol::image::ImageDescriptor;
 use bulkhead_platform::error::error_chain;
 use clap::Subcommand;
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use self::file::OsFileReader;
 use crate::app::CliInvocation;
@@ -105,12 +106,22 @@ fn report_errors(file: &Path, errors: &[String], app: &mut CliInvocation<'_>) ->
     CliError::new(Code::OsBuild, file.display().to_string(), reason, help)
 }
 
-fn describe(image: &OsImageDirectory) -> Value {
-    json!({
-        "name": image.name(),
-        "digest": image.digest().to_string(),
-        "directory": image.directory().display().to_string(),
-        "disk_digest": image.disk_digest().map(|digest| digest.to_string()),
-        "descriptor": image.descriptor(),
-    })
+/// The result of `os inspect`.
+#[derive(Serialize)]
+struct OsImageJson<'a> {
+    name: &'a str,
+    digest: String,
+    directory: String,
+    disk_digest: Option<String>,
+    descriptor: &'a ImageDescriptor,
+}
+
+fn describe(image: &OsImageDirectory) -> OsImageJson<'_> {
+    OsImageJson {
+        name: image.name(),
+        digest: image.digest().to_string(),
+        directory: image.directory().display().to_string(),
+        disk_digest: image.disk_digest().map(|digest| digest.to_string()),
+        descriptor: image.descriptor(),
+    }
 }

@@ -11,13 +11,12 @@ use bulkhead_proto::policy::{self, InboundPolicy, PortAccess};
 use bulkhead_proto::wire::{AccessPolicy, ListItem, Permission, Service, ServiceSpec, TrafficStats};
 use clap::{ArgGroup, Args, Subcommand};
 use serde::Serialize;
-use serde_json::json;
 
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::input;
 use crate::commands::{service, traffic};
 use crate::error::{CliError, Code, Exit};
-use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, text, to_value};
 use crate::view::policy_file::{HttpRequestPattern, PolicyFileEntry};
 
 /// The default port of a rule in an HTTP access policy, for a service that publishes no port.
@@ -468,6 +467,16 @@ fn verdict(inbound: &InboundPolicy, caller: &str, port: u16, request: &PolicyReq
     }
 }
 
+/// A service's policy in `policy ls`.
+#[derive(Serialize)]
+struct PolicySummary<'a> {
+    service: &'a str,
+    mode: &'static str,
+    permissions: usize,
+    /// The clients that any permission allows, separated by spaces.
+    clients: &'a str,
+}
+
 async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), CliError> {
     let services = service::all(app).await?;
     let row = |summary: &ListItem| {
@@ -484,7 +493,12 @@ async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), Cli
         let permissions = policy.permissions.len();
         Some(OutputTableRow {
             id: text::id(&service.id),
-            json: json!({ "service": spec.name, "mode": mode, "permissions": permissions, "clients": callers }),
+            json: to_value(PolicySummary {
+                service: &spec.name,
+                mode,
+                permissions,
+                clients: &callers,
+            }),
             cells: vec![spec.name.clone(), mode.into(), permissions.to_string(), callers],
         })
     };

@@ -9,7 +9,7 @@ use bulkhead_proto::limits;
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{ListItem, Registry, SetRegistryRequest};
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde::Serialize;
 use zeroize::Zeroizing;
 
 use crate::app::{CliInvocation, ObjectName};
@@ -127,7 +127,22 @@ fn trust(registry: &Registry) -> &'static str {
     }
 }
 
+/// A registry in the JSON output.
+#[derive(Serialize)]
+pub(crate) struct RegistryJson {
+    id: String,
+    name: String,
+    user: String,
+    trust: &'static str,
+    plain_http: bool,
+    secret_id: String,
+    updated_by: String,
+    shared_with: Vec<String>,
+}
+
 impl PrintableObject for Registry {
+    type Json = RegistryJson;
+
     const HEADERS: &'static [&'static str] = &["NAME", "USER", "TRUST"];
     const KEYS: &'static [&'static str] = &["name", "user"];
 
@@ -136,11 +151,16 @@ impl PrintableObject for Registry {
         vec![self.name.clone(), user, trust(self).into()]
     }
 
-    fn json(&self, _: &ListItem) -> Value {
-        json!({
-            "id": text::id(&self.id), "name": self.name, "user": self.username, "trust": trust(self),
-            "plain_http": self.plain_http, "secret_id": text::id(&self.secret_id), "updated_by": resource::updated_by(self),
-            "shared_with": self.shared_with,
-        })
+    fn json(&self, _: &ListItem) -> RegistryJson {
+        RegistryJson {
+            id: text::id(&self.id),
+            name: self.name.clone(),
+            user: self.username.clone(),
+            trust: trust(self),
+            plain_http: self.plain_http,
+            secret_id: text::id(&self.secret_id),
+            updated_by: resource::updated_by(self).to_owned(),
+            shared_with: self.shared_with.clone(),
+        }
     }
 }

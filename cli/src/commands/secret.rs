@@ -1,5 +1,6 @@
 //! `secret`: manages values that are sent only to the nodes whose tasks need them.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use bulkhead_client::connection::{ApiConnection, Control};
@@ -9,7 +10,7 @@ use bulkhead_proto::wire::{
     CreateSecretRequest, ExposedSecret, Exposure, GetExposureRequest, Label, ListItem, Secret, SecretUse,
 };
 use clap::Subcommand;
-use serde_json::{Value, json};
+use serde::Serialize;
 use zeroize::Zeroizing;
 
 use crate::app::{CliInvocation, ObjectName};
@@ -19,8 +20,8 @@ use crate::args::parsers::file_name;
 use crate::commands::owner::{OwnerStackArgs, StackScopedName};
 use crate::commands::service::{self, WaitOptions};
 use crate::error::{CHECK_PATH_HINT, CliError, Code, Exit};
-use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
-use crate::resource::{self, PrintableObject, SelectorArgs};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, text, to_value};
+use crate::resource::{self, CommonFields, PrintableObject, SelectorArgs};
 
 /// Subcommands of `secret`.
 #[derive(Debug, Subcommand)]
@@ -78,14 +79,27 @@ async fn exposure(
     connection.query(&subject, request, Control::get_exposure).await
 }
 
-/// Returns the JSON for a service that may read a secret. The JSON names who gave the service access, if the
-/// audit log still has that record.
-fn use_json(usage: &SecretUse) -> Value {
+/// A service that may read a secret, and who gave it access, if the audit log still has that record.
+#[derive(Serialize)]
+struct SecretUseJson {
+    service: String,
+    service_id: String,
+    image: String,
+    granted_by: String,
+    granted_by_name: String,
+    granted_at: Option<String>,
+}
+
+fn use_json(usage: &SecretUse) -> SecretUseJson {
     let grant = usage.grant.clone().unwrap_or_default();
-    json!({
-        "service": usage.service_name, "service_id": text::id(&usage.service_id), "image": usage.image_name,
-        "granted_by": grant.actor, "granted_by_name": grant.actor_name, "granted_at": text::time(grant.at),
-    })
+    SecretUseJson {
+        service: usage.service_name.clone(),
+        service_id: text::id(&usage.service_id),
+        image: usage.image_name.clone(),
+        granted_by: grant.actor,
+        granted_by_name: grant.actor_name,
+        granted_at: text::time(grant.at),
+    }
 }
 
 fn rule(exposed: &ExposedSecret) -> String {
@@ -94,15 +108,35 @@ fn rule(exposed: &ExposedSecret) -> String {
     format!("service {service} uses the secret, and task {service}.{slot} was assigned to the node")
 }
 
-/// Returns JSON that describes when and why one node held one secret.
-pub(crate) fn exposed_json(exposed: &ExposedSecret) -> Value {
-    json!({
-        "secret": exposed.secret_name, "secret_id": text::id(&exposed.secret_id),
-        "node": exposed.node_name, "node_id": text::id(&exposed.node_id),
-        "service": exposed.service_name, "task_id": text::id(&exposed.task_id),
-        "since": text::time(exposed.since), "until": text::time(exposed.until),
-        "now": exposed.until == 0, "rule": rule(exposed),
-    })
+/// The period in which one node held one secret, and the reason.
+#[derive(Serialize)]
+pub(crate) struct ExposureJson {
+    secret: String,
+    secret_id: String,
+    node: String,
+    node_id: String,
+    service: String,
+    task_id: String,
+    since: Option<String>,
+    until: Option<String>,
+    /// Whether the node still holds the secret.
+    now: bool,
+    rule: String,
+}
+
+pub(crate) fn exposed_json(exposed: &ExposedSecret) -> ExposureJson {
+    ExposureJson {
+        secret: exposed.secret_name.clone(),
+        secret_id: text::id(&exposed.secret_id),
+        node: exposed.node_name.clone(),
+        node_id: text::id(&exposed.node_id),
+        service: exposed.service_name.clone(),
+        task_id: text::id(&exposed.task_id),
+        since: text::time(exposed.since),
+        until: text::time(exposed.until),
+        now: exposed.until == 0,
+        rule: rule(exposed),
+    }
 }
 
 pub(crate) async fn run(command: SecretCommand, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
@@ -141,19 +175,28 @@ pub(crate) async fn run(command: SecretCommand, app: &mut CliInvocation<'_>) -> 
     Ok(Exit::Done)
 }
 
+/// The result of `secret inspect`.
+#[derive(Serialize)]
+struct InspectedSecret {
+    #[serde(flatten)]
+    secret: SecretJson,
+    services: Vec<SecretUseJson>,
+}
+
 /// Returns a secret's JSON, with the services that may read it.
 async fn with_uses(
     connection: &mut ApiConnection,
     selector: &str,
     item: &ListItem,
-) -> Result<Option<Value>, CliError> {
+) -> Result<Option<InspectedSecret>, CliError> {
     let Some(secret) = item.of::<Secret>() else {
         return Ok(None);
     };
     let uses = exposure(connection, selector, text::id(&secret.id)).await?.uses;
-    let mut shown = secret.json(item);
-    shown["services"] = uses.iter().map(use_json).collect();
-    Ok(Some(shown))
+    Ok(Some(InspectedSecret {
+        secret: secret.json(item),
+        services: uses.iter().map(use_json).collect(),
+    }))
 }
 
 /// The columns of secrets and configs.
@@ -192,7 +235,7 @@ async fn trace(app: &mut CliInvocation<'_>, secret: &str, filters: &FilterArgs) 
             rule(exposure),
         ],
         id: text::id(&exposure.node_id),
-        json: exposed_json(exposure),
+        json: to_value(exposed_json(exposure)),
     };
     let listing = OutputTable {
         headers: &["NODE", "SINCE", "NOW", "RULE"],
@@ -268,7 +311,23 @@ pub(crate) fn read_bounded(
     Ok(bytes)
 }
 
+/// A secret in the JSON output. It never includes the value.
+#[derive(Serialize)]
+pub(crate) struct SecretJson {
+    #[serde(flatten)]
+    common: CommonFields,
+    labels: BTreeMap<String, String>,
+    stack: String,
+    shared_with: Vec<String>,
+    /// In bytes.
+    size: u32,
+    /// The ID of the successor, after a rotation.
+    replaced_by: Option<String>,
+}
+
 impl PrintableObject for Secret {
+    type Json = SecretJson;
+
     const HEADERS: &'static [&'static str] = VALUE_HEADERS;
     const KEYS: &'static [&'static str] = &["id", "name", "stack"];
 
@@ -276,13 +335,15 @@ impl PrintableObject for Secret {
         value_cells(app, self, (&self.name, &self.stack), self.size)
     }
 
-    fn json(&self, _: &ListItem) -> Value {
-        let replaced_by = (!self.successor.is_empty()).then(|| text::id(&self.successor));
-        let fields = json!({
-            "size": self.size, "replaced_by": replaced_by,
-            "stack": self.stack, "shared_with": self.shared_with,
-        });
-        resource::with_common_fields(self, &self.name, &self.labels, fields)
+    fn json(&self, _: &ListItem) -> SecretJson {
+        SecretJson {
+            common: CommonFields::of(self, &self.name),
+            labels: text::labels(&self.labels),
+            stack: self.stack.clone(),
+            shared_with: self.shared_with.clone(),
+            size: self.size,
+            replaced_by: (!self.successor.is_empty()).then(|| text::id(&self.successor)),
+        }
     }
 }
 

@@ -10,21 +10,23 @@ mod settings;
 mod spec;
 pub(crate) mod value;
 
+use std::collections::BTreeMap;
+
 use bulkhead_client::connection::{ApiConnection, removal};
 use bulkhead_proto::spec::with_task_template;
 use bulkhead_proto::wire::{Kind, ListItem, ListRequest, Service, ServiceSpec, ServiceVersion, UpdateState};
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use self::signing::{LocallyComputedDigests, ServiceDefinitionSigner};
 use crate::app::{CliInvocation, ObjectName};
 use crate::client::wait;
 use crate::commands::{explain, image, task};
 use crate::error::{CliError, Code, Exit};
-use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, text, to_value};
 use crate::resource::{self, PrintableObject};
 use crate::view::differences;
-use crate::view::spec::spec_json;
+use crate::view::spec::{SpecJson, spec_json};
 
 pub(crate) use crate::client::wait::WaitOptions;
 use bulkhead_client::service::wait_until_removed;
@@ -369,6 +371,15 @@ pub(crate) async fn unless_detached(
     Ok(Exit::Done)
 }
 
+/// A spec in `service history`.
+#[derive(Serialize)]
+struct ServiceVersionJson<'a> {
+    number: u64,
+    created_at: Option<String>,
+    image: &'a str,
+    spec: SpecJson,
+}
+
 /// Lists the specs that the cluster keeps for a service, including the previous spec and any spec that a task
 /// still uses.
 async fn history(app: &mut CliInvocation<'_>, selector: &str, filters: &FilterArgs) -> Result<(), CliError> {
@@ -384,7 +395,12 @@ async fn history(app: &mut CliInvocation<'_>, selector: &str, filters: &FilterAr
                 spec.image_name.clone(),
                 format!("sha256:{:.12}", text::hex(&spec.image_digest)),
             ],
-            json: json!({ "number": version.number, "created_at": text::time(version.created_at), "image": spec.image_name, "spec": spec_json(&spec) }),
+            json: to_value(ServiceVersionJson {
+                number: version.number,
+                created_at: text::time(version.created_at),
+                image: &spec.image_name,
+                spec: SpecJson::from(&spec),
+            }),
         }
     };
     let listing = OutputTable {
@@ -447,7 +463,35 @@ pub(crate) async fn all(app: &CliInvocation<'_>) -> Result<Vec<ListItem>, CliErr
     app.connect()?.list(ListRequest::of(Kind::Service)).await
 }
 
+/// A service in the JSON output.
+#[derive(Serialize)]
+pub(crate) struct ServiceJson {
+    id: String,
+    name: String,
+    image: String,
+    running: u32,
+    desired: u32,
+    done: u32,
+    urls: Vec<String>,
+    labels: BTreeMap<String, String>,
+    update: &'static str,
+    update_message: String,
+    update_since: Option<String>,
+    /// The version of the stored object.
+    version: u64,
+    /// The number of the newest spec in `service history`.
+    spec_version: u64,
+    spec: SpecJson,
+    differences_from_compose: Vec<String>,
+    created_at: Option<String>,
+    updated_at: Option<String>,
+    updated_by: String,
+    next_run: Option<String>,
+}
+
 impl PrintableObject for Service {
+    type Json = ServiceJson;
+
     const HEADERS: &[&str] = &["ID", "NAME", "REPLICAS", "IMAGE", "UPDATE", "URLS"];
     const KEYS: &[&str] = &["id", "name", "image", "update"];
 
@@ -472,35 +516,35 @@ impl PrintableObject for Service {
         ]
     }
 
-    fn title(&self, _: &ListItem) -> Value {
-        newest(self).name.into()
+    fn title(&self, _: &ListItem) -> String {
+        newest(self).name
     }
 
-    fn json(&self, list_item: &ListItem) -> Value {
+    fn json(&self, list_item: &ListItem) -> ServiceJson {
         let meta = self.meta.clone().unwrap_or_default();
         let spec = newest(self);
         let update = self.update.clone().unwrap_or_default();
-        json!({
-            "id": text::id(&self.id),
-            "name": spec.name,
-            "image": spec.image_name,
-            "running": list_item.running,
-            "desired": list_item.desired,
-            "done": list_item.done,
-            "urls": list_item.urls,
-            "labels": text::labels(&spec.labels),
-            "update": update_state(self),
-            "update_message": update.message,
-            "update_since": text::time(update.since),
-            "version": meta.version,
-            "spec_version": self.versions.last().map_or(0, |v| v.number),
-            "spec": spec_json(&spec),
-            "differences_from_compose": differences::of_service(&spec),
-            "created_at": text::time(meta.created_at),
-            "updated_at": text::time(meta.updated_at),
-            "updated_by": meta.last_actor,
-            "next_run": text::time(list_item.next_run),
-        })
+        ServiceJson {
+            id: text::id(&self.id),
+            name: spec.name.clone(),
+            image: spec.image_name.clone(),
+            running: list_item.running,
+            desired: list_item.desired,
+            done: list_item.done,
+            urls: list_item.urls.clone(),
+            labels: text::labels(&spec.labels),
+            update: update_state(self),
+            update_message: update.message,
+            update_since: text::time(update.since),
+            version: meta.version,
+            spec_version: self.versions.last().map_or(0, |v| v.number),
+            spec: SpecJson::from(&spec),
+            differences_from_compose: differences::of_service(&spec),
+            created_at: text::time(meta.created_at),
+            updated_at: text::time(meta.updated_at),
+            updated_by: meta.last_actor,
+            next_run: text::time(list_item.next_run),
+        }
     }
 }
 

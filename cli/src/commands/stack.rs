@@ -9,17 +9,17 @@ use std::path::PathBuf;
 
 use bulkhead_client::stack::{LoadedStack, PlanId};
 use bulkhead_client::{Event, Frontend as _};
-use bulkhead_compose::{LoadOptions, export};
+use bulkhead_compose::{LoadOptions, StackFileFinding, export};
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{Config, ListItem, Secret, Service, ServiceSpec, Volume};
 use clap::{Args, Subcommand};
-use serde_json::json;
+use serde::Serialize;
 
 use crate::app::CliInvocation;
 use crate::commands::image;
 use crate::commands::service::{self, WaitOptions};
 use crate::error::{CliError, Code, Exit};
-use crate::output::{FilterArgs, OutputTable, OutputTableRow};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, to_value};
 use crate::resource;
 
 /// Subcommands of `stack`.
@@ -188,6 +188,15 @@ pub(crate) async fn run(command: StackCommand, app: &mut CliInvocation<'_>) -> R
     Ok(Exit::Done)
 }
 
+/// The result of `stack validate`.
+#[derive(Serialize)]
+struct StackValidation<'a> {
+    stack: &'a str,
+    valid: bool,
+    findings: &'a [&'a StackFileFinding],
+    problems: &'a [&'a Event],
+}
+
 fn validate(app: &mut CliInvocation<'_>, source: &StackFileOptions) -> Result<(), CliError> {
     let stack = LoadedStack::read(&source.load_options(app));
     let findings = stack.findings();
@@ -205,7 +214,12 @@ fn validate(app: &mut CliInvocation<'_>, source: &StackFileOptions) -> Result<()
                 .map(|finding| finding.render(stack.file()) + "\n")
                 .collect()
         },
-        || json!({ "stack": stack.name(), "valid": outcome.is_ok(), "findings": findings, "problems": problems }),
+        || StackValidation {
+            stack: stack.name(),
+            valid: outcome.is_ok(),
+            findings: &findings,
+            problems: &problems,
+        },
     )?;
     events.into_iter().for_each(|event| app.report(event));
     outcome
@@ -227,6 +241,16 @@ fn members(all: &[ListItem], stack: &str) -> Result<Vec<ListItem>, CliError> {
     Ok(found)
 }
 
+/// A stack in `stack ls`.
+#[derive(Serialize)]
+struct StackJson<'a> {
+    name: &'a str,
+    services: usize,
+    /// The number of running tasks of all services.
+    running: u32,
+    desired: u32,
+}
+
 async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), CliError> {
     let mut stacks: BTreeMap<String, Vec<ListItem>> = BTreeMap::new();
     for item in service::all(app).await? {
@@ -242,7 +266,12 @@ async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), Cli
         let tasks = format!("{running}/{desired}");
         OutputTableRow {
             cells: vec![stack.clone(), services.len().to_string(), tasks],
-            json: json!({ "name": stack, "services": services.len(), "running": running, "desired": desired }),
+            json: to_value(StackJson {
+                name: &stack,
+                services: services.len(),
+                running,
+                desired,
+            }),
             id: stack,
         }
     };

@@ -3,11 +3,11 @@
 use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_proto::wire::{GetUsageRequest, GetUsageResponse, NodeUsage, TaskUsage};
 use clap::Args;
-use serde_json::json;
+use serde::Serialize;
 
 use crate::app::CliInvocation;
 use crate::error::{CliError, Code};
-use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, text, to_value};
 
 /// Flags of `stats`.
 #[derive(Debug, Args)]
@@ -112,6 +112,26 @@ async fn fetch(
     }
 }
 
+/// A task's resource usage. A limit is null if the task has none.
+#[derive(Serialize)]
+struct TaskUsageJson<'a> {
+    id: &'a str,
+    name: &'a str,
+    service: &'a str,
+    slot: u32,
+    node: &'a str,
+    at: Option<String>,
+    /// Thousandths of a CPU.
+    cpu_millis: u64,
+    limit_cpu_millis: Option<u64>,
+    throttled_percent: u32,
+    memory_bytes: u64,
+    limit_memory_bytes: Option<u64>,
+    pids: u64,
+    limit_pids: Option<u64>,
+    oom_kills: u64,
+}
+
 fn task_row(task: &TaskUsage, id_cell: String) -> OutputTableRow {
     let usage = task.usage.unwrap_or_default();
     let (id, name) = (
@@ -131,15 +151,40 @@ fn task_row(task: &TaskUsage, id_cell: String) -> OutputTableRow {
             percent(usage.memory_bytes, task.limit_memory_bytes),
             against(usage.pids, task.limit_pids, |count| count.to_string()),
         ],
-        json: json!({
-            "id": id, "name": name, "service": task.service_name, "slot": task.slot, "node": task.node_name,
-            "at": text::time(usage.at), "cpu_millis": usage.cpu_millis, "limit_cpu_millis": limit(task.limit_cpu_millis),
-            "throttled_percent": usage.throttled_percent, "memory_bytes": usage.memory_bytes,
-            "limit_memory_bytes": limit(task.limit_memory_bytes), "pids": usage.pids,
-            "limit_pids": limit(task.limit_pids), "oom_kills": task.oom_kills,
+        json: to_value(TaskUsageJson {
+            id: &id,
+            name: &name,
+            service: &task.service_name,
+            slot: task.slot,
+            node: &task.node_name,
+            at: text::time(usage.at),
+            cpu_millis: usage.cpu_millis,
+            limit_cpu_millis: limit(task.limit_cpu_millis),
+            throttled_percent: usage.throttled_percent,
+            memory_bytes: usage.memory_bytes,
+            limit_memory_bytes: limit(task.limit_memory_bytes),
+            pids: usage.pids,
+            limit_pids: limit(task.limit_pids),
+            oom_kills: task.oom_kills,
         }),
         id,
     }
+}
+
+/// A node's resource usage.
+#[derive(Serialize)]
+struct NodeUsageJson<'a> {
+    id: &'a str,
+    name: &'a str,
+    at: Option<String>,
+    /// Thousandths of a CPU.
+    cpu_millis: u64,
+    capacity_cpu_millis: u64,
+    memory_bytes: u64,
+    capacity_memory_bytes: u64,
+    disk_used_bytes: u64,
+    disk_capacity_bytes: u64,
+    pids: u64,
 }
 
 fn node_row(node: &NodeUsage) -> OutputTableRow {
@@ -155,11 +200,17 @@ fn node_row(node: &NodeUsage) -> OutputTableRow {
             percent(node.disk_used_bytes, node.disk_capacity_bytes),
             usage.pids.to_string(),
         ],
-        json: json!({
-            "id": id, "name": node.node_name, "at": text::time(usage.at), "cpu_millis": usage.cpu_millis,
-            "capacity_cpu_millis": node.capacity_cpu_millis, "memory_bytes": usage.memory_bytes,
-            "capacity_memory_bytes": node.capacity_memory_bytes, "disk_used_bytes": node.disk_used_bytes,
-            "disk_capacity_bytes": node.disk_capacity_bytes, "pids": usage.pids,
+        json: to_value(NodeUsageJson {
+            id: &id,
+            name: &node.node_name,
+            at: text::time(usage.at),
+            cpu_millis: usage.cpu_millis,
+            capacity_cpu_millis: node.capacity_cpu_millis,
+            memory_bytes: usage.memory_bytes,
+            capacity_memory_bytes: node.capacity_memory_bytes,
+            disk_used_bytes: node.disk_used_bytes,
+            disk_capacity_bytes: node.disk_capacity_bytes,
+            pids: usage.pids,
         }),
         id,
     }

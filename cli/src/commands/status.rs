@@ -7,7 +7,7 @@ use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_identity::keys::recovery_key::fingerprint;
 use bulkhead_proto::permission::Permission;
 use bulkhead_proto::wire::{ClusterHealth, ClusterStatus, GetHealthRequest, Kind, ListRequest, MemberStatus};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use self::conditions::{ConditionJson, UNKNOWN_HEALTH};
 use self::versions::ClusterVersions;
@@ -65,15 +65,16 @@ pub(crate) async fn show(app: &mut CliInvocation<'_>) -> Result<Option<ClusterHe
     app.show(
         || format_text(&status, &machines, tasks, health.as_ref(), text::now_ms()),
         || {
-            let mut json = json(&status, health.as_ref());
-            json["nodes"] = json!(lists_nodes.then_some(machines.len()));
-            json["nodes_ready"] = json!(lists_nodes.then_some(count_ready(&machines)));
-            json["pending_tasks"] = json!(counts_tasks.then_some(status.pending_tasks));
-            json["running_tasks"] = json!(counts_tasks.then_some(status.running_tasks));
             let versions = ClusterVersions::of(&machines);
-            json["versions"] = versions.json();
-            json["upgrade_in_progress"] = json!(lists_nodes.then_some(versions.is_upgrade_in_progress()));
-            json
+            StatusReport {
+                cluster: json(&status, health.as_ref()),
+                nodes: lists_nodes.then_some(machines.len()),
+                nodes_ready: lists_nodes.then_some(count_ready(&machines)),
+                pending_tasks: counts_tasks.then_some(status.pending_tasks),
+                running_tasks: counts_tasks.then_some(status.running_tasks),
+                upgrade_in_progress: lists_nodes.then_some(versions.is_upgrade_in_progress()),
+                versions,
+            }
         },
     )?;
     Ok(health)
@@ -173,66 +174,155 @@ fn row(member: &MemberStatus, status: &ClusterStatus) -> Vec<String> {
     vec![member.name.clone(), member.address.clone(), state.into()]
 }
 
-fn json(status: &ClusterStatus, health: Option<&ClusterHealth>) -> Value {
-    // Scripts for release 0.1.0 read this field.
+/// The result of `status`. A count is null if the user may not read what it counts.
+#[derive(Serialize)]
+struct StatusReport<'a> {
+    #[serde(flatten)]
+    cluster: ClusterStatusJson<'a>,
+    nodes: Option<usize>,
+    nodes_ready: Option<usize>,
+    pending_tasks: Option<u64>,
+    running_tasks: Option<u64>,
+    upgrade_in_progress: Option<bool>,
+    versions: ClusterVersions<'a>,
+}
+
+/// One manager's view of the cluster.
+#[derive(Serialize)]
+struct ClusterStatusJson<'a> {
+    health: &'static str,
+    /// Null if the health is unknown.
+    conditions: Option<Vec<ConditionJson<'a>>>,
+    partial: Option<bool>,
+    /// One sentence for each condition. Scripts for release 0.1.0 read this field.
+    attention: Vec<String>,
+    cluster_id: String,
+    index: u64,
+    applied: u64,
+    stale: bool,
+    term: u64,
+    leader_member: Option<u64>,
+    /// The leader's name.
+    leader: Option<&'a str>,
+    failure_tolerance: u32,
+    allow_fault_injection: bool,
+    autolock: bool,
+    key_ring_epochs: u32,
+    key_ring_stale_values: u32,
+    reseal: u32,
+    unlock_key_pending: Option<u32>,
+    /// The generation of the unlock key.
+    unlock_key: Option<u32>,
+    key_ring: &'a str,
+    epoch: u64,
+    /// The fingerprint of the recovery key.
+    recovery_key: Option<String>,
+    reenroll_until: Option<String>,
+    feature_version: u32,
+    election_timeout_ms: u64,
+    node_timeout_ms: u64,
+    /// A duration as text, or `never`.
+    lost_after: String,
+    /// The digests of the root CA certificates.
+    roots: Vec<String>,
+    signers: Vec<ca::SignerJson<'a>>,
+    node_certificate_validity_ms: u64,
+    oldest_certificate_not_after: Option<String>,
+    node_id: String,
+    members: Vec<MemberJson<'a>>,
+}
+
+/// A member of the Raft group.
+#[derive(Serialize)]
+struct MemberJson<'a> {
+    member_id: u64,
+    node_id: String,
+    name: &'a str,
+    address: &'a str,
+    voter: bool,
+    reachable: bool,
+    leader: bool,
+    /// The index of the last log entry that the member is known to have.
+    matched: u64,
+    resealed: u32,
+    unlock_key_generation: Option<u32>,
+}
+
+fn json<'a>(status: &'a ClusterStatus, health: Option<&'a ClusterHealth>) -> ClusterStatusJson<'a> {
     let attention = match health {
         Some(health) => health.conditions.iter().map(conditions::sentence).collect(),
         None => vec![UNKNOWN_HEALTH.to_owned()],
     };
-    json!({
-        "health": health.map_or("unknown", |health| conditions::verdict(health).0),
-        "conditions": health.map(|health| Vec::from_iter(health.conditions.iter().map(ConditionJson::from))),
-        "partial": health.map(|health| health.partial),
-        "attention": attention,
-        "cluster_id": text::id(&status.cluster_id),
-        "index": status.index,
-        "applied": status.applied,
-        "stale": status.stale,
-        "term": status.term,
-        "leader_member": (status.leader_member != 0).then_some(status.leader_member),
-        "leader": status.members.iter().find(|m| m.leader).map(|m| m.name.clone()),
-        "failure_tolerance": status.failure_tolerance,
-        "allow_fault_injection": status.allow_fault_injection,
-        "autolock": status.autolock,
-        "key_ring_epochs": status.key_ring_epochs,
-        "key_ring_stale_values": status.key_ring_stale_values,
-        "reseal": status.reseal,
-        "unlock_key_pending": (status.unlock_pending != 0).then_some(status.unlock_pending),
-        "unlock_key": (status.unlock_generation != 0).then_some(status.unlock_generation),
-        "key_ring": status.key_ring,
-        "epoch": status.epoch,
-        "recovery_key": status.recovery_key.as_ref().map(|key| fingerprint(&key.public)),
-        "reenroll_until": text::time(status.reenroll_until),
-        "feature_version": status.feature_version,
-        "election_timeout_ms": status.election_timeout_ms,
-        "node_timeout_ms": status.node_timeout_ms,
-        "lost_after": millis_or_never_text(status.lost_after_ms),
-        "roots": status.roots.iter()
-            .map(|der| bulkhead_proto::Digest::of(der).to_string()).collect::<Vec<_>>(),
-        "signers": ca::signers_json(&status.signers),
-        "node_certificate_validity_ms": status.node_certificate_validity_ms,
-        "oldest_certificate_not_after": text::time(status.oldest_certificate_not_after),
-        "node_id": text::id(&status.node_id),
-        "members": status.members.iter().map(|m| json!({
-            "member_id": m.member_id, "node_id": text::id(&m.node_id), "name": m.name, "address": m.address,
-            "voter": m.voter, "reachable": m.reachable, "leader": m.leader, "matched": m.matched,
-            "resealed": m.resealed,
-            "unlock_key_generation": (m.unlock_key_generation != 0).then_some(m.unlock_key_generation),
-        })).collect::<Vec<_>>(),
-    })
+    ClusterStatusJson {
+        health: health.map_or("unknown", |health| conditions::verdict(health).0),
+        conditions: health.map(|health| health.conditions.iter().map(ConditionJson::from).collect()),
+        partial: health.map(|health| health.partial),
+        attention,
+        cluster_id: text::id(&status.cluster_id),
+        index: status.index,
+        applied: status.applied,
+        stale: status.stale,
+        term: status.term,
+        leader_member: (status.leader_member != 0).then_some(status.leader_member),
+        leader: status.members.iter().find(|m| m.leader).map(|m| m.name.as_str()),
+        failure_tolerance: status.failure_tolerance,
+        allow_fault_injection: status.allow_fault_injection,
+        autolock: status.autolock,
+        key_ring_epochs: status.key_ring_epochs,
+        key_ring_stale_values: status.key_ring_stale_values,
+        reseal: status.reseal,
+        unlock_key_pending: (status.unlock_pending != 0).then_some(status.unlock_pending),
+        unlock_key: (status.unlock_generation != 0).then_some(status.unlock_generation),
+        key_ring: &status.key_ring,
+        epoch: status.epoch,
+        recovery_key: status.recovery_key.as_ref().map(|key| fingerprint(&key.public)),
+        reenroll_until: text::time(status.reenroll_until),
+        feature_version: status.feature_version,
+        election_timeout_ms: status.election_timeout_ms,
+        node_timeout_ms: status.node_timeout_ms,
+        lost_after: millis_or_never_text(status.lost_after_ms),
+        roots: status
+            .roots
+            .iter()
+            .map(|der| bulkhead_proto::Digest::of(der).to_string())
+            .collect(),
+        signers: status.signers.iter().map(ca::signer_json).collect(),
+        node_certificate_validity_ms: status.node_certificate_validity_ms,
+        oldest_certificate_not_after: text::time(status.oldest_certificate_not_after),
+        node_id: text::id(&status.node_id),
+        members: status
+            .members
+            .iter()
+            .map(|member| MemberJson {
+                member_id: member.member_id,
+                node_id: text::id(&member.node_id),
+                name: &member.name,
+                address: &member.address,
+                voter: member.voter,
+                reachable: member.reachable,
+                leader: member.leader,
+                matched: member.matched,
+                resealed: member.resealed,
+                unlock_key_generation: (member.unlock_key_generation != 0)
+                    .then_some(member.unlock_key_generation),
+            })
+            .collect(),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::wire::{Condition, Severity};
+    use serde_json::{Value, json};
 
     use super::*;
+    use crate::output::to_value;
 
     #[test]
     fn health_is_unknown_if_the_manager_does_not_report_it() {
         let status = ClusterStatus::default();
         assert!(format_text(&status, &[], None, None, 0).contains("\nhealth     unknown: "));
-        let json = json(&status, None);
+        let json = to_value(json(&status, None));
         assert_eq!(
             (&json["health"], &json["conditions"]),
             (&json!("unknown"), &Value::Null)

@@ -18,7 +18,7 @@ use bulkhead_proto::wire::{
 use clap::Args;
 use futures::future::join_all;
 use futures::{StreamExt as _, stream};
-use serde_json::json;
+use serde::Serialize;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use self::archive::{BundleArchive, BundleFile};
@@ -26,7 +26,7 @@ use self::redaction::redacted_json;
 use crate::app::CliInvocation;
 use crate::commands::events::EventEntry;
 use crate::error::{CliError, Code, from_status};
-use crate::output::{OutputFormat, document, json_line, new_file, text};
+use crate::output::{OutputFormat, document, json_line, new_file, text, to_value};
 
 /// The kinds of objects in a bundle. Secrets, configs, registries, users and tokens are never requested.
 const KINDS: [Kind; 9] = [
@@ -77,6 +77,14 @@ pub(crate) async fn run(args: SupportBundleArgs, app: &mut CliInvocation<'_>) ->
     report(app, &path, &failures)
 }
 
+/// The result of `support-bundle`.
+#[derive(Serialize)]
+struct WrittenBundle<'a> {
+    path: &'a str,
+    /// What could not be collected.
+    missing: &'a [String],
+}
+
 fn report(app: &mut CliInvocation<'_>, path: &Path, failures: &[String]) -> Result<(), CliError> {
     if !failures.is_empty() {
         let count = failures.len();
@@ -90,7 +98,10 @@ fn report(app: &mut CliInvocation<'_>, path: &Path, failures: &[String]) -> Resu
     let path = path.display().to_string();
     app.show(
         || format!("{path}\n"),
-        || json!({ "path": path, "missing": failures }),
+        || WrittenBundle {
+            path: &path,
+            missing: failures,
+        },
     )
 }
 
@@ -123,13 +134,23 @@ async fn write(
     archive.finish()
 }
 
+/// The content of `bundle.json`.
+#[derive(Serialize)]
+struct BundleSummary {
+    created_at: Option<String>,
+    cli_version: &'static str,
+    cluster_id: String,
+    feature_version: u32,
+    stale: bool,
+}
+
 fn summary(status: &ClusterStatus) -> BundleFile {
-    let summary = json!({
-        "created_at": text::time(text::now_ms()),
-        "cli_version": env!("CARGO_PKG_VERSION"),
-        "cluster_id": text::id(&status.cluster_id),
-        "feature_version": status.feature_version,
-        "stale": status.stale,
+    let summary = to_value(BundleSummary {
+        created_at: text::time(text::now_ms()),
+        cli_version: env!("CARGO_PKG_VERSION"),
+        cluster_id: text::id(&status.cluster_id),
+        feature_version: status.feature_version,
+        stale: status.stale,
     });
     BundleFile::new("bundle.json", Ok(document(&summary, OutputFormat::Json)))
 }
@@ -200,7 +221,7 @@ async fn past_events(mut connection: ApiConnection, end: u64) -> BundleFile {
                     .events
                     .iter()
                     .filter_map(EventEntry::of)
-                    .map(|entry| json_line(&json!(entry))),
+                    .map(|entry| json_line(&to_value(entry))),
             );
             if response.index >= end {
                 return Ok(Some(lines));

@@ -6,11 +6,11 @@ use std::time::Duration;
 use bulkhead_client::connection::Control;
 use bulkhead_proto::wire::{GetTrafficStatsRequest, GetTrafficStatsResponse, TrafficStats};
 use clap::Args;
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::app::CliInvocation;
 use crate::error::{CliError, Exit};
-use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, text, to_value};
 pub(crate) use bulkhead_client::traffic::{destination_label, fetch_denial_hints, format_hints};
 
 /// Poll interval for `--live`.
@@ -169,7 +169,7 @@ fn row(stats: &TrafficStats) -> OutputTableRow {
                 text::rough_duration(Duration::from_millis(stats.last_ms_ago))
             ),
         ],
-        json: json(stats),
+        json: to_value(json(stats)),
     }
 }
 
@@ -179,13 +179,41 @@ fn mean_duration_ms(stats: &TrafficStats) -> Option<u64> {
     stats.total_duration_ms.checked_div(completed)
 }
 
-fn json(stats: &TrafficStats) -> Value {
-    json!({
-        "from": source_label(stats), "to": stats.destination, "port": stats.port, "request": stats.request,
-        "allowed": stats.allowed, "denied": stats.denied, "failed": stats.failed, "would_be_denied": stats.unlisted, "open": stats.open,
-        "mean_ms": mean_duration_ms(stats), "last_ms_ago": stats.last_ms_ago, "reference": stats.reference,
-        "hint": stats.hint,
-    })
+/// The traffic from one client to one destination.
+#[derive(Serialize)]
+struct TrafficJson<'a> {
+    from: &'a str,
+    to: &'a str,
+    port: u32,
+    request: &'a str,
+    allowed: u64,
+    denied: u64,
+    failed: u64,
+    /// What the policy would deny if it were enforced.
+    would_be_denied: u64,
+    open: u32,
+    mean_ms: Option<u64>,
+    last_ms_ago: u64,
+    reference: &'a str,
+    hint: &'a str,
+}
+
+fn json(stats: &TrafficStats) -> TrafficJson<'_> {
+    TrafficJson {
+        from: source_label(stats),
+        to: &stats.destination,
+        port: stats.port,
+        request: &stats.request,
+        allowed: stats.allowed,
+        denied: stats.denied,
+        failed: stats.failed,
+        would_be_denied: stats.unlisted,
+        open: stats.open,
+        mean_ms: mean_duration_ms(stats),
+        last_ms_ago: stats.last_ms_ago,
+        reference: &stats.reference,
+        hint: &stats.hint,
+    }
 }
 
 /// Renders the service graph in DOT format: one edge per pair, red if any traffic was denied.

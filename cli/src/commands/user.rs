@@ -3,6 +3,7 @@
 mod lockout;
 mod remove;
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -16,7 +17,6 @@ use bulkhead_proto::wire::{
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{ArgGroup, Args, Subcommand};
 use serde::Serialize;
-use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use crate::app::{CliInvocation, ObjectName};
@@ -25,7 +25,7 @@ use crate::args::quantity::in_millis;
 use crate::commands::auth;
 use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, text};
-use crate::resource::{self, PrintableObject, SelectorArgs};
+use crate::resource::{self, CommonFields, PrintableObject, SelectorArgs};
 
 /// The allowed range of the time until a user expires.
 const EXPIRY_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(3_650 * 86_400);
@@ -180,9 +180,9 @@ fn bindings(roles: &[UserRole], stacks: &[String]) -> Vec<RoleBinding> {
 struct IssuedLoginToken<'a> {
     id: String,
     name: &'a str,
-    expires_at: Value,
+    expires_at: Option<String>,
     token: &'a str,
-    token_expires_at: Value,
+    token_expires_at: Option<String>,
 }
 
 fn show_token(app: &mut CliInvocation<'_>, response: LoginTokenResponse) -> Result<(), CliError> {
@@ -248,7 +248,44 @@ fn find_key_id(user: &User, prefix: &str) -> Result<Vec<u8>, CliError> {
     Err(CliError::new(Code::NotFound, "--credential-rm", reason, help))
 }
 
+/// A user in the JSON output.
+#[derive(Serialize)]
+pub(crate) struct UserJson {
+    #[serde(flatten)]
+    common: CommonFields,
+    /// Always empty, because users have no labels.
+    labels: BTreeMap<String, String>,
+    roles: Vec<RoleBindingJson>,
+    expires_at: Option<String>,
+    /// The ID of the direct issuer.
+    issued_by: Option<String>,
+    credentials: Vec<CredentialJson>,
+    login_tokens: Vec<LoginTokenJson>,
+}
+
+#[derive(Serialize)]
+struct RoleBindingJson {
+    role: &'static str,
+    /// Null if the role applies to the whole cluster.
+    stack: Option<String>,
+}
+
+#[derive(Serialize)]
+struct CredentialJson {
+    key_id: String,
+    created_at: Option<String>,
+    issued_by: Option<String>,
+}
+
+#[derive(Serialize)]
+struct LoginTokenJson {
+    expires_at: Option<String>,
+    issued_by: Option<String>,
+}
+
 impl PrintableObject for User {
+    type Json = UserJson;
+
     const HEADERS: &'static [&'static str] = &["ID", "NAME", "ROLES", "CREDENTIALS", "EXPIRES"];
     const KEYS: &'static [&'static str] = &["id", "name"];
 
@@ -267,27 +304,30 @@ impl PrintableObject for User {
         ]
     }
 
-    fn json(&self, _: &ListItem) -> Value {
+    fn json(&self, _: &ListItem) -> UserJson {
         let issuer = |chain: &[Vec<u8>]| chain.first().map(|id| text::id(id));
-        let role = |binding: &RoleBinding| {
-            let stack = Some(&binding.stack).filter(|stack| !stack.is_empty());
-            json!({ "role": binding.role().name(), "stack": stack })
+        let role = |binding: &RoleBinding| RoleBindingJson {
+            role: binding.role().name(),
+            stack: (!binding.stack.is_empty()).then(|| binding.stack.clone()),
         };
-        let credential = |credential: &UserCredential| {
-            json!({
-                "key_id": text::hex(&credential.key_id), "created_at": text::time(credential.created_at),
-                "issued_by": issuer(&credential.issued_by),
-            })
+        let credential = |credential: &UserCredential| CredentialJson {
+            key_id: text::hex(&credential.key_id),
+            created_at: text::time(credential.created_at),
+            issued_by: issuer(&credential.issued_by),
         };
-        let token = |token: &LoginToken| json!({ "expires_at": text::time(token.expires_at), "issued_by": issuer(&token.issued_by) });
-        let fields = json!({
-            "roles": Value::from_iter(self.bindings.iter().map(role)),
-            "expires_at": text::time(self.expires_at),
-            "issued_by": issuer(&self.issued_by),
-            "credentials": Value::from_iter(self.credentials.iter().map(credential)),
-            "login_tokens": Value::from_iter(self.login_tokens.iter().map(token)),
-        });
-        resource::with_common_fields(self, &self.name, &[], fields)
+        let token = |token: &LoginToken| LoginTokenJson {
+            expires_at: text::time(token.expires_at),
+            issued_by: issuer(&token.issued_by),
+        };
+        UserJson {
+            common: CommonFields::of(self, &self.name),
+            labels: BTreeMap::new(),
+            roles: self.bindings.iter().map(role).collect(),
+            expires_at: text::time(self.expires_at),
+            issued_by: issuer(&self.issued_by),
+            credentials: self.credentials.iter().map(credential).collect(),
+            login_tokens: self.login_tokens.iter().map(token).collect(),
+        }
     }
 }
 

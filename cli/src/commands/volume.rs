@@ -3,6 +3,7 @@
 mod relocate;
 mod replace;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bulkhead_client::connection::ApiConnection;
@@ -12,7 +13,7 @@ use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::{CopyFiles, CreateVolumeRequest, Label, ListItem, Volume, VolumeMove};
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::field;
@@ -23,7 +24,7 @@ use crate::commands::owner::{OwnerStackArgs, StackScopedName};
 use crate::error::{CliError, Code};
 use crate::output::free_space::FreeSpaceCheckingWriter;
 use crate::output::{FilterArgs, text};
-use crate::resource::{self, PrintableObject, SelectorArgs};
+use crate::resource::{self, CommonFields, PrintableObject, SelectorArgs};
 pub(crate) use bulkhead_client::volume::*;
 pub(crate) use replace::{RestoreVolumesArgs, restore};
 
@@ -210,7 +211,34 @@ async fn import(
     Ok(())
 }
 
+/// A volume in the JSON output.
+#[derive(Serialize)]
+pub(crate) struct VolumeJson {
+    #[serde(flatten)]
+    common: CommonFields,
+    labels: BTreeMap<String, String>,
+    stack: String,
+    shared_with: Vec<String>,
+    size_bytes: u64,
+    node: String,
+    node_id: String,
+    state: &'static str,
+    r#move: Option<VolumeMoveJson>,
+    expires_at: Option<String>,
+    services: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct VolumeMoveJson {
+    /// The destination.
+    node_id: String,
+    error: String,
+    retry_at: Option<String>,
+}
+
 impl PrintableObject for Volume {
+    type Json = VolumeJson;
+
     const HEADERS: &'static [&'static str] = &["ID", "NAME", "SIZE", "NODE", "SERVICES", "STACK", "CREATED"];
     const KEYS: &'static [&'static str] = &["id", "name", "node", "stack"];
 
@@ -241,27 +269,33 @@ impl PrintableObject for Volume {
         ]
     }
 
-    fn json(&self, list_item: &ListItem) -> Value {
-        let fields = json!({
-            "stack": self.stack, "shared_with": self.shared_with,
-            "size_bytes": self.size_bytes,
-            "node": list_item.node_name,
-            "node_id": text::id(&self.node_id),
-            "state": match (self.removing, self.node_id.is_empty(), list_item.node_name.is_empty()) {
+    fn json(&self, list_item: &ListItem) -> VolumeJson {
+        VolumeJson {
+            common: CommonFields::of(self, &self.name),
+            labels: text::labels(&self.labels),
+            stack: self.stack.clone(),
+            shared_with: self.shared_with.clone(),
+            size_bytes: self.size_bytes,
+            node: list_item.node_name.clone(),
+            node_id: text::id(&self.node_id),
+            state: match (
+                self.removing,
+                self.node_id.is_empty(),
+                list_item.node_name.is_empty(),
+            ) {
                 (true, ..) => "removing",
                 (_, true, _) => "unused",
                 (_, _, true) => "lost",
                 _ if self.r#move.as_ref().is_some_and(VolumeMove::is_active) => "moving",
                 _ => "ready",
             },
-            "move": self.r#move.as_ref().map(|wanted| json!({
-                "node_id": text::id(&wanted.node_id),
-                "error": wanted.error,
-                "retry_at": wanted.is_active().then(|| text::time(wanted.retry_at)),
-            })),
-            "expires_at": (self.expires_at != 0).then(|| text::time(self.expires_at)),
-            "services": list_item.services,
-        });
-        resource::with_common_fields(self, &self.name, &self.labels, fields)
+            r#move: self.r#move.as_ref().map(|wanted| VolumeMoveJson {
+                node_id: text::id(&wanted.node_id),
+                error: wanted.error.clone(),
+                retry_at: text::time(wanted.retry_at).filter(|_| wanted.is_active()),
+            }),
+            expires_at: text::time(self.expires_at),
+            services: list_item.services.clone(),
+        }
     }
 }

@@ -6,9 +6,9 @@ use std::io::Write;
 
 use bulkhead_proto::text::{printable, printable_lines};
 use clap::ValueEnum;
-use serde_json::json;
+use serde::Serialize;
 
-use super::json_line;
+use super::{json_line, to_value};
 
 /// The format of progress output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Default)]
@@ -39,6 +39,14 @@ pub(crate) struct ProgressLines {
     /// The key and state of each line, in insertion order.
     lines: Vec<(String, String)>,
     painted: usize,
+}
+
+/// One line of `--progress json`.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum ProgressEntry<'a> {
+    State { subject: &'a str, state: &'a str },
+    Note { note: &'a str },
 }
 
 impl<'a> ProgressDisplay<'a> {
@@ -76,7 +84,10 @@ impl<'a> ProgressDisplay<'a> {
         }
         let text = match self.kind {
             ProgressKind::None => String::new(),
-            ProgressKind::Json => json_line(&json!({ "subject": key, "state": line })),
+            ProgressKind::Json => json_line(&to_value(ProgressEntry::State {
+                subject: &key,
+                state: &line,
+            })),
             ProgressKind::Plain | ProgressKind::Auto => format!("{key}: {line}\n"),
             ProgressKind::Tty => self.repaint(),
         };
@@ -87,7 +98,7 @@ impl<'a> ProgressDisplay<'a> {
     pub(crate) fn note(&mut self, text: &str) {
         let text = match self.kind {
             ProgressKind::None => String::new(),
-            ProgressKind::Json => json_line(&json!({ "note": text })),
+            ProgressKind::Json => json_line(&to_value(ProgressEntry::Note { note: text })),
             ProgressKind::Plain | ProgressKind::Auto | ProgressKind::Tty => printable_lines(text) + "\n",
         };
         self.shown = ProgressLines::default();

@@ -3,14 +3,49 @@
 pub(crate) use bulkhead_client::task::{reason, state, title};
 use bulkhead_proto::describe::desired_state;
 use bulkhead_proto::wire::{ListItem, Task};
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 
-use super::spec::spec_json;
+use super::spec::SpecJson;
 use crate::app::CliInvocation;
 use crate::output::text;
 use crate::resource::{self, PrintableObject};
 
+/// A task in the JSON output.
+#[derive(Serialize)]
+pub(crate) struct TaskJson {
+    id: String,
+    name: String,
+    service: String,
+    service_id: String,
+    slot: u32,
+    attempt: u32,
+    spec_version: u64,
+    node: String,
+    node_id: String,
+    image: String,
+    desired: &'static str,
+    desired_since: Option<String>,
+    state: &'static str,
+    since: Option<String>,
+    reason: String,
+    message: String,
+    pending_reasons: Vec<String>,
+    exit_code: Option<i32>,
+    signal: Option<i32>,
+    out_of_memory: bool,
+    pid: Option<u32>,
+    fence: u64,
+    start_after: Option<String>,
+    created_at: Option<String>,
+    spec: Option<SpecJson>,
+    /// The effective sandbox profile, as the worker reports it. Its version determines the fields.
+    sandbox: Value,
+}
+
 impl PrintableObject for Task {
+    type Json = TaskJson;
+
     const HEADERS: &'static [&'static str] = &["ID", "NAME", "IMAGE", "NODE", "DESIRED", "STATE", "REASON"];
     const KEYS: &'static [&'static str] = &["id", "name", "service", "node", "state", "desired"];
 
@@ -32,41 +67,40 @@ impl PrintableObject for Task {
         ]
     }
 
-    fn json(&self, list_item: &ListItem) -> Value {
+    fn json(&self, list_item: &ListItem) -> TaskJson {
         let status = self.status.clone().unwrap_or_default();
-        let profile: Value = serde_json::from_slice(&status.profile).unwrap_or(Value::Null);
-        json!({
-            "id": text::id(&self.id),
-            "name": title(list_item),
-            "service": list_item.service_name,
-            "service_id": text::id(&self.service_id),
-            "slot": self.slot,
-            "attempt": self.attempt,
-            "spec_version": self.spec_version,
-            "node": list_item.node_name,
-            "node_id": text::id(&self.node_id),
-            "image": list_item.image_name,
-            "desired": desired_state(self.desired()),
-            "desired_since": text::time(self.desired_since),
-            "state": state(Some(&status)),
-            "since": text::time(status.at),
-            "reason": reason(list_item),
-            "message": status.message,
-            "pending_reasons": self.pending_reasons,
-            "exit_code": status.exit_code,
-            "signal": status.signal,
-            "out_of_memory": status.out_of_memory,
-            "pid": (status.pid != 0).then_some(status.pid),
-            "fence": self.fence,
-            "start_after": text::time(self.start_after),
-            "created_at": text::time(resource::created_at(self)),
-            "spec": list_item.spec.as_ref().map(spec_json),
-            "sandbox": profile,
-        })
+        TaskJson {
+            id: text::id(&self.id),
+            name: title(list_item),
+            service: list_item.service_name.clone(),
+            service_id: text::id(&self.service_id),
+            slot: self.slot,
+            attempt: self.attempt,
+            spec_version: self.spec_version,
+            node: list_item.node_name.clone(),
+            node_id: text::id(&self.node_id),
+            image: list_item.image_name.clone(),
+            desired: desired_state(self.desired()),
+            desired_since: text::time(self.desired_since),
+            state: state(Some(&status)),
+            since: text::time(status.at),
+            reason: reason(list_item),
+            message: status.message,
+            pending_reasons: self.pending_reasons.clone(),
+            exit_code: status.exit_code,
+            signal: status.signal,
+            out_of_memory: status.out_of_memory,
+            pid: (status.pid != 0).then_some(status.pid),
+            fence: self.fence,
+            start_after: text::time(self.start_after),
+            created_at: text::time(resource::created_at(self)),
+            spec: list_item.spec.as_ref().map(SpecJson::from),
+            sandbox: serde_json::from_slice(&status.profile).unwrap_or(Value::Null),
+        }
     }
 
-    fn title(&self, list_item: &ListItem) -> Value {
-        title(list_item).into()
+    fn title(&self, list_item: &ListItem) -> String {
+        title(list_item)
     }
 }
 

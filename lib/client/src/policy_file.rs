@@ -4,7 +4,6 @@ use std::num::NonZeroU16;
 
 use bulkhead_proto::wire::Permission;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 /// One rule in the JSON file of an HTTP access policy.
 #[derive(Debug, Serialize, Deserialize)]
@@ -36,12 +35,4 @@ pub struct HttpRequestPattern {
     pub resource: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<NonZeroU16>,
-}
-
-/// Returns permissions as JSON, in the format of a policy file.
-pub fn json(permissions: &[Permission]) -> Value {
-    permissions
-        .iter()
-        .map(|permission| json!(PolicyFileEntry::of(permission)))
-        .collect()
 }

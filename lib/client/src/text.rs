@@ -1,11 +1,12 @@
 //! Formats wire values for human-readable and JSON output.
 
+use std::collections::BTreeMap;
+
 use bulkhead_platform::environment::{Clock as _, Entropy, SystemClock, SystemEntropy};
 pub use bulkhead_proto::describe::{bytes, id, relative_time, role, rough_duration};
 use bulkhead_proto::ids::ID_BYTES;
 use bulkhead_proto::selector::SHORT_ID_CHARS;
 use bulkhead_proto::wire::Label;
-use serde_json::Value;
 
 /// Truncates an ID for display in a table.
 pub fn short(id: &str) -> String {
@@ -21,17 +22,15 @@ pub fn new_id() -> [u8; ID_BYTES] {
     bytes
 }
 
-/// Formats a timestamp as RFC 3339, or `null` if it is unset.
-pub fn time(ms: i64) -> Value {
-    match jiff::Timestamp::from_millisecond(ms) {
-        Ok(time) if ms != 0 => Value::String(time.to_string()),
-        _ => Value::Null,
-    }
+/// Formats a timestamp as RFC 3339, or returns `None` if it is unset.
+pub fn time(ms: i64) -> Option<String> {
+    let time = jiff::Timestamp::from_millisecond(ms).ok()?;
+    (ms != 0).then(|| time.to_string())
 }
 
 /// Formats a timestamp as RFC 3339, or a dash if it is unset.
 pub fn date(ms: i64) -> String {
-    time(ms).as_str().unwrap_or("-").to_owned()
+    time(ms).unwrap_or_else(|| "-".to_owned())
 }
 
 /// Returns the current Unix time in milliseconds.
@@ -59,9 +58,12 @@ pub fn from_now(at: i64) -> String {
     relative_time(at, now_ms())
 }
 
-/// Converts labels to a JSON object.
-pub fn labels(labels: &[Label]) -> Value {
-    labels.iter().map(|label| (&*label.key, &*label.value)).collect()
+/// Converts labels to a map from key to value.
+pub fn labels(labels: &[Label]) -> BTreeMap<String, String> {
+    labels
+        .iter()
+        .map(|label| (label.key.clone(), label.value.clone()))
+        .collect()
 }
 
 /// Formats bytes as hex, for digests and key IDs.
@@ -92,8 +94,8 @@ mod tests {
         ] {
             assert_eq!(relative_time(at, 10_000), want);
         }
-        assert_eq!(time(0), Value::Null);
-        assert_eq!(time(1_000), "1970-01-01T00:00:01Z");
+        assert_eq!(time(0), None);
+        assert_eq!(time(1_000).as_deref(), Some("1970-01-01T00:00:01Z"));
         assert_eq!(id(&[0; 16]).len(), 26);
     }
 }

@@ -5,7 +5,7 @@
 use bulkhead_client::connection::{ApiConnection, Control, ManagerStatusResult};
 use bulkhead_proto::audit::AuditChainHead;
 use bulkhead_proto::wire::{AuditRecord, ListAuditRequest};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::app::CliInvocation;
 use crate::client::wait::POLL_INTERVAL;
@@ -290,7 +290,31 @@ fn format_text(verdict: &VerifiedAuditChain) -> String {
     lines(&out)
 }
 
-fn json(verdict: &VerifiedAuditChain) -> Value {
+/// The result of a successful verification.
+#[derive(Serialize)]
+struct VerifiedChainJson<'a> {
+    /// The sequence number of the oldest retained record.
+    first: u64,
+    last: u64,
+    /// The head before the oldest retained record, as `SEQUENCE:HASH`.
+    anchor: String,
+    head: String,
+    managers: Vec<ManagerComparisonJson<'a>>,
+    /// The value of `--head`.
+    saved_head: Option<String>,
+}
+
+/// The comparison of one manager's head with the verified records.
+#[derive(Serialize)]
+struct ManagerComparisonJson<'a> {
+    manager: &'a str,
+    matches: bool,
+    sequence: Option<u64>,
+    /// Why the head could not be compared.
+    skip_reason: Option<&'a str>,
+}
+
+fn json(verdict: &VerifiedAuditChain) -> VerifiedChainJson<'_> {
     let managers = verdict.managers.iter().map(|(who, comparison)| {
         let (agrees, sequence, why) = match comparison {
             AuditLogComparisonResult::Agrees(sequence) => (true, Some(*sequence), None),
@@ -300,16 +324,21 @@ fn json(verdict: &VerifiedAuditChain) -> Value {
             }
             AuditLogComparisonResult::Unavailable(why) => (false, None, Some(why.as_str())),
         };
-        json!({ "manager": who, "matches": agrees, "sequence": sequence, "skip_reason": why })
+        ManagerComparisonJson {
+            manager: who,
+            matches: agrees,
+            sequence,
+            skip_reason: why,
+        }
     });
-    json!({
-        "first": verdict.anchor.sequence + 1,
-        "last": verdict.head.sequence,
-        "anchor": verdict.anchor.to_string(),
-        "head": verdict.head.to_string(),
-        "managers": managers.collect::<Vec<_>>(),
-        "saved_head": verdict.earlier.map(|head| head.to_string()),
-    })
+    VerifiedChainJson {
+        first: verdict.anchor.sequence + 1,
+        last: verdict.head.sequence,
+        anchor: verdict.anchor.to_string(),
+        head: verdict.head.to_string(),
+        managers: managers.collect(),
+        saved_head: verdict.earlier.map(|head| head.to_string()),
+    }
 }
 
 #[cfg(test)]

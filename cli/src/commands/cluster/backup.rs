@@ -15,7 +15,7 @@ use bulkhead_proto::object::{noun, plural};
 use bulkhead_proto::wire::{AuditRecord, BackupHeader, BackupManifest, Object, object::Object as Any};
 use clap::{ArgGroup, Args, Subcommand};
 use prost::Message as _;
-use serde_json::{Value, json};
+use serde::Serialize;
 use zeroize::Zeroize as _;
 
 use self::parts::BackupFile;
@@ -217,30 +217,53 @@ fn format_text(
     lines(&out)
 }
 
+/// A backup in the JSON output. The fields that describe its contents are null unless it was verified.
+#[derive(Serialize)]
+struct BackupJson<'a> {
+    cluster_id: String,
+    epoch: u64,
+    index: u64,
+    at: Option<String>,
+    /// The fingerprint of the recovery key.
+    recovery_key: String,
+    images: bool,
+    volume_count: u32,
+    volumes: Option<&'a [String]>,
+    feature_version: u32,
+    binary_version: &'a str,
+    bytes: u64,
+    verified: bool,
+    root: Option<&'a str>,
+    /// The number of objects of each kind.
+    objects: Option<&'a BTreeMap<String, u64>>,
+    /// The epochs of the encryption keys.
+    key_ring: Option<Vec<u32>>,
+}
+
 fn format_json(
     BackupSummary {
         header,
         bytes,
         contents,
     }: &BackupSummary,
-) -> Value {
-    json!({
-        "cluster_id": text::id(&header.cluster_id),
-        "epoch": header.epoch,
-        "index": header.index,
-        "at": text::time(header.at),
-        "recovery_key": fingerprint(&header.recovery_key),
-        "images": header.images,
-        "volume_count": header.volumes,
-        "volumes": contents.as_ref().map(|contents| &contents.volumes),
-        "feature_version": header.feature_version,
-        "binary_version": header.binary_version,
-        "bytes": bytes,
-        "verified": contents.is_some(),
-        "root": contents.as_ref().map(|contents| &contents.root),
-        "objects": contents.as_ref().map(|contents| &contents.kinds),
-        "key_ring": contents.as_ref().map(BackupContents::epochs),
-    })
+) -> BackupJson<'_> {
+    BackupJson {
+        cluster_id: text::id(&header.cluster_id),
+        epoch: header.epoch,
+        index: header.index,
+        at: text::time(header.at),
+        recovery_key: fingerprint(&header.recovery_key),
+        images: header.images,
+        volume_count: header.volumes,
+        volumes: contents.as_ref().map(|contents| contents.volumes.as_slice()),
+        feature_version: header.feature_version,
+        binary_version: &header.binary_version,
+        bytes: *bytes,
+        verified: contents.is_some(),
+        root: contents.as_ref().map(|contents| contents.root.as_str()),
+        objects: contents.as_ref().map(|contents| &contents.kinds),
+        key_ring: contents.as_ref().map(BackupContents::epochs),
+    }
 }
 
 /// Reads the unencrypted header of a backup.

@@ -13,7 +13,6 @@ use bulkhead_proto::wire::{
 };
 use clap::{Args, Subcommand};
 use serde::Serialize;
-use serde_json::{Value, json};
 
 use super::lock;
 use crate::app::{CliInvocation, ObjectName};
@@ -393,38 +392,82 @@ fn format_signer_status(signer: &SignerStatus, now: i64) -> String {
     format!("{} of root {of} {signer_state}", signer.url)
 }
 
-pub(crate) fn signers_json(signers: &[SignerStatus]) -> Value {
-    let of = |signer: &SignerStatus| {
-        json!({
-            "root": root(&signer.root),
-            "url": signer.url,
-            "failing_since": text::time(signer.failing_since),
-            "reason": (!signer.reason.is_empty()).then_some(&signer.reason),
-            "last_success_at": text::time(signer.last_success_at),
-        })
-    };
-    signers.iter().map(of).collect()
+/// An external signer in the JSON output.
+#[derive(Serialize)]
+pub(crate) struct SignerJson<'a> {
+    root: String,
+    url: &'a str,
+    failing_since: Option<String>,
+    reason: Option<&'a str>,
+    last_success_at: Option<String>,
 }
 
-fn json(status: &RotationStatus) -> Value {
+pub(crate) fn signer_json(signer: &SignerStatus) -> SignerJson<'_> {
+    SignerJson {
+        root: root(&signer.root),
+        url: &signer.url,
+        failing_since: text::time(signer.failing_since),
+        reason: (!signer.reason.is_empty()).then_some(signer.reason.as_str()),
+        last_success_at: text::time(signer.last_success_at),
+    }
+}
+
+/// The root CA and the state of its rotation.
+#[derive(Serialize)]
+struct RotationJson<'a> {
+    index: u64,
+    /// Null if no rotation is in progress.
+    phase: Option<&'static str>,
+    issuer: String,
+    new_root: Option<String>,
+    started_at: Option<String>,
+    deadline: Option<String>,
+    previous_root_expires_at: Option<String>,
+    /// The reason why the rotation is paused.
+    paused: Option<&'a str>,
+    signers: Vec<SignerJson<'a>>,
+    nodes: Vec<RotationNodeJson<'a>>,
+}
+
+#[derive(Serialize)]
+struct RotationNodeJson<'a> {
+    id: String,
+    name: &'a str,
+    role: &'static str,
+    trusts: bool,
+    uses: bool,
+    waited_for: bool,
+    lag_reason: &'a str,
+}
+
+fn json(status: &RotationStatus) -> RotationJson<'_> {
     let phase = match status.phase() {
-        RotationPhase::Unspecified => Value::Null,
-        RotationPhase::Bundle => "bundle".into(),
-        RotationPhase::Issue => "issue".into(),
+        RotationPhase::Unspecified => None,
+        RotationPhase::Bundle => Some("bundle"),
+        RotationPhase::Issue => Some("issue"),
     };
-    json!({
-        "index": status.index,
-        "phase": phase,
-        "issuer": root(&status.issuer),
-        "new_root": (!status.next.is_empty()).then(|| root(&status.next)),
-        "started_at": text::time(status.started_at),
-        "deadline": text::time(status.deadline),
-        "previous_root_expires_at": text::time(status.previous_root_expires_at),
-        "paused": (!status.paused.is_empty()).then_some(&status.paused),
-        "signers": signers_json(&status.signers),
-        "nodes": status.nodes.iter().map(|node| json!({
-            "id": text::id(&node.node_id), "name": node.name, "role": text::role(node.role()),
-            "trusts": node.trusts, "uses": node.uses, "waited_for": node.waited_for, "lag_reason": node.lag_reason,
-        })).collect::<Vec<_>>(),
-    })
+    RotationJson {
+        index: status.index,
+        phase,
+        issuer: root(&status.issuer),
+        new_root: (!status.next.is_empty()).then(|| root(&status.next)),
+        started_at: text::time(status.started_at),
+        deadline: text::time(status.deadline),
+        previous_root_expires_at: text::time(status.previous_root_expires_at),
+        paused: (!status.paused.is_empty()).then_some(status.paused.as_str()),
+        signers: status.signers.iter().map(signer_json).collect(),
+        nodes: status
+            .nodes
+            .iter()
+            .map(|node| RotationNodeJson {
+                id: text::id(&node.node_id),
+                name: &node.name,
+                role: text::role(node.role()),
+                trusts: node.trusts,
+                uses: node.uses,
+                waited_for: node.waited_for,
+                lag_reason: &node.lag_reason,
+            })
+            .collect(),
+    }
 }

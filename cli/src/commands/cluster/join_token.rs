@@ -1,5 +1,6 @@
 //! `cluster join-token`: creates, lists and revokes the tokens with which nodes join.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
@@ -15,7 +16,6 @@ use bulkhead_proto::wire::{
 };
 use clap::{Args, Subcommand};
 use serde::Serialize;
-use serde_json::{Value, json};
 use zeroize::Zeroizing;
 
 use crate::app::{CliInvocation, ObjectName};
@@ -207,7 +207,7 @@ struct IssuedJoinToken<'a> {
     id: String,
     token: &'a str,
     role: &'a str,
-    expires_at: Value,
+    expires_at: Option<String>,
     uses: u32,
     managers: Vec<&'a str>,
     for_node: Option<&'a str>,
@@ -263,7 +263,7 @@ fn next_steps(options: &CreateJoinTokenArgs, expires_at: i64) -> Vec<String> {
         text::role(role),
         if uses == 1 { "" } else { "s" },
         as_name.unwrap_or_default(),
-        until.as_str().unwrap_or("it is revoked")
+        until.as_deref().unwrap_or("it is revoked")
     );
     let command = match role {
         Role::Standby => "bulkhead join --socket DIR/manager.sock --token-file FILE --advertise HOST:PORT",
@@ -284,7 +284,22 @@ fn next_steps(options: &CreateJoinTokenArgs, expires_at: i64) -> Vec<String> {
     steps
 }
 
+/// A join token in the JSON output. It never includes the secret.
+#[derive(Serialize)]
+pub(crate) struct JoinTokenJson {
+    id: String,
+    role: &'static str,
+    uses_left: u32,
+    expires_at: Option<String>,
+    labels: BTreeMap<String, String>,
+    for_node: String,
+    approve: bool,
+    pending_joins: usize,
+}
+
 impl PrintableObject for wire::JoinToken {
+    type Json = JoinTokenJson;
+
     const HEADERS: &'static [&'static str] = &["ID", "ROLE", "USES LEFT", "EXPIRES", "FOR NODE", "APPROVAL"];
     const KEYS: &'static [&'static str] = &["id", "role"];
 
@@ -303,12 +318,17 @@ impl PrintableObject for wire::JoinToken {
         ]
     }
 
-    fn json(&self, _: &ListItem) -> Value {
-        json!({
-            "id": text::id(&self.id), "role": text::role(self.role()), "uses_left": self.uses_left,
-            "expires_at": text::time(self.expires_at), "labels": text::labels(&self.labels),
-            "for_node": self.for_node, "approve": self.approve, "pending_joins": self.pending_joins.len(),
-        })
+    fn json(&self, _: &ListItem) -> JoinTokenJson {
+        JoinTokenJson {
+            id: text::id(&self.id),
+            role: text::role(self.role()),
+            uses_left: self.uses_left,
+            expires_at: text::time(self.expires_at),
+            labels: text::labels(&self.labels),
+            for_node: self.for_node.clone(),
+            approve: self.approve,
+            pending_joins: self.pending_joins.len(),
+        }
     }
 }
 

@@ -12,7 +12,6 @@ use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_proto::wire::SetRecoveryKeyRequest;
 use clap::Subcommand;
 use serde::Serialize;
-use serde_json::Value;
 use zeroize::Zeroizing;
 
 use super::NO_ENTROPY_HINT;
@@ -115,7 +114,7 @@ async fn create(path: &Path, replace: bool, app: &mut CliInvocation<'_>) -> Resu
 #[derive(Serialize)]
 struct ActiveRecoveryKey<'a> {
     fingerprint: &'a str,
-    since: Value,
+    since: Option<String>,
 }
 
 async fn show(app: &mut CliInvocation<'_>) -> Result<(), CliError> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bulkhead_client::connection::ApiConnection;
 use bulkhead_proto::wire::{LocalStatus, Phase};
-use serde_json::json;
+use serde::Serialize;
 
 use super::group::DevNodeProcess;
 use super::layout::{ClusterDir, DevCluster, DevNode, DevNodeKind, io_error, path_error};
@@ -14,7 +14,7 @@ use crate::app::{CliInvocation, ObjectName};
 use crate::args::environment::child_command;
 use crate::client::daemon;
 use crate::error::{CliError, Code, Exit};
-use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, text, to_value};
 
 /// The node name that selects the current leader.
 const LEADER: &str = "leader";
@@ -51,6 +51,25 @@ pub(super) async fn status(
     };
     app.list(listing, filters)?;
     Ok(Exit::Done)
+}
+
+/// A node in `dev status`.
+#[derive(Serialize)]
+struct DevNodeJson<'a> {
+    id: &'a str,
+    name: &'a str,
+    role: &'a str,
+    address: String,
+    state: &'a str,
+    leader: bool,
+    detail: &'a str,
+    processes: Vec<DevProcessJson<'a>>,
+}
+
+#[derive(Serialize)]
+struct DevProcessJson<'a> {
+    name: &'a str,
+    pid: i32,
 }
 
 fn row(
@@ -92,10 +111,20 @@ fn row(
             cell,
             shown.join(", "),
         ],
-        json: json!({
-            "id": node.name, "name": node.name, "role": role, "address": node.address.to_string(),
-            "state": state, "leader": leader, "detail": detail,
-            "processes": ours.map(|p| json!({ "name": p.binary, "pid": p.pid })).collect::<Vec<_>>(),
+        json: to_value(DevNodeJson {
+            id: &node.name,
+            name: &node.name,
+            role,
+            address: node.address.to_string(),
+            state,
+            leader,
+            detail,
+            processes: ours
+                .map(|process| DevProcessJson {
+                    name: &process.binary,
+                    pid: process.pid,
+                })
+                .collect(),
         }),
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bulkhead_client::connection::ApiConnection;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::Role;
-use serde_json::json;
+use serde::Serialize;
 
 use super::layout::{
     ClusterDir, DevCluster, DevNode, DevNodeKind, READY_FILE, TOKENS_FILE, io_error, set_owner,
@@ -20,7 +20,7 @@ use super::nodes::{POLL_INTERVAL, wait_for_node};
 use super::unit;
 use crate::commands::cluster::join_token;
 use crate::error::CliError;
-use crate::output::{OutputTableRow, ProgressDisplay};
+use crate::output::{OutputTableRow, ProgressDisplay, to_value};
 
 /// Maximum number of simulated workers in one process. Each simulated worker has its own connection and
 /// session with a manager.
@@ -41,6 +41,17 @@ pub(super) fn clear_ready(directory: &ClusterDir, node: &DevNode) {
 /// Returns whether every simulated worker has connected to a manager since the simulator process started.
 pub(super) fn is_ready(directory: &ClusterDir, node: &DevNode) -> bool {
     node.kind == DevNodeKind::Simulated && directory.data(node).join(READY_FILE).exists()
+}
+
+/// The simulated workers in `dev status`.
+#[derive(Serialize)]
+struct SimulatedWorkersJson<'a> {
+    id: &'a str,
+    name: &'a str,
+    role: &'static str,
+    state: &'static str,
+    /// The number of workers.
+    simulated: u16,
 }
 
 /// Returns the single `dev status` row for all simulated workers.
@@ -64,7 +75,13 @@ pub(super) fn row(
             format!("{state}: {count} workers that run no tasks"),
             String::new(),
         ],
-        json: json!({ "id": id, "name": id, "role": "worker", "state": state, "simulated": count }),
+        json: to_value(SimulatedWorkersJson {
+            id: &id,
+            name: &id,
+            role: "worker",
+            state,
+            simulated: count,
+        }),
         id,
     }
 }

@@ -1,19 +1,42 @@
 //! Formats groups, their instances and their plans.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bulkhead_proto::wire::{
     FailureAction, Group, GroupPlan, GroupPlanAction, GroupPlanStep, GroupSpec, Instance, InstancePhase,
     InstanceTemplate, ListItem, MachineState, UpdateState,
 };
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 
 use crate::app::CliInvocation;
 use crate::error::CliError;
-use crate::output::{lines, table, text};
-use crate::resource::{self, PrintableObject};
+use crate::output::{lines, table, text, to_value};
+use crate::resource::{CommonFields, PrintableObject};
+
+/// A group in the JSON output.
+#[derive(Serialize)]
+pub(crate) struct GroupJson {
+    #[serde(flatten)]
+    common: CommonFields,
+    #[serde(flatten)]
+    spec: GroupSpecJson,
+    state: &'static str,
+    ready: u32,
+    outdated: u32,
+    update_message: Option<String>,
+    waiting_for: String,
+    failures: u32,
+    retry_at: Option<String>,
+    /// One item for each line, so that the console output is readable on a terminal.
+    last_error: Vec<String>,
+    previous: Option<TemplateJson>,
+}
 
 impl PrintableObject for Group {
+    type Json = GroupJson;
+
     const HEADERS: &'static [&'static str] = &[
         "ID", "NAME", "ROLE", "READY", "OUTDATED", "STATE", "PROVIDER", "IMAGE", "MAX AGE",
     ];
@@ -41,20 +64,20 @@ impl PrintableObject for Group {
         ]
     }
 
-    fn json(&self, item: &ListItem) -> Value {
-        let spec = self.spec.clone().unwrap_or_default();
-        let mut json = spec_json(&spec);
-        json["state"] = state(self, item).into();
-        json["ready"] = item.running.into();
-        json["outdated"] = item.outdated.into();
-        json["update_message"] = json!(self.update.as_ref().map(|update| &update.message));
-        json["waiting_for"] = self.waiting_for.clone().into();
-        json["failures"] = self.failures.into();
-        json["retry_at"] = text::time(self.retry_at);
-        // One item for each line, so that the console output is readable on a terminal.
-        json["last_error"] = self.last_error.lines().collect();
-        json["previous"] = self.previous_template.as_ref().map(template_json).into();
-        resource::with_common_fields(self, &self.name, &spec.template.unwrap_or_default().labels, json)
+    fn json(&self, item: &ListItem) -> GroupJson {
+        GroupJson {
+            common: CommonFields::of(self, &self.name),
+            spec: spec_json(&self.spec.clone().unwrap_or_default()),
+            state: state(self, item),
+            ready: item.running,
+            outdated: item.outdated,
+            update_message: self.update.as_ref().map(|update| update.message.clone()),
+            waiting_for: self.waiting_for.clone(),
+            failures: self.failures,
+            retry_at: text::time(self.retry_at),
+            last_error: self.last_error.lines().map(str::to_owned).collect(),
+            previous: self.previous_template.as_ref().map(template_json),
+        }
     }
 }
 
@@ -76,8 +99,34 @@ pub(crate) fn state(group: &Group, item: &ListItem) -> &'static str {
     }
 }
 
+/// The result of `group inspect`.
+#[derive(Serialize)]
+pub(super) struct InspectedGroup {
+    #[serde(flatten)]
+    group: GroupJson,
+    instances: Vec<InstanceJson>,
+}
+
+#[derive(Serialize)]
+struct InstanceJson {
+    id: String,
+    name: String,
+    phase: &'static str,
+    reason: String,
+    node_id: String,
+    outdated: bool,
+    started_at: Option<String>,
+    due_at: Option<String>,
+    /// The state of the machine at its provider.
+    machine: &'static str,
+    address: String,
+    error: String,
+    /// One item for each line.
+    console: Vec<String>,
+}
+
 /// Returns the JSON of a group with those of `instances` that belong to it.
-pub(super) fn inspect_json(item: &ListItem, instances: &[ListItem]) -> Option<Value> {
+pub(super) fn inspect_json(item: &ListItem, instances: &[ListItem]) -> Option<InspectedGroup> {
     let group: &Group = item.of()?;
     let instance_json = |item: &ListItem| {
         let instance = item
@@ -90,17 +139,25 @@ pub(super) fn inspect_json(item: &ListItem, instances: &[ListItem]) -> Option<Va
             MachineState::Stopped => "stopped",
             MachineState::Gone => "gone",
         };
-        Some(json!({
-            "id": text::id(&instance.id), "name": instance.name, "phase": phase(instance), "reason": instance.reason,
-            "node_id": text::id(&instance.node_id), "outdated": bulkhead_groups::is_outdated(group, instance),
-            "started_at": text::time(instance.started_at), "due_at": text::time(item.due_at),
-            "machine": machine_state, "address": machine.address, "error": machine.error,
-            "console": Vec::from_iter(machine.console.lines()),
-        }))
+        Some(InstanceJson {
+            id: text::id(&instance.id),
+            name: instance.name.clone(),
+            phase: phase(instance),
+            reason: instance.reason.clone(),
+            node_id: text::id(&instance.node_id),
+            outdated: bulkhead_groups::is_outdated(group, instance),
+            started_at: text::time(instance.started_at),
+            due_at: text::time(item.due_at),
+            machine: machine_state,
+            address: machine.address,
+            error: machine.error,
+            console: machine.console.lines().map(str::to_owned).collect(),
+        })
     };
-    let mut json = group.json(item);
-    json["instances"] = instances.iter().filter_map(instance_json).collect();
-    Some(json)
+    Some(InspectedGroup {
+        group: group.json(item),
+        instances: instances.iter().filter_map(instance_json).collect(),
+    })
 }
 
 pub(crate) fn phase(instance: &Instance) -> &'static str {
@@ -115,31 +172,71 @@ pub(crate) fn phase(instance: &Instance) -> &'static str {
     }
 }
 
-fn template_json(template: &InstanceTemplate) -> Value {
-    let image = template
-        .image
-        .as_ref()
-        .map(|image| format!("{}@sha256:{}", image.name, text::hex(&image.digest)));
-    json!({
-        "provider": template.provider, "image": image,
-        "settings": text::labels(&template.settings), "labels": text::labels(&template.labels),
-    })
+#[derive(Serialize)]
+struct TemplateJson {
+    provider: String,
+    /// `NAME@sha256:DIGEST`.
+    image: Option<String>,
+    settings: BTreeMap<String, String>,
+    labels: BTreeMap<String, String>,
 }
 
-fn spec_json(spec: &GroupSpec) -> Value {
+fn template_json(template: &InstanceTemplate) -> TemplateJson {
+    TemplateJson {
+        provider: template.provider.clone(),
+        image: template
+            .image
+            .as_ref()
+            .map(|image| format!("{}@sha256:{}", image.name, text::hex(&image.digest))),
+        settings: text::labels(&template.settings),
+        labels: text::labels(&template.labels),
+    }
+}
+
+#[derive(Serialize)]
+struct GroupSpecJson {
+    #[serde(flatten)]
+    template: TemplateJson,
+    role: &'static str,
+    size: u32,
+    max_age_ms: u64,
+    join_timeout_ms: u64,
+    replace_after_ms: u64,
+    update: GroupUpdateJson,
+}
+
+#[derive(Serialize)]
+struct GroupUpdateJson {
+    batch_size: u32,
+    monitor_ms: u64,
+    order: &'static str,
+    failure_action: &'static str,
+}
+
+fn spec_json(spec: &GroupSpec) -> GroupSpecJson {
     let update = spec.update.unwrap_or_default();
-    let mut json = template_json(&spec.template.clone().unwrap_or_default());
-    json["role"] = text::role(spec.role()).into();
-    json["size"] = spec.size.into();
-    json["max_age_ms"] = spec.max_age_ms.into();
-    json["join_timeout_ms"] = spec.join_timeout_ms.into();
-    json["replace_after_ms"] = spec.replace_after_ms.into();
-    json["update"] = json!({
-        "batch_size": update.batch_size, "monitor_ms": update.monitor_ms,
-        "order": if update.stop_first { "stop-first" } else { "start-first" },
-        "failure_action": if update.failure_action() == FailureAction::Rollback { "rollback" } else { "pause" },
-    });
-    json
+    GroupSpecJson {
+        template: template_json(&spec.template.clone().unwrap_or_default()),
+        role: text::role(spec.role()),
+        size: spec.size,
+        max_age_ms: spec.max_age_ms,
+        join_timeout_ms: spec.join_timeout_ms,
+        replace_after_ms: spec.replace_after_ms,
+        update: GroupUpdateJson {
+            batch_size: update.batch_size,
+            monitor_ms: update.monitor_ms,
+            order: if update.stop_first {
+                "stop-first"
+            } else {
+                "start-first"
+            },
+            failure_action: if update.failure_action() == FailureAction::Rollback {
+                "rollback"
+            } else {
+                "pause"
+            },
+        },
+    }
 }
 
 /// Returns whether a plan changes its group or any machine.
@@ -147,14 +244,48 @@ pub(super) fn has_changes(plan: &GroupPlan) -> bool {
     plan.before != plan.after || !plan.steps.is_empty()
 }
 
+/// The plan for one group.
+#[derive(Serialize)]
+struct GroupPlanJson<'a> {
+    name: &'a str,
+    changed: bool,
+    steps: Vec<PlanStepJson<'a>>,
+    /// Null for a new group.
+    before: Option<GroupSpecJson>,
+    after: Option<GroupSpecJson>,
+}
+
+#[derive(Serialize)]
+struct PlanStepJson<'a> {
+    batch: u32,
+    action: &'static str,
+    instance: &'a str,
+    reason: &'a str,
+    /// The volumes that the step moves.
+    volumes: &'a [String],
+}
+
+fn plan_json(plan: &GroupPlan) -> GroupPlanJson<'_> {
+    GroupPlanJson {
+        name: &plan.name,
+        changed: has_changes(plan),
+        steps: plan
+            .steps
+            .iter()
+            .map(|step| PlanStepJson {
+                batch: step.batch,
+                action: action(step),
+                instance: &step.instance,
+                reason: &step.reason,
+                volumes: &step.volumes,
+            })
+            .collect(),
+        before: plan.before.as_ref().map(spec_json),
+        after: plan.after.as_ref().map(spec_json),
+    }
+}
+
 pub(super) fn print_plans(app: &mut CliInvocation<'_>, plans: &[GroupPlan]) -> Result<(), CliError> {
-    let step_json = |step: &GroupPlanStep| json!({ "batch": step.batch, "action": action(step), "instance": step.instance, "reason": step.reason, "volumes": step.volumes });
-    let plan_json = |plan: &GroupPlan| {
-        json!({
-            "name": plan.name, "changed": has_changes(plan), "steps": Value::from_iter(plan.steps.iter().map(step_json)),
-            "before": plan.before.as_ref().map(spec_json), "after": plan.after.as_ref().map(spec_json),
-        })
-    };
     app.show(
         || plans.iter().map(format_plan).collect(),
         || Vec::from_iter(plans.iter().map(plan_json)),
@@ -170,7 +301,8 @@ fn format_plan(plan: &GroupPlan) -> String {
     };
     let mut out = vec![format!("group {}: {summary}", plan.name)];
     if let (Some(before), Some(after)) = (&plan.before, &plan.after) {
-        describe_differences("", &spec_json(before), &spec_json(after), &mut out);
+        let (before, after) = (to_value(spec_json(before)), to_value(spec_json(after)));
+        describe_differences("", &before, &after, &mut out);
     }
     if !plan.steps.is_empty() {
         let row = |step: &GroupPlanStep| {

@@ -11,7 +11,6 @@ use bulkhead_proto::wire::{Image, ListItem};
 use bulkhead_proto::{platform, stack_name};
 use clap::{Args, Subcommand};
 use serde::Serialize;
-use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
 use super::load;
@@ -25,7 +24,7 @@ use crate::error::{CliError, Code};
 use crate::output::new_file::parent_directory;
 use crate::output::{FilterArgs, lines, text};
 use crate::resource::{self, PrintableObject, SelectorArgs};
-use crate::view::spec::health_json;
+use crate::view::spec::{HealthCheckJson, health_json};
 
 /// Maximum size of a binary to pack; it is held in memory.
 const MAX_BINARY_BYTES: usize = 512 << 20;
@@ -203,7 +202,31 @@ async fn pack_and_store(options: &PackImageArgs, app: &mut CliInvocation<'_>) ->
     app.show_name(&ObjectName::new(&id, &options.tag))
 }
 
+/// An image in the JSON output.
+#[derive(Serialize)]
+pub(crate) struct ImageJson {
+    id: String,
+    name: String,
+    stack: String,
+    shared_with: Vec<String>,
+    digest: String,
+    platforms: Vec<String>,
+    /// In bytes.
+    size: u64,
+    superseded: bool,
+    pulled: bool,
+    pulled_at: Option<String>,
+    unused_since: Option<String>,
+    manifests: Vec<ManifestJson>,
+    created_at: Option<String>,
+    /// As in Docker, a multi-platform image also shows the details of one platform at the top level.
+    #[serde(flatten)]
+    content: ImageContentJson,
+}
+
 impl PrintableObject for Image {
+    type Json = ImageJson;
+
     const HEADERS: &'static [&'static str] = &["ID", "NAME", "DIGEST", "PLATFORMS", "SIZE", "CREATED"];
     const KEYS: &'static [&'static str] = &["id", "name", "digest", "stack"];
 
@@ -224,50 +247,104 @@ impl PrintableObject for Image {
         ]
     }
 
-    fn json(&self, _: &ListItem) -> Value {
-        let mut all = json!({
-            "id": text::id(&self.id),
-            "name": self.name,
-            "stack": self.stack,
-            "shared_with": self.shared_with,
-            "digest": digest(&self.manifest_digest),
-            "platforms": self.platforms(),
-            "size": self.size,
-            "superseded": self.superseded,
-            "pulled": self.pulled,
-            "pulled_at": (self.pulled_at > 0).then(|| text::time(self.pulled_at)),
-            "unused_since": (self.unused_since > 0).then(|| text::time(self.unused_since)),
-            "manifests": self.manifests.iter().map(manifest_json).collect::<Vec<_>>(),
-            "created_at": text::time(resource::created_at(self)),
-        });
-        // As in Docker, a multi-platform image also shows the details of one platform at the top level.
-        let first = manifest_json(&self.platform_images()[0]);
-        for key in ["config_digest", "layers", "config"] {
-            all[key] = first[key].clone();
+    fn json(&self, _: &ListItem) -> ImageJson {
+        ImageJson {
+            id: text::id(&self.id),
+            name: self.name.clone(),
+            stack: self.stack.clone(),
+            shared_with: self.shared_with.clone(),
+            digest: digest(&self.manifest_digest),
+            platforms: self.platforms(),
+            size: self.size,
+            superseded: self.superseded,
+            pulled: self.pulled,
+            pulled_at: text::time(self.pulled_at.max(0)),
+            unused_since: text::time(self.unused_since.max(0)),
+            manifests: self.manifests.iter().map(manifest_json).collect(),
+            created_at: text::time(resource::created_at(self)),
+            content: content_json(&self.platform_images()[0]),
         }
-        all
     }
 }
 
-/// Returns the JSON description of an image's manifest for one platform.
-fn manifest_json(image: &Image) -> Value {
+/// An image's manifest for one platform.
+#[derive(Serialize)]
+struct ManifestJson {
+    platform: String,
+    digest: String,
+    /// In bytes.
+    size: u64,
+    #[serde(flatten)]
+    content: ImageContentJson,
+}
+
+fn manifest_json(image: &Image) -> ManifestJson {
+    ManifestJson {
+        platform: platform::linux(&image.architecture),
+        digest: digest(&image.manifest_digest),
+        size: image.size,
+        content: content_json(image),
+    }
+}
+
+/// The layers and the configuration of an image for one platform.
+#[derive(Serialize)]
+struct ImageContentJson {
+    config_digest: String,
+    layers: Vec<LayerJson>,
+    config: ImageConfigJson,
+}
+
+#[derive(Serialize)]
+struct LayerJson {
+    digest: String,
+    /// In bytes.
+    size: u64,
+    media_type: String,
+}
+
+#[derive(Serialize)]
+struct ImageConfigJson {
+    entrypoint: Vec<String>,
+    command: Vec<String>,
+    environment: Vec<String>,
+    user: String,
+    working_dir: String,
+    volumes: Vec<String>,
+    exposed_ports: Vec<String>,
+    health: Option<HealthCheckJson>,
+    /// A signal number.
+    stop_signal: u32,
+}
+
+fn content_json(image: &Image) -> ImageContentJson {
     let config = image.config.clone().unwrap_or_default();
-    json!({
-        "platform": platform::linux(&image.architecture),
-        "digest": digest(&image.manifest_digest),
-        "config_digest": digest(&image.config_digest),
-        "size": image.size,
-        "layers": image.layers.iter().map(|layer| json!({
-            "digest": digest(&layer.digest), "size": layer.size, "media_type": layer.media_type,
-        })).collect::<Vec<_>>(),
-        "config": {
-            "entrypoint": config.entrypoint, "command": config.command, "environment": config.environment,
-            "user": config.user, "working_dir": config.working_dir,
-            "volumes": config.volumes, "exposed_ports": config.exposed_ports,
-            "health": config.health.as_ref().map(health_json),
-            "stop_signal": match config.stop_signal { 0 => 15, signal => signal },
+    ImageContentJson {
+        config_digest: digest(&image.config_digest),
+        layers: image
+            .layers
+            .iter()
+            .map(|layer| LayerJson {
+                digest: digest(&layer.digest),
+                size: layer.size,
+                media_type: layer.media_type.clone(),
+            })
+            .collect(),
+        config: ImageConfigJson {
+            entrypoint: config.entrypoint,
+            command: config.command,
+            environment: config.environment,
+            user: config.user,
+            working_dir: config.working_dir,
+            volumes: config.volumes,
+            exposed_ports: config.exposed_ports,
+            health: config.health.as_ref().map(health_json),
+            stop_signal: match config.stop_signal {
+                0 => 15,
+                signal => signal,
+            },
         },
-    })
+    }
 }
 
 /// Writes a new file atomically. Fails if the file exists.
@@ -282,7 +359,30 @@ fn write_new(path: &Path, content: &[u8]) -> Result<(), CliError> {
     write().or_error(Code::Unwritable, path.display(), help)
 }
 
-fn checked_json(image: &ImageInLayout) -> Value {
+/// The result of `image check`.
+#[derive(Serialize)]
+struct CheckedImage<'a> {
+    name: Option<&'a str>,
+    /// The digest of the manifest or index.
+    manifest: String,
+    platforms: Vec<String>,
+    /// The digest of the first platform's configuration.
+    config: String,
+    /// The layers of all platforms.
+    layers: Vec<CheckedLayer>,
+    layer_bytes: u64,
+    /// The number of layer entries that are skipped when the image is unpacked.
+    left_out: Option<u64>,
+}
+
+#[derive(Serialize)]
+struct CheckedLayer {
+    digest: String,
+    /// In bytes.
+    size: u64,
+}
+
+fn checked_json(image: &ImageInLayout) -> CheckedImage<'_> {
     let layers = || {
         image
             .platforms
@@ -290,15 +390,24 @@ fn checked_json(image: &ImageInLayout) -> Value {
             .flat_map(|image| &image.layers)
             .map(|layer| &layer.blob)
     };
-    json!({
-        "name": image.reference,
-        "manifest": image.root.digest.to_string(),
-        "platforms": image.platforms.iter().map(|image| platform::linux(&image.architecture)).collect::<Value>(),
-        "config": image.platforms[0].config.digest.to_string(),
-        "layers": layers().map(|blob| json!({ "digest": blob.digest.to_string(), "size": blob.size })).collect::<Value>(),
-        "layer_bytes": layers().map(|blob| blob.size).sum::<u64>(),
-        "left_out": image.skipped_entries,
-    })
+    CheckedImage {
+        name: image.reference.as_deref(),
+        manifest: image.root.digest.to_string(),
+        platforms: image
+            .platforms
+            .iter()
+            .map(|image| platform::linux(&image.architecture))
+            .collect(),
+        config: image.platforms[0].config.digest.to_string(),
+        layers: layers()
+            .map(|blob| CheckedLayer {
+                digest: blob.digest.to_string(),
+                size: blob.size,
+            })
+            .collect(),
+        layer_bytes: layers().map(|blob| blob.size).sum(),
+        left_out: image.skipped_entries,
+    }
 }
 
 fn format_check_result(image: &ImageInLayout) -> String {

@@ -1,7 +1,7 @@
 //! Presents what a node that runs the OS image reports about its image and its checks.
 
 use bulkhead_proto::wire::{Node, OsReport};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::output::text;
 
@@ -32,19 +32,51 @@ pub(crate) fn degraded_warning(node: &Node) -> Option<String> {
     ))
 }
 
-pub(super) fn json(report: &OsReport) -> Value {
-    json!({
-        "image": report.image.as_ref().map(|image| json!({
-            "name": image.name,
-            "digest": format!("sha256:{}", text::hex(&image.digest)),
-        })),
-        "attestation": "none: without TPM attestation, this report is the node's own claim",
-        "booted_at": text::time(report.booted_at),
-        "degraded": report.checks.iter().any(|check| !check.passed),
-        "checks": report.checks.iter().map(|check| json!({
-            "name": check.name, "expected": check.expected, "actual": check.actual, "passed": check.passed,
-        })).collect::<Vec<_>>(),
-    })
+/// The report of a node's OS about its last boot.
+#[derive(Serialize)]
+pub(super) struct BootReportJson {
+    image: Option<BootedImageJson>,
+    attestation: &'static str,
+    booted_at: Option<String>,
+    /// Whether a check has failed.
+    degraded: bool,
+    checks: Vec<BootCheckJson>,
+}
+
+#[derive(Serialize)]
+struct BootedImageJson {
+    name: String,
+    digest: String,
+}
+
+#[derive(Serialize)]
+struct BootCheckJson {
+    name: String,
+    expected: String,
+    actual: String,
+    passed: bool,
+}
+
+pub(super) fn json(report: &OsReport) -> BootReportJson {
+    BootReportJson {
+        image: report.image.as_ref().map(|image| BootedImageJson {
+            name: image.name.clone(),
+            digest: format!("sha256:{}", text::hex(&image.digest)),
+        }),
+        attestation: "none: without TPM attestation, this report is the node's own claim",
+        booted_at: text::time(report.booted_at),
+        degraded: report.checks.iter().any(|check| !check.passed),
+        checks: report
+            .checks
+            .iter()
+            .map(|check| BootCheckJson {
+                name: check.name.clone(),
+                expected: check.expected.clone(),
+                actual: check.actual.clone(),
+                passed: check.passed,
+            })
+            .collect(),
+    }
 }
 
 #[cfg(test)]

@@ -5,13 +5,11 @@ use std::collections::BTreeMap;
 use bulkhead_client::connection::ApiConnection;
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{ClusterStatus, ListItem, MachineView, Node};
-use serde_json::Value;
+use serde::Serialize;
 
+use super::NodeJson;
 use crate::error::{CliError, Code};
 use crate::output::text;
-
-/// For a machine that runs a manager, the JSON output fields that are taken from the manager's node object.
-const MANAGER_FIELDS: [&str; 6] = ["role", "address", "leader", "desired_role", "voter", "member_id"];
 
 /// One host of the cluster. A host that runs both a worker and a manager has a node object for each.
 #[derive(Debug)]
@@ -108,20 +106,76 @@ impl ClusterHost {
         &self.state
     }
 
-    /// Returns the machine's JSON representation. If the machine runs both a worker and a manager, the field
-    /// `manager` holds the manager's keys and state.
-    pub(crate) fn json(&self, status: &ClusterStatus) -> Value {
-        let mut json = super::json(&self.node, status);
-        json["roles"] = self.roles().into();
-        json["version"] = self.versions().join(",").into();
-        json["state"] = self.state().into();
-        if let Some(companion) = &self.companion {
-            let manager = super::json(companion, status);
-            for field in MANAGER_FIELDS {
-                json[field] = manager[field].clone();
-            }
-            json["manager"] = manager;
+    pub(super) fn json(&self, status: &ClusterStatus) -> MachineJson {
+        let mut node = super::json(&self.node, status);
+        node.state.clone_from(&self.state);
+        let manager = self
+            .companion
+            .as_ref()
+            .map(|companion| Box::new(super::json(companion, status)));
+        if let Some(manager) = &manager {
+            node.role = manager.role;
+            node.address.clone_from(&manager.address);
+            node.leader = manager.leader;
+            node.desired_role = manager.desired_role;
+            node.voter = manager.voter;
+            node.member_id = manager.member_id;
         }
-        json
+        MachineJson {
+            node,
+            roles: self.roles(),
+            version: self.versions().join(","),
+            manager,
+        }
+    }
+}
+
+/// A machine in the JSON output.
+#[derive(Serialize)]
+pub(super) struct MachineJson {
+    /// The node object that holds the machine's name, with the machine's state and its manager's role, address and Raft membership.
+    #[serde(flatten)]
+    pub(super) node: NodeJson,
+    roles: Vec<&'static str>,
+    /// The versions of the machine's daemons, separated by a comma if they differ.
+    version: String,
+    /// The manager's keys and state, if the machine runs both a worker and a manager.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    manager: Option<Box<NodeJson>>,
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::Role;
+    use serde_json::json;
+
+    use super::*;
+    use crate::output::to_value;
+
+    #[test]
+    fn json_of_a_machine_with_two_daemons_has_the_role_and_address_of_its_manager() {
+        let node = |role: Role, address: &str| Node {
+            role: role.into(),
+            address: address.into(),
+            ..Default::default()
+        };
+        let shown = |companion: Option<Node>| {
+            let machine = ClusterHost {
+                node: node(Role::Worker, "w:1"),
+                companion,
+                state: "degraded".into(),
+            };
+            to_value(machine.json(&ClusterStatus::default()))
+        };
+        let both = shown(Some(node(Role::Manager, "m:1")));
+        assert_eq!(both["role"], "manager");
+        assert_eq!(both["roles"], json!(["manager", "worker"]));
+        assert_eq!(both["address"], "m:1");
+        assert_eq!(both["state"], "degraded");
+        assert_eq!(both["manager"]["address"], "m:1");
+        let worker = shown(None);
+        assert_eq!(worker["address"], "w:1");
+        assert_eq!(worker.get("manager"), None);
+        assert_eq!(worker.get("clone_alarm"), Some(&json!(null)));
     }
 }

@@ -11,7 +11,6 @@ use bulkhead_proto::wire::{ListItem, LogLine, LogsRequest, LogsResponse, Task};
 use clap::Args;
 use regex::Regex;
 use serde::Serialize;
-use serde_json::Value;
 
 use crate::app::CliInvocation;
 use crate::args::quantity::{PointInTime, since};
@@ -194,7 +193,7 @@ fn show(
 struct LogEntry<'a> {
     task: &'a str,
     task_id: String,
-    at: Value,
+    at: Option<String>,
     stream: &'static str,
     text: String,
 }
@@ -215,7 +214,7 @@ impl<'a> LogEntry<'a> {
 
 fn render(line: &LogLine, title: &str, timestamps: bool) -> String {
     let at = match text::time(line.at) {
-        Value::String(time) if timestamps => format!("{time} "),
+        Some(time) if timestamps => format!("{time} "),
         _ => String::new(),
     };
     format!("{at}{} | {}\n", printable(title), printable_line(line))

@@ -10,7 +10,7 @@ use bulkhead_proto::wire::{
     Constraint, ListItem, PortRange, PortRanges, Sandbox, SetStackLimitsRequest, Stack, StackLimits,
 };
 use clap::{Args, ValueEnum};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::app::CliInvocation;
 use crate::args::quantity;
@@ -180,25 +180,61 @@ fn describe(limits: &StackLimits, item: &ListItem) -> String {
         .concat()
 }
 
-fn to_json(stack: &str, limits: &StackLimits, item: &ListItem) -> Value {
-    let usage = item.usage.map(|usage| {
-        json!({ "memory_bytes": usage.memory_bytes, "cpu_millis": usage.cpu_millis, "replicas": usage.replicas })
-    });
-    let violations = item.violations.iter();
-    let violations = violations.map(|found| json!({ "service": found.service, "message": found.message }));
-    json!({
-        "name": stack,
-        "memory_bytes": limits.memory_bytes,
-        "cpu_millis": limits.cpu_millis,
-        "replicas": limits.replicas,
-        "ports": port_texts(limits),
-        "egress": egress_word(limits),
-        "sandbox": sandbox_word(limits),
-        "max_priority": limits.max_priority,
-        "constraints": constraint_texts(limits),
-        "usage": usage,
-        "violations": violations.collect::<Vec<_>>(),
-    })
+/// The result of `stack limit`. A limit is null if it is not set.
+#[derive(Serialize)]
+struct StackLimitsJson {
+    name: String,
+    memory_bytes: Option<u64>,
+    /// Thousandths of a CPU.
+    cpu_millis: Option<u64>,
+    replicas: Option<u64>,
+    ports: Option<Vec<String>>,
+    egress: &'static str,
+    sandbox: &'static str,
+    max_priority: Option<i32>,
+    constraints: Vec<String>,
+    usage: Option<StackUsageJson>,
+    violations: Vec<ViolationJson>,
+}
+
+#[derive(Serialize)]
+struct StackUsageJson {
+    memory_bytes: u64,
+    cpu_millis: u64,
+    replicas: u64,
+}
+
+#[derive(Serialize)]
+struct ViolationJson {
+    service: String,
+    message: String,
+}
+
+fn to_json(stack: &str, limits: &StackLimits, item: &ListItem) -> StackLimitsJson {
+    StackLimitsJson {
+        name: stack.to_owned(),
+        memory_bytes: limits.memory_bytes,
+        cpu_millis: limits.cpu_millis,
+        replicas: limits.replicas,
+        ports: port_texts(limits),
+        egress: egress_word(limits),
+        sandbox: sandbox_word(limits),
+        max_priority: limits.max_priority,
+        constraints: constraint_texts(limits),
+        usage: item.usage.map(|usage| StackUsageJson {
+            memory_bytes: usage.memory_bytes,
+            cpu_millis: usage.cpu_millis,
+            replicas: usage.replicas,
+        }),
+        violations: item
+            .violations
+            .iter()
+            .map(|found| ViolationJson {
+                service: found.service.clone(),
+                message: found.message.clone(),
+            })
+            .collect(),
+    }
 }
 
 fn port_texts(limits: &StackLimits) -> Option<Vec<String>> {

@@ -6,7 +6,6 @@ use bulkhead_proto::describe;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{ClusterHealth, Condition, Severity};
 use serde::Serialize;
-use serde_json::Value;
 
 use crate::error::Exit;
 use crate::output::text;
@@ -24,7 +23,7 @@ pub(super) struct ConditionJson<'a> {
     severity: &'static str,
     kind: &'static str,
     name: Option<&'a str>,
-    since: Value,
+    since: Option<String>,
     summary: &'a str,
     cause: Option<&'a str>,
     command: Option<&'a str>,

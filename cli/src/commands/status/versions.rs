@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::commands::node::ClusterHost;
 
@@ -12,7 +12,8 @@ const MAX_LISTED_VERSIONS: usize = 4;
 
 /// The number of machines that run each Bulkhead version. A machine whose two daemons have different versions
 /// counts for both.
-#[derive(Debug)]
+#[derive(Debug, Serialize)]
+#[serde(transparent)]
 pub(super) struct ClusterVersions<'a>(BTreeMap<&'a str, usize>);
 
 impl<'a> ClusterVersions<'a> {
@@ -47,10 +48,6 @@ impl<'a> ClusterVersions<'a> {
             parts.push("and others".into());
         }
         Some(format!("upgrade in progress: {}", parts.join(", ")))
-    }
-
-    pub(super) fn json(&self) -> Value {
-        json!(self.0)
     }
 }
 

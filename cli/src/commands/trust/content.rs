@@ -12,7 +12,6 @@ use bulkhead_providers::trust::os_image::{self, image_of, readable_groups};
 use bulkhead_trust::{RepositoryEditor, ServiceDefinition, Target, TrustLevel, role};
 use clap::Args;
 use serde::Serialize;
-use serde_json::json;
 
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::parsers::{self, image_name};
@@ -21,7 +20,7 @@ use crate::commands::owner::OwnerStackArgs;
 use crate::commands::service::signing::sign_running_services;
 use crate::commands::service::{self, newest};
 use crate::error::{CliError, Code, Exit};
-use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, text, to_value};
 
 const REPORTED_BY_MANAGERS: &str = "as reported by the managers";
 
@@ -283,6 +282,14 @@ async fn digest_of(connection: &mut ApiConnection, args: &TrustRevokeArgs) -> Re
     Err(CliError::new(Code::NotFound, name, reason, help))
 }
 
+/// The reason why a service may not run at a trust level.
+#[derive(Serialize)]
+struct TrustProblemJson<'a> {
+    /// The name of the service.
+    name: &'a str,
+    problem: &'a str,
+}
+
 pub(super) async fn check(app: &mut CliInvocation<'_>, level: TrustLevel) -> Result<Exit, CliError> {
     let mut session = SigningSession::open(&app.client()?).await?;
     let services: Vec<Service> = session.remote.connection.all().await?;
@@ -317,7 +324,10 @@ pub(super) async fn check(app: &mut CliInvocation<'_>, level: TrustLevel) -> Res
             let problem = format!("{what} {problem}");
             rows.push(OutputTableRow {
                 id: spec.name.clone(),
-                json: json!({ "name": spec.name, "problem": problem }),
+                json: to_value(TrustProblemJson {
+                    name: &spec.name,
+                    problem: &problem,
+                }),
                 cells: vec![spec.name.clone(), problem],
             });
         }

@@ -6,11 +6,10 @@ use bulkhead_client::error::ResultExt as _;
 use bulkhead_client::trust::SigningSession;
 use bulkhead_trust::{RepositoryEditor, TargetsDocument, path, role};
 use serde::Serialize;
-use serde_json::json;
 
 use crate::app::CliInvocation;
 use crate::error::{CliError, Code};
-use crate::output::json_line;
+use crate::output::{json_line, to_value};
 
 /// The result of `trust export`.
 #[derive(Serialize)]
@@ -55,11 +54,21 @@ pub(super) async fn export(app: &mut CliInvocation<'_>, directory: &Path) -> Res
     app.show(|| format!("{path}\n"), || ExportedRepository { path: &path })
 }
 
+/// The content of `/etc/bulkhead/trust`.
+#[derive(Serialize)]
+struct HostTrustFile {
+    minimum_level: &'static str,
+    /// The signed TUF root metadata, which is JSON text.
+    root: String,
+}
+
 /// Prints the content for `/etc/bulkhead/trust`, which pins the current TUF root and trust level on a host.
 pub(super) async fn print_host_file(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let session = SigningSession::open(&app.client()?).await?;
     let root = session.require_key_holders()?;
-    let file =
-        json!({ "minimum_level": session.policy().level.name(), "root": String::from_utf8_lossy(root) });
-    app.show(|| json_line(&file), || &file)
+    let file = HostTrustFile {
+        minimum_level: session.policy().level.name(),
+        root: String::from_utf8_lossy(root).into_owned(),
+    };
+    app.show(|| json_line(&to_value(&file)), || &file)
 }

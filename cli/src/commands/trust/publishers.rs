@@ -6,11 +6,11 @@ use bulkhead_client::trust::SigningSession;
 use bulkhead_client::trust::keys::read_public_key;
 use bulkhead_trust::{PublisherRule, RepositoryEditor, RoleSigners, TrustError, path, role};
 use clap::Subcommand;
-use serde_json::json;
+use serde::Serialize;
 
 use crate::app::CliInvocation;
 use crate::error::{CliError, Code};
-use crate::output::{FilterArgs, OutputTable, OutputTableRow};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, to_value};
 
 /// Subcommands of `trust publisher`.
 #[derive(Debug, Subcommand)]
@@ -134,11 +134,23 @@ fn edit_rules(
     }
 }
 
+/// A publisher rule in the JSON output.
+#[derive(Serialize)]
+struct PublisherJson<'a> {
+    /// The repositories that the rule covers.
+    name: &'a str,
+    /// The ID of the key.
+    key: &'a str,
+}
+
 fn list(app: &mut CliInvocation<'_>, rules: &[PublisherRule], filters: &FilterArgs) -> Result<(), CliError> {
     let row = |rule: &PublisherRule| OutputTableRow {
         id: rule.repositories.clone(),
         cells: vec![rule.repositories.clone(), rule.key.to_string()],
-        json: json!({ "name": rule.repositories, "key": rule.key.id() }),
+        json: to_value(PublisherJson {
+            name: &rule.repositories,
+            key: rule.key.id(),
+        }),
     };
     let listing = OutputTable {
         headers: &["REPOSITORIES", "KEY"],

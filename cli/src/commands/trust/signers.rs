@@ -8,14 +8,13 @@ use bulkhead_client::trust::remote::RemoteTufRepository;
 use bulkhead_trust::{PublicKey, RepositoryEditor, RoleSigners, TrustError, path, role};
 use clap::{Args, Subcommand};
 use serde::Serialize;
-use serde_json::json;
 use zeroize::Zeroizing;
 
 use super::role_name;
 use crate::app::CliInvocation;
 use crate::args::parsers;
 use crate::error::{CliError, Code};
-use crate::output::{FilterArgs, OutputTable, OutputTableRow, json_line};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, json_line, to_value};
 
 /// The argument of `trust rotate` that selects all TUF roles that the managers sign.
 const MANAGERS: &str = "managers";
@@ -243,6 +242,17 @@ fn find_key(signers: &RoleSigners, id: &str) -> Result<PublicKey, CliError> {
     }
 }
 
+/// One key of one role.
+#[derive(Serialize)]
+struct SigningKeyJson<'a> {
+    id: &'a str,
+    role: &'a str,
+    /// The number of signatures that the role requires.
+    threshold: usize,
+    /// Null if neither this machine nor the managers hold the private key.
+    location: Option<&'a str>,
+}
+
 fn list(
     app: &mut CliInvocation<'_>,
     session: &mut SigningSession,
@@ -259,8 +269,18 @@ fn list(
             let threshold = format!("{} of {}", signers.threshold, signers.keys.len());
             rows.push(OutputTableRow {
                 id: key.id().to_owned(),
-                json: json!({ "id": key.id(), "role": name, "threshold": signers.threshold, "location": holder }),
-                cells: vec![name.clone(), app.id_cell(key.id()), threshold, holder.unwrap_or_else(|| "elsewhere".into())],
+                json: to_value(SigningKeyJson {
+                    id: key.id(),
+                    role: name,
+                    threshold: signers.threshold,
+                    location: holder.as_deref(),
+                }),
+                cells: vec![
+                    name.clone(),
+                    app.id_cell(key.id()),
+                    threshold,
+                    holder.unwrap_or_else(|| "elsewhere".into()),
+                ],
             });
         }
     }
@@ -277,7 +297,7 @@ pub(super) fn generate_key(app: &mut CliInvocation<'_>) -> Result<(), CliError> 
     let (public, path) = keys.generate("key")?;
     keys.save_generated(app)?;
     app.info(&format!("the private key is in {}", path.display()));
-    app.show(|| json_line(&json!(public)), || &public)
+    app.show(|| json_line(&to_value(&public)), || &public)
 }
 
 pub(super) async fn rotate(app: &mut CliInvocation<'_>, args: TrustRotateArgs) -> Result<(), CliError> {

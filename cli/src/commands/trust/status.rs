@@ -1,11 +1,13 @@
 //! `trust status`: shows what the cluster's signatures guarantee, and what needs attention.
 
+use std::collections::BTreeSet;
+
 use bulkhead_client::trust::SigningSession;
 use bulkhead_client::trust::remote::change_of;
 use bulkhead_proto::wire::{Condition, Kind, PendingTrustChange};
 use bulkhead_providers::trust::os_image::{image_of, readable_groups};
 use bulkhead_trust::{RepositoryEditor, RoleSigners, SignedContent, TrustLevel, role};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::app::CliInvocation;
 use crate::commands::status::{conditions, fetch_health};
@@ -54,6 +56,45 @@ struct TrustRoleSummary {
     /// role.
     expires_at: i64,
     holder: &'static str,
+}
+
+/// The result of `trust status`.
+#[derive(Serialize)]
+struct TrustStatus<'a> {
+    level: &'static str,
+    guarantee: &'static str,
+    root_version: u64,
+    grace_period_seconds: u32,
+    /// The revoked digests.
+    revoked: &'a BTreeSet<String>,
+    attention: &'a [String],
+    /// The earliest expiry of a role that the managers do not renew.
+    next_expiry: Option<String>,
+    roles: Vec<TrustRoleJson<'a>>,
+    os_images: Vec<OsImageTrustJson<'a>>,
+    pending: Vec<PendingChangeJson<'a>>,
+}
+
+#[derive(Serialize)]
+struct TrustRoleJson<'a> {
+    name: &'a str,
+    threshold: usize,
+    expires_at: Option<String>,
+    /// The IDs of the keys.
+    keys: Vec<&'a str>,
+}
+
+#[derive(Serialize)]
+struct OsImageTrustJson<'a> {
+    group: &'a str,
+    path: &'a str,
+    state: &'a str,
+}
+
+#[derive(Serialize)]
+struct PendingChangeJson<'a> {
+    id: &'a str,
+    state: &'a str,
 }
 
 pub(super) async fn show(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
@@ -151,23 +192,31 @@ pub(super) async fn show(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
         };
         lines(&out) + "\n" + &table(&["ROLE", "THRESHOLD", "KEYS", "EXPIRES"], roles.iter().map(row))
     };
-    let json = || {
-        let role = |role: &TrustRoleSummary| {
-            json!({
-                "name": role.name, "threshold": role.signers.threshold, "expires_at": text::time(role.expires_at),
-                "keys": Value::from_iter(role.signers.keys.iter().map(|key| key.id())),
+    let json = || TrustStatus {
+        level: policy.level.name(),
+        guarantee: guarantee(policy.level),
+        root_version,
+        grace_period_seconds: policy.grace_period_seconds,
+        revoked: &policy.revoked,
+        attention: &attention,
+        next_expiry: text::time(next.map_or(0, |role| role.expires_at)),
+        roles: roles
+            .iter()
+            .map(|role| TrustRoleJson {
+                name: &role.name,
+                threshold: role.signers.threshold,
+                expires_at: text::time(role.expires_at),
+                keys: role.signers.keys.iter().map(|key| key.id()).collect(),
             })
-        };
-        json!({
-            "level": policy.level.name(), "guarantee": guarantee(policy.level), "root_version": root_version,
-            "grace_period_seconds": policy.grace_period_seconds, "revoked": policy.revoked, "attention": attention,
-            "next_expiry": text::time(next.map_or(0, |role| role.expires_at)),
-            "roles": Value::from_iter(roles.iter().map(role)),
-            "os_images": Value::from_iter(
-                os_images.iter().map(|(group, path, state)| json!({ "group": group, "path": path, "state": state }))
-            ),
-            "pending": Value::from_iter(pending.iter().map(|(id, state)| json!({ "id": id, "state": state }))),
-        })
+            .collect(),
+        os_images: os_images
+            .iter()
+            .map(|(group, path, state)| OsImageTrustJson { group, path, state })
+            .collect(),
+        pending: pending
+            .iter()
+            .map(|(id, state)| PendingChangeJson { id, state })
+            .collect(),
     };
     app.show(human, json)
 }
