@@ -3,8 +3,6 @@
 //! Results go to stdout and everything else to stderr. The exit code reports the outcome ([`Exit`]), and each
 //! error carries a stable code ([`Code`]). The decision logic is pure and tested without a cluster.
 
-#![recursion_limit = "256"] // for large `json!` objects
-
 pub mod command;
 
 mod app;

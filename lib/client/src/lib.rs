@@ -7,8 +7,6 @@
 //! The library never prints or prompts: it reports [`Event`]s to a [`Frontend`], which also answers its questions. Every
 //! error is a [`ClientError`] with a stable [`Code`]. The futures need a Tokio runtime, and are not all `Send`.
 
-#![recursion_limit = "256"] // for large `json!` objects
-
 mod client;
 pub mod connection;
 pub mod context;
