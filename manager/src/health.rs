@@ -15,6 +15,7 @@ mod security;
 mod services;
 #[cfg(test)]
 mod tests;
+mod volumes;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -78,6 +79,7 @@ pub(crate) fn evaluate(observed: &Observation, access: &UserAccess) -> ClusterHe
     conditions.extend(nodes::conditions(observed));
     conditions.extend(security::conditions(observed, access));
     conditions.extend(services::conditions(observed, &view));
+    conditions.extend(volumes::conditions(&view));
     ClusterHealth {
         index: observed.state.index(),
         stale: !observed.has_quorum,

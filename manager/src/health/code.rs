@@ -71,6 +71,8 @@ conditions! {
     JobOverrunning: Service, Anyone;
     JobMissedRun: Service, Anyone;
 
+    VolumeMoveFailed: Volume, Anyone;
+
     RootCertificateExpiring: Cluster, Operators;
     RootRotating: Cluster, Operators;
     SignerFailing: Cluster, Operators;

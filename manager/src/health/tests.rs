@@ -9,7 +9,7 @@ use bulkhead_proto::wire::{
     Node, NodeDescription, NodeKey, NodeStatus, OsCheck, OsReport, Overlap, PendingJoin, PendingTrustChange,
     RecoveryKey, RestartCondition, RestartPolicy, Role, RoleBinding, Rotation, Schedule, Service,
     ServiceSpec, ServiceVersion, Task, TaskState, TaskStatus, TrustFile, UpdateState, UpdateStatus, User,
-    UserRole,
+    UserRole, Volume, VolumeMove,
 };
 use bulkhead_proto::{Digest, limits};
 use bulkhead_raft::state::{create, replace};
@@ -220,6 +220,22 @@ impl Observation {
 
     fn crash(&mut self, service: &str, times: usize, duration_ms: i64) -> &mut Self {
         (0..times).fold(self, |cluster, _| cluster.run(service, duration_ms, Failed))
+    }
+
+    /// Adds the volume `bank_data` on `w1`, whose move to `w2` has failed and is tried again at `retry_at`.
+    fn failed_move(&mut self, retry_at: i64) -> &mut Self {
+        self.add(Volume {
+            id: id("bank_data"),
+            name: "bank_data".into(),
+            stack: "bank".into(),
+            node_id: id("w1"),
+            r#move: Some(VolumeMove {
+                node_id: id("w2"),
+                error: "the disk is full".into(),
+                retry_at,
+            }),
+            ..Default::default()
+        })
     }
 
     fn seen_by(&self, access: &UserAccess) -> Vec<wire::Condition> {
@@ -442,6 +458,29 @@ fn job_that_outlasts_the_wait_of_a_dependent_service_is_overrunning() {
 }
 
 #[test]
+fn move_that_the_leader_has_given_up_is_a_warning_until_it_is_canceled() {
+    Observation::healthy().failed_move(START_MS).expect(&[]);
+    let mut cluster = Observation::healthy();
+    cluster.failed_move(VolumeMove::NEVER).wait(HOUR_MS);
+    let expected = wire::Condition {
+        code: "VolumeMoveFailed".into(),
+        severity: Warning.into(),
+        kind: wire::Kind::Volume.into(),
+        name: "bank_data".into(),
+        since: START_MS,
+        summary: "the move of volume bank_data has failed".into(),
+        cause: "the disk is full".into(),
+        command: "bulkhead volume move bank_data w2".into(),
+        omitted: 0,
+    };
+    assert_eq!(cluster.seen_by(&user(UserRole::Deployer, "bank")), [expected]);
+    assert!(cluster.seen_by(&user(UserRole::Deployer, "shop")).is_empty());
+    cluster
+        .edit(&id("bank_data"), |volume: &mut Volume| volume.r#move = None)
+        .expect(&[]);
+}
+
+#[test]
 fn one_manager_or_an_even_number_of_managers_is_advice() {
     for (voters, expected) in [
         (
@@ -580,6 +619,7 @@ fn troubled_clusters() -> [Observation; 2] {
     add_troubled_nodes(&mut cluster);
     cluster.describe("w2", |about| about.feature_version = 1);
     add_troubled_services(&mut cluster);
+    cluster.failed_move(VolumeMove::NEVER);
     for name in ["1.root", "2.root"] {
         cluster.add(TrustFile {
             id: id(name),
