@@ -126,16 +126,8 @@ pub(super) fn begin(
 ) -> Result<AtomicChangeSet, Status> {
     let original = original(state, attempt)?;
     check_nodes_are_up(state, &attempt.source_id, &attempt.destination_id)?;
-    // Creating a replacement removes the others, and a user may be restoring the volume.
-    if let Some(other) = state.by_id::<Volume>(&original.replacement)
-        && !other.removing
-        && !is_leaders_replacement(other)
-    {
-        return Err(obstacle(format!(
-            "a user is restoring the volume; wait for that command, or run `bulkhead volume rm {}`",
-            other.name
-        )));
-    }
+    // Creating a replacement removes the others.
+    check_not_being_restored(state, original)?;
     let copy = Volume {
         id: attempt.replacement_id.clone(),
         name: format!("replacement-{}", id_text(&attempt.replacement_id)),
@@ -152,6 +144,20 @@ pub(super) fn begin(
     step.changes
         .push(audit_note(state, attempt, actor, original, "copying").into());
     Ok(step)
+}
+
+/// Fails if a user is filling a replacement of `volume`.
+pub(crate) fn check_not_being_restored(state: &State, volume: &Volume) -> Result<(), Status> {
+    if let Some(other) = state.by_id::<Volume>(&volume.replacement)
+        && !other.removing
+        && !is_leaders_replacement(other)
+    {
+        return Err(obstacle(format!(
+            "a user is restoring the volume; wait for that command, or run `bulkhead volume rm {}`",
+            other.name
+        )));
+    }
+    Ok(())
 }
 
 /// Fails if a running copy should be aborted.

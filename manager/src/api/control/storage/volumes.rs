@@ -36,6 +36,9 @@ pub(crate) fn create(
             "the volume size, if given, must be between 16 MiB and 16 TiB",
         ));
     }
+    if let Some(original) = state.by_id::<Volume>(&request.replaces) {
+        check_no_pending_move(state, original)?;
+    }
     let node = find_if_named::<Node>(state, &request.node)?;
     let volume = Volume {
         id: request.volume_id.clone(),
@@ -55,6 +58,20 @@ pub(crate) fn create(
         ..Default::default()
     };
     Ok(PlannedTransaction::about(&volume.id).with_all(volumes::create(state, volume, key)?))
+}
+
+/// Fails if a user has asked to move `volume`, because its replacement would end that move. A node group moves the
+/// replacement too, if it has to.
+fn check_no_pending_move(state: &State, volume: &Volume) -> Result<(), Status> {
+    let is_moving = volume.r#move.as_ref().is_some_and(VolumeMove::is_active);
+    if is_moving && !volume_mover::is_moved_by_group(state.unrestricted(), volume) {
+        let name = &volume.name;
+        return Err(Code::InUse.to_status(
+            format!("volume {name} is being moved"),
+            format!("wait for the move, or cancel it: `bulkhead volume move --cancel {name}`"),
+        ));
+    }
+    Ok(())
 }
 
 /// Plans to replace a volume with the one that a client has filled.
@@ -102,6 +119,7 @@ pub(crate) fn request_move(
         return Ok(placed.unless_changed(destination));
     }
     volume_mover::check_nodes_are_up(state.unrestricted(), &volume.node_id, &destination.id)?;
+    volume_mover::check_not_being_restored(state, volume)?;
     let wanted = VolumeMove {
         node_id: destination.id.clone(),
         ..VolumeMove::default()
@@ -258,6 +276,36 @@ mod tests {
         }
         let delayed = request_move(&state, &admin, &move_request(1, "data", "new"));
         assert!(delayed.is_ok_and(|retry| retry.changes.is_empty()));
+    }
+
+    #[test]
+    fn move_and_replacement_of_a_volume_exclude_each_other() {
+        let mut state = state([
+            node(4, "old", Role::Worker),
+            node(5, "new", Role::Worker),
+            volume(20, "data", 4),
+        ]);
+        let admin = UserAccess::admin("root");
+        let move_to =
+            |state: &State, id, node: &str| request_move(state, &admin, &move_request(id, "data", node));
+        let replacement = CreateVolumeRequest {
+            volume_id: vec![9; 16],
+            name: "restored".into(),
+            node: "old".into(),
+            replaces: vec![20; 16],
+            ..Default::default()
+        };
+        let moving = plan(move_to(&state, 1, "new").expect("planned"));
+        apply_plan(&mut state, &[1; 16], moving);
+        let error = create(&state, &replacement, 0, key).expect_err("it would end the move");
+        assert_error(&error, Code::InUse, "is being moved", "volume move --cancel data");
+
+        let canceled = plan(move_to(&state, 2, "").expect("planned"));
+        apply_plan(&mut state, &[2; 16], canceled);
+        let replacing = plan(create(&state, &replacement, 0, key).expect("no move is pending"));
+        apply_plan(&mut state, &[3; 16], replacing);
+        let error = move_to(&state, 4, "new").expect_err("the replacement would end the move");
+        assert_error(&error, Code::VolumeNotMoved, "volume rm restored", "repeat");
     }
 
     #[test]
