@@ -20,13 +20,14 @@ pub(super) fn scheduled_runs(job: &ObservedService<'_>, schedule: &Schedule) -> 
     let newest = job.replicas.iter().map(|replica| replica.newest());
     let waiting = Vec::from_iter(newest.filter(|task| is_unschedulable(task)));
     let mut conditions = Vec::from_iter(job.unschedulable(&waiting, Warning));
-    if let Some(failed) = job.replicas.iter().find_map(|replica| failed_run(job, *replica)) {
+    let mut replicas = job.replicas.iter().copied();
+    if let Some((replica, failed)) = replicas.find_map(|replica| Some((replica, failed_run(job, replica)?))) {
         let condition = Condition::new(
             Code::JobFailed,
             Warning,
             format!("the latest run of job {name} has failed"),
         )
-        .since(updated_at(failed))
+        .since(failing_since(replica))
         .because(&job.describe(failed));
         conditions.push(condition.suggest(&format!("service logs {name}")));
     }
@@ -45,6 +46,24 @@ fn failed_run<'a>(job: &ObservedService<'_>, replica: Replica<'a>) -> Option<&'a
     // A run that a later one has replaced is reported as overrunning.
     let given_up = since_success.find(|task| task.state() != TaskState::Shutdown && job.is_final(task));
     given_up.or_else(|| Some(CrashLoop::find(job.spec, replica.exits().take_while(is_failure))?.last))
+}
+
+/// Returns when the first run that has failed since the last success began, or 0 if it may have left the slot's history.
+/// The end of a run would not be stable, because the start of the next run changes its task.
+fn failing_since(replica: Replica<'_>) -> i64 {
+    let attempts = replica.attempts;
+    let since_success = match attempts
+        .iter()
+        .rposition(|task| task.state() == TaskState::Complete)
+    {
+        Some(success) => &attempts[success + 1..],
+        None if attempts[0].attempt == 1 => attempts,
+        None => return 0,
+    };
+    let first = since_success
+        .iter()
+        .find(|task| task.state() != TaskState::Shutdown);
+    first.map_or(0, |task| created_at(*task))
 }
 
 /// Returns a condition if a run is overdue, because the previous one has not ended or because nothing has started it.

@@ -2,9 +2,10 @@
 
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::limits;
-use bulkhead_proto::wire::{DesiredState, ServiceSpec, Task, TaskState};
+use bulkhead_proto::wire::{DesiredState, Service, ServiceSpec, Task, TaskState};
 
 use super::{MINUTE_MS, created_at, updated_at};
+use crate::controllers::orchestrator::restart::{RestartDecision, decide};
 
 /// Number of consecutive short runs that make a crash loop.
 const CRASH_LOOP_EXITS: usize = 3;
@@ -54,25 +55,48 @@ impl<'a> Replica<'a> {
 pub(crate) struct CrashLoop<'a> {
     /// The task that exited last.
     pub(super) last: &'a Task,
-    /// The time of the first exit, or 0 if earlier ones may have left the slot's history.
-    pub(super) since_ms: i64,
+    /// The task of the oldest short run in the slot's history.
+    first: &'a Task,
+    /// Whether the run before that of `first` was long.
+    follows_long_run: bool,
     longest_run_ms: i64,
 }
 
 impl<'a> CrashLoop<'a> {
     /// Returns the crash loop in `exits`, which are tasks of `spec` and ordered newest first.
     pub(crate) fn find(spec: &ServiceSpec, exits: impl Iterator<Item = &'a Task>) -> Option<Self> {
-        let long_run_ms = LONG_RUN_MS.saturating_add(time_to_fail_ms(spec));
+        let limit_ms = long_run_ms(spec);
         let run_ms = |task: &Task| updated_at(task).saturating_sub(started_at(task));
-        let short = Vec::from_iter(exits.take_while(|task| run_ms(task) < long_run_ms));
+        let exits = Vec::from_iter(exits);
+        let short = Vec::from_iter(exits.iter().copied().take_while(|task| run_ms(task) < limit_ms));
         (short.len() >= CRASH_LOOP_EXITS).then(|| Self {
             last: short[0],
-            since_ms: short
-                .last()
-                .filter(|first| first.restarts == 0)
-                .map_or(0, |first| updated_at(*first)),
+            first: short[short.len() - 1],
+            follows_long_run: short.len() < exits.len(),
             longest_run_ms: short.iter().map(|task| run_ms(task)).max().unwrap_or(0),
         })
+    }
+
+    /// Returns when the crash loop began, or 0 if that is unknown. `spec` is the current spec of `service`.
+    ///
+    /// The first exit soon leaves the slot's history. The loop is then known to be as old as its spec version only if
+    /// the delays of the earlier restarts leave no time for a long run.
+    pub(super) fn since_ms(self, service: &Service, spec: &ServiceSpec) -> i64 {
+        let first = self.first;
+        if first.restarts == 0 || self.follows_long_run {
+            return updated_at(first);
+        }
+        let delays_ms = match decide(first, spec) {
+            RestartDecision::Restart { delay_ms, .. } => delay_ms.saturating_mul(first.restarts.into()),
+            RestartDecision::Refill | RestartDecision::Nothing => 0,
+        };
+        let earliest_ms = started_at(first)
+            .saturating_sub(delays_ms)
+            .saturating_sub(long_run_ms(spec));
+        let mut versions = service.versions.iter();
+        versions
+            .find(|version| version.number == first.spec_version && version.created_at > earliest_ms)
+            .map_or(0, |version| version.created_at)
     }
 
     /// Returns whether the task `serving` has stayed up for much longer than those that exited. Without this delay, the
@@ -86,6 +110,11 @@ impl<'a> CrashLoop<'a> {
 /// Returns the time from which a task was allowed to start.
 fn started_at(task: &Task) -> i64 {
     created_at(task).max(task.start_after)
+}
+
+/// Returns the duration from which a run of `spec` is not short.
+fn long_run_ms(spec: &ServiceSpec) -> i64 {
+    LONG_RUN_MS.saturating_add(time_to_fail_ms(spec))
 }
 
 /// Returns the longest time for which a task runs if it never passes its service's health check.

@@ -104,10 +104,11 @@ impl<'a> ObservedService<'a> {
         let counts = format!("{running} of {desired} replicas run");
         let severity = if running == 0 { Critical } else { Warning };
         let mut conditions = Vec::new();
-        if let Some(first) = states.crash_loops.iter().min_by_key(|found| found.since_ms) {
+        let began_at = |found: &CrashLoop<'_>| found.since_ms(self.service, self.spec);
+        if let Some(first) = states.crash_loops.iter().min_by_key(|found| began_at(found)) {
             let summary = format!("service {name} is in a crash loop, and {counts}");
             let condition = Condition::new(Code::ServiceCrashLooping, severity, summary)
-                .since(first.since_ms)
+                .since(began_at(first))
                 .because(&self.describe(first.last));
             conditions.push(condition.suggest(&format!("service logs {name}")));
         }

@@ -12,7 +12,7 @@ use bulkhead_proto::wire::{
     UserRole, Volume, VolumeMove,
 };
 use bulkhead_proto::{Digest, limits};
-use bulkhead_raft::state::{create, replace};
+use bulkhead_raft::state::{create, delete, replace};
 use prost::Message as _;
 
 use super::*;
@@ -20,6 +20,7 @@ use crate::ca::rotation::NewRootCa;
 use crate::testing::{cluster_of, commit_at, ring};
 
 const SECOND_MS: i64 = 1_000;
+const RESTART_DELAY_MS: i64 = 30 * SECOND_MS;
 /// The start of a day, so that schedules are due at round times after it.
 const START_MS: i64 = 20_000 * DAY_MS;
 
@@ -40,6 +41,10 @@ fn paused() -> Option<UpdateStatus> {
 
 fn restarts(spec: &mut ServiceSpec, condition: RestartCondition) {
     spec.restart.get_or_insert_default().set_condition(condition);
+}
+
+fn delay_restarts(spec: &mut ServiceSpec) {
+    spec.restart.get_or_insert_default().delay_ms = RESTART_DELAY_MS.unsigned_abs();
 }
 
 fn scheduled(cron: &str, overlap: Overlap) -> impl FnOnce(&mut ServiceSpec) {
@@ -220,6 +225,34 @@ impl Observation {
 
     fn crash(&mut self, service: &str, times: usize, duration_ms: i64) -> &mut Self {
         (0..times).fold(self, |cluster, _| cluster.run(service, duration_ms, Failed))
+    }
+
+    /// Lets the first replica of a service crash `times` times, with the restart delay, the restart count and the history
+    /// limit that the orchestrator applies.
+    fn retry(&mut self, service: &str, times: usize, duration_ms: i64) -> &mut Self {
+        let task_id = |attempt: u32| id(&format!("{service}.1.{attempt}"));
+        let history = u32::try_from(limits::TASK_HISTORY).expect("it is small");
+        for _ in 0..times {
+            let attempt = self.run(service, duration_ms, Failed).attempts(service, 1);
+            self.edit(&task_id(attempt), |task: &mut Task| task.restarts = attempt - 1);
+            if let Some(old) = self
+                .state
+                .by_id::<Task>(&task_id(attempt.saturating_sub(history)))
+            {
+                let changes = vec![delete(old)];
+                commit_at(&mut self.state, self.now_ms, changes);
+            }
+            self.wait(RESTART_DELAY_MS);
+        }
+        self
+    }
+
+    #[track_caller]
+    fn expect_since(&mut self, code: &str, since_ms: i64) -> &mut Self {
+        let conditions = self.conditions();
+        let found = conditions.iter().find(|found| found.code == code);
+        assert_eq!(found.map(|found| found.since), Some(since_ms), "{conditions:#?}");
+        self
     }
 
     /// Adds the volume `bank_data` on `w1`, whose move to `w2` has failed and is tried again at `retry_at`.
@@ -478,6 +511,50 @@ fn move_that_the_leader_has_given_up_is_a_warning_until_it_is_canceled() {
     cluster
         .edit(&id("bank_data"), |volume: &mut Volume| volume.r#move = None)
         .expect(&[]);
+}
+
+#[test]
+fn crash_loop_of_a_new_spec_keeps_its_age_after_its_first_exit_has_left_the_history() {
+    let mut cluster = Observation::healthy();
+    cluster.service("web", 1, delay_restarts);
+    for _ in 0..3 {
+        cluster
+            .retry("web", 20, SECOND_MS)
+            .expect_since("ServiceCrashLooping", START_MS);
+    }
+}
+
+#[test]
+fn crash_loop_after_a_long_run_is_never_dated_to_its_spec() {
+    let mut cluster = Observation::healthy();
+    cluster.service("web", 1, delay_restarts).retry("web", 1, HOUR_MS);
+    let first_exit_ms = cluster.now_ms + SECOND_MS;
+    cluster
+        .retry("web", 3, SECOND_MS)
+        .expect_since("ServiceCrashLooping", first_exit_ms);
+    cluster
+        .retry("web", 20, SECOND_MS)
+        .expect_since("ServiceCrashLooping", 0);
+}
+
+#[test]
+fn failed_job_is_dated_to_its_first_failed_run_since_a_success() {
+    let mut cluster = Observation::healthy();
+    cluster.service("dump", 1, scheduled("* * * * *", Overlap::Unspecified));
+    for _ in 0..2 {
+        let began_ms = cluster.now_ms;
+        for _ in 0..3 {
+            cluster
+                .run("dump", MINUTE_MS, Failed)
+                .expect_since("JobFailed", began_ms);
+        }
+        cluster.run("dump", MINUTE_MS, Complete).expect(&[]);
+    }
+    cluster.service("sync", 1, scheduled("* * * * *", Overlap::Unspecified));
+    cluster
+        .retry("sync", 20, SECOND_MS)
+        .run("dump", SECOND_MS, Complete)
+        .expect_since("JobFailed", 0);
 }
 
 #[test]
