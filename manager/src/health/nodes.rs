@@ -3,7 +3,7 @@
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::describe::{self, relative_time};
 use bulkhead_proto::wire::Severity::{Critical, Notice, Warning};
-use bulkhead_proto::wire::{Availability, Group, Instance, Node, NodeStatus, UpdateState};
+use bulkhead_proto::wire::{Availability, Group, Instance, InstancePhase, Node, NodeStatus, UpdateState};
 
 use super::{Condition, ConditionCode as Code, MINUTE_MS, Observation, created_at};
 use crate::queries;
@@ -12,6 +12,8 @@ use crate::queries;
 const NODE_GRACE_MS: i64 = 5 * MINUTE_MS;
 /// Time for which a group may wait, such as for a provider or a drain, without any instance changing its phase.
 const GROUP_GRACE_MS: i64 = 30 * MINUTE_MS;
+/// Time for which a provider may fail to create a machine, such as during an election.
+const PROVIDER_GRACE_MS: i64 = MINUTE_MS;
 /// A renewal is overdue once less than `validity / divisor` remains. Nodes renew while a fifth remains.
 const OVERDUE_CERTIFICATE_DIVISOR: i64 = 10;
 
@@ -173,7 +175,8 @@ fn group_progress(observed: &Observation, group: &Group) -> Option<Condition> {
         );
         return Some(condition.since(update.since).because(&update.message));
     }
-    if let Some(error) = group.last_error.lines().next().filter(|_| group.failures > 0) {
+    let last_error = group.last_error.lines().next().filter(|_| group.failures > 0);
+    if let Some(error) = creation_error(observed, group).or(last_error) {
         let summary = format!("group {name} cannot start an instance");
         return Some(Condition::new(Code::GroupFailing, Warning, summary).because(error));
     }
@@ -186,4 +189,17 @@ fn group_progress(observed: &Observation, group: &Group) -> Option<Condition> {
         Condition::new(Code::GroupWaiting, severity, format!("group {name} is waiting"))
             .because(&group.waiting_for)
     })
+}
+
+/// Returns why a provider has refused to create a machine, such as for an unsigned OS image. The instance then stays
+/// pending and never times out, so its group counts no failure.
+fn creation_error<'a>(observed: &'a Observation, group: &'a Group) -> Option<&'a str> {
+    let instances = observed.state.users_of::<Instance>(group);
+    instances
+        .filter(|instance| {
+            instance.phase() == InstancePhase::Pending
+                && observed.has_lasted(instance.phase_since, PROVIDER_GRACE_MS)
+        })
+        .filter_map(|instance| Some(instance.machine.as_ref()?.error.as_str()))
+        .find(|error| !error.is_empty())
 }

@@ -5,11 +5,11 @@ use bulkhead_proto::feature::FEATURE_VERSION;
 use bulkhead_proto::wire::Severity::{Advice, Critical, Notice, Warning};
 use bulkhead_proto::wire::TaskState::{Complete, Failed, Pending, Preparing, Running, Shutdown};
 use bulkhead_proto::wire::{
-    Autolock, Availability, CloneAlarm, Cluster, Dependency, DependencyState, DesiredState, Group, JoinToken,
-    Node, NodeDescription, NodeKey, NodeStatus, OsCheck, OsReport, Overlap, PendingJoin, PendingTrustChange,
-    RecoveryKey, RestartCondition, RestartPolicy, Role, RoleBinding, Rotation, Schedule, Service,
-    ServiceSpec, ServiceVersion, Task, TaskState, TaskStatus, TrustFile, UpdateState, UpdateStatus, User,
-    UserRole, Volume, VolumeMove,
+    Autolock, Availability, CloneAlarm, Cluster, Dependency, DependencyState, DesiredState, Group, Instance,
+    InstancePhase, JoinToken, MachineStatus, Node, NodeDescription, NodeKey, NodeStatus, OsCheck, OsReport,
+    Overlap, PendingJoin, PendingTrustChange, RecoveryKey, RestartCondition, RestartPolicy, Role,
+    RoleBinding, Rotation, Schedule, Service, ServiceSpec, ServiceVersion, Task, TaskState, TaskStatus,
+    TrustFile, UpdateState, UpdateStatus, User, UserRole, Volume, VolumeMove,
 };
 use bulkhead_proto::{Digest, limits};
 use bulkhead_raft::state::{create, delete, replace};
@@ -555,6 +555,40 @@ fn failed_job_is_dated_to_its_first_failed_run_since_a_success() {
         .retry("sync", 20, SECOND_MS)
         .run("dump", SECOND_MS, Complete)
         .expect_since("JobFailed", 0);
+}
+
+#[test]
+fn group_whose_provider_keeps_refusing_to_create_a_machine_is_failing() {
+    const ERROR: &str = "OS image demo is not signed";
+    let mut cluster = Observation::healthy();
+    cluster.add(Group {
+        id: id("workers"),
+        name: "workers".into(),
+        waiting_for: "its provider".into(),
+        ..Default::default()
+    });
+    cluster.add(Instance {
+        id: id("workers-a"),
+        name: "workers-a".into(),
+        group_id: id("workers"),
+        phase: InstancePhase::Pending.into(),
+        phase_since: START_MS,
+        machine: Some(MachineStatus {
+            error: ERROR.into(),
+            ..Default::default()
+        }),
+        ..Default::default()
+    });
+    cluster
+        .expect(&[("GroupWaiting", Notice)])
+        .wait(MINUTE_MS)
+        .expect(&[("GroupFailing", Warning)]);
+    assert_eq!(cluster.conditions()[0].cause, ERROR);
+    cluster
+        .edit(&id("workers-a"), |instance: &mut Instance| {
+            instance.machine = Some(MachineStatus::default())
+        })
+        .expect(&[("GroupWaiting", Notice)]);
 }
 
 #[test]
