@@ -3,9 +3,10 @@
 use std::fs::{self, File};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
+use std::sync::mpsc;
 
 use bulkhead_proto::Digest;
-use bulkhead_tests::{CommandOutputReader, TestCluster, bin_dir, eventually, has_root, text};
+use bulkhead_tests::{CommandOutput, CommandOutputReader, TestCluster, bin_dir, eventually, has_root, text};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
@@ -25,20 +26,20 @@ struct InitMachine {
 impl InitMachine {
     /// Starts a machine with this role, at this host number of the test's network, and waits until its node is ready.
     fn join(cluster: &TestCluster, role: &'static str, host: u8) -> Self {
-        let name = format!("image-{role}");
+        let name = format!("image-{role}-{host}");
         let join_token = text(
             &cluster.json(&format!("cluster join-token create --role {role}")),
             "token",
         );
         let config = json!({ "name": name, "role": role, "enrollment": { "join_token": join_token }, "descriptor": DESCRIPTOR });
         let directory = cluster.directory();
-        fs::write(directory.join(format!("{role}.json")), config.to_string())
+        fs::write(directory.join(format!("{name}.json")), config.to_string())
             .expect("write the configuration");
-        let console = directory.join(format!("{role}.log"));
+        let console = directory.join(format!("{name}.log"));
         let log = File::create(&console).expect("create the log");
         let address = format!("{}.{host}", cluster.network());
         let arguments =
-            format!("--config {role}.json --data {role}-data --run {role}-run --advertise {address}");
+            format!("--config {name}.json --data {host}-data --run {host}-run --advertise {address}");
         let init = Command::new(directory.join("image/init"))
             .args(arguments.split(' '))
             .current_dir(directory)
@@ -64,6 +65,17 @@ impl InitMachine {
         machine
     }
 
+    fn until_voter(&self, cluster: &TestCluster) {
+        eventually(&format!("{} votes", self.name), || {
+            let node = cluster.list(&format!("node inspect {}", self.name)).remove(0);
+            (node["voter"] == true).then_some(()).ok_or(node.to_string())
+        });
+    }
+
+    fn signal_init(&self, signal: Signal) -> nix::Result<()> {
+        kill(Pid::from_raw(self.init.id().cast_signed()), signal)
+    }
+
     fn boot_report(&self, cluster: &TestCluster) -> Value {
         cluster.list(&format!("node inspect {}", self.name))[0]["os"].clone()
     }
@@ -75,7 +87,8 @@ impl Drop for InitMachine {
             eprintln!("{}", fs::read_to_string(&self.console).unwrap_or_default());
         }
         // Init may have exited already. Reap it in any case.
-        let _ = kill(Pid::from_raw(self.init.id().cast_signed()), Signal::SIGTERM);
+        let _ = self.signal_init(Signal::SIGCONT);
+        let _ = self.signal_init(Signal::SIGTERM);
         let _ = self.init.wait();
     }
 }
@@ -169,12 +182,9 @@ fn only_administrators_operate_nodes_and_every_operation_is_audited() {
         );
     }
 
-    eventually("both managers vote", || {
-        let node = cluster.list("node inspect image-manager").remove(0);
-        (node["voter"] == true).then_some(()).ok_or(node.to_string())
-    });
+    manager.until_voter(&cluster);
     let refused = cluster
-        .run("node reboot --yes image-manager")
+        .run(&format!("node reboot --yes {}", manager.name))
         .assert_contains("not a quorum");
     assert_ne!(refused.code, 0);
     for (machine, flags) in [(&worker, ""), (&manager, "--force")] {
@@ -186,4 +196,42 @@ fn only_administrators_operate_nodes_and_every_operation_is_audited() {
         assert_ne!(machine.boot_report(&cluster)["booted_at"], before["booted_at"]);
         assert_eq!(audited(&cluster, &machine.name, "exec"), ["reboot"]);
     }
+
+    let third = InitMachine::join(&cluster, "manager", 203);
+    third.until_voter(&cluster);
+    only_one_of_two_concurrent_reboots_is_accepted(&cluster, [&manager, &third]);
+}
+
+/// Reboots two of three managers at the same time.
+fn only_one_of_two_concurrent_reboots_is_accepted(cluster: &TestCluster, managers: [&InitMachine; 2]) {
+    let before = managers.map(|machine| machine.boot_report(cluster)["booted_at"].clone());
+    let (sender, results) = mpsc::channel();
+    // While its init is paused, a manager still responds to the leader, and its reboot cannot end.
+    for machine in managers {
+        machine.signal_init(Signal::SIGSTOP).expect("init runs");
+    }
+    let (rejected_index, rejected) = std::thread::scope(|scope| {
+        for (index, machine) in managers.into_iter().enumerate() {
+            let mut reboot =
+                cluster.command(&format!("node reboot --yes --wait-timeout 2m {}", machine.name));
+            let sender = sender.clone();
+            scope.spawn(move || {
+                let output = CommandOutput::run(&mut reboot, b"");
+                sender.send((index, output)).expect("the test is waiting");
+            });
+        }
+        drop(sender);
+        let first = results.recv().expect("a command ends");
+        for machine in managers {
+            machine.signal_init(Signal::SIGCONT).expect("init is paused");
+        }
+        first
+    });
+    let (accepted_index, accepted) = results.recv().expect("both commands have ended");
+    rejected
+        .assert_error(1, "BH-E0068")
+        .assert_contains(&format!("{} is rebooting", managers[accepted_index].name));
+    accepted.success();
+    let has_rebooted = |index: usize| managers[index].boot_report(cluster)["booted_at"] != before[index];
+    assert!(has_rebooted(accepted_index) && !has_rebooted(rejected_index));
 }
