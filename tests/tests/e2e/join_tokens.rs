@@ -1,6 +1,7 @@
 //! An invalid join token admits no node, and a join token is never sent to an untrusted server.
 
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 
 use bulkhead_tests::{CommandOutput, SpawnedManager, TestCluster, eventually, has_root, text};
 use serde_json::Value;
@@ -63,6 +64,48 @@ fn invalid_join_token_is_rejected_with_a_reason() {
         "a log contains a join token"
     );
     assert!(log.contains("enrollment denied"), "{log}");
+}
+
+#[test]
+fn join_waits_until_the_managers_have_elected_a_leader() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::with_fast_failover(2, 0);
+    let joiner = SpawnedManager::manager(&cluster, "joiner");
+    let join_token = cluster.ok("cluster join-token create -q --role manager");
+    std::fs::write(cluster.directory().join("token"), join_token).expect("write the token file");
+    let (own, manager) = (
+        format!("{}.202:7443", cluster.network()),
+        cluster.address("manager-1"),
+    );
+
+    // No election can end until the second manager is back.
+    cluster.ok("dev kill manager-2");
+    eventually("manager-1 has no quorum", || {
+        let status = cluster.status("manager-1");
+        (status["state"] != "ready")
+            .then_some(())
+            .ok_or(status.to_string())
+    });
+    let progress_path = cluster.directory().join("progress");
+    let progress = || std::fs::read_to_string(&progress_path).expect("read the progress file");
+    let mut join = cluster.command(&format!(
+        "join --socket {} --token-file token --listen {own} --advertise {own} {manager}:7443",
+        joiner.socket().display()
+    ));
+    join.stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(std::fs::File::create(&progress_path).expect("create the progress file"));
+    let mut join = join.spawn().expect("the join starts");
+    eventually("the join waits", || {
+        let output = progress();
+        output.contains("to elect a leader").then_some(()).ok_or(output)
+    });
+
+    cluster.ok("dev start manager-2");
+    assert!(join.wait().expect("the join ends").success(), "{}", progress());
+    assert_eq!(cluster.list("node ls").len(), 3);
 }
 
 #[test]
