@@ -109,11 +109,13 @@ fn worker_that_keeps_its_trust_root_after_a_reset_is_listed() {
         "trust reset -y --socket {}",
         cluster.socket("manager-1").display()
     ));
-    eventually("the worker is listed", || {
-        let output = cluster.run("status");
-        let is_listed = output
-            .out
-            .contains("worker worker-1 has not accepted the newest trust root");
-        is_listed.then_some(()).ok_or_else(|| output.describe())
-    });
+    for line in ["status", "trust status"] {
+        eventually(&format!("'{line}' lists the worker"), || {
+            let output = cluster.run(line);
+            let is_listed = output
+                .out
+                .contains("worker worker-1 has not accepted the newest trust root");
+            is_listed.then_some(()).ok_or_else(|| output.describe())
+        });
+    }
 }
