@@ -95,7 +95,7 @@ fn status(cluster: &TestCluster) -> Value {
     cluster.json("ca status")
 }
 
-/// Runs a command on every manager, because each one reports only its own requests to the signer.
+/// Runs a command on the local socket of every manager.
 fn on_each_manager(cluster: &TestCluster, line: &str) -> Vec<String> {
     let run =
         |manager: &String| cluster.ok(&format!("{line} --socket {}", cluster.socket(manager).display()));
@@ -165,7 +165,12 @@ fn external_ca_signs_certificates_and_the_cluster_tolerates_its_outage() {
     // Without the signer, no certificate is issued and the status reports the failure. Everything else keeps
     // working.
     drop(signer);
-    let login = format!("login --export {}", cluster.ok("user create late --role viewer"));
+    // Only one manager sees this request fail. The others must report that long before their next probe.
+    let login = format!(
+        "login --export --manager {}:7443 {}",
+        cluster.address("manager-1"),
+        cluster.ok("user create late --role viewer")
+    );
     // Only the status gives the reason, because a login is anonymous.
     cluster.run(&login).assert_error(1, "BH-E0096");
     wait_for_signer_state(&cluster, true);
