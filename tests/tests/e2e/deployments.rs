@@ -3,7 +3,10 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use bulkhead_tests::{TestCluster, bin_dir, has_root, text};
+use bulkhead_client::stack::{LoadOptions, LoadedStack, PlanOptions};
+use bulkhead_client::{Client, ClientConfig, Unattended};
+use bulkhead_proto::wire::{Service, UpdateState};
+use bulkhead_tests::{DEFAULT_TIMEOUT, TestCluster, bin_dir, eventually, has_root, text};
 
 /// Writes a stack file with the service `web`.
 pub(crate) fn write_stack(cluster: &TestCluster, service: &str) {
@@ -111,4 +114,61 @@ fn wait_times_out_only_without_progress() {
 
     let stalled = bulkhead_proto::Code::NotConverged;
     deploy(3, "10m").assert_error(stalled.exit() as i32, stalled.as_str());
+}
+
+#[test]
+fn wait_of_the_library_fails_after_a_rollback_that_has_already_finished() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    cluster.pack("web:1");
+    let write_with_entrypoint = |entrypoint: &str| {
+        let policy = "update_config: {order: start-first, failure_action: rollback, monitor: 1s}";
+        write_stack(
+            &cluster,
+            &format!("image: 'web:1', entrypoint: [{entrypoint}], deploy: {{{policy}}}"),
+        );
+    };
+    write_with_entrypoint("/bin/bulkhead-probe, serve");
+    cluster.ok("stack deploy shop");
+
+    write_with_entrypoint("/bin/no-such-file");
+    let stack = LoadedStack::read(&LoadOptions {
+        files: vec![cluster.directory().join("compose.yaml")],
+        name: Some("shop".to_owned()),
+        ..LoadOptions::default()
+    });
+    let config = ClientConfig {
+        directory: cluster.directory().join("config/bulkhead"),
+        signing_key_files: Vec::new(),
+    };
+    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+    let _entered = runtime.enter();
+    let mut frontend = Unattended;
+    let mut client = Client::new(config, Some("dev"), &frontend).expect("the context exists");
+    let plan = runtime.block_on(Box::pin(client.plan(
+        stack,
+        PlanOptions::default(),
+        &mut frontend,
+    )));
+    let deployment = runtime.block_on(Box::pin(client.deploy(plan.expect("a plan"), &mut frontend)));
+    let deployment = deployment.expect("the deployment is committed");
+
+    eventually("the rollback has finished", || {
+        let service = runtime.block_on(Box::pin(client.connection.get::<Service>("shop_web")));
+        match service.map_err(|error| error.one_line())?.update_state() {
+            UpdateState::RolledBack => Ok(()),
+            state => Err(format!("{state:?}")),
+        }
+    });
+    let waited = runtime.block_on(Box::pin(client.wait(
+        &deployment,
+        Some(DEFAULT_TIMEOUT),
+        &mut frontend,
+    )));
+    assert_eq!(
+        waited.map_err(|error| error.code()),
+        Err(bulkhead_proto::Code::RolledBack)
+    );
 }
