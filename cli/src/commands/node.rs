@@ -11,6 +11,7 @@ mod role;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use bulkhead_client::machine::ClusterHost;
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::describe::{availability as availability_word, node_state as state};
 use bulkhead_proto::limits;
@@ -24,8 +25,7 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 
 pub(crate) use self::boot_report::degraded_warning;
-pub(crate) use self::machine::ClusterHost;
-use self::machine::MachineJson;
+use self::machine::{ClusterHostExt as _, MachineJson};
 pub(crate) use self::operations::doctor;
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::field;

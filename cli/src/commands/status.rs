@@ -4,6 +4,7 @@ pub(crate) mod conditions;
 mod versions;
 
 use bulkhead_client::connection::{ApiConnection, Control};
+use bulkhead_client::machine::ClusterHost;
 use bulkhead_identity::keys::recovery_key::fingerprint;
 use bulkhead_proto::permission::Permission;
 use bulkhead_proto::wire::{ClusterHealth, ClusterStatus, GetHealthRequest, Kind, ListRequest, MemberStatus};
@@ -14,7 +15,6 @@ use self::versions::ClusterVersions;
 use crate::app::CliInvocation;
 use crate::args::quantity::millis_or_never_text;
 use crate::commands::cluster::ca;
-use crate::commands::node::ClusterHost;
 use crate::error::{CliError, Code, Exit};
 use crate::output::{lines, table, text};
 

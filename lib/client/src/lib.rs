@@ -20,6 +20,7 @@ pub mod image;
 pub mod input;
 pub mod key;
 pub mod login;
+pub mod machine;
 pub mod message;
 pub mod passphrase;
 pub mod policy_file;

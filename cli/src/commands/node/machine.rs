@@ -1,68 +1,25 @@
-//! Presents a machine as one node, from the managers' view of it.
+//! The operations on a machine that only the `node` commands need.
 
-use std::collections::BTreeMap;
-
-use bulkhead_client::connection::ApiConnection;
-use bulkhead_proto::object::StateObject as _;
-use bulkhead_proto::wire::{ClusterStatus, ListItem, MachineView, Node};
+use bulkhead_client::machine::ClusterHost;
+use bulkhead_proto::wire::ClusterStatus;
 use serde::Serialize;
 
 use super::NodeJson;
 use crate::error::{CliError, Code};
-use crate::output::text;
 
-/// One host of the cluster. A host that runs both a worker and a manager has a node object for each.
-#[derive(Debug)]
-pub(crate) struct ClusterHost {
-    /// The node object that holds the machine's name: the worker's, if the machine has a worker.
-    pub(crate) node: Node,
-    /// The node object of the manager or standby manager, if the machine also runs a worker.
-    pub(crate) companion: Option<Node>,
-    state: String,
-}
-
-impl ClusterHost {
-    fn new(node: Node, view: MachineView) -> Self {
-        let (node, companion) = match view.companion.map(|other| *other) {
-            Some(other) if !node.holds_name() => (other, Some(node)),
-            companion => (node, companion),
-        };
-        let state = view.state;
-        Self {
-            node,
-            companion,
-            state,
-        }
-    }
-
-    /// Returns the machines in a list of all nodes.
-    pub(crate) fn all(items: &[ListItem]) -> Vec<Self> {
-        let nodes = || items.iter().filter_map(|item| Some((item.of::<Node>()?, item)));
-        // A manager of release 0.1.0 serves no views.
-        let unjoined = nodes().filter(|(_, item)| item.machine.is_none());
-        let unjoined = BTreeMap::from_iter(unjoined.map(|(node, _)| (&node.id, node)));
-        let join = |node: &Node| MachineView::of(node, unjoined.get(&node.companion_id).copied().cloned());
-        nodes()
-            .filter(|(node, _)| node.holds_name())
-            .map(|(node, item)| Self::new(node.clone(), item.machine.clone().unwrap_or_else(|| join(node))))
-            .collect()
-    }
-
-    /// Fetches a machine by its name, or by the node ID of its worker or manager.
-    pub(crate) async fn get(connection: &mut ApiConnection, selector: &str) -> Result<Self, CliError> {
-        let item = connection.one(Node::ABOUT, selector).await?;
-        let node: Node = item.of().cloned().unwrap_or_default();
-        let view = match item.machine {
-            Some(view) => view,
-            None if node.companion_id.is_empty() => MachineView::of(&node, None),
-            None => MachineView::of(&node, Some(connection.get(&text::id(&node.companion_id)).await?)),
-        };
-        Ok(Self::new(node, view))
-    }
-
+/// Applies the flags and the output format of the `node` commands to a [`ClusterHost`].
+pub(super) trait ClusterHostExt: Sized {
     /// Restricts a command to the machine's worker if `worker_only` is set, by removing the manager's node
     /// object from this value. Fails if the machine then has no worker.
-    pub(crate) fn narrow(self, worker_only: bool) -> Result<Self, CliError> {
+    fn narrow(self, worker_only: bool) -> Result<Self, CliError>;
+
+    /// Returns the machine's JSON representation. If the machine runs both a worker and a manager, the field
+    /// `manager` holds the manager's keys and state.
+    fn json(&self, status: &ClusterStatus) -> MachineJson;
+}
+
+impl ClusterHostExt for ClusterHost {
+    fn narrow(mut self, worker_only: bool) -> Result<Self, CliError> {
         if worker_only && !self.node.role().runs_tasks() {
             let reason = format!("node {} has no worker", self.node.name);
             return Err(CliError::new(
@@ -72,43 +29,13 @@ impl ClusterHost {
                 "omit --worker-only",
             ));
         }
-        let companion = self.companion.filter(|_| !worker_only);
-        Ok(Self { companion, ..self })
+        self.companion.take_if(|_| worker_only);
+        Ok(self)
     }
 
-    /// Returns the node object of the manager or standby manager, or else the machine's only node object.
-    pub(crate) fn manager(&self) -> &Node {
-        self.companion.as_ref().unwrap_or(&self.node)
-    }
-
-    /// Returns the node objects of the machine's daemons. The manager's node object comes first.
-    pub(crate) fn records(&self) -> impl Iterator<Item = &Node> {
-        self.companion.iter().chain([&self.node])
-    }
-
-    pub(crate) fn roles(&self) -> Vec<&'static str> {
-        self.records().map(|node| text::role(node.role())).collect()
-    }
-
-    /// Returns the versions that the machine's daemons report, the manager's first. There are two if only one daemon
-    /// has been restarted after an upgrade.
-    pub(crate) fn versions(&self) -> Vec<&str> {
-        let descriptions = self.records().filter_map(|node| node.description.as_ref());
-        let mut versions: Vec<&str> = descriptions.map(|about| about.binary_version.as_str()).collect();
-        versions.retain(|version| !version.is_empty());
-        versions.dedup();
-        versions
-    }
-
-    /// Returns the state of the machine: `degraded` if one of its two daemons is down, or if it is ready but failed a check
-    /// at boot.
-    pub(crate) fn state(&self) -> &str {
-        &self.state
-    }
-
-    pub(super) fn json(&self, status: &ClusterStatus) -> MachineJson {
+    fn json(&self, status: &ClusterStatus) -> MachineJson {
         let mut node = super::json(&self.node, status);
-        node.state.clone_from(&self.state);
+        self.state().clone_into(&mut node.state);
         let manager = self
             .companion
             .as_ref()
@@ -146,7 +73,7 @@ pub(super) struct MachineJson {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::Role;
+    use bulkhead_proto::wire::{Node, NodeStatus, Role};
     use serde_json::json;
 
     use super::*;
@@ -154,20 +81,18 @@ mod tests {
 
     #[test]
     fn json_of_a_machine_with_two_daemons_has_the_role_and_address_of_its_manager() {
-        let node = |role: Role, address: &str| Node {
+        let node = |role: Role, status: NodeStatus, address: &str| Node {
             role: role.into(),
+            status: status.into(),
             address: address.into(),
             ..Default::default()
         };
         let shown = |companion: Option<Node>| {
-            let machine = ClusterHost {
-                node: node(Role::Worker, "w:1"),
-                companion,
-                state: "degraded".into(),
-            };
+            let worker = node(Role::Worker, NodeStatus::Ready, "w:1");
+            let machine = ClusterHost::of(&worker, companion.as_ref());
             to_value(machine.json(&ClusterStatus::default()))
         };
-        let both = shown(Some(node(Role::Manager, "m:1")));
+        let both = shown(Some(node(Role::Manager, NodeStatus::Down, "m:1")));
         assert_eq!(both["role"], "manager");
         assert_eq!(both["roles"], json!(["manager", "worker"]));
         assert_eq!(both["address"], "m:1");

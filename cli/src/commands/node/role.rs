@@ -4,11 +4,12 @@
 use std::time::Duration;
 
 use bulkhead_client::connection::ApiConnection;
+use bulkhead_client::machine::ClusterHost;
 use bulkhead_proto::Code;
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{Availability, Node, NodeChange, NodeStatus, Role, Volume};
 
-use super::{ClusterHost, report_manager_exposure, send_node_change};
+use super::{report_manager_exposure, send_node_change};
 use crate::app::{CliInvocation, ObjectName};
 use crate::client::wait::{self, WaitOptions};
 use crate::commands::host::ssh;

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use bulkhead_client::machine::ClusterHost;
 use serde::Serialize;
-
-use crate::commands::node::ClusterHost;
 
 /// Maximum number of Bulkhead versions that the cluster status lists. The list needs a limit, because a
 /// worker can report any version.
