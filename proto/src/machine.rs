@@ -5,7 +5,7 @@ use crate::wire::{MachineView, Node, NodeStatus};
 
 impl MachineView {
     /// Returns the view of the machine that runs `node`, and `companion` if it has two daemons. Clients call this only for
-    /// managers of release 0.1.0, which do not serve it.
+    /// the events of a watch, and for managers of release 0.1.0, which do not serve it.
     pub fn of(node: &Node, companion: Option<Node>) -> Self {
         let main = companion.as_ref().filter(|_| !node.holds_name()).unwrap_or(node);
         let is_down = |node: &Node| node.status() == NodeStatus::Down;

@@ -6,8 +6,9 @@ mod conditions;
 pub(crate) mod fixtures;
 mod service;
 
+use bulkhead_client::machine::ClusterHost;
 use bulkhead_proto::describe;
-use bulkhead_proto::wire::{Condition, DesiredState, Kind, MemberStatus, Node, NodeStatus, Task, TaskState};
+use bulkhead_proto::wire::{DesiredState, Kind, MemberStatus, Node, Task, TaskState};
 
 pub(crate) use self::conditions::{Conditions, tone_of};
 pub(crate) use self::service::ServiceHealth;
@@ -44,15 +45,12 @@ pub(crate) fn member_state(cluster: &Snapshot, member: &MemberStatus) -> (Tone, 
     }
 }
 
-/// A machine with its one or two daemons.
-#[derive(Debug, Clone, Copy)]
+/// A machine of the snapshot. Its state is the one that `node ls` prints.
+#[derive(Debug)]
 pub(crate) struct Host<'a> {
-    /// The record that holds the name: the worker's, if the machine has a worker.
+    /// The snapshot's record that holds the name: the worker's, if the machine has a worker.
     pub(crate) node: &'a Node,
-    /// The record of the manager or standby, if the machine also has a worker.
-    pub(crate) companion: Option<&'a Node>,
-    /// Its entry in the Raft membership, if it is a manager.
-    pub(crate) member: Option<&'a MemberStatus>,
+    pub(crate) machine: ClusterHost,
 }
 
 impl<'a> Host<'a> {
@@ -63,59 +61,39 @@ impl<'a> Host<'a> {
 
     /// Returns the machine whose name `node` holds.
     pub(crate) fn of(cluster: &'a Snapshot, node: &'a Node) -> Self {
-        let companion = cluster.by_id::<Node>(&node.companion_id);
-        let manager_id = &companion.unwrap_or(node).id;
-        let member = cluster
-            .status
-            .members
-            .iter()
-            .find(|member| member.node_id == *manager_id);
-        Self {
-            node,
-            companion,
-            member,
-        }
+        let machine = ClusterHost::of(node, cluster.by_id::<Node>(&node.companion_id));
+        Self { node, machine }
     }
 
     /// Returns the machine's roles, such as `manager, worker`.
     pub(crate) fn roles(&self) -> String {
-        let records = self.companion.into_iter().chain([self.node]);
-        Vec::from_iter(records.map(|node| describe::role(node.role()))).join(", ")
+        self.machine.roles().join(", ")
     }
 
     /// Returns the tone and the name of the machine's state.
-    pub(crate) fn state(&self, cluster: &Snapshot) -> (Tone, &'static str) {
-        let manager = self.member.map(|member| member_state(cluster, member));
-        if let (Some(state), None) = (manager, self.companion) {
-            return state;
-        }
-        let has_problem = cluster
-            .conditions
-            .of(Kind::Node, &self.node.name)
-            .any(Condition::is_problem);
-        let tone = match self.node.status() {
-            _ if self.node.quarantined_at != 0 => return (Tone::Bad, "quarantined"),
-            NodeStatus::Ready if has_problem => return (Tone::Warning, "degraded"),
-            NodeStatus::Ready => Tone::Good,
-            NodeStatus::Unspecified | NodeStatus::Unknown | NodeStatus::NotReady | NodeStatus::Suspect => {
-                Tone::Warning
-            }
-            NodeStatus::Down => Tone::Bad,
+    pub(crate) fn state(&self) -> (Tone, &str) {
+        let state = self.machine.state();
+        let tone = match state {
+            "ready" => Tone::Good,
+            "down" => Tone::Bad,
+            _ => Tone::Warning,
         };
-        (tone, describe::node_state(self.node))
+        (tone, state)
     }
 
-    /// Returns whether all of the machine's daemons work.
-    pub(crate) fn is_ready(&self, cluster: &Snapshot) -> bool {
-        self.state(cluster).0 < Tone::Warning
+    /// Returns the most urgent tone of the machine's state and of the problems that the managers report for it.
+    pub(crate) fn tone(&self, cluster: &Snapshot) -> Tone {
+        let conditions = cluster.conditions.of(Kind::Node, &self.node.name);
+        let problems = conditions.filter(|condition| condition.is_problem());
+        problems.map(tone_of).fold(self.state().0, Tone::max)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::Severity;
+    use bulkhead_proto::wire::{Condition, NodeStatus, Role, Severity};
 
-    use super::fixtures::{condition, conditions, node, service, snapshot, task};
+    use super::fixtures::{condition, conditions, id, node, service, snapshot, task};
     use super::*;
 
     #[test]
@@ -127,15 +105,40 @@ mod tests {
     }
 
     #[test]
-    fn machine_with_a_ready_worker_is_degraded_if_the_managers_report_a_problem_for_it() {
-        for (severity, want) in [(Severity::Notice, "ready"), (Severity::Warning, "degraded")] {
+    fn problem_of_a_ready_machine_changes_its_tone_but_not_its_state() {
+        for (severity, want) in [(Severity::Notice, Tone::Good), (Severity::Warning, Tone::Warning)] {
             let worker = node(NodeStatus::Ready);
             let mut cluster = Snapshot::default();
             cluster.conditions = conditions([Condition {
                 kind: Kind::Node.into(),
                 ..condition(&worker.name, severity)
             }]);
-            assert_eq!(Host::of(&cluster, &worker).state(&cluster).1, want);
+            let host = Host::of(&cluster, &worker);
+            assert_eq!((host.tone(&cluster), host.state().1), (want, "ready"));
+        }
+    }
+
+    #[test]
+    fn machine_is_degraded_if_only_one_of_its_daemons_is_down() {
+        for (worker_status, manager_status, want) in [
+            (NodeStatus::Ready, NodeStatus::Ready, (Tone::Good, "ready")),
+            (NodeStatus::Ready, NodeStatus::Down, (Tone::Warning, "degraded")),
+            (NodeStatus::Down, NodeStatus::Ready, (Tone::Warning, "degraded")),
+            (NodeStatus::Down, NodeStatus::Down, (Tone::Bad, "down")),
+        ] {
+            let worker = Node {
+                companion_id: id("manager"),
+                ..node(worker_status)
+            };
+            let manager = Node {
+                id: id("manager"),
+                role: Role::Manager.into(),
+                companion_id: worker.id.clone(),
+                ..node(manager_status)
+            };
+            let cluster = snapshot([manager, worker], [], []);
+            let hosts = Vec::from_iter(Host::all(&cluster));
+            assert_eq!(Vec::from_iter(hosts.iter().map(|host| host.state())), [want]);
         }
     }
 }

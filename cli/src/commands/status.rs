@@ -138,10 +138,7 @@ fn managers(status: &ClusterStatus) -> String {
 }
 
 fn count_ready(machines: &[ClusterHost]) -> usize {
-    machines
-        .iter()
-        .filter(|machine| machine.state() == "ready")
-        .count()
+    machines.iter().filter(|machine| machine.is_ready()).count()
 }
 
 /// Describes the unlock key in use, and lists the managers that can only be unlocked with an older unlock key.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bulkhead_proto::object::StateObject as _;
-use bulkhead_proto::wire::{ListItem, MachineView, Node};
+use bulkhead_proto::wire::{ClusterStatus, ListItem, MachineView, MemberStatus, Node};
 
 use crate::connection::ApiConnection;
 use crate::error::ClientError;
@@ -74,6 +74,12 @@ impl ClusterHost {
         self.companion.iter().chain([&self.node])
     }
 
+    /// Returns the machine's entry in the Raft membership, if it runs a manager.
+    pub fn member<'a>(&self, status: &'a ClusterStatus) -> Option<&'a MemberStatus> {
+        let manager_id = &self.manager().id;
+        status.members.iter().find(|member| member.node_id == *manager_id)
+    }
+
     /// Returns the names of the machine's roles, the manager's first.
     pub fn roles(&self) -> Vec<&'static str> {
         self.records().map(|node| text::role(node.role())).collect()
@@ -93,5 +99,10 @@ impl ClusterHost {
     /// at boot.
     pub fn state(&self) -> &str {
         &self.state
+    }
+
+    /// Returns whether the machine's state is `ready`.
+    pub fn is_ready(&self) -> bool {
+        self.state == "ready"
     }
 }

@@ -61,14 +61,19 @@ fn actions(cx: &PageContext<'_>, node: &Node) -> Markup {
 }
 
 fn problem(cx: &PageContext<'_>, host: &Host<'_>) -> Markup {
-    let (node, (tone, state)) = (host.node, host.state(cx.cluster));
+    let (node, tone) = (host.node, host.tone(cx.cluster));
+    let title = if host.machine.is_ready() {
+        "This node needs attention".to_owned()
+    } else {
+        format!("The state of this node is: {}", host.machine.state())
+    };
     let report = node.description.as_ref().and_then(|about| about.os.as_ref());
     let failed_checks = report
         .iter()
         .flat_map(|report| &report.checks)
         .filter(|check| !check.passed);
     let details = html! {
-        @for record in [node].into_iter().chain(host.companion) {
+        @for record in host.machine.records() {
             @if !record.status_reason.is_empty() { p.message { (ui::text(&record.status_reason)) } }
         }
         @for condition in cx.cluster.conditions.of(Kind::Node, &node.name) { p { (ui::text(&condition.summary)) } }
@@ -77,7 +82,7 @@ fn problem(cx: &PageContext<'_>, host: &Host<'_>) -> Markup {
         }
         (ui::command(&format!("bulkhead node inspect {}", node.name)))
     };
-    html! { @if tone >= Tone::Warning { (ui::notice(tone, &format!("The state of this node is: {state}"), details)) } }
+    html! { @if tone >= Tone::Warning { (ui::notice(tone, &title, details)) } }
 }
 
 fn properties(cx: &PageContext<'_>, host: &Host<'_>) -> Markup {

@@ -9,7 +9,7 @@ use maud::{Markup, html};
 
 use super::{Page, links, usage};
 use crate::context::PageContext;
-use crate::health::Host;
+use crate::health::{Host, member_state};
 use crate::route::{ActionKind, Link, Route};
 use crate::ui::{self, Column, Tone};
 
@@ -72,14 +72,14 @@ pub(super) fn select<'a>(cx: &PageContext<'a>) -> (Vec<Host<'a>>, Markup) {
         ui::matches(cx.link, &[&host.node.name, &host.node.address]) || runs_matching_service(host)
     };
     let mut hosts = Vec::from_iter(Host::all(cluster).filter(matches));
-    hosts.sort_by_key(|host| (host.node.role().runs_tasks(), host.companion.is_none()));
-    let unready = hosts.iter().filter(|host| !host.is_ready(cluster)).count();
+    hosts.sort_by_key(|host| (host.node.role().runs_tasks(), host.machine.companion.is_none()));
+    let unready = hosts.iter().filter(|host| !host.machine.is_ready()).count();
     let states = [
         ("", "All", Some(hosts.len())),
         ("not-ready", "Not ready", Some(unready)),
     ];
     if cx.parameter("state") == "not-ready" {
-        hosts.retain(|host| !host.is_ready(cluster));
+        hosts.retain(|host| !host.machine.is_ready());
     }
     let view = |route| {
         Link {
@@ -99,13 +99,17 @@ pub(super) fn select<'a>(cx: &PageContext<'a>) -> (Vec<Host<'a>>, Markup) {
     (hosts, heading)
 }
 
-/// Renders a machine's state, and its availability if it takes no new tasks.
+/// Renders a machine's state, its manager's state in Raft, and its availability if it takes no new tasks.
 pub(super) fn badges(cx: &PageContext<'_>, host: &Host<'_>) -> Markup {
-    let (tone, state) = host.state(cx.cluster);
+    let (tone, state) = host.state();
+    let member = host.machine.member(&cx.cluster.status);
+    let raft_state = member.map(|member| member_state(cx.cluster, member));
     html! {
         (ui::badge(tone, state))
-        @if host.companion.is_some() && host.member.is_some_and(|member| member.leader) { (ui::badge(Tone::Good, "leader")) }
-        @if matches!(host.node.availability(), Availability::Pause | Availability::Drain) && host.node.quarantined_at == 0 {
+        @if let Some((tone, state)) = raft_state { (ui::badge(tone, state)) }
+        @if host.node.quarantined_at != 0 {
+            (ui::badge(Tone::Bad, "quarantined"))
+        } @else if matches!(host.node.availability(), Availability::Pause | Availability::Drain) {
             (ui::badge(Tone::Neutral, describe::availability(host.node)))
         }
     }

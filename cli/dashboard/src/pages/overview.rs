@@ -90,7 +90,7 @@ fn tiles(cx: &PageContext<'_>, services: &[ServiceHealth<'_>]) -> Markup {
         margin => ui::status(Tone::Good, &format!("can lose {margin} more")),
     };
     let hosts = Host::all(cluster).count();
-    let unready = Host::all(cluster).filter(|host| !host.is_ready(cluster)).count();
+    let unready = Host::all(cluster).filter(|host| !host.machine.is_ready()).count();
     let unhealthy = services.iter().filter(|health| health.needs_attention()).count();
     let running: u64 = services.iter().map(ServiceHealth::running).sum();
     let pending = services

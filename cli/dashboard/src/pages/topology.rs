@@ -43,7 +43,7 @@ pub(super) fn render(cx: &PageContext<'_>) -> Page {
 }
 
 fn node_card(cx: &PageContext<'_>, host: &Host<'_>, load: &[NodeUsage]) -> Markup {
-    let (node, (tone, _)) = (host.node, host.state(cx.cluster));
+    let (node, tone) = (host.node, host.tone(cx.cluster));
     let tasks = Vec::from_iter(cx.cluster.tasks_of(node).filter(|task| task.is_live()));
     html! {
         article.node.(tone.class()) id={ "node-" (describe::id(&node.id)) } {
