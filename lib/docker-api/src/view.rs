@@ -9,7 +9,7 @@ use bulkhead_proto::ids::base32_lower;
 use bulkhead_proto::object::{StateObject, current_spec};
 use bulkhead_proto::spec::task_template;
 use bulkhead_proto::wire::{
-    self, Availability, ClusterStatus, DesiredState, Label, ListItem, TaskState, UpdateState,
+    self, Availability, ClusterStatus, DesiredState, Label, ListItem, MachineView, TaskState, UpdateState,
     object::Object as StoredObject,
 };
 use prost::Message as _;
@@ -64,7 +64,7 @@ pub fn object(
         // A machine with two roles has two records with the same name, and is listed once.
         StoredObject::Node(stored) => stored
             .holds_name()
-            .then(|| DockerObject::Node(Box::new(node(stored, status)))),
+            .then(|| DockerObject::Node(Box::new(node(stored, item.machine.as_ref(), status)))),
         StoredObject::Network(stored) => Some(DockerObject::Network(network(stored))),
         // Clients identify secrets and configs by name, and a superseded version no longer owns its name.
         StoredObject::Secret(stored) => stored
@@ -133,24 +133,12 @@ pub fn info(status: &ClusterStatus, nodes: &[DockerObject]) -> SystemInfo {
     }
 }
 
-fn node(node: &wire::Node, status: &ClusterStatus) -> SwarmNode {
+fn node(node: &wire::Node, machine: Option<&MachineView>, status: &ClusterStatus) -> SwarmNode {
     let description = node.description.clone().unwrap_or_default();
     let member = status
         .members
         .iter()
         .find(|member| [&node.id, &node.companion_id].contains(&&member.node_id));
-    let state = match node.status() {
-        wire::NodeStatus::Ready => "ready",
-        wire::NodeStatus::Suspect => "disconnected",
-        wire::NodeStatus::Down | wire::NodeStatus::NotReady => "down",
-        // Managers and standbys do not report a status. Raft members are shown as ready.
-        wire::NodeStatus::Unspecified | wire::NodeStatus::Unknown if member.is_some() => "ready",
-        wire::NodeStatus::Unspecified | wire::NodeStatus::Unknown => "unknown",
-    };
-    let host = node
-        .address
-        .rsplit_once(':')
-        .map_or(&*node.address, |(host, _)| host);
     SwarmNode {
         meta: meta(node),
         spec: NodeSpec {
@@ -182,11 +170,7 @@ fn node(node: &wire::Node, status: &ClusterStatus) -> SwarmNode {
                 engine_version: description.binary_version,
             },
         },
-        status: NodeStatus {
-            state,
-            message: node.status_reason.clone(),
-            addr: host.to_owned(),
-        },
+        status: node_status(node, machine),
         manager_status: member.map(|member| ManagerStatus {
             leader: member.leader,
             reachability: if member.reachable {
@@ -196,6 +180,34 @@ fn node(node: &wire::Node, status: &ClusterStatus) -> SwarmNode {
             },
             addr: member.address.clone(),
         }),
+    }
+}
+
+/// Translates the state of the machine whose name `node` holds. The discovery API and release 0.1.0 serve no `machine`.
+///
+/// A machine has the state of that node unless it is degraded. Docker has no such state, and its clients want to know whether
+/// the node runs tasks, so only the message says that a machine is degraded.
+fn node_status(node: &wire::Node, machine: Option<&MachineView>) -> NodeStatus {
+    let state = match node.status() {
+        wire::NodeStatus::Ready => "ready",
+        wire::NodeStatus::Suspect => "disconnected",
+        wire::NodeStatus::Down | wire::NodeStatus::NotReady => "down",
+        wire::NodeStatus::Unspecified | wire::NodeStatus::Unknown => "unknown",
+    };
+    let is_degraded = machine.is_some_and(|machine| machine.state == "degraded");
+    let message = match (is_degraded, node.status_reason.as_str()) {
+        (true, "") => "degraded".to_owned(),
+        (true, reason) => format!("degraded: {reason}"),
+        (false, reason) => reason.to_owned(),
+    };
+    let host = node
+        .address
+        .rsplit_once(':')
+        .map_or(&*node.address, |(host, _)| host);
+    NodeStatus {
+        state,
+        message,
+        addr: host.to_owned(),
     }
 }
 
@@ -459,5 +471,46 @@ fn generic_resources(resources: &[wire::GenericResource]) -> Vec<GenericResource
 fn named(name: &str) -> NamedObject {
     NamedObject {
         name: name.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::NodeStatus::{Down, Ready, Unknown};
+
+    use super::*;
+
+    #[test]
+    fn node_status_follows_the_view_of_its_machine() {
+        let cluster = ClusterStatus {
+            members: vec![wire::MemberStatus {
+                node_id: vec![2; 16],
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        for (worker_status, reason, manager_status, want) in [
+            (Ready, "", Ready, ("ready", "")),
+            (Unknown, "", Ready, ("unknown", "")),
+            (Ready, "", Down, ("ready", "degraded")),
+            (Down, "silent", Ready, ("down", "degraded: silent")),
+            (Down, "silent", Down, ("down", "silent")),
+        ] {
+            let worker = wire::Node {
+                id: vec![1; 16],
+                companion_id: vec![2; 16],
+                role: wire::Role::Worker.into(),
+                status: worker_status.into(),
+                status_reason: reason.to_owned(),
+                ..Default::default()
+            };
+            let manager = wire::Node {
+                status: manager_status.into(),
+                ..Default::default()
+            };
+            let machine = MachineView::of(&worker, Some(manager));
+            let status = node(&worker, Some(&machine), &cluster).status;
+            assert_eq!((status.state, status.message.as_str()), want);
+        }
     }
 }
