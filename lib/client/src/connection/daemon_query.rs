@@ -13,8 +13,8 @@ use tokio::time::{sleep, timeout};
 use tonic::{Response, Status};
 
 use super::renewal::may_need_new_certificate;
-use super::{ApiConnection, Control, RequestSideEffect, RequestTimeouts};
-use super::{endpoints, root_cause};
+use super::retry::root_cause;
+use super::{ApiConnection, Control, RequestSideEffect, RequestTimeouts, endpoints};
 use crate::error::{ClientError, from_status};
 use crate::text;
 
