@@ -20,10 +20,12 @@ use serde::Serialize;
 use self::headings::CommandHeadings as _;
 use crate::app::{CliInvocation, GlobalOptions, runtime};
 use crate::args::environment;
+use crate::commands::debug::{object, support_bundle};
+use crate::commands::user::auth;
 use crate::commands::{
-    audit, auth, chaos, cluster, config, contexts, copy, debug, dev, docker, events, exec, explain, grant,
-    group, health, host, image, login, metrics, network, node, object, os, policy, registry, secret, service,
-    stack, stats, status, support_bundle, task, traffic, trust, ui, user, volume,
+    audit, backup, ca, chaos, cluster, config, contexts, copy, debug, dev, docker, events, exec, explain,
+    grant, group, health, host, image, login, metrics, network, node, os, policy, registry, secret, service,
+    stack, stats, status, task, traffic, trust, ui, user, volume,
 };
 use crate::error::{CliError, Code, Exit};
 
@@ -128,10 +130,10 @@ enum RootCommand {
     Node(node::NodeCommand),
     /// Show or rotate the root CA
     #[command(subcommand)]
-    Ca(cluster::ca::CaCommand),
+    Ca(ca::CaCommand),
     /// Back up and restore the cluster and its volumes
     #[command(subcommand)]
-    Backup(cluster::backup::BackupCommand),
+    Backup(backup::BackupCommand),
     /// Manage node groups, whose machines the cluster creates
     #[command(subcommand)]
     Group(group::GroupCommand),
@@ -257,8 +259,8 @@ async fn dispatch(subcommand: RootCommand, app: &mut CliInvocation<'_>) -> Resul
         RootCommand::Doctor(options) => host::doctor::run(options, app).await?,
         RootCommand::Status => return Box::pin(status::run(app)).await,
         RootCommand::Cluster(subcommand) => cluster::run(subcommand, app).await?,
-        RootCommand::Ca(subcommand) => cluster::ca::run(subcommand, app).await?,
-        RootCommand::Backup(subcommand) => Box::pin(cluster::backup::run(subcommand, app)).await?,
+        RootCommand::Ca(subcommand) => ca::run(subcommand, app).await?,
+        RootCommand::Backup(subcommand) => Box::pin(backup::run(subcommand, app)).await?,
         RootCommand::Explain(options) => explain::run(options, app).await?,
         RootCommand::Debug(subcommand) => debug::run(subcommand, app).await?,
         RootCommand::Node(subcommand) => Box::pin(node::run(subcommand, app)).await?,

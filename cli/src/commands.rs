@@ -1,7 +1,8 @@
 //! One module for each command.
 
 pub(crate) mod audit;
-pub(crate) mod auth;
+pub(crate) mod backup;
+pub(crate) mod ca;
 pub(crate) mod chaos;
 pub(crate) mod cluster;
 pub(crate) mod config;
@@ -22,7 +23,6 @@ pub(crate) mod login;
 pub(crate) mod metrics;
 pub(crate) mod network;
 pub(crate) mod node;
-pub(crate) mod object;
 pub(crate) mod os;
 pub(crate) mod owner;
 pub(crate) mod policy;
@@ -32,7 +32,6 @@ pub(crate) mod service;
 pub(crate) mod stack;
 pub(crate) mod stats;
 pub(crate) mod status;
-pub(crate) mod support_bundle;
 pub(crate) mod task;
 pub(crate) mod traffic;
 pub(crate) mod trust;

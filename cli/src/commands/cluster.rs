@@ -1,14 +1,10 @@
 //! `cluster`: commands that create a cluster, and that manage its settings, join tokens and keys.
 
-pub(crate) mod backup;
-pub(crate) mod ca;
 mod down;
 pub(crate) mod join;
 pub(crate) mod join_token;
 mod key_ring;
-mod lock;
-mod recover;
-pub(crate) mod recovery_key;
+pub(super) mod lock;
 mod restart;
 mod up;
 
@@ -27,7 +23,8 @@ use clap::{Args, Subcommand};
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::parsers::duration_in;
 use crate::client::daemon::{self, DaemonKind};
-use crate::commands::status;
+use crate::commands::backup::{self, recover, recovery_key};
+use crate::commands::{ca, status};
 use crate::error::{CliError, Code};
 use crate::machines::cluster_file::ClusterFileArgs;
 use crate::output::text;
@@ -39,7 +36,7 @@ pub(crate) use join_token::JoinToken;
 /// Most of the time is spent on disk writes.
 const INIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The hint for a failed key generation.
-const NO_ENTROPY_HINT: &str = "check that /dev/urandom is available";
+pub(super) const NO_ENTROPY_HINT: &str = "check that /dev/urandom is available";
 /// Timeout for `cluster leave`, which includes handing over the node's responsibilities.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -300,7 +297,7 @@ pub(crate) async fn create_cluster(
 }
 
 /// Connects to the manager at `--socket`, which must not be in a cluster yet.
-async fn connect_empty_manager(
+pub(super) async fn connect_empty_manager(
     app: &CliInvocation<'_>,
     subject: &str,
     help: &str,
@@ -317,7 +314,7 @@ async fn connect_empty_manager(
 /// Makes the user the first administrator of a new cluster. Generates a key and passes its certificate signing
 /// request to `start`, which starts the cluster. Then stores the key in a new CLI context and selects that
 /// context.
-async fn become_admin<T>(
+pub(super) async fn become_admin<T>(
     app: &CliInvocation<'_>,
     start: impl AsyncFnOnce(Vec<u8>) -> Result<T, CliError>,
     certificate: fn(&T) -> Option<EnrollResponse>,
@@ -332,7 +329,7 @@ async fn become_admin<T>(
     Ok(started)
 }
 
-fn print_context_notice(app: &mut CliInvocation<'_>) {
+pub(super) fn print_context_notice(app: &mut CliInvocation<'_>) {
     let name = app.new_context_name();
     app.info(&format!(
         "your key is stored in the context '{name}', which is now selected"
@@ -444,7 +441,7 @@ pub(crate) fn worker_advertise_address(advertise: Option<&str>) -> Result<String
 impl ManagerAddressArgs {
     /// Returns the listen and advertise addresses with defaults applied. A wildcard address cannot be
     /// advertised.
-    fn resolve(&self) -> Result<(String, String), CliError> {
+    pub(super) fn resolve(&self) -> Result<(String, String), CliError> {
         let wildcard_address = || format!("0.0.0.0:{}", limits::MANAGER_PORT);
         let listen = self.listen.clone().unwrap_or_else(wildcard_address);
         let is_wildcard = listen

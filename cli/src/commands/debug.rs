@@ -1,8 +1,10 @@
 //! `debug`: commands for diagnosing Bulkhead itself.
 
+pub(crate) mod object;
+pub(crate) mod support_bundle;
+
 use clap::Subcommand;
 
-use super::{object, support_bundle};
 use crate::app::CliInvocation;
 use crate::error::CliError;
 

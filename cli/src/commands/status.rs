@@ -14,7 +14,7 @@ use self::conditions::{ConditionJson, UNKNOWN_HEALTH};
 use self::versions::ClusterVersions;
 use crate::app::CliInvocation;
 use crate::args::quantity::millis_or_never_text;
-use crate::commands::cluster::ca;
+use crate::commands::ca;
 use crate::error::{CliError, Code, Exit};
 use crate::output::{lines, table, text};
 

@@ -1,5 +1,6 @@
 //! `user`: manages the people and automated clients that may use the cluster, and their roles.
 
+pub(crate) mod auth;
 mod lockout;
 mod remove;
 
@@ -22,7 +23,6 @@ use zeroize::Zeroizing;
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::parsers::{self, duration_in};
 use crate::args::quantity::in_millis;
-use crate::commands::auth;
 use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, text};
 use crate::resource::{self, CommonFields, PrintableObject, SelectorArgs};

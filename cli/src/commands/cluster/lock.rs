@@ -99,7 +99,7 @@ fn show_key(app: &mut CliInvocation<'_>, key: &GetUnlockKeyResponse) -> Result<(
 }
 
 /// Prints the object that a command has changed, and then the unlock key if the command has turned autolock on.
-pub(super) fn show_with_key(
+pub(crate) fn show_with_key(
     app: &mut CliInvocation<'_>,
     object: &ObjectName,
     unlock_key: Option<&str>,
@@ -125,7 +125,7 @@ async fn fetch_key(
 }
 
 /// Prints the cluster and its latest unlock key, and waits until all running managers use that key.
-pub(super) async fn show_new(
+pub(crate) async fn show_new(
     connection: &mut ApiConnection,
     cluster: &ObjectName,
     app: &mut CliInvocation<'_>,
@@ -155,7 +155,7 @@ async fn confirm(
 
 /// Waits briefly until every manager uses the given generation of the unlock key, and reports the managers
 /// that do not. Generation 0 means that autolock is off.
-pub(super) async fn wait_for_adoption(
+pub(crate) async fn wait_for_adoption(
     connection: &mut ApiConnection,
     generation: u32,
     app: &mut CliInvocation<'_>,

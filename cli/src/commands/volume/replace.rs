@@ -10,8 +10,8 @@ use bulkhead_proto::wire::Volume;
 use clap::Args;
 
 use crate::app::{CliInvocation, ObjectName};
-use crate::commands::cluster::backup::parts::{BackedUpVolume, BackupFile};
-use crate::commands::cluster::recovery_key;
+use crate::commands::backup::parts::{BackedUpVolume, BackupFile};
+use crate::commands::backup::recovery_key;
 use crate::commands::copy;
 use crate::error::{CliError, Code};
 use crate::output::text;

@@ -14,7 +14,7 @@ use bulkhead_proto::wire::{
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
-use super::lock;
+use super::cluster::{TimeoutFlags, lock};
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::field::clap_parser;
 use crate::args::input::{self, FileOrStdinContent};
@@ -110,7 +110,7 @@ pub(crate) struct ClusterUpdateArgs {
     #[arg(long, value_name = "DURATION|never", value_parser = parse_retention_ms)]
     loaded_image_retention: Option<u64>,
     #[command(flatten)]
-    timeouts: super::TimeoutFlags,
+    timeouts: TimeoutFlags,
     /// Time for which a worker must be down before its tasks are replaced, unless their service sets its own [initially 0s]
     #[arg(long, value_name = "DURATION|never", value_parser = clap_parser(millis_or_never))]
     lost_after: Option<u64>,

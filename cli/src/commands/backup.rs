@@ -3,6 +3,8 @@
 mod create;
 mod directory;
 pub(crate) mod parts;
+pub(crate) mod recover;
+pub(crate) mod recovery_key;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,7 +21,7 @@ use serde::Serialize;
 use zeroize::Zeroize as _;
 
 use self::parts::BackupFile;
-use super::{ca, recover, recovery_key};
+use super::ca;
 use crate::app::CliInvocation;
 use crate::commands::volume::{self, RestoreVolumesArgs};
 use crate::error::{CliError, Code};
@@ -28,7 +30,7 @@ use crate::output::{lines, text};
 /// The hint for a corrupt backup.
 const OTHER_COPY_HINT: &str = "use another copy of the file, or an older backup";
 /// The hint for a recovery key that does not decrypt a backup.
-pub(super) const OTHER_KEY_HINT: &str = "use the recovery key that was active when the backup was created";
+const OTHER_KEY_HINT: &str = "use the recovery key that was active when the backup was created";
 
 /// Subcommands of `backup`.
 #[derive(Debug, Subcommand)]
@@ -331,7 +333,7 @@ fn verify_backup(path: &Path, key: &RecoveryKey) -> Result<BackupSummary, CliErr
 }
 
 /// Returns the short ID of a root certificate.
-pub(super) fn root(der: &[u8]) -> String {
+fn root(der: &[u8]) -> String {
     RootCertificate::from_der(der).map_or_else(|_| "none".into(), |root| ca::root(root.key_id().as_bytes()))
 }
 

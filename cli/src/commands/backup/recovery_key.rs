@@ -14,9 +14,9 @@ use clap::Subcommand;
 use serde::Serialize;
 use zeroize::Zeroizing;
 
-use super::NO_ENTROPY_HINT;
 use crate::app::CliInvocation;
 use crate::args::input;
+use crate::commands::cluster::NO_ENTROPY_HINT;
 use crate::error::{CliError, Code};
 use crate::output::new_file::{create_private, discard, unwritable};
 use crate::output::text;
@@ -41,7 +41,7 @@ pub(crate) enum RecoveryKeyCommand {
     Show,
 }
 
-pub(super) async fn run(command: RecoveryKeyCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+pub(crate) async fn run(command: RecoveryKeyCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     match command {
         RecoveryKeyCommand::Create { output, replace } => create(&output, replace, app).await,
         RecoveryKeyCommand::Show => show(app).await,

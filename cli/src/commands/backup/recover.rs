@@ -14,13 +14,13 @@ use clap::Args;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use super::{
-    ManagerAddressArgs, admin_name, backup, become_admin, connect_empty_manager, print_context_notice,
-    recovery_key,
-};
+use super::recovery_key;
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::input::chunks;
 use crate::client::daemon;
+use crate::commands::cluster::{
+    ManagerAddressArgs, admin_name, become_admin, connect_empty_manager, print_context_notice,
+};
 use crate::error::{CliError, Code};
 use crate::output::text;
 
@@ -65,18 +65,18 @@ pub(crate) struct RecoverArgs {
     dry_run: bool,
 }
 
-pub(super) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+pub(crate) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let (listen, advertise) = options.addresses.resolve()?;
     let key = recovery_key::read(&options.recovery_key, app)?;
     // Validate what can be checked locally before changing anything.
-    let file = backup::parts::BackupFile::open(&options.file)?;
+    let file = super::parts::BackupFile::open(&options.file)?;
     let (state, header) = (file.state()?, file.header);
     if header.recovery_key != key.public() {
         let needed = fingerprint(&header.recovery_key);
         let given = key.fingerprint();
         let reason = format!("the backup is encrypted to recovery key {needed}, but this key is {given}");
         let subject = options.file.display().to_string();
-        let help = backup::OTHER_KEY_HINT;
+        let help = super::OTHER_KEY_HINT;
         return Err(CliError::new(Code::WrongRecoveryKey, subject, reason, help));
     }
     let help = "restore on a manager with an empty --data directory; for a manager that still has its data, try \
@@ -119,7 +119,7 @@ pub(super) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
     ));
     print_context_notice(app);
     let roots = restored.user.unwrap_or_default().roots;
-    let root = roots.first().map_or_else(String::new, |der| backup::root(der));
+    let root = roots.first().map_or_else(String::new, |der| super::root(der));
     app.info(&format!(
         "its root CA is {root}; check that this is the root you expect, because anyone who has the public \
          recovery key can forge a backup"
@@ -168,7 +168,7 @@ impl<'a> RecoveryResult<'a> {
     }
 }
 
-pub(super) async fn recover(options: RecoverArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+pub(crate) async fn recover(options: RecoverArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let manager = app.connect_daemon()?;
     let preview = request_recovery(&manager, &options.forget, true).await?;
     let summary = preview.summary.unwrap_or_default();
