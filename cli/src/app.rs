@@ -7,13 +7,13 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use bulkhead_client::{Client, Event, Frontend};
+use bulkhead_client::{Client, Event, Frontend, environment};
 use bulkhead_proto::text::{printable, printable_lines};
 use clap::Args;
 
 pub(crate) use self::results::ObjectName;
 use self::results::ResultState;
-use crate::args::environment::{self, ProcessEnvironment};
+use crate::args::environment::ProcessEnvironment;
 use crate::args::input::prompt_without_echo;
 use crate::client::daemon::DaemonKind;
 use crate::commands::explain::format_node_table;

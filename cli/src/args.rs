@@ -1,4 +1,4 @@
-//! Parsers for flag values, input files and environment variables.
+//! Parsers for flag values, terminal input and environment variables.
 
 pub mod environment;
 pub(crate) mod field;

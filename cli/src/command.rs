@@ -12,6 +12,7 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use bulkhead_client::environment;
 use bulkhead_client::error::ResultExt as _;
 use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches as _, Parser, Subcommand};
@@ -19,7 +20,6 @@ use serde::Serialize;
 
 use self::headings::CommandHeadings as _;
 use crate::app::{CliInvocation, GlobalOptions, runtime};
-use crate::args::environment;
 use crate::commands::debug::{object, support_bundle};
 use crate::commands::user::auth;
 use crate::commands::{

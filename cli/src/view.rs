@@ -2,5 +2,3 @@
 
 pub(crate) mod differences;
 pub(crate) mod task;
-
-pub(crate) use bulkhead_client::{message, policy_file, spec};

@@ -5,7 +5,7 @@ use std::io::IsTerminal;
 use std::path::PathBuf;
 
 use bulkhead_client::ClientConfig;
-pub(crate) use bulkhead_client::environment::*;
+use bulkhead_client::environment::config_directory;
 
 /// The process environment of one invocation.
 #[derive(Debug, Clone)]

@@ -1,9 +1,8 @@
-//! Reads a command's input from a file, from stdin or from the terminal. Every read has a size limit.
+//! Reads a secret from the terminal. The client library reads files and stdin.
 
 use std::fs::File;
 use std::io::{Read as _, Result as IoResult, Write as _};
 
-pub(crate) use bulkhead_client::input::*;
 use nix::sys::termios::{self, LocalFlags, SetArg};
 use zeroize::Zeroizing;
 

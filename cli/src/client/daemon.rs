@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bulkhead_client::connection::ApiConnection;
-use bulkhead_client::error::ResultExt as _;
+use bulkhead_client::environment::child_command;
+use bulkhead_client::error::{ResultExt as _, from_status};
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{GetLocalStatusRequest, LocalStatus, Phase};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 
-use crate::args::environment::child_command;
-use crate::error::{CliError, Code, from_status};
+use crate::error::{CliError, Code};
 
 /// Maximum time a daemon may take to respond or to become ready on a slow host.
 pub(crate) const READY_TIMEOUT: Duration = Duration::from_secs(120);

@@ -1,9 +1,10 @@
 //! Follows the steps of a join, and turns them into progress lines and a result.
 
 use bulkhead_client::connection::ApiConnection;
+use bulkhead_client::error::from_status;
 use bulkhead_proto::wire::{JoinProgress, JoinRequest, StepState};
 
-use crate::error::{CliError, Code, from_status};
+use crate::error::{CliError, Code};
 use crate::output::text;
 
 /// Makes a daemon join a cluster, shows each step, and returns the new node's ID.

@@ -4,6 +4,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bulkhead_client::connection::{ApiConnection, Control, RequestTimeouts};
+use bulkhead_client::error::CHECK_PATH_HINT;
+use bulkhead_client::input::{self, FileOrStdinContent};
 use bulkhead_identity::x509::pem::{self, PemError};
 use bulkhead_platform::external_tls::Url;
 use bulkhead_proto::limits;
@@ -17,11 +19,10 @@ use serde::Serialize;
 use super::cluster::{TimeoutFlags, lock};
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::field::clap_parser;
-use crate::args::input::{self, FileOrStdinContent};
 use crate::args::parsers::duration_in;
 use crate::args::quantity::{in_millis, millis_or_never, size};
 use crate::client::wait::{self, WaitOptions};
-use crate::error::{CHECK_PATH_HINT, CliError, Code};
+use crate::error::{CliError, Code};
 use crate::output::{lines, table, text};
 
 /// The command name that is shown in errors about a root CA rotation.

@@ -3,11 +3,11 @@
 
 use std::os::unix::process::CommandExt as _;
 
+use bulkhead_client::environment::child_command;
 use bulkhead_client::error::ResultExt as _;
 use clap::{Args, Subcommand};
 
 use crate::app::CliInvocation;
-use crate::args::environment::child_command;
 use crate::error::{CliError, Code};
 
 const CHAOS_BINARY: &str = "bulkhead-chaos";

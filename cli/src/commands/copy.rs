@@ -10,6 +10,9 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use bulkhead_client::connection::ApiConnection;
+use bulkhead_client::copy::{
+    ArchiveWriter, CHUNK_BYTES, CopyRequest, CopyWarnings, LOCAL_PATH_HINT, receive, send,
+};
 use bulkhead_client::error::ResultExt as _;
 use bulkhead_proto::wire::copy_files::Way;
 use clap::Args;
@@ -17,7 +20,6 @@ use clap::Args;
 use crate::app::CliInvocation;
 use crate::error::{CliError, Code};
 pub(crate) use archive::copy_volume_archive;
-pub(crate) use bulkhead_client::copy::*;
 
 /// Flags of `cp`.
 #[derive(Debug, Args)]

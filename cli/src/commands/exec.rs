@@ -3,6 +3,7 @@
 
 use std::io::{IsTerminal as _, Read as _};
 
+use bulkhead_client::exec::{input_message, open, shell_exit_code, unwrap_output};
 use bulkhead_proto::wire::exec_input::Message as Up;
 use bulkhead_proto::wire::exec_output::Message as Down;
 use bulkhead_proto::wire::{EndOfInput, ExecCommand, ExecEnd, ExecInput, ExecStart, TerminalSize};
@@ -14,7 +15,6 @@ use tokio::sync::mpsc;
 use crate::app::CliInvocation;
 use crate::args::parsers::variable;
 use crate::error::{CliError, Code, Exit};
-pub(crate) use bulkhead_client::exec::{input_message, open, shell_exit_code, unwrap_output};
 
 /// Size of one input chunk.
 const INPUT_CHUNK_BYTES: usize = 32 << 10;

@@ -1,18 +1,18 @@
 //! `explain`: shows which scheduler filters reject each node, and suggests the smallest fix.
 
 use bulkhead_client::connection::Control;
+use bulkhead_client::policy_file::PolicyFileEntry;
+use bulkhead_client::spec::format_service_port;
+use bulkhead_client::traffic::fetch_denial_hints;
 use bulkhead_compose::value::service::egress_text;
 use bulkhead_proto::wire::{Egress, ExplainRequest, ExplainResponse, Task, UpstreamCheck};
 use clap::Args;
 use serde::Serialize;
 
 use crate::app::CliInvocation;
-use crate::commands::traffic::fetch_denial_hints;
 use crate::error::{CliError, Code};
 use crate::output::{lines, table, text};
 use crate::resource::PrintableObject as _;
-use crate::view::policy_file::PolicyFileEntry;
-use crate::view::spec::format_service_port;
 use crate::view::task::{self, TaskJson};
 
 /// Arguments of `explain`.

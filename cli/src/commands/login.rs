@@ -4,6 +4,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bulkhead_client::credential::ClientCredential;
+use bulkhead_client::error::CHECK_PATH_HINT;
+use bulkhead_client::input;
 use bulkhead_client::key::key_file_of;
 use bulkhead_client::login::{exchange, parse_token};
 use bulkhead_client::passphrase::Passphrase;
@@ -13,10 +15,9 @@ use bulkhead_proto::limits;
 use clap::Args;
 
 use crate::app::{CliInvocation, ObjectName};
-use crate::args::input;
 use crate::commands::cluster::parse_advertise_address;
 use crate::commands::contexts;
-use crate::error::{CHECK_PATH_HINT, CliError, Code};
+use crate::error::{CliError, Code};
 
 /// Flags of `login`.
 #[derive(Debug, Args)]

@@ -9,7 +9,8 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use bulkhead_client::connection::ApiConnection;
-use bulkhead_client::error::ResultExt as _;
+use bulkhead_client::error::{CHECK_PATH_HINT, ResultExt as _};
+use bulkhead_client::input;
 use bulkhead_client::login::parse_token;
 use bulkhead_platform::net::NetworkListener;
 use bulkhead_platform::net::limiter::LimitedListener;
@@ -21,9 +22,8 @@ use serde_json::json;
 
 use self::bearer_token::BearerToken;
 use crate::app::CliInvocation;
-use crate::args::input;
 use crate::commands::login::create_context;
-use crate::error::{CHECK_PATH_HINT, CliError, Code, Exit};
+use crate::error::{CliError, Code, Exit};
 
 const DEFAULT_ADDRESS: &str = "127.0.0.1:9743";
 /// Maximum number of open connections. Prometheus spreads its scrapes over the scrape interval, but the scrape of an

@@ -6,6 +6,7 @@ mod template;
 use std::path::{Path, PathBuf};
 
 use bulkhead_client::error::ResultExt as _;
+use bulkhead_client::input::parent_directory;
 use bulkhead_compose::YamlDocument;
 use bulkhead_os_builder::{BuildError, OsImageDirectory};
 use bulkhead_os_protocol::image::ImageDescriptor;
@@ -17,7 +18,6 @@ use self::file::OsFileReader;
 use crate::app::CliInvocation;
 use crate::error::{CliError, Code};
 use crate::machines::image_error;
-use crate::output::new_file::parent_directory;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum OsCommand {

@@ -6,6 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use bulkhead_client::input;
+use bulkhead_client::policy_file::{HttpRequestPattern, PolicyFileEntry};
 use bulkhead_proto::limits;
 use bulkhead_proto::policy::{self, InboundPolicy, PortAccess};
 use bulkhead_proto::wire::{AccessPolicy, ListItem, Permission, Service, ServiceSpec, TrafficStats};
@@ -13,11 +15,9 @@ use clap::{ArgGroup, Args, Subcommand};
 use serde::Serialize;
 
 use crate::app::{CliInvocation, ObjectName};
-use crate::args::input;
 use crate::commands::{service, traffic};
 use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text, to_value};
-use crate::view::policy_file::{HttpRequestPattern, PolicyFileEntry};
 
 /// The default port of a rule in an HTTP access policy, for a service that publishes no port.
 const HTTP_PORT: u16 = 80;

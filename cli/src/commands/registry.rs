@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use bulkhead_client::connection::{Control, RequestTimeouts};
-use bulkhead_client::error::ResultExt as _;
+use bulkhead_client::error::{CHECK_PATH_HINT, ResultExt as _};
+use bulkhead_client::input::{self, FileOrStdinContent};
 use bulkhead_identity::x509::pem;
 use bulkhead_proto::limits;
 use bulkhead_proto::object::StateObject as _;
@@ -13,8 +14,7 @@ use serde::Serialize;
 use zeroize::Zeroizing;
 
 use crate::app::{CliInvocation, ObjectName};
-use crate::args::input::{self, FileOrStdinContent};
-use crate::error::{CHECK_PATH_HINT, CliError, Code};
+use crate::error::{CliError, Code};
 use crate::output::{FilterArgs, text};
 use crate::resource::{self, PrintableObject};
 

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use bulkhead_client::connection::{ApiConnection, Control};
+use bulkhead_client::error::CHECK_PATH_HINT;
+use bulkhead_client::input::{self, FileOrStdinContent};
 use bulkhead_proto::limits;
 use bulkhead_proto::object::StateObject;
 use bulkhead_proto::wire::{
@@ -15,11 +17,10 @@ use zeroize::Zeroizing;
 
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::field;
-use crate::args::input::{self, FileOrStdinContent};
 use crate::args::parsers::file_name;
 use crate::commands::owner::{OwnerStackArgs, StackScopedName};
 use crate::commands::service::{self, WaitOptions};
-use crate::error::{CHECK_PATH_HINT, CliError, Code, Exit};
+use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text, to_value};
 use crate::resource::{self, CommonFields, PrintableObject, SelectorArgs};
 

@@ -13,6 +13,7 @@ pub(crate) mod value;
 use std::collections::BTreeMap;
 
 use bulkhead_client::connection::{ApiConnection, removal};
+use bulkhead_client::spec::{SpecJson, spec_json};
 use bulkhead_proto::spec::with_task_template;
 use bulkhead_proto::wire::{Kind, ListItem, ListRequest, Service, ServiceSpec, ServiceVersion, UpdateState};
 use clap::{Args, Subcommand};
@@ -26,7 +27,6 @@ use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text, to_value};
 use crate::resource::{self, PrintableObject};
 use crate::view::differences;
-use crate::view::spec::{SpecJson, spec_json};
 
 pub(crate) use crate::client::wait::WaitOptions;
 use bulkhead_client::service::wait_until_removed;

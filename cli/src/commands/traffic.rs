@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bulkhead_client::connection::Control;
+use bulkhead_client::traffic::{destination_label, format_hints};
 use bulkhead_proto::wire::{GetTrafficStatsRequest, GetTrafficStatsResponse, TrafficStats};
 use clap::Args;
 use serde::Serialize;
@@ -11,7 +12,6 @@ use serde::Serialize;
 use crate::app::CliInvocation;
 use crate::error::{CliError, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text, to_value};
-pub(crate) use bulkhead_client::traffic::{destination_label, fetch_denial_hints, format_hints};
 
 /// Poll interval for `--live`.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

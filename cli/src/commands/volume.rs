@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bulkhead_client::connection::ApiConnection;
+use bulkhead_client::copy::{self, CopyRequest};
+use bulkhead_client::volume::{VolumeLifetime, create, create_request, find, import_request, replace};
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::limits;
 use bulkhead_proto::object::StateObject as _;
@@ -19,13 +21,12 @@ use crate::app::{CliInvocation, ObjectName};
 use crate::args::field;
 use crate::args::parsers::{duration_in, file_name};
 use crate::args::quantity::size_value;
-use crate::commands::copy::{self, CopyRequest};
+use crate::commands::copy::copy_volume_archive;
 use crate::commands::owner::{OwnerStackArgs, StackScopedName};
 use crate::error::{CliError, Code};
 use crate::output::free_space::FreeSpaceCheckingWriter;
 use crate::output::{FilterArgs, text};
 use crate::resource::{self, CommonFields, PrintableObject, SelectorArgs};
-pub(crate) use bulkhead_client::volume::*;
 pub(crate) use replace::{RestoreVolumesArgs, restore};
 
 /// Subcommands of `volume`.
@@ -166,7 +167,7 @@ async fn export(app: &mut CliInvocation<'_>, volume: &str, pause: &PauseTasksArg
     let help = "redirect the archive to a file: 'bulkhead volume export NAME > FILE'";
     let output = FreeSpaceCheckingWriter(app.raw_output("a tar archive")?.into_file(help)?);
     let request = pause.export_request(volume, volume.to_owned());
-    let write = move |archive| copy::copy_volume_archive(archive, output);
+    let write = move |archive| copy_volume_archive(archive, output);
     copy::receive(&mut app.connect()?, request, write)
         .await?
         .report(app);

@@ -5,8 +5,6 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-pub(crate) use bulkhead_client::input::parent_directory;
-
 use bulkhead_client::error::ResultExt as _;
 
 use crate::error::{CliError, Code};

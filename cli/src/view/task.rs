@@ -1,12 +1,12 @@
 //! Formats a task: its name, its state, the reason for that state, its table row and its JSON.
 
+use bulkhead_client::spec::SpecJson;
 pub(crate) use bulkhead_client::task::{reason, state, title};
 use bulkhead_proto::describe::desired_state;
 use bulkhead_proto::wire::{ListItem, Task};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::spec::SpecJson;
 use crate::app::CliInvocation;
 use crate::output::text;
 use crate::resource::{self, PrintableObject};

@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bulkhead_client::connection::{ApiConnection, Control};
+use bulkhead_client::error::from_status;
+use bulkhead_client::{copy, volume};
 use bulkhead_identity::backup::read_header;
 use bulkhead_proto::limits;
 use bulkhead_proto::permission::Permission;
@@ -17,9 +19,9 @@ use tokio::time::timeout;
 use super::directory::BackupDirectory;
 use super::{inspect_header, parts};
 use crate::app::CliInvocation;
-use crate::commands::copy;
-use crate::commands::volume::{self, PauseTasksArgs};
-use crate::error::{CliError, Code, from_status};
+use crate::commands::copy::copy_volume_archive;
+use crate::commands::volume::PauseTasksArgs;
+use crate::error::{CliError, Code};
 use crate::output::free_space::FreeSpaceCheckingWriter;
 use crate::output::new_file::{create_private, discard, unwritable};
 use crate::output::text;
@@ -122,7 +124,7 @@ async fn write_backup(
             .try_clone()
             .map_err(|error| unwritable(&args.output, &error))?;
         let encrypt = move |archive| {
-            let fill = |content: &mut dyn std::io::Write| copy::copy_volume_archive(archive, content);
+            let fill = |content: &mut dyn std::io::Write| copy_volume_archive(archive, content);
             parts::write_volume(&header, &volume, fill, FreeSpaceCheckingWriter(output))
         };
         copy::receive(&mut connection, request, encrypt)

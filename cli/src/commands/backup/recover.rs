@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bulkhead_client::connection::{ApiConnection, READ_LOG_HINT, call_once};
+use bulkhead_client::input::chunks;
 use bulkhead_identity::keys::recovery_key::fingerprint;
 use bulkhead_proto::wire::{
     Phase, RecoverRequest, RecoverResponse, RecoverySummary, RestoreOptions, RestoreRequest,
@@ -16,7 +17,6 @@ use tokio::time::{Instant, sleep};
 
 use super::recovery_key;
 use crate::app::{CliInvocation, ObjectName};
-use crate::args::input::chunks;
 use crate::client::daemon;
 use crate::commands::cluster::{
     ManagerAddressArgs, admin_name, become_admin, connect_empty_manager, print_context_notice,

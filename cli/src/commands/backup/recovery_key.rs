@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use bulkhead_client::connection::Control;
 use bulkhead_client::error::ResultExt as _;
+use bulkhead_client::input;
 use bulkhead_identity::keys::recovery_key::{self, RECOVERY_FILE_BYTES, RecoveryKey};
 use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_proto::wire::SetRecoveryKeyRequest;
@@ -15,7 +16,6 @@ use serde::Serialize;
 use zeroize::Zeroizing;
 
 use crate::app::CliInvocation;
-use crate::args::input;
 use crate::commands::cluster::NO_ENTROPY_HINT;
 use crate::error::{CliError, Code};
 use crate::output::new_file::{create_private, discard, unwritable};

@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::str::FromStr as _;
 
-use bulkhead_client::error::ResultExt as _;
+use bulkhead_client::error::{CHECK_PATH_HINT, ResultExt as _};
+use bulkhead_client::input;
 use bulkhead_identity::enrollment::join_token::JoinToken;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{JoinRequest, Role};
@@ -11,10 +12,9 @@ use clap::Args;
 use zeroize::Zeroizing;
 
 use crate::app::{CliInvocation, ObjectName};
-use crate::args::input;
 use crate::client::join::join_with_progress;
 use crate::client::{addresses, daemon};
-use crate::error::{CHECK_PATH_HINT, CliError, Code};
+use crate::error::{CliError, Code};
 
 /// The join token, and the settings of the daemon that joins.
 #[derive(Debug, Args)]

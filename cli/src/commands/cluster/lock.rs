@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bulkhead_client::connection::{ApiConnection, Control, READ_LOG_HINT, call_once};
-use bulkhead_client::error::ResultExt as _;
+use bulkhead_client::error::{CHECK_PATH_HINT, ResultExt as _};
+use bulkhead_client::input;
 use bulkhead_identity::UnlockKey;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
@@ -18,10 +19,10 @@ use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
 use crate::app::{CliInvocation, ObjectName};
-use crate::args::input;
+use crate::args::input::prompt_without_echo;
 use crate::client::daemon;
 use crate::client::wait;
-use crate::error::{CHECK_PATH_HINT, CliError, Code};
+use crate::error::{CliError, Code};
 use crate::output::text;
 
 /// Timeout for an unlock. The manager replays its log before it responds.
@@ -257,7 +258,7 @@ fn prompt_for_key(app: &CliInvocation<'_>, generation: u32) -> Result<UnlockKey,
     if !app.environment.stdin_terminal {
         return from_file(Path::new("-"));
     }
-    let line = input::prompt_without_echo(
+    let line = prompt_without_echo(
         &format!("unlock key {generation}: "),
         limits::MAX_UNLOCK_KEY_TEXT_BYTES,
     );

@@ -11,9 +11,8 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, BufWriter, Read, Write};
 use std::path::{Component, Path, PathBuf};
 
+use bulkhead_client::copy::CHUNK_BYTES;
 use tar::{EntryType, Header};
-
-use super::CHUNK_BYTES;
 
 /// Maximum size of the headers of one entry, which hold its path and the target of a link.
 const MAX_HEADER_BYTES: u64 = 16 << 10;

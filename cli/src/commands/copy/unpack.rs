@@ -9,9 +9,10 @@ use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, symlink};
 use std::path::{Component, Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
+use bulkhead_client::input::parent_directory;
+
 use super::archive::{ArchiveEntryKind, CheckedArchiveEntry, for_each_entry, invalid};
 use crate::output::free_space::require_free_space;
-use crate::output::new_file::parent_directory;
 
 /// Maximum number of files, directories and links in one copy.
 const MAX_ENTRIES: u64 = 1_000_000;

@@ -1,5 +1,6 @@
 //! `debug object`: shows stored objects of any kind by their protobuf fields. A new kind needs no code here.
 
+use bulkhead_client::message::message_json;
 use bulkhead_proto::object::ObjectKindInfo;
 use bulkhead_proto::wire::{self, ListItem, ListRequest};
 use clap::{Args, Subcommand};
@@ -10,7 +11,6 @@ use crate::commands::events::kind;
 use crate::error::CliError;
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text};
 use crate::resource;
-use crate::view::message::message_json;
 
 /// Subcommands of `debug object`.
 #[derive(Debug, Subcommand)]

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bulkhead_client::connection::{ApiConnection, Control};
+use bulkhead_client::error::from_status;
 use bulkhead_proto::object::{ObjectKindInfo, kind_info, plural};
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{
@@ -25,7 +26,7 @@ use self::archive::{BundleArchive, BundleFile};
 use self::redaction::redacted_json;
 use crate::app::CliInvocation;
 use crate::commands::events::EventEntry;
-use crate::error::{CliError, Code, from_status};
+use crate::error::{CliError, Code};
 use crate::output::{OutputFormat, document, json_line, new_file, text, to_value};
 
 /// The kinds of objects in a bundle. Secrets, configs, registries, users and tokens are never requested.

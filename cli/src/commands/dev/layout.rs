@@ -197,7 +197,7 @@ pub(super) fn default_dir() -> PathBuf {
     if nix::unistd::geteuid().is_root() {
         DEFAULT_ROOT_DIR.into()
     } else {
-        crate::args::environment::data_directory().join("bulkhead-dev")
+        bulkhead_client::environment::data_directory().join("bulkhead-dev")
     }
 }
 

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bulkhead_client::connection::ApiConnection;
+use bulkhead_client::environment::child_command;
 use bulkhead_proto::wire::{LocalStatus, Phase};
 use serde::Serialize;
 
@@ -11,7 +12,6 @@ use super::group::DevNodeProcess;
 use super::layout::{ClusterDir, DevCluster, DevNode, DevNodeKind, io_error, path_error};
 use super::{simulated, unit};
 use crate::app::{CliInvocation, ObjectName};
-use crate::args::environment::child_command;
 use crate::client::daemon;
 use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text, to_value};

@@ -1,13 +1,13 @@
 //! `group plan` and `group commit`: send the groups of a cluster file to the cluster.
 
 use bulkhead_client::connection::{ApiConnection, Control};
+use bulkhead_client::environment;
 use bulkhead_client::trust::SigningSession;
 use bulkhead_proto::wire::{CommitGroupsRequest, Group, GroupDefinition, GroupPlans, Instance};
 use bulkhead_providers::trust::os_image::sign_os_images;
 
 use super::{CommitArgs, follow, view};
 use crate::app::CliInvocation;
-use crate::args::environment;
 use crate::error::{CliError, Code};
 use crate::machines::cluster_file::{ClusterFile, ClusterFileArgs, ClusterFileScope, GroupSection};
 use crate::machines::state::ClusterStateDirectory;

@@ -5,6 +5,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bulkhead_client::environment::child_command;
 use bulkhead_identity::tls;
 use bulkhead_proto::limits::MAX_CLOCK_SKEW;
 use bulkhead_proto::wire::{LocalStatus, Phase};
@@ -16,7 +17,6 @@ use tokio::process::Command;
 
 use super::setup;
 use crate::app::CliInvocation;
-use crate::args::environment::child_command;
 use crate::client::daemon::DaemonKind;
 use crate::commands::node;
 use crate::error::{CliError, Code};

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use bulkhead_client::connection::{ApiConnection, removal};
+use bulkhead_client::environment::child_command;
 use bulkhead_client::error::ResultExt as _;
 use bulkhead_client::login::parse_token;
 use bulkhead_proto::limits::{MANAGER_PORT, MAX_JOIN_TOKEN_BYTES};
@@ -17,7 +18,6 @@ use zeroize::Zeroizing;
 
 use super::setup::{NodeSetupArgs, token_hints};
 use crate::app::CliInvocation;
-use crate::args::environment::child_command;
 use crate::client::daemon::DaemonKind;
 use crate::commands::cluster::{admin_name, join_token};
 use crate::commands::login;

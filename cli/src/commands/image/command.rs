@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 
 use bulkhead_client::error::ResultExt as _;
 use bulkhead_client::image::{ImageDestination, digest, find_stored, layout_error, store};
+use bulkhead_client::input::{self, parent_directory};
+use bulkhead_client::spec::{HealthCheckJson, health_json};
 use bulkhead_oci::layout::{BlobDescriptor, ImageInLayout};
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{Image, ListItem};
@@ -17,14 +19,11 @@ use super::load;
 use super::pack::{PackOptions, pack};
 use super::registry::{pull_from_registry, push_to_registry};
 use crate::app::{CliInvocation, ObjectName};
-use crate::args::input;
 use crate::args::parsers::image_name;
 use crate::commands::owner::OwnerStackArgs;
 use crate::error::{CliError, Code};
-use crate::output::new_file::parent_directory;
 use crate::output::{FilterArgs, lines, text};
 use crate::resource::{self, PrintableObject, SelectorArgs};
-use crate::view::spec::{HealthCheckJson, health_json};
 
 /// Maximum size of a binary to pack; it is held in memory.
 const MAX_BINARY_BYTES: usize = 512 << 20;
@@ -432,8 +431,9 @@ fn format_check_result(image: &ImageInLayout) -> String {
 
 #[cfg(test)]
 mod tests {
+    use bulkhead_client::input::chunks;
+
     use super::*;
-    use crate::args::input::chunks;
     use bulkhead_proto::limits;
 
     #[test]

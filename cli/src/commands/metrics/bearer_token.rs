@@ -8,15 +8,15 @@ use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::Path;
 
-use bulkhead_client::error::ResultExt as _;
+use bulkhead_client::error::{CHECK_PATH_HINT, ResultExt as _};
+use bulkhead_client::input::{self, parent_directory};
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
 use subtle::ConstantTimeEq as _;
 use zeroize::Zeroizing;
 
-use crate::args::input;
-use crate::error::{CHECK_PATH_HINT, CliError, Code};
-use crate::output::new_file::{create_private, parent_directory};
+use crate::error::{CliError, Code};
+use crate::output::new_file::create_private;
 use crate::output::text;
 
 /// The accepted lengths of a token, in bytes.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bulkhead_client::connection::{ApiConnection, Control, RequestSideEffect, RequestTimeouts};
 use bulkhead_client::error::ResultExt as _;
+use bulkhead_client::exec::unwrap_output;
 use bulkhead_proto::wire::exec_output::Message;
 use bulkhead_proto::wire::node_operation::Operation;
 use bulkhead_proto::wire::{
@@ -18,7 +19,6 @@ use tonic::Streaming;
 use super::boot_report;
 use crate::app::{CliInvocation, ObjectName};
 use crate::client::wait::{self, WaitOptions};
-use crate::commands::exec::unwrap_output;
 use crate::error::{CliError, Code, Exit};
 use crate::output::{table, text};
 

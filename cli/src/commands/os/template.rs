@@ -5,6 +5,7 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use bulkhead_client::error::ResultExt as _;
+use bulkhead_client::input::parent_directory;
 use bulkhead_os_builder::{BINARIES, PinnedFile, is_valid_image_name};
 use bulkhead_os_protocol::system::MKE2FS_PATH;
 use clap::Args;
@@ -12,7 +13,6 @@ use clap::Args;
 use super::file::NAME_SYNTAX;
 use crate::app::CliInvocation;
 use crate::error::{CliError, Code};
-use crate::output::new_file::parent_directory;
 
 pub(super) const FILE_NAME: &str = "os.yml";
 /// The Debian 12 packages that provide `mke2fs` and its libraries, and the files to take from each.

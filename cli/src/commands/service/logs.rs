@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bulkhead_client::connection::{ApiConnection, Control, RequestSideEffect, RequestTimeouts};
+use bulkhead_client::error::from_status;
 use bulkhead_client::task::printable_line;
 use bulkhead_proto::selector::SHORT_ID_CHARS;
 use bulkhead_proto::text::printable;
@@ -14,7 +15,7 @@ use serde::Serialize;
 
 use crate::app::CliInvocation;
 use crate::args::quantity::{PointInTime, since};
-use crate::error::{CliError, Exit, from_status};
+use crate::error::{CliError, Exit};
 use crate::output::text;
 use crate::view::task;
 

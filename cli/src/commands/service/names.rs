@@ -150,11 +150,11 @@ impl UpdateServiceDnsFlags {
 
 #[cfg(test)]
 mod tests {
+    use bulkhead_client::spec::spec_json;
     use clap::Parser;
     use serde_json::json;
 
     use super::*;
-    use crate::view::spec::spec_json;
 
     #[derive(Debug, Parser)]
     struct CommandLine<T: Args> {

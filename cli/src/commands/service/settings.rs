@@ -1,7 +1,7 @@
 //! The settings that `service create` and `service update` share: their flags, and how each flag changes a spec.
 //!
 //! A new setting needs a flag in one of the groups, a line in that group's `apply`, and a line in
-//! [`spec_json`](crate::view::spec::spec_json). An omitted flag leaves its field of the spec unchanged.
+//! [`spec_json`](bulkhead_client::spec::spec_json). An omitted flag leaves its field of the spec unchanged.
 
 use bulkhead_proto::wire::{
     GenericResource, HttpCheck, RestartCondition, Schedule, ServiceSpec, Sysctl, Ulimit, UpdatePolicy,

@@ -3,6 +3,8 @@
 
 use std::path::PathBuf;
 
+use bulkhead_client::input;
+use bulkhead_client::spec::{format_service_port, upstream_text};
 use bulkhead_compose::value::service::defaults;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::{
@@ -17,14 +19,12 @@ use super::names::{CreateServiceDnsFlags, UpdateServiceDnsFlags};
 use super::settings::ServiceSettingsArgs;
 use super::{WaitOptions, file_refs, value};
 use crate::args::field::{self, clap_parser};
-use crate::args::input;
 use crate::args::mount::{self, ServiceMount};
 use crate::args::parsers::member_name;
 use crate::args::parsers::{image_name, variable};
 use crate::commands::image::PullPolicyArgs;
 use crate::commands::owner::OwnerStackArgs;
 use crate::error::{CliError, Code};
-use crate::view::spec::{format_service_port, upstream_text};
 
 /// Flags of `service create`.
 #[derive(Debug, Args)]
@@ -523,8 +523,9 @@ fn set_variables(spec: &mut ServiceSpec, entries: &[String]) {
 
 #[cfg(test)]
 mod tests {
+    use bulkhead_client::spec::spec_json;
+
     use super::*;
-    use crate::view::spec::spec_json;
     use clap::Parser;
     use serde_json::json;
 

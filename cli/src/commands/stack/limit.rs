@@ -1,6 +1,7 @@
 //! `stack limit`: shows and changes the limits of a stack.
 
 use bulkhead_client::connection::{ApiConnection, Control};
+use bulkhead_client::error::from_status;
 use bulkhead_compose::value::keyword::SANDBOX;
 use bulkhead_compose::value::service::constraint;
 use bulkhead_proto::object::StateObject as _;
@@ -14,7 +15,7 @@ use serde::Serialize;
 
 use crate::app::CliInvocation;
 use crate::args::quantity;
-use crate::error::{CliError, Code, from_status};
+use crate::error::{CliError, Code};
 use crate::output::text;
 
 /// The flag value that removes a limit.

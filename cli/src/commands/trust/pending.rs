@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use bulkhead_client::connection::removal;
 use bulkhead_client::error::ResultExt as _;
+use bulkhead_client::input::{self, parent_directory};
 use bulkhead_client::trust::keys::SigningKeys;
 use bulkhead_client::trust::remote::change_of;
 use bulkhead_client::trust::review::{SigningReviewScope, TargetNotes, describe, version_of};
@@ -23,9 +24,8 @@ use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 
 use crate::app::CliInvocation;
-use crate::args::input;
 use crate::error::{CliError, Code};
-use crate::output::new_file::{create_private, parent_directory, unwritable};
+use crate::output::new_file::{create_private, unwritable};
 use crate::output::{lines, text};
 use crate::resource;
 

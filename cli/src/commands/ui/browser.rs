@@ -7,9 +7,8 @@ use std::io::{self, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
+use bulkhead_client::environment::child_command;
 use tempfile::NamedTempFile;
-
-use crate::args::environment::child_command;
 
 /// Returns whether this process runs in a graphical session.
 pub(super) fn is_available() -> bool {

@@ -1,5 +1,6 @@
 //! `user can-i`: tells whether the current user has a permission.
 
+use bulkhead_client::error::from_status;
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::{RoleBinding, UserRole};
 use clap::builder::{PossibleValuesParser, TypedValueParser};
@@ -8,7 +9,7 @@ use serde::Serialize;
 
 use crate::app::CliInvocation;
 use crate::args::parsers;
-use crate::error::{CliError, Exit, from_status};
+use crate::error::{CliError, Exit};
 use crate::output::text;
 
 /// Subcommands of `auth`, the old spelling of `user can-i`.

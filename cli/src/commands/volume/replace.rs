@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bulkhead_client::connection::ApiConnection;
+use bulkhead_client::copy;
 use bulkhead_client::volume::{VolumeLifetime, find_or_create, replace};
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::Volume;
@@ -12,7 +13,6 @@ use clap::Args;
 use crate::app::{CliInvocation, ObjectName};
 use crate::commands::backup::parts::{BackedUpVolume, BackupFile};
 use crate::commands::backup::recovery_key;
-use crate::commands::copy;
 use crate::error::{CliError, Code};
 use crate::output::text;
 

@@ -3,12 +3,11 @@
 //! Numbers, booleans and enums are kept. Text and bytes are kept only if their field is listed here, so a new field is
 //! redacted until someone has reviewed it.
 
+use bulkhead_client::message::message_json;
 use bulkhead_proto::text::variable_name;
 use prost::Message;
 use prost_reflect::FieldDescriptor;
 use serde_json::Value;
-
-use crate::view::message::message_json;
 
 const REDACTED: &str = "[redacted]";
 
