@@ -105,9 +105,17 @@ pub(crate) async fn run(command: ConfigCommand, app: &mut CliInvocation<'_>) -> 
                 replace: true,
                 ..Default::default()
             };
+            let before = service::SpecNumbers::fetch(&mut connection).await?;
             let id = store(&mut connection, new).await?;
-            return service::wait_for_rotation(app, &mut connection, &old.name, (&old.id, &id), waiting)
-                .await;
+            return service::wait_for_rotation(
+                app,
+                &mut connection,
+                &old.name,
+                (&old.id, &id),
+                &before,
+                waiting,
+            )
+            .await;
         }
         ConfigCommand::Ls(filters) => resource::ls::<Config>(app, &filters).await?,
         ConfigCommand::Show { config } => {

@@ -8,6 +8,7 @@ use std::path::Path;
 
 use bulkhead_client::input;
 use bulkhead_client::policy_file::{HttpRequestPattern, PolicyFileEntry};
+use bulkhead_client::service::UpdatedService;
 use bulkhead_proto::limits;
 use bulkhead_proto::policy::{self, InboundPolicy, PortAccess};
 use bulkhead_proto::wire::{AccessPolicy, ListItem, Permission, Service, ServiceSpec, TrafficStats};
@@ -127,7 +128,7 @@ pub(crate) async fn run(command: PolicyCommand, app: &mut CliInvocation<'_>) -> 
         PolicyCommand::Set { service, file, audit } => {
             let permissions = file.map(|file| read(&file)).transpose()?;
             let change = |spec: &mut ServiceSpec| set(spec, permissions.clone(), audit);
-            let (spec, response) =
+            let UpdatedService { spec, response, .. } =
                 Box::pin(service::send_update(&mut app.connect()?, &service, change)).await?;
             app.show_name(&ObjectName::new(&response.id, &spec.name))?;
             if permissions.iter().flatten().any(lacks_port) {
@@ -155,7 +156,7 @@ pub(crate) async fn run(command: PolicyCommand, app: &mut CliInvocation<'_>) -> 
         PolicyCommand::Rm { services } => {
             let mut connection = app.connect()?;
             for service in services {
-                let (spec, response) =
+                let UpdatedService { spec, response, .. } =
                     Box::pin(service::send_update(&mut connection, &service, remove)).await?;
                 app.show_item_name(&ObjectName::new(&response.id, spec.name))?;
             }

@@ -162,9 +162,17 @@ pub(crate) async fn run(command: SecretCommand, app: &mut CliInvocation<'_>) -> 
             let mut connection = app.connect()?;
             let old: Secret = connection.get(&name).await?;
             let value = read_value(&file)?;
+            let before = service::SpecNumbers::fetch(&mut connection).await?;
             let id = store(&mut connection, (&old.name, &old.labels), &value, true).await?;
-            return service::wait_for_rotation(app, &mut connection, &old.name, (&old.id, &id), waiting)
-                .await;
+            return service::wait_for_rotation(
+                app,
+                &mut connection,
+                &old.name,
+                (&old.id, &id),
+                &before,
+                waiting,
+            )
+            .await;
         }
         SecretCommand::Ls(filters) => resource::ls::<Secret>(app, &filters).await?,
         SecretCommand::Trace { secret, filters } => trace(app, &secret, &filters).await?,

@@ -29,7 +29,7 @@ use crate::resource::{self, PrintableObject};
 use crate::view::differences;
 
 pub(crate) use crate::client::wait::WaitOptions;
-use bulkhead_client::service::wait_until_removed;
+use bulkhead_client::service::{KnownChange, WaitTarget, newest_number, wait_until_removed};
 pub(crate) use bulkhead_client::service::{
     apply, newest, rollback_spec, send_create, send_update, signing, spec_of,
 };
@@ -197,7 +197,11 @@ async fn create(create: spec::CreateServiceArgs, app: &mut CliInvocation<'_>) ->
     image::report_admitted(app, &created.admitted_images);
     // Print the id first, so that a user who interrupts the wait still has it.
     app.show_id(&ObjectName::new(&created.id, &spec.name))?;
-    wait_for(app, &mut connection, &[spec.name], waiting).await
+    let target = WaitTarget {
+        name: spec.name,
+        change: KnownChange::NoUpdate,
+    };
+    wait_for(app, &mut connection, &[target], waiting).await
 }
 
 async fn update(update: UpdateServiceArgs, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
@@ -229,7 +233,7 @@ async fn update(update: UpdateServiceArgs, app: &mut CliInvocation<'_>) -> Resul
         signer.sign(app, &before.stack).await?;
         prepared = Some(spec);
     }
-    let (spec, response) = Box::pin(send_update(&mut connection, &update.service, |spec| {
+    let updated = Box::pin(send_update(&mut connection, &update.service, |spec| {
         update.changes.apply(spec)?;
         if let Some(prepared) = &prepared {
             signing::copy_prepared(spec, prepared);
@@ -237,21 +241,21 @@ async fn update(update: UpdateServiceArgs, app: &mut CliInvocation<'_>) -> Resul
         Ok(())
     }))
     .await?;
-    image::report_admitted(app, &response.admitted_images);
+    image::report_admitted(app, &updated.response.admitted_images);
     if update.changes.image.is_some() {
         let after = newest(&connection.get(&update.service).await?);
         if let Some(message) = image::describe_digest_change(&before, &after) {
             app.info(&message);
         }
     }
-    for caller in update.changes.still_permitted(&spec) {
-        let command = format!("bulkhead policy show {}", spec.name);
+    for caller in update.changes.still_permitted(&updated.spec) {
+        let command = format!("bulkhead policy show {}", updated.spec.name);
         app.info(&format!(
             "'{caller}' can still connect: '{command}' lists permissions for it"
         ));
     }
-    app.show_name(&ObjectName::new(&response.id, &spec.name))?;
-    wait_for(app, &mut connection, &[spec.name], update.waiting).await
+    app.show_name(&ObjectName::new(&updated.response.id, &updated.spec.name))?;
+    wait_for(app, &mut connection, &[updated.wait_target()], update.waiting).await
 }
 
 /// Rolls a service back to the spec with the version number `to`, or else to its previous spec.
@@ -267,9 +271,9 @@ async fn roll_back(
         Ok(())
     };
     let mut connection = app.connect()?;
-    let spec = Box::pin(apply(&mut connection, &text::id(&service.id), change)).await?;
-    app.show_name(&ObjectName::new(&service.id, &spec.name))?;
-    wait_for(app, &mut connection, &[spec.name], waiting).await
+    let updated = Box::pin(send_update(&mut connection, &text::id(&service.id), change)).await?;
+    app.show_name(&ObjectName::new(&service.id, &updated.spec.name))?;
+    wait_for(app, &mut connection, &[updated.wait_target()], waiting).await
 }
 
 /// Changes services one after the other, prints their names, and waits until all of them have converged.
@@ -280,25 +284,47 @@ async fn change_each<T: Copy>(
     waiting: WaitOptions,
 ) -> Result<Exit, CliError> {
     let mut connection = app.connect()?;
-    let mut names = Vec::new();
+    let mut targets = Vec::new();
     for (selector, to) in &services {
         let change = |spec: &mut ServiceSpec| {
             change(spec, *to);
             Ok(())
         };
-        let (spec, response) = Box::pin(send_update(&mut connection, selector, change)).await?;
-        app.show_item_name(&ObjectName::new(&response.id, &spec.name))?;
-        names.push(spec.name);
+        let updated = Box::pin(send_update(&mut connection, selector, change)).await?;
+        app.show_item_name(&ObjectName::new(&updated.response.id, &updated.spec.name))?;
+        targets.push(updated.wait_target());
     }
-    wait_for(app, &mut connection, &names, waiting).await
+    wait_for(app, &mut connection, &targets, waiting).await
+}
+
+/// The number of each service's newest spec, by service ID.
+#[derive(Debug)]
+pub(crate) struct SpecNumbers(BTreeMap<Vec<u8>, u64>);
+
+impl SpecNumbers {
+    /// Fetches the current numbers.
+    pub(crate) async fn fetch(connection: &mut ApiConnection) -> Result<Self, CliError> {
+        let services = connection.all::<Service>().await?;
+        let numbers = services
+            .iter()
+            .map(|service| (service.id.clone(), newest_number(service)));
+        Ok(Self(numbers.collect()))
+    }
+
+    /// Returns the number of a service, or 0 if the service did not exist yet.
+    fn of(&self, service: &Service) -> u64 {
+        self.0.get(&service.id).copied().unwrap_or(0)
+    }
 }
 
 /// Prints the name of a rotated secret or config, and waits until the services that use it have been updated.
+/// `before` must have been fetched before the rotation.
 pub(crate) async fn wait_for_rotation(
     app: &mut CliInvocation<'_>,
     connection: &mut ApiConnection,
     name: &str,
     (old, new): (&[u8], &[u8]),
+    before: &SpecNumbers,
     waiting: WaitOptions,
 ) -> Result<Exit, CliError> {
     app.show_name(&ObjectName::new(new, name))?;
@@ -322,13 +348,21 @@ pub(crate) async fn wait_for_rotation(
             spec.name
         ));
     }
+    let needs_new_value = |service: &Service| {
+        let spec = newest(service);
+        uses(old, &spec) && !keeps_config(&spec)
+    };
+    // A rollback restores the old value, and the managers do not try the new one again.
+    let has_rolled_back = |service: &Service| {
+        let is_rollback = service.update.as_ref().is_some_and(|update| update.is_rollback);
+        is_rollback && newest_number(service) > before.of(service)
+    };
     let moved = async {
         loop {
-            let all = connection.list(ListRequest::of(Kind::Service)).await?;
-            if !all
+            let all = connection.all::<Service>().await?;
+            if all
                 .iter()
-                .map(spec_of)
-                .any(|spec| uses(old, &spec) && !keeps_config(&spec))
+                .all(|service| !needs_new_value(service) || has_rolled_back(service))
             {
                 break Ok(all);
             }
@@ -339,21 +373,27 @@ pub(crate) async fn wait_for_rotation(
         return Ok(Exit::Done);
     }
     let help = "the rotation continues: 'bulkhead service ls' shows its progress";
-    let all: Vec<ListItem> = wait::with_timeout(waiting.patience, "the services", help, moved).await?;
-    let users = all.iter().map(spec_of).filter(|spec| uses(new, spec));
-    let names: Vec<String> = users.map(|spec| spec.name).collect();
-    wait_for(app, connection, &names, waiting).await
+    let all: Vec<Service> = wait::with_timeout(waiting.patience, "the services", help, moved).await?;
+    let users = all
+        .iter()
+        .filter(|service| uses(new, &newest(service)) || needs_new_value(service));
+    let targets = Vec::from_iter(users.map(|service| WaitTarget {
+        name: newest(service).name,
+        change: KnownChange::AfterSpec(before.of(service)),
+    }));
+    wait_for(app, connection, &targets, waiting).await
 }
 
 /// Waits until the services have converged.
 pub(crate) async fn wait_for(
     app: &mut CliInvocation<'_>,
     connection: &mut ApiConnection,
-    names: &[String],
+    targets: &[WaitTarget],
     waiting: WaitOptions,
 ) -> Result<Exit, CliError> {
-    let converged = bulkhead_client::service::wait(connection, names, waiting.patience.limit(), app);
-    Box::pin(unless_detached(names, waiting, converged)).await
+    let names = Vec::from_iter(targets.iter().map(|target| target.name.clone()));
+    let converged = bulkhead_client::service::wait(connection, targets, waiting.patience.limit(), app);
+    Box::pin(unless_detached(&names, waiting, converged)).await
 }
 
 /// Waits for `converged`, which is about the services `names`, until the user interrupts it.
@@ -537,7 +577,7 @@ impl PrintableObject for Service {
             update_message: update.message,
             update_since: text::time(update.since),
             version: meta.version,
-            spec_version: self.versions.last().map_or(0, |v| v.number),
+            spec_version: newest_number(self),
             spec: SpecJson::from(&spec),
             differences_from_compose: differences::of_service(&spec),
             created_at: text::time(meta.created_at),

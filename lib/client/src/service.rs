@@ -12,16 +12,41 @@ use bulkhead_proto::wire::{
 use crate::connection::{ApiConnection, Control};
 use crate::error::{ClientError, Code};
 use crate::text;
-pub(crate) use convergence::wait_for_updates;
-pub use convergence::{wait, wait_until_removed};
+pub use convergence::{KnownChange, WaitTarget, wait, wait_until_removed};
 
 /// Maximum number of attempts to update a service. An attempt fails if a manager changes the service at the
 /// same time.
 const MAX_UPDATE_ATTEMPTS: usize = 5;
 
+/// A committed change to a service's spec.
+#[derive(Debug)]
+pub struct UpdatedService {
+    /// The changed spec.
+    pub spec: ServiceSpec,
+    /// The managers' response.
+    pub response: ChangeResponse,
+    /// The number of the spec that was changed. It is exact, because the managers reject a change to an outdated service.
+    number_before: u64,
+}
+
+impl UpdatedService {
+    /// Returns the target with which [`wait`] waits for this change.
+    pub fn wait_target(&self) -> WaitTarget {
+        WaitTarget {
+            name: self.spec.name.clone(),
+            change: KnownChange::AfterSpec(self.number_before),
+        }
+    }
+}
+
 /// Returns a service's current spec.
 pub fn newest(service: &Service) -> ServiceSpec {
     object::current_spec(service).cloned().unwrap_or_default()
+}
+
+/// Returns the number of a service's [`newest`] spec. Each update and each rollback increases it.
+pub fn newest_number(service: &Service) -> u64 {
+    service.versions.last().map_or(0, |version| version.number)
 }
 
 /// Returns the [`newest`] spec of a service in a list.
@@ -52,15 +77,15 @@ pub async fn apply(
     selector: &str,
     change: impl Fn(&mut ServiceSpec) -> Result<(), ClientError>,
 ) -> Result<ServiceSpec, ClientError> {
-    Ok(send_update(connection, selector, change).await?.0)
+    Ok(send_update(connection, selector, change).await?.spec)
 }
 
-/// Like [`apply`], and also returns the managers' response.
+/// Like [`apply`], and also returns the managers' response and what [`wait`] needs.
 pub async fn send_update(
     connection: &mut ApiConnection,
     selector: &str,
     change: impl Fn(&mut ServiceSpec) -> Result<(), ClientError>,
-) -> Result<(ServiceSpec, ChangeResponse), ClientError> {
+) -> Result<UpdatedService, ClientError> {
     let subject = format!("service {selector}");
     let mut tries = 1;
     loop {
@@ -78,7 +103,13 @@ pub async fn send_update(
             .await
         {
             Err(error) if error.code() == Code::Conflict && tries < MAX_UPDATE_ATTEMPTS => tries += 1,
-            response => return response.map(|response| (spec, response)),
+            response => {
+                return Ok(UpdatedService {
+                    spec,
+                    response: response?,
+                    number_before: newest_number(&service),
+                });
+            }
         }
     }
 }

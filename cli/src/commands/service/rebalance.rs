@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use bulkhead_client::connection::Control;
+use bulkhead_client::service::{KnownChange, WaitTarget};
 use bulkhead_proto::wire::RebalanceServicesRequest;
 use clap::Args;
 use serde::Serialize;
@@ -75,9 +76,13 @@ pub(super) async fn run(options: RebalanceArgs, app: &mut CliInvocation<'_>) -> 
                 app.info("these tasks were rescheduled on their previous nodes; see 'bulkhead service ps'");
                 break;
             }
-            let mut names: Vec<String> = moves.into_iter().map(|planned| planned.service_name).collect();
-            names.dedup();
-            wait_for(app, &mut connection, &names, options.waiting).await?;
+            let targets = moves.into_iter().map(|planned| WaitTarget {
+                name: planned.service_name,
+                change: KnownChange::NoUpdate,
+            });
+            let mut targets = Vec::from_iter(targets);
+            targets.dedup();
+            wait_for(app, &mut connection, &targets, options.waiting).await?;
         }
     }
     if !has_moves {

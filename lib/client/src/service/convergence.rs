@@ -31,6 +31,29 @@ const INTERVAL_PER_SERVICE: Duration = Duration::from_millis(5);
 /// manager.
 const INTERVAL_PER_REPLICA: Duration = Duration::from_micros(5);
 
+/// A service to wait for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WaitTarget {
+    /// The service's name.
+    pub name: String,
+    /// What the caller has done to the service.
+    pub change: KnownChange,
+}
+
+/// What a caller knows about its change to a service. A service reports a rollback until its next update, so the wait needs
+/// this to tell the rollback of the caller's update from an older one.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum KnownChange {
+    /// The change has started no update. A rollback is an error only if the wait has seen an update in progress.
+    #[default]
+    NoUpdate,
+    /// The change has started an update, which clears an older rollback. Any rollback is an error.
+    StartedUpdate,
+    /// The change may have started an update, and the newest spec had this number before it. A rollback adds a spec, so it
+    /// is an error if the number has increased.
+    AfterSpec(u64),
+}
+
 /// The evaluation of one summary of a service.
 #[derive(Debug, PartialEq)]
 struct Evaluation<'a> {
@@ -70,7 +93,9 @@ struct ServiceWatcher {
     stable_at: BTreeMap<Vec<u8>, Instant>,
     /// The time at which the latest summary was evaluated.
     evaluated_at: Option<Instant>,
-    /// Whether the caller has started an update, or one was seen in progress.
+    /// What the caller has done to the service.
+    change: KnownChange,
+    /// Whether an update was seen in progress.
     updating: bool,
     /// The oldest unscheduled replica, and the time since which no node could run it.
     pending_since: Option<(u64, Instant)>,
@@ -107,7 +132,7 @@ fn evaluate<'a>(summary: &'a ServiceProgress, seen: &mut ServiceWatcher, now: In
     seen.first_index.get_or_insert(summary.index);
     seen.evaluated_at = Some(now);
     seen.index = summary.index;
-    let spec_number = service.versions.last().map_or(0, |version| version.number);
+    let spec_number = super::newest_number(&service);
     seen.most_settled = seen.most_settled.max((spec_number, summary.settled));
     seen.replicas = summary
         .counts
@@ -116,12 +141,16 @@ fn evaluate<'a>(summary: &'a ServiceProgress, seen: &mut ServiceWatcher, now: In
         .fold(0, u32::saturating_add);
 
     let pending = summary.oldest_pending_index;
+    let is_rollback_new = match seen.change {
+        KnownChange::NoUpdate => seen.updating,
+        KnownChange::StartedUpdate => true,
+        KnownChange::AfterSpec(before) => spec_number > before,
+    };
     let update = service.update.unwrap_or_default();
     let verdict = match update.state() {
         _ if service.removing => ConvergenceState::Waiting { pending: None },
         UpdateState::Paused => ConvergenceState::Paused(update.message),
-        // Ignore a rollback that happened before this command started.
-        UpdateState::RolledBack if seen.updating => ConvergenceState::RolledBack(update.message),
+        UpdateState::RolledBack if is_rollback_new => ConvergenceState::RolledBack(update.message),
         UpdateState::Updating => {
             seen.updating = true;
             ConvergenceState::Waiting { pending }
@@ -174,7 +203,7 @@ fn describe(replica: &ReplicaProgress, spec: &ServiceSpec, is_monitored: bool) -
     }
 }
 
-/// Waits until the services with these names have converged. Dropping the future ends only the wait.
+/// Waits until the services have converged. Dropping the future ends only the wait.
 ///
 /// `patience` limits the time without progress, so a rolling update of any size fits in it. A service makes progress when
 /// more of its replicas are up to date than ever before in this wait. Replicas that restart are therefore no progress.
@@ -184,27 +213,19 @@ fn describe(replica: &ReplicaProgress, spec: &ServiceSpec, is_monitored: bool) -
 /// [`Code::CrashLoop`], [`Code::Unplaceable`], [`Code::UpdatePaused`] or [`Code::RolledBack`].
 pub async fn wait(
     connection: &mut ApiConnection,
-    names: &[String],
+    targets: &[WaitTarget],
     patience: Option<Duration>,
     frontend: &mut dyn Frontend,
 ) -> Result<(), ClientError> {
-    wait_for_updates(connection, names, &[], patience, frontend).await
-}
-
-/// Like [`wait`], for a caller that has started an update of the services `updated`. Their rollback is an error even if
-/// it has finished before the wait begins.
-pub(crate) async fn wait_for_updates(
-    connection: &mut ApiConnection,
-    names: &[String],
-    updated: &[&String],
-    patience: Option<Duration>,
-    frontend: &mut dyn Frontend,
-) -> Result<(), ClientError> {
-    let watcher = |name| ServiceWatcher {
-        updating: updated.contains(&name),
+    let watcher = |change| ServiceWatcher {
+        change,
         ..ServiceWatcher::starting_at(text::now_ms())
     };
-    let mut watched = Vec::from_iter(names.iter().map(|name| (name, watcher(name))));
+    let mut watched = Vec::from_iter(
+        targets
+            .iter()
+            .map(|target| (&target.name, watcher(target.change))),
+    );
     let mut progressed_at = Instant::now();
     while let Some(&(first, _)) = watched.first() {
         let deadline = patience.and_then(|patience| progressed_at.checked_add(patience));
@@ -212,6 +233,7 @@ pub(crate) async fn wait_for_updates(
         let has_progressed = match deadline {
             None => round.await?,
             Some(deadline) => timeout_at(deadline, round).await.map_err(|_| {
+                let names = Vec::from_iter(targets.iter().map(|target| target.name.as_str()));
                 let subject = format!("service {}", names.join(", "));
                 let reason = format!("timed out after {} without progress", text::rough_duration(deadline - progressed_at));
                 let help = format!(

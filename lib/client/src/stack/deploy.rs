@@ -10,6 +10,7 @@ use super::{
     LoadedStack, LocalVolume, ObjectChange, Plan, ServiceAction, ServiceChange, StagedImage, storage,
 };
 use crate::connection::ApiConnection;
+use crate::service::{KnownChange, WaitTarget};
 use crate::{Client, ClientError, Code, Frontend, image, service};
 
 /// A committed deployment. Its tasks may not be running yet.
@@ -113,8 +114,16 @@ impl Client {
         let changes = deployment.services.iter();
         let updated = changes.filter(|change| change.action == ServiceAction::Replace);
         let updated = Vec::from_iter(updated.map(|change| &change.name));
-        let names = &deployment.service_names;
-        service::wait_for_updates(&mut self.connection, names, &updated, patience, frontend).await
+        let target = |name: &String| WaitTarget {
+            name: name.clone(),
+            change: if updated.contains(&name) {
+                KnownChange::StartedUpdate
+            } else {
+                KnownChange::NoUpdate
+            },
+        };
+        let targets = Vec::from_iter(deployment.service_names.iter().map(target));
+        service::wait(&mut self.connection, &targets, patience, frontend).await
     }
 }
 

@@ -124,6 +124,43 @@ fn service_does_not_count_as_converged_while_its_update_is_running_or_paused() {
 }
 
 #[test]
+fn rollback_is_an_error_only_if_it_follows_the_callers_change() {
+    use KnownChange::{AfterSpec, NoUpdate, StartedUpdate};
+    // The rollback has added the newest spec, whose number is 1.
+    let (updating, finished) = (
+        running(0, UpdateState::Updating),
+        running(0, UpdateState::RolledBack),
+    );
+    for (change, is_seen_in_progress, is_error) in [
+        (AfterSpec(0), false, true),
+        (AfterSpec(0), true, true),
+        (AfterSpec(1), false, false),
+        (AfterSpec(1), true, false),
+        (StartedUpdate, false, true),
+        (NoUpdate, false, false),
+        (NoUpdate, true, true),
+    ] {
+        let mut seen = ServiceWatcher {
+            change,
+            ..ServiceWatcher::default()
+        };
+        if is_seen_in_progress {
+            assert_eq!(evaluate(&updating, &mut seen, Instant::now()).verdict, WAITING);
+        }
+        let expected = if is_error {
+            ConvergenceState::RolledBack("web.1 failed".into())
+        } else {
+            ConvergenceState::Converged
+        };
+        let verdict = evaluate(&finished, &mut seen, Instant::now()).verdict;
+        assert_eq!(
+            verdict, expected,
+            "{change:?}, seen in progress: {is_seen_in_progress}"
+        );
+    }
+}
+
+#[test]
 fn progress_line_shows_state_node_and_reason() {
     let mut summary = running(4, UpdateState::Unspecified);
     summary.replicas = vec![
