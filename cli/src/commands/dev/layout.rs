@@ -102,19 +102,20 @@ pub(super) struct DevCluster {
 }
 
 impl DevCluster {
-    /// Assigns names, consecutive addresses and UIDs to the given number of nodes of each kind.
+    /// Assigns names, consecutive addresses and UIDs to the given number of nodes of each kind. `current_uid` is the
+    /// user who starts the cluster.
     pub(super) fn plan(
         counts: [(DevNodeKind, u8); 3],
         simulated: u16,
         subnet: [u8; 3],
         context: String,
         group: Option<PathBuf>,
+        current_uid: nix::unistd::Uid,
     ) -> DevCluster {
         let kinds = counts
             .into_iter()
             .flat_map(|(kind, count)| (1..=count).map(move |n| (kind, n)));
         let kinds = kinds.chain((simulated > 0).then_some((DevNodeKind::Simulated, 1)));
-        let current_uid = nix::unistd::geteuid();
         let node = |(index, (kind, n)): (u8, (DevNodeKind, u8))| DevNode {
             name: match kind {
                 DevNodeKind::Simulated => kind.as_str().to_owned(),
@@ -393,7 +394,8 @@ mod tests {
             (DevNodeKind::Worker, workers),
             (DevNodeKind::Standby, 0),
         ];
-        DevCluster::plan(counts, 0, [127, 77, 0], "dev".into(), Some("/g".into()))
+        let root = nix::unistd::ROOT;
+        DevCluster::plan(counts, 0, [127, 77, 0], "dev".into(), Some("/g".into()), root)
     }
 
     #[test]

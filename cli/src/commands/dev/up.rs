@@ -102,7 +102,8 @@ pub(super) async fn run(
         (DevNodeKind::Standby, options.standbys),
     ];
     let simulated = options.simulated_workers;
-    let mut cluster = DevCluster::plan(counts, simulated, options.subnet, context, group);
+    let user = nix::unistd::geteuid();
+    let mut cluster = DevCluster::plan(counts, simulated, options.subnet, context, group, user);
     cluster.send_logs = options.send_logs;
     cluster.send_audit = options.send_audit;
     for manager in cluster

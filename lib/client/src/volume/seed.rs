@@ -101,6 +101,11 @@ mod tests {
     #[test]
     fn archive_keeps_modes_and_symlinks_and_skips_sockets() {
         let directory = tempfile::tempdir().expect("a directory");
+        let owner = directory.path().metadata().expect("the directory exists");
+        let is_task_id = owner.uid().max(owner.gid()) <= MAX_TASK_ID;
+        if !bulkhead_test_requirements::has("a user whose IDs exist in a task", is_task_id) {
+            return;
+        }
         let at = |name: &str| directory.path().join(name);
         fs::write(at("table"), "rows").expect("the file is writable");
         for (name, mode) in [("", 0o750), ("table", 0o600)] {

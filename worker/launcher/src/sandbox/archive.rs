@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tar_archive_round_trips_and_truncation_is_detected() {
+    fn tar_archive_round_trips() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let (from, to) = (directory.path().join("from"), directory.path().join("to"));
         fs::create_dir_all(from.join("sub")).expect("create the source");
@@ -247,6 +247,20 @@ mod tests {
         assert!(!to.join("socket").exists());
         extract(&to, &archive[..]).expect("extract into a directory");
         assert!(to.join("from/sub/file").exists());
+    }
+
+    #[test]
+    fn truncated_archive_leaves_a_volume_uninitialized() {
+        // The mode of an uninitialized volume allows only root to write to it.
+        if !bulkhead_test_requirements::has_root() {
+            return;
+        }
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let from = directory.path().join("from");
+        fs::create_dir(&from).expect("create the source");
+        fs::write(from.join("file"), "content").expect("write the file");
+        let mut archive = Vec::new();
+        assert!(write_archive(&from, &mut archive).expect("the source exists"));
 
         // Without its last two blocks the archive has all entries, but a reader cannot know that.
         let cut = &archive[..archive.len() - 1_024];
