@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_proto::limits;
 use bulkhead_proto::object::StateObject as _;
-use bulkhead_proto::wire::{Config, CreateConfigRequest, Label, ListItem};
+use bulkhead_proto::wire::{Config, CreateConfigRequest, Kind, Label, ListItem};
 use clap::Subcommand;
 use serde::Serialize;
 
@@ -105,14 +105,12 @@ pub(crate) async fn run(command: ConfigCommand, app: &mut CliInvocation<'_>) -> 
                 replace: true,
                 ..Default::default()
             };
-            let before = service::SpecNumbers::fetch(&mut connection).await?;
             let id = store(&mut connection, new).await?;
             return service::wait_for_rotation(
                 app,
                 &mut connection,
-                &old.name,
+                (Kind::Config, &old.name),
                 (&old.id, &id),
-                &before,
                 waiting,
             )
             .await;

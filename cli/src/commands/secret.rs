@@ -9,7 +9,8 @@ use bulkhead_client::input::{self, FileOrStdinContent};
 use bulkhead_proto::limits;
 use bulkhead_proto::object::StateObject;
 use bulkhead_proto::wire::{
-    CreateSecretRequest, ExposedSecret, Exposure, GetExposureRequest, Label, ListItem, Secret, SecretUse,
+    CreateSecretRequest, ExposedSecret, Exposure, GetExposureRequest, Kind, Label, ListItem, Secret,
+    SecretUse,
 };
 use clap::Subcommand;
 use serde::Serialize;
@@ -162,14 +163,12 @@ pub(crate) async fn run(command: SecretCommand, app: &mut CliInvocation<'_>) -> 
             let mut connection = app.connect()?;
             let old: Secret = connection.get(&name).await?;
             let value = read_value(&file)?;
-            let before = service::SpecNumbers::fetch(&mut connection).await?;
             let id = store(&mut connection, (&old.name, &old.labels), &value, true).await?;
             return service::wait_for_rotation(
                 app,
                 &mut connection,
-                &old.name,
+                (Kind::Secret, &old.name),
                 (&old.id, &id),
-                &before,
                 waiting,
             )
             .await;

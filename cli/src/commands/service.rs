@@ -15,7 +15,9 @@ use std::collections::BTreeMap;
 use bulkhead_client::connection::{ApiConnection, removal};
 use bulkhead_client::spec::{SpecJson, spec_json};
 use bulkhead_proto::spec::with_task_template;
-use bulkhead_proto::wire::{Kind, ListItem, ListRequest, Service, ServiceSpec, ServiceVersion, UpdateState};
+use bulkhead_proto::wire::{
+    Config, Kind, ListItem, ListRequest, Secret, Service, ServiceSpec, ServiceVersion, UpdateState,
+};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
@@ -297,90 +299,121 @@ async fn change_each<T: Copy>(
     wait_for(app, &mut connection, &targets, waiting).await
 }
 
-/// The number of each service's newest spec, by service ID.
-#[derive(Debug)]
-pub(crate) struct SpecNumbers(BTreeMap<Vec<u8>, u64>);
+/// The earlier values of a secret or config that the cluster still stores.
+#[derive(Debug, Default)]
+struct EarlierValues {
+    ids: Vec<Vec<u8>>,
+    /// When the last of them was replaced, in Unix milliseconds on the leader's clock.
+    replaced_at: i64,
+}
 
-impl SpecNumbers {
-    /// Fetches the current numbers.
-    pub(crate) async fn fetch(connection: &mut ApiConnection) -> Result<Self, CliError> {
-        let services = connection.all::<Service>().await?;
-        let numbers = services
-            .iter()
-            .map(|service| (service.id.clone(), newest_number(service)));
-        Ok(Self(numbers.collect()))
+impl EarlierValues {
+    /// Fetches the values whose chain of successors ends at `current`. `kind` is that of a secret or of a config.
+    async fn fetch(connection: &mut ApiConnection, kind: Kind, current: &[u8]) -> Result<Self, CliError> {
+        let items = connection.list(ListRequest::of(kind)).await?;
+        let secrets = items.iter().filter_map(ListItem::of::<Secret>);
+        let configs = items.iter().filter_map(ListItem::of::<Config>);
+        let mut by_successor: BTreeMap<_, _> = secrets
+            .map(|secret| (secret.successor.as_slice(), (&secret.id, &secret.meta)))
+            .chain(configs.map(|config| (config.successor.as_slice(), (&config.id, &config.meta))))
+            .collect();
+        let (mut earlier, mut successor) = (Self::default(), current);
+        while let Some((id, meta)) = by_successor.remove(successor) {
+            if earlier.ids.is_empty() {
+                earlier.replaced_at = meta.as_ref().map_or(0, |meta| meta.updated_at);
+            }
+            earlier.ids.push(id.clone());
+            successor = id;
+        }
+        Ok(earlier)
     }
 
-    /// Returns the number of a service, or 0 if the service did not exist yet.
-    fn of(&self, service: &Service) -> u64 {
-        self.0.get(&service.id).copied().unwrap_or(0)
+    /// Returns whether `spec` has one of these configs for good. The content of a config is part of a signed definition, so
+    /// the managers do not replace it.
+    fn are_signed_into(&self, spec: &ServiceSpec) -> bool {
+        !spec.definition.is_empty()
+            && spec
+                .configs
+                .iter()
+                .any(|config| self.ids.contains(&config.config_id))
+    }
+
+    /// Returns whether the service uses one of these values, and could use the current one.
+    fn are_left_in(&self, service: &Service) -> bool {
+        let spec = newest(service);
+        self.ids.iter().any(|id| uses_value(&spec, id)) && !self.are_signed_into(&spec)
+    }
+
+    /// Returns whether the service has rolled back since the current value was stored. The managers then do not try that
+    /// value again.
+    fn were_restored_in(&self, service: &Service) -> bool {
+        let update = service.update.as_ref();
+        update.is_some_and(|update| update.is_rollback && update.since >= self.replaced_at)
     }
 }
 
-/// Prints the name of a rotated secret or config, and waits until the services that use it have been updated.
-/// `before` must have been fetched before the rotation.
+/// Returns whether `spec` refers to the secret or config `id`.
+fn uses_value(spec: &ServiceSpec, id: &[u8]) -> bool {
+    spec.secrets.iter().any(|secret| secret.secret_id == id)
+        || spec.configs.iter().any(|config| config.config_id == id)
+}
+
+/// Prints the name of a rotated secret or config, and waits until the services that use it run with the value `new`. It also
+/// waits if `old` is the same value, so that a command that has failed does not succeed by being repeated.
 pub(crate) async fn wait_for_rotation(
     app: &mut CliInvocation<'_>,
     connection: &mut ApiConnection,
-    name: &str,
+    (kind, name): (Kind, &str),
     (old, new): (&[u8], &[u8]),
-    before: &SpecNumbers,
     waiting: WaitOptions,
 ) -> Result<Exit, CliError> {
     app.show_name(&ObjectName::new(new, name))?;
     if old == new {
         app.info("the new value is the same as the current value, so nothing was rotated");
-        return Ok(Exit::Done);
     }
-    let uses = |id: &[u8], spec: &ServiceSpec| {
-        spec.secrets.iter().any(|secret| secret.secret_id == id)
-            || spec.configs.iter().any(|config| config.config_id == id)
-    };
-    // The content of a config is part of a signed definition, so the managers do not replace it.
-    let keeps_config = |spec: &ServiceSpec| {
-        !spec.definition.is_empty() && spec.configs.iter().any(|config| config.config_id == old)
-    };
-    let services = connection.list(ListRequest::of(Kind::Service)).await?;
-    for spec in services.iter().map(spec_of).filter(keeps_config) {
+    let earlier = EarlierValues::fetch(connection, kind, new).await?;
+    let services = connection.all::<Service>().await?;
+    for spec in services
+        .iter()
+        .map(newest)
+        .filter(|spec| earlier.are_signed_into(spec))
+    {
         app.print_stderr(&format!(
             "service {0} is signed with the old value, and keeps it; deploy its stack again, or add the config again with \
              'bulkhead service update --config-add CONFIG {0}'",
             spec.name
         ));
     }
-    let needs_new_value = |service: &Service| {
-        let spec = newest(service);
-        uses(old, &spec) && !keeps_config(&spec)
-    };
-    // A rollback restores the old value, and the managers do not try the new one again.
-    let has_rolled_back = |service: &Service| {
-        let is_rollback = service.update.as_ref().is_some_and(|update| update.is_rollback);
-        is_rollback && newest_number(service) > before.of(service)
-    };
+    if waiting.detach {
+        return Ok(Exit::Done);
+    }
     let moved = async {
         loop {
             let all = connection.all::<Service>().await?;
-            if all
-                .iter()
-                .all(|service| !needs_new_value(service) || has_rolled_back(service))
-            {
+            let is_decided = |service| !earlier.are_left_in(service) || earlier.were_restored_in(service);
+            if all.iter().all(is_decided) {
                 break Ok(all);
             }
             tokio::time::sleep(wait::POLL_INTERVAL).await;
         }
     };
-    if waiting.detach {
-        return Ok(Exit::Done);
-    }
     let help = "the rotation continues: 'bulkhead service ls' shows its progress";
     let all: Vec<Service> = wait::with_timeout(waiting.patience, "the services", help, moved).await?;
-    let users = all
-        .iter()
-        .filter(|service| uses(new, &newest(service)) || needs_new_value(service));
-    let targets = Vec::from_iter(users.map(|service| WaitTarget {
-        name: newest(service).name,
-        change: KnownChange::AfterSpec(before.of(service)),
-    }));
+    let target = |service: &Service| {
+        let spec = newest(service);
+        let change = if earlier.are_left_in(service) {
+            KnownChange::StartedUpdate
+        } else if uses_value(&spec, new) {
+            KnownChange::AfterSpec(newest_number(service))
+        } else {
+            return None;
+        };
+        Some(WaitTarget {
+            name: spec.name,
+            change,
+        })
+    };
+    let targets = Vec::from_iter(all.iter().filter_map(target));
     wait_for(app, connection, &targets, waiting).await
 }
 

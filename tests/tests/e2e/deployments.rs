@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bulkhead_client::stack::{LoadOptions, LoadedStack, PlanOptions};
 use bulkhead_client::{Client, ClientConfig, Unattended};
 use bulkhead_proto::wire::{Service, UpdateState};
-use bulkhead_tests::{DEFAULT_TIMEOUT, TestCluster, bin_dir, eventually, has_root, text};
+use bulkhead_tests::{DEFAULT_TIMEOUT, TestCluster, bin_dir, eventually, has_root, has_tool, text};
 
 /// Writes a stack file with the service `web`.
 pub(crate) fn write_stack(cluster: &TestCluster, service: &str) {
@@ -171,4 +171,37 @@ fn wait_of_the_library_fails_after_a_rollback_that_has_already_finished() {
         waited.map_err(|error| error.code()),
         Err(bulkhead_proto::Code::RolledBack)
     );
+}
+
+#[test]
+fn rotation_succeeds_only_when_the_services_run_with_the_new_value() {
+    if !has_root() || !has_tool("busybox") {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    cluster.ok("image pack /bin/busybox -t busybox:1");
+    let store = |command: &str, value: &str| {
+        cluster.run_with_input(&format!("secret {command} password -"), value.as_bytes())
+    };
+    // The secret is the task's script.
+    store("create", "sleep 1d").success();
+    cluster.ok(
+        "service create --name web --secret password --stop-grace-period 1s --update-order start-first \
+         --update-failure-action rollback --update-monitor 2s busybox:1 sh /run/secrets/password",
+    );
+
+    let rolled_back = bulkhead_proto::Code::RolledBack;
+    // The second rotation changes nothing, and the third replaces a value that the service has never kept.
+    for value in ["exit 1", "exit 1", "exit 2"] {
+        store("rotate", value).assert_error(rolled_back.exit() as i32, rolled_back.as_str());
+    }
+    for _ in 0..2 {
+        store("rotate", "sleep 2d").success();
+        assert_eq!(
+            cluster
+                .ok("exec web /bin/busybox cat /run/secrets/password")
+                .trim(),
+            "sleep 2d"
+        );
+    }
 }
