@@ -113,13 +113,13 @@ pub(crate) fn request_move(
     }
     volumes::check_node(state, volume, destination)?;
     volumes::check_no_live_tasks(state, volume)?;
+    volume_mover::check_not_being_restored(state, volume)?;
     if volume.node_id.is_empty() {
         // There is no content to copy.
         let placed = PlannedTransaction::edit(volume, |volume| volume.node_id.clone_from(&destination.id));
         return Ok(placed.unless_changed(destination));
     }
     volume_mover::check_nodes_are_up(state.unrestricted(), &volume.node_id, &destination.id)?;
-    volume_mover::check_not_being_restored(state, volume)?;
     let wanted = VolumeMove {
         node_id: destination.id.clone(),
         ..VolumeMove::default()
@@ -305,6 +305,34 @@ mod tests {
         let replacing = plan(create(&state, &replacement, 0, key).expect("no move is pending"));
         apply_plan(&mut state, &[3; 16], replacing);
         let error = move_to(&state, 4, "new").expect_err("the replacement would end the move");
+        assert_error(&error, Code::VolumeNotMoved, "volume rm restored", "repeat");
+    }
+
+    #[test]
+    fn volume_without_a_node_is_not_placed_during_its_replacement() {
+        let mut state = state([node(4, "old", Role::Worker), node(5, "new", Role::Worker)]);
+        let volume = CreateVolumeRequest {
+            volume_id: vec![20; 16],
+            name: "data".into(),
+            ..Default::default()
+        };
+        let replacement = CreateVolumeRequest {
+            volume_id: vec![9; 16],
+            name: "restored".into(),
+            node: "old".into(),
+            replaces: vec![20; 16],
+            ..Default::default()
+        };
+        for (id, request) in [(1, volume), (2, replacement)] {
+            let created = plan(create(&state, &request, 0, key).expect("planned"));
+            apply_plan(&mut state, &[id; 16], created);
+        }
+        let placed = request_move(
+            &state,
+            &UserAccess::admin("root"),
+            &move_request(3, "data", "new"),
+        );
+        let error = placed.expect_err("the replacement would undo it");
         assert_error(&error, Code::VolumeNotMoved, "volume rm restored", "repeat");
     }
 
