@@ -1,5 +1,6 @@
 //! `bulkhead`: parses the command line, runs the command, and turns its result into an exit code.
 
+use std::io::Write as _;
 use std::process::ExitCode;
 
 use bulkhead_cli::command::{CommandLine, run};
@@ -23,8 +24,8 @@ fn main() -> ExitCode {
     match run(&CommandLine::from_process, &mut out, &mut err) {
         Ok(code) => code,
         Err(error) => {
-            drop(err);
-            eprintln!("{error}");
+            // The exit code must be the error's even if stderr is a closed pipe.
+            let _ = writeln!(err, "{error}");
             error.exit().into()
         }
     }

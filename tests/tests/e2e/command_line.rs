@@ -233,3 +233,21 @@ fn changed_objects_are_printed_by_name(cluster: &TestCluster) {
     let id = cluster.ok("network create back");
     assert_eq!(id, text(&cluster.list("network inspect back")[0], "id"));
 }
+
+#[test]
+fn exit_code_of_an_error_survives_a_closed_stderr() {
+    let config = tempfile::tempdir().expect("a directory");
+    let exit_code = |stderr: std::process::Stdio| {
+        let mut command = std::process::Command::new(bulkhead_tests::bin_dir().join("bulkhead"));
+        command.env_clear().env("XDG_CONFIG_HOME", config.path());
+        command
+            .args(["--context", "missing", "node", "ls"])
+            .stderr(stderr);
+        command.status().expect("the command starts").code()
+    };
+    let (reader, writer) = std::io::pipe().expect("a pipe");
+    drop(reader);
+    let expected = exit_code(std::process::Stdio::null());
+    assert_ne!(expected, Some(0));
+    assert_eq!(exit_code(writer.into()), expected);
+}
