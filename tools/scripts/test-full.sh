@@ -22,7 +22,7 @@ need_amd64() { [ "$(uname -m)" = x86_64 ] || skip "an amd64 host"; }
 need_docker() { docker info >/dev/null 2>&1 || skip Docker; }
 setup() { for group in "$@"; do bash tools/scripts/setup.sh "$group"; done; }
 # The test target gives the dependencies the features that they have in `make test`, so that both share one build.
-build() { cargo build --locked --workspace --bins --test e2e; }
+build() { cargo build --locked --workspace --bins --test e2e "$@"; }
 
 # Runs tests that `make test` ignores. It fails if one lacks a tool, or if there is none: ignored_tests TARGET ARGUMENT...
 ignored_tests() {
@@ -130,7 +130,7 @@ suite_kernels() {
 suite_mutants() {
     need_root
     setup networks
-    cargo build --locked --workspace --bins --features bulkhead-chaos/mutants
+    build --features bulkhead-chaos/mutants
     "$debug/bulkhead-chaos" mutants
 }
 
