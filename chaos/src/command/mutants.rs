@@ -32,9 +32,10 @@ enum InjectedBugDetectionCheck {
     Tests(&'static str),
 }
 
-/// The unit tests of root CA rotation, which try every order of events.
-const ROTATION_TESTS: &str = "-p bulkhead-manager --lib ca::rotation";
-const TRUST_TESTS: &str = "-p bulkhead-trust --lib";
+/// The unit tests of root CA rotation, which try every order of events. With fewer crates than the
+/// workspace, the dependencies would get other features and be compiled again.
+const ROTATION_TESTS: &str = "--workspace --features bulkhead-chaos/mutants --lib ca::rotation";
+const TRUST_TESTS: &str = "-p bulkhead-trust --features bulkhead-proto/mutants --lib";
 /// A scenario in which tasks move between nodes while they receive traffic.
 const SERVICE_TO_SERVICE_SCENARIO: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios/service-to-service.yml");
@@ -93,7 +94,7 @@ fn fails(command: &mut Command, bug: Option<Bug>, code: i32) -> anyhow::Result<b
 /// Returns the command that runs the tests. Both a test failure and a build failure exit with 101.
 fn tests(selection: &str) -> Command {
     let mut command = Command::new("cargo");
-    command.args(["test", "--locked", "--features", "bulkhead-proto/mutants"]);
+    command.args(["test", "--locked"]);
     command.args(selection.split(' '));
     command.current_dir(env!("CARGO_MANIFEST_DIR"));
     command
