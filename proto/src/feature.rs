@@ -33,6 +33,8 @@ pub enum GatedFeature {
     AbandonedMoves,
     /// The method `Peer.GetSigners`.
     SharedSignerHealth,
+    /// The wildcard addresses in `PublishedPort.address_v6`. Release 0.1 would reject them, or open the port for both families.
+    SingleFamilyPorts,
 }
 
 impl GatedFeature {
@@ -48,6 +50,10 @@ impl GatedFeature {
             Self::PriorityInPlace => (2, "changing a priority within a spec version"),
             Self::AbandonedMoves => (2, "storing why a volume's move was given up"),
             Self::SharedSignerHealth => (2, "asking all managers about an external signer"),
+            Self::SingleFamilyPorts => (
+                2,
+                "limiting a published port to IPv4 or IPv6 with the address 0.0.0.0 or [::]",
+            ),
         }
     }
 

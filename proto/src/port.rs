@@ -63,10 +63,10 @@ impl PublishedPort {
         }
     }
 
-    /// Returns the worker address to listen on, if one is set.
+    /// Returns the worker address to listen on, if one is set. `0.0.0.0` and `::` stand for all addresses of their own family.
     pub fn listen_address(&self) -> Option<IpAddr> {
         match <[u8; 16]>::try_from(&self.address_v6[..]) {
-            Ok(address) => Some(address.into()),
+            Ok(address) => Some(IpAddr::from(address).to_canonical()),
             Err(_) => (self.address != 0).then(|| Ipv4Addr::from_bits(self.address).into()),
         }
     }
@@ -74,15 +74,20 @@ impl PublishedPort {
     /// Returns whether the two ports conflict on the same worker.
     pub fn overlaps(&self, other: &Self) -> bool {
         let (here, there) = (self.listen_address(), other.listen_address());
-        self.on_host() == other.on_host() && (here.is_none() || there.is_none() || here == there)
+        let includes = |outer, inner: Option<IpAddr>| inner.is_none_or(|inner| listens_on(outer, inner));
+        self.on_host() == other.on_host() && (includes(here, there) || includes(there, here))
     }
 
     /// Returns this port with its listen address set to `address`.
     #[must_use]
     pub fn with_listen_address(self, address: IpAddr) -> Self {
         let (address, address_v6) = match address.to_canonical() {
+            // The number 0 means that no address is set.
+            IpAddr::V4(address) if address.is_unspecified() => {
+                (0, address.to_ipv6_mapped().octets().to_vec())
+            }
             IpAddr::V4(address) => (address.to_bits(), Vec::new()),
-            IpAddr::V6(address) => (0, address.octets().into()),
+            IpAddr::V6(address) => (0, address.octets().to_vec()),
         };
         Self {
             address,
@@ -90,6 +95,12 @@ impl PublishedPort {
             ..self
         }
     }
+}
+
+/// Returns whether a published port with this [listen address](PublishedPort::listen_address) listens on `address`.
+pub fn listens_on(listen_address: Option<IpAddr>, address: IpAddr) -> bool {
+    listen_address
+        .is_none_or(|at| at == address || (at.is_unspecified() && at.is_ipv4() == address.is_ipv4()))
 }
 
 impl PortRange {
@@ -154,5 +165,30 @@ mod tests {
             (HostPort::new(53, true), HostPort::from_number(tcp.number())),
             (udp, tcp)
         );
+    }
+
+    #[test]
+    fn wildcard_address_overlaps_only_the_addresses_of_its_own_family() {
+        let port = |address: &str| match address.parse() {
+            Ok(address) => PublishedPort::default().with_listen_address(address),
+            Err(_) => PublishedPort::default(),
+        };
+        assert_eq!(
+            port("0.0.0.0").listen_address(),
+            Some(Ipv4Addr::UNSPECIFIED.into())
+        );
+        for (one, other, overlaps) in [
+            ("", "", true),
+            ("", "0.0.0.0", true),
+            ("", "::1", true),
+            ("0.0.0.0", "127.0.0.1", true),
+            ("::", "::1", true),
+            ("0.0.0.0", "::", false),
+            ("0.0.0.0", "::1", false),
+            ("127.0.0.1", "192.0.2.1", false),
+        ] {
+            assert_eq!(port(one).overlaps(&port(other)), overlaps, "{one} and {other}");
+            assert_eq!(port(other).overlaps(&port(one)), overlaps, "{other} and {one}");
+        }
     }
 }

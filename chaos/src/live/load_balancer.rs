@@ -119,7 +119,8 @@ impl LoadBalancer {
 /// Returns the TCP ports that the services publish on all addresses of a worker.
 pub(super) fn published_ports<'a>(services: impl IntoIterator<Item = &'a ServiceSpec>) -> BTreeSet<u16> {
     let is_reachable = |port: &&PublishedPort| {
-        !port.udp && port.host != 0 && port.address == 0 && port.address_v6.iter().all(|byte| *byte == 0)
+        let on_all_ipv4 = |at: std::net::IpAddr| at.is_unspecified() && at.is_ipv4();
+        !port.udp && port.host != 0 && port.listen_address().is_none_or(on_all_ipv4)
     };
     let ports = services.into_iter().flat_map(|service| &service.ports);
     ports

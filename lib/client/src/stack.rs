@@ -6,6 +6,7 @@ mod change;
 mod deploy;
 mod inputs;
 mod plan;
+mod ports;
 mod problems;
 mod signing;
 mod storage;

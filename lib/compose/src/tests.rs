@@ -52,6 +52,18 @@ fn unset_variable_as_volume_source_is_an_error() {
 }
 
 #[test]
+fn wildcard_address_of_a_port_is_kept_unless_both_families_are_listed() {
+    let ports = ["0.0.0.0:81:80", "[::]:82:80", "0.0.0.0:83:80", "[::]:83:80"];
+    let file = json!({ "services": { "web": { "image": "web:1", "ports": ports } } });
+    let (spec, _) = crate::service_of(&file).expect("a valid service");
+    let ports = spec.ports.iter().map(|port| (port.host, port.listen_address()));
+    assert_eq!(
+        format!("{:?}", Vec::from_iter(ports)),
+        "[(81, Some(0.0.0.0)), (82, Some(::)), (83, None)]"
+    );
+}
+
+#[test]
 fn all_stack_file_errors_are_reported_together_with_locations() {
     let text = "\
 services:

@@ -19,7 +19,7 @@ use crate::udp::{FlowTable, SharedUdpSocketClient, read_datagram};
 use bulkhead_platform::net::limiter::ConnectionPermit;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::TaskId;
-use bulkhead_proto::port::HostPort;
+use bulkhead_proto::port::{HostPort, listens_on};
 use bulkhead_proto::wire::{ProxyConfig, PublishedPort};
 use std::collections::BTreeMap;
 use std::io;
@@ -37,6 +37,23 @@ pub(crate) struct BindAddress {
     pub port: HostPort,
     /// The IP address, if the service specifies one.
     pub ip: Option<IpAddr>,
+}
+
+impl BindAddress {
+    /// Returns the addresses of this port's sockets, on a node whose ports listen on `publish_address` by default.
+    pub(crate) fn socket_addresses(self, publish_address: IpAddr) -> Vec<SocketAddr> {
+        let at = |ip| SocketAddr::new(ip, self.port.port());
+        match self.ip {
+            // In a single-machine cluster, each node has its own loopback address.
+            Some(ip) if ip.is_loopback() && publish_address.is_loopback() => vec![at(publish_address)],
+            Some(ip) if !ip.is_unspecified() => vec![at(ip)],
+            wildcard => {
+                let mut addresses = bind_addresses(at(publish_address));
+                addresses.retain(|address| listens_on(wildcard, address.ip()));
+                addresses
+            }
+        }
+    }
 }
 
 /// Returns a user-facing explanation of a bind error.
@@ -107,17 +124,11 @@ impl IngressProxy {
         failed
     }
 
-    fn open(
-        &self,
-        BindAddress { port, ip: at }: BindAddress,
-        backends: &[Backend],
-    ) -> io::Result<PublishedPortListener> {
-        let address = match at {
-            // In a single-machine cluster, each node has its own loopback address.
-            Some(at) if at.is_loopback() && self.address.is_loopback() => self.address,
-            Some(at) => at,
-            None => self.address,
-        };
+    fn open(&self, bind: BindAddress, backends: &[Backend]) -> io::Result<PublishedPortListener> {
+        let addresses = bind.socket_addresses(self.address);
+        if addresses.is_empty() {
+            return Err(io::ErrorKind::AddrNotAvailable.into());
+        }
         let (balancer, open) = (Arc::<Mutex<LoadBalancer>>::default(), CancellationToken::new());
         // An inherited socket has connections in its backlog, so the backends must be known before the first accept.
         lock(&balancer).set(backends);
@@ -127,7 +138,7 @@ impl IngressProxy {
             let (served, mesh, closed) = (balancer.clone(), self.mesh.clone(), open.clone());
             // The socket and its async task belong to the runtime that is entered.
             let _runtime = self.mesh.threads.next_runtime().enter();
-            if port.is_udp() {
+            if bind.port.is_udp() {
                 let (socket, registration) = self.mesh.listeners.bind_udp(at)?;
                 let serving = serve_udp_port(socket, at, served, mesh);
                 tokio::spawn(async move { closed.run_until_cancelled(serving).await });
@@ -139,7 +150,6 @@ impl IngressProxy {
                 Ok(registration)
             }
         };
-        let addresses = bind_addresses(SocketAddr::new(address, port.port()));
         let registrations = addresses.into_iter().map(listen).collect::<io::Result<_>>()?;
         Ok(PublishedPortListener {
             balancer,

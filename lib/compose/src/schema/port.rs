@@ -70,9 +70,7 @@ pub(crate) fn read(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut S
                 ));
                 publish.host = Some(first.to_owned());
             }
-            publish.address = publish
-                .address
-                .filter(|address| !matches!(&**address, "" | "::" | "[::]")); // all addresses, which is the default
+            publish.address = publish.address.filter(|address| !address.is_empty());
             publish.ports()
         });
         let Ok(ports) = ports.map_err(|error| reader.bad_value(&item.location, error.to_string(), HELP))
@@ -94,13 +92,30 @@ pub(crate) fn read(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut S
                 let why = format!("port {target}{protocol} has no host port to be published on");
                 reader.deploy_error(format!("{why}; write \"{target}:{target}\""));
             }
-            // An override file may repeat a port.
-            if !to.spec.ports.contains(&port) {
-                to.spec.ports.push(port);
-            }
+            add(&mut to.spec.ports, port);
         }
     }
     reader.show("ports", to.spec.ports.iter().map(port_json).collect::<Value>());
+}
+
+/// Adds a port, unless an override file only repeats it. A port on both `0.0.0.0` and `::` is a port on all addresses.
+fn add(ports: &mut Vec<PublishedPort>, port: PublishedPort) {
+    if ports.contains(&port) {
+        return;
+    }
+    let widened = |port: &PublishedPort| {
+        let is_wildcard = port.listen_address().is_none_or(|at| at.is_unspecified());
+        is_wildcard.then(|| PublishedPort {
+            address_v6: Vec::new(),
+            ..port.clone()
+        })
+    };
+    let on_all = widened(&port);
+    let index = ports.iter().position(|known| widened(known) == on_all);
+    match index.zip(on_all) {
+        Some((index, on_all)) => ports[index] = on_all,
+        None => ports.push(port),
+    }
 }
 
 fn report_sctp(reader: &mut StackFileReader<'_>, node: &YamlNode) {

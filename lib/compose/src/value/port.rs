@@ -1,6 +1,6 @@
 //! Docker's syntax for published ports.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 
 use bulkhead_proto::wire::{PublishMode, PublishedPort};
 
@@ -32,8 +32,6 @@ pub enum PublishError {
     Protocol(String),
     #[error("'{0}' is not an IP address")]
     Address(String),
-    #[error("'{0}' is not a specific address: omit it to publish on all IPv4 and IPv6 addresses")]
-    UnspecifiedAddress(String),
     #[error("'{0}' is not a port from 1 to 65535")]
     Port(String),
     #[error("'{0}' is a range whose end is below its start")]
@@ -111,11 +109,8 @@ fn is_udp(protocol: &str) -> Result<bool, PublishError> {
 /// Parses an IP address. Brackets around an IPv6 address are optional.
 fn address(text: &str) -> Result<IpAddr, PublishError> {
     let bare = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
-    let address = bare.unwrap_or(text).parse();
-    match address.map_err(|_| PublishError::Address(text.to_owned()))? {
-        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Err(PublishError::UnspecifiedAddress(text.to_owned())),
-        address => Ok(address),
-    }
+    let address = bare.unwrap_or(text).parse::<IpAddr>();
+    address.map_err(|_| PublishError::Address(text.to_owned()))
 }
 
 /// Parses a port or a range such as `6000-6002`.

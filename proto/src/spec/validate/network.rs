@@ -36,8 +36,7 @@ impl FieldValidator {
                 }
             }
             self.check_enum::<wire::PublishMode>(&format!("{field}.mode"), port.mode);
-            let is_canonical =
-                |at: IpAddr| !at.is_unspecified() && port.clone().with_listen_address(at) == *port;
+            let is_canonical = |at: IpAddr| port.clone().with_listen_address(at) == *port;
             if !port.listen_address().is_none_or(is_canonical) || !matches!(port.address_v6.len(), 0 | 16) {
                 let hint = "specify one IPv4 or IPv6 address";
                 self.add(&format!("{field}.address"), "not a single IP address", hint);

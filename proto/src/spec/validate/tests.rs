@@ -436,8 +436,10 @@ fn bind_address_of_a_published_port_must_be_in_canonical_form_if_set() {
     };
     let mapped = std::net::Ipv4Addr::LOCALHOST.to_ipv6_mapped().octets();
     assert!(accepted(&[], 0) && accepted(&[], 1) && accepted(&[0x20; 16], 0));
+    let all_ipv4 = std::net::Ipv4Addr::UNSPECIFIED.to_ipv6_mapped().octets();
+    assert!(accepted(&[0; 16], 0) && accepted(&all_ipv4, 0));
     for (address_v6, address) in [
-        (&[0; 16][..], 0),
+        (&[0; 16][..], 1),
         (&[0x20; 15], 0),
         (&[0x20; 16], 1),
         (&mapped, 0),

@@ -318,3 +318,22 @@ fn published_port_routes_to_tasks_on_other_nodes_and_avoids_unhealthy_ones() {
 }
 
 mod floods;
+
+#[test]
+fn port_on_a_wildcard_address_listens_only_for_that_address_family() {
+    for (ip, publish_address, expected) in [
+        ("0.0.0.0", "::", "[0.0.0.0:80]"),
+        ("0.0.0.0", "192.0.2.1", "[192.0.2.1:80]"),
+        ("0.0.0.0", "2001:db8::1", "[]"),
+        ("::", "0.0.0.0", "[]"),
+        ("::", "2001:db8::1", "[[2001:db8::1]:80]"),
+        ("192.0.2.2", "::", "[192.0.2.2:80]"),
+    ] {
+        let bind = BindAddress {
+            ip: Some(ip.parse().expect("an address")),
+            ..tcp(80)
+        };
+        let addresses = bind.socket_addresses(publish_address.parse().expect("an address"));
+        assert_eq!(format!("{addresses:?}"), expected, "{ip} on {publish_address}");
+    }
+}

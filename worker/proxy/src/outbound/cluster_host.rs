@@ -6,7 +6,7 @@ use crate::routing_table::{RoutingTable, TaskRoutes};
 use bulkhead_platform::environment::{Clock as _, SystemClock};
 use bulkhead_proto::dns;
 use bulkhead_proto::egress::is_blocked_address;
-use bulkhead_proto::port::HostPort;
+use bulkhead_proto::port::{HostPort, listens_on};
 use bulkhead_proto::wire::{DenialReason, HostPortGrant};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
@@ -53,9 +53,7 @@ impl ClusterHostEgressRules<'_> {
         }
         // A port in host mode leads to other replicas on each host, and this node knows only its own.
         let is_same_service = is_own_host || self.table.ingress_ports.contains(&port);
-        let listens = |bind: &&BindAddress| {
-            bind.port == port && bind.ip.is_none_or(|ip| ip.is_unspecified() || ip == address)
-        };
+        let listens = |bind: &&BindAddress| bind.port == port && listens_on(bind.ip, address);
         if is_same_service && let Some(bind) = self.open_ports.iter().find(listens) {
             return Ok(EgressRoute::Published(*bind));
         }

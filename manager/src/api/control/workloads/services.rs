@@ -195,6 +195,11 @@ pub(crate) fn resolve(
     if !GatedFeature::StoredPullPolicy.is_enabled(feature_version) {
         spec.pull_policy.clear();
     }
+    let mut addresses = requested.ports.iter().filter_map(PublishedPort::listen_address);
+    if addresses.any(|address| address.is_unspecified()) {
+        let enabled = GatedFeature::SingleFamilyPorts.require(feature_version);
+        with.collect(enabled.map_err(Status::from))?;
+    }
     resolve_references(state, &mut spec, with)?;
     if let Some(schedule) = &mut spec.schedule {
         let known = current.and_then(|old| old.schedule.as_ref());
@@ -346,6 +351,7 @@ pub(crate) fn summarize(state: &State, service: &Service, now_ms: i64) -> ListIt
             let scheme = if port.udp { "udp" } else { "http" };
             let address = port
                 .listen_address()
+                .filter(|at| !at.is_unspecified())
                 .map_or_else(|| address.clone(), format_url_host);
             urls.insert(format!("{scheme}://{address}:{}", port.host));
         }
@@ -435,6 +441,30 @@ mod tests {
             let specs = new.versions.iter().flat_map(|version| &version.spec);
             assert_eq!(Vec::from_iter(specs.map(|spec| spec.priority)), priorities);
         }
+    }
+
+    #[test]
+    fn port_for_one_address_family_is_rejected_until_every_node_can_keep_it_closed_for_the_other() {
+        let port = PublishedPort {
+            host: 80,
+            target: 80,
+            ..Default::default()
+        };
+        let request = creation(ServiceSpec {
+            ports: vec![port.with_listen_address(std::net::Ipv4Addr::UNSPECIFIED.into())],
+            ..spec()
+        });
+        let create_at = |version| {
+            let objects = [image(1, "web:1"), secret(2, "db")];
+            create(
+                &crate::testing::objects::state_at_version(version, objects),
+                &request,
+                7,
+            )
+        };
+        let status = create_at(1).expect_err("release 0.1 may still run");
+        assert_error(&status, Code::Unsupported, "0.0.0.0", "--feature-version 2");
+        create_at(2).expect("all nodes are upgraded");
     }
 
     #[test]
