@@ -109,6 +109,7 @@ pub(crate) struct ManagerDaemon {
     /// administrator.
     candidate_addresses: Mutex<BTreeSet<String>>,
     audit_sink: Option<AuditSinkConfig>,
+    metrics_address: Option<SocketAddr>,
     stage: Mutex<DaemonStage>,
     attempts: JoinAttemptStore,
     /// Tasks that the daemon owns and awaits at shutdown.
@@ -155,6 +156,7 @@ pub async fn run_on(
         candidate_addresses: Mutex::new(config.addresses.managers.iter().cloned().collect()),
         address_flags: config.addresses,
         audit_sink: config.audit_sink,
+        metrics_address: config.metrics_address,
         stage: Mutex::new(DaemonStage::Empty(String::new())),
         attempts,
         work: TaskTracker::new(),
@@ -417,7 +419,11 @@ impl ManagerDaemon {
 
     /// Runs as a standby until the daemon stops, or the node is promoted or leaves.
     fn start_standby(self: &Arc<Self>, keys: KeyFile) -> Result<Arc<StandbyManager>, DaemonError> {
-        let standby = Arc::new(StandbyManager::new(self.environment.clone(), keys)?);
+        let standby = Arc::new(StandbyManager::new(
+            self.environment.clone(),
+            self.metrics_address,
+            keys,
+        )?);
         tracing::info!(node.id = %standby.key_store.identity.subject().node, "started as a standby: this node runs no Raft replica until it is promoted to manager");
         let (daemon, waiting) = (self.clone(), standby.clone());
         self.work.spawn(async move {

@@ -10,6 +10,7 @@ mod cluster;
 mod code;
 mod jobs;
 mod nodes;
+mod ports;
 pub(crate) mod replica;
 mod security;
 mod services;
@@ -79,6 +80,7 @@ pub(crate) fn evaluate(observed: &Observation, access: &UserAccess) -> ClusterHe
     conditions.extend(nodes::conditions(observed));
     conditions.extend(security::conditions(observed, access));
     conditions.extend(services::conditions(observed, &view));
+    conditions.extend(ports::conditions(observed, &view));
     conditions.extend(volumes::conditions(&view));
     ClusterHealth {
         index: observed.state.index(),

@@ -2,10 +2,11 @@
 //!
 //! `check_changes` checks every transaction of every user before it is committed, whichever request planned
 //! it. `withheld_object` lets the scheduler stop the tasks that use an object which is no longer shared with
-//! their stack.
+//! their stack. `ports` decides who owns the ports of the hosts.
 
 mod changes;
 mod consent;
+pub(crate) mod ports;
 
 use bulkhead_proto::stack_name;
 use bulkhead_proto::wire::object::Object as Any;

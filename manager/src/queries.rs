@@ -6,11 +6,10 @@ use std::time::Duration;
 use bulkhead_identity::Certificate;
 use bulkhead_proto::ids::base32_lower;
 use bulkhead_proto::object::rollback_target;
-use bulkhead_proto::port::HostPort;
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::{
-    Cluster, Kind, Node, NodeKey, NodeStatus, PublishedPort, RestartCondition, Service, ServiceSpec, Task,
-    TaskState, UpdateState, Volume,
+    Cluster, Kind, Node, NodeKey, NodeStatus, RestartCondition, Service, ServiceSpec, Task, TaskState,
+    UpdateState, Volume,
 };
 use bulkhead_proto::{NodeId, Role, limits};
 use bulkhead_raft::state::{ObjectKey, State, current_spec};
@@ -87,29 +86,6 @@ fn runs_to_completion(spec: &ServiceSpec) -> bool {
 /// Returns the volumes on a node.
 pub fn volumes_of(state: &State, node: NodeId) -> impl Iterator<Item = &Volume> {
     state.users(ObjectKey::new(Kind::Node, *node.as_bytes()))
-}
-
-/// Returns the first published port of `spec` that another stack already uses. A stack keeps a port for as
-/// long as any of its tasks may publish it, in ingress or host mode. Ports in `own_ports`, which the service
-/// already publishes, are not checked.
-pub fn find_foreign_port(state: &State, spec: &ServiceSpec, own_ports: &[PublishedPort]) -> Option<HostPort> {
-    let mut new = spec
-        .ports
-        .iter()
-        .filter(|port| !own_ports.contains(port))
-        .peekable();
-    new.peek()?;
-    let is_foreign =
-        |service: &&Service| current_spec(service).is_some_and(|other| other.stack != spec.stack);
-    let specs = state
-        .services()
-        .filter(is_foreign)
-        .flat_map(|service| active_specs(state, service));
-    let taken: BTreeSet<HostPort> = specs
-        .flat_map(|other| &other.ports)
-        .map(PublishedPort::on_host)
-        .collect();
-    new.map(PublishedPort::on_host).find(|port| taken.contains(port))
 }
 
 /// Returns whether a rolling update of the service is running or paused. A paused update counts, because new

@@ -9,7 +9,7 @@ mod size;
 mod tests;
 mod usage;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use bulkhead_proto::Code;
@@ -17,7 +17,9 @@ use bulkhead_proto::constraint::{self, PlacementConstraint, TaskSecretAccess};
 use bulkhead_proto::limits::DEFAULT_STACK_REPLICAS;
 use bulkhead_proto::object::current_spec;
 use bulkhead_proto::spec::task_template;
-use bulkhead_proto::wire::{Node, Sandbox, Service, ServiceSpec, Stack, StackLimits, StackUsage};
+use bulkhead_proto::wire::{
+    Node, PortRange, PortRanges, Sandbox, Service, ServiceSpec, Stack, StackLimits, StackUsage,
+};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
@@ -84,8 +86,8 @@ pub(crate) fn violation_error(stack: &str, violation: &StackLimitViolation) -> S
 /// The scope of the deploy permission of the user who changes a stack: specific stacks, or the whole cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DeployPermissionScope {
-    /// The user may deploy only to specific stacks. Such a user cannot set a service priority above 0 or exceed
-    /// [`DEFAULT_STACK_REPLICAS`], unless the stack's limits allow it.
+    /// The user may deploy only to specific stacks. Such a user cannot set a service priority above 0, exceed
+    /// [`DEFAULT_STACK_REPLICAS`] or publish a new port, unless the stack's limits allow it.
     Stack,
     /// The user may deploy to every stack in the cluster.
     Cluster,
@@ -109,6 +111,8 @@ pub(crate) fn check(
         limits.replicas.get_or_insert(DEFAULT_STACK_REPLICAS);
     }
     let services = services_of(state, stack);
+    let default_ports = (scope == DeployPermissionScope::Stack && limits.ports.is_none())
+        .then(|| published_ports(services.values().copied().filter_map(desired_spec)));
     let updates = changes.iter().filter_map(|(name, new)| {
         let old = services.get(name).copied().and_then(desired_spec);
         Some((old, (*new)?))
@@ -121,6 +125,9 @@ pub(crate) fn check(
         let raises_priority = old.is_some_and(|old| new.priority > old.priority);
         if !adds_no_task || raises_priority {
             violations.extend(rules::violations(&limits, new));
+            if let Some(allowed) = &default_ports {
+                violations.extend(rules::port_violations(allowed, new));
+            }
         }
     }
     for resource in LimitedResource::ALL {
@@ -206,7 +213,20 @@ pub(crate) fn add_required_settings(state: &State, spec: &mut ServiceSpec, curre
     }
 }
 
-fn limits_of<'a>(state: &'a State, stack: &str) -> Option<&'a StackLimits> {
+/// Returns the ports that these services publish, with one range for each port number.
+pub(crate) fn published_ports<'a>(specs: impl Iterator<Item = &'a ServiceSpec>) -> PortRanges {
+    let ports: BTreeSet<u32> = specs.flat_map(|spec| &spec.ports).map(|port| port.host).collect();
+    let ranges = ports.into_iter().map(|port| PortRange {
+        first: port,
+        last: port,
+    });
+    PortRanges {
+        ranges: ranges.collect(),
+    }
+}
+
+/// Returns the limits that an administrator has set for `stack`.
+pub(crate) fn limits_of<'a>(state: &'a State, stack: &str) -> Option<&'a StackLimits> {
     state.named::<Stack>(stack)?.limits.as_ref()
 }
 

@@ -35,6 +35,8 @@ pub enum GatedFeature {
     SharedSignerHealth,
     /// The wildcard addresses in `PublishedPort.address_v6`. Release 0.1 would reject them, or open the port for both families.
     SingleFamilyPorts,
+    /// The field `Node.listen_ports`.
+    ManagerPorts,
 }
 
 impl GatedFeature {
@@ -54,6 +56,7 @@ impl GatedFeature {
                 2,
                 "limiting a published port to IPv4 or IPv6 with the address 0.0.0.0 or [::]",
             ),
+            Self::ManagerPorts => (2, "storing the ports of a manager"),
         }
     }
 

@@ -36,6 +36,8 @@ pub const MAX_ENVIRONMENT_ENTRY_BYTES: usize = 32 << 10;
 pub const MAX_ARGUMENTS: usize = 512;
 /// Maximum size of one command-line argument of a task.
 pub const MAX_ARGUMENT_BYTES: usize = 32 << 10;
+/// Default port of a host's SSH server.
+pub const SSH_PORT: u16 = 22;
 /// Default port on which a manager listens.
 pub const MANAGER_PORT: u16 = 7443;
 /// Default port on which a worker accepts traffic from tasks on other nodes.

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
-use crate::wire::{PortRange, PublishMode, PublishedPort, ServiceSpec};
+use crate::wire::{PortRange, PortRanges, PublishMode, PublishedPort, ServiceSpec};
 
 /// A port with its protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -107,6 +107,22 @@ impl PortRange {
     /// Returns whether the range contains at least one port, and only ports from 1 to 65535.
     pub fn is_valid(&self) -> bool {
         1 <= self.first && self.first <= self.last && self.last <= u32::from(u16::MAX)
+    }
+}
+
+impl PortRanges {
+    /// Returns the ranges that contain every port.
+    pub fn all() -> Self {
+        let (first, last) = (1, u16::MAX.into());
+        Self {
+            ranges: vec![PortRange { first, last }],
+        }
+    }
+
+    /// Returns whether one of the ranges contains `port`.
+    pub fn contains(&self, port: u32) -> bool {
+        let mut ranges = self.ranges.iter();
+        ranges.any(|range| (range.first..=range.last).contains(&port))
     }
 }
 

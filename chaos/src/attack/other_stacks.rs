@@ -2,9 +2,10 @@
 
 use anyhow::Context as _;
 use bulkhead_harness::client::{Control, new_id, new_user, secret};
+use bulkhead_proto::limits::MANAGER_PORT;
 use bulkhead_proto::wire::{
     CreateImageRequest, CreateSecretRequest, CreateServiceRequest, DeployStackRequest, Image, Kind,
-    ListRequest, RoleBinding, SecretReference, ServiceSpec, StackValue, UserRole,
+    ListRequest, PublishedPort, RoleBinding, SecretReference, ServiceSpec, StackValue, UserRole,
 };
 use tonic::Status;
 
@@ -96,6 +97,53 @@ pub(super) async fn move_tag(fixture: &mut AttackFixture) -> AttackResult {
         attacker.create_image(common).await,
         "stored an image for the whole cluster",
     ))
+}
+
+/// Runs an attack in which a deployer publishes a port that no administrator has allowed for its stack.
+pub(super) async fn publish_any_port(fixture: &mut AttackFixture) -> AttackResult {
+    publish(fixture, "squatter", 8_443).await
+}
+
+/// Runs an attack in which a deployer who may publish ports takes that of the managers.
+pub(super) async fn publish_manager_port(fixture: &mut AttackFixture) -> AttackResult {
+    let allow = ["stack", "limit", "usurper", "--ports", "unlimited"];
+    fixture.cluster.bulkhead(&allow).await?;
+    publish(fixture, "usurper", MANAGER_PORT.into()).await
+}
+
+/// Runs an attack in which a deployer who may publish ports takes that of a database on a host, to which another stack
+/// has a grant.
+pub(super) async fn publish_granted_port(fixture: &mut AttackFixture) -> AttackResult {
+    let allow = ["stack", "limit", "tapper", "--ports", "unlimited"];
+    fixture.cluster.bulkhead(&allow).await?;
+    let grant = ["grant", "create", "host-port", "15432", "--stack", "victim"];
+    fixture.cluster.bulkhead(&grant).await?;
+    publish(fixture, "tapper", 15_432).await
+}
+
+/// Publishes the port `host` as a new deployer of `stack`.
+async fn publish(fixture: &mut AttackFixture, stack: &str, host: u32) -> AttackResult {
+    fixture.cluster.pack_probe("probe:1").await?;
+    let mut attacker = log_in_as_deployer(fixture, stack).await?;
+    let service = ServiceSpec {
+        name: format!("{stack}_web"),
+        stack: stack.into(),
+        image_name: "probe:1".into(),
+        ports: vec![PublishedPort {
+            host,
+            target: 80,
+            ..Default::default()
+        }],
+        ..Default::default()
+    };
+    let deployment = DeployStackRequest {
+        request_id: new_id()?,
+        stack: stack.into(),
+        services: vec![service],
+        ..Default::default()
+    };
+    let deployed = attacker.deploy_stack(deployment).await;
+    Ok(outcome(deployed, &format!("published port {host}")))
 }
 
 async fn create_victim_secret(admin: &mut Control) -> anyhow::Result<CreateSecretRequest> {

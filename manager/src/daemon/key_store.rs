@@ -1,5 +1,6 @@
 //! The key file and the TLS identity derived from it. Every change is written to disk before it is used.
 
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -48,6 +49,13 @@ impl KeyStore {
     /// Returns this node's listen and advertise addresses.
     pub(super) fn addresses(&self) -> StandbyRecord {
         stored_addresses(&self.file())
+    }
+
+    /// Returns the TCP ports that this daemon needs as a manager, if it serves its metrics at `metrics_address`.
+    pub(super) fn listen_ports(&self, metrics_address: Option<SocketAddr>) -> Vec<u32> {
+        let listen = self.addresses().listen.parse::<SocketAddr>().ok();
+        let addresses = listen.into_iter().chain(metrics_address);
+        addresses.map(|address| u32::from(address.port())).collect()
     }
 
     /// Updates the key file on disk, then applies it to new TLS handshakes. Changes nothing if the write

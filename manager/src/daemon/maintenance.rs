@@ -23,6 +23,7 @@ use super::error::{DaemonError, MaintenanceError};
 use super::member::ActiveManager;
 use crate::ca::{self, trust};
 use crate::keys::autolock;
+use crate::ownership::ports::stored_listen_ports;
 use crate::ticker::Ticker;
 
 /// Interval for checking certificate expiry and retrying a failed renewal. Polled because the clock may jump.
@@ -179,8 +180,8 @@ fn locked_with(member: &ActiveManager) -> u32 {
         .map_or(0, UnlockKey::generation)
 }
 
-/// Updates this manager's node object with its description, the root CAs that it trusts, its certificate, and the
-/// versions of the cluster encryption key and the unlock key that it uses.
+/// Updates this manager's node object with its description, its ports, the root CAs that it trusts, its certificate, and
+/// the versions of the cluster encryption key and the unlock key that it uses.
 async fn report(member: &ActiveManager, cluster: &Cluster) {
     let updated = member.update_own_record(|node| {
         *node = trust::with_trust_report(
@@ -190,6 +191,8 @@ async fn report(member: &ActiveManager, cluster: &Cluster) {
             member.now_ms(),
         );
         node.description = Some(describe_host(&member.environment));
+        let ports = member.key_store.listen_ports(member.metrics_address);
+        node.listen_ports = stored_listen_ports(cluster.feature_version, ports);
         node.unlock_key_generation = locked_with(member);
         // Without an envelope for the latest epoch, keep the previously reported one.
         node.decrypted_epoch = member.key_ring.newest(cluster).unwrap_or(node.decrypted_epoch);

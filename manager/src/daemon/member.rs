@@ -2,6 +2,7 @@
 
 use std::future::ready;
 use std::io;
+use std::net::SocketAddr;
 use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,6 +59,7 @@ const FRESH_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) struct ActiveManager {
     pub(super) environment: ManagerEnvironment,
     pub(super) key_store: KeyStore,
+    pub(super) metrics_address: Option<SocketAddr>,
     components: ManagerComponents,
     pub(super) data_keys: Arc<DataKeys>,
     /// The highest known Raft log position of each manager's store, including this manager's. It is used to
@@ -238,6 +240,7 @@ impl ActiveManager {
         let member = Arc::new(ActiveManager {
             environment,
             key_store,
+            metrics_address: daemon.metrics_address,
             components: common,
             data_keys: store.sealing.keys,
             rollback_detector,

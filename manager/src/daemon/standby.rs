@@ -5,6 +5,7 @@
 //! with its key like any other node. Once an administrator promotes it, it obtains a manager certificate for a new
 //! key and starts as a manager.
 
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -38,6 +39,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 pub(super) struct StandbyManager {
     environment: ManagerEnvironment,
     pub(super) key_store: KeyStore,
+    metrics_address: Option<SocketAddr>,
     connected: AtomicBool,
     manager_directory: KnownManagersCache,
     /// Canceled when the standby has left the cluster. It then stops and its data is removed.
@@ -46,7 +48,11 @@ pub(super) struct StandbyManager {
 
 impl StandbyManager {
     /// Creates a standby from its key file, after removing any data left from a time as manager.
-    pub(super) fn new(environment: ManagerEnvironment, keys: KeyFile) -> Result<Self, DaemonError> {
+    pub(super) fn new(
+        environment: ManagerEnvironment,
+        metrics_address: Option<SocketAddr>,
+        keys: KeyFile,
+    ) -> Result<Self, DaemonError> {
         if keys.standby.is_none() {
             return Err(environment.not_a_manager());
         }
@@ -55,6 +61,7 @@ impl StandbyManager {
             .map_err(|error| disk_error(&environment.data, error))?;
         Ok(StandbyManager {
             key_store: KeyStore::new(environment.key_file_path(), keys)?,
+            metrics_address,
             connected: AtomicBool::new(false),
             manager_directory: KnownManagersCache::default(),
             left: CancellationToken::new(),
@@ -141,6 +148,7 @@ impl StandbyManager {
                     trusts,
                     binary_version: env!("CARGO_PKG_VERSION").to_owned(),
                     feature_version: FEATURE_VERSION,
+                    listen_ports: self.key_store.listen_ports(self.metrics_address),
                 })
                 .await;
             response.map(|response| (manager, response.into_inner()))

@@ -10,10 +10,11 @@ use crate::auth::authz::{Principal, stale_replica_error};
 use crate::ca::admission::sanitize_text;
 use crate::ca::{manager_addresses, trust};
 use crate::context::ManagerContext;
+use crate::ownership::ports::stored_listen_ports;
 use crate::plan::AtomicChangeSet;
 use crate::workers::endpoints::node_ip;
 
-/// Responds to a heartbeat from a standby node, and records its version and the root CAs that it trusts.
+/// Responds to a heartbeat from a standby node, and records its version, its ports and the root CAs that it trusts.
 pub(super) fn handle_heartbeat(
     context: &ManagerContext,
     caller: &Principal,
@@ -36,6 +37,7 @@ pub(super) fn handle_heartbeat(
         description.binary_version = sanitize_text(&request.binary_version);
         description.feature_version = request.feature_version.max(1);
     }
+    new.listen_ports = stored_listen_ports(cluster.feature_version, request.listen_ports);
     if let Some(source) = caller.ip().map(|ip| ip.to_canonical())
         && node_ip(node) == Some(source)
     {

@@ -66,6 +66,7 @@ conditions! {
     ServiceUnschedulable: Service, Anyone;
     ServiceBelowReplicas: Service, Anyone;
     ServiceUpdatePaused: Service, Anyone;
+    ServicePortNotAllowed: Service, Anyone;
     ServiceOnOneNode: Service, Anyone;
     JobFailed: Service, Anyone;
     JobOverrunning: Service, Anyone;

@@ -47,6 +47,15 @@ fn delay_restarts(spec: &mut ServiceSpec) {
     spec.restart.get_or_insert_default().delay_ms = RESTART_DELAY_MS.unsigned_abs();
 }
 
+fn publishes(host: u32) -> impl FnOnce(&mut ServiceSpec) {
+    move |spec| {
+        spec.ports.push(wire::PublishedPort {
+            host,
+            ..Default::default()
+        });
+    }
+}
+
 fn scheduled(cron: &str, overlap: Overlap) -> impl FnOnce(&mut ServiceSpec) {
     move |spec| {
         restarts(spec, RestartCondition::None);
@@ -829,6 +838,7 @@ fn add_troubled_services(cluster: &mut Observation) {
     cluster.edit(&id("bank_slow"), |service: &mut Service| {
         service.update = paused()
     });
+    cluster.service("bank_git", 0, publishes(22));
     cluster.service("bank_once", 1, |spec| restarts(spec, RestartCondition::None));
     cluster.run("bank_once", SECOND_MS, Failed);
     cluster
@@ -839,6 +849,47 @@ fn add_troubled_services(cluster: &mut Observation) {
     cluster.run("bank_dump", SECOND_MS, Failed);
     cluster.service("bank_hung", 1, scheduled("* * * * *", Overlap::Unspecified));
     cluster.task("bank_hung", 1, Running);
+}
+
+#[test]
+fn service_that_keeps_a_port_which_it_could_not_get_is_reported() {
+    let mut cluster = Observation::healthy();
+    cluster.service("shop_web", 0, publishes(5432)).expect(&[]);
+    cluster.add(User {
+        id: id("ci"),
+        name: "ci".into(),
+        bindings: vec![RoleBinding::new(UserRole::Deployer, "shop")],
+        ..Default::default()
+    });
+    cluster.expect(&[("ServicePortNotAllowed", Advice)]);
+    assert_eq!(
+        cluster.conditions()[0].command,
+        "bulkhead stack limit shop --ports 5432"
+    );
+
+    let limits = |ports: wire::PortRanges| wire::StackLimits {
+        ports: Some(ports),
+        ..Default::default()
+    };
+    cluster.add(wire::Stack {
+        id: id("shop"),
+        name: "shop".into(),
+        limits: Some(limits(wire::PortRanges::default())),
+        ..Default::default()
+    });
+    cluster.expect(&[("ServicePortNotAllowed", Warning)]);
+    cluster.edit(&id("shop"), |stack: &mut wire::Stack| {
+        stack.limits = Some(limits(wire::PortRanges::all()));
+    });
+    cluster.expect(&[]).add(wire::Grant {
+        id: id("grant"),
+        stack: "bank".into(),
+        host_port: 5432,
+        ..Default::default()
+    });
+    cluster.expect(&[("ServicePortNotAllowed", Warning)]);
+    assert!(cluster.conditions()[0].cause.contains("host-port grant"));
+    assert!(cluster.seen_by(&user(UserRole::Deployer, "bank")).is_empty());
 }
 
 #[test]

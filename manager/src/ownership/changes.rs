@@ -10,14 +10,14 @@ use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::stack_name::share_command;
 use bulkhead_proto::wire::change::Change as Step;
 use bulkhead_proto::wire::object::Object as Any;
-use bulkhead_proto::wire::{Change, Kind, Service, ServiceSpec, VolumeMount};
+use bulkhead_proto::wire::{Change, Grant, Kind, Service, ServiceSpec, VolumeMount};
 use bulkhead_proto::{Code, selector, stack_name};
 use bulkhead_raft::state::{ObjectKey, State, StateObject as _, current_spec};
 use tonic::Status;
 
 use super::consent::{mounted_volumes, not_shared_error, references};
+use super::ports::{PortOwner, find_publisher, find_taken_port};
 use super::{is_shared_with, owner_stack, recorded_owner, reserving_stack};
-use crate::queries::find_foreign_port;
 use crate::trust::check_may_change_role;
 
 /// Checks that a user with the permissions `access` may make these changes to `state`:
@@ -25,6 +25,7 @@ use crate::trust::check_may_change_role;
 /// - The user may deploy to the stack of every changed object. Only administrators change the cluster's objects.
 /// - No object changes its owner, and no new object has a name that is reserved for another stack.
 /// - Each changed service uses only the objects and ports that its stack may use.
+/// - No new grant is for a port that a service publishes.
 pub(crate) fn check_changes(state: &State, access: &UserAccess, changes: &[Change]) -> Result<(), Status> {
     let state = state.unrestricted();
     let steps = || changes.iter().filter_map(|change| change.change.as_ref());
@@ -138,7 +139,26 @@ impl TransactionOwnershipCheck<'_> {
                 "send the request with a new object id",
             ));
         }
+        if let Some(grant) = Grant::of_any(new) {
+            self.check_granted_port(grant)?;
+        }
         self.check_service(None, new)
+    }
+
+    /// Checks that no service would receive the connections that `grant` allows.
+    fn check_granted_port(&self, grant: &Grant) -> Result<(), Status> {
+        let port = grant.host_port;
+        let Some(publisher) = (port != 0).then(|| find_publisher(self.state, port)).flatten() else {
+            return Ok(());
+        };
+        Err(Code::InUse.to_status(
+            format!(
+                "host port {port} cannot be granted, because service {} publishes it",
+                publisher.name
+            ),
+            "services reach that service by its name, without a grant; to grant a process on the hosts, first publish \
+             the service on another port",
+        ))
     }
 
     fn check_replacement(&self, new: &Any) -> Result<(), Status> {
@@ -198,13 +218,22 @@ impl TransactionOwnershipCheck<'_> {
             return Ok(());
         };
         let own_ports = old.map_or(&[][..], |old| &old.ports);
-        if let Some(port) = find_foreign_port(self.state, spec, own_ports) {
+        if let Some((port, owner)) = find_taken_port(self.state, spec, own_ports) {
+            let hint = match owner {
+                PortOwner::Ssh | PortOwner::Daemon => "publish another port",
+                PortOwner::GrantedProcess => {
+                    "publish another port, or have an administrator remove the grant, which `bulkhead grant ls` shows"
+                }
+                PortOwner::OtherStack => {
+                    "publish another port; a port is free once no task and no unfinished update uses it"
+                }
+            };
             return Err(Code::InUse.to_status(
                 format!(
-                    "service {} cannot publish port {port}, which is in use outside of its stack",
+                    "service {} cannot publish port {port}, which is {owner}",
                     spec.name
                 ),
-                "publish another port; a port is free once no task and no unfinished update uses it",
+                hint,
             ));
         }
         if spec.stack.is_empty() {

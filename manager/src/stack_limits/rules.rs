@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use bulkhead_proto::egress::{EgressDestination, EgressHost};
-use bulkhead_proto::wire::{PortRange, Sandbox, ServiceSpec, StackLimits};
+use bulkhead_proto::limits::MAX_SPEC_LIST_ENTRIES;
+use bulkhead_proto::wire::{PortRange, PortRanges, Sandbox, ServiceSpec, StackLimits};
 use bulkhead_proto::{constraint, dns};
 
 use super::usage::LimitedResource;
@@ -35,29 +36,16 @@ pub(super) fn violations(limits: &StackLimits, spec: &ServiceSpec) -> Vec<StackL
             );
         }
     }
-    if let Some(allowed) = &limits.ports {
-        let is_allowed = |port: u32| {
-            allowed
-                .ranges
-                .iter()
-                .any(|range| (range.first..=range.last).contains(&port))
-        };
-        for port in spec.ports.iter().filter(|port| !is_allowed(port.host)) {
-            let ranges = format_ranges(&allowed.ranges);
-            add(
-                StackLimitRule::Ports,
-                format!(
-                    "the service publishes port {}, and may publish {ranges}",
-                    port.host
-                ),
-            );
-        }
-        if spec.host_network {
-            add(
-                StackLimitRule::Ports,
-                "the host network lets the service listen on any port".to_owned(),
-            );
-        }
+    if spec.host_network
+        && limits
+            .ports
+            .as_ref()
+            .is_some_and(|allowed| *allowed != PortRanges::all())
+    {
+        add(
+            StackLimitRule::Ports,
+            "the host network lets the service listen on any port".to_owned(),
+        );
     }
     if limits.deny_unrestricted_egress {
         for reason in unrestricted_egress(spec) {
@@ -88,7 +76,25 @@ pub(super) fn violations(limits: &StackLimits, spec: &ServiceSpec) -> Vec<StackL
             ),
         );
     }
+    if let Some(allowed) = &limits.ports {
+        violations.extend(port_violations(allowed, spec));
+    }
     violations
+}
+
+/// Returns a violation for each port that `spec` publishes outside of the `allowed` ranges.
+pub(super) fn port_violations(allowed: &PortRanges, spec: &ServiceSpec) -> Vec<StackLimitViolation> {
+    let denied = spec.ports.iter().filter(|port| !allowed.contains(port.host));
+    let violations = denied.map(|port| StackLimitViolation {
+        service: spec.name.clone(),
+        rule: StackLimitRule::Ports,
+        detail: format!(
+            "the service publishes port {}, and may publish {}",
+            port.host,
+            format_ranges(&allowed.ranges)
+        ),
+    });
+    violations.collect()
 }
 
 /// Returns the settings in a service spec that would let the service bypass its stack's restriction on
@@ -142,10 +148,11 @@ fn is_private(address: Ipv4Addr, prefix: u8) -> bool {
 }
 
 fn format_ranges(ranges: &[PortRange]) -> String {
-    let ranges: Vec<String> = ranges.iter().map(PortRange::to_string).collect();
-    if ranges.is_empty() {
-        "no port".to_owned()
-    } else {
-        ranges.join(", ")
+    let shown = ranges.iter().take(MAX_SPEC_LIST_ENTRIES);
+    let shown: Vec<String> = shown.map(PortRange::to_string).collect();
+    match ranges.len() {
+        0 => "no port".to_owned(),
+        count if count > shown.len() => format!("{} and others", shown.join(", ")),
+        _ => shown.join(", "),
     }
 }

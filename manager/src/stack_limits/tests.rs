@@ -188,6 +188,47 @@ fn published_port_must_be_in_a_range_that_the_stack_limits_allow() {
 }
 
 #[test]
+fn deployer_of_a_stack_without_a_port_limit_keeps_its_ports_and_gets_no_others() {
+    let publishing = |name: &str, host| ServiceSpec {
+        ports: vec![PublishedPort {
+            host,
+            ..PublishedPort::default()
+        }],
+        ..spec(name, 1, 10)
+    };
+    let state = state(
+        StackLimits::default(),
+        [create(service(1, publishing("web", 80)))],
+    );
+    let updated = ServiceSpec {
+        force_update: 1,
+        ..publishing("web", 80)
+    };
+    assert_eq!(violated(&state, &[updated]), []);
+    assert_eq!(violated(&state, &[publishing("renamed", 80)]), []);
+    assert_eq!(
+        violated(&state, &[publishing("web", 81)]),
+        [StackLimitRule::Ports]
+    );
+    let api = publishing("api", 81);
+    let changes = SpecChanges::from([("shop_api", Some(&api))]);
+    assert_eq!(
+        check(&state, "shop", &changes, DeployPermissionScope::Cluster),
+        []
+    );
+}
+
+#[test]
+fn host_network_needs_only_its_grant_unless_the_limits_exclude_a_port() {
+    for ports in [None, Some(PortRanges::all())] {
+        let mut on_host = spec("web", 1, 10);
+        on_host.host_network = true;
+        let state = state(limits(|limits| limits.ports = ports), []);
+        assert_eq!(violated(&state, &[on_host]), []);
+    }
+}
+
+#[test]
 fn restricted_egress_denies_rules_that_would_allow_nearly_all_destinations() {
     let state = state(limits(|limits| limits.deny_unrestricted_egress = true), []);
     for (rules, dns, is_allowed) in [

@@ -1,5 +1,5 @@
-//! Builds the list that every worker receives: the published ports with their endpoints, and the node
-//! addresses, to which egress is restricted.
+//! Builds the list that every worker receives: the published ports with their endpoints, the ports that
+//! workers must leave to managers, and the node addresses, to which egress is restricted.
 //!
 //! The list is computed once for all workers, and not on every commit, because each task of a starting
 //! service changes it.
@@ -12,13 +12,15 @@ use std::time::Duration;
 use bulkhead_proto::limits::MAX_UPSTREAM_ENDPOINTS;
 use bulkhead_proto::spec::PublishedSpec;
 use bulkhead_proto::wire::{
-    Node, PublishMode, Published, PublishedPort, PublishedService, Service, ServiceSpec, Task, TaskEndpoint,
+    ManagerPort, Node, PublishMode, Published, PublishedPort, PublishedService, Service, ServiceSpec, Task,
+    TaskEndpoint,
 };
 use bulkhead_raft::state::{ChangedObject, State, current_spec};
 use prost::Message as _;
 use tokio::time::Instant;
 
 use super::endpoints::{mesh_address, node_ip, serving_tasks, task_changed, task_endpoint};
+use crate::ownership::ports::manager_ports;
 
 /// Minimum time between two rebuilds of the list of published ports. Each worker session checks for a new list on every
 /// heartbeat.
@@ -82,7 +84,26 @@ fn build_list(state: &State) -> Published {
             .flat_map(|service| entries(state, service, share))
             .collect(),
         nodes: nodes.iter().map(ToString::to_string).collect(),
+        manager_ports: ports_on_shared_hosts(state),
     }
+}
+
+/// Returns the ports of each manager or standby, for each worker on the same host. A standby is not trusted, so its ports
+/// count only for the worker that an administrator has made its companion.
+fn ports_on_shared_hosts(state: &State) -> Vec<ManagerPort> {
+    let mut entries = Vec::new();
+    for manager in state.nodes().filter(|node| node.role().runs_manager_daemon()) {
+        let address = host_address(manager).filter(|_| manager.role().is_raft_member());
+        for worker in state.nodes().filter(|node| node.role().runs_tasks()) {
+            if worker.id == manager.companion_id || (address.is_some() && host_address(worker) == address) {
+                entries.extend(manager_ports(manager).into_iter().map(|port| ManagerPort {
+                    worker_id: worker.id.clone(),
+                    port: port.into(),
+                }));
+            }
+        }
+    }
+    entries
 }
 
 /// Returns a service's published ports and task endpoints, with one entry per spec version. During an update,
@@ -124,7 +145,8 @@ fn is_published(spec: &ServiceSpec) -> bool {
 fn affects_list(state: &State, difference: &ChangedObject<'_>) -> bool {
     if let Some((old, new)) = difference.of::<Node>() {
         let at = |node: &Node| (mesh_address(node), node.is_silent(), host_address(node));
-        old.map(at) != new.map(at)
+        let daemon = |node: &Node| (node.role, node.companion_id.clone(), manager_ports(node));
+        old.map(at) != new.map(at) || old.map(daemon) != new.map(daemon)
     } else if let Some((old, new)) = difference.of::<Service>() {
         let [old, new] = [old, new].map(|service| service.and_then(current_spec));
         old.map(PublishedSpec::of) != new.map(PublishedSpec::of)
@@ -200,6 +222,41 @@ mod tests {
         );
         tokio::time::advance(MIN_REBUILD_INTERVAL).await;
         assert_eq!(follow(&mut state, vec![]), one);
+    }
+
+    #[test]
+    fn only_the_worker_on_a_managers_host_is_told_to_keep_the_managers_ports_closed() {
+        let worker = |n: u8| Node {
+            role: Role::Worker.into(),
+            session: Some(WorkerSession {
+                address: format!("192.0.2.{n}"),
+                ..Default::default()
+            }),
+            ..node(n)
+        };
+        let manager = Node {
+            role: Role::Manager.into(),
+            address: "192.0.2.1:8443".into(),
+            listen_ports: vec![8443, 9741],
+            ..node(3)
+        };
+        let standby = Node {
+            role: Role::Standby.into(),
+            address: "192.0.2.2:443".into(),
+            verified_address: "192.0.2.2".into(),
+            ..node(4)
+        };
+        let mut state = State::default();
+        commit(
+            &mut state,
+            [worker(1), worker(2), manager, standby].map(create).into(),
+        );
+        let list = build_list(&state);
+        let ports = list
+            .manager_ports
+            .iter()
+            .map(|entry| (entry.worker_id[0], entry.port));
+        assert_eq!(ports.collect::<Vec<_>>(), [(1, 8443), (1, 9741)]);
     }
 
     #[test]

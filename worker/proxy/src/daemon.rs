@@ -32,7 +32,7 @@ use bulkhead_proto::{ClusterId, NodeId};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
@@ -237,6 +237,10 @@ impl ProxyState {
                     mesh.identities.retire_issuers();
                     mesh.key_ring.send_replace(member.key_ring);
                 }
+                // These take effect with the next configuration, and need no restart.
+                self.member
+                    .reserved_addresses
+                    .clone_from(&member.reserved_addresses);
                 let key_ring = self.member.key_ring;
                 if (Membership { key_ring, ..member }) != self.member {
                     return Err(ProxyError::MembershipChanged);
@@ -287,9 +291,9 @@ impl ProxyState {
     /// Opens and closes ports as configured, and returns those that could not be opened.
     fn update_ports(&mut self) -> PortErrors {
         let mut wanted = backends_by_port(&self.config);
-        let reserved = take_reserved(&mut wanted, self.member.mesh_port);
-        let mut port_errors = self.ports.publish(&wanted);
-        port_errors.extend(reserved);
+        let reserved = reserved_addresses(&self.member, &self.config);
+        let mut port_errors = take_reserved(&mut wanted, &reserved, self.ports.address);
+        port_errors.extend(self.ports.publish(&wanted));
         port_errors
     }
 
@@ -344,42 +348,96 @@ async fn notify_worker(worker: &mut WorkerChannel, message: From) -> io::Result<
     worker.send(&FromProxy { number, message }).await
 }
 
-/// Removes the port for node-to-node mesh connections from the published ports in `wanted`, and returns a
-/// port error if a service tried to publish it. Otherwise the mesh listener and the published port would
-/// compete for the same port.
-fn take_reserved<T>(wanted: &mut BTreeMap<BindAddress, T>, mesh_port: u32) -> Option<(HostPort, String)> {
-    let port = HostPort::new(u16::try_from(mesh_port).ok()?, false);
-    let reason = "this node uses it for mesh connections from other nodes; publish another port, or start the worker \
-     with another --mesh-port";
-    let before = wanted.len();
-    wanted.retain(|bind, _| bind.port != port);
-    (wanted.len() < before).then(|| (port, format!("host port {port} cannot be opened: {reason}")))
+/// Returns the TCP addresses that belong to the processes of this host: those that the worker has found, the mesh port,
+/// and the ports of a manager.
+fn reserved_addresses(member: &Membership, config: &ProxyConfig) -> Vec<SocketAddr> {
+    let of_managers = config
+        .published
+        .iter()
+        .flat_map(|published| &published.manager_ports);
+    let on_this_host = of_managers.filter(|entry| entry.worker_id == member.node_id);
+    let ports = on_this_host.map(|entry| entry.port).chain([member.mesh_port]);
+    let ports = ports.filter_map(|port| u16::try_from(port).ok());
+    let found = member.reserved_addresses.iter();
+    let found = found.filter_map(|address| address.parse::<SocketAddr>().ok());
+    found
+        .chain(ports.map(|port| SocketAddr::from((Ipv6Addr::UNSPECIFIED, port))))
+        .collect()
+}
+
+/// Removes the published ports in `wanted` that overlap a `reserved` address, and returns an error for each. A bind
+/// error would not be enough, because the bind succeeds while the owner of the address restarts.
+fn take_reserved<T>(
+    wanted: &mut BTreeMap<BindAddress, T>,
+    reserved: &[SocketAddr],
+    publish_address: IpAddr,
+) -> PortErrors {
+    let overlaps = |bind: BindAddress, owned: &SocketAddr| {
+        let shares_ip = |at: &SocketAddr| {
+            at.ip() == owned.ip() || at.ip().is_unspecified() || owned.ip().is_unspecified()
+        };
+        bind.port == HostPort::new(owned.port(), false)
+            && bind.socket_addresses(publish_address).iter().any(shares_ip)
+    };
+    let reason = "this node reserves it for SSH or for one of Bulkhead's daemons; publish another port";
+    let mut errors = PortErrors::new();
+    wanted.retain(|bind, _| {
+        let is_reserved = reserved.iter().any(|owned| overlaps(*bind, owned));
+        if is_reserved {
+            errors.insert(
+                bind.port,
+                format!("host port {} cannot be opened: {reason}", bind.port),
+            );
+        }
+        !is_reserved
+    });
+    errors
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use bulkhead_proto::wire::{ManagerPort, Published};
 
     #[test]
-    fn service_cannot_publish_the_port_reserved_for_traffic_between_nodes() {
-        let bind = |port, udp| BindAddress {
-            port: HostPort::new(port, udp),
-            ip: None,
+    fn proxy_never_opens_a_port_of_ssh_or_of_a_daemon_on_its_host() {
+        let member = Membership {
+            node_id: vec![1; 16],
+            mesh_port: 7_444,
+            reserved_addresses: vec!["192.0.2.1:22".into(), "127.0.0.1:9742".into()],
+            ..Default::default()
         };
-        let mut wanted = BTreeMap::from([
-            (bind(80, false), ()),
-            (bind(7_444, false), ()),
-            (bind(7_444, true), ()),
-        ]);
-        let (port, reason) = take_reserved(&mut wanted, 7_444).expect("the mesh port was requested");
-        assert!(port.port() == 7_444 && reason.contains("--mesh-port"), "{reason}");
-        assert_eq!(
-            wanted.into_keys().collect::<Vec<_>>(),
-            [bind(80, false), bind(7_444, true)]
-        );
-        assert_eq!(
-            take_reserved(&mut BTreeMap::from([(bind(80, false), ())]), 7_444),
-            None
-        );
+        let manager_port = |worker: u8, port: u32| ManagerPort {
+            worker_id: vec![worker; 16],
+            port,
+        };
+        let config = ProxyConfig {
+            published: Some(Published {
+                manager_ports: vec![manager_port(1, 8_443), manager_port(2, 443)],
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let reserved = reserved_addresses(&member, &config);
+        for (port, udp, ip, is_opened) in [
+            (80, false, "", true),
+            (7_444, false, "", false),
+            (7_444, true, "", true),
+            (8_443, false, "127.0.0.1", false),
+            (443, false, "", true),
+            (9_742, false, "0.0.0.0", false),
+            (22, false, "", false),
+            (22, false, "192.0.2.1", false),
+            (22, false, "192.0.2.2", true),
+        ] {
+            let bind = BindAddress {
+                port: HostPort::new(port, udp),
+                ip: ip.parse().ok(),
+            };
+            let mut wanted = BTreeMap::from([(bind, ())]);
+            let errors = take_reserved(&mut wanted, &reserved, Ipv6Addr::UNSPECIFIED.into());
+            assert_eq!(wanted.contains_key(&bind), is_opened, "{bind:?}");
+            assert_eq!(errors.contains_key(&bind.port), !is_opened, "{bind:?}");
+        }
     }
 }

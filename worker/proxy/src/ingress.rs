@@ -70,7 +70,8 @@ fn describe_bind_error(error: &io::Error) -> String {
 
 /// The published ports of this node.
 pub(crate) struct IngressProxy {
-    address: IpAddr,
+    /// The address on which ports listen by default.
+    pub(crate) address: IpAddr,
     pub(crate) mesh: Arc<ServiceMesh>,
     ports: BTreeMap<BindAddress, PublishedPortListener>,
 }

@@ -5,6 +5,7 @@
 //! is running, the proxy keeps its last configuration.
 
 use crate::daemon::member::JoinedWorker;
+use crate::daemon::reserved_addresses;
 use crate::session::{ManagerConnection, StatsReply};
 use bulkhead_launcher_protocol::message::Request;
 use bulkhead_proto::limits;
@@ -190,12 +191,14 @@ async fn serve_proxy(
 fn membership(member: &JoinedWorker) -> Membership {
     let subject = member.key_store.identity.subject();
     let config = &member.node.config;
+    let reserved = reserved_addresses::find(config);
     Membership {
         cluster_id: subject.cluster.to_wire(),
         node_id: subject.node.to_wire(),
         publish_address: config.publish_address.to_string(),
         mesh_port: config.mesh_port.into(),
         key_ring: member.managers.borrow().key_ring,
+        reserved_addresses: reserved.iter().map(ToString::to_string).collect(),
     }
 }
 

@@ -46,8 +46,9 @@ struct StackLimitFlags {
     /// Total number of replicas, or 'unlimited'
     #[arg(long, value_name = "COUNT", value_parser = limit(number::<u64>))]
     replicas: Option<Limit<u64>>,
-    /// Ports that services may publish, such as 443,8000-8099; or 'none' or 'unlimited'
-    #[arg(long, value_name = "RANGES", value_parser = limit(port_ranges))]
+    /// Ports that services may publish, such as 443,8000-8099; or 'none' or 'unlimited'; or 'default': no new port for
+    /// the stack's deployers, and any for other users
+    #[arg(long, value_name = "RANGES", value_parser = port_limit)]
     ports: Option<Limit<PortRanges>>,
     /// Whether egress rules must name specific hosts and networks
     #[arg(long, value_enum, value_name = "MODE")]
@@ -168,7 +169,14 @@ fn describe(limits: &StackLimits, item: &ListItem) -> String {
                 ),
             },
         ),
-        ("ports", port_texts(limits).map_or(UNLIMITED.to_owned(), list)),
+        (
+            "ports",
+            match port_texts(limits) {
+                None => "default (no new port for the stack's deployers)".to_owned(),
+                Some(_) if limits.ports == Some(PortRanges::all()) => UNLIMITED.to_owned(),
+                Some(ranges) => list(ranges),
+            },
+        ),
         ("egress", egress_word(limits).to_owned()),
         ("sandbox", sandbox_word(limits).to_owned()),
         (
@@ -293,6 +301,10 @@ fn optional_constraint(text: &str) -> Result<Limit<Constraint>, String> {
     parsed.transpose().map_err(|error| error.one_line())
 }
 
+fn port_limit(text: &str) -> Result<Limit<PortRanges>, String> {
+    (text != "default").then(|| port_ranges(text)).transpose()
+}
+
 fn port_ranges(text: &str) -> Result<PortRanges, String> {
     let parse = |range: &str| {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
@@ -301,6 +313,7 @@ fn port_ranges(text: &str) -> Result<PortRanges, String> {
     };
     let ranges = match text {
         "none" => Some(Vec::new()),
+        UNLIMITED => Some(PortRanges::all().ranges),
         _ => text.split(',').map(parse).collect(),
     };
     let ranges = ranges.ok_or("expected ports from 1 to 65535 and ranges of them, such as 443,8000-8099")?;
@@ -340,6 +353,9 @@ mod tests {
             (None, Some(0), Some(-5))
         );
         assert_eq!(port_texts(&second), Some(Vec::new()));
+        let all = apply("--ports unlimited", second.clone());
+        assert_eq!(all.ports, Some(PortRanges::all()));
+        assert_eq!(apply("--ports default", all).ports, None);
         assert_eq!(apply("--reset", second), StackLimits::default());
     }
 

@@ -2,6 +2,7 @@
 //! `billing`.
 
 mod over_mtls;
+mod ports;
 mod sharing;
 
 use bulkhead_proto::object::{IntoObject as _, StateObject as _};

@@ -19,8 +19,9 @@ use super::restart::{self, RestartDecision};
 use super::update::{UpdateDecision, UpdateProgress};
 use super::{drain, outage, revision, service_removal, task, update};
 use crate::controllers::scheduler::SchedulerCache;
+use crate::ownership::ports::find_taken_port;
 use crate::plan::{AtomicChangeSet, ControllerPlan};
-use crate::queries::{find_foreign_port, is_update_in_progress};
+use crate::queries::is_update_in_progress;
 use crate::stack_limits;
 
 /// The tasks of a service, grouped by slot (replica position). Each slot's tasks are ordered oldest first.
@@ -282,13 +283,13 @@ impl<'a> ReconcilePass<'a> {
     }
 
     /// Returns the spec to roll back to. Fails if there is none, if it would exceed a resource limit of the
-    /// service's stack, or if another service now publishes one of its ports.
+    /// service's stack, or if one of its ports now has another owner.
     fn rollback_spec(&self) -> Result<wire::ServiceSpec, String> {
         let older = object::rollback_target(self.service).and_then(|version| version.spec.as_ref());
         let older = older.ok_or("there is no previous spec")?;
         let rollback = with_task_template(self.spec, older);
-        if let Some(port) = find_foreign_port(self.state, &rollback, &self.spec.ports) {
-            return Err(format!("its port {port} is now published outside of its stack"));
+        if let Some((port, owner)) = find_taken_port(self.state, &rollback, &self.spec.ports) {
+            return Err(format!("its port {port} is now {owner}"));
         }
         if let Some(violation) = stack_limits::check_rollback(self.state, &rollback).first() {
             return Err(violation.to_string());

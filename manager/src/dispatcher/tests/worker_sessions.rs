@@ -300,6 +300,7 @@ async fn standby_reports_its_feature_version_and_one_of_the_first_release_counts
             trusts: manager.bundle.key_ids(),
             binary_version: "0.1.0".into(),
             feature_version: sent,
+            listen_ports: Vec::new(),
         };
         let mut client = DispatcherClient::new(manager.channel(&identity));
         client.standby_heartbeat(request).await.expect("accepted");

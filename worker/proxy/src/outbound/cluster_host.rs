@@ -51,12 +51,7 @@ impl ClusterHostEgressRules<'_> {
         if !is_own_host && !self.table.nodes.contains(&address) {
             return Ok(EgressRoute::External);
         }
-        // A port in host mode leads to other replicas on each host, and this node knows only its own.
-        let is_same_service = is_own_host || self.table.ingress_ports.contains(&port);
-        let listens = |bind: &&BindAddress| bind.port == port && listens_on(bind.ip, address);
-        if is_same_service && let Some(bind) = self.open_ports.iter().find(listens) {
-            return Ok(EgressRoute::Published(*bind));
-        }
+        // A grant is for a process on the host, so it comes before a service that publishes the same port.
         let allows = |grant: &&HostPortGrant| {
             let is_granted_host = grant.address.is_empty()
                 || grant.address.parse() == Ok(address)
@@ -64,12 +59,17 @@ impl ClusterHostEgressRules<'_> {
             grant.service == self.service && grant.port == u32::from(port.port()) && is_granted_host
         };
         let grants = self.table.host_port_grants.iter().filter(allows);
-        grants
-            .max_by_key(|grant| remaining_time(grant))
-            .filter(|grant| !remaining_time(grant).is_zero())
-            .cloned()
-            .map(EgressRoute::Granted)
-            .ok_or(DenialReason::ClusterHost)
+        let grant = grants.max_by_key(|grant| remaining_time(grant));
+        if let Some(grant) = grant.filter(|grant| !remaining_time(grant).is_zero()) {
+            return Ok(EgressRoute::Granted(grant.clone()));
+        }
+        // A port in host mode leads to other replicas on each host, and this node knows only its own.
+        let is_same_service = is_own_host || self.table.ingress_ports.contains(&port);
+        let listens = |bind: &&BindAddress| bind.port == port && listens_on(bind.ip, address);
+        match self.open_ports.iter().find(listens) {
+            Some(bind) if is_same_service => Ok(EgressRoute::Published(*bind)),
+            Some(_) | None => Err(DenialReason::ClusterHost),
+        }
     }
 
     /// Returns the address at which the other nodes reach this host.
@@ -152,11 +152,12 @@ mod tests {
         };
         let table = RoutingTable {
             nodes: [ip(OWN_NODE), ip(OTHER_NODE)].into(),
-            ingress_ports: [tcp(80), tcp(81)].into(),
+            ingress_ports: [tcp(80), tcp(81), tcp(8080)].into(),
             host_port_grants: vec![
                 grant("web", 5432, ""),
                 grant("web", 6379, OTHER_NODE),
                 grant("web", 3306, OWN_NODE),
+                grant("web", 8080, OTHER_NODE),
                 grant("admin", 22, ""),
                 HostPortGrant {
                     expires_at: 1,
@@ -165,7 +166,12 @@ mod tests {
             ],
             ..Default::default()
         };
-        let open = [(80, None), (81, Some(ip("127.0.0.1"))), (9100, None)];
+        let open = [
+            (80, None),
+            (81, Some(ip("127.0.0.1"))),
+            (8080, None),
+            (9100, None),
+        ];
         let hosts = ClusterHostEgressRules {
             table: &table,
             service: "web",
@@ -213,5 +219,11 @@ mod tests {
         ] {
             assert_eq!(route(address, port), expected, "{address}:{port}");
         }
+    }
+
+    #[test]
+    fn service_that_publishes_a_granted_port_does_not_receive_the_connections_to_the_granted_host() {
+        assert_eq!(route(OTHER_NODE, 8080), "granted");
+        assert_eq!(route(OWN_NODE, 8080), "published");
     }
 }

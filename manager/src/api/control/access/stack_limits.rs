@@ -1,6 +1,6 @@
 //! Stores the limits of a stack, and applies them to each plan before it is committed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::constraint::{NodeAttribute, PlacementConstraint};
 use bulkhead_proto::permission::{Permission, UserAccess};
@@ -18,6 +18,7 @@ use crate::api::control::change::{PlannedTransaction, conflict_error};
 use crate::api::control::check;
 use crate::api::control::object::{StateObject as _, current_spec};
 use crate::api::control::workloads::stacks::{MAX_PROBLEMS, derived_id, to_problem};
+use crate::ownership::ports::claimed_ports;
 use crate::stack_limits::{
     self, DeployPermissionScope, SpecChanges, StackLimitViolation, desired_spec, violation_error,
 };
@@ -93,7 +94,8 @@ fn validate(limits: &StackLimits) -> Result<(), Status> {
 /// preconditions that keep this true until it is committed.
 ///
 /// A plan that changes services also rewrites their stack's object. Two concurrent plans therefore conflict,
-/// and the second is checked again against the result of the first.
+/// and the second is checked again against the result of the first. A plan that publishes or grants a port also
+/// depends on the object of each other stack that may publish it, so that no stack's deployer gets the port as well.
 pub(crate) fn enforce(
     state: &State,
     access: &UserAccess,
@@ -107,7 +109,22 @@ pub(crate) fn enforce(
     }
     let mut stacks = changes_by_stack(&plan.changes);
     stacks.retain(|_, changes| changes.values().any(Option::is_some));
-    let keys: Vec<ObjectKey> = stacks.into_keys().map(stack_key).collect();
+    let mut keys: BTreeSet<ObjectKey> = stacks.into_keys().map(stack_key).collect();
+    let claimed = claimed_ports(state, &plan.changes);
+    let may_claim = |stack: &&Stack| {
+        let allowed = stack.limits.as_ref().and_then(|limits| limits.ports.as_ref());
+        allowed.is_some_and(|allowed| claimed.iter().any(|port| allowed.contains(*port)))
+    };
+    for rival in state.all::<Stack>().filter(may_claim) {
+        let key = stack_key(&rival.name);
+        // A confined deployer's claim already rewrites an object on which its rivals depend. If it rewrote theirs, it
+        // could make all their requests conflict.
+        if access.allows(Permission::Deploy, "") {
+            keys.insert(key);
+        } else if !keys.contains(&key) {
+            plan = plan.unless_changed(rival);
+        }
+    }
     for key in keys {
         match state.one::<Stack>(key) {
             Some(stack) => plan = plan.unless_changed(stack).replace(stack.clone()),
@@ -188,7 +205,9 @@ fn stack_key(stack: &str) -> ObjectKey {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{PortRange, PortRanges, RejectionCode, Transaction};
+    use bulkhead_proto::wire::{
+        Grant, PortRange, PortRanges, PublishedPort, RejectionCode, RoleBinding, Transaction, UserRole,
+    };
     use bulkhead_raft::state::FEATURE_VERSION;
     use prost::Message as _;
 
@@ -255,6 +274,75 @@ mod tests {
         let plan = plan_service(&state, 1).expect("there are no limits");
         limit_to_three_replicas(&mut state);
         assert!(is_stale(&state, plan));
+    }
+
+    /// Returns a state in which the stacks `shop` and `blog` may publish any port.
+    fn state_with_shared_ports() -> State {
+        let mut state = state([]);
+        for (request_id, stack) in [([8; 16], "shop"), ([9; 16], "blog")] {
+            let request = SetStackLimitsRequest {
+                stack: stack.into(),
+                ..request(StackLimits {
+                    ports: Some(PortRanges::all()),
+                    ..Default::default()
+                })
+            };
+            let plan = set(&state, &request).expect("valid limits");
+            apply_plan(&mut state, &request_id, plan);
+        }
+        state
+    }
+
+    /// Plans to create a service of `stack` with these ports, as a deployer of `scope`.
+    fn plan_ports(state: &State, id: u8, stack: &str, scope: &str, ports: &[u32]) -> PlannedTransaction {
+        let service = service(id, &format!("{stack}_web"), 1, |spec| {
+            spec.stack = stack.into();
+            spec.ports.extend(ports.iter().map(|&host| PublishedPort {
+                host,
+                ..Default::default()
+            }));
+        });
+        let access = UserAccess::new("ci", &[RoleBinding::new(UserRole::Deployer, scope)]);
+        let plan = PlannedTransaction::default().with(Step::Create(service));
+        enforce(state, &access, plan).expect("within the limits")
+    }
+
+    fn conflicts(state: &State, first: PlannedTransaction, second: PlannedTransaction) -> bool {
+        let mut after = state.clone();
+        apply_plan(&mut after, &[1; 16], first);
+        is_stale(&after, second)
+    }
+
+    #[test]
+    fn deployer_cannot_publish_a_port_while_it_is_being_granted_or_published_by_another_stack() {
+        let state = state_with_shared_ports();
+        let own = || plan_ports(&state, 1, "shop", "shop", &[5432]);
+        let others = || {
+            let grant = PlannedTransaction::default().create(Grant {
+                id: vec![3; 16],
+                stack: "billing".into(),
+                host_port: 5432,
+                ..Default::default()
+            });
+            [
+                enforce(&state, &UserAccess::admin("root"), grant).expect("a grant has no limits"),
+                plan_ports(&state, 2, "billing", "", &[5432]),
+                plan_ports(&state, 2, "blog", "blog", &[5432]),
+            ]
+        };
+        assert_eq!(others().map(|other| conflicts(&state, own(), other)), [true; 3]);
+        assert_eq!(others().map(|other| conflicts(&state, other, own())), [true; 3]);
+    }
+
+    #[test]
+    fn deployer_that_publishes_a_port_does_not_make_the_other_requests_of_a_stack_conflict() {
+        let state = state_with_shared_ports();
+        let claim = plan_ports(&state, 1, "blog", "blog", &[5432]);
+        assert!(!conflicts(
+            &state,
+            claim,
+            plan_ports(&state, 2, "shop", "shop", &[])
+        ));
     }
 
     #[test]

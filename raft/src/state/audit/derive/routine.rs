@@ -39,6 +39,7 @@ pub(super) fn routine_fields(object: &Any) -> impl Iterator<Item = FieldNames> {
             "status_reason",
             "status_since",
             "description",
+            "listen_ports",
             "clock_ahead_ms",
             "clock_measured_at",
             "trusts",
