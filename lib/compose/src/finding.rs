@@ -104,8 +104,6 @@ kinds! {
     ReservedVariable = "reserved-variable", Denied;
     /// A network file system, which root would have to mount.
     NetworkFileSystem = "network-file-system", Denied;
-    /// A placement constraint that selects only managers, so that no worker satisfies it.
-    ManagerOnly = "manager-only", Warned;
     /// A password that anyone who can inspect the service can read.
     PasswordInEnvironment = "password-in-environment", Warned;
     /// An image without a fixed tag.

@@ -226,7 +226,6 @@ services:
         "password-in-environment :4 x-both.environment.DB_PASSWORD",
         "unset-variable :4 x-both.environment.NOTE",
         "loopback-port :8 services.a.ports[0]",
-        "manager-only :9 services.a.deploy.placement.constraints[0]",
         "profile :11 services.c.profiles",
     ];
     check(text, "warned", &expected);
@@ -236,7 +235,42 @@ services:
     };
     let config = config(&[("stack.yml", text)], tools);
     assert_eq!(config["services"].as_array().map(Vec::len), Some(3));
-    assert_eq!(config["services"][0]["constraints"], json!(["node.labels.x!=1"]));
+    assert_eq!(
+        config["services"][0]["constraints"],
+        json!(["node.role==manager", "node.labels.x!=1"])
+    );
+}
+
+#[test]
+fn placement_constraint_or_preference_is_applied_or_rejected() {
+    let load = |placement: Value| {
+        let web = json!({ "image": "web:1", "deploy": { "placement": placement } });
+        crate::service_of(&json!({ "services": { "web": web } }))
+    };
+    for (written, applied) in [
+        ("node.role == manager", "node.role==manager"),
+        ("node.role!=worker", "node.role!=worker"),
+        ("node.platform.os == linux", "node.platform.os==linux"),
+        (
+            "engine.labels.operatingsystem == linux",
+            "node.platform.os==linux",
+        ),
+        ("node.labels.zone in eu,us", "node.labels.zone in eu,us"),
+    ] {
+        let (spec, _) = load(json!({ "constraints": [written] })).expect(written);
+        let texts = spec.constraints.iter().map(bulkhead_proto::constraint::text);
+        assert_eq!(Vec::from_iter(texts), [applied]);
+    }
+    for placement in [
+        json!({ "constraints": ["engine.labels.zone == eu"] }),
+        json!({ "constraints": ["node.role = manager"] }),
+        json!({ "constraints": [""] }),
+        json!({ "preferences": [{ "spread": "" }] }),
+        json!({ "preferences": [{}] }),
+        json!({ "preferences": [{ "spread": "node.role" }] }),
+    ] {
+        assert!(load(placement.clone()).is_err(), "{placement}");
+    }
 }
 
 #[test]

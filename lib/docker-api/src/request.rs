@@ -1,6 +1,7 @@
 //! The request bodies of the Docker Engine API, with the type and field names of Docker's API reference.
 //!
-//! Unknown fields are ignored. A field that is `null` or has the wrong JSON type is treated as absent.
+//! Unknown fields are ignored. A field that is `null` or has the wrong JSON type is treated as absent, except in a
+//! service's placement.
 
 mod lenient;
 pub(crate) mod service;

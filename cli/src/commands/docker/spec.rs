@@ -110,6 +110,31 @@ mod tests {
     }
 
     #[test]
+    fn docker_placement_is_applied_or_rejected() {
+        let translate = |key: &str, placement: Value| {
+            let mut request = web_service_request();
+            request["TaskTemplate"][key] = placement;
+            translator(&[front_network()]).translate(&request)
+        };
+        for key in ["Placement", "placement"] {
+            let placement =
+                json!({ "Constraints": ["node.role == manager"], "Preferences": null, "Platforms": [] });
+            let spec = translate(key, placement).expect("the spec is valid").spec;
+            let texts = spec.constraints.iter().map(bulkhead_proto::constraint::text);
+            assert_eq!(Vec::from_iter(texts), ["node.role==manager"]);
+        }
+        for placement in [
+            json!("node.role==manager"),
+            json!({ "constraints": ["node.role==manager"] }),
+            json!({ "Platforms": [{ "Architecture": "arm64", "OS": "linux" }] }),
+            json!({ "Preferences": { "Spread": { "SpreadDescriptor": "node.labels.zone" } } }),
+            json!({ "Preferences": [{ "Spread": {} }] }),
+        ] {
+            assert!(translate("Placement", placement.clone()).is_err(), "{placement}");
+        }
+    }
+
+    #[test]
     fn docker_api_rejects_mounting_the_docker_socket_with_the_same_error_as_a_stack_file() {
         let mut spec = web_service_request();
         spec["TaskTemplate"]["ContainerSpec"]["Mounts"] =

@@ -66,7 +66,6 @@ pub(crate) const PLACEMENT: &[SchemaKey<ServiceSpec>] = &[
         for item in reader.items(node, "write - spread: node.labels.NAME") {
             let spread = reader.item(item, PREFERENCE, String::new());
             match value::spread(&spread) {
-                _ if spread.is_empty() => continue,
                 Ok(key) => to.spread.push(key),
                 Err(why) => reader.deploy_error(format!("'{spread}': {why}")),
             }
@@ -221,19 +220,14 @@ fn constraints(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut Servi
                 continue;
             }
         };
-        match &*text {
-            "node.role==manager" | "node.role!=worker" => {
-                let what = "managers run no tasks, so this constraint is ignored";
-                let help = "a volume pins a service to its node; otherwise label the node and use that label as the constraint";
-                reader.add(StackFileFindingKind::ManagerOnly, &location, what, help);
-                continue;
-            }
-            // All nodes run Linux.
-            "node.platform.os==linux" | "engine.labels.operatingsystem==linux" => {}
-            text => match value::constraint(text) {
-                Ok(constraint) => to.constraints.push(constraint),
-                Err(error) => reader.deploy_error(error.one_line()),
-            },
+        let parsed = value::constraint(match &*text {
+            // Nodes have no engine labels, but this one has an equivalent.
+            "engine.labels.operatingsystem==linux" => "node.platform.os==linux",
+            text => text,
+        });
+        match parsed {
+            Ok(constraint) => to.constraints.push(constraint),
+            Err(error) => reader.deploy_error(error.one_line()),
         }
         all.push(text);
     }

@@ -71,8 +71,9 @@ pub(crate) struct TaskSpec {
     pub(crate) resources: ResourceRequirements,
     #[serde(deserialize_with = "lenient::or_default")]
     pub(crate) restart_policy: JsonObject,
-    #[serde(deserialize_with = "lenient::object")]
-    pub(crate) placement: Placement,
+    /// A [`Placement`], or null. Docker accepts every key in lowercase too, and this one must not be missed.
+    #[serde(alias = "placement")]
+    pub(crate) placement: Value,
     #[serde(deserialize_with = "lenient::objects")]
     pub(crate) networks: Vec<NetworkAttachmentConfig>,
     pub(crate) log_driver: Value,
@@ -278,29 +279,29 @@ pub(crate) struct GenericResource {
     pub(crate) discrete_resource_spec: JsonObject,
 }
 
-/// The rules that select the nodes on which tasks run.
+/// The rules that select the nodes on which tasks run. Unlike the other types, it is parsed strictly, because an ignored
+/// rule would send a service and its secrets to a node that the client has excluded.
 #[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
+#[serde(default, rename_all = "PascalCase", deny_unknown_fields)]
 pub(crate) struct Placement {
     pub(crate) constraints: Value,
-    #[serde(deserialize_with = "lenient::objects")]
-    pub(crate) preferences: Vec<PlacementPreference>,
+    pub(crate) preferences: Option<Vec<PlacementPreference>>,
     pub(crate) max_replicas: Value,
+    pub(crate) platforms: Option<Vec<Value>>,
 }
 
 /// A scheduling preference.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
 pub(crate) struct PlacementPreference {
-    #[serde(deserialize_with = "lenient::object")]
     pub(crate) spread: SpreadPreference,
 }
 
 /// A placement preference that distributes tasks evenly across the values of a node label.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields)]
 pub(crate) struct SpreadPreference {
-    pub(crate) spread_descriptor: Value,
+    pub(crate) spread_descriptor: String,
 }
 
 /// A network to join, and the service's DNS aliases on it.

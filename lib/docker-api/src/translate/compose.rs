@@ -2,13 +2,14 @@
 //!
 //! The file is untyped JSON, because it is unvalidated input for the Compose loader.
 
+use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 use super::TranslateError;
 use crate::object::{DockerObject, find_by_selector};
 use crate::request::service::{
-    ContainerPrivileges, EndpointPortConfig, Mount, ResourceAmounts, SecretOrConfigFile, ServiceModeOptions,
-    ServiceSpec,
+    ContainerPrivileges, EndpointPortConfig, Mount, Placement, ResourceAmounts, SecretOrConfigFile,
+    ServiceModeOptions, ServiceSpec,
 };
 use crate::request::{self, JsonObject};
 
@@ -99,7 +100,7 @@ pub(super) fn to_compose_file(
         "configs": configs,
         "networks": networks(spec, cluster_networks, &mut declared.networks),
         "ports": spec.endpoint_spec.ports.iter().map(port).collect::<Value>(),
-        "deploy": deploy(spec),
+        "deploy": deploy(spec)?,
     }));
     Ok(without_empty(json!({
         "services": { &spec.name: service },
@@ -126,7 +127,7 @@ fn without_redundant_digest(image: &str) -> &str {
 }
 
 /// Returns the service's `deploy` section.
-fn deploy(spec: &ServiceSpec) -> Value {
+fn deploy(spec: &ServiceSpec) -> Result<Value, TranslateError> {
     let (mode, replicas) = match spec.mode.iter().next() {
         Some((mode, options)) => {
             let options: ServiceModeOptions = request::parse(options);
@@ -140,22 +141,12 @@ fn deploy(spec: &ServiceSpec) -> Value {
         None => ("replicated", Value::Null),
     };
     let template = &spec.task_template;
-    let preferences: Value = template
-        .placement
-        .preferences
-        .iter()
-        .map(|preference| without_empty(json!({ "spread": preference.spread.spread_descriptor })))
-        .collect();
-    without_empty(json!({
+    Ok(without_empty(json!({
         "mode": mode,
         "replicas": replicas,
         "labels": without_stack_labels(&spec.labels),
         "endpoint_mode": spec.endpoint_spec.mode,
-        "placement": without_empty(json!({
-            "constraints": template.placement.constraints,
-            "preferences": preferences,
-            "max_replicas_per_node": template.placement.max_replicas,
-        })),
+        "placement": placement(&template.placement)?,
         "resources": without_empty(json!({
             "limits": resources(&template.resources.limits),
             "reservations": resources(&template.resources.reservations),
@@ -163,7 +154,28 @@ fn deploy(spec: &ServiceSpec) -> Value {
         "restart_policy": to_compose_syntax(&template.restart_policy),
         "update_config": to_compose_syntax(&spec.update_config),
         "rollback_config": to_compose_syntax(&spec.rollback_config),
-    }))
+    })))
+}
+
+/// Returns the `placement` section, or an error if a rule cannot be applied.
+fn placement(requested: &Value) -> Result<Value, TranslateError> {
+    let invalid = |why: &str| TranslateError::Invalid(format!("TaskTemplate.Placement: {why}"));
+    let parsed = Option::<Placement>::deserialize(requested).map_err(|error| invalid(&error.to_string()))?;
+    let placement = parsed.unwrap_or_default();
+    if placement.platforms.is_some_and(|platforms| !platforms.is_empty()) {
+        return Err(invalid(
+            "Platforms is not supported; use a constraint such as node.platform.arch==arm64",
+        ));
+    }
+    let preferences = placement.preferences.iter().flatten();
+    let preferences: Value = preferences
+        .map(|preference| json!({ "spread": preference.spread.spread_descriptor }))
+        .collect();
+    Ok(without_empty(json!({
+        "constraints": placement.constraints,
+        "preferences": preferences,
+        "max_replicas_per_node": placement.max_replicas,
+    })))
 }
 
 fn resources(resources: &ResourceAmounts) -> Value {
