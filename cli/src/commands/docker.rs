@@ -24,7 +24,7 @@ use bulkhead_oci::short_image_name;
 use bulkhead_platform::net::limiter::{
     ACCEPT_RETRY_DELAY, Account, Client, ConnectionLimiter, ConnectionPermit, Resources,
 };
-use bulkhead_proto::wire::{ClusterStatus, Kind, ListRequest};
+use bulkhead_proto::wire::{ClusterStatus, Kind, ListRequest, Secret};
 use bytes::Bytes;
 use clap::Subcommand;
 use futures::stream::{FuturesUnordered, Stream, StreamExt as _};
@@ -176,10 +176,20 @@ impl ClusterStateReader for DockerClientSession {
             ..ListRequest::of(kind)
         };
         let items = connection.list(request).await.map_err(api_error)?;
-        let objects = items
+        let secrets: Vec<Secret> = match kind {
+            Kind::Service => connection.all().await.map_err(api_error)?,
+            _ => Vec::new(),
+        };
+        let mut objects: Vec<DockerObject> = items
             .iter()
-            .filter_map(|item| view::object(item, &status, &NoReachableAddresses));
-        Ok(objects.collect())
+            .filter_map(|item| view::object(item, &status, &NoReachableAddresses))
+            .collect();
+        for object in &mut objects {
+            if let DockerObject::Service(service) = object {
+                view::name_secrets(&mut service.spec, &secrets);
+            }
+        }
+        Ok(objects)
     }
 
     async fn info(&self) -> Result<SystemInfo, ApiError> {

@@ -31,3 +31,6 @@ pub const API_VERSION: &str = "1.41";
 
 /// The label with which Docker marks the objects of a stack.
 pub const STACK_LABEL: &str = "com.docker.stack.namespace";
+
+/// Docker's name for the template engine of a config.
+const TEMPLATE_ENGINE: &str = "golang";

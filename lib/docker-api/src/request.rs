@@ -15,6 +15,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use zeroize::Zeroizing;
 
+use crate::TEMPLATE_ENGINE;
 use crate::error::ApiError;
 pub use lenient::{JsonObject, parse};
 
@@ -82,6 +83,22 @@ pub struct SecretSpec {
     #[serde(flatten)]
     pub annotations: NameAndLabels,
     pub data: Base64Data,
+    #[serde(deserialize_with = "lenient::object")]
+    driver: DriverSpec,
+    #[serde(deserialize_with = "lenient::object")]
+    templating: DriverSpec,
+}
+
+impl SecretSpec {
+    /// Returns the value, or an error if the request asks for a driver or a template to produce another one.
+    pub fn value(&self) -> Result<Zeroizing<Vec<u8>>, ApiError> {
+        if self.driver.name.is_empty() && self.templating.name.is_empty() {
+            return self.data.decode();
+        }
+        let message =
+            "a secret's 'Driver' and 'Templating' are not supported; send the final value in 'Data'";
+        Err(ApiError::BadRequest(message.to_owned()))
+    }
 }
 
 /// The body of a request that creates or updates a config.
@@ -92,15 +109,28 @@ pub struct ConfigSpec {
     pub annotations: NameAndLabels,
     pub data: Base64Data,
     #[serde(deserialize_with = "lenient::object")]
-    pub templating: DriverSpec,
+    templating: DriverSpec,
 }
 
-/// The template engine of a config.
+impl ConfigSpec {
+    /// Returns whether the config is a template, or an error if the request names an unknown template engine.
+    pub fn is_template(&self) -> Result<bool, ApiError> {
+        match self.templating.name.as_str() {
+            "" => Ok(false),
+            TEMPLATE_ENGINE => Ok(true),
+            _ => Err(ApiError::BadRequest(format!(
+                "a config's 'Templating' supports only the name '{TEMPLATE_ENGINE}'"
+            ))),
+        }
+    }
+}
+
+/// A template engine or a secret driver.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-pub struct DriverSpec {
+struct DriverSpec {
     #[serde(deserialize_with = "lenient::or_default")]
-    pub name: String,
+    name: String,
 }
 
 /// The body of `POST /networks/create`.
@@ -160,5 +190,19 @@ mod tests {
         assert!(config.annotations.labels().is_empty());
         assert_eq!(config.data.decode().expect("data is base64").as_slice(), b"hi");
         assert_eq!(config.templating.name, "");
+    }
+
+    #[test]
+    fn secret_or_config_with_a_driver_that_would_be_ignored_is_rejected() {
+        let with = |key: &str, name: &str| json!({ "Name": "site", "Data": "aGk=", key: { "Name": name } });
+        let is_valid_secret = |body: Value| parse::<SecretSpec>(&body).value().is_ok();
+        assert!(is_valid_secret(with("Driver", "")));
+        assert!(!is_valid_secret(with("Driver", "vault")));
+        assert!(!is_valid_secret(with("Templating", "golang")));
+        let is_template = |name: &str| parse::<ConfigSpec>(&with("Templating", name)).is_template().ok();
+        assert_eq!(
+            ["", "golang", "jinja"].map(is_template),
+            [Some(false), Some(true), None]
+        );
     }
 }

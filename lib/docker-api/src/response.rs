@@ -622,6 +622,8 @@ pub struct ConfigSpec {
     pub labels: Labels,
     /// The config's content in base64. It is empty in list responses.
     pub data: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub templating: Option<NamedObject>,
 }
 
 /// A volume. Docker identifies volumes by name only.

@@ -73,6 +73,7 @@ impl DockerServiceSpecTranslator<'_> {
         reported: &response::ServiceSpec,
         body: &Value,
     ) -> Result<TranslatedServiceSpec, TranslateError> {
+        check_references(&reported.task_template.container_spec, body)?;
         // Settings that the client did not edit are not translated, so the loader cannot reject them.
         let (mut reported, mut requested) = (server::to_json(reported), body.clone());
         remove_equal_entries(&mut reported, &mut requested, &["Name", "Labels", "TaskTemplate"]);
@@ -93,13 +94,45 @@ impl DockerServiceSpecTranslator<'_> {
         // To update a tag that has moved, a client sends the same name with a digest.
         let image = "/TaskTemplate/ContainerSpec/Image";
         if requested.pointer(image) != reported.pointer(image) {
-            // The managers resolve the name again.
+            // The caller resolves a digest, and the managers resolve a tag.
             spec.image_name = after.image_name;
             spec.image_id.clear();
             spec.image_digest.clear();
         }
         Ok(TranslatedServiceSpec { spec, warnings })
     }
+}
+
+/// Rejects an update that names another secret or config, but keeps the ID of the old one. The ID would win.
+fn check_references(reported: &response::ContainerSpec, body: &Value) -> Result<(), TranslateError> {
+    let request: request::service::ServiceSpec = request::parse(body);
+    let requested = request.task_template.container_spec.unwrap_or_default();
+    let secrets = reported
+        .secrets
+        .iter()
+        .map(|old| (&old.secret_id, &old.secret_name));
+    let configs = reported
+        .configs
+        .iter()
+        .map(|old| (&old.config_id, &old.config_name));
+    let known: Vec<(&String, &String)> = secrets.chain(configs).collect();
+    let secrets = requested
+        .secrets
+        .iter()
+        .map(|new| (&new.secret_id, &new.secret_name));
+    let configs = requested
+        .configs
+        .iter()
+        .map(|new| (&new.config_id, &new.config_name));
+    for (id, name) in secrets.chain(configs) {
+        let is_known_id = !id.is_empty() && known.iter().any(|(known_id, _)| *known_id == id);
+        if is_known_id && !name.is_empty() && !known.contains(&(id, name)) {
+            return Err(TranslateError::Invalid(format!(
+                "{id} is not the ID of the secret or config '{name}'; send its own ID, or none"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Copies back the Bulkhead settings that an update through Docker's API would otherwise erase. These are the

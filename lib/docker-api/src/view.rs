@@ -23,7 +23,8 @@ use crate::response::{
     SecretSpec, ServiceEndpoint, ServiceStatus, SwarmConfig, SwarmInfo, SwarmNode, SwarmObjectMetadata,
     SwarmSecret, SwarmService, SwarmTask, SystemInfo, SystemVersion, TaskStatus, Timestamp, UpdateStatus,
 };
-use crate::{API_VERSION, STACK_LABEL};
+use crate::{API_VERSION, STACK_LABEL, TEMPLATE_ENGINE};
+pub use spec::name_secrets;
 use spec::service_spec;
 
 const NANOS_PER_MILLI: u64 = 1_000_000;
@@ -371,6 +372,7 @@ pub fn config(config: &wire::Config) -> SwarmConfig {
             name: config.name.clone(),
             labels: labels(&config.labels, &config.stack),
             data: base64::engine::general_purpose::STANDARD.encode(&config.value),
+            templating: config.template.then(|| named(TEMPLATE_ENGINE)),
         },
     }
 }

@@ -18,8 +18,8 @@ use bulkhead_proto::limits;
 use bulkhead_proto::object::{StateObject as _, rollback_target};
 use bulkhead_proto::spec::with_task_template;
 use bulkhead_proto::wire::{
-    Config, CreateConfigRequest, CreateVolumeRequest, DeployStackRequest, Kind, Network, Node, RemoveRequest,
-    Secret, Service, ServiceSpec, UpdateNodeRequest, UpdateServiceRequest, Volume,
+    Config, CreateConfigRequest, CreateVolumeRequest, DeployStackRequest, Image, Kind, Network, Node,
+    RemoveRequest, Secret, Service, ServiceSpec, UpdateNodeRequest, UpdateServiceRequest, Volume,
 };
 use http::{Method, Request, StatusCode};
 use http_body_util::{BodyExt as _, Empty, Limited};
@@ -29,7 +29,7 @@ use serde_json::Value;
 
 use super::DockerClientSession;
 use super::api_error;
-use super::spec::translator;
+use super::spec::{pin_digest, translator};
 use crate::commands::{config, image, secret, service};
 use crate::error::{CliError, Code};
 use crate::output::text;
@@ -97,8 +97,12 @@ pub(super) async fn handle_change(
     }
 }
 
-/// Pulls a service's image, unless the cluster already has it.
-async fn pull_if_missing(connection: &mut ApiConnection, spec: &ServiceSpec) -> Result<(), CliError> {
+/// Pulls a service's image, unless the cluster already has it. If the image name has a digest, pins the spec to it.
+async fn resolve_image(connection: &mut ApiConnection, spec: &mut ServiceSpec) -> Result<(), ApiError> {
+    let has_digest = spec.image_name.contains('@');
+    if has_digest && pin_stored_digest(connection, spec).await? {
+        return Ok(());
+    }
     image::resolve_quietly(
         connection,
         &spec.stack,
@@ -106,13 +110,26 @@ async fn pull_if_missing(connection: &mut ApiConnection, spec: &ServiceSpec) -> 
         Some(PullPolicy::Missing),
     )
     .await
+    .map_err(api_error)?;
+    if has_digest && !pin_stored_digest(connection, spec).await? {
+        return Err(bad_request(format!(
+            "the image that the cluster stores as {} has another digest; remove it with 'bulkhead image rm'",
+            spec.image_name
+        )));
+    }
+    Ok(())
+}
+
+async fn pin_stored_digest(connection: &mut ApiConnection, spec: &mut ServiceSpec) -> Result<bool, ApiError> {
+    let images: Vec<Image> = connection.all().await.map_err(api_error)?;
+    Ok(pin_digest(spec, &images))
 }
 
 async fn create_service(session: &DockerClientSession, body: &Value) -> HandlerResult {
     let networks = session.list(Kind::Network).await?;
-    let TranslatedServiceSpec { spec, warnings } = translator(&networks).translate(body)?;
+    let TranslatedServiceSpec { mut spec, warnings } = translator(&networks).translate(body)?;
     let mut connection = session.connection.lock().await;
-    pull_if_missing(&mut connection, &spec).await.map_err(api_error)?;
+    Box::pin(resolve_image(&mut connection, &mut spec)).await?;
     let id = match spec.stack.is_empty() {
         true => {
             service::send_create(&mut connection, &spec)
@@ -161,7 +178,7 @@ async fn update_service(
         .map_err(api_error)?;
     let service = summary.of::<Service>().cloned().unwrap_or_default();
     let current = service::newest(&service);
-    let TranslatedServiceSpec { spec, warnings } = if query.option("rollback") == "previous" {
+    let TranslatedServiceSpec { mut spec, warnings } = if query.option("rollback") == "previous" {
         let previous = rollback_target(&service).and_then(|version| version.spec.as_ref());
         let previous =
             previous.ok_or_else(|| bad_request("the service has no previous spec to roll back to"))?;
@@ -169,11 +186,13 @@ async fn update_service(
         let warnings = Vec::new();
         TranslatedServiceSpec { spec, warnings }
     } else {
-        let reported = view::service(&summary, &NoReachableAddresses);
-        translator(&networks).translate_update(&current, &reported.spec, body)?
+        let secrets: Vec<Secret> = connection.all().await.map_err(api_error)?;
+        let mut reported = view::service(&summary, &NoReachableAddresses).spec;
+        view::name_secrets(&mut reported, &secrets);
+        translator(&networks).translate_update(&current, &reported, body)?
     };
-    if spec.image_name != current.image_name {
-        pull_if_missing(&mut connection, &spec).await.map_err(api_error)?;
+    if spec.image_id.is_empty() {
+        Box::pin(resolve_image(&mut connection, &mut spec)).await?;
     }
     let version = query.option("version").parse();
     let request = UpdateServiceRequest {
@@ -199,6 +218,9 @@ fn resolve_store_name(
     found: Result<String, CliError>,
 ) -> Result<String, ApiError> {
     match (found, existing) {
+        (Ok(found), Some(_)) if annotations.name().is_ok_and(|name| name != found) => Err(bad_request(
+            format!("{found} cannot be renamed; create another one"),
+        )),
         (Ok(found), Some(_)) => Ok(found),
         (Ok(found), None) => Err(ApiError::Conflict(format!("{found} already exists"))),
         (Err(error), Some(_)) => Err(api_error(error)),
@@ -224,7 +246,7 @@ async fn store_secret(
         let message = "a secret's value cannot be read back: to change its labels, send the value as well";
         return Err(bad_request(message));
     }
-    let value = body.data.decode()?;
+    let value = body.value()?;
     let mut connection = session.connection.lock().await;
     let found: Result<Secret, CliError> = connection
         .get(existing.map_or_else(|| body.annotations.name(), Ok)?)
@@ -251,7 +273,7 @@ async fn store_config(
         },
         name: resolve_store_name(&body.annotations, existing, found.map(|config| config.name))?,
         labels: body.annotations.labels(),
-        template: body.templating.name == "golang",
+        template: body.is_template()?,
         replace: existing.is_some(),
         ..Default::default()
     };

@@ -2,7 +2,11 @@
 
 use bulkhead_docker_api::DockerObject;
 use bulkhead_docker_api::translate::{DockerServiceSpecTranslator, TranslateError, TranslatedServiceSpec};
+use bulkhead_proto::stack_name::stored_image_name;
+use bulkhead_proto::wire::{Image, ServiceSpec};
 use serde_json::Value;
+
+use crate::output::text;
 
 /// Returns a translator for a cluster with these networks.
 pub(super) fn translator(networks: &[DockerObject]) -> DockerServiceSpecTranslator<'_> {
@@ -10,6 +14,32 @@ pub(super) fn translator(networks: &[DockerObject]) -> DockerServiceSpecTranslat
         networks,
         load_compose,
     }
+}
+
+/// Pins a spec whose image is `NAME@DIGEST` to the one of `images` that has this digest, even if the tag in `NAME` has moved
+/// since. Returns whether there is such an image.
+///
+/// Docker's clients add a digest to every tag. An image that was stored under that tag keeps its name in the spec, because
+/// a loaded image cannot be pulled by its digest.
+pub(super) fn pin_digest(spec: &mut ServiceSpec, images: &[Image]) -> bool {
+    let requested = spec.image_name.clone();
+    let Some((tagged, digest)) = requested.split_once('@') else {
+        return false;
+    };
+    for name in [tagged, requested.as_str()] {
+        for stored_name in [stored_image_name(&spec.stack, name), name.to_owned()] {
+            let is_requested = |image: &&Image| {
+                image.name == stored_name && digest == format!("sha256:{}", text::hex(&image.manifest_digest))
+            };
+            if let Some(image) = images.iter().find(is_requested) {
+                name.clone_into(&mut spec.image_name);
+                spec.image_id.clone_from(&image.id);
+                spec.image_digest.clone_from(&image.manifest_digest);
+                return true;
+            }
+        }
+    }
+    false
 }
 
 fn load_compose(file: &Value) -> Result<TranslatedServiceSpec, TranslateError> {
@@ -23,9 +53,7 @@ mod tests {
     use bulkhead_docker_api::response;
     use bulkhead_docker_api::view::{self, NoReachableAddresses};
     use bulkhead_proto::object::IntoObject as _;
-    use bulkhead_proto::wire::{
-        ListItem, PublishedPort, SecretReference, Service, ServiceSpec, ServiceVersion,
-    };
+    use bulkhead_proto::wire::{ListItem, PublishedPort, Secret, SecretReference, Service, ServiceVersion};
     use serde_json::json;
 
     use super::*;
@@ -85,7 +113,7 @@ mod tests {
             .spec;
         assert_eq!(
             (&*spec.name, &*spec.stack, &*spec.image_name, spec.replicas),
-            ("shop_web", "shop", "web:1", 2)
+            ("shop_web", "shop", "web:1@sha256:ab", 2)
         );
         assert_eq!(
             (&spec.arguments[1], &spec.labels[0].value),
@@ -212,11 +240,77 @@ mod tests {
             requested["TaskTemplate"]["ContainerSpec"]["Image"] = image.into();
             let translated = translator(&[]).translate_update(&current, &reported, &requested);
             let spec = translated.expect("the spec is valid").spec;
-            assert_eq!(
-                (&*spec.image_name, !spec.image_id.is_empty()),
-                ("web:1", is_pinned)
-            );
+            assert_eq!((&*spec.image_name, !spec.image_id.is_empty()), (image, is_pinned));
         }
+    }
+
+    #[test]
+    fn digest_in_an_image_name_selects_that_content_even_if_the_tag_has_moved() {
+        let image = |id: u8, name: &str, superseded: bool| Image {
+            id: vec![id; 16],
+            name: name.into(),
+            manifest_digest: vec![id],
+            superseded,
+            ..Default::default()
+        };
+        let images = [
+            image(1, "web:1", true),
+            image(2, "web:1", false),
+            image(3, "shop//web:1", false),
+            image(4, "web:1@sha256:04", false),
+            image(5, "web:1@sha256:06", false),
+            image(7, "billing//web:1", false),
+        ];
+        for (requested, expected) in [
+            ("web:1@sha256:01", Some(("web:1", 1))),
+            ("web:1@sha256:03", Some(("web:1", 3))),
+            ("web:1@sha256:04", Some(("web:1@sha256:04", 4))),
+            ("web:1@sha256:06", None),
+            ("web:1@sha256:07", None),
+        ] {
+            let mut spec = ServiceSpec {
+                stack: "shop".into(),
+                image_name: requested.into(),
+                ..Default::default()
+            };
+            let is_pinned = pin_digest(&mut spec, &images);
+            let pinned = is_pinned.then(|| (spec.image_name.as_str(), spec.image_id[0]));
+            assert_eq!(pinned, expected, "{requested}");
+        }
+    }
+
+    #[test]
+    fn docker_client_removes_a_secret_by_its_name_and_cannot_swap_it_by_its_name_alone() {
+        let current = ServiceSpec {
+            name: "web".into(),
+            image_name: "web:1".into(),
+            secrets: vec![SecretReference {
+                secret_id: vec![1; 16],
+                name: "key".into(),
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        let secret = Secret {
+            id: vec![1; 16],
+            name: "web-key".into(),
+            ..Default::default()
+        };
+        let mut reported = reported_spec(&current);
+        view::name_secrets(&mut reported, &[secret]);
+        let mut requested = json!(reported);
+        let update = |requested: &Value| translator(&[]).translate_update(&current, &reported, requested);
+
+        let listed = &mut requested["TaskTemplate"]["ContainerSpec"]["Secrets"][0];
+        assert_eq!(listed["SecretName"], "web-key");
+        assert_eq!(listed["File"]["Name"], "key");
+        listed["SecretName"] = "other-key".into();
+        let error = update(&requested).expect_err("the ID is that of the old secret");
+        assert!(error.to_string().contains("'other-key'"), "{error}");
+
+        requested["TaskTemplate"]["ContainerSpec"]["Secrets"] = Value::Null;
+        let spec = update(&requested).expect("the spec is valid").spec;
+        assert!(spec.secrets.is_empty());
     }
 
     #[test]

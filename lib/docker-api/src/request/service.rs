@@ -118,9 +118,9 @@ pub(crate) struct ContainerSpec {
     pub(crate) healthcheck: JsonObject,
     #[serde(deserialize_with = "lenient::objects")]
     pub(crate) mounts: Vec<Mount>,
-    #[serde(deserialize_with = "lenient::objects")]
+    #[serde(alias = "secrets", deserialize_with = "lenient::objects")]
     pub(crate) secrets: Vec<SecretReference>,
-    #[serde(deserialize_with = "lenient::objects")]
+    #[serde(alias = "configs", deserialize_with = "lenient::objects")]
     pub(crate) configs: Vec<ConfigReference>,
 }
 

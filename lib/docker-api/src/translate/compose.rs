@@ -70,7 +70,7 @@ pub(super) fn to_compose_file(
         .map(|ulimit| (&*ulimit.name, json!({ "soft": ulimit.soft, "hard": ulimit.hard })))
         .collect();
     let service = without_empty(json!({
-        "image": without_redundant_digest(&container.image),
+        "image": container.image,
         "entrypoint": container.command,
         "command": container.args,
         "environment": container.env,
@@ -116,14 +116,6 @@ fn extra_hosts(line: &str) -> impl Iterator<Item = String> {
     let mut words = line.split_whitespace();
     let address = words.next().unwrap_or_default();
     words.map(move |name| format!("{name}={address}"))
-}
-
-/// Removes the digest from an image reference that also has a tag. The cluster pins the tag to a digest itself.
-fn without_redundant_digest(image: &str) -> &str {
-    match image.split_once('@') {
-        Some((name, _)) if name.rsplit('/').next().is_some_and(|last| last.contains(':')) => name,
-        _ => image,
-    }
 }
 
 /// Returns the service's `deploy` section.

@@ -3,6 +3,7 @@
 //! Every protobuf message and the view `DockerSpec` are destructured without `..`. A new field therefore fails to compile until it is
 //! either converted or listed as one that Docker's API does not show.
 
+use bulkhead_proto::ids::base32_lower;
 use bulkhead_proto::spec::DockerSpec;
 use bulkhead_proto::{constraint, wire};
 
@@ -142,6 +143,19 @@ pub(super) fn service_spec(spec: &wire::ServiceSpec) -> ServiceSpec {
             mode: "vip",
             ports: ports.iter().map(port_config).collect(),
         },
+    }
+}
+
+/// Replaces the names of a service's secrets with their names in the cluster, by which a client removes them. A spec
+/// itself has only the names of their files.
+pub fn name_secrets(spec: &mut ServiceSpec, secrets: &[wire::Secret]) {
+    for reference in &mut spec.task_template.container_spec.secrets {
+        let wanted = base32_lower()
+            .decode(reference.secret_id.as_bytes())
+            .unwrap_or_default();
+        if let Some(secret) = secrets.iter().find(|secret| secret.id == wanted) {
+            reference.secret_name.clone_from(&secret.name);
+        }
     }
 }
 
