@@ -335,7 +335,7 @@ impl WorkerSessionTable {
                 .for_each(|node| wake(&node));
             affected.extend(endpoints::affected_services(state, &difference));
             affected.extend(super::host_ports::affected_services(state, &difference));
-            affected.extend(super::declared_ports::affected_services(&difference));
+            affected.extend(super::declared_ports::affected_services(state, &difference));
             published_cache.observe(state, &difference);
         }
         if differences
