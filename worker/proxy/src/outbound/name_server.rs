@@ -16,7 +16,7 @@ use crate::stats::ServiceGraphEdge;
 use bulkhead_launcher_protocol::ipv6;
 use bulkhead_platform::net::dial::with_timeout;
 use bulkhead_platform::net::resolver;
-use bulkhead_proto::egress::{EgressHost, OWN_HOST, SERVICE_NETWORK};
+use bulkhead_proto::egress::{EgressDestination, EgressHost, OWN_HOST, SERVICE_NETWORK};
 use bulkhead_proto::{TaskId, dns};
 use hickory_resolver::proto::rr::RecordType;
 use std::io;
@@ -41,9 +41,30 @@ const MAX_CONNECTIONS: usize = 32;
 const FORWARD_TIMEOUT: Duration = Duration::from_millis(4_500);
 /// Time limit for the next query on a TCP connection, and its response (RFC 7766, section 6.2.3).
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum number of leading underscore labels in a DNS name, such as `_ldap._tcp`. They name records of the
-/// host that follows them (RFC 8552).
-const MAX_ATTRIBUTE_LABELS: usize = 2;
+/// The service names whose records (RFC 2782) an egress rule for a host covers, each with the ports of that service. The
+/// list is closed, because a label that the task chooses would carry data to the host's DNS servers.
+const SERVICE_PORTS: [(&str, &[u16]); 20] = [
+    ("autodiscover", &[443]),
+    ("etcd-client", &[2_379]),
+    ("etcd-client-ssl", &[2_379]),
+    ("gc", &[3_268, 3_269]),
+    ("http", &[80]),
+    ("https", &[443]),
+    ("imap", &[143]),
+    ("imaps", &[993]),
+    ("kerberos", &[88]),
+    ("kpasswd", &[464]),
+    ("ldap", &[389, 636]),
+    ("ldaps", &[636]),
+    ("mongodb", &[27_016, 27_017]),
+    ("mysql", &[3_306]),
+    ("sip", &[5_060]),
+    ("sips", &[5_061]),
+    ("submission", &[587]),
+    ("submissions", &[465]),
+    ("xmpp-client", &[5_222]),
+    ("xmpp-server", &[5_269]),
+];
 
 /// The concurrency limits on one task's DNS queries and DNS connections.
 #[derive(Debug)]
@@ -93,8 +114,7 @@ fn resolve(table: &RoutingTable, task: TaskId, routes: &TaskRoutes, query: &DnsQ
     if let Some(addresses) = table.resolve_name(task, &name) {
         return DnsResolution::Local(DnsAnswer::Addresses(addresses));
     }
-    let owner = without_attribute_labels(&name);
-    let is_allowed = hosts.any(|host| host.matches_name(&name) || host.matches_name(owner));
+    let is_allowed = routes.egress.iter().any(|rule| allows_lookup(rule, &name));
     if is_allowed && matches!(name.parse(), Ok(EgressHost::Name(_))) {
         DnsResolution::Forward
     } else {
@@ -108,13 +128,19 @@ fn lookup_edge(routes: &TaskRoutes, query: &DnsQuery) -> ServiceGraphEdge {
     ServiceGraphEdge::new(&routes.service, &query.name(), 0).with_request("DNS".into())
 }
 
-/// Strips the leading underscore labels from a DNS name, so that `_ldap._tcp.example.com` becomes
-/// `example.com`.
-fn without_attribute_labels(name: &str) -> &str {
-    (0..MAX_ATTRIBUTE_LABELS).fold(name, |rest, _| match rest.split_once('.') {
-        Some((label, parent)) if label.starts_with('_') => parent,
-        _ => rest,
-    })
+/// Returns whether an egress rule covers a lowercase DNS name: its host, or `_SERVICE._PROTOCOL.HOST` for the service
+/// on its port. That service can also be given as the port's number (RFC 6698, section 3).
+fn allows_lookup(rule: &EgressDestination, name: &str) -> bool {
+    let names_port = |service: &str| {
+        let mut known = SERVICE_PORTS.iter();
+        service == rule.port.to_string()
+            || known.any(|(label, ports)| *label == service && ports.contains(&rule.port))
+    };
+    let names_service = |rest: &str| {
+        let parts = rest.split_once("._tcp.").or_else(|| rest.split_once("._udp."));
+        parts.is_some_and(|(service, host)| names_port(service) && rule.host.matches_name(host))
+    };
+    rule.host.matches_name(name) || name.strip_prefix('_').is_some_and(names_service)
 }
 
 impl LocalTask {
@@ -247,7 +273,9 @@ impl LocalTask {
         {
             return Ok(self.virtual_address(routes, &name));
         }
-        let records = resolver::look_up_records(query.question.name().clone(), record_type, servers).await?;
+        // The case of the letters would carry data too.
+        let question = query.question.name().to_lowercase();
+        let records = resolver::look_up_records(question, record_type, servers).await?;
         if wants_address && records.is_none() {
             self.mesh.stats.record_failed(&lookup_edge(routes, query), 1);
         }
@@ -260,7 +288,6 @@ mod tests {
     use super::*;
     use crate::dns::tests::query;
     use crate::routing_table::Services;
-    use bulkhead_proto::egress::EgressDestination;
     use bulkhead_proto::wire::ServiceSpec;
 
     fn resolve_with(rule: &str, name: &str, record_type: RecordType) -> DnsResolution {
@@ -299,6 +326,38 @@ mod tests {
                 "db.example.com:27017",
                 "_mongodb._tcp.example.org.",
                 DnsResolution::Denied,
+            ),
+            (
+                "example.com:636",
+                "_ldap._tcp.example.com.",
+                DnsResolution::Forward,
+            ),
+            ("example.com:25", "_25._tcp.example.com.", DnsResolution::Forward),
+            (
+                "example.com:443",
+                "_ldap._tcp.example.com.",
+                DnsResolution::Denied,
+            ),
+            ("example.com:443", "_data.example.com.", DnsResolution::Denied),
+            (
+                "example.com:443",
+                "_data._tcp.example.com.",
+                DnsResolution::Denied,
+            ),
+            (
+                "example.com:443",
+                "_https._data.example.com.",
+                DnsResolution::Denied,
+            ),
+            (
+                "example.com:443",
+                "_0443._tcp.example.com.",
+                DnsResolution::Denied,
+            ),
+            (
+                "_dmarc.example.com:53",
+                "_dmarc.example.com.",
+                DnsResolution::Forward,
             ),
             ("*.example.com:443", "a.b.example.com.", DnsResolution::Forward),
             ("*.example.com:443", "data\\.example.com.", DnsResolution::Denied),
