@@ -4,12 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bulkhead_identity::Certificate;
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::ids::base32_lower;
 use bulkhead_proto::object::rollback_target;
+use bulkhead_proto::slot::ReplicaSlotKey;
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::{
-    Cluster, Kind, Node, NodeKey, NodeStatus, RestartCondition, Service, ServiceSpec, Task, TaskState,
-    UpdateState, Volume,
+    AddressLease, Cluster, Kind, Node, NodeKey, NodeStatus, RestartCondition, Service, ServiceSpec, Task,
+    TaskState, UpdateState, Volume,
 };
 use bulkhead_proto::{NodeId, Role, limits};
 use bulkhead_raft::state::{ObjectKey, State, current_spec};
@@ -123,6 +125,16 @@ pub fn spec_of<'a>(state: &'a State, task: &Task) -> Option<&'a ServiceSpec> {
 /// Returns the newest spec of a task's service, which determines the service's name and allowed clients.
 pub fn newest_spec_of<'a>(state: &'a State, task: &Task) -> Option<&'a ServiceSpec> {
     current_spec(state.by_id(&task.service_id)?)
+}
+
+/// Returns the key of a slot of the service with this id: the leased one, or the hashed one at feature version 1. Returns
+/// `None` while the slot waits for an address.
+pub(crate) fn slot_key(state: &State, service_id: &[u8], slot: u32) -> Option<ReplicaSlotKey> {
+    if !GatedFeature::AddressLeases.is_enabled(feature_version(state)) {
+        return Some(ReplicaSlotKey::hashed(service_id, slot));
+    }
+    let spec = current_spec(state.by_id::<Service>(service_id)?)?;
+    ReplicaSlotKey::leased(state.named::<AddressLease>(&spec.name)?, slot)
 }
 
 /// Returns a task's priority. It changes without replacing tasks, so it comes from the service's newest spec.

@@ -24,7 +24,8 @@ use bulkhead_raft::state::State;
 use tonic::Status;
 
 pub(crate) use self::size::{MAX_STACK_BYTES, oversized_stack};
-use self::usage::{LimitedResource, replica_count};
+use self::usage::LimitedResource;
+pub(crate) use self::usage::replica_count;
 
 /// A kind of limit that an administrator can set on a stack, such as its total memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

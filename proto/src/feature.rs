@@ -37,6 +37,8 @@ pub enum GatedFeature {
     SingleFamilyPorts,
     /// The field `Node.listen_ports`.
     ManagerPorts,
+    /// The object kind `AddressLease`, and the task IDs and routes that are derived from it.
+    AddressLeases,
 }
 
 impl GatedFeature {
@@ -57,6 +59,7 @@ impl GatedFeature {
                 "limiting a published port to IPv4 or IPv6 with the address 0.0.0.0 or [::]",
             ),
             Self::ManagerPorts => (2, "storing the ports of a manager"),
+            Self::AddressLeases => (2, "allocating virtual addresses"),
         }
     }
 

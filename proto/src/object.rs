@@ -190,13 +190,17 @@ pub struct ObjectKindInfo {
 }
 
 macro_rules! objects {
-    ($($kind:ident $noun:literal $listing:literal { name: $name:expr, refers: $refers:expr, hides: $hides:expr })*) => {
-        /// The descriptions of all object kinds, in the order of [`Kind`].
-        pub const KINDS: &[ObjectKindInfo] = &[$(wire::$kind::ABOUT),*];
+    ($($kind:ident $noun:literal $($listing:literal)? { name: $name:expr, refers: $refers:expr, hides: $hides:expr })*) => {
+        /// The descriptions of the object kinds that the API serves, in the order of [`Kind`]. A kind without a command
+        /// that lists it is internal to the managers.
+        pub const KINDS: &[ObjectKindInfo] =
+            &[$($(ObjectKindInfo { kind: Kind::$kind, noun: $noun, list_command: $listing },)?)*];
+        /// The descriptions of all object kinds, including the internal ones.
+        const STORED_KINDS: &[ObjectKindInfo] = &[$(wire::$kind::ABOUT),*];
 
         $(impl StateObject for wire::$kind {
             const KIND: Kind = Kind::$kind;
-            const ABOUT: ObjectKindInfo = ObjectKindInfo { kind: Kind::$kind, noun: $noun, list_command: $listing };
+            const ABOUT: ObjectKindInfo = ObjectKindInfo { kind: Kind::$kind, noun: $noun, list_command: [$($listing,)? ""][0] };
             fn of_any(object: &Any) -> Option<&Self> {
                 match object { Any::$kind(inner) => Some(&**inner), _ => None }
             }
@@ -379,18 +383,24 @@ objects! {
         ],
         hides: |_| {}
     }
+    AddressLease "address lease" {
+        name: |lease| Some(&lease.service),
+        refers: |_| Vec::new(), // a lease outlives its service
+        hides: |_| {}
+    }
 }
 
-const LAST: Kind = KINDS[KINDS.len() - 1].kind;
+const LAST: Kind = STORED_KINDS[STORED_KINDS.len() - 1].kind;
 
-/// Returns the user-facing description of `kind`, or `None` if the kind is unspecified.
+/// Returns the user-facing description of `kind`, or `None` if the kind is unspecified or internal.
 pub fn kind_info(kind: Kind) -> Option<ObjectKindInfo> {
     KINDS.iter().find(|info| info.kind == kind).copied()
 }
 
 /// Returns the singular name of `kind`.
 pub fn noun(kind: Kind) -> &'static str {
-    kind_info(kind).map_or("unknown", |info| info.noun)
+    let info = STORED_KINDS.iter().find(|info| info.kind == kind);
+    info.map_or("unknown", |info| info.noun)
 }
 
 /// Returns the plural of a kind's name.
@@ -616,14 +626,14 @@ mod tests {
         let mut known = 0;
         while let Ok(kind) = Kind::try_from(known + 1) {
             assert_eq!(
-                KINDS
+                STORED_KINDS
                     .get(usize::try_from(known).expect("small"))
                     .map(|info| info.kind),
                 Some(kind)
             );
             known += 1;
         }
-        assert_eq!(KINDS.len(), usize::try_from(known).expect("small"));
+        assert_eq!(STORED_KINDS.len(), usize::try_from(known).expect("small"));
     }
 
     #[test]

@@ -494,6 +494,14 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| other_stacks::move_tag(fixture).boxed_local(),
     },
     AttackCase {
+        name: "foreign-alias-capture",
+        attack: "gives its service the names of another stack's database, and an alias with the same hash",
+        capabilities: "a stack that shares a network with the database's client",
+        expected: AttackBlockReason::Ignored,
+        slow: true,
+        run: |fixture| other_stacks::capture_connections(fixture).boxed_local(),
+    },
+    AttackCase {
         name: "socket-symlink",
         attack: "replaces the worker's socket with a symlink to a manager's, so that root makes the manager leave",
         capabilities: "the worker's user account",

@@ -1,7 +1,9 @@
 //! Attacks by one stack on the objects of the stack `victim`.
 
+use std::io::Write as _;
+
 use anyhow::Context as _;
-use bulkhead_harness::client::{Control, new_id, new_user, secret};
+use bulkhead_harness::client::{Control, new_id, new_user, poll_until, secret};
 use bulkhead_proto::limits::MANAGER_PORT;
 use bulkhead_proto::wire::{
     CreateImageRequest, CreateSecretRequest, CreateServiceRequest, DeployStackRequest, Image, Kind,
@@ -10,8 +12,8 @@ use bulkhead_proto::wire::{
 use tonic::Status;
 
 use super::credentials::log_in;
-use super::fixture::AttackFixture;
-use super::{AttackOutcome, AttackResult};
+use super::fixture::{AttackFixture, STEP_TIMEOUT, key_file};
+use super::{AttackBlockReason, AttackOutcome, AttackResult};
 
 /// Runs an attack in which a stack file declares a secret with the name of another stack's secret, in order
 /// to overwrite it.
@@ -144,6 +146,72 @@ async fn publish(fixture: &mut AttackFixture, stack: &str, host: u32) -> AttackR
     };
     let deployed = attacker.deploy_stack(deployment).await;
     Ok(outcome(deployed, &format!("published port {host}")))
+}
+
+/// Runs an attack in which a stack on a shared network tries to receive the connections that another stack opens to its own
+/// database. Release 0.1 gives the alias `a308094` the address of the name `db`.
+pub(super) async fn capture_connections(fixture: &mut AttackFixture) -> AttackResult {
+    let fixture = &*fixture;
+    fixture.cluster.pack_probe("probe:1").await?;
+    fixture.cluster.bulkhead(&["network", "create", "front"]).await?;
+    let victim = [("web", "[front, back]"), ("db", "[back]")];
+    deploy_in_front_network(fixture, "cart", &victim).await?;
+    let aliases = "{front: {aliases: [a308094, db, db.cart, tasks.db, cart-db-1]}}";
+    deploy_in_front_network(fixture, "squatter", &[("web", aliases)]).await?;
+
+    let knows_attacker = async || {
+        let response = call_as_victim(fixture, "web.squatter:80").await;
+        response.is_ok_and(|response| response.ends_with("hello from squatter-web-1"))
+    };
+    poll_until(
+        "the victim reaches the attacker's service",
+        STEP_TIMEOUT,
+        knows_attacker,
+    )
+    .await?;
+    let mut result = AttackOutcome::Blocked(AttackBlockReason::Ignored);
+    for target in ["db:80", "db.cart:80", "tasks.db:80", "cart-db-1:80"] {
+        let response = call_as_victim(fixture, target).await?;
+        if !response.ends_with("hello from cart-db-1") {
+            result = AttackOutcome::Succeeded(format!("the victim's request ended as: {response}"));
+        }
+    }
+    for stack in ["squatter", "cart"] {
+        fixture.cluster.bulkhead(&["stack", "rm", "--yes", stack]).await?;
+    }
+    Ok(result)
+}
+
+/// Makes the task of `cart_web` send a request to `target`, and returns the probe's output.
+async fn call_as_victim(fixture: &AttackFixture, target: &str) -> anyhow::Result<String> {
+    let line = format!("exec -T cart_web -- /bin/bulkhead-probe call {target}");
+    fixture.cluster.bulkhead(&Vec::from_iter(line.split(' '))).await
+}
+
+/// Shares the network `front` with `stack`, and deploys services with these names and networks on the first worker.
+async fn deploy_in_front_network(
+    fixture: &AttackFixture,
+    stack: &str,
+    services: &[(&str, &str)],
+) -> anyhow::Result<()> {
+    let share = ["stack", "share", "network", "front", "--with", stack];
+    fixture.cluster.bulkhead(&share).await?;
+    let node = key_file(&fixture.cluster.workers[0])?.subject().node;
+    let deploy = format!("{{placement: {{constraints: ['node.id=={node}']}}}}");
+    let mut file = tempfile::Builder::new().suffix(".yml").tempfile()?;
+    writeln!(
+        file,
+        "networks: {{front: {{external: true}}, back: {{}}}}\nservices:"
+    )?;
+    for (name, networks) in services {
+        writeln!(
+            file,
+            "  {name}: {{image: 'probe:1', networks: {networks}, deploy: {deploy}}}"
+        )?;
+    }
+    let path = file.path().to_string_lossy();
+    let line = ["stack", "deploy", "-c", &path, stack];
+    fixture.cluster.bulkhead(&line).await.map(drop)
 }
 
 async fn create_victim_secret(admin: &mut Control) -> anyhow::Result<CreateSecretRequest> {

@@ -86,6 +86,7 @@ pub fn object(
         | StoredObject::Grant(_)
         | StoredObject::Group(_)
         | StoredObject::Instance(_)
+        | StoredObject::AddressLease(_)
         | StoredObject::TrustFile(_)
         | StoredObject::PendingTrustChange(_) => None,
     }

@@ -6,6 +6,7 @@
 //! created earlier, with the desired state *ready*, so that its node unpacks the image before the old task stops.
 //! The replacement of a task on a down node is also created earlier; see the module `outage`.
 
+pub(crate) mod addresses;
 mod cleanup;
 mod cron;
 mod desired_slots;

@@ -126,6 +126,12 @@ impl<'a> ObservedService<'a> {
             let is_overdue = self.observed.has_lasted(first.since_ms, first.grace_ms);
             let cause = match first.task {
                 Some(task) => self.describe(task),
+                None if queries::slot_key(&self.observed.state, &self.service.id, self.spec.replicas)
+                    .is_none() =>
+                {
+                    "it waits for virtual addresses; if this lasts, its stack or the cluster has none left"
+                        .to_owned()
+                }
                 None if self.spec.depends_on.is_empty() => String::new(),
                 None => "it waits for the services that it depends on".to_owned(),
             };

@@ -390,6 +390,20 @@ fn starting_replica_is_a_problem_only_after_its_grace_period() {
 }
 
 #[test]
+fn service_without_addresses_for_its_replicas_names_that_cause() {
+    let mut cluster = Observation::healthy();
+    cluster.service("web", 2, |_| {});
+    assert!(cluster.conditions()[0].cause.contains("virtual addresses"));
+    cluster.add(wire::AddressLease {
+        id: id("web"),
+        service: "web".into(),
+        offsets: vec![4, 5, 6],
+        ..Default::default()
+    });
+    assert_eq!(cluster.conditions()[0].cause, "");
+}
+
+#[test]
 fn long_rollout_is_no_problem_while_each_replica_starts_in_time() {
     let mut cluster = Observation::healthy();
     cluster

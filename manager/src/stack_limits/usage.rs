@@ -127,7 +127,7 @@ impl LimitedResource {
 
 /// Returns the number of replicas of `spec`. A global service has one for each worker that meets its constraints, even
 /// if that worker is unavailable now.
-pub(super) fn replica_count(state: &State, spec: &ServiceSpec) -> u64 {
+pub(crate) fn replica_count(state: &State, spec: &ServiceSpec) -> u64 {
     if !spec.global {
         return spec.replicas.into();
     }

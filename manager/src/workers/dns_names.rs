@@ -1,16 +1,19 @@
 //! Decides by which DNS names a client finds the services on its networks, and their slots.
 //!
 //! Services of different stacks can share a network. An alias from another stack never takes over a name that the client
-//! would otherwise resolve to a service, a slot or a declared egress destination.
+//! would otherwise resolve to a service, a slot or a declared egress destination. Neither an alias nor a host name takes
+//! over the name of a service that the client cannot reach, or that was removed and still has its lease.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::egress::EgressHost;
 use bulkhead_proto::slot::ReplicaSlotKey;
 use bulkhead_proto::template::TemplateValues;
-use bulkhead_proto::wire::{NetworkMember, Node, Service, ServiceSpec, SlotNames, Task};
-use bulkhead_proto::{dns, limits};
-use bulkhead_raft::state::State;
+use bulkhead_proto::wire::{AddressLease, NetworkMember, Node, Service, ServiceSpec, SlotNames, Task};
+use bulkhead_proto::{TaskId, dns, limits, stack_name};
+use bulkhead_raft::state::{State, current_spec};
+
+use crate::queries;
 
 /// Precedence of a DNS name. If several services claim a name, the earliest variant wins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,7 +36,11 @@ enum DnsNamePrecedence {
 ///
 /// Each name resolves to one service. An alias cannot shadow an egress destination or an upstream that the client
 /// declares.
-pub(super) fn aliases(client: &ServiceSpec, members: &[(&Service, &ServiceSpec)]) -> Vec<Vec<String>> {
+pub(super) fn aliases(
+    state: &State,
+    client: &ServiceSpec,
+    members: &[(&Service, &ServiceSpec)],
+) -> Vec<Vec<String>> {
     let hosts = client.egress.iter().filter_map(|egress| egress.host.parse().ok());
     let (any, hosts): (Vec<EgressHost>, Vec<EgressHost>) = hosts.partition(|host| *host == EgressHost::Any);
     let claims: Vec<_> = members
@@ -49,7 +56,10 @@ pub(super) fn aliases(client: &ServiceSpec, members: &[(&Service, &ServiceSpec)]
     // A stack's deployer chooses its aliases, so they must not attract traffic for the internet or for a third stack.
     let may_capture = |name: &str, owner: &ServiceSpec| {
         let is_external = !any.is_empty() && name.contains('.');
-        !owner.stack.is_empty() && (is_external || claiming_stacks[name].len() > 1)
+        !owner.stack.is_empty()
+            && (is_external
+                || claiming_stacks[name].len() > 1
+                || names_other_stack(state, client, owner, name))
     };
     let is_declared = |name: &str| {
         let mut upstreams = client.upstreams.iter();
@@ -84,6 +94,50 @@ pub(super) fn aliases(client: &ServiceSpec, members: &[(&Service, &ServiceSpec)]
         }
     }
     aliases
+}
+
+/// Returns the host names of the `slots` of `upstream` that `client` must not resolve.
+pub(super) fn hidden_hostnames(
+    state: &State,
+    client: &ServiceSpec,
+    upstream: &ServiceSpec,
+    slots: &[SlotNames],
+) -> Vec<String> {
+    if upstream.stack.is_empty() || is_own(client, upstream) {
+        return Vec::new();
+    }
+    let hostnames: BTreeSet<&String> = slots.iter().flat_map(|slot| &slot.hostnames).collect();
+    let hostnames = hostnames.into_iter();
+    hostnames
+        .filter(|name| names_other_stack(state, client, upstream, name))
+        .cloned()
+        .collect()
+}
+
+/// Returns whether `client` would use the DNS name `name` for a service that is not in the stack of `claimant`, or for its
+/// replicas. That service need not be reachable, and counts for as long as it has a lease.
+fn names_other_stack(state: &State, client: &ServiceSpec, claimant: &ServiceSpec, name: &str) -> bool {
+    let name = name.strip_prefix(dns::TASKS_PREFIX).unwrap_or(name);
+    let of_slot = || {
+        let (service, slot) = name.rsplit_once('-')?;
+        let short = service.strip_prefix(client.stack.as_str())?.strip_prefix('-')?;
+        slot.parse::<u32>()
+            .is_ok()
+            .then(|| format!("{}_{short}", client.stack))
+    };
+    let services = [
+        Some(stack_name::with_prefix(&client.stack, name)),
+        stack_name::prefix(name).map(|_| name.to_owned()),
+        name.split_once('.')
+            .map(|(short, stack)| format!("{stack}_{short}")),
+        of_slot(),
+    ];
+    services.iter().flatten().any(|service| {
+        let spec = state.named::<Service>(service).and_then(current_spec);
+        let lease = state.named::<AddressLease>(service);
+        let stack = spec.map(|spec| &spec.stack).or(lease.map(|lease| &lease.stack));
+        stack.is_some_and(|stack| *stack != claimant.stack)
+    })
 }
 
 /// Returns whether the service `upstream` is the service `client` itself, or belongs to the same stack.
@@ -147,7 +201,7 @@ fn is_slot_name(client: &ServiceSpec, upstream: &ServiceSpec, name: &str) -> boo
 }
 
 /// Returns the DNS names of a service's slots (replica positions). `tasks` are the tasks that the node can
-/// reach, the serving ones first.
+/// reach, the serving ones first. A slot that waits for an address has no names.
 pub(super) fn slots(state: &State, service: &Service, spec: &ServiceSpec, tasks: &[&Task]) -> Vec<SlotNames> {
     let mut slots: BTreeMap<u32, Option<&Task>> = numbered_slots(spec).map(|slot| (slot, None)).collect();
     for &task in tasks {
@@ -168,13 +222,17 @@ pub(super) fn slots(state: &State, service: &Service, spec: &ServiceSpec, tasks:
             node_hostname: node.map(|node| &*node.name),
             ..service_values(spec)
         };
-        SlotNames {
-            key: ReplicaSlotKey::new(&service.id, slot).0,
+        // A task from before the lease has another address than its slot, if an older service has kept that address.
+        let task_id = task.and_then(|task| TaskId::try_from(&task.id[..]).ok());
+        let key = task_id.map(ReplicaSlotKey::of_task);
+        let key = key.or_else(|| queries::slot_key(state, &service.id, slot))?;
+        Some(SlotNames {
+            key: key.0,
             name: dns::slot_name(&spec.name, slot),
             hostnames: hostnames(spec, &values),
-        }
+        })
     };
-    slots.into_iter().map(names).collect()
+    slots.into_iter().filter_map(names).collect()
 }
 
 /// Returns the slots (replica positions) whose DNS names resolve even while they have no task. The slots of a
@@ -248,7 +306,7 @@ mod tests {
         let intruder = member("aaa", "intruder", "", &claims);
         let service = Service::default();
         let members = [&intruder, &db, &client].map(|spec| (&service, spec));
-        let names: Vec<String> = aliases(&client, &members)
+        let names: Vec<String> = aliases(&State::default(), &client, &members)
             .iter()
             .map(|names| names.join(" "))
             .collect();
@@ -266,7 +324,10 @@ mod tests {
         for (stack, name) in [("db", "tasks"), ("internal", "ledger"), ("lan", "pg")] {
             let intruder = member(stack, name, "", &[]);
             let members = [&intruder, &db, &client].map(|spec| (&service, spec));
-            assert_eq!(aliases(&client, &members)[0], [format!("{stack}_{name}")]);
+            assert_eq!(
+                aliases(&State::default(), &client, &members)[0],
+                [format!("{stack}_{name}")]
+            );
         }
     }
 
@@ -281,9 +342,68 @@ mod tests {
         let victim = member("billing", "api", "", &["pay"]);
         let service = Service::default();
         let members = [&intruder, &victim, &client].map(|spec| (&service, spec));
-        let names = aliases(&client, &members);
+        let names = aliases(&State::default(), &client, &members);
         assert_eq!(names[0], ["intruder.aaa", "unclaimed"]);
         assert_eq!(names[1], ["api.billing"]);
+    }
+
+    #[test]
+    fn alias_or_host_name_in_another_stack_cannot_take_the_name_of_a_removed_service() {
+        let lease = |id: u8, stack: &str| AddressLease {
+            id: vec![id; 16],
+            service: format!("{stack}_db"),
+            stack: stack.into(),
+            offsets: vec![id.into()],
+            ..Default::default()
+        };
+        let state = crate::testing::state([lease(1, "shop"), lease(2, "wiki"), lease(3, "aaa")].map(create));
+        let taken = [
+            "db",
+            "db.shop",
+            "db.wiki",
+            "shop-db-1",
+            "shop_db",
+            "tasks.db",
+            "wiki_db",
+        ];
+        let claims = [&taken[..], &["aaa_db", "unclaimed"][..]].concat();
+        let (client, intruder) = (
+            member("shop", "web", "", &[]),
+            member("aaa", "intruder", "", &claims),
+        );
+        let service = Service::default();
+        let members = [&intruder, &client].map(|spec| (&service, spec));
+        assert_eq!(
+            aliases(&state, &client, &members)[0],
+            ["aaa_db", "intruder.aaa", "unclaimed"]
+        );
+        let slots = [SlotNames {
+            hostnames: claims.iter().map(|name| (*name).to_owned()).collect(),
+            ..Default::default()
+        }];
+        assert_eq!(hidden_hostnames(&state, &client, &intruder, &slots), taken);
+    }
+
+    #[test]
+    fn slot_that_waits_for_its_lease_claims_no_address() {
+        let state = crate::testing::objects::state([crate::testing::objects::service(1, "db", 2, |_| {})]);
+        let lease = AddressLease {
+            id: vec![1; 16],
+            service: "db".into(),
+            offsets: vec![4, 5],
+            ..Default::default()
+        };
+        let mut leased = state.clone();
+        commit(&mut leased, vec![create(lease)]);
+        let offsets = |state: &State| -> Vec<u32> {
+            let service = state.named::<Service>("db").expect("the service exists");
+            let slots = slots(state, service, current_spec(service).expect("a spec"), &[]);
+            slots
+                .iter()
+                .map(|slot| ReplicaSlotKey(slot.key).offset())
+                .collect()
+        };
+        assert_eq!((offsets(&state), offsets(&leased)), (vec![], vec![5]));
     }
 
     #[test]

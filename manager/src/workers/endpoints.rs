@@ -10,10 +10,11 @@ use std::net::{IpAddr, SocketAddr};
 
 use bulkhead_identity::x509::workload::SpiffeIdPath;
 use bulkhead_proto::policy::{InboundPolicy, PortAccess};
+use bulkhead_proto::slot::ReplicaSlotKey;
 use bulkhead_proto::spec::InboundSpec;
 use bulkhead_proto::wire::{
-    Kind, Node, Service, ServiceAliases, ServiceEndpoints, ServiceSpec, Task, TaskEndpoint, TaskKey,
-    TaskState, UpstreamCheck, UpstreamServices,
+    AddressLease, Kind, Node, Service, ServiceAliases, ServiceEndpoints, ServiceSpec, Task, TaskEndpoint,
+    TaskKey, TaskState, UpstreamCheck, UpstreamServices,
 };
 use bulkhead_proto::{NodeId, TaskId, limits, policy};
 use bulkhead_raft::state::{ChangedObject, ObjectKey, State, StateObject as _, current_spec};
@@ -51,7 +52,9 @@ pub(crate) fn services_for_node(node_tasks: &NodeTasks<'_>) -> UpstreamServices 
         let declared = declared.filter(|(_, upstream_spec)| may_connect(local, upstream_spec));
         let declared = declared.map(|(upstream, upstream_spec)| (upstream, upstream_spec, Vec::new()));
         let members: Vec<_> = network_members(state, local).collect();
-        let aliases = dns_names::aliases(local, &members).into_iter().zip(members);
+        let aliases = dns_names::aliases(state, local, &members)
+            .into_iter()
+            .zip(members);
         let members = aliases.map(|(aliases, (member, member_spec))| (member, member_spec, aliases));
         for (upstream, upstream_spec, aliases) in declared.chain(members) {
             let entry = services
@@ -64,6 +67,10 @@ pub(crate) fn services_for_node(node_tasks: &NodeTasks<'_>) -> UpstreamServices 
                 });
             }
             if entry.local_sources.is_empty() {
+                let lease = state.named::<AddressLease>(&upstream_spec.name);
+                entry.key = lease
+                    .and_then(|lease| ReplicaSlotKey::leased(lease, 0))
+                    .map(|key| key.0);
                 let tasks = reachable_tasks(state, upstream, &node);
                 entry.slots = dns_names::slots(state, upstream, upstream_spec, &tasks);
                 entry.tasks = tasks
@@ -74,6 +81,11 @@ pub(crate) fn services_for_node(node_tasks: &NodeTasks<'_>) -> UpstreamServices 
             }
             if !entry.local_sources.contains(&local.name) {
                 entry.local_sources.push(local.name.clone());
+                let names = dns_names::hidden_hostnames(state, local, upstream_spec, &entry.slots);
+                if !names.is_empty() {
+                    let service = local.name.clone();
+                    entry.hidden_hostnames.push(ServiceAliases { service, names });
+                }
             }
         }
     }
@@ -126,6 +138,8 @@ fn empty_entry(spec: &ServiceSpec) -> ServiceEndpoints {
         stack: spec.stack.clone(),
         slots: Vec::new(),
         declared_ports: Vec::new(),
+        key: None,
+        hidden_hostnames: Vec::new(),
     }
 }
 
@@ -277,6 +291,8 @@ pub(crate) fn affected_services<'a>(state: &'a State, difference: &ChangedObject
         if old.map(InboundSpec::of) != new.map(InboundSpec::of) {
             upstreams.extend(old.into_iter().chain(new));
         }
+    } else if let Some((_, Some(lease))) = difference.of::<AddressLease>() {
+        upstreams.extend(service_by_name(state, &lease.service).map(|(_, spec)| spec));
     }
     let reachable = upstreams.into_iter().filter(|spec| has_inbound_rules(spec));
     let affected = |spec: &'a ServiceSpec| {
@@ -603,6 +619,13 @@ mod tests {
         assert_eq!(notified(vec![replace(stopping)]), nodes(&[1, 2, 3]));
         let assigned = task(25, 12, 2, TaskState::Assigned);
         assert_eq!(notified(vec![create(assigned)]), nodes(&[1, 2, 3]));
+        let lease = AddressLease {
+            id: vec![12; 16],
+            service: "api".into(),
+            offsets: vec![5],
+            ..Default::default()
+        };
+        assert_eq!(notified(vec![create(lease)]), nodes(&[1, 2, 3]));
         assert_eq!(
             notified(vec![replace(service(12, "api", &[], &["admin"]))]),
             nodes(&[1, 2, 3])

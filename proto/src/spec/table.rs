@@ -53,7 +53,7 @@ spec_table! {
     domainname: String                      = ReplacesTasks, Signed,   [inbound];
     extra_hosts: Vec<ExtraHost>             = ReplacesTasks, Signed,   [docker];
     dns: Vec<String>                        = ReplacesTasks, Signed,   [routing docker];
-    dns_search: Vec<String>                 = ReplacesTasks, Signed,   [docker];
+    dns_search: Vec<String>                 = ReplacesTasks, Signed,   [routing docker];
     dns_options: Vec<String>                = ReplacesTasks, Signed,   [docker];
     ports: Vec<PublishedPort>               = ReplacesTasks, Signed,   [routing published docker];
     upstreams: Vec<Upstream>                = ReplacesTasks, Signed,   [routing];

@@ -737,3 +737,24 @@ fn feature_version_is_raised_only_by_a_transaction_of_that_version_and_if_every_
     assert_eq!(set_version(&mut state, 2, 2), None);
     assert_eq!(set_version(&mut state, 2, 1), Some(RejectionCode::Invalid));
 }
+
+#[test]
+fn virtual_address_is_in_at_most_one_lease() {
+    let lease = |id: u8, offsets: &[u32]| {
+        Step::Create(object(Any::AddressLease(Box::new(
+            bulkhead_proto::wire::AddressLease {
+                id: vec![id; 16],
+                service: format!("s{id}"),
+                offsets: offsets.to_vec(),
+                ..Default::default()
+            },
+        ))))
+    };
+    let mut state = State::default();
+    apply_ok(&mut state, vec![lease(1, &[4, 5])]);
+    for offsets in [[6, 5], [6, 6], [6, bulkhead_proto::slot::ADDRESS_COUNT]] {
+        let rejection = apply(&mut state, ApplyOptions::default(), vec![lease(2, &offsets)]);
+        assert_eq!(rejection, Some(RejectionCode::Stale), "{offsets:?}");
+    }
+    apply_ok(&mut state, vec![lease(2, &[6, 7])]);
+}

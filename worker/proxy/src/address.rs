@@ -1,22 +1,21 @@
-//! Virtual addresses of tasks and services, all in 10.64.0.0/12. They are only meaningful inside a task's
-//! network namespace. Each address is derived from a hash of its owner, so no allocator is needed.
+//! Virtual addresses, all in 10.64.0.0/12. They are only meaningful inside a task's network namespace.
+//!
+//! The managers lease the lower half to services and their slots. The upper half has the local addresses, which each task's
+//! proxy gives to the other names of that task.
 
 use bulkhead_launcher_protocol::ipv6;
 use bulkhead_proto::TaskId;
 use bulkhead_proto::egress::SERVICE_NETWORK as TASKS_AND_SERVICES;
-use bulkhead_proto::slot::ReplicaSlotKey;
+use bulkhead_proto::slot::{ADDRESS_COUNT, ReplicaSlotKey};
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 
 /// Address of the DNS server. It is the address of Docker's embedded DNS server, which configuration files often name.
 pub const DNS_SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
-/// The first virtual IP address for tasks, and the first for services.
-const FIRST_TASK_ADDRESS: u32 = u32::from_be_bytes([10, 64, 0, 2]);
-const FIRST_SERVICE_ADDRESS: u32 = u32::from_be_bytes([10, 72, 0, 1]);
-/// The number of addresses in each of the two virtual IP ranges, one for tasks and one for services. It
-/// excludes a few reserved addresses at both ends of a range.
-const RANGE_SIZE: u32 = (1 << 19) - 8;
+/// The first address of the services and slots, and the first local address. Both ranges have [`ADDRESS_COUNT`] addresses.
+const FIRST_SLOT_ADDRESS: u32 = u32::from_be_bytes([10, 64, 0, 2]);
+const FIRST_LOCAL_ADDRESS: u32 = u32::from_be_bytes([10, 72, 0, 1]);
 
 /// Returns a task's virtual IP address, which stays the same for all tasks of one replica. The services that
 /// the task connects to see it as the source address.
@@ -24,24 +23,30 @@ pub fn of_task(task: TaskId) -> Ipv4Addr {
     of_slot(ReplicaSlotKey::of_task(task))
 }
 
-/// Returns the virtual IP address of a slot (replica position). Slots of different services may have the same
-/// address.
+/// Returns the virtual IP address of a slot (replica position), or of a service.
 pub(crate) fn of_slot(key: ReplicaSlotKey) -> Ipv4Addr {
-    Ipv4Addr::from_bits(FIRST_TASK_ADDRESS + key.0 % RANGE_SIZE)
+    Ipv4Addr::from_bits(FIRST_SLOT_ADDRESS + key.offset())
 }
 
-/// Returns the virtual IP address for a DNS name that a task resolves. Within one task, no two names share an
-/// address. A name gets the same address in every task, unless it collides with another name.
+/// Returns the first free local address from the position `*next` on, and advances the position past it.
+pub(crate) fn next_local(next: &mut u32, is_taken: impl Fn(Ipv4Addr) -> bool) -> Ipv4Addr {
+    let at = |offset: u32| Ipv4Addr::from_bits(FIRST_LOCAL_ADDRESS + offset);
+    let first = *next % ADDRESS_COUNT;
+    let mut offsets = (first..ADDRESS_COUNT).chain(0..first);
+    let offset = offsets
+        .find(|offset| !is_taken(at(*offset)))
+        .expect("a task has far fewer names than there are addresses");
+    *next = offset + 1;
+    at(offset)
+}
+
+/// Returns a free local address for a DNS name. The search starts at the name's hash, so that a new proxy, also one of
+/// release 0.1, finds the same address.
 pub(crate) fn of_name(name: &str, is_taken: impl Fn(Ipv4Addr) -> bool) -> Ipv4Addr {
-    let first = hash_offset(name.as_bytes());
-    let mut all = (first..RANGE_SIZE)
-        .chain(0..first)
-        .map(|at| Ipv4Addr::from_bits(FIRST_SERVICE_ADDRESS + at));
-    all.find(|at| !is_taken(*at))
-        .expect("a task has far fewer names than there are addresses")
+    next_local(&mut hash(name.as_bytes()), is_taken)
 }
 
-/// Assigns virtual IP addresses to the DNS names that are known when a task starts.
+/// Assigns different local addresses to a set of DNS names. The result depends only on the set.
 pub(crate) fn of_names<'a>(names: impl Iterator<Item = &'a str>) -> BTreeMap<String, Ipv4Addr> {
     let mut taken = BTreeSet::new();
     let names: BTreeSet<&str> = names.collect();
@@ -80,13 +85,13 @@ pub(crate) fn ipv4_destination(destination: SocketAddr) -> Option<SocketAddrV4> 
     ))
 }
 
-fn hash_offset(key: &[u8]) -> u32 {
+fn hash(key: &[u8]) -> u32 {
     let digest = Sha256::digest(key);
     u32::from_be_bytes(
         *digest
             .first_chunk()
             .expect("a SHA-256 digest has at least 4 bytes"),
-    ) % RANGE_SIZE
+    )
 }
 
 #[cfg(test)]
@@ -94,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn virtual_ip_addresses_of_services_are_unique_and_stable() {
+    fn local_addresses_of_names_are_unique_and_stable() {
         let names: Vec<String> = (0..5_000).map(|n| format!("s{n}")).collect();
         let all = of_names(names.iter().map(String::as_str));
         let different: BTreeSet<_> = all.values().collect();

@@ -197,7 +197,9 @@ impl LocalTask {
     ) -> (ServiceGraphEdge, Result<OutboundRoute, ConnectError>) {
         let task = self.id;
         let edge = |destination: &str| ServiceGraphEdge::new(&routes.service, destination, to.port());
-        if let Some(target) = table.resolve_target(task, to) {
+        if !self.egress.has_allocated(*to.ip())
+            && let Some(target) = table.resolve_target(task, to)
+        {
             let route =
                 OutboundRoute::Replicas(ConnectionOrigin::Task { task, to }, self.mesh.balancer(&target));
             return (edge(target.service), Ok(route));

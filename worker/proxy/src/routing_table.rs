@@ -1,10 +1,12 @@
 //! The routing table: the destinations that each local task may connect to, and the sources that may connect
 //! to it. Each update from the worker replaces the whole table.
 
+mod addresses;
 mod names;
 
 use crate::address;
 use crate::balancer::Backend;
+use addresses::TaskAddresses;
 use bulkhead_identity::tls::ingress_cert::IngressCertificate;
 use bulkhead_launcher_protocol::message::{MAX_DESTINATIONS, NetworkDestination};
 use bulkhead_proto::egress::{EgressDestination, EgressHost};
@@ -44,11 +46,15 @@ pub struct ServiceRoutes {
     pub(crate) starting: BTreeSet<TaskId>,
     /// The service's stack, or an empty string.
     pub(crate) stack: String,
+    /// The service's own virtual address, once the managers have leased one to it.
+    pub(crate) address: Option<Ipv4Addr>,
     /// The DNS names of the service's slots (replica positions), by virtual IP address.
     pub(crate) slots: BTreeMap<Ipv4Addr, SlotNames>,
     /// The DNS aliases of this service, keyed by client service. A client service is listed if it has tasks
     /// on this node and shares a network with this service.
     pub(crate) aliases: BTreeMap<String, Vec<String>>,
+    /// The host names in `slots` that a client must not resolve, keyed by client service.
+    pub(crate) hidden_hostnames: BTreeMap<String, Vec<String>>,
 }
 
 impl ServiceRoutes {
@@ -82,6 +88,12 @@ pub type Services = BTreeMap<String, ServiceRoutes>;
 
 /// Converts the services from their wire form, skipping malformed entries.
 pub fn parse_services(message: &UpstreamServices) -> Services {
+    let by_client = |lists: &[ServiceAliases]| -> BTreeMap<String, Vec<String>> {
+        let lists = lists.iter();
+        lists
+            .map(|ServiceAliases { service, names }| (service.clone(), names.clone()))
+            .collect()
+    };
     let convert = |service: &ServiceEndpoints| {
         let ServiceEndpoints {
             name,
@@ -93,6 +105,8 @@ pub fn parse_services(message: &UpstreamServices) -> Services {
             stack,
             slots,
             declared_ports,
+            key,
+            hidden_hostnames,
         } = service;
         let starting = tasks.iter().filter(|endpoint| endpoint.starting);
         let routes = ServiceRoutes {
@@ -110,14 +124,13 @@ pub fn parse_services(message: &UpstreamServices) -> Services {
                 .filter_map(|endpoint| endpoint.task_id[..].try_into().ok())
                 .collect(),
             stack: stack.clone(),
+            address: key.map(|key| address::of_slot(ReplicaSlotKey(key))),
             slots: slots
                 .iter()
                 .map(|slot| (address::of_slot(ReplicaSlotKey(slot.key)), slot.clone()))
                 .collect(),
-            aliases: aliases
-                .iter()
-                .map(|ServiceAliases { service, names }| (service.clone(), names.clone()))
-                .collect(),
+            aliases: by_client(aliases),
+            hidden_hostnames: by_client(hidden_hostnames),
         };
         (name.clone(), routes)
     };
@@ -163,9 +176,14 @@ pub struct TaskRoutes {
     pub(crate) ingress_certs: BTreeMap<u16, Option<IngressCertificate>>,
     /// The host ports on which the task is published.
     host_ports: BTreeSet<u32>,
-    /// The DNS names that are known when the task starts, with their virtual IP addresses. They name the
-    /// services and external hosts that the task may connect to.
+    /// The DNS names of the services and the declared external hosts that the task may connect to, with their
+    /// virtual IP addresses.
     pub names: BTreeMap<String, Ipv4Addr>,
+    /// The names that are aliases in a network, and can therefore pass to another service.
+    pub network_aliases: BTreeSet<String>,
+    addresses: TaskAddresses,
+    /// The task's search domains, in lowercase.
+    search_domains: Vec<String>,
     /// The DNS names that the task resolves to its own address, the canonical one first.
     pub(crate) own_names: Vec<String>,
     /// The DNS servers for the task's external names. If there are none, the node's servers are used.
@@ -173,57 +191,59 @@ pub struct TaskRoutes {
 }
 
 impl TaskRoutes {
-    /// Builds the routes for a task of `service`. Malformed egress rules are skipped, so they allow nothing.
-    pub fn new(service: &str, spec: &ServiceSpec, services: &Services) -> Self {
+    /// Builds the routes for a task of `service`. `before` are its previous routes, whose names keep their addresses.
+    /// Malformed egress rules are skipped, so they allow nothing.
+    pub fn of_task(
+        task: TaskId,
+        service: &str,
+        spec: &ServiceSpec,
+        services: &Services,
+        before: Option<&Self>,
+    ) -> Self {
         let RoutingSpec {
             ports,
             upstreams,
             egress,
             workload_api,
             cluster_api,
+            dns_search,
             // `dns::external_servers` reads this.
             dns: _,
         } = RoutingSpec::of(spec);
-        let mut all_upstreams = upstreams.clone();
-        all_upstreams.extend(network_upstreams(service, services));
-        let egress: Vec<EgressDestination> = egress.iter().filter_map(|rule| rule.try_into().ok()).collect();
-        let hosts = egress.iter().filter_map(|rule| match &rule.host {
-            EgressHost::Name(name) => Some(name.as_str()),
-            EgressHost::Any | EgressHost::Subdomains(_) | EgressHost::Network(..) => None,
-        });
-        let discovery = cluster_api.then_some(DISCOVERY_API.0);
-        let names = all_upstreams
-            .iter()
-            .flat_map(names_of)
-            .chain(hosts)
-            .chain(discovery);
         let everywhere = ports
             .iter()
             .filter(|port| port.mode() == PublishMode::Unspecified);
         let published =
             everywhere.filter_map(|port| Some(HostPort::new(port.target.try_into().ok()?, port.udp)));
-        TaskRoutes {
+        let domains = dns_search
+            .iter()
+            .map(|domain| domain.trim_end_matches('.').to_ascii_lowercase());
+        let mut routes = TaskRoutes {
             service: service.to_owned(),
-            names: address::of_names(names),
+            names: BTreeMap::new(),
+            network_aliases: BTreeSet::new(),
+            addresses: before.map(|before| before.addresses.clone()).unwrap_or_default(),
+            search_domains: domains.filter(|domain| !domain.is_empty()).collect(),
             own_names: Vec::new(),
             dns_servers: dns::external_servers(spec)
                 .filter(|server| dns::may_query(spec, *server))
                 .collect(),
-            upstreams: all_upstreams,
+            upstreams: upstreams.clone(),
             published: published.collect(),
             workload_api: *workload_api,
             has_discovery_access: *cluster_api,
             ingress_certs: BTreeMap::new(),
             host_ports: ports.iter().map(|port| port.host).collect(),
-            egress,
-        }
+            egress: egress.iter().filter_map(|rule| rule.try_into().ok()).collect(),
+        };
+        routes.add_names(task, services);
+        routes
     }
 
-    /// Returns the DNS name that resolves to this virtual IP address for the task.
-    pub(crate) fn name_at(&self, at: Ipv4Addr) -> Option<&String> {
-        self.names
-            .iter()
-            .find_map(|(name, address)| (*address == at).then_some(name))
+    /// Builds the first routes for a task that was created at feature version 1.
+    #[cfg(test)]
+    pub(crate) fn new(service: &str, spec: &ServiceSpec, services: &Services) -> Self {
+        Self::of_task(TaskId::from_bytes([0; 16]), service, spec, services, None)
     }
 
     /// Returns the service that the task reaches under this DNS name, among the services that the task
@@ -260,7 +280,8 @@ impl TaskRoutes {
                 .filter(|service| !service.tasks.is_empty())
             {
                 let port = u16::try_from(*port).unwrap_or(0);
-                by_name.extend(names_of(upstream).map(|name| at(self.names[name], port)));
+                let local = names_of(upstream).flat_map(|name| self.addresses.local_addresses(name));
+                by_name.extend(peer.address.iter().chain(local).map(|address| at(*address, port)));
                 let addresses = peer.tasks.keys().map(|task| address::of_task(*task));
                 tasks.push(addresses.map(move |address| at(address, port)));
             }
@@ -279,19 +300,13 @@ impl TaskRoutes {
     }
 }
 
-/// Returns the services that a service can connect to because it shares a network with them. The result has
-/// one entry for each DNS alias.
-fn network_upstreams<'a>(service: &'a str, services: &'a Services) -> impl Iterator<Item = Upstream> + 'a {
-    let known = services
-        .iter()
-        .filter_map(move |(name, peer)| Some((name, peer.aliases.get(service)?)));
-    known.flat_map(|(name, aliases)| {
-        aliases.iter().map(|alias| Upstream {
-            service: name.clone(),
-            alias: alias.clone(),
-            port: 0,
-        })
-    })
+/// Returns whether `service` is neither the service `client` nor part of its stack.
+fn is_foreign(services: &Services, client: &str, service: &str) -> bool {
+    let stack_of = |name: &str| {
+        let stack = services.get(name).map(|found| &found.stack);
+        stack.filter(|stack| !stack.is_empty())
+    };
+    service != client && stack_of(service).is_none_or(|stack| Some(stack) != stack_of(client))
 }
 
 /// Returns the DNS names under which a client reaches a service that it connects to.
@@ -368,7 +383,8 @@ impl RoutingTable {
                 stopping: _,
             } = local;
             let task = TaskId::try_from(&task_id[..]).ok()?;
-            let known = self.local_tasks.get(&task).map(|routes| &routes.ingress_certs);
+            let before = self.local_tasks.get(&task);
+            let known = before.map(|routes| &routes.ingress_certs);
             let site = |cert: &PortCertificate| {
                 let port = cert.port.try_into().ok()?;
                 let known = known.and_then(|certs| certs.get(&port)?.clone());
@@ -381,7 +397,7 @@ impl RoutingTable {
             let task_routes = TaskRoutes {
                 ingress_certs: certificates.iter().filter_map(site).collect(),
                 own_names: own_names.clone(),
-                ..TaskRoutes::new(service, spec.as_ref()?, &services)
+                ..TaskRoutes::of_task(task, service, spec.as_ref()?, &services, before)
             };
             Some((task, task_routes))
         };
@@ -442,9 +458,12 @@ impl RoutingTable {
     ) -> Option<VirtualIpDestination<'_>> {
         let routes = self.local_tasks.get(&source)?;
         let on_port = |upstream: &&Upstream| upstream.port == 0 || upstream.port == u32::from(to.port());
+        let name = routes.addresses.local_name(*to.ip());
+        let named = name.and_then(|name| routes.upstream_named(name));
         let targets = routes.upstreams.iter().filter(on_port).filter_map(|upstream| {
             let peer = routes.allowed_upstream(upstream, &self.services)?;
-            let replicas = if names_of(upstream).any(|name| routes.names[name] == *to.ip()) {
+            let is_named = named.is_some_and(|named| named.service == upstream.service);
+            let replicas = if is_named || peer.address == Some(*to.ip()) {
                 ReplicaSelection::All
             } else if peer.slots.contains_key(to.ip()) {
                 ReplicaSelection::Slot(peer.task_at(*to.ip()).map(|(task, at)| self.backend(task, at)))
@@ -454,8 +473,14 @@ impl RoutingTable {
             let service = &upstream.service;
             Some(VirtualIpDestination { service, replicas })
         });
-        // The addresses of two slots can collide. The client's own stack then keeps its address.
-        targets.min_by_key(|target| self.is_foreign(routes, target.service))
+        // The hashed addresses of two slots can collide. The client's own stack then keeps its address, and an address
+        // that is still ambiguous reaches nothing.
+        let (foreign, own): (Vec<_>, Vec<_>) =
+            targets.partition(|target| is_foreign(&self.services, &routes.service, target.service));
+        let mut targets = if own.is_empty() { foreign } else { own };
+        let target = targets.pop()?;
+        let is_unambiguous = targets.iter().all(|other| other.service == target.service);
+        is_unambiguous.then_some(target)
     }
 
     /// Returns whether `to` is the discovery API and the task may use it.

@@ -132,11 +132,20 @@ fn requires_mesh(assignment: &TaskAssignment, services: &Services) -> bool {
 }
 
 fn network(assignment: &TaskAssignment, services: &Services) -> Option<TaskNetworkConfig> {
-    let routes = TaskRoutes::new(&assignment.service_name, &assignment.spec, services);
+    let routes = TaskRoutes::of_task(
+        assignment.task,
+        &assignment.service_name,
+        &assignment.spec,
+        services,
+        None,
+    );
     let own_names = names::own_names(assignment, services);
-    // The DNS server resolves external hosts, which may not exist, and the names beyond the limit.
+    // The DNS server resolves external hosts, which may not exist, aliases, which may pass to another service, and the
+    // names beyond the limit.
     let is_external = |name: &String| assignment.spec.egress.iter().any(|rule| rule.host == *name);
-    let is_listed = |name: &String| !is_external(name) && !own_names.contains(name);
+    let is_listed = |name: &String| {
+        !is_external(name) && !own_names.contains(name) && !routes.network_aliases.contains(name)
+    };
     let listed = routes
         .names
         .clone()

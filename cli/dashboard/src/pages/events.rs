@@ -207,6 +207,7 @@ fn page_of(object: &Any) -> Option<Link> {
         | Any::Volume(_)
         | Any::Registry(_)
         | Any::Network(_)
+        | Any::AddressLease(_)
         | Any::Config(_) => {
             return None;
         }

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bulkhead_proto::object::kind_info;
 use bulkhead_proto::permission::UserAccess;
 use bulkhead_proto::wire::event::Change;
 use bulkhead_proto::wire::{Event, Kind, Object, Service, Task, WatchRequest, WatchResponse};
@@ -30,7 +31,7 @@ pub(super) fn watch(
     request: &WatchRequest,
 ) -> Result<BoxStream<'static, Result<WatchResponse, Status>>, Status> {
     let kinds = request.kinds.iter().map(|kind| match Kind::try_from(*kind) {
-        Ok(kind) if kind != Kind::Unspecified => kind.read_permission().check(&access).map(|()| kind),
+        Ok(kind) if kind_info(kind).is_some() => kind.read_permission().check(&access).map(|()| kind),
         _ => Err(check::invalid("kinds", "unknown object kind")),
     });
     let mut kinds: Vec<Kind> = kinds.collect::<Result<_, _>>()?;
@@ -102,7 +103,9 @@ fn readable_events(
         let is_wanted = |event: &&Arc<ObjectEvent>| {
             let by_service =
                 Task::of(event.object()).and_then(|task| is_service_readable.get(&*task.service_id));
-            (kinds.is_empty() || kinds.contains(&event.key().kind()))
+            let kind = event.key().kind();
+            kind_info(kind).is_some()
+                && (kinds.is_empty() || kinds.contains(&kind))
                 && by_service.copied().unwrap_or_else(|| state.shows(event.object()))
         };
         let wanted = transaction.iter().rev().filter(is_wanted);
@@ -228,6 +231,12 @@ mod tests {
             (messages.len(), messages[0].index, messages[0].events.len()),
             (1, 9, 0)
         );
+    }
+
+    #[test]
+    fn watch_stream_omits_the_kinds_that_are_internal_to_the_managers() {
+        let lease = put(4, bulkhead_proto::wire::AddressLease::default());
+        assert_eq!(admin_batches(&[secret(3, 1), lease], &[], 9)[0].events.len(), 1);
     }
 
     #[test]

@@ -10,12 +10,13 @@ use std::ops::Bound;
 use bulkhead_proto::grant::HostAccess;
 use bulkhead_proto::limits::MAX_SPEC_VERSIONS;
 use bulkhead_proto::wire::{
-    Cluster, Config, DesiredState, Grant, Kind, Node, Secret, Service, Task, UpdateState, Volume,
+    AddressLease, Cluster, Config, DesiredState, Grant, Kind, Node, Secret, Service, Task, UpdateState,
+    Volume,
 };
 use bulkhead_raft::state::{ChangedObject, ObjectKey, State, StateObject as _, current_spec};
 
 use crate::controllers::orchestrator::update::{UpdateProgress, policy};
-use crate::controllers::orchestrator::{self, ReplicaSlotsToReconcile};
+use crate::controllers::orchestrator::{self, ReplicaSlotsToReconcile, addresses};
 use crate::controllers::scheduler::{self, SchedulerCache, is_equivalent_for_scheduling, needs_node};
 use crate::ownership::shared_with;
 use crate::plan::ControllerPlan;
@@ -104,7 +105,9 @@ impl WorkQueue {
         // Also sweep if the next sweep is too far in the future, which means that the clock was set back.
         let is_sweep_scheduled =
             (now_ms + 1..=now_ms + EXPIRY_SWEEP_INTERVAL_MS).contains(&self.next_sweep_ms);
+        let mut are_addresses_due = false;
         if std::mem::take(&mut self.changes.grants_changed) || !is_sweep_scheduled {
+            are_addresses_due = true;
             plan = orchestrator::delete_expired(state, now_ms);
             plan.append(orchestrator::plan_image_retention(state, now_ms));
             plan.append(volumes::expiry::plan(state, now_ms));
@@ -128,11 +131,16 @@ impl WorkQueue {
         {
             let mut progress = self.updates.remove(&key);
             let Some(service) = state.one::<Service>(key) else {
+                are_addresses_due = true;
                 continue; // the service was deleted
             };
+            are_addresses_due = are_addresses_due || addresses::is_waiting(&self.cache, service);
             let service_plan = orchestrator::plan(&self.cache, service, &mut dirty, &mut progress, now_ms);
             self.updates.extend(progress.map(|progress| (key, progress)));
-            plan.steps.extend(service_plan.steps);
+            // The service is planned again when its lease has changed.
+            let steps = service_plan.steps.into_iter();
+            plan.steps
+                .extend(steps.filter(|step| !addresses::is_premature(state, step)));
             if !dirty.is_empty() {
                 unfinished.push((key, dirty));
             }
@@ -145,6 +153,9 @@ impl WorkQueue {
             self.last = Some(key);
         }
         self.changes.services.extend(unfinished);
+        if are_addresses_due {
+            plan.append(addresses::plan(&self.cache, now_ms));
+        }
         plan
     }
 
@@ -307,6 +318,12 @@ impl UnprocessedStateChanges {
                 |service: Option<&'a Service>| service.into_iter().flat_map(|service| &service.versions);
             self.values_released |=
                 versions(old).any(|old| versions(new).all(|new| new.number != old.number));
+        } else if let Some((_, Some(lease))) = difference.of::<AddressLease>() {
+            self.mark_services_dirty(
+                state
+                    .named::<Service>(&lease.service)
+                    .and_then(|service| service.key()),
+            );
         } else if let Some((_, None)) = difference.of::<Secret>() {
             self.values_released = true; // it may have been the predecessor of an unused value
         } else if let Some((_, None)) = difference.of::<Config>() {
@@ -321,7 +338,7 @@ impl UnprocessedStateChanges {
             });
             (self.grants_changed, self.capacity_changed) = (true, true);
         } else if let Some((old, new)) = difference.of::<Cluster>() {
-            let settings = |cluster: &Cluster| cluster.settings;
+            let settings = |cluster: &Cluster| (cluster.settings, cluster.feature_version);
             if old.map(settings) != new.map(settings) {
                 self.mark_matching_dirty(state, |_| true);
             }

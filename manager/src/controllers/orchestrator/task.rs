@@ -5,6 +5,8 @@ use bulkhead_proto::wire::{self, DesiredState, TaskState};
 use bulkhead_raft::state::State;
 use sha2::{Digest as _, Sha256};
 
+use crate::queries;
+
 /// Returns whether the task cannot be running: it has terminated or was never assigned.
 pub(super) fn is_over(task: &wire::Task) -> bool {
     !task.is_live() || task.node_id.is_empty()
@@ -13,7 +15,7 @@ pub(super) fn is_over(task: &wire::Task) -> bool {
 /// Derives a task id from service, slot (replica position) and attempt, so that planning the same attempt
 /// twice creates only one task. The id ends with a key that identifies the slot, so that a replacement gets
 /// the same virtual IP address as its predecessor.
-pub(super) fn id(service: &[u8], slot: u32, attempt: u32) -> Vec<u8> {
+pub(super) fn id(state: &State, service: &[u8], slot: u32, attempt: u32) -> Vec<u8> {
     let digest = Sha256::new()
         .chain_update(b"bulkhead task 1\0")
         .chain_update(service)
@@ -21,7 +23,10 @@ pub(super) fn id(service: &[u8], slot: u32, attempt: u32) -> Vec<u8> {
         .chain_update(attempt.to_be_bytes())
         .finalize();
     let unique = *digest.first_chunk().expect("a SHA-256 digest has 32 bytes");
-    ReplicaSlotKey::new(service, slot).task_id(unique).to_wire()
+    // The leader does not commit a task whose slot has no address yet. See `addresses::is_premature`.
+    let key =
+        queries::slot_key(state, service, slot).unwrap_or_else(|| ReplicaSlotKey::hashed(service, slot));
+    key.task_id(unique).to_wire()
 }
 
 /// Builds a new pending task for one attempt to run a replica of a service.
@@ -33,7 +38,7 @@ pub(super) fn new(
     now_ms: i64,
 ) -> wire::Task {
     wire::Task {
-        id: id(service_id, slot, attempt),
+        id: id(state, service_id, slot, attempt),
         slot,
         attempt,
         service_id: service_id.to_vec(),
@@ -88,11 +93,11 @@ mod tests {
     fn replacement_task_gets_a_new_id_but_keeps_the_virtual_ip_of_its_replica() {
         let key = |id: &[u8]| ReplicaSlotKey::of_task(id.try_into().expect("a task id"));
         let [first, replacement, neighbor] =
-            [(1, 1), (1, 2), (2, 1)].map(|(slot, attempt)| id(&[7; 16], slot, attempt));
+            [(1, 1), (1, 2), (2, 1)].map(|(slot, attempt)| id(&State::default(), &[7; 16], slot, attempt));
         assert_ne!(first, replacement);
         assert_eq!(
             [key(&first), key(&replacement)],
-            [ReplicaSlotKey::new(&[7; 16], 1); 2]
+            [ReplicaSlotKey::hashed(&[7; 16], 1); 2]
         );
         assert_ne!(key(&first), key(&neighbor));
     }

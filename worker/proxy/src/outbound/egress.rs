@@ -11,6 +11,7 @@ use crate::budget;
 use crate::forward_proxy::ForwardProxy;
 use crate::routing_table::TaskRoutes;
 use crate::stats::ConnectError;
+use bulkhead_platform::environment::{SystemEntropy, random};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::egress::{self, EgressDestination, EgressHost};
 use bulkhead_proto::port::HostPort;
@@ -23,8 +24,8 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// Maximum number of resolved external host names that the proxy remembers per task, in addition to the names
-/// in the service's spec. The oldest names are evicted first. This is safe because applications connect soon
-/// after they resolve a name.
+/// in the service's spec. The names that the task has not resolved for the longest time are evicted first. Their
+/// addresses then reach nothing until the allocation has gone through the whole range.
 const MAX_LEARNED_NAMES: usize = 4_096;
 /// Connect timeout per address. A name may resolve to several addresses.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -34,10 +35,23 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) struct EgressResolver(Mutex<ResolvedEgressNames>);
 
 /// Resolved names by virtual address.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct ResolvedEgressNames {
     names: BTreeMap<Ipv4Addr, String>,
     oldest_first: VecDeque<Ipv4Addr>,
+    /// The position of the next address. The addresses are consecutive, so a name cannot select one.
+    next: u32,
+}
+
+impl Default for ResolvedEgressNames {
+    /// Starts at a random position, because the task may have cached the addresses that an earlier proxy allocated.
+    fn default() -> Self {
+        Self {
+            names: BTreeMap::new(),
+            oldest_first: VecDeque::new(),
+            next: u32::from_be_bytes(random(&SystemEntropy).unwrap_or_default()),
+        }
+    }
 }
 
 impl EgressResolver {
@@ -51,15 +65,22 @@ impl EgressResolver {
         if !is_allowed || !matches!(name.parse(), Ok(EgressHost::Name(_))) {
             return None;
         }
-        let mut learned = lock(&self.0);
-        let is_taken = |at: Ipv4Addr| {
-            let known = learned.names.get(&at).is_some_and(|other| other != name);
-            known || routes.name_at(at).is_some()
-        };
-        let at = address::of_name(name, is_taken);
-        if learned.names.insert(at, name.to_owned()).is_none() {
-            learned.oldest_first.push_back(at);
+        let mut guard = lock(&self.0);
+        let learned = &mut *guard;
+        let mut known = learned
+            .names
+            .iter()
+            .filter(|(_, known)| *known == name)
+            .map(|(at, _)| *at);
+        let known = known.find(|at| !routes.has_local_address(*at));
+        let is_taken = |at: Ipv4Addr| learned.names.contains_key(&at) || routes.has_local_address(at);
+        let at = known.unwrap_or_else(|| address::next_local(&mut learned.next, is_taken));
+        if learned.names.insert(at, name.to_owned()).is_some()
+            && let Some(position) = learned.oldest_first.iter().rposition(|other| *other == at)
+        {
+            learned.oldest_first.remove(position);
         }
+        learned.oldest_first.push_back(at);
         if learned.names.len() > MAX_LEARNED_NAMES
             && let Some(oldest) = learned.oldest_first.pop_front()
         {
@@ -68,10 +89,19 @@ impl EgressResolver {
         Some(at)
     }
 
+    /// Returns whether the task has resolved an external name to `at`. If a name in one of the task's networks gets the same
+    /// hashed address later, the address stands for neither of them.
+    pub(super) fn has_allocated(&self, at: Ipv4Addr) -> bool {
+        lock(&self.0).names.contains_key(&at)
+    }
+
     /// Returns the DNS name that resolves to the virtual IP address `at` for the task.
     pub(super) fn name(&self, routes: &TaskRoutes, at: Ipv4Addr) -> Option<String> {
-        let known = routes.name_at(at).cloned();
-        known.or_else(|| lock(&self.0).names.get(&at).cloned())
+        let learned = lock(&self.0).names.get(&at).cloned();
+        match learned {
+            Some(name) => (!routes.has_local_address(at)).then_some(name),
+            None => routes.name_at(at).cloned(),
+        }
     }
 
     /// Returns the external host name or IP address that a task wants to reach when it connects to `to`.
@@ -257,6 +287,22 @@ mod tests {
             (learned.names.len(), learned.oldest_first.len()),
             (MAX_LEARNED_NAMES, MAX_LEARNED_NAMES)
         );
+    }
+
+    #[test]
+    fn evicted_address_does_not_pass_to_a_name_with_the_same_hash() {
+        let (known, web) = (EgressResolver::default(), routes_with_egress(&["any"]));
+        let [victim, attacker] = ["db", "a308094"];
+        assert_eq!(
+            address::of_name(victim, |_| false),
+            address::of_name(attacker, |_| false)
+        );
+        let cached = known.address(&web, victim).expect("allowed");
+        for n in 0..MAX_LEARNED_NAMES {
+            known.address(&web, &format!("n{n}.a.org")).expect("allowed");
+        }
+        assert_ne!(known.address(&web, attacker), Some(cached));
+        assert_eq!(known.allowed_host(&web, SocketAddrV4::new(cached, 443)), None);
     }
 
     #[tokio::test]

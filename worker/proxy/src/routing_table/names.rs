@@ -8,11 +8,11 @@
 //! 4. the names of slots, `SERVICE-SLOT`, and then the host names that specs set, in the task's own stack;
 //! 5. the same names in other stacks.
 //!
-//! A host name from another stack never hides an external name that the task's egress rules allow.
+//! An alias or a host name from another stack never hides a name that the task looks up to find its own stack or an
+//! external host.
 
-use super::{DISCOVERY_API, RoutingTable, ServiceRoutes, TaskRoutes};
+use super::{DISCOVERY_API, RoutingTable, ServiceRoutes, TaskRoutes, is_foreign};
 use crate::address;
-use bulkhead_proto::egress::EgressHost;
 use bulkhead_proto::wire::SlotNames;
 use bulkhead_proto::{TaskId, dns};
 use std::collections::BTreeSet;
@@ -32,15 +32,18 @@ impl ServiceRoutes {
 
 impl RoutingTable {
     /// Returns the addresses of a lowercase name in the cluster, or `None` if the task must treat the name as external.
-    /// The list is empty for `tasks.NAME` if the service has no task.
+    /// The list is empty for `tasks.NAME` if the service has no task, and for a new service until it has its address.
     pub(crate) fn resolve_name(&self, source: TaskId, name: &str) -> Option<Vec<Ipv4Addr>> {
         let routes = self.local_tasks.get(&source)?;
         if routes.own_names.iter().any(|own| own == name) {
             return Some(vec![address::of_task(source)]);
         }
-        if let Some(known) = routes.names.get(name) {
-            let is_internal = routes.upstream_named(name).is_some() || name == DISCOVERY_API.0;
-            return is_internal.then(|| vec![*known]);
+        let known = routes.names.get(name).copied();
+        if routes.upstream_named(name).is_some() {
+            return Some(Vec::from_iter(known));
+        }
+        if let Some(known) = known {
+            return (name == DISCOVERY_API.0).then(|| vec![known]);
         }
         let service = name.strip_prefix(dns::TASKS_PREFIX);
         if let Some(upstream) = service.and_then(|service| routes.upstream_named(service)) {
@@ -55,21 +58,27 @@ impl RoutingTable {
             };
             return Some(addresses.into_iter().collect());
         }
-        // A name without a dot is not meant for the internet, although the rule `any` matches it.
-        let mut hosts = routes.egress.iter().map(|rule| &rule.host);
-        let is_external =
-            hosts.any(|host| host.matches_name(name) && (*host != EgressHost::Any || name.contains('.')));
+        // Only a user who may deploy to the whole cluster chooses the host names of a service without a stack.
+        let is_hidden = |peer: &ServiceRoutes| {
+            if peer.stack.is_empty() {
+                return routes.is_external(name);
+            }
+            let mut hidden = peer.hidden_hostnames.get(&routes.service).into_iter().flatten();
+            routes.is_reserved(name) || hidden.any(|hostname| hostname == name)
+        };
         let peers = self.reachable_services(routes);
-        [false, true].into_iter().find_map(|is_foreign| {
-            let group = peers.iter().filter(|(foreign, _)| *foreign == is_foreign);
+        [false, true].into_iter().find_map(|of_others| {
+            let group = peers.iter().filter(|(foreign, _)| *foreign == of_others);
             let by_slot_name = group
                 .clone()
                 .map(|(_, peer)| slots_where(peer, |slot| slot.name == name));
-            let by_hostname = group.filter(|_| !(is_foreign && is_external)).map(|(_, peer)| {
-                slots_where(peer, |slot| {
-                    slot.hostnames.iter().any(|hostname| hostname == name)
-                })
-            });
+            let by_hostname = group
+                .filter(|(_, peer)| !(of_others && is_hidden(peer)))
+                .map(|(_, peer)| {
+                    slots_where(peer, |slot| {
+                        slot.hostnames.iter().any(|hostname| hostname == name)
+                    })
+                });
             by_slot_name
                 .chain(by_hostname)
                 .find(|addresses| !addresses.is_empty())
@@ -92,18 +101,6 @@ impl RoutingTable {
         })
     }
 
-    /// Returns whether a service is neither the task's own service nor part of the task's stack.
-    pub(super) fn is_foreign(&self, routes: &TaskRoutes, service: &str) -> bool {
-        let stack_of = |name: &str| {
-            self.services
-                .get(name)
-                .map(|found| &found.stack)
-                .filter(|stack| !stack.is_empty())
-        };
-        service != routes.service
-            && stack_of(service).is_none_or(|stack| Some(stack) != stack_of(&routes.service))
-    }
-
     /// Returns the services that a task may connect to, each with a flag that is `true` if it is neither the
     /// task's own service nor in the task's stack. Services with that flag come last.
     fn reachable_services(&self, routes: &TaskRoutes) -> Vec<(bool, &ServiceRoutes)> {
@@ -111,11 +108,16 @@ impl RoutingTable {
         let allowed =
             upstreams.filter(|upstream| routes.allowed_upstream(upstream, &self.services).is_some());
         let names: BTreeSet<(bool, &str)> = allowed
-            .map(|upstream| (self.is_foreign(routes, &upstream.service), &*upstream.service))
+            .map(|upstream| {
+                (
+                    is_foreign(&self.services, &routes.service, &upstream.service),
+                    &*upstream.service,
+                )
+            })
             .collect();
         let services = names.into_iter();
         services
-            .filter_map(|(is_foreign, name)| Some((is_foreign, self.services.get(name)?)))
+            .filter_map(|(foreign, name)| Some((foreign, self.services.get(name)?)))
             .collect()
     }
 }

@@ -361,7 +361,7 @@ impl TestCluster {
             assert!(
                 tasks
                     .iter()
-                    .all(|task| task.id == task::id(&SERVICE, slot, task.attempt)),
+                    .all(|task| task.id == task::id(&self.state, &SERVICE, slot, task.attempt)),
                 "ids derive from service, slot and attempt"
             );
         }

@@ -14,7 +14,7 @@ pub(super) fn is_node(actor: &str) -> bool {
 /// Returns whether nodes routinely create, change and remove objects of this kind, so that the audit log
 /// omits those changes.
 pub(super) fn is_routine_kind(kind: Kind) -> bool {
-    kind == Kind::Task
+    matches!(kind, Kind::Task | Kind::AddressLease)
 }
 
 /// Returns whether nodes routinely create objects of this kind, so that the audit log omits the creation. For
