@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # upgrade.sh FROM TO: upgrades three machines under load, one after another, rolls one back and upgrades it again, and
 # raises the feature version. Each machine runs a manager and a worker. FROM and TO are directories of binaries. The test
-# fails if a task restarts or a request fails.
+# fails if a task restarts, or if a request fails or reaches the wrong service.
 . "$(dirname "$0")/lib.sh"
 [ $# = 2 ] && [ -d "$1" ] && [ -d "$2" ] || fail "usage: upgrade.sh FROM_DIRECTORY TO_DIRECTORY"
 from=$(realpath "$1") to=$(realpath "$2")
@@ -16,6 +16,47 @@ send_requests() {
         echo "$(curl -sS --max-time 40 "http://${addresses[$1]}:8080/relay/api:80/health" 2>&1 | xargs) $1 $(date +%T)"
         sleep 0.05
     done >"$work/$1/responses"
+}
+
+# Makes the task of `client` send a request, and prints the response: from_client PATH
+from_client() { curl -sS --max-time 40 "http://${addresses[a]}:8081/$1" 2>&1 | xargs; }
+
+# Prints the IPv4 address to which `client` resolves a name. The probe prints its IPv6 counterpart.
+resolve() {
+    [[ $(from_client "ask/$1") =~ ^fd62:756c:6b68::([0-9a-f]+):([0-9a-f]+)$ ]] || return 1
+    local high=$((16#${BASH_REMATCH[1]})) low=$((16#${BASH_REMATCH[2]}))
+    echo "$((high >> 8)).$((high & 255)).$((low >> 8)).$((low & 255))"
+}
+has_leased_address() { [[ $(resolve "$1") =~ ^10\.(6[4-9]|7[01])\. ]]; }
+
+# Makes `client` use the addresses that it resolved before the upgrade, and checks who responds. It finds the names of
+# the services in the /etc/hosts that the old release wrote.
+use_cached_addresses() {
+    local service target response
+    until [ -e "$work/stop" ]; do
+        for service in db cache; do
+            for target in "$service" "${cached[$service]}" "${cached[$service-1]}"; do
+                response=$(from_client "call/$target:80/") || true
+                [ "$response" != "hello from $service-1" ] || response=ok
+                echo "$response $service at $target $(date +%T)"
+            done
+        done
+        sleep 0.1
+    done >"$work/cached/responses"
+}
+
+# Checks that the services have allocated addresses, that their slots have kept theirs, and that a new service cannot take a
+# cached address. Release 0.1 gives the alias a308094 the address of the name db.
+check_addresses() {
+    local service
+    for service in db cache; do
+        eventually "$service has an allocated address" has_leased_address $service
+        eventually "$service responds there" prints "hello from $service-1" from_client "call/$(resolve $service):80/"
+        prints "${cached[$service-1]}" resolve $service-1 || fail "the slot of $service has another address"
+    done
+    bulkhead service create --name intruder --network front,alias=a308094 probe:1 serve >/dev/null
+    eventually "the alias reaches its service" prints "hello from intruder-1" from_client call/a308094:80/
+    prints "hello from db-1" from_client "call/${cached[db]}:80/" || fail "the alias has taken the cached address of db"
 }
 
 tasks() { bulkhead task ls --format json | grep -oE '"(id|state|pid)": *[^,}]*' | sort; }
@@ -111,13 +152,24 @@ pack_probe
 # With one replica of `api` and two of `web`, some requests always cross nodes and have no other replica to use.
 bulkhead service create --name api --priority 5 --allow-from web probe:1 serve >/dev/null
 bulkhead service create --name web --replicas 2 --upstream api --publish 8080:80 probe:1 serve >/dev/null
+bulkhead network create front >/dev/null
+for service in db cache; do bulkhead service create --name $service --network front probe:1 serve >/dev/null; done
+bulkhead service create --name client --network front --publish 8081:80 probe:1 serve >/dev/null
+# The addresses of the services and of their slots, as the old release resolves them.
+declare -A cached
+for name in db db-1 cache cache-1; do
+    eventually "the client reaches $name" prints "hello from ${name%-1}-1" from_client "call/$name:80/"
+    cached[$name]=$(resolve $name) || fail "the client cannot resolve $name"
+done
 for host in "${HOSTS[@]}"; do
     eventually "$host serves requests" prints ok curl -sS --max-time 5 "http://${addresses[$host]}:8080/relay/api:80/health"
 done
 original_tasks=$(tasks)
 old_feature_version=$(feature_version)
 
-clients=()
+mkdir "$work/cached"
+use_cached_addresses &
+clients=($!)
 for host in "${HOSTS[@]}"; do
     send_requests "$host" &
     clients+=($!)
@@ -129,10 +181,17 @@ bin=$to
 bulkhead service create --name everywhere --mode global probe:1 serve >/dev/null
 original_tasks=$(tasks)
 [ "$old_feature_version" = $FEATURE_VERSION ] || raise_feature_version
+check_addresses
 touch "$work/stop"
 wait "${clients[@]}"
-for host in "${HOSTS[@]}"; do grep -q '^ok ' "$work/$host/responses" || fail "no request to $host succeeded"; done
+for host in "${HOSTS[@]}" cached; do grep -q '^ok ' "$work/$host/responses" || fail "no request to $host succeeded"; done
 if grep -v '^ok ' "$work"/*/responses >&2; then fail "these requests failed"; fi
 
+# A task that replaces one of the old release has the same address.
+bulkhead service restart db >/dev/null
+for target in "${cached[db]}" "${cached[db-1]}"; do
+    eventually "the new task of db responds at $target" prints "hello from db-1" from_client "call/$target:80/"
+done
+
 [ "$old_feature_version" = $FEATURE_VERSION ] || check_late_rollback
-echo "Passed: $(cat "$work"/*/responses | wc -l) requests succeeded, and no task was restarted."
+echo "Passed: $(cat "$work"/*/responses | wc -l) requests succeeded, and the upgrade restarted no task."
