@@ -17,6 +17,7 @@ use crate::sandbox::landlock::LandlockIpcScope;
 use crate::sandbox::namespaces::{TASK_NAMESPACES, map_ids};
 use crate::sandbox::process::PidfdProcess;
 use crate::sandbox::seccomp::SeccompFilters;
+use crate::sandbox::setuid::ChmodBroker;
 use crate::sandbox::{capabilities, child, mounts, snapshot, sys};
 use crate::supervisor::raise_oom_score;
 use crate::unpack;
@@ -53,6 +54,8 @@ pub(crate) enum ExecRequest {
         spec: Box<ExecSpec>,
         /// The task's cgroups.
         groups: CgroupSet,
+        /// Whether the task has a writable bind mount.
+        writes_to_host: bool,
     },
     /// Copies files to or from a volume.
     Volume {
@@ -92,7 +95,15 @@ fn start(request: &ExecRequest, mut descriptors: impl Iterator<Item = OwnedFd>) 
     let own_filters = SeccompFilters::read(next_descriptor(&mut descriptors)?)?;
     let target = next_descriptor(&mut descriptors)?;
     let started = match request {
-        ExecRequest::Command { spec, groups } => start_in_task(spec, groups, &target, &task_filters)?,
+        ExecRequest::Command {
+            spec,
+            groups,
+            writes_to_host,
+        } => {
+            let broker = writes_to_host.then(ChmodBroker::start).transpose();
+            let broker = broker.step("start the broker for chmod")?;
+            start_in_task(spec, groups, &target, &task_filters, broker.as_ref())?
+        }
         ExecRequest::Volume { copy, pauses_tasks } => {
             let launcher = pauses_tasks
                 .then(|| next_descriptor(&mut descriptors))
@@ -117,6 +128,7 @@ fn start_in_task(
     groups: &CgroupSet,
     task: &OwnedFd,
     filters: &SeccompFilters,
+    broker: Option<&ChmodBroker>,
 ) -> StartResult {
     raise_oom_score()?;
     let enter_groups = groups.open_for_attach()?;
@@ -141,6 +153,7 @@ fn start_in_task(
         let command = SandboxedCommand {
             spec: &spec.process,
             filters,
+            broker,
             streams: theirs.each_ref().map(AsFd::as_fd),
             terminal: spec.terminal.is_some(),
             scope: ipc_scope,

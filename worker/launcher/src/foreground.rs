@@ -28,7 +28,7 @@ use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::inotify;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -261,13 +261,12 @@ fn apply_config(assignment: &mut SupervisorStartMessage, config: &ContainerConfi
 /// Creates the missing sources of writable bind mounts as directories, because the machine has no shell that could. A directory
 /// belongs to the container's user if that is a number, and otherwise to `nobody`, which a bind mount shows as the container's root.
 fn create_writable_sources(config: &ContainerConfig) -> Result<(), DaemonError> {
-    let uid = config.user.split(':').next().and_then(|user| user.parse().ok());
-    let owner = Some(uid.filter(|uid| (1..NOBODY).contains(uid)).unwrap_or(NOBODY));
+    let uid: Option<u32> = config.user.split(':').next().and_then(|user| user.parse().ok());
+    let owner = uid.filter(|uid| (1..NOBODY).contains(uid)).unwrap_or(NOBODY);
     for mount in config.mounts.iter().filter(|mount| mount.writable) {
         let source = Path::new(&mount.source);
         if !source.starts_with("/dev") && !source.exists() {
-            let created =
-                fs::create_dir_all(source).and_then(|()| std::os::unix::fs::lchown(source, owner, owner));
+            let created = safe_fs::create_host_dir(source, owner);
             created.with_context(|| format!("could not create {}", source.display()))?;
         }
     }

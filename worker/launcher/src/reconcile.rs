@@ -91,6 +91,7 @@ mod tests {
             layers: Vec::new(),
             volumes: Vec::new(),
             read_only_volumes: Vec::new(),
+            writes_to_host: false,
             range: IMAGE_RANGE,
             groups: CgroupSet::default(),
             requested_limits: TaskResourceLimits::default(),

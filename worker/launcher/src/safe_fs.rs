@@ -7,7 +7,7 @@
 
 pub(crate) mod tree;
 
-use rustix::fs::{AtFlags, CWD, Gid, Mode, OFlags, Uid, chownat, fchmod, fstat, openat};
+use rustix::fs::{AtFlags, CWD, FileType, Gid, Mode, OFlags, Uid, chownat, fchmod, fstat, openat};
 use rustix::io::Errno;
 use rustix::path::Arg;
 use std::fs::{self, File};
@@ -20,6 +20,41 @@ use std::path::Path;
 pub(crate) fn open_directory(below: impl AsFd, name: impl Arg) -> Result<OwnedFd, Errno> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     openat(below, name, flags, Mode::empty())
+}
+
+/// Opens an absolute path with `O_PATH`. Follows only the symlinks that root owns, because the path may lead through a
+/// directory that a task can write to.
+pub(crate) fn open_host_path(path: &Path) -> Result<OwnedFd, Errno> {
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    let mut current = openat(CWD, "/", flags, Mode::empty())?;
+    for name in path.iter().skip(1) {
+        let entry = openat(&current, name, flags | OFlags::NOFOLLOW, Mode::empty())?;
+        let stat = fstat(&entry)?;
+        current = match FileType::from_raw_mode(stat.st_mode) {
+            FileType::Symlink if stat.st_uid != 0 => return Err(Errno::LOOP),
+            FileType::Symlink => openat(&current, name, flags, Mode::empty())?,
+            _ => entry,
+        };
+    }
+    Ok(current)
+}
+
+/// Creates the directory at the absolute `path` for the user and group `owner`, and its missing parents for the current
+/// user. Fails at any symlink.
+pub(crate) fn create_host_dir(path: &Path, owner: u32) -> io::Result<()> {
+    let mut current = open_directory(CWD, "/")?;
+    let mut is_new = false;
+    for name in path.iter().skip(1) {
+        is_new = match rustix::fs::mkdirat(&current, name, Mode::from_raw_mode(0o755)) {
+            Err(Errno::EXIST) => false,
+            created => created.map(|()| true)?,
+        };
+        current = open_directory(&current, name)?;
+    }
+    if is_new {
+        change_owner(&current, "", owner, owner)?;
+    }
+    Ok(())
 }
 
 /// Creates a directory and any missing parents with mode 0700.

@@ -18,6 +18,7 @@ pub(crate) mod options;
 pub(crate) mod process;
 pub(crate) mod resolver_files;
 pub(crate) mod seccomp;
+pub(crate) mod setuid;
 pub(crate) mod snapshot;
 pub(crate) mod sys;
 pub(crate) mod user;

@@ -20,6 +20,7 @@ use crate::sandbox::namespaces;
 use crate::sandbox::network::{self, TaskNetwork};
 use crate::sandbox::process::PidfdProcess;
 use crate::sandbox::seccomp::SeccompFilters;
+use crate::sandbox::setuid::ChmodBroker;
 use crate::sandbox::{capabilities, child};
 use crate::tasks::socket_path;
 use bulkhead_launcher_protocol::connection::{SeqpacketConnection, listen};
@@ -143,6 +144,8 @@ fn start(
     rustix::process::umask(Mode::empty());
     rustix::process::setsid().step("create a process session with setsid")?;
     raise_oom_score()?;
+    let broker = spec.writes_to_host().then(ChmodBroker::start).transpose();
+    let broker = broker.step("start the broker for chmod")?;
     let log = directory.try_clone();
     let log = log.and_then(|directory| LogWriter::create(directory, spec.limits.log_bytes));
     let log = log.step("create the task's log")?;
@@ -198,7 +201,7 @@ fn start(
     let flags = namespaces::clone_flags(spec);
     let (process, calls) = child::start_in_cgroups(&cgroups, flags, None, prepare, |report| {
         let output = [output_end.as_fd(), error_end.as_fd()];
-        run_task(spec, &stage, &task_filters, output, report)
+        run_task(spec, &stage, &task_filters, broker.as_ref(), output, report)
     })?;
     drop((stage, output_end, error_end, cgroups));
 

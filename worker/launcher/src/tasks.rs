@@ -34,6 +34,9 @@ pub(crate) struct TaskRecord {
     /// The directory names of the volumes that the task mounts, but cannot write to.
     #[serde(default)]
     pub read_only_volumes: Vec<String>,
+    /// Whether the task has a writable bind mount.
+    #[serde(default)]
+    pub writes_to_host: bool,
     /// The range of host uids and gids that is mapped into the task.
     pub range: IdRange,
     /// The task's cgroups.
@@ -286,6 +289,7 @@ mod tests {
             layers: Vec::new(),
             volumes: Vec::new(),
             read_only_volumes: Vec::new(),
+            writes_to_host: false,
             range: IMAGE_RANGE,
             groups: CgroupSet::default(),
             requested_limits: TaskResourceLimits::default(),

@@ -6,16 +6,17 @@ mod support;
 
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{
-    ExecEvent, ExecSpec, ExitCause, LauncherError, LauncherErrorCode, Request, SandboxMode, TaskSpec,
-    WindowSize,
+    BindMount, ExecEvent, ExecSpec, ExitCause, LauncherError, LauncherErrorCode, Request, SandboxMode,
+    TaskSpec, WindowSize,
 };
 use bulkhead_test_requirements::has_root;
 use rustix::event::{PollFd, PollFlags, poll};
 use serde_json::Value;
-use std::fs::File;
+use std::fs::{self, File, Permissions};
 use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use support::{LayerArchiveBuilder, TestLauncher, rootless};
 
@@ -258,4 +259,71 @@ fn invalid_exec_fails_with_error_code() {
         panic!("the command ran in a task that has exited")
     };
     assert_eq!(error.code, LauncherErrorCode::WrongState);
+}
+
+#[test]
+fn task_and_exec_leave_no_setuid_file_in_a_bind_mount_but_can_make_a_setgid_directory() {
+    if !has_root() {
+        return;
+    }
+    let mut node = TestLauncher::start();
+    let shared = node.dir.path().canonicalize().unwrap().join("shared");
+    // The directories `foreign` belong to the task's root.
+    for (name, owner) in [
+        ("", 1000),
+        ("task", 1000),
+        ("exec", 1000),
+        ("task/foreign", 65_534),
+        ("exec/foreign", 65_534),
+    ] {
+        fs::create_dir(shared.join(name)).unwrap();
+        chown(shared.join(name), Some(owner), Some(owner)).unwrap();
+    }
+    let existing = shared.join("task/existing");
+    fs::write(&existing, "").unwrap();
+    chown(&existing, Some(1000), Some(1000)).unwrap();
+    fs::set_permissions(&existing, Permissions::from_mode(0o6755)).unwrap();
+    fs::write(
+        node.dir.path().join("allowlist"),
+        format!("{}\n", shared.display()),
+    )
+    .unwrap();
+    node.kill_and_restart();
+
+    let mut spec = node.spec(
+        "main",
+        vec![LayerArchiveBuilder::scratch()],
+        &["setuid", "/data/task"],
+    );
+    spec.user = "1000:1000".into();
+    spec.bind_mounts = vec![BindMount {
+        source: shared.display().to_string(),
+        path: "/data".into(),
+        read_only: false,
+    }];
+    let of_task = node.run(&spec).1;
+    (spec.task, spec.argv) = (support::task("idle"), vec!["/probe".into(), "sleep".into()]);
+    node.start_task(&spec).unwrap();
+    // The launcher does not rely on the request to name the task's bind mounts.
+    (spec.bind_mounts, spec.writable) = (Vec::new(), true);
+    let exec = start_exec(&mut node, &spec, &["setuid", "/data/exec"], None);
+    let of_exec = exec.unwrap().finish().0;
+
+    let mode = |name: &str| fs::metadata(shared.join(name)).unwrap().mode() & 0o7777;
+    for (directory, output) in [("task", of_task), ("exec", of_exec)] {
+        let mut expected = String::new();
+        for (kind, expected_mode) in [("file", 0o755), ("directory", 0o3775)] {
+            for way in ["absolute", "relative", "descriptor", "procfs"] {
+                let name = format!("{directory}/{kind}-{way}");
+                assert_eq!(mode(&name), expected_mode, "{name}: {output}");
+                expected += &format!("{kind}-{way} 0\n");
+            }
+        }
+        let denied = libc::EPERM;
+        expected += &format!("open {denied}\nmknod {denied}\nforeign {denied}\n");
+        assert_eq!(output, expected, "{directory}");
+    }
+    let host_flags = rustix::fs::statvfs(&shared).unwrap().f_flag;
+    let is_harmless = host_flags.contains(rustix::fs::StatVfsMountFlags::NOSUID);
+    assert_eq!(mode("task/existing"), if is_harmless { 0o6755 } else { 0o755 });
 }

@@ -159,6 +159,28 @@ fn foreground_container_writes_only_to_a_writable_bind_mount() {
 }
 
 #[test]
+fn symlink_of_another_container_does_not_redirect_the_source_of_a_mount() {
+    if !has_root() {
+        return;
+    }
+    let mut container = TestContainer::new();
+    let [target, link] = ["target", "link"].map(|name| container.directory.path().join(name));
+    fs::create_dir_all(target.join("private")).unwrap();
+    std::os::unix::fs::symlink(&target, &link).unwrap();
+    std::os::unix::fs::lchown(&link, Some(65_534), Some(65_534)).unwrap();
+    for (name, writable, reason) in [("new", true, "could not create"), ("private", false, "symlink")] {
+        container.config.mounts = vec![ContainerMount {
+            source: link.join(name).to_str().unwrap().to_owned(),
+            target: "/shared".into(),
+            writable,
+        }];
+        let error = container.run("exit 0").unwrap_err();
+        assert!(error.contains(reason), "{error}");
+    }
+    assert!(!target.join("new").exists());
+}
+
+#[test]
 fn foreground_container_with_a_changed_layer_does_not_start() {
     if !has_root() {
         return;

@@ -170,11 +170,12 @@ impl<R: Read> Read for TruncationDetectingReader<R> {
 }
 
 /// Extracts one file or directory into the directory `path`, or as `path` if that is not a directory. The
-/// current user owns the extracted files.
+/// current user owns the extracted files, so they lose their setuid and setgid bits.
 fn extract(path: &Path, input: impl Read) -> io::Result<()> {
     let into = path.is_dir();
     let mut archive = Archive::new(TruncationDetectingReader(input));
     archive.set_preserve_permissions(true);
+    archive.set_mask(super::seccomp::SET_ID_BITS);
     for entry in archive.entries()? {
         let mut entry = entry?;
         let name = entry.path()?.into_owned();

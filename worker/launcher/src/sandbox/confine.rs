@@ -8,6 +8,7 @@
 use super::landlock::{self, LandlockIpcScope};
 use super::mounts::StagedMounts;
 use super::seccomp::SeccompFilters;
+use super::setuid::ChmodBroker;
 use super::user::{MAX_ACCOUNTS_BYTES, ResolvedUser, UserSpec};
 use super::{capabilities, exec_error, options, sys};
 use crate::error::LauncherErrorContext;
@@ -39,6 +40,7 @@ pub(crate) fn run_task(
     spec: &TaskSpec,
     stage: &StagedMounts,
     filters: &SeccompFilters,
+    broker: Option<&ChmodBroker>,
     [output, error]: [BorrowedFd<'_>; 2],
     report: BorrowedFd<'_>,
 ) -> Result<Infallible, LauncherError> {
@@ -79,6 +81,7 @@ pub(crate) fn run_task(
     let command = SandboxedCommand {
         spec,
         filters,
+        broker,
         streams: [null.as_fd(), output, error],
         terminal: false,
         copy: None,
@@ -95,6 +98,8 @@ pub(crate) struct SandboxedCommand<'a> {
     pub spec: &'a TaskSpec,
     /// The seccomp filters.
     pub filters: &'a SeccompFilters,
+    /// The broker for `chmod`, if the task can write to the host.
+    pub broker: Option<&'a ChmodBroker>,
     /// The descriptors for stdin, stdout and stderr.
     pub streams: [BorrowedFd<'a>; 3],
     /// Whether stdin, stdout and stderr all refer to one terminal. If so, that terminal becomes the command's
@@ -142,6 +147,9 @@ impl SandboxedCommand<'_> {
         let env = c_strings(environment(spec, &user.home))?;
         let root_capabilities =
             (spec.sandbox == SandboxMode::Baseline).then(|| options::capabilities(&spec.options));
+        if let Some(broker) = self.broker {
+            broker.attach().step("deny setuid files in bind mounts")?;
+        }
         capabilities::become_task_user(user, root_capabilities).step("drop privileges")?;
         rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
             .step("set the parent-death signal")?;
@@ -261,8 +269,14 @@ fn open_in_root(path: impl Arg, flags: OFlags) -> Result<OwnedFd, Errno> {
 
 /// Reads at most `max_bytes` from an untrusted path in the image. Returns `None` unless it is a regular file,
 /// and never blocks on a pipe or device.
-pub(super) fn read_prefix(path: impl Arg, max_bytes: u64) -> io::Result<Option<Vec<u8>>> {
-    let Ok(file) = open_in_root(path, OFlags::RDONLY | OFlags::NONBLOCK) else {
+pub(super) fn read_prefix(path: impl Arg + Copy, max_bytes: u64) -> io::Result<Option<Vec<u8>>> {
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK;
+    let opened = match open_in_root(path, flags) {
+        // The seccomp filter of a task with a `ChmodBroker` denies `openat2`. By then, the sandbox is complete.
+        Err(Errno::NOSYS) => openat(CWD, path, flags | OFlags::CLOEXEC, Mode::empty()),
+        opened => opened,
+    };
+    let Ok(file) = opened else {
         return Ok(None);
     };
     let file = File::from(file);

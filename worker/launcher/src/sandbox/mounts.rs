@@ -8,6 +8,7 @@
 //! image's root, so nothing in an image can redirect a mount outside it.
 
 use super::resolver_files;
+use super::setuid;
 use super::sys::mount_setattr;
 use super::user::ResolvedUser;
 use crate::error::LauncherErrorContext;
@@ -137,8 +138,13 @@ enum MountKind {
     Internal,
     /// The `/run/secrets` mount. Its mount point comes from a generated layer above the image.
     Secrets,
-    /// A bind mount of a host directory or file, with the mode of its [`MountPoint`].
-    Host(u32),
+    /// A bind mount of a host directory or file.
+    Host {
+        /// The mode of its [`MountPoint`].
+        mode: u32,
+        /// Whether the task can write to it, and the host honors the setuid bits of its files.
+        clears_privileges: bool,
+    },
     /// A path of the image that is bind-mounted on itself, so that no volume or tmpfs hides it.
     Image,
     /// A secret or config, with its owner if the spec sets one.
@@ -332,7 +338,7 @@ impl StagedMounts {
     pub(crate) fn apply_ownership(&self, spec: &TaskSpec, user: &ResolvedUser) -> Result<(), LauncherError> {
         for PendingMount { path, mount, kind } in &self.mounts {
             match kind {
-                MountKind::Internal | MountKind::Host(_) | MountKind::Image => {}
+                MountKind::Internal | MountKind::Host { .. } | MountKind::Image => {}
                 MountKind::Secrets => secrets::apply_ownership(mount, spec, user)?,
                 MountKind::File(owner) => {
                     if let Some(owner) = owner {
@@ -368,10 +374,25 @@ impl PendingMount {
             MountKind::Internal | MountKind::Secrets => {
                 attach_below(root, mount, path).step("attach one of the sandbox's standard mounts")
             }
-            MountKind::File(_) | MountKind::Host(_) => {
+            MountKind::File(_) | MountKind::Host { .. } => {
                 let target = open_in(root, path, OFlags::empty()).map_err(io::Error::from);
                 let attached = target.and_then(|target| attach_to(mount, &target));
-                attached.step("attach a bind mount, secret or config")
+                attached.step("attach a bind mount, secret or config")?;
+                let MountKind::Host {
+                    mode,
+                    clears_privileges: true,
+                } = *kind
+                else {
+                    return Ok(());
+                };
+                // No other mount hides a part of this one yet.
+                let top = if mode == FILE_MOUNT_MODE {
+                    let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
+                    openat2(root, path.as_str(), setuid::READ_ANY_FILE, Mode::empty(), resolve)
+                } else {
+                    open_directory(mount, ".")
+                };
+                setuid::clear_privileges(top).step("remove the setuid bits in a bind mount")
             }
             MountKind::Image => image::attach(mount, root, path).step("attach an uploaded file"),
             MountKind::Volume { .. } => {
@@ -413,7 +434,7 @@ fn collect_mount_points(spec: &TaskSpec, in_memory: &[Tmpfs], host: &HostMounts)
             .map(|volume| (volume.path.clone(), UNINITIALIZED_MODE)),
     );
     mount_points.extend(host.mounts.iter().filter_map(|bind| match bind.kind {
-        MountKind::Host(mode) => Some((bind.path.clone(), mode)),
+        MountKind::Host { mode, .. } => Some((bind.path.clone(), mode)),
         _ => None,
     }));
     let files = spec.secrets.iter().filter(|secret| !secret.path.is_empty());

@@ -6,6 +6,8 @@
 //! process. The *arguments* filter is hand-assembled, because libseccomp compares 64 bits where the kernel
 //! reads 32: `TIOCSTI | 1 << 32` is TIOCSTI.
 //!
+//! A task that can write to the host gets a third filter, for [`super::setuid`].
+//!
 //! Compiling takes milliseconds, so the launcher does it once and passes the result to supervisors.
 
 use super::sys;
@@ -81,11 +83,13 @@ const AF_NETLINK: u32 = 16;
 
 struct SyscallArgumentRule {
     call: libc::c_long,
-    /// An optional precondition, as (argument index, value). The rule applies only if the low 32 bits of that
-    /// argument equal the value.
-    when: Option<(u32, u32)>,
+    /// An optional precondition, as (argument index, jump, value). The rule applies only if that jump, which compares
+    /// the low 32 bits of the argument with the value, is taken.
+    when: Option<(u32, u16, u32)>,
     argument: u32,
     check: SyscallArgumentCondition,
+    /// The filter's result if the check fails.
+    otherwise: u32,
 }
 
 /// A condition on the low 32 bits of an argument.
@@ -114,9 +118,10 @@ const ARGUMENT_RULES: &[SyscallArgumentRule] = &[
     rule(libc::SYS_socketpair, 0, SyscallArgumentCondition::OneOf(&[1])),
     SyscallArgumentRule {
         call: libc::SYS_socket,
-        when: Some((0, AF_NETLINK)),
+        when: Some((0, JUMP_EQUAL, AF_NETLINK)),
         argument: 2,
         check: SyscallArgumentCondition::OneOf(&[0]),
+        otherwise: DENY,
     },
     rule(
         libc::SYS_clone,
@@ -137,7 +142,71 @@ const fn rule(call: libc::c_long, argument: u32, check: SyscallArgumentCondition
         when: None,
         argument,
         check,
+        otherwise: DENY,
     }
+}
+
+/// The setuid and setgid bits of a file mode.
+pub(super) const SET_ID_BITS: u32 = libc::S_ISUID | libc::S_ISGID;
+/// The flags with which `open` creates a file. Without them, the kernel ignores the mode argument.
+const CREATION_FLAGS: u32 = (libc::O_CREAT | (libc::O_TMPFILE & !libc::O_DIRECTORY)).cast_unsigned();
+/// `SECCOMP_FILTER_FLAG_NEW_LISTENER`.
+const NEW_LISTENER: u32 = 1 << 3;
+
+/// The rules for each allowed system call that can set [`SET_ID_BITS`]. `mkdir` ignores these bits.
+const SET_ID_RULES: &[SyscallArgumentRule] = &[
+    #[cfg(target_arch = "x86_64")]
+    mode_rule(libc::SYS_chmod, 1, NOTIFY),
+    mode_rule(libc::SYS_fchmod, 1, NOTIFY),
+    mode_rule(libc::SYS_fchmodat, 2, NOTIFY),
+    #[cfg(target_arch = "x86_64")]
+    mode_rule(libc::SYS_creat, 1, DENY),
+    #[cfg(target_arch = "x86_64")]
+    mode_rule(libc::SYS_mknod, 1, DENY),
+    mode_rule(libc::SYS_mknodat, 2, DENY),
+    #[cfg(target_arch = "x86_64")]
+    open_rule(libc::SYS_open, 1),
+    open_rule(libc::SYS_openat, 2),
+    // A filter cannot read the mode, which is in memory. Callers fall back to `openat`.
+    SyscallArgumentRule {
+        call: libc::SYS_openat2,
+        when: None,
+        argument: 0,
+        check: SyscallArgumentCondition::OneOf(&[]),
+        otherwise: NOT_IMPLEMENTED,
+    },
+    // If the broker died, the task's own listener would receive the notifications, and could let the calls through.
+    rule(
+        libc::SYS_seccomp,
+        1,
+        SyscallArgumentCondition::NoBits(NEW_LISTENER),
+    ),
+];
+
+const fn mode_rule(call: libc::c_long, argument: u32, otherwise: u32) -> SyscallArgumentRule {
+    SyscallArgumentRule {
+        call,
+        when: None,
+        argument,
+        check: SyscallArgumentCondition::NoBits(SET_ID_BITS),
+        otherwise,
+    }
+}
+
+/// Returns the rule for a call whose argument `flags` is followed by the mode.
+const fn open_rule(call: libc::c_long, flags: u32) -> SyscallArgumentRule {
+    SyscallArgumentRule {
+        call,
+        when: Some((flags, JUMP_BITS, CREATION_FLAGS)),
+        argument: flags + 1,
+        check: SyscallArgumentCondition::NoBits(SET_ID_BITS),
+        otherwise: DENY,
+    }
+}
+
+/// Installs the filter for setuid and setgid bits on the current thread, and returns the listener for its notifications.
+pub(super) fn load_set_id_filter() -> io::Result<OwnedFd> {
+    sys::load_filter_with_listener(&compile_arguments(SET_ID_RULES))
 }
 
 /// The two compiled seccomp filters: the allowlist of system calls, and the rules on their arguments. Each instruction
@@ -245,6 +314,8 @@ const JUMP_BITS: u16 = 0x45; // BPF_JMP | BPF_JSET | BPF_K
 const RETURN: u16 = 0x06; // BPF_RET | BPF_K
 const ALLOW: u32 = 0x7fff_0000;
 const DENY: u32 = 0x0005_0000 | libc::EPERM as u32;
+const NOT_IMPLEMENTED: u32 = 0x0005_0000 | libc::ENOSYS as u32;
+const NOTIFY: u32 = libc::SECCOMP_RET_USER_NOTIF;
 #[cfg(target_arch = "x86_64")]
 const NATIVE: u32 = 0xc000_003e;
 #[cfg(target_arch = "aarch64")]
@@ -285,12 +356,12 @@ fn compile_arguments(rules: &[SyscallArgumentRule]) -> Vec<u64> {
             }
             SyscallArgumentCondition::NoBits(mask) => body.push(op(JUMP_BITS, 0, 1, mask)),
         }
-        body.push(op(RETURN, 0, 0, DENY));
-        if let Some((argument, value)) = rule.when {
+        body.push(op(RETURN, 0, 0, rule.otherwise));
+        if let Some((argument, jump, value)) = rule.when {
             let skip = body.len();
             let only = [
                 op(LOAD, 0, 0, low_half_offset(argument)),
-                op(JUMP_EQUAL, 0, skip, value),
+                op(jump, 0, skip, value),
             ];
             body.splice(0..0, only);
         }
@@ -307,7 +378,7 @@ mod tests {
 
     /// Interprets a filter as the kernel would. Supports only the instructions that `compile_arguments`
     /// emits.
-    fn run(program: &[u64], call: libc::c_long, arguments: [u64; 3]) -> u32 {
+    fn run<const N: usize>(program: &[u64], call: libc::c_long, arguments: [u64; N]) -> u32 {
         let mut data = Vec::new();
         data.extend(u32::try_from(call).expect("small").to_le_bytes());
         data.extend(NATIVE.to_le_bytes());
@@ -335,7 +406,7 @@ mod tests {
     #[test]
     fn seccomp_filter_compares_only_the_low_32_bits_of_arguments() {
         let program = compile_arguments(ARGUMENT_RULES);
-        let check = |call, arguments, expected| {
+        let check = |call, arguments: [u64; 3], expected| {
             assert_eq!(
                 run(&program, call, arguments),
                 expected,
@@ -364,6 +435,32 @@ mod tests {
         check(libc::SYS_clone, [0x1000_0000, 0, 0], DENY);
         check(libc::SYS_personality, [0xffff_ffff, 0, 0], ALLOW);
         check(libc::SYS_personality, [0x0040_0000, 0, 0], DENY);
+    }
+
+    #[test]
+    fn no_system_call_can_set_a_setuid_or_setgid_bit_without_the_broker() {
+        let program = compile_arguments(SET_ID_RULES);
+        let [create, temporary] =
+            [libc::O_CREAT, libc::O_TMPFILE].map(|flag| u64::from(flag.cast_unsigned()));
+        for (mode, is_plain) in [(0o1777, true), (0o4700, false), (0o2600 | 1 << 32, false)] {
+            for (call, arguments, otherwise) in [
+                (libc::SYS_fchmod, [3, mode, 0, 0], NOTIFY),
+                (libc::SYS_fchmodat, [3, 0, mode, 0], NOTIFY),
+                (libc::SYS_mknodat, [3, 0, mode, 0], DENY),
+                (libc::SYS_openat, [3, 0, create, mode], DENY),
+                (libc::SYS_openat, [3, 0, temporary, mode], DENY),
+                (libc::SYS_openat, [3, 0, 0, mode], ALLOW),
+            ] {
+                let expected = if is_plain { ALLOW } else { otherwise };
+                assert_eq!(run(&program, call, arguments), expected, "call {call} {mode:o}");
+            }
+        }
+        assert_eq!(run(&program, libc::SYS_openat2, [3, 0]), NOT_IMPLEMENTED);
+        assert_eq!(run(&program, libc::SYS_seccomp, [1, 0]), ALLOW);
+        assert_eq!(run(&program, libc::SYS_seccomp, [1, NEW_LISTENER.into()]), DENY);
+        // These calls would need rules too.
+        let mut allowed = TASK_SYSTEM_CALLS.iter().flat_map(|list| list.split_whitespace());
+        assert!(!allowed.any(|name| name == "fchmodat2" || name.starts_with("io_uring")));
     }
 
     #[test]

@@ -82,13 +82,64 @@ pub(crate) fn mount_setattr(
 /// Permanently installs a compiled seccomp filter on this thread, which needs no_new_privs. Each instruction
 /// is one `struct sock_filter`.
 pub(crate) fn load_filter(program: &[u64]) -> io::Result<()> {
+    set_filter(program, 0).map(drop)
+}
+
+/// Like [`load_filter`], but returns a listener for the filter's notifications (seccomp_unotify(2)). Once a
+/// notification has been received, only a fatal signal interrupts its system call.
+pub(crate) fn load_filter_with_listener(program: &[u64]) -> io::Result<OwnedFd> {
+    let flags = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER | libc::SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV;
+    let listener = libc::c_int::try_from(set_filter(program, flags)?).expect("descriptors fit");
+    // SAFETY: with these flags, the call returns a new descriptor that has no other owner.
+    Ok(unsafe { OwnedFd::from_raw_fd(listener) })
+}
+
+fn set_filter(program: &[u64], flags: libc::c_ulong) -> io::Result<libc::c_long> {
     let program = libc::sock_fprog {
         len: u16::try_from(program.len()).map_err(|_| io::ErrorKind::InvalidInput)?,
         filter: program.as_ptr().cast_mut().cast(),
     };
     let mode = libc::SECCOMP_SET_MODE_FILTER;
     // SAFETY: the kernel reads `len` instructions of eight bytes from `filter`, which the slice guarantees, and writes nothing.
-    let result = unsafe { libc::syscall(libc::SYS_seccomp, mode, 0, &raw const program) };
+    let result = unsafe { libc::syscall(libc::SYS_seccomp, mode, flags, &raw const program) };
+    Ok(Errno::result(result)?)
+}
+
+/// Receives the next notification of a seccomp listener.
+pub(crate) fn receive_notification(listener: BorrowedFd<'_>) -> io::Result<libc::seccomp_notif> {
+    // SAFETY: all-zero is a valid seccomp_notif, and the kernel requires it.
+    let mut call: libc::seccomp_notif = unsafe { std::mem::zeroed() };
+    // SAFETY: the kernel writes one seccomp_notif.
+    let result = unsafe {
+        libc::ioctl(
+            listener.as_raw_fd(),
+            libc::SECCOMP_IOCTL_NOTIF_RECV,
+            &raw mut call,
+        )
+    };
+    Errno::result(result)?;
+    Ok(call)
+}
+
+/// Fails unless the system call of a notification still waits, which proves that its pid has not been reused.
+pub(crate) fn check_notification(listener: BorrowedFd<'_>, id: u64) -> io::Result<()> {
+    let request = libc::SECCOMP_IOCTL_NOTIF_ID_VALID;
+    // SAFETY: the kernel reads one 64-bit integer.
+    let result = unsafe { libc::ioctl(listener.as_raw_fd(), request, &raw const id) };
+    Ok(Errno::result(result).map(drop)?)
+}
+
+/// Ends the system call of a notification without running it. The call fails with `errno`, or succeeds if that is 0.
+pub(crate) fn answer_notification(listener: BorrowedFd<'_>, id: u64, errno: i32) -> io::Result<()> {
+    let response = libc::seccomp_notif_resp {
+        id,
+        val: 0,
+        error: -errno,
+        flags: 0,
+    };
+    let request = libc::SECCOMP_IOCTL_NOTIF_SEND;
+    // SAFETY: the kernel reads one seccomp_notif_resp.
+    let result = unsafe { libc::ioctl(listener.as_raw_fd(), request, &raw const response) };
     Ok(Errno::result(result).map(drop)?)
 }
 

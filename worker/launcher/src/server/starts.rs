@@ -108,6 +108,7 @@ impl LauncherServer {
             layers: start.spec.layers.clone(),
             volumes: volumes::names(&start.spec),
             read_only_volumes: volumes::read_only_names(&start.spec),
+            writes_to_host: start.spec.writes_to_host(),
             range,
             groups: self.cgroups.for_task(id.as_str()),
             requested_limits: start.spec.limits.clone(),

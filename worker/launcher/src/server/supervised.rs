@@ -161,6 +161,8 @@ impl LauncherServer {
         let (record, _) = self.running(&id)?;
         let task = record.process().ok_or_else(|| not_running(&id))?.pidfd;
         let exec_request = ExecRequest::Command {
+            // The record of a task that an earlier release has started does not say it.
+            writes_to_host: record.writes_to_host || spec.process.writes_to_host(),
             spec: Box::new(spec),
             groups: record.groups.clone(),
         };

@@ -49,6 +49,7 @@ impl SupervisorStartMessage {
             layers: Vec::new(),
             volumes: Vec::new(),
             read_only_volumes: Vec::new(),
+            writes_to_host: false,
             range,
             groups,
             requested_limits: TaskResourceLimits::default(),

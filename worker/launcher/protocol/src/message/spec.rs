@@ -135,6 +135,12 @@ impl TaskSpec {
         in_memory.chain(on_disk).chain(of_host).chain(of_image)
     }
 
+    /// Returns whether the task can write to a directory or file of the host.
+    pub fn writes_to_host(&self) -> bool {
+        self.bind_mounts()
+            .any(|mount| !mount.read_only && !mount.is_time_zone())
+    }
+
     /// Returns the bind mounts, excluding devices.
     pub fn bind_mounts(&self) -> impl Iterator<Item = &BindMount> {
         self.bind_mounts.iter().filter(|mount| !mount.is_device())

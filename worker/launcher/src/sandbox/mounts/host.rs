@@ -2,6 +2,8 @@
 
 use super::host_ids::HostPathOwner;
 use super::*;
+use crate::safe_fs::open_host_path;
+use rustix::fs::{StatVfsMountFlags, fstatvfs};
 
 /// The limits on a directory of host devices that a task requests, as (number of devices, directory depth).
 const DEVICE_LIMITS: (usize, usize) = (256, 4);
@@ -151,7 +153,12 @@ fn open_bind_mount(
         LauncherErrorCode::Unsupported,
         "id-map a bind mount, which its file system may not support",
     )?;
-    Ok(PendingMount::new(&requested.path, mount, MountKind::Host(mode)))
+    let host_flags = fstatvfs(&opened).step("inspect a host path")?.f_flag;
+    let kind = MountKind::Host {
+        mode,
+        clears_privileges: !requested.read_only && !host_flags.contains(StatVfsMountFlags::NOSUID),
+    };
+    Ok(PendingMount::new(&requested.path, mount, kind))
 }
 
 /// Opens the host directory or file that a task requests as a bind mount. Also returns the uid and gid that
@@ -195,7 +202,7 @@ fn resolve_host_path(
 /// Also returns the uid and gid of the entry's own path.
 fn open_beneath(allowed_path: &AllowedPath, source: &str) -> Result<(OwnedFd, [u32; 2]), Errno> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
-    let root = openat(CWD, &*allowed_path.path, flags, Mode::empty())?;
+    let root = open_host_path(Path::new(&allowed_path.path))?;
     let stat = fstat(&root)?;
     let owner = [stat.st_uid, stat.st_gid];
     match Path::new(source).strip_prefix(&allowed_path.path) {
