@@ -123,3 +123,19 @@ pub fn fill(path: &Path) {
     println!("{written}");
     eprintln!("{error}");
 }
+
+/// Allocates all free space to a file in `directory`, and keeps taking whatever becomes free.
+pub fn hog_disk(directory: &Path) {
+    use std::os::fd::AsRawFd;
+    let file = File::create(directory.join("hog")).expect("create a file");
+    let mut length = 0;
+    loop {
+        for step in [16 << 20, 1 << 20, 4_096] {
+            // SAFETY: the call reads no memory.
+            while unsafe { libc::fallocate(file.as_raw_fd(), 0, length, step) } == 0 {
+                length += step;
+            }
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}

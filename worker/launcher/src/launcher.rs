@@ -15,8 +15,9 @@ use crate::role::HelperProcessSpawner;
 use crate::rootless::{self, IdMapMode};
 use crate::sandbox::cgroup::{CgroupSet, prepare_leaves};
 use crate::sandbox::options::set_limit;
-use crate::server::{LauncherServer, ProxyUpgradeDeadlines};
+use crate::server::{DiskGuard, LauncherServer, ProxyUpgradeDeadlines};
 use crate::storage::layers::LayerStore;
+use crate::storage::reserve::DiskReserve;
 use crate::storage::volumes::VolumeStore;
 use crate::tasks::{TaskRecord, TaskStore, boot_id};
 use crate::{allowlist, cleanup, foreground, host_info, safe_fs, sandbox_check};
@@ -171,6 +172,7 @@ fn open_server(
     let records = directories.load().context("could not read the tasks' records")?;
     let layers = LayerStore::open(state.join("layers")).context("could not open the image layer store")?;
     let volumes = VolumeStore::open(state.join("volumes")).context("could not open the volume store")?;
+    let reserve = DiskReserve::open(state.join("reserve")).context("could not open the disk's reserve")?;
     let cgroup_file = options.task_cgroup.as_deref();
     let hierarchies = find_cgroups(cgroup_file.unwrap_or(Path::new(OWN_CGROUPS)), id_map_mode)?;
     let supervisor_cgroups = match cgroup_file {
@@ -211,6 +213,7 @@ fn open_server(
         directories,
         layers,
         volumes,
+        disk: DiskGuard::new(reserve),
         cgroups,
         supervisor_cgroups,
         allocatable,

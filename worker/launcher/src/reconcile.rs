@@ -88,6 +88,7 @@ mod tests {
         let record = TaskRecord {
             task: TaskId::try_from("t".to_owned()).expect("id"),
             epoch: 1,
+            owner: String::new(),
             layers: Vec::new(),
             volumes: Vec::new(),
             read_only_volumes: Vec::new(),

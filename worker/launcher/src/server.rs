@@ -48,6 +48,7 @@ const REQUEST_BATCH_SIZE: usize = 64;
 /// The interval for checking whether a killed cgroup is empty. cgroup v1 has no notification for that.
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(20);
 
+mod disk_guard;
 mod handover;
 mod pauses;
 mod pressure;
@@ -57,6 +58,7 @@ mod supervised;
 mod usage;
 mod work;
 
+pub(crate) use disk_guard::DiskGuard;
 pub(crate) use handover::ProxyUpgradeDeadlines;
 use pauses::{TaskPauseDuration, VolumeWritePause};
 use shutdown::LauncherPhase;
@@ -81,6 +83,8 @@ pub(crate) struct TrackedTask {
     paused: TaskPauseDuration,
     /// The resource that the node had run out of, if the launcher has killed the task for that reason.
     killed_for: Option<SharedCgroupResource>,
+    /// Whether the launcher has killed the task because the volumes of its owner have filled the disk.
+    filled_disk: bool,
 }
 
 impl TrackedTask {
@@ -98,6 +102,7 @@ impl TrackedTask {
             sigterm_sent: false,
             paused: TaskPauseDuration::default(),
             killed_for: None,
+            filled_disk: false,
         }
     }
 
@@ -126,13 +131,14 @@ pub(crate) struct LauncherServer {
     pub(crate) directories: TaskStore,
     pub(crate) layers: LayerStore,
     pub(crate) volumes: VolumeStore,
+    pub(crate) disk: DiskGuard,
     pub(crate) cgroups: CgroupSet,
     /// The cgroups into which the tasks' supervisor processes move. Empty if the supervisors stay in the
     /// launcher's cgroups.
     pub(crate) supervisor_cgroups: Vec<PathBuf>,
     /// The memory and the pids that all tasks share.
     pub(crate) allocatable: MemoryAndPidCapacity,
-    /// The time at which the launcher next measures how much memory and how many pids the tasks use.
+    /// The time at which the launcher next measures how much memory, pids and disk space the tasks use.
     pub(crate) pressure_check_at: Duration,
     pub(crate) usage_errors: pressure::CgroupReadErrorLogger,
     /// The allocator of host uid ranges for tasks. `None` in rootless mode, where all tasks share the uid
@@ -216,12 +222,10 @@ impl LauncherServer {
                 Some(deadline)
             }
         };
+        let has_pressure_check = self.disk.is_active() || self.tasks.values().any(TrackedTask::is_alive);
         let deadlines = [
             cleanup,
-            self.tasks
-                .values()
-                .any(TrackedTask::is_alive)
-                .then_some(self.pressure_check_at),
+            has_pressure_check.then_some(self.pressure_check_at),
             self.jobs.deadline(),
             start_or_stop,
             self.handover.earliest(),

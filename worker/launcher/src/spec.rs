@@ -249,6 +249,7 @@ pub(crate) mod tests {
         TaskSpec {
             task: TaskId::try_from("t".to_owned()).expect("id"),
             epoch: 1,
+            owner: String::new(),
             layers: vec![DiffId::try_from(format!("sha256:{}", "0".repeat(64))).expect("digest")],
             argv: vec!["/app".into()],
             env: vec![("A".into(), "b".into())],

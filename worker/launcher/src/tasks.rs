@@ -27,6 +27,9 @@ pub(crate) struct TaskRecord {
     /// The fencing token of the task's assignment to this node. It distinguishes this run of the task from a
     /// stale run.
     pub epoch: u64,
+    /// The owner in the task's spec. It is empty if an earlier release has started the task.
+    #[serde(default)]
+    pub owner: String,
     /// The task's layers, base first. They must not be removed until the task has exited.
     pub layers: Vec<DiffId>,
     /// The directory names of the task's volumes.
@@ -93,6 +96,15 @@ impl TaskRecord {
     /// Opens the task's main process, if it is running.
     pub(crate) fn process(&self) -> Option<PidfdProcess> {
         self.process.filter(|_| self.is_of_this_boot())?.open()
+    }
+
+    /// Returns who answers for the task's disk space. A task without an owner answers for itself.
+    pub(crate) fn owner(&self) -> &str {
+        if self.owner.is_empty() {
+            self.task.as_str()
+        } else {
+            &self.owner
+        }
     }
 
     /// Returns whether the task can write to the volume with this directory name.
@@ -286,6 +298,7 @@ mod tests {
         let mut record = TaskRecord {
             task: TaskId::try_from("t".to_owned()).expect("an id"),
             epoch: 1,
+            owner: String::new(),
             layers: Vec::new(),
             volumes: Vec::new(),
             read_only_volumes: Vec::new(),

@@ -33,7 +33,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 /// The system calls that the unpacker may make once it is confined.
 pub const SYSTEM_CALLS: &str = "brk clock_gettime close exit exit_group fchmod fchmodat fchown fchownat fcntl
-    fstat futex getdents64 getrandom linkat lseek madvise mkdirat mknodat mmap mprotect mremap munmap newfstatat
+    fstat fstatfs futex getdents64 getrandom linkat lseek madvise mkdirat mknodat mmap mprotect mremap munmap newfstatat
     openat openat2 prctl read readlinkat renameat renameat2 restart_syscall rt_sigaction rt_sigprocmask rt_sigreturn sendmsg
     sigaltstack statx symlinkat tgkill unlinkat utimensat write";
 
@@ -63,7 +63,7 @@ pub enum ImageLayerJob {
 pub struct ImageLayerJobResult {
     /// The digest of the unpacked directory tree. It is empty after a removal.
     pub tree_digest: String,
-    /// The number of entries that were written.
+    /// The number of entries that were written or measured.
     pub entries: u64,
     /// The total size of the files that were written or measured.
     pub bytes: u64,
@@ -155,9 +155,11 @@ fn run_job(job: &ImageLayerJob, blob: Option<File>, limits: &LayerLimits) -> Job
     }
     let root = open("root").step("open the layer or volume directory")?;
     if *job == ImageLayerJob::Measure {
-        let bytes = tree::disk_usage(root.as_fd(), MAX_MEASURED_ENTRIES);
+        let used = tree::disk_usage(root.as_fd(), MAX_MEASURED_ENTRIES);
+        let used = used.step_as(LauncherErrorCode::Unsupported, "measure the volume")?;
         return Ok(ImageLayerJobResult {
-            bytes: bytes.step_as(LauncherErrorCode::Unsupported, "measure the volume")?,
+            entries: used.inodes,
+            bytes: used.bytes,
             ..ImageLayerJobResult::default()
         });
     }

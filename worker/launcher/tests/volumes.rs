@@ -4,8 +4,8 @@
 mod support;
 
 use bulkhead_launcher_protocol::message::{
-    BindMount, ImageMount, LauncherErrorCode, LauncherReply, Request, SandboxMode, TaskSpec, TaskVolumeMount,
-    Tmpfs, VolumeId,
+    BindMount, ImageMount, LauncherErrorCode, LauncherReply, Request, SandboxMode, TaskSpec, TaskState,
+    TaskVolumeMount, Tmpfs, VolumeId,
 };
 use bulkhead_test_requirements::has_root;
 use std::fs;
@@ -371,6 +371,58 @@ fn fixed_size_volume_is_limited_to_its_size_encrypted_and_persistent() {
     };
     assert_eq!(node.request(remove).unwrap().0, LauncherReply::Done);
     assert!(!file.exists());
+}
+
+#[test]
+fn task_that_fills_the_disk_is_stopped_and_other_stacks_keep_writing() {
+    if !has_root() || !bulkhead_test_requirements::has_tool("mke2fs") {
+        return;
+    }
+    // The volumes and the reserve are on a small disk that only the launcher sees. Its argument 3 is the data directory.
+    let script = r#"mkdir -m 700 "$3/launcher" && mke2fs -q -t ext4 -b 4096 -m 0 "$3/disk" 400M >/dev/null &&
+        mount -o loop "$3/disk" "$3/launcher" && exec "$@""#;
+    let mut node = TestLauncher::start_with(&["unshare", "--mount", "sh", "-c", script, "sh"]);
+    let spec = |node: &mut TestLauncher, name: &str, owner: &str, arguments: &[&str]| TaskSpec {
+        owner: owner.to_owned(),
+        volumes: vec![at(Some(owner), "/data")],
+        ..node.spec(name, vec![LayerArchiveBuilder::scratch()], arguments)
+    };
+    let idle = spec(&mut node, "idle", "shop", &["sleep"]);
+    node.start_task(&idle).unwrap();
+    let hog = spec(&mut node, "hog", "blog", &["hog-disk", "/data"]);
+    node.start_task(&hog).unwrap();
+    let exit = node.wait_exit(&hog.task);
+    assert!(exit.message.contains("have filled the disk"), "{exit:?}");
+
+    // The launcher releases a part of its reserve shortly after the exit.
+    let launcher_view = format!(
+        "/proc/{}/root{}/launcher",
+        node.launcher_pid(),
+        node.data().display()
+    );
+    let free_bytes = || rustix::fs::statvfs(&launcher_view).map(|disk| disk.f_bavail * disk.f_frsize);
+    let is_released = (0..1_000_000).any(|_| {
+        node.tasks();
+        free_bytes().unwrap() >= 4 << 20
+    });
+    assert!(is_released, "only {:?} bytes are free", free_bytes());
+    let again = spec(&mut node, "again", "blog", &["hog-disk", "/data"]);
+    assert_eq!(
+        node.start_task(&again).unwrap_err().code,
+        LauncherErrorCode::NoSpace
+    );
+    let writer = spec(&mut node, "writer", "shop", &["keep", "/data", "order"]);
+    let output = node.run(&writer).1;
+    assert!(output.contains("644 order"), "{output}");
+    let mut tasks = node.tasks().into_iter();
+    assert!(tasks.any(|status| status.task == idle.task && status.state == TaskState::Running));
+
+    let remove = Request::RemoveVolume {
+        volume: volume("blog"),
+    };
+    assert_eq!(node.request(remove).unwrap().0, LauncherReply::Done);
+    // The test checks this directory at its end, and does not see the launcher's.
+    fs::create_dir(node.data().join("launcher/tasks")).unwrap();
 }
 
 #[test]

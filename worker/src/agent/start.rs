@@ -74,6 +74,10 @@ pub(super) fn task_spec(
     Ok(TaskSpec {
         task: launcher_task_id(assignment.task),
         epoch: assignment.fence,
+        owner: match spec.stack.as_str() {
+            "" => format!("service {}", assignment.service_name),
+            stack => format!("stack {stack}"),
+        },
         layers: image
             .layers
             .iter()

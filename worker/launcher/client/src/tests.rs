@@ -13,6 +13,7 @@ fn spec(argument: &str) -> TaskSpec {
     TaskSpec {
         task: task("web"),
         epoch: 1,
+        owner: String::new(),
         layers: vec![],
         argv: vec![argument.into()],
         env: vec![],

@@ -72,9 +72,16 @@ fn digest_metadata(hash: &mut Hasher, stat: &Stat) {
     }
 }
 
+/// An amount of disk space.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct DiskUse {
+    pub bytes: u64,
+    pub inodes: u64,
+}
+
 /// Returns the disk space of everything in a directory, as `du` does. A task may change the tree meanwhile. Fails if the
 /// tree has more than `max_entries` entries or is too deep.
-pub(crate) fn disk_usage(root: BorrowedFd<'_>, max_entries: u64) -> io::Result<u64> {
+pub(crate) fn disk_usage(root: BorrowedFd<'_>, max_entries: u64) -> io::Result<DiskUse> {
     let (mut bytes, mut entries) = (0_u64, 0);
     let mut ancestors = vec![Dir::read_from(root)?];
     while let Some(directory) = ancestors.last_mut() {
@@ -113,7 +120,10 @@ pub(crate) fn disk_usage(root: BorrowedFd<'_>, max_entries: u64) -> io::Result<u
             return Err(io::Error::other(reason));
         }
     }
-    Ok(bytes)
+    Ok(DiskUse {
+        bytes,
+        inodes: entries,
+    })
 }
 
 /// Removes everything in a directory, which a task may have nested arbitrarily deep. Each subdirectory's
@@ -222,7 +232,8 @@ mod tests {
         let sparse = File::create(path("sparse")).expect("writable");
         sparse.set_len(1 << 30).expect("writable");
         let root = File::open(tree.path()).expect("readable");
-        let bytes = disk_usage(root.as_fd(), 5).expect("within the limits");
+        let DiskUse { bytes, inodes } = disk_usage(root.as_fd(), 5).expect("within the limits");
+        assert_eq!(inodes, 5);
         assert!(((1 << 20)..(1 << 20) + (64 << 10)).contains(&bytes), "{bytes}");
         assert!(disk_usage(root.as_fd(), 4).is_err());
         fs::create_dir_all(path(&"d/".repeat(MAX_MEASURED_DEPTH))).expect("writable");

@@ -3,19 +3,15 @@
 
 use crate::error::error_chain;
 use crate::safe_fs::ignore_not_found;
+use crate::storage::reserve::check_reserve;
 use bulkhead_launcher_protocol::message::CopyOperation;
-use rustix::fs::{StatVfs, fstatvfs};
+use rustix::fs::fstatvfs;
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Component, Path, PathBuf};
 use tar::{Archive, Builder, Header};
-
-/// An import leaves one part in this many of the node's disk and of its inodes free, up to the two limits below.
-const RESERVE_DIVISOR: u64 = 20;
-const MAX_RESERVED_BYTES: u64 = 1 << 30;
-const MAX_RESERVED_INODES: u64 = 1 << 16;
 
 /// Copies files as a tar archive, which is read from stdin or written to stdout, and reports errors on
 /// stderr. Returns the exit code, which is 0 on complete success.
@@ -45,21 +41,6 @@ pub(crate) fn import_to_node_disk() -> i32 {
 fn import(check_space: impl Fn(u64) -> io::Result<()>) -> io::Result<bool> {
     let input = BufReader::new(stream(io::stdin().as_fd())?);
     extract_all(Path::new("/"), input, check_space).map(|()| true)
-}
-
-/// Fails if a new file of `bytes` would use the reserve of the disk.
-fn check_reserve(disk: &StatVfs, bytes: u64) -> io::Result<()> {
-    let [total, free] = [disk.f_blocks, disk.f_bavail].map(|blocks| blocks.saturating_mul(disk.f_frsize));
-    let reserve = (total / RESERVE_DIVISOR).min(MAX_RESERVED_BYTES);
-    let problem = if bytes.saturating_add(reserve) > free {
-        format!("a file needs {bytes} bytes, but {free} are free, and {reserve} must stay free")
-    } else if disk.f_favail < (disk.f_files / RESERVE_DIVISOR).min(MAX_RESERVED_INODES) {
-        format!("only {} inodes are free", disk.f_favail)
-    } else {
-        return Ok(());
-    };
-    let message = format!("the volume does not fit on the node's disk: {problem}");
-    Err(io::Error::new(io::ErrorKind::StorageFull, message))
 }
 
 /// Opens a standard stream as a file, to bypass the standard library's line buffering.

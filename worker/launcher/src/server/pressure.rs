@@ -48,14 +48,14 @@ struct TaskUsage {
 }
 
 impl LauncherServer {
-    /// Measures the tasks' use of memory and pids if that is due, and kills a task if they use too much.
+    /// Measures the tasks' use of memory, pids and disk space if that is due, and kills a task if they use too much.
     pub(super) fn relieve_pressure(&mut self) {
         if clock::monotonic() < self.pressure_check_at {
             return;
         }
         self.relieve(SharedCgroupResource::Pids);
         let free_bytes = self.relieve(SharedCgroupResource::Memory);
-        let interval = Duration::from_millis(free_bytes / MAX_BYTES_PER_MS);
+        let interval = Duration::from_millis(free_bytes / MAX_BYTES_PER_MS).min(self.guard_disk());
         self.pressure_check_at = clock::monotonic() + interval.clamp(MIN_CHECK_INTERVAL, MAX_CHECK_INTERVAL);
     }
 

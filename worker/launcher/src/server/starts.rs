@@ -58,6 +58,7 @@ impl LauncherServer {
                 self.volumes.check_exists(volume, &subject)?;
             }
         }
+        self.disk.admit(&spec)?;
         for diff_id in &spec.layers {
             if !self.layers.contains(diff_id) {
                 let message = format!("layer {diff_id} not found; unpack it first");
@@ -105,6 +106,7 @@ impl LauncherServer {
         let record = TaskRecord {
             task: id.clone(),
             epoch: start.spec.epoch,
+            owner: start.spec.owner.clone(),
             layers: start.spec.layers.clone(),
             volumes: volumes::names(&start.spec),
             read_only_volumes: volumes::read_only_names(&start.spec),
@@ -117,6 +119,7 @@ impl LauncherServer {
             supervisor: None,
             process: None,
         };
+        self.track_new_volumes(&record.volumes);
         self.apply_default_limits(&mut start.spec);
         let mut task = TrackedTask::new(record, TaskState::Starting, None);
         task.requesters.push_back(start.requester);

@@ -80,9 +80,14 @@ impl LauncherServer {
         if let Some(resource) = task.killed_for {
             exit.out_of_memory |= resource == SharedCgroupResource::Memory;
             exit.message = pressure::exit_message(resource, self.allocatable);
-            if let Err(error) = self.directories.save_exit(id, &exit) {
-                tracing::warn!(task.id = %id, %error, "could not record why a task was killed");
-            }
+        }
+        if task.filled_disk {
+            exit.message = format!("killed: {}", disk_guard::FILLED_DISK);
+        }
+        if (task.killed_for.is_some() || task.filled_disk)
+            && let Err(error) = self.directories.save_exit(id, &exit)
+        {
+            tracing::warn!(task.id = %id, %error, "could not record why a task was killed");
         }
         tracing::info!(task.id = %id, cause = ?exit.cause, out_of_memory = exit.out_of_memory, "task exited");
         task.control = None;

@@ -10,6 +10,7 @@ use crate::safe_fs;
 use crate::sandbox::disk;
 use crate::sandbox::mounts::UNINITIALIZED_MODE;
 use crate::storage::layers::create_image_owned_dirs;
+use crate::storage::reserve::check_reserve;
 use bulkhead_launcher_protocol::message::{LauncherError, TaskId, TaskSpec, VolumeId, VolumeSpace};
 use std::fs;
 use std::io;
@@ -71,6 +72,12 @@ impl VolumeStore {
         self.directory.join(name)
     }
 
+    /// Returns whether a volume exists and has no size, so that it can grow until the node's disk is full.
+    pub(crate) fn is_unlimited(&self, name: &str) -> bool {
+        let path = self.path(name);
+        path.exists() && !path.join(DISK_FILE).exists()
+    }
+
     /// Fails if a volume does not exist. `subject` names the volume in the error.
     pub(crate) fn check_exists(&self, volume: &VolumeId, subject: &str) -> Result<(), LauncherError> {
         if self.path(volume.as_str()).join("root").is_dir() {
@@ -91,6 +98,9 @@ impl VolumeStore {
         if !path.join("root").is_dir() {
             let draft = self.path(&format!("{name}.draft"));
             safe_fs::remove_all(&draft)?;
+            if bytes > 0 {
+                check_reserve(&rustix::fs::statvfs(&self.directory)?, bytes)?;
+            }
             create_image_owned_dirs(&draft, &["root"], UNINITIALIZED_MODE)?;
             // On failure, free the allocated space immediately, because the next attempt may be much later.
             let clean_up = |_: &io::Error| drop(fs::remove_dir_all(&draft));

@@ -46,6 +46,7 @@ impl SupervisorStartMessage {
         let record = TaskRecord {
             task: task.clone(),
             epoch: 0,
+            owner: String::new(),
             layers: Vec::new(),
             volumes: Vec::new(),
             read_only_volumes: Vec::new(),
@@ -62,6 +63,7 @@ impl SupervisorStartMessage {
             hostname: task.to_string(),
             task,
             epoch: 0,
+            owner: String::new(),
             layers: Vec::new(),
             argv: Vec::new(),
             env: Vec::new(),

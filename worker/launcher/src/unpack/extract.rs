@@ -10,6 +10,7 @@ use crate::id_range::MAX_ID;
 use crate::safe_fs::tree;
 use crate::safe_fs::{change_owner, create_file};
 use crate::sandbox::namespaces::NOBODY;
+use crate::storage::reserve::FreeSpace;
 use bulkhead_layer::{
     EntryKind, ExistingFileKind, LayerError, LayerReader, LayerSummary, TarExtractOperation, split,
 };
@@ -41,6 +42,7 @@ pub fn extract(
     let mut last: (Vec<u8>, OwnedFd) = (Vec::new(), open_directory(root, b"")?);
     let mut buffer = vec![0; BUFFER_BYTES];
     while let Some(step) = layer.next_step()? {
+        check_space(root)?;
         for directory in &step.implied {
             let (parent, name) = split(directory);
             mkdirat(open_directory(root, parent)?, name, DIRECTORY_MODE).map_err(io::Error::from)?;
@@ -54,6 +56,15 @@ pub fn extract(
     let summary = layer.finish();
     write_masks(mask, &summary.masked)?;
     Ok(summary)
+}
+
+/// Fails before the disk is full, because a small archive can expand to any size.
+fn check_space(root: BorrowedFd<'_>) -> io::Result<()> {
+    if FreeSpace::of(&rustix::fs::fstatvfs(root)?).has_room_for_layers() {
+        Ok(())
+    } else {
+        Err(io::ErrorKind::StorageFull.into())
+    }
 }
 
 /// Creates one entry. It replaces an earlier entry of the same name, including that entry's contents.
@@ -89,6 +100,7 @@ fn create_entry(
             let mut file = create_file(directory, name, 0o600)?;
             while let read @ 1.. = layer.read_content(buffer)? {
                 file.write_all(&buffer[..read])?;
+                check_space(root)?;
             }
             change_owner(&file, "", uid, gid)?;
             // Drop setuid and setgid bits. no_new_privs ignores them, so nothing can rely on them.

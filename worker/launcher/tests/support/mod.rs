@@ -332,6 +332,7 @@ impl TestLauncher {
         TaskSpec {
             task: task(name),
             epoch: 7,
+            owner: String::new(),
             layers,
             argv: ["/probe"]
                 .iter()

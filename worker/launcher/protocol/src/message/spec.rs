@@ -12,6 +12,9 @@ pub struct TaskSpec {
     /// The fencing token of the task's assignment to this node. It distinguishes this run of the task from a
     /// stale run. The launcher includes it in the task's status and events.
     pub epoch: u64,
+    /// The stack, or the service outside any stack, that answers for the task's disk space. The launcher only compares it.
+    #[serde(default)]
+    pub owner: String,
     /// Unpacked layers, base first, as in the image's configuration.
     pub layers: Vec<DiffId>,
     /// The executable and its arguments. A name without `/` is looked up in the `PATH` of `env`.
