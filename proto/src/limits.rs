@@ -337,7 +337,8 @@ pub const MAX_LOG_LINE_BYTES: usize = 1 << 20;
 pub const MAX_DAEMON_LOG_BYTES: usize = 256 << 10;
 /// Maximum size of the metrics of a worker and its proxy, in the text format.
 pub const MAX_NODE_METRICS_BYTES: usize = 2 << 20;
-/// Minimum free disk space of a manager. A manager with less space rejects Raft proposals.
+/// Minimum disk space of a manager. With less free space, it stores no image. With less free and preallocated space, it
+/// rejects requests that create an object.
 pub const DISK_RESERVE_BYTES: u64 = 64 << 20;
 
 /// Maximum size of one TUF metadata file.

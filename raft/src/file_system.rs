@@ -5,6 +5,7 @@
 //! through this trait, or simulations cannot see them.
 
 mod real;
+mod reserve;
 mod sim;
 
 use std::fmt;
@@ -47,6 +48,11 @@ pub trait FileSystem: fmt::Debug + Send + Sync + 'static {
     fn sync_directory(&self, directory: &Path) -> io::Result<()>;
     /// Returns the free space on the file system that contains `path`.
     fn free_bytes(&self, path: &Path) -> io::Result<u64>;
+    /// Sets space aside in `directory`, as far as the disk has room, and returns its size in bytes. Only the directory's own
+    /// files can use that space, once the disk is full. Call this periodically, to replace what they have used.
+    fn reserve_space(&self, _directory: &Path) -> u64 {
+        0
+    }
     /// Locks a directory exclusively until the lock is dropped.
     ///
     /// # Errors

@@ -17,13 +17,15 @@ use std::time::Duration;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::limits;
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
-use bulkhead_proto::wire::Outcome;
+use bulkhead_proto::wire::change::Change as Step;
+use bulkhead_proto::wire::{Change, Outcome, Transaction};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use openraft::async_runtime::{WatchReceiver as _, WatchSender as _};
 use openraft::errors::{ClientWriteError, Fatal as RaftFatal, LinearizableReadError, RaftError};
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, ReadPolicy};
+use prost::Message as _;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
@@ -333,7 +335,7 @@ impl RaftReplica {
         if bytes > limits::MAX_TRANSACTION_BYTES {
             return Err(ProposeError::TooLarge { bytes });
         }
-        if !self.0.has_disk_space.load(Ordering::Relaxed) {
+        if !self.0.has_disk_space.load(Ordering::Relaxed) && !may_use_last_space(&transaction) {
             return Err(ProposeError::Full);
         }
         let _slot = self.0.proposals.try_acquire().map_err(|_| ProposeError::Busy)?;
@@ -593,4 +595,12 @@ fn to_fatal_error(error: &RaftFatal<TypeConfig>) -> FatalReplicaError {
         RaftFatal::Panicked => FatalReplicaError::Panicked,
         RaftFatal::Stopped => FatalReplicaError::Stopped,
     }
+}
+
+/// Returns whether a transaction is accepted although the disk is nearly full. A removal takes several: the client's change,
+/// the leader's plans and the workers' reports. Only a client's request to create an object is certainly none of them.
+fn may_use_last_space(transaction: &[u8]) -> bool {
+    let creates = |change: &Change| matches!(change.change, Some(Step::Create(_)));
+    Transaction::decode(transaction)
+        .is_ok_and(|transaction| transaction.term != 0 || !transaction.changes.iter().any(creates))
 }

@@ -36,12 +36,13 @@ impl RaftStoreConfig {
         }
     }
 
-    /// Returns whether free disk space is at least the reserve. If the query fails, returns `true`: a log
-    /// write will report any real problem.
+    /// Renews the space that the store has set aside, and returns whether that and the free space are enough for the
+    /// state to grow. If the query fails, returns `true`: a log write will report any real problem.
     pub(crate) fn has_disk_space(&self) -> bool {
-        self.fs
-            .free_bytes(&self.directory)
-            .map_or(true, |free| free >= limits::DISK_RESERVE_BYTES)
+        let reserved = self.fs.reserve_space(&self.directory);
+        self.fs.free_bytes(&self.directory).map_or(true, |free| {
+            free.saturating_add(reserved) >= limits::DISK_RESERVE_BYTES
+        })
     }
 }
 

@@ -3,11 +3,11 @@
 use std::fs;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::FlockOperation;
 
-use super::{DirectoryLock, FileSystem, OpenFile, OpenMode, ignore_not_found};
+use super::{DirectoryLock, FileSystem, OpenFile, OpenMode, ignore_not_found, reserve};
 
 /// The host's file system. Symlinks are not followed in the last component of a path.
 #[derive(Debug, Clone, Copy, Default)]
@@ -22,14 +22,17 @@ impl FileSystem for RealFileSystem {
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn OpenFile>> {
+        let directory = path.parent().unwrap_or(path).to_owned();
+        let must_create = mode == OpenMode::CreateNew && !reserve::create_if_full(&directory, path);
         let mut options = fs::OpenOptions::new();
         options
             .read(true)
             .write(mode != OpenMode::Read)
-            .create_new(mode == OpenMode::CreateNew)
+            .create_new(must_create)
             .mode(0o600);
         options.custom_flags(rustix::fs::OFlags::NOFOLLOW.bits().cast_signed());
-        Ok(Box::new(options.open(path)?))
+        let file = options.open(path)?;
+        Ok(Box::new(RealFile { file, directory }))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -69,6 +72,13 @@ impl FileSystem for RealFileSystem {
         Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
     }
 
+    fn reserve_space(&self, directory: &Path) -> u64 {
+        if reserve::is_in_memory(directory) {
+            return 0;
+        }
+        reserve::refill(directory)
+    }
+
     fn lock(&self, directory: &Path) -> io::Result<Box<dyn DirectoryLock>> {
         let file = fs::File::open(directory)?;
         rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive)?;
@@ -76,21 +86,34 @@ impl FileSystem for RealFileSystem {
     }
 }
 
-impl OpenFile for fs::File {
+/// An open file, and the directory whose reserve it may use.
+#[derive(Debug)]
+struct RealFile {
+    file: fs::File,
+    directory: PathBuf,
+}
+
+impl OpenFile for RealFile {
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        FileExt::read_exact_at(self, buffer, offset)
+        self.file.read_exact_at(buffer, offset)
     }
 
     fn write_all_at(&self, data: &[u8], offset: u64) -> io::Result<()> {
-        FileExt::write_all_at(self, data, offset)
+        loop {
+            match self.file.write_all_at(data, offset) {
+                Err(error)
+                    if error.kind() == io::ErrorKind::StorageFull && reserve::release(&self.directory) => {}
+                written => return written,
+            }
+        }
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        fs::File::sync_data(self)
+        self.file.sync_data()
     }
 
     fn len(&self) -> io::Result<u64> {
-        Ok(self.metadata()?.len())
+        Ok(self.file.metadata()?.len())
     }
 }
 

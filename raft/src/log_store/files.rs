@@ -6,6 +6,7 @@
 //! acknowledged      the sequence of the last frame that was acknowledged; overwritten in place, never synced by itself
 //! log-<sequence>    a segment, named by its first frame; preallocated, so that its writes move no metadata
 //! spare-<sequence>  a segment awaiting reuse; its old content stays but does not continue the frame chain
+//! reserve-<number>  space for a full disk, which the file system layer manages; always empty
 //! ```
 
 use std::io;

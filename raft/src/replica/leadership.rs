@@ -97,7 +97,9 @@ impl RaftReplica {
                 self.0.has_disk_space.store(has_room, Ordering::Relaxed);
                 let due = handed_over.is_none_or(|at| at.elapsed() >= MIN_TRANSFER_INTERVAL);
                 if !has_room && leadership.leading.is_some() && due {
-                    tracing::error!("the disk is nearly full; rejecting writes and transferring leadership");
+                    tracing::error!(
+                        "the disk is nearly full; rejecting new objects and transferring leadership"
+                    );
                     handed_over = Some(Instant::now());
                     self.transfer_leadership(None).await;
                 }

@@ -498,6 +498,19 @@ async fn full_disk_rejects_proposals_until_space_is_freed() {
         }
     })
     .await;
+    let node = bulkhead_proto::wire::ObjectRef {
+        kind: bulkhead_proto::wire::Kind::Node.into(),
+        id: [&1_u32.to_be_bytes()[..], &[0; 12]].concat(),
+    };
+    let removal = Transaction {
+        feature_version: 1,
+        changes: vec![Change {
+            change: Some(Step::Delete(node)),
+        }],
+        ..Default::default()
+    };
+    let removed = replica.propose(removal.encode_to_vec().into()).await;
+    assert!(removed.is_ok(), "a removal still commits: {removed:?}");
     fs.set_capacity(None);
     within("recovery from a full disk", async {
         while replica.propose(transaction(3)).await.is_err() {
