@@ -3,6 +3,7 @@
 //! Every request and every automatic rollback goes through [`check`]. A stack can be above its limits, because
 //! lowering a limit stops nothing. Its services may then shrink or stay as they are, but may not grow.
 
+pub(crate) mod disk;
 mod rules;
 mod size;
 #[cfg(test)]
@@ -32,6 +33,7 @@ pub(crate) use self::usage::replica_count;
 pub(crate) enum StackLimitRule {
     Memory,
     Cpus,
+    Disk,
     Replicas,
     Ports,
     Egress,
@@ -46,6 +48,7 @@ impl StackLimitRule {
         match self {
             Self::Memory => "memory",
             Self::Cpus => "cpus",
+            Self::Disk => "disk",
             Self::Replicas => "replicas",
             Self::Ports => "ports",
             Self::Egress => "egress",
@@ -150,7 +153,9 @@ pub(crate) fn check_rollback(state: &State, rollback: &ServiceSpec) -> Vec<Stack
         return Vec::new();
     }
     let changes = SpecChanges::from([(rollback.name.as_str(), Some(rollback))]);
-    check(state, &rollback.stack, &changes, DeployPermissionScope::Cluster)
+    let mut violations = check(state, &rollback.stack, &changes, DeployPermissionScope::Cluster);
+    violations.extend(disk::unlimited_mount(state, &[], rollback));
+    violations
 }
 
 /// Returns the resources that the services of `stack` use now, and the stack limits that they exceed.
@@ -162,11 +167,17 @@ pub(crate) fn report(state: &State, stack: &Stack) -> (StackUsage, Vec<StackLimi
         memory_bytes: total(LimitedResource::Memory),
         cpu_millis: total(LimitedResource::Cpu),
         replicas: total(LimitedResource::Replicas),
+        disk_bytes: disk::used_bytes(state, &stack.name, &[]),
     };
     let totals = LimitedResource::ALL.map(|resource| resource.violation(&limits, || total(resource)));
     let specs = services.values().copied().filter_map(desired_spec);
-    let of_services = specs.flat_map(|spec| rules::violations(&limits, spec));
-    (usage, totals.into_iter().flatten().chain(of_services).collect())
+    let of_services = specs.flat_map(|spec| {
+        let of_mounts = disk::unlimited_mount(state, &[], spec);
+        rules::violations(&limits, spec).into_iter().chain(of_mounts)
+    });
+    let of_disk = disk::total_violation(state, &stack.name, usage.disk_bytes);
+    let of_totals = totals.into_iter().flatten().chain(of_disk);
+    (usage, of_totals.chain(of_services).collect())
 }
 
 /// Returns the violation if `node` does not meet a placement constraint in the limits of `stack`.

@@ -21,6 +21,8 @@ pub enum GatedFeature {
     ManagerReboots,
     /// The method `Peer.QueryManager`.
     ManagerRelay,
+    /// The fields `StackLimits.disk_bytes` and `DeployStackRequest.volumes`. Release 0.1 would ignore them.
+    DiskLimits,
     /// The field `Volume.expires_at`.
     ProvisionalVolumes,
     /// Claiming an instance again derives no audit record, because managers aggregate these claims.
@@ -48,6 +50,7 @@ impl GatedFeature {
             Self::StoredPullPolicy => (2, "storing a service's pull policy"),
             Self::ManagerReboots => (2, "storing a manager's reboot"),
             Self::ManagerRelay => (2, "relaying a request to another manager"),
+            Self::DiskLimits => (2, "limiting the disk space of a stack or of its volumes"),
             Self::ProvisionalVolumes => (2, "the expiry of volumes"),
             Self::AggregatedClaims => (2, "aggregating a provider's audit records"),
             Self::TrustRootTracking => (2, "tracking the trust root of each worker"),

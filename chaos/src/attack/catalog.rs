@@ -478,6 +478,14 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| other_stacks::mount_secret(fixture).boxed_local(),
     },
     AttackCase {
+        name: "volume-without-size",
+        attack: "evades its stack's disk limit with a volume that has no size",
+        capabilities: "the key of a stack's deployer",
+        expected: Coded(Code::StackLimit),
+        slow: false,
+        run: |fixture| other_stacks::exceed_disk_limit(fixture).boxed_local(),
+    },
+    AttackCase {
         name: "foreign-image-copy",
         attack: "creates an image from the digest of a stack's image",
         capabilities: "the key of another stack's deployer",

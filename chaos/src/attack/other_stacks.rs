@@ -6,8 +6,8 @@ use anyhow::Context as _;
 use bulkhead_harness::client::{Control, new_id, new_user, poll_until, secret};
 use bulkhead_proto::limits::MANAGER_PORT;
 use bulkhead_proto::wire::{
-    CreateImageRequest, CreateSecretRequest, CreateServiceRequest, DeployStackRequest, Image, Kind,
-    ListRequest, PublishedPort, RoleBinding, SecretReference, ServiceSpec, StackValue, UserRole,
+    CreateImageRequest, CreateSecretRequest, CreateServiceRequest, CreateVolumeRequest, DeployStackRequest,
+    Image, Kind, ListRequest, PublishedPort, RoleBinding, SecretReference, ServiceSpec, StackValue, UserRole,
 };
 use tonic::Status;
 
@@ -212,6 +212,27 @@ async fn deploy_in_front_network(
     let path = file.path().to_string_lossy();
     let line = ["stack", "deploy", "-c", &path, stack];
     fixture.cluster.bulkhead(&line).await.map(drop)
+}
+
+/// Runs an attack in which the deployer of a stack with a disk limit creates a volume without a size, with which a task
+/// could fill the disk of its node.
+pub(super) async fn exceed_disk_limit(fixture: &mut AttackFixture) -> AttackResult {
+    let limit = ["stack", "limit", "hoarder", "--disk", "32m"];
+    fixture.cluster.bulkhead(&limit).await?;
+    let mut attacker = log_in_as_deployer(fixture, "hoarder").await?;
+    let request = |size_bytes: u64| {
+        anyhow::Ok(CreateVolumeRequest {
+            request_id: new_id()?,
+            volume_id: new_id()?,
+            name: format!("hoarder_data{size_bytes}"),
+            stack: "hoarder".into(),
+            size_bytes,
+            ..Default::default()
+        })
+    };
+    attacker.create_volume(request(16 << 20)?).await?;
+    let created = attacker.create_volume(request(0)?).await;
+    Ok(outcome(created, "created a volume that the limit does not cover"))
 }
 
 async fn create_victim_secret(admin: &mut Control) -> anyhow::Result<CreateSecretRequest> {

@@ -19,6 +19,7 @@ use std::path::PathBuf;
 pub use bulkhead_compose::LoadOptions;
 pub use bulkhead_compose::value::pull_policy::PullPolicy;
 use bulkhead_compose::{ComposeApplication, ComposeError, InterpolationVariables, StackServiceSpecs};
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{DeployStackRequest, DeployStackResponse};
 use bulkhead_proto::{Digest, limits};
 use prost::Message as _;
@@ -121,6 +122,7 @@ impl LoadedStack {
             dry_run,
             secrets: self.values.secrets.clone(),
             configs: self.values.configs.clone(),
+            volumes: self.specs.volumes.clone(),
             staged_image_ids: self
                 .staged_images
                 .values()
@@ -136,6 +138,9 @@ impl LoadedStack {
             let help = "store large values with 'bulkhead secret create' or 'bulkhead config create', and declare \
                 them with 'external: true'";
             return Err(ClientError::new(Code::OverLimit, subject, reason, help));
+        }
+        if !request.volumes.is_empty() {
+            Box::pin(connection.require_feature(GatedFeature::DiskLimits, &subject)).await?;
         }
         connection.change(&subject, request, Control::deploy_stack).await
     }

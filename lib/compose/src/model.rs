@@ -209,6 +209,13 @@ impl ResourceDefinition {
         self.driver_opts.get(name).map_or("", String::as_str)
     }
 
+    /// Returns a volume's size as the file writes it: the driver option `size`, or `size=` in the mount options `o`.
+    pub(crate) fn size(&self) -> Option<&str> {
+        let mut options = self.option("o").split(',');
+        let own = self.driver_opts.get("size").map(String::as_str);
+        own.or_else(|| options.find_map(|option| option.strip_prefix("size=")))
+    }
+
     /// Returns whether this is Docker's predefined `host` network.
     pub(crate) fn is_host_network(&self) -> bool {
         self.external && self.name == "host"

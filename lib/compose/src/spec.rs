@@ -3,18 +3,23 @@
 
 use bulkhead_proto::policy;
 use bulkhead_proto::selector;
-use bulkhead_proto::wire::{DependencyState, RestartCondition, ServiceSpec, TmpfsMount, UploadMount};
+use bulkhead_proto::wire::{
+    DependencyState, RestartCondition, ServiceSpec, StackVolume, TmpfsMount, UploadMount,
+};
 use serde_json::Value;
 
 use crate::finding::StackFileFinding;
 use crate::loader::read_document;
 use crate::model::{ComposeApplication, ResourceDefinition, Resources, ServiceDefinition};
 use crate::value::mount::SLOT;
+use crate::value::quantity;
 
 /// The specs of a stack's services, with notes and errors.
 #[derive(Debug, Default)]
 pub struct StackServiceSpecs {
     pub services: Vec<ServiceSpec>,
+    /// The volumes that the services mount, and that have a size.
+    pub volumes: Vec<StackVolume>,
     /// Notes on where the deployed services will differ from what the stack file requests.
     pub notes: Vec<String>,
     /// Errors that prevent deployment.
@@ -67,6 +72,18 @@ pub fn build_specs(stack: &str, application: &ComposeApplication) -> StackServic
         all.errors.extend(errors.into_iter().map(of_service));
         all.services.push(spec);
     }
+    for (key, volume) in &application.volumes {
+        let name = cluster_name(stack, key, &application.volumes);
+        let mut mounts = all.services.iter().flat_map(|spec| &spec.volumes);
+        if !mounts.any(|mount| mount.source == name) {
+            continue;
+        }
+        match volume.size().map(quantity::size) {
+            Some(Ok(size_bytes)) => all.volumes.push(StackVolume { name, size_bytes }),
+            Some(Err(error)) => all.errors.push(format!("volume {key}: {error}")),
+            None => {}
+        }
+    }
     for (note, mut services) in shared_notes {
         services.dedup();
         all.notes.push(format!("{}: {note}", services.join(", ")));
@@ -107,7 +124,11 @@ pub fn service_of(document: &Value) -> Result<(ServiceSpec, Vec<String>), Invali
     let describe = |finding: &StackFileFinding| format!("{} ({})", finding.what, finding.help);
     let specs = build_specs("", &application);
     let blocking = application.errors.iter().chain(application.ungrantable_denials());
-    let blocking: Vec<String> = blocking.map(describe).chain(specs.errors).collect();
+    let mut blocking: Vec<String> = blocking.map(describe).chain(specs.errors).collect();
+    blocking.extend(specs.volumes.iter().map(|volume| {
+        let name = &volume.name;
+        format!("a mount cannot set the size of volume {name} (use 'bulkhead volume create --size')")
+    }));
     let notes = application
         .warned
         .iter()
@@ -251,9 +272,7 @@ fn volumes(stack: &str, application: &ComposeApplication, spec: &mut ServiceSpec
     for mut volume in std::mem::take(&mut spec.volumes) {
         let known = application.volumes.get(&volume.source);
         if let Some(memory) = known.filter(|resource| resource.option("type") == "tmpfs") {
-            let mut options = memory.option("o").split(',');
-            let size =
-                options.find_map(|option| crate::value::quantity::size(option.strip_prefix("size=")?).ok());
+            let size = memory.size().and_then(|size| quantity::size(size).ok());
             spec.tmpfs.push(TmpfsMount {
                 path: volume.path,
                 size_bytes: size.unwrap_or(0),

@@ -559,3 +559,27 @@ fn stack_file_error_is_reported_despite_many_warnings() {
     let text = format!("services:\n  a: {{image: \"a:1\", command: [{unset}], usre: x}}\n");
     check(&text, "errors", &["unknown-key :2 services.a.usre"]);
 }
+
+#[test]
+fn size_of_a_mounted_volume_is_applied_or_rejected() {
+    let text = "\
+services:
+  db: {image: \"a:1\", volumes: [\"a:/a\", \"b:/b\", \"c:/c\", \"d:/d\", \"e:/e\"]}
+volumes:
+  a: {driver_opts: {size: 1g}}
+  b: {driver_opts: {o: \"size=2g\"}}
+  c: {driver_opts: {size: large}}
+  d: {driver_opts: {type: tmpfs, device: tmpfs, o: \"size=1m\"}}
+  e: {}
+  unused: {driver_opts: {size: 1g}}
+";
+    let specs = crate::build_specs("shop", &crate::loader::read_document(text));
+    let sizes = specs
+        .volumes
+        .iter()
+        .map(|volume| (volume.name.as_str(), volume.size_bytes));
+    assert_eq!(Vec::from_iter(sizes), [("shop_a", 1 << 30), ("shop_b", 2 << 30)]);
+    assert_eq!(specs.errors.len(), 1, "{:?}", specs.errors);
+    assert!(specs.errors[0].starts_with("volume c: "), "{:?}", specs.errors);
+    assert_eq!(specs.services[0].tmpfs[0].size_bytes, 1 << 20);
+}

@@ -90,6 +90,11 @@ impl KeyRing {
         self.node
     }
 
+    /// Returns the random source, for the keys that this ring is to encrypt.
+    pub(crate) fn entropy(&self) -> &dyn Entropy {
+        &*self.entropy
+    }
+
     /// Returns the public key to which this manager's copies of the key ring's keys are encrypted.
     pub fn public(&self) -> [u8; KEY_BYTES] {
         X25519HkdfSha256::sk_to_pk(&self.private()).to_bytes().into()

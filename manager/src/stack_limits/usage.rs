@@ -117,11 +117,18 @@ impl LimitedResource {
 
     fn format(self, amount: u64) -> String {
         match self {
-            Self::Memory if amount.is_multiple_of(1 << 20) => format!("{} MiB", amount >> 20),
-            Self::Memory => format!("{amount} bytes"),
+            Self::Memory => format_bytes(amount),
             Self::Cpu => format!("{} CPUs", amount as f64 / 1_000.0),
             Self::Replicas => format!("{amount} replicas"),
         }
+    }
+}
+
+pub(super) fn format_bytes(bytes: u64) -> String {
+    if bytes.is_multiple_of(1 << 20) {
+        format!("{} MiB", bytes >> 20)
+    } else {
+        format!("{bytes} bytes")
     }
 }
 

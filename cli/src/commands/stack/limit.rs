@@ -4,6 +4,7 @@ use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_client::error::from_status;
 use bulkhead_compose::value::keyword::SANDBOX;
 use bulkhead_compose::value::service::constraint;
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::permission::Permission;
 use bulkhead_proto::text::printable;
@@ -43,6 +44,9 @@ struct StackLimitFlags {
     /// Total of the CPU limits of all replicas, or 'unlimited'
     #[arg(long, value_name = "CPUS", value_parser = limit(|text| quantity::cpus(text).map_err(|error| error.one_line())))]
     cpus: Option<Limit<u64>>,
+    /// Total size of the stack's volumes and images, or 'unlimited'; each volume then needs a size
+    #[arg(long, value_name = "SIZE", value_parser = limit(quantity::size_value))]
+    disk: Option<Limit<u64>>,
     /// Total number of replicas, or 'unlimited'
     #[arg(long, value_name = "COUNT", value_parser = limit(number::<u64>))]
     replicas: Option<Limit<u64>>,
@@ -79,6 +83,7 @@ impl StackLimitFlags {
         let mut limits = if self.reset { StackLimits::default() } else { old };
         limits.memory_bytes = self.memory.unwrap_or(limits.memory_bytes);
         limits.cpu_millis = self.cpus.unwrap_or(limits.cpu_millis);
+        limits.disk_bytes = self.disk.unwrap_or(limits.disk_bytes);
         limits.replicas = self.replicas.unwrap_or(limits.replicas);
         limits.max_priority = self.max_priority.unwrap_or(limits.max_priority);
         limits.sandbox = self.sandbox.unwrap_or(limits.sandbox);
@@ -104,6 +109,9 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, args: StackLimitArgs) -> Re
         // Without this check, a stack that the user may not read would appear to have no limits.
         let allowed = connection.access().await?.require(Permission::Read, &stack);
         allowed.map_err(|status| from_status(&status, &subject))?;
+    }
+    if changes.disk.flatten().is_some() {
+        Box::pin(connection.require_feature(GatedFeature::DiskLimits, &subject)).await?;
     }
     let mut item = find(&mut connection, &stack).await?;
     if has_changes {
@@ -159,6 +167,7 @@ fn describe(limits: &StackLimits, item: &ListItem) -> String {
             total(limits.memory_bytes, usage.memory_bytes, text::bytes),
         ),
         ("cpus", total(limits.cpu_millis, usage.cpu_millis, cpus)),
+        ("disk", total(limits.disk_bytes, usage.disk_bytes, text::bytes)),
         (
             "replicas",
             match limits.replicas {
@@ -196,6 +205,7 @@ struct StackLimitsJson {
     memory_bytes: Option<u64>,
     /// Thousandths of a CPU.
     cpu_millis: Option<u64>,
+    disk_bytes: Option<u64>,
     replicas: Option<u64>,
     ports: Option<Vec<String>>,
     egress: &'static str,
@@ -210,6 +220,7 @@ struct StackLimitsJson {
 struct StackUsageJson {
     memory_bytes: u64,
     cpu_millis: u64,
+    disk_bytes: u64,
     replicas: u64,
 }
 
@@ -224,6 +235,7 @@ fn to_json(stack: &str, limits: &StackLimits, item: &ListItem) -> StackLimitsJso
         name: stack.to_owned(),
         memory_bytes: limits.memory_bytes,
         cpu_millis: limits.cpu_millis,
+        disk_bytes: limits.disk_bytes,
         replicas: limits.replicas,
         ports: port_texts(limits),
         egress: egress_word(limits),
@@ -233,6 +245,7 @@ fn to_json(stack: &str, limits: &StackLimits, item: &ListItem) -> StackLimitsJso
         usage: item.usage.map(|usage| StackUsageJson {
             memory_bytes: usage.memory_bytes,
             cpu_millis: usage.cpu_millis,
+            disk_bytes: usage.disk_bytes,
             replicas: usage.replicas,
         }),
         violations: item
@@ -343,7 +356,7 @@ mod tests {
     #[test]
     fn stack_limit_flag_changes_only_the_limit_that_it_names() {
         let first = apply(
-            "--memory 1g --replicas 0 --ports 443,8000-8099 --max-priority -5",
+            "--memory 1g --disk 2g --replicas 0 --ports 443,8000-8099 --max-priority -5",
             StackLimits::default(),
         );
         assert_eq!(port_texts(&first).expect("limited"), ["443", "8000-8099"]);
@@ -352,6 +365,7 @@ mod tests {
             (second.memory_bytes, second.replicas, second.max_priority),
             (None, Some(0), Some(-5))
         );
+        assert_eq!(second.disk_bytes, Some(2 << 30));
         assert_eq!(port_texts(&second), Some(Vec::new()));
         let all = apply("--ports unlimited", second.clone());
         assert_eq!(all.ports, Some(PortRanges::all()));

@@ -1,12 +1,13 @@
 //! Requests the status of the cluster, and the roles of the current user.
 
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::permission::UserAccess;
 use bulkhead_proto::wire::{ClusterStatus, GetClusterStatusRequest, GetCurrentUserRequest};
 use futures::future::join_all;
 
 use super::retry::root_cause;
 use super::{ApiConnection, Control};
-use crate::error::ClientError;
+use crate::error::{ClientError, from_status};
 
 /// The result of a status request to one manager.
 #[derive(Debug)]
@@ -23,6 +24,12 @@ impl ApiConnection {
         let request = GetClusterStatusRequest {};
         self.query("cluster status", request, Control::get_cluster_status)
             .await
+    }
+
+    /// Fails unless the cluster has enabled `feature`. Call this before sending a field that an older manager would ignore.
+    pub async fn require_feature(&mut self, feature: GatedFeature, subject: &str) -> Result<(), ClientError> {
+        let enabled = feature.require(self.status().await?.feature_version);
+        enabled.map_err(|error| from_status(&tonic::Status::from(error), subject))
     }
 
     /// Returns the name and the roles of the current user.

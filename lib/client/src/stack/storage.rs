@@ -147,8 +147,10 @@ pub(super) async fn seed_volumes(
         };
         frontend.info(&format!("copying {path} to volume {name} on {node}"));
         let is_new = |change: &StackObjectChange| change.kind() == Kind::Volume && change.name == *name;
+        let declared = stack.specs.volumes.iter().find(|volume| volume.name == *name);
         let wanted = Volume {
             name: name.clone(),
+            size_bytes: declared.map_or(0, |volume| volume.size_bytes),
             stack: stack.name.clone(),
             ..Volume::default()
         };

@@ -36,7 +36,8 @@ pub(crate) const VOLUME: &[SchemaKey<ResourceDefinition>] = &[
     NAME,
     EXTERNAL,
     LABELS,
-    SchemaKey::custom("driver_opts", options).note("bind mounts and network file systems are denied"),
+    SchemaKey::custom("driver_opts", options)
+        .note("size limits the volume; bind mounts and network file systems are denied"),
     SchemaKey::custom("driver", |reader, node, _| {
         let Some(driver) = reader.text(node) else { return };
         if driver != "local" {

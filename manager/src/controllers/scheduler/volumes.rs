@@ -10,6 +10,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::ownership::new_owner;
 use crate::plan::AtomicChangeSet;
+use crate::stack_limits::disk;
 
 /// A volume that restricts where its tasks can run.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,7 +72,19 @@ impl<'a> VolumePlacements<'a> {
                 removing: volume.removing,
             }
         });
-        constraints.collect()
+        // A new volume would have no size, which the stack's disk limit forbids. Its tasks wait like those of any
+        // removed volume.
+        let is_missing =
+            |name: &String| self.find(name).is_none() && disk::limit_of(self.state, &spec.stack).is_some();
+        let missing = volume_names(spec, slot)
+            .filter(is_missing)
+            .map(|volume| VolumeConstraint {
+                volume,
+                node: Vec::new(),
+                node_name: None,
+                removing: true,
+            });
+        constraints.chain(missing).collect()
     }
 
     /// Binds the volumes of `task` to `node`, and creates those that do not exist yet. Returns the ids of the
@@ -383,6 +396,33 @@ mod tests {
             let explanation = explain(&cache, &[9; 16], &spec, None).expect("an id");
             assert_eq!(explanation.groups[0].0[0].to_string(), why);
             assert_eq!(explanation.schedulable_when_empty, fits_when_empty, "{name}");
+        }
+    }
+
+    #[test]
+    fn scheduler_creates_no_volume_for_a_stack_with_a_disk_limit() {
+        let mut state = cluster_with_pending_tasks(&[], 1);
+        let stack = wire::Stack {
+            id: vec![8; 16],
+            name: "shop".into(),
+            limits: Some(wire::StackLimits {
+                disk_bytes: Some(1 << 30),
+                ..Default::default()
+            }),
+            meta: None,
+        };
+        commit(&mut state, vec![], vec![create(stack)]);
+        for (stack, is_blocked) in [("shop", true), ("blog", false)] {
+            let spec = ServiceSpec {
+                stack: stack.into(),
+                ..spec(&["data"])
+            };
+            let constraints = VolumePlacements::new(&state).constraints(&spec, Some(1));
+            assert_eq!(
+                constraints.iter().any(|volume| volume.removing),
+                is_blocked,
+                "{stack}"
+            );
         }
     }
 

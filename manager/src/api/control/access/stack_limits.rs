@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::constraint::{NodeAttribute, PlacementConstraint};
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::spec::validate::PRIORITY_RANGE;
 use bulkhead_proto::wire::change::Change as Step;
@@ -31,6 +32,9 @@ pub(crate) fn set(state: &State, request: &SetStackLimitsRequest) -> Result<Plan
     let limits = request.limits.clone();
     let limits = limits.filter(|limits| *limits != StackLimits::default());
     limits.iter().try_for_each(validate)?;
+    if limits.as_ref().is_some_and(|limits| limits.disk_bytes.is_some()) {
+        GatedFeature::DiskLimits.require(crate::queries::feature_version(state))?;
+    }
     if old.and_then(|old| old.limits.as_ref()) == limits.as_ref() {
         return Ok(old.map(PlannedTransaction::done).unwrap_or_default());
     }
@@ -93,9 +97,10 @@ fn validate(limits: &StackLimits) -> Result<(), Status> {
 /// Checks that `plan` stays within the resource limits of each stack that it changes. Returns the plan with
 /// preconditions that keep this true until it is committed.
 ///
-/// A plan that changes services also rewrites their stack's object. Two concurrent plans therefore conflict,
-/// and the second is checked again against the result of the first. A plan that publishes or grants a port also
-/// depends on the object of each other stack that may publish it, so that no stack's deployer gets the port as well.
+/// A plan that changes services, or that adds to a limited disk space, also rewrites their stack's object. Two
+/// concurrent plans therefore conflict, and the second is checked again against the result of the first. A plan that
+/// publishes or grants a port also depends on the object of each other stack that may publish it, so that no stack's
+/// deployer gets the port as well.
 pub(crate) fn enforce(
     state: &State,
     access: &UserAccess,
@@ -109,7 +114,9 @@ pub(crate) fn enforce(
     }
     let mut stacks = changes_by_stack(&plan.changes);
     stacks.retain(|_, changes| changes.values().any(Option::is_some));
-    let mut keys: BTreeSet<ObjectKey> = stacks.into_keys().map(stack_key).collect();
+    let mut names = stack_limits::disk::growing_stacks(state.unrestricted(), &plan.changes);
+    names.extend(stacks.into_keys());
+    let mut keys: BTreeSet<ObjectKey> = names.into_iter().map(stack_key).collect();
     let claimed = claimed_ports(state, &plan.changes);
     let may_claim = |stack: &&Stack| {
         let allowed = stack.limits.as_ref().and_then(|limits| limits.ports.as_ref());
@@ -148,6 +155,9 @@ pub(crate) fn violations(state: &State, access: &UserAccess, changes: &[Change])
         for violation in stack_limits::check(state.unrestricted(), stack, &changes, scope) {
             errors.push((violation.service.clone(), violation_error(stack, &violation)));
         }
+    }
+    for (stack, violation) in stack_limits::disk::check(state.unrestricted(), changes, scope) {
+        errors.push((violation.service.clone(), violation_error(&stack, &violation)));
     }
     if scope == DeployPermissionScope::Stack
         && let Some(stack) = stack_limits::oversized_stack(state.unrestricted(), changes)
@@ -266,6 +276,35 @@ mod tests {
             "'replicas'",
             "stack limit shop --replicas",
         );
+    }
+
+    #[test]
+    fn disk_limit_needs_feature_version_2_and_holds_for_concurrent_requests() {
+        let limits = request(StackLimits {
+            disk_bytes: Some(3),
+            ..Default::default()
+        });
+        let status = set(&crate::testing::objects::state_at_version(1, []), &limits).expect_err("too old");
+        assert_error(&status, Code::Unsupported, "disk space", "--feature-version 2");
+
+        let mut state = state([]);
+        let plan = set(&state, &limits).expect("valid limits");
+        apply_plan(&mut state, &[9; 16], plan);
+        let plan_volume = |state: &State, id: u8| {
+            let plan = PlannedTransaction::default().create(bulkhead_proto::wire::Volume {
+                id: vec![id; 16],
+                name: format!("shop_v{id}"),
+                stack: "shop".into(),
+                size_bytes: 2,
+                ..Default::default()
+            });
+            enforce(state, &UserAccess::admin("root"), plan)
+        };
+        let [first, second] = [1, 2].map(|id| plan_volume(&state, id).expect("each fits on its own"));
+        apply_plan(&mut state, &[1; 16], first);
+        assert!(is_stale(&state, second));
+        let status = plan_volume(&state, 2).expect_err("four bytes");
+        assert_error(&status, Code::StackLimit, "'disk'", "stack limit shop --disk");
     }
 
     #[test]

@@ -29,13 +29,7 @@ pub(crate) fn create(
 ) -> Result<PlannedTransaction, Status> {
     check::file_name(&request.name)?;
     check::labels(&request.labels)?;
-    let sizes = limits::VOLUME_BYTES_MIN..=limits::VOLUME_BYTES_MAX;
-    if request.size_bytes != 0 && !sizes.contains(&request.size_bytes) {
-        return Err(check::over_limit(
-            "size",
-            "the volume size, if given, must be between 16 MiB and 16 TiB",
-        ));
-    }
+    check_size(request.size_bytes)?;
     if let Some(original) = state.by_id::<Volume>(&request.replaces) {
         check_no_pending_move(state, original)?;
     }
@@ -58,6 +52,18 @@ pub(crate) fn create(
         ..Default::default()
     };
     Ok(PlannedTransaction::about(&volume.id).with_all(volumes::create(state, volume, key)?))
+}
+
+/// Fails unless a volume can have this size. 0 means none.
+pub(crate) fn check_size(size_bytes: u64) -> Result<(), Status> {
+    let sizes = limits::VOLUME_BYTES_MIN..=limits::VOLUME_BYTES_MAX;
+    if size_bytes != 0 && !sizes.contains(&size_bytes) {
+        return Err(check::over_limit(
+            "size",
+            "the volume size, if given, must be between 16 MiB and 16 TiB",
+        ));
+    }
+    Ok(())
 }
 
 /// Fails if a user has asked to move `volume`, because its replacement would end that move. A node group moves the

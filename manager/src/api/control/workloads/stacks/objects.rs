@@ -1,7 +1,7 @@
 //! Plans the objects that a deployment stores along with its services: secrets, configs, networks, volumes and the
 //! names of images.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::permission::UserAccess;
 use bulkhead_proto::wire::change::Change as Step;
@@ -18,14 +18,17 @@ use tonic::Status;
 use super::super::services::ServiceSpecResolutionContext;
 use super::super::{configs, networks, secrets};
 use super::{DeployContext, derived_id};
-use crate::api::control::change::{PlannedTransaction, rejected};
+use crate::api::control::change::{PlannedTransaction, cluster, rejected};
 use crate::api::control::object::{StateObject, id_text};
+use crate::api::control::storage::volumes::check_size;
 use crate::api::control::{check, images};
 use crate::auth::visibility;
 use crate::controllers::scheduler::SLOT_PLACEHOLDER;
+use crate::keys::key_ring::KeyRing;
 use crate::ownership;
 use crate::stack_limits::desired_spec;
 use crate::status_error::{about, internal};
+use crate::volumes::NewVolumeEncryptionKey;
 
 /// Maximum number of objects other than services that one deployment stores.
 const MAX_STACK_OBJECTS: usize = 1_024;
@@ -52,7 +55,7 @@ pub(super) fn plan<'a>(
 ) -> Result<PlannedStackObjects<'a>, Status> {
     let (networks, volumes) = (missing_networks(state, request), missing_volumes(state, request));
     let listed = request.secrets.len() + request.configs.len() + request.staged_image_ids.len();
-    if listed + networks.len() + volumes.len() > MAX_STACK_OBJECTS {
+    if listed + networks.len() + volumes.len().max(request.volumes.len()) > MAX_STACK_OBJECTS {
         let why = format!("a deployment can store at most {MAX_STACK_OBJECTS} objects besides its services");
         return Err(check::over_limit("stack", &why));
     }
@@ -103,15 +106,25 @@ pub(super) fn plan<'a>(
             networks::check_name(name).map(|()| PlannedTransaction::about(&network.id).create(network));
         with.collect(objects.add::<Network>(name, step))?;
     }
+    let sizes: BTreeMap<&str, u64> = request
+        .volumes
+        .iter()
+        .map(|volume| (volume.name.as_str(), volume.size_bytes))
+        .collect();
+    for (name, size_bytes) in &sizes {
+        let checked = check_declared_size(state, name, *size_bytes);
+        with.collect(checked.map_err(|status| about(&format!("volume {name:.100}"), &status)))?;
+    }
     for name in volumes {
         let volume = Volume {
+            size_bytes: sizes.get(name).copied().unwrap_or(0),
             id: objects.new_id("volume", name),
             name: name.to_owned(),
             stack: request.stack.clone(),
             ..Volume::default()
         };
-        let step = PlannedTransaction::about(&volume.id).create(volume);
-        with.collect(objects.add::<Volume>(name, Ok(step)))?;
+        let step = plan_volume(&objects.state, volume, context.ring);
+        with.collect(objects.add::<Volume>(name, step))?;
     }
     for id in &request.staged_image_ids {
         with.collect(objects.name_image(id, context.now_ms))?;
@@ -253,6 +266,31 @@ impl PlannedStackObjects<'_> {
             }
         }
         Ok(())
+    }
+}
+
+/// Plans the creation of a volume, with its key if it has a size.
+fn plan_volume(state: &State, volume: Volume, ring: &KeyRing) -> Result<PlannedTransaction, Status> {
+    let (plan, name) = (PlannedTransaction::about(&volume.id), volume.name.clone());
+    let key = || NewVolumeEncryptionKey::generate(ring.entropy())?.seal(&name, cluster(state)?, ring);
+    Ok(plan.with_all(crate::volumes::create(state, volume, key)?))
+}
+
+/// Fails unless the volume `name` has the size that the stack file declares, or can be created with it.
+fn check_declared_size(state: &State, name: &str, size_bytes: u64) -> Result<(), Status> {
+    check_size(size_bytes)?;
+    if name.contains(SLOT_PLACEHOLDER) {
+        return Err(Code::Invalid.to_status(
+            "a stack file cannot set the size of a volume for each replica",
+            "remove the size, and create each volume with `bulkhead volume create --size`",
+        ));
+    }
+    match state.named::<Volume>(name) {
+        Some(volume) if volume.size_bytes != size_bytes => Err(Code::Invalid.to_status(
+            "it exists with another size or without one, and a size cannot be changed",
+            "remove the size from the stack file; or export the volume, remove it, deploy, and import the data",
+        )),
+        _ => Ok(()),
     }
 }
 

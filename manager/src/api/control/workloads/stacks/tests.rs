@@ -463,3 +463,36 @@ fn pull_policy_is_stored_from_feature_version_2_without_replacing_tasks() {
         assert_eq!(current_spec(service).expect("a spec").pull_policy, stored);
     }
 }
+
+#[test]
+fn size_in_a_stack_file_is_given_to_a_new_volume_and_must_match_an_existing_one() {
+    let sized = |id: u8, name: &str, size_bytes: u64| {
+        let mut db = spec("db", &[]);
+        db.volumes.push(VolumeMount {
+            source: name.into(),
+            path: "/data".into(),
+            read_only: false,
+        });
+        let name = name.to_owned();
+        DeployStackRequest {
+            volumes: vec![bulkhead_proto::wire::StackVolume { name, size_bytes }],
+            ..request(id, vec![db])
+        }
+    };
+    let mut state = state([image(1, "web:1")]);
+    let request = sized(1, "shop_data", 1 << 30);
+    let deployment = deploy_as(&user(UserRole::Deployer), &state, &request).expect("the stack is valid");
+    apply_plan(&mut state, &request.request_id, deployment.plan);
+    let volume = find::<Volume>(&state, "shop_data").expect("created");
+    assert_eq!(volume.size_bytes, 1 << 30);
+    assert!(state.by_id::<Secret>(&volume.secret_id).is_some());
+    assert!(deploy(&state, &sized(2, "shop_data", 1 << 30)).is_ok());
+    for (name, size_bytes, code, message) in [
+        ("shop_data", 2 << 30, Code::Invalid, "cannot be changed"),
+        ("shop_new", 1, Code::OverLimit, "16 MiB"),
+        ("shop_{{.Task.Slot}}", 1 << 30, Code::Invalid, "each replica"),
+    ] {
+        let status = deploy(&state, &sized(3, name, size_bytes)).expect_err(name);
+        assert_error(&status, code, message, "");
+    }
+}
