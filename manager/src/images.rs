@@ -67,9 +67,12 @@ pub struct ImageRegistry {
     /// once.
     pulls: Arc<Mutex<BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>>>,
     uploads: Arc<access::RecentUploads>,
+    charges: Arc<access::UploadCharges>,
     receive_shares: Arc<access::ReceiveShares>,
     /// The blobs that the user of this handle may access. `None` allows all blobs.
     access: Option<Arc<access::UserBlobAccess>>,
+    /// The limit on that user's uploads that are in no image, in bytes.
+    upload_limit: Option<u64>,
 }
 
 impl std::fmt::Debug for ImageRegistry {
@@ -86,8 +89,10 @@ impl ImageRegistry {
             peers,
             pulls: Arc::default(),
             uploads: Arc::default(),
+            charges: Arc::default(),
             receive_shares: Arc::default(),
             access: None,
+            upload_limit: None,
         })
     }
 
@@ -355,7 +360,13 @@ impl From<BlobError> for Status {
             BlobError::Full { .. } => (
                 Code::StorageFull,
                 Grpc::ResourceExhausted,
-                "free disk space on the managers, or remove images with `bulkhead image rm`",
+                "try again, because unused images are being evicted; or free disk space on the managers, or remove \
+                 images with `bulkhead image rm`",
+            ),
+            BlobError::OverUploadLimit { .. } => (
+                Code::StackLimit,
+                Grpc::FailedPrecondition,
+                "such uploads are deleted after an hour; an administrator can raise the limit with `bulkhead stack limit`",
             ),
             BlobError::Disk { .. } => return internal("could not use its blob store", &error),
         };

@@ -2,6 +2,8 @@
 //!
 //! The store keeps each blob once, for all stacks. A digest is not a secret, so knowing it does not give access to the
 //! blob: the user must have uploaded the content, or may already use an image that contains it.
+//!
+//! An image counts toward the disk limit of its stack. Until a blob is part of an image, it is charged to its uploader.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -20,12 +22,17 @@ const MAX_REMEMBERED_UPLOADS: usize = 4_096;
 /// Maximum number of blobs that the store receives from one user at once. The user can send them slowly, so this is well
 /// below the store's own limit.
 const MAX_RECEIVES_PER_USER: usize = 8;
+/// The least that a blob is charged, which limits the number of files.
+const MIN_CHARGED_BYTES: u64 = 16 << 10;
 
 /// The semaphores that limit how many blobs each user may upload at once.
 pub(super) type ReceiveShares = KeyedSemaphore<String, MAX_RECEIVES_PER_USER>;
 
 /// The blobs that each user has recently sent to this manager or pulled through it, oldest first.
 pub(super) type RecentUploads = Mutex<BTreeMap<String, VecDeque<Digest>>>;
+
+/// The size of each blob that a user with an upload limit has recently sent or pulled.
+pub(super) type UploadCharges = Mutex<BTreeMap<String, BTreeMap<Digest, u64>>>;
 
 /// The image blobs that one user may use.
 pub(super) struct UserBlobAccess {
@@ -46,6 +53,37 @@ impl ImageRegistry {
             access: Some(Arc::new(access)),
             ..self.clone()
         }
+    }
+
+    /// Limits the total size of the blobs that the user of this restricted handle has uploaded, and that are in no image.
+    pub(crate) fn with_upload_limit(self, upload_limit: Option<u64>) -> Self {
+        Self { upload_limit, ..self }
+    }
+
+    /// Charges a blob to the user of this handle before it is received. Fails if that exceeds the user's upload limit.
+    pub(super) fn charge(&self, digest: Digest, size: u64) -> Result<(), BlobError> {
+        let (Some(access), Some(limit)) = (&self.access, self.upload_limit) else {
+            return Ok(());
+        };
+        let mut charges = lock(&self.charges);
+        let own = charges.entry(access.actor.clone()).or_default();
+        let size = size.max(own.get(&digest).copied().unwrap_or(MIN_CHARGED_BYTES));
+        let others = own
+            .iter()
+            .filter(|(other, _)| **other != digest && !access.blobs.contains(*other));
+        if others.map(|(_, size)| *size).fold(size, u64::saturating_add) > limit {
+            return Err(BlobError::OverUploadLimit { limit });
+        }
+        own.insert(digest, size);
+        Ok(())
+    }
+
+    /// Ends the charges for all blobs but the `recent` ones. The others are deleted, or are part of an image.
+    pub(super) fn retain_charges(&self, recent: &BTreeSet<Digest>) {
+        lock(&self.charges).retain(|_, own| {
+            own.retain(|digest, _| recent.contains(digest));
+            !own.is_empty()
+        });
     }
 
     /// Returns whether the user of this handle may use a blob that is already in the store.
@@ -77,6 +115,7 @@ impl ImageRegistry {
                     .expect("the semaphore is never closed"),
             );
         }
+        self.charge(digest, size)?;
         Ok((self.store.receive(digest, Some(size)).await?, permit))
     }
 

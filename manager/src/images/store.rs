@@ -20,12 +20,16 @@ use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::{stat::futimens, statvfs::statvfs, time::TimeSpec};
 use sha2::{Digest as _, Sha256};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use super::blocking;
 
 /// Maximum number of blobs received concurrently. Each holds one chunk in memory and loads the disk.
 const MAX_CONCURRENT_RECEIVES: usize = 32;
+/// The store is short of space while less than one part in this many of its disk is free, within the two limits below.
+const HEADROOM_DIVISOR: u64 = 10;
+const MIN_HEADROOM_BYTES: u64 = 2 * limits::DISK_RESERVE_BYTES;
+const MAX_HEADROOM_BYTES: u64 = 2 << 30;
 
 /// An error from storing or reading a blob.
 #[derive(Debug, thiserror::Error)]
@@ -56,6 +60,14 @@ pub enum BlobError {
         /// The declared size in bytes.
         size: u64,
     },
+    /// The user's uploads exceed the disk limits of its stacks.
+    #[error(
+        "this user's uploads that belong to no image would exceed {limit} bytes, the disk limit of its stacks"
+    )]
+    OverUploadLimit {
+        /// The limit in bytes.
+        limit: u64,
+    },
     /// An I/O operation failed.
     #[error("the blob store could not {action}")]
     Disk {
@@ -83,6 +95,10 @@ pub(super) struct BlobStore {
     /// the digest, which detects disk corruption at a hundredth of the cost. The node that receives the blob
     /// still verifies the digest.
     checksums: Mutex<BTreeMap<Digest, u32>>,
+    /// Notified when a blob arrives while the store is short of space.
+    pub(super) short_of_space: Notify,
+    /// The size of the largest blob that has not fit since the garbage collector last took this value.
+    pub(super) rejected_bytes: AtomicU64,
 }
 
 impl BlobStore {
@@ -95,6 +111,8 @@ impl BlobStore {
             receiving: Arc::new(Semaphore::new(MAX_CONCURRENT_RECEIVES)),
             mtime_lock: Mutex::new(()),
             checksums: Mutex::default(),
+            short_of_space: Notify::new(),
+            rejected_bytes: AtomicU64::new(0),
         };
         fs::create_dir_all(&store.blobs)?;
         fs::create_dir_all(&store.incoming)?;
@@ -163,13 +181,36 @@ impl BlobStore {
     }
 
     fn check_free_space(&self, size: u64) -> Result<(), BlobError> {
-        let stats =
-            statvfs(&self.incoming).map_err(|errno| disk_error("read the free space")(errno.into()))?;
-        let free = stats.blocks_available().saturating_mul(stats.fragment_size());
-        if free < size.saturating_add(limits::DISK_RESERVE_BYTES) {
-            return Err(BlobError::Full { size });
+        let (free, headroom) = self.free_space().map_err(disk_error("read the free space"))?;
+        let fits = free >= size.saturating_add(limits::DISK_RESERVE_BYTES);
+        if !fits {
+            self.rejected_bytes.fetch_max(size, Ordering::Relaxed);
         }
-        Ok(())
+        if free < size.saturating_add(headroom) {
+            self.short_of_space.notify_one();
+        }
+        if fits {
+            Ok(())
+        } else {
+            Err(BlobError::Full { size })
+        }
+    }
+
+    /// Returns the bytes that are free, and those that should be.
+    fn free_space(&self) -> io::Result<(u64, u64)> {
+        let disk = statvfs(&self.incoming)?;
+        let [total, free] = [disk.blocks(), disk.blocks_available()]
+            .map(|blocks| blocks.saturating_mul(disk.fragment_size()));
+        Ok((
+            free,
+            (total / HEADROOM_DIVISOR).clamp(MIN_HEADROOM_BYTES, MAX_HEADROOM_BYTES),
+        ))
+    }
+
+    /// Returns the bytes to free so that the store is not short of space after `wanted` more. Blocks the thread.
+    pub(super) fn missing_bytes(&self, wanted: u64) -> io::Result<u64> {
+        let (free, headroom) = self.free_space()?;
+        Ok(headroom.saturating_add(wanted).saturating_sub(free))
     }
 
     /// Streams the content of a blob from `offset` in chunks.
@@ -196,16 +237,25 @@ impl BlobStore {
     /// Removes the unreferenced blobs that were last used before `before_ms` (Unix milliseconds), and returns
     /// their number. Blocks the thread.
     pub(super) fn collect(&self, referenced: &BTreeSet<Digest>, before_ms: i64) -> io::Result<usize> {
+        let is_garbage = |digest: Option<Digest>| digest.is_none_or(|digest| !referenced.contains(&digest));
+        self.collect_where(is_garbage, before_ms)
+    }
+
+    /// Like [`Self::collect`], for the files that `is_garbage` selects. It gets `None` for a file that is not a blob.
+    pub(super) fn collect_where(
+        &self,
+        is_garbage: impl Fn(Option<Digest>) -> bool,
+        before_ms: i64,
+    ) -> io::Result<usize> {
         let mut removed = 0;
         for entry in fs::read_dir(&self.blobs)? {
             let entry = entry?;
-            let digest = format!("sha256:{}", entry.file_name().display()).parse().ok();
-            if digest.is_some_and(|digest: Digest| referenced.contains(&digest)) {
+            let digest: Option<Digest> = format!("sha256:{}", entry.file_name().display()).parse().ok();
+            if !is_garbage(digest) {
                 continue;
             }
             let _ages = lock(&self.mtime_lock);
-            let metadata = entry.metadata()?;
-            if metadata.mtime() * 1000 + metadata.mtime_nsec() / 1_000_000 < before_ms {
+            if last_use_ms(&entry.metadata()?) < before_ms {
                 fs::remove_file(entry.path())?;
                 if let Some(digest) = digest {
                     lock(&self.checksums).remove(&digest);
@@ -215,6 +265,29 @@ impl BlobStore {
         }
         Ok(removed)
     }
+
+    /// Returns the blobs that are being received, or that were last used at or after `since_ms`. Blocks the thread.
+    pub(super) fn recent(&self, since_ms: i64) -> io::Result<BTreeSet<Digest>> {
+        let mut recent = BTreeSet::new();
+        // A blob moves from the first directory to the second, so this order misses none.
+        for directory in [&self.incoming, &self.blobs] {
+            for entry in fs::read_dir(directory)? {
+                let entry = entry?;
+                if entry
+                    .metadata()
+                    .is_ok_and(|metadata| last_use_ms(&metadata) >= since_ms)
+                {
+                    let name = entry.file_name().to_string_lossy().into_owned();
+                    recent.extend(format!("sha256:{name:.64}").parse::<Digest>().ok());
+                }
+            }
+        }
+        Ok(recent)
+    }
+}
+
+fn last_use_ms(blob: &fs::Metadata) -> i64 {
+    blob.mtime() * 1000 + blob.mtime_nsec() / 1_000_000
 }
 
 /// The content of a blob, at most [`bulkhead_proto::limits::CHUNK_BYTES`] at a time.

@@ -568,3 +568,35 @@ async fn stalled_uploads_of_one_deployer_do_not_block_another() {
         _ = stored(&victim, b"layer") => {}
     }
 }
+
+#[tokio::test]
+async fn uploads_that_are_in_no_image_count_toward_the_limit_of_their_user_until_they_are_deleted() {
+    let manager = manager();
+    let limited = |actor: &str, images: &[Image]| {
+        let registry = manager.registry.restricted_to(actor, images.iter());
+        registry.with_upload_limit(Some(100_000))
+    };
+    let [first, second, third] = [1_u8, 2, 3].map(|byte| vec![byte; 60_000]);
+    let is_rejected = async |registry: ImageRegistry, content: &[u8]| {
+        let pushed = registry.push(push(Digest::of(content), 60_000, &[content])).await;
+        pushed.is_err_and(|status| bulkhead_proto::status_error::code(&status) == Some(Code::StackLimit))
+    };
+    let image = Image {
+        manifest_digest: stored(&limited("user/a", &[]), &first).await.as_bytes().to_vec(),
+        ..Image::default()
+    };
+    assert!(is_rejected(limited("user/a", &[]), &second).await);
+    stored(&limited("user/b", &[]), &third).await;
+    stored(&limited("user/a", &[image]), &second).await;
+
+    let store = &manager.registry.store;
+    manager
+        .registry
+        .retain_charges(&store.recent(0).expect("readable"));
+    assert!(is_rejected(limited("user/a", &[]), &third).await);
+    store.collect(&BTreeSet::new(), i64::MAX).expect("collected");
+    manager
+        .registry
+        .retain_charges(&store.recent(0).expect("readable"));
+    stored(&limited("user/a", &[]), &third).await;
+}

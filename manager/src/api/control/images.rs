@@ -20,6 +20,7 @@ use super::object::{StateObject, untagged};
 use super::{ControlService, check};
 use crate::auth::authz::Principal;
 use crate::images::{self, ImageError, ImageRegistry};
+use crate::stack_limits::disk;
 use crate::status_error::error_status;
 
 /// Checks that the image with this digest may be stored under `name`. A pull must not accidentally replace an
@@ -208,8 +209,14 @@ impl ControlService {
         let is_usable = |image: &&Image| {
             image.stack.is_empty() || deploys_to(&image.stack) || image.shared_with.iter().any(deploys_to)
         };
+        let state = self.state();
+        let mut stacks = caller.access.scopes(Permission::Deploy);
+        let upload_limit = stacks.try_fold(0_u64, |sum, stack| {
+            Some(sum.saturating_add(disk::limit_of(&state, stack)?))
+        });
         self.registry
-            .restricted_to(&caller.actor, self.state().all::<Image>().filter(is_usable))
+            .restricted_to(&caller.actor, state.all::<Image>().filter(is_usable))
+            .with_upload_limit(upload_limit)
     }
 
     /// Creates an image from blobs on this manager, after replicating them to a majority of the managers.

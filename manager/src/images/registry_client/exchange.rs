@@ -157,6 +157,7 @@ impl ImageTransfer {
     async fn store_manifest(&self, content: &[u8]) -> Result<(), BlobError> {
         let size = content.len() as u64;
         let digest = Digest::of(content);
+        self.local.charge(digest, size)?;
         let incoming = self.local.store.receive(digest, Some(size)).await?;
         incoming.write(content.to_vec()).await?;
         incoming.finish().await?;
