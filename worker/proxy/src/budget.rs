@@ -62,7 +62,7 @@ pub(crate) struct ProxyBudget {
     pub(crate) limiter: ConnectionLimiter,
     /// The amount of unread data that the proxy buffers for each client without a time limit.
     stalled_bytes_per_client: usize,
-    /// The limit on the measured size of all buffers.
+    /// The limit on the measured size of all buffers, on the heap and in the kernel.
     max_buffer_bytes: usize,
 }
 
@@ -83,12 +83,15 @@ impl ProxyBudget {
         }
     }
 
-    /// Keeps closing connections while the buffers, as `buffer_bytes` measures them, exceed their limit. The kernel would
-    /// otherwise kill the proxy if a client made the estimates wrong.
+    /// Keeps measuring the connections, so that a client that makes the estimates wrong pays for what it really uses.
+    /// `buffer_bytes` returns the size of all buffers on the heap.
     pub(crate) async fn limit_measured_buffers(&self, buffer_bytes: impl Fn() -> usize) -> Infallible {
         loop {
-            let free_bytes = self.max_buffer_bytes.saturating_sub(buffer_bytes());
-            if free_bytes == 0 {
+            let measurement = self.limiter.measure().await;
+            let used_bytes = buffer_bytes().saturating_add(measurement.socket_bytes);
+            let free_bytes = self.max_buffer_bytes.saturating_sub(used_bytes);
+            // All connections are within the budget, so the excess is in buffers that they share, such as a tunnel's.
+            if free_bytes == 0 && !measurement.has_closed_connections {
                 self.limiter.close_largest_reservation();
             }
             let time_to_fill = Duration::from_millis((free_bytes / MAX_GROWTH_BYTES_PER_MS) as u64);

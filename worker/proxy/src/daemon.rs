@@ -66,7 +66,7 @@ pub enum ProxyError {
 
 /// Runs until the launcher closes its socket, a new proxy has taken over, or the node has joined another
 /// cluster. If `launcher` is a listening socket, the proxy waits for the next launcher instead of exiting.
-/// `buffer_bytes` returns the memory in the process's buffers, as a [`crate::CountingAllocator`] measures it.
+/// `buffer_bytes` returns the memory in the process's buffers, as its global allocator measures it.
 ///
 /// # Errors
 /// Fails if the launcher or the worker sends an unexpected message.

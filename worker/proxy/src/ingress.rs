@@ -251,6 +251,7 @@ async fn serve(
             let Ok(client) = threads::adopt(client) else {
                 return;
             };
+            permit.watch_socket(&client); // the client can send data while it waits for a replica
             let from = ConnectionOrigin::External(ExternalClient::new(from.ip(), at));
             let _ = mesh
                 .proxy_tcp(

@@ -37,7 +37,7 @@ mod udp;
 pub use address::{DNS_SERVER, of_task as task_address};
 pub use daemon::{ProxyError, run};
 pub use forward_proxy::ForwardProxy;
-pub use heap::{CountingAllocator, retain_freed_buffers};
+pub use heap::retain_freed_buffers;
 pub use inbound::connect::{ClientKind, connect};
 pub use ipc::{IpcChannel, PortErrors};
 pub use routing_table::{DISCOVERY_API, ServiceRoutes, Services, TaskRoutes, parse_services};

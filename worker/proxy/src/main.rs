@@ -3,7 +3,8 @@
 
 use bulkhead_launcher_client::startup;
 use bulkhead_platform::hardening::DaemonKind;
-use bulkhead_proxy::{CountingAllocator, ForwardProxy};
+use bulkhead_platform::net::limiter::CountingAllocator;
+use bulkhead_proxy::ForwardProxy;
 use clap::Parser;
 use std::alloc::System;
 use std::process::ExitCode;

@@ -122,11 +122,11 @@ impl LocalTask {
         };
         // The boxes keep the memory of an idle connection to a service small.
         if to == DNS {
-            return Box::pin(self.serve_dns_stream(client)).await;
+            return Box::pin(self.serve_dns_stream(client, permit)).await;
         }
         if table.is_discovery_api(self.id, to) {
             permit.change_cost(|cost| cost.bytes += budget::DISCOVERY_API_BYTES);
-            return Box::pin(self.serve_discovery_api(client, to)).await;
+            return Box::pin(self.serve_discovery_api(client, to, permit)).await;
         }
         let (edge, route) = self.route(&table, routes, to, false).await;
         let result = match route {
@@ -147,17 +147,17 @@ impl LocalTask {
         }
     }
 
-    async fn serve_discovery_api(self: &Arc<Self>, client: WaitingClientConnection, to: SocketAddrV4) {
+    async fn serve_discovery_api(self: &Arc<Self>, client: WaitingClientConnection, to: SocketAddrV4, permit: &ConnectionPermit) {
         let task = self.id;
-        let Ok(permit) = self.discovery_permits.clone().try_acquire_owned() else {
+        let Ok(slot) = self.discovery_permits.clone().try_acquire_owned() else {
             tracing::info!(task.id = %task, "task has too many connections to the discovery API");
             return client.refuse();
         };
-        let Some(client) = client.accept().await else {
+        let Some(client) = client.accept(permit).await else {
             return;
         };
         tokio::select! {
-            () = discovery_api::serve(client, self, Arc::new(permit)) => {}
+            () = discovery_api::serve(client, self, Arc::new(slot)) => {}
             () = wait_for_table(self.mesh.table.subscribe(), |table| !table.is_discovery_api(task, to)) => {}
         }
     }
@@ -178,7 +178,8 @@ impl LocalTask {
                 return Err(error.into());
             }
         };
-        if let Some(mut client) = client.accept().await {
+        permit.watch_socket(&server);
+        if let Some(mut client) = client.accept(permit).await {
             let _counted = self.mesh.stats.metrics.pair(edge).open_connection();
             let _open = self.mesh.stats.record_allowed(edge.clone(), true);
             connect::relay(&mut client, &mut server, permit, revoked).await;
@@ -325,6 +326,7 @@ impl LocalTask {
                 let revoked = self.grant_revoked(target.route.clone());
                 match target.connect_udp().await {
                     Ok(mut server) => {
+                        permit.watch_socket(&server);
                         let _counted = mesh.stats.metrics.pair(&edge).open_connection();
                         let _open = mesh.stats.record_allowed(edge, true);
                         return udp::relay(&mut client, &mut server, revoked).await;

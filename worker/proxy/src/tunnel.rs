@@ -198,7 +198,10 @@ async fn connect(
         .limiter
         .admit(client, budget::TUNNEL)
         .ok_or(io::ErrorKind::QuotaExceeded)?;
-    let read_ahead = |stream| ReadAheadStream::new(stream, &permit);
+    let read_ahead = |stream: TcpStream| {
+        permit.watch_socket(&stream);
+        ReadAheadStream::new(stream, &permit)
+    };
     let (mut stream, tunnel) =
         OutboundTunnel::dial(&mesh.identities, source_svid, task, at, read_ahead).await?;
     stream.get_mut().1.set_buffer_limit(Some(TLS_SEND_BUFFER_BYTES));
@@ -293,6 +296,7 @@ async fn serve_tunnel(
 ) -> io::Result<()> {
     let stream = threads::adopt(stream)?;
     set_keepalive(&stream)?;
+    permit.watch_socket(&stream);
     // When the limiter closes the permit, the connection fails, which resets all of its streams.
     let stream = RemotelyClosableStream {
         stream: Box::new(stream),
@@ -430,8 +434,9 @@ async fn serve_stream(
                 .await
         }
         Either::Right(inbound) => {
-            let relay = |mut datagrams| async move { inbound.relay(&mut datagrams).await };
-            let _ = stream.serve_datagrams(&permits.stream, relay).await; // errors are not reported to the client
+            let permit = &permits.stream;
+            let relay = |mut datagrams| async move { inbound.relay(&mut datagrams, permit).await };
+            let _ = stream.serve_datagrams(permit, relay).await; // errors are not reported to the client
         }
     }
 }

@@ -3,14 +3,20 @@
 //! One client may use the whole budget while no other client needs it. When the budget is used up, the limiter closes
 //! a connection of the client with the largest share. A client with a thousand connections thus yields to a client
 //! with one. The listeners set their own deadlines.
+//!
+//! A connection counts with the memory that it has reserved, or with what [`ConnectionLimiter::measure`] has found in its
+//! sockets and on the heap if that is more.
 
 mod counter;
+mod heap;
 mod ledger;
 mod listener;
 mod permit;
+mod socket;
 #[cfg(test)]
 mod tests;
 
+pub use heap::{CountingAllocator, HeapAccount};
 pub use listener::{ACCEPT_RETRY_DELAY, LimitedListener, RemotelyClosableStream, is_per_connection_error};
 pub use permit::{ConnectionPermit, MemoryReservation};
 
@@ -26,6 +32,8 @@ use permit::SharedConnectionState;
 
 /// The length of the IPv6 prefix that one site may control (RFC 6177).
 const IPV6_SITE_PREFIX: u32 = 48;
+/// Number of connections that are measured before other async tasks may run. Each takes a few system calls.
+const MEASUREMENT_BATCH: usize = 128;
 
 /// A number of file descriptors and an amount of memory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -110,6 +118,15 @@ impl Client {
     }
 }
 
+/// The result of [`ConnectionLimiter::measure`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Measurement {
+    /// The memory in the kernel's buffers of all watched sockets.
+    pub socket_bytes: usize,
+    /// Whether connections were closed. Their memory is about to be freed.
+    pub has_closed_connections: bool,
+}
+
 /// A budget of file descriptors and memory, and the connections that use it. Clones share the budget.
 #[derive(Debug, Clone)]
 pub struct ConnectionLimiter(Arc<Mutex<LimiterState>>);
@@ -157,8 +174,37 @@ impl ConnectionLimiter {
         self.lock_refreshed().evict_one()
     }
 
-    /// Closes the connection that has reserved the most memory, if any has. Call this if the process uses more memory than
-    /// the reservations account for. Connections that only have their fixed cost stay open.
+    /// Measures the memory of each connection, and then closes connections until the remaining ones fit within the limits.
+    pub async fn measure(&self) -> Measurement {
+        let connections = lock(&self.0).ledger.measurements();
+        let (mut socket_bytes, mut changed) = (0, Vec::new());
+        for batch in connections.chunks(MEASUREMENT_BATCH) {
+            for (id, previous_bytes, shared) in batch {
+                let in_sockets = shared.socket_bytes();
+                socket_bytes += in_sockets;
+                let bytes = counter::round_down(in_sockets + shared.heap.bytes());
+                if bytes != *previous_bytes {
+                    changed.push((*id, bytes));
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+        // All results are recorded at once, so that no connection is closed before the largest one is known.
+        let closed_before = self.change(|state| {
+            for (id, bytes) in changed {
+                state.ledger.update(id, |usage| usage.measured_bytes = bytes);
+            }
+            state.closed_total
+        });
+        let has_closed_connections = lock(&self.0).closed_total > closed_before;
+        Measurement {
+            socket_bytes,
+            has_closed_connections,
+        }
+    }
+
+    /// Closes the connection that has reserved the most memory, if any has. Call this if the process uses memory that
+    /// no connection accounts for. Connections that only have their fixed cost stay open.
     pub fn close_largest_reservation(&self) {
         let mut state = self.lock_refreshed();
         if let Some(id) = state.ledger.largest_reservation() {

@@ -230,7 +230,8 @@ pub(crate) struct InboundConnection<S> {
 
 impl InboundConnection<UdpSocket> {
     /// Relays datagrams without inspecting them.
-    pub(crate) async fn relay(mut self, client: &mut impl udp::DatagramEndpoint) -> io::Result<()> {
+    pub(crate) async fn relay(mut self, client: &mut impl udp::DatagramEndpoint, permit: &ConnectionPermit) -> io::Result<()> {
+        permit.watch_socket(&self.server);
         let listed = self.authorizer.would_allow_all();
         let _counted = self.authorizer.metrics().open_connection();
         let _open = self
@@ -244,6 +245,9 @@ impl InboundConnection<UdpSocket> {
 impl InboundConnection<ApplicationConnection> {
     /// Proxies traffic between the client and the application, as far as the policy allows.
     pub(crate) async fn proxy<C: ProxiedStreamEndpoint>(self, client: C, permit: &Arc<ConnectionPermit>) {
+        if let Some(server) = self.server.stream() {
+            permit.watch_socket(server);
+        }
         let Some(site) = &self.tls else {
             return self.proxy_plaintext(client, permit).await;
         };

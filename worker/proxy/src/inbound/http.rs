@@ -13,7 +13,7 @@ use crate::metrics::PairMetrics;
 use crate::stats::{self, ServiceGraphEdge};
 use bulkhead_platform::environment::{SystemEntropy, random};
 use bulkhead_platform::net::DuplexIo;
-use bulkhead_platform::net::limiter::ConnectionPermit;
+use bulkhead_platform::net::limiter::{ConnectionPermit, HeapAccount};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::policy::{self, PortAccess};
 use bulkhead_proto::text;
@@ -488,12 +488,14 @@ struct UpstreamConnection {
     upgrading: Arc<AtomicBool>,
 }
 
-/// An executor for hyper whose async tasks stop when a cancellation token is canceled.
-#[derive(Clone, Default)]
-struct CancellableExecutor(CancellationToken);
+/// An executor for hyper whose async tasks stop when a cancellation token is canceled, and whose buffers count against
+/// the client's connection.
+#[derive(Clone)]
+struct CancellableExecutor(CancellationToken, HeapAccount);
 
 impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for CancellableExecutor {
     fn execute(&self, future: F) {
+        let future = self.1.clone().track(future);
         tokio::spawn(self.0.clone().run_until_cancelled_owned(future));
     }
 }
@@ -514,13 +516,15 @@ impl UpstreamConnection {
     ) -> Option<Arc<Self>> {
         let opening = async {
             let stream = server.into_stream().await?;
+            meter.permit.watch_socket(&stream);
+            let heap = meter.permit.heap_account();
             let stream = MeteredStream::new(
                 stream,
                 ProxiedDataSource::Application,
                 meter,
                 StreamDeadlines::None,
             );
-            let connection = Self::handshake(stream, is_http2, closed.clone()).await;
+            let connection = Self::handshake(stream, heap, is_http2, closed.clone()).await;
             connection.map_err(io::Error::other)
         };
         match opening.await {
@@ -535,6 +539,7 @@ impl UpstreamConnection {
 
     async fn handshake(
         stream: MeteredStream<TcpStream>,
+        heap: HeapAccount,
         is_http2: bool,
         closed: CancellationToken,
     ) -> hyper::Result<Self> {
@@ -549,7 +554,7 @@ impl UpstreamConnection {
                 closed.cancel();
             }
         };
-        let executor = CancellableExecutor::default();
+        let executor = CancellableExecutor(CancellationToken::new(), heap.clone());
         // The spawned task drives the connection until this value is dropped.
         let (sender, driver) = if is_http2 {
             let (sender, connection) = http2::Builder::new(executor.clone())
@@ -557,7 +562,7 @@ impl UpstreamConnection {
                 .initial_connection_window_size(meter::RESPONSE_CONNECTION_WINDOW)
                 .handshake(stream)
                 .await?;
-            let driver = tokio::spawn(async move { end(connection.await) });
+            let driver = tokio::spawn(heap.track(async move { end(connection.await) }));
             (UpstreamRequestSender::Http2(sender), driver)
         } else {
             let mut builder = http1::Builder::new();
@@ -565,7 +570,7 @@ impl UpstreamConnection {
                 .preserve_header_case(true)
                 .max_buf_size(APPLICATION_BUFFER_BYTES);
             let (sender, connection) = builder.handshake(stream).await?;
-            let driver = tokio::spawn(async move { end(connection.with_upgrades().await) });
+            let driver = tokio::spawn(heap.track(async move { end(connection.with_upgrades().await) }));
             (UpstreamRequestSender::Http1(sender.into()), driver)
         };
         Ok(Self {

@@ -15,6 +15,7 @@ use crate::routing_table::{RoutingTable, TaskRoutes};
 use crate::stats::ServiceGraphEdge;
 use bulkhead_launcher_protocol::ipv6;
 use bulkhead_platform::net::dial::with_timeout;
+use bulkhead_platform::net::limiter::ConnectionPermit;
 use bulkhead_platform::net::resolver;
 use bulkhead_proto::egress::{EgressDestination, EgressHost, OWN_HOST, SERVICE_NETWORK};
 use bulkhead_proto::{TaskId, dns};
@@ -175,12 +176,12 @@ impl LocalTask {
     }
 
     /// Responds to the DNS queries on a TCP connection, until it is closed or idle.
-    pub(super) async fn serve_dns_stream(&self, client: WaitingClientConnection) {
+    pub(super) async fn serve_dns_stream(&self, client: WaitingClientConnection, permit: &ConnectionPermit) {
         let Ok(_permit) = self.dns_limits.connections.try_acquire() else {
             tracing::debug!(task.id = %self.id, "task has too many connections to the DNS server");
             return client.refuse();
         };
-        let Some(mut client) = client.accept().await else {
+        let Some(mut client) = client.accept(permit).await else {
             return;
         };
         // The listener is an IPv6 socket if the task's network has IPv6.

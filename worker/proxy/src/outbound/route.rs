@@ -68,9 +68,9 @@ impl ServiceMesh {
         };
         self.record_connect(from, started.elapsed());
         let accepted = match &connection {
-            BackendConnection::Local(_) => client.accept().await,
+            BackendConnection::Local(_) => client.accept(permit).await,
             // The replica can fill the stream's window while the client delays its handshake.
-            BackendConnection::Remote(server) => server.buffer_during(permit, pin!(client.accept())).await,
+            BackendConnection::Remote(server) => server.buffer_during(permit, pin!(client.accept(permit))).await,
         };
         let Some(mut client) = accepted else {
             return Ok(());
@@ -110,7 +110,7 @@ impl ServiceMesh {
     ) -> Result<(), io::ErrorKind> {
         let (_lease, connection) = self.pick_replica(from, balancer).await?;
         let relayed = match connection {
-            BackendConnection::Local(inbound) => inbound.relay(&mut client).await,
+            BackendConnection::Local(inbound) => inbound.relay(&mut client, permit).await,
             BackendConnection::Remote(stream) => {
                 let relay = |mut server| async move {
                     udp::relay(&mut client, &mut server, self.revoked(from)).await

@@ -53,7 +53,7 @@ impl ReservationCounter {
     }
 }
 
-fn round_down(bytes: usize) -> usize {
+pub(super) fn round_down(bytes: usize) -> usize {
     bytes - bytes % ACCOUNTING_UNIT_BYTES
 }
 

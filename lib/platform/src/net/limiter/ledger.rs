@@ -26,11 +26,20 @@ pub(super) struct ConnectionUsage {
     pub(super) state_bytes: usize,
     /// The memory for data that waits for a reader.
     pub(super) buffered_bytes: usize,
+    /// The memory in the connection's sockets and heap buffers at the latest measurement.
+    pub(super) measured_bytes: usize,
 }
 
 impl ConnectionUsage {
+    /// Returns the estimate of the connection's memory, or the measurement if that is larger.
     fn bytes(self) -> usize {
-        self.cost.bytes + self.state_bytes + self.buffered_bytes
+        let estimate = self.cost.bytes + self.state_bytes + self.buffered_bytes;
+        estimate.max(self.measured_bytes)
+    }
+
+    /// Returns the buffered data, including all memory beyond the estimate.
+    fn backlog_bytes(self) -> usize {
+        self.bytes() - self.cost.bytes - self.state_bytes
     }
 }
 
@@ -95,6 +104,17 @@ impl<T> ConnectionLedger<T> {
 
     pub(super) fn get(&self, id: ConnectionId) -> Option<&T> {
         self.entries.get(&id).map(|entry| &entry.value)
+    }
+
+    /// Returns each connection with its latest measurement and its value.
+    pub(super) fn measurements(&self) -> Vec<(ConnectionId, usize, T)>
+    where
+        T: Clone,
+    {
+        self.entries
+            .iter()
+            .map(|(id, entry)| (*id, entry.usage.measured_bytes, entry.value.clone()))
+            .collect()
     }
 
     /// Records that a connection may use less memory than its entry states.
@@ -168,7 +188,7 @@ impl<T> ConnectionLedger<T> {
     /// Returns the connection that uses the most memory in addition to its fixed cost, unless none uses any.
     pub(super) fn largest_reservation(&self) -> Option<ConnectionId> {
         let entries = self.entries.iter();
-        let reserved = entries.map(|(id, entry)| (entry.usage.state_bytes + entry.usage.buffered_bytes, *id));
+        let reserved = entries.map(|(id, entry)| (entry.usage.bytes() - entry.usage.cost.bytes, *id));
         reserved.max().filter(|(bytes, _)| *bytes > 0).map(|(_, id)| id)
     }
 
@@ -235,9 +255,9 @@ impl AccountTreeNode {
         self.used.descriptors = self.used.descriptors + after.cost.descriptors - before.cost.descriptors;
         self.used.bytes = self.used.bytes + after.bytes() - before.bytes();
         let Some((&account, rest)) = path.split_first() else {
-            self.by_buffered_bytes.remove(&(before.buffered_bytes, change.id));
-            if after.buffered_bytes > 0 {
-                self.by_buffered_bytes.insert((after.buffered_bytes, change.id));
+            self.by_buffered_bytes.remove(&(before.backlog_bytes(), change.id));
+            if after.backlog_bytes() > 0 {
+                self.by_buffered_bytes.insert((after.backlog_bytes(), change.id));
             }
             match change.after {
                 Some(_) => self.connections.insert(change.id),

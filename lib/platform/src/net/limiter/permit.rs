@@ -1,6 +1,7 @@
 //! The share of a limiter's budget that one connection holds.
 
 use std::future::poll_fn;
+use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
@@ -8,7 +9,9 @@ use std::task::{Context, Poll};
 use futures::task::AtomicWaker;
 
 use super::counter::{ReservationChange, ReservationCounter};
+use super::heap::HeapAccount;
 use super::ledger::ConnectionId;
+use super::socket::WatchedSocket;
 use super::{Client, ConnectionLimiter, LimiterState, Resources};
 use crate::sync::lock;
 
@@ -20,12 +23,20 @@ pub(super) struct SharedConnectionState {
     task: AtomicWaker,
     pub(super) state_memory: ReservationCounter,
     pub(super) buffer_memory: ReservationCounter,
+    pub(super) heap: HeapAccount,
+    sockets: Mutex<Vec<WatchedSocket>>,
 }
 
 impl SharedConnectionState {
     pub(super) fn close(&self) {
         self.closed.store(true, Ordering::Release);
         self.task.wake();
+    }
+
+    /// Returns the memory in the kernel's buffers of the connection's sockets.
+    pub(super) fn socket_bytes(&self) -> usize {
+        let sockets = lock(&self.sockets);
+        sockets.iter().map(|socket| socket.buffer_bytes()).sum()
     }
 }
 
@@ -64,15 +75,32 @@ impl ConnectionPermit {
         self.shared.closed.load(Ordering::Acquire)
     }
 
-    /// Runs the future `serving`, and cancels it when the limiter closes the connection. Only one async task
-    /// may call this at a time.
+    /// Runs the future `serving`, and cancels it when the limiter closes the connection. The buffers that it
+    /// allocates count against the connection. Only one async task may call this at a time.
     pub fn run_until_closed<F: Future<Output = ()>>(self: Arc<Self>, serving: F) -> impl Future<Output = ()> {
         // An async function would store `serving` twice, which doubles the memory of an idle connection.
         let mut serving = Box::pin(serving);
         poll_fn(move |cx| match self.poll_closed(cx) {
             Poll::Ready(()) => Poll::Ready(()),
-            Poll::Pending => serving.as_mut().poll(cx),
+            Poll::Pending => self.shared.heap.enter(|| serving.as_mut().poll(cx)),
         })
+    }
+
+    /// Returns the account for the buffers of the connection's further async tasks.
+    pub fn heap_account(&self) -> HeapAccount {
+        self.shared.heap.clone()
+    }
+
+    /// Counts the kernel's buffers of `socket` against the connection, for as long as the socket is open. Repeating the
+    /// call has no effect.
+    pub fn watch_socket(&self, socket: &impl AsFd) {
+        let Some(socket) = WatchedSocket::new(socket.as_fd()) else {
+            return;
+        };
+        let mut sockets = lock(&self.shared.sockets);
+        if !sockets.contains(&socket) {
+            sockets.push(socket);
+        }
     }
 
     pub(super) fn poll_closed(&self, cx: &Context<'_>) -> Poll<()> {

@@ -1,3 +1,6 @@
+use std::io::Write as _;
+use std::net::{TcpListener, TcpStream};
+
 use proptest::prelude::*;
 
 use super::*;
@@ -106,6 +109,33 @@ fn memory_shortage_closes_the_connection_with_the_most_buffered_data() {
         (open(&heavy), open(&light)),
         (vec![true, false, true], vec![true])
     );
+}
+
+#[tokio::test]
+async fn socket_buffers_count_against_their_connection_until_the_socket_is_closed() {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let mut sender = TcpStream::connect(listener.local_addr().expect("an address")).expect("a connection");
+    let (receiver, _) = listener.accept().expect("a connection");
+    sender.set_nonblocking(true).expect("an open socket");
+    let chunk = vec![0; 64 * KIB];
+    let sent_bytes: usize = std::iter::from_fn(|| sender.write(&chunk).ok()).sum();
+
+    let (large, small) = (limiter(10, 1 << 30), limiter(10, 32 * KIB));
+    let mut permits = connect(&large, [task(1)]);
+    permits.extend(connect(&small, [task(1), task(1), task(2)]));
+    for permit in &permits[..2] {
+        permit.watch_socket(&sender);
+        permit.watch_socket(&receiver);
+    }
+    // The kernel may move data from one socket to the other during the measurement.
+    assert!(large.measure().await.socket_bytes >= sent_bytes / 2);
+    assert!(large.used().bytes >= sent_bytes / 4);
+    assert!(small.measure().await.has_closed_connections);
+    assert_eq!(open(&permits), [true, false, true, true]);
+
+    drop((sender, receiver));
+    assert_eq!(large.measure().await.socket_bytes, 0);
+    assert_eq!(large.used(), ONE);
 }
 
 #[test]
