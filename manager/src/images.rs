@@ -17,6 +17,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use bulkhead_platform::fair_share::SharedBudget;
 use bulkhead_oci::image::{self, InvalidImageError};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::platform::ARCHITECTURES;
@@ -68,7 +69,7 @@ pub struct ImageRegistry {
     pulls: Arc<Mutex<BTreeMap<Digest, Weak<tokio::sync::Mutex<()>>>>>,
     uploads: Arc<access::RecentUploads>,
     charges: Arc<access::UploadCharges>,
-    receive_shares: Arc<access::ReceiveShares>,
+    receive_shares: SharedBudget,
     /// The blobs that the user of this handle may access. `None` allows all blobs.
     access: Option<Arc<access::UserBlobAccess>>,
     /// The limit on that user's uploads that are in no image, in bytes.
@@ -90,7 +91,7 @@ impl ImageRegistry {
             pulls: Arc::default(),
             uploads: Arc::default(),
             charges: Arc::default(),
-            receive_shares: Arc::default(),
+            receive_shares: SharedBudget::new(access::MAX_RECEIVES_OF_USERS),
             access: None,
             upload_limit: None,
         })

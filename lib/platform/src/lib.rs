@@ -6,6 +6,7 @@ pub mod backoff;
 pub mod environment;
 pub mod error;
 pub mod external_tls;
+pub mod fair_share;
 pub mod fs;
 pub mod grpc;
 pub mod hardening;

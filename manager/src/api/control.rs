@@ -21,9 +21,7 @@ pub(crate) mod observability;
 mod ownership_tests;
 #[cfg(test)]
 mod permission_tests;
-mod planning;
 mod remove;
-mod scan_queue;
 pub(crate) mod storage;
 #[cfg(test)]
 mod testing;
@@ -58,6 +56,7 @@ use crate::auth::visibility;
 use crate::ca::{self, ClusterCa};
 use crate::context::ManagerContext;
 use crate::controllers::{key_ring_renewal, raft_membership};
+use crate::cpu_budget::CpuBudget;
 use crate::images::ImageRegistry;
 use crate::keys::autolock::{self, AutolockError};
 use crate::replication::peers::PeerManagers;
@@ -79,10 +78,8 @@ pub(crate) struct ControlService {
     /// A lock that a request holds while it checks its images and commits the TUF metadata that it signed for
     /// them. Concurrent commits of TUF metadata would conflict with each other.
     pub(crate) signing_turn: Arc<tokio::sync::Mutex<()>>,
-    /// The queue in which the requests of each user wait to be planned.
-    pub(crate) planning: Arc<planning::PlanningQueue>,
-    /// The queue in which the requests of each user wait to scan the cluster state.
-    pub(crate) scans: Arc<scan_queue::ScanQueue>,
+    /// The CPU time for the requests of users, who take turns to plan and to scan the cluster state.
+    pub(crate) cpu: Arc<CpuBudget>,
     /// The limits on the writes that providers cause.
     pub(crate) provider_limits: Arc<providers::ProviderRateLimits>,
 }
@@ -468,7 +465,7 @@ impl Service for ControlService {
     ) -> ControlResult<wire::RebalanceServicesResponse> {
         let (caller, request) = split(request)?;
         let id = request_id(&request.request_id)?;
-        let scan = self.scans.acquire(&caller.access).await;
+        let scan = self.cpu.acquire(&caller.access).await;
         let (state, access, now_ms) = (self.view(&caller), caller.access.clone(), self.now());
         let (plan, moves) = scan
             .run(move || rebalance::plan(&state, &access, &request, now_ms))
@@ -512,7 +509,7 @@ impl Service for ControlService {
     ) -> ControlResult<wire::ServiceProgress> {
         let (caller, request) = split(request)?;
         progress::wait_for_commit(&self.context.replica, &request).await;
-        let scan = self.scans.acquire(&caller.access).await;
+        let scan = self.cpu.acquire(&caller.access).await;
         let state = self.view(&caller);
         let summary = scan.run(move || progress::summarize(&state, &request)).await;
         summary.map(Response::new)
@@ -520,7 +517,7 @@ impl Service for ControlService {
 
     async fn explain(&self, request: Request<wire::ExplainRequest>) -> ControlResult<wire::ExplainResponse> {
         let (caller, request) = split(request)?;
-        let scan = self.scans.acquire(&caller.access).await;
+        let scan = self.cpu.acquire(&caller.access).await;
         let state = self.view(&caller);
         let explained = scan.run(move || tasks::explain(&state, &request)).await;
         explained.map(Response::new)

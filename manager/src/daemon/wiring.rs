@@ -129,8 +129,7 @@ impl ManagerComponents {
             registry: self.registry.clone(),
             ca: self.ca.clone(),
             signing_turn: Arc::default(),
-            planning: Arc::default(),
-            scans: Arc::default(),
+            cpu: Arc::default(),
             provider_limits: Arc::default(),
             peers: self.peers.clone(),
         }
@@ -143,6 +142,7 @@ impl ManagerComponents {
         tasks: &mut BackgroundTaskSet,
     ) -> Result<ManagerGrpcServices, KeyError> {
         let (context, registry) = (self.context.clone(), self.registry.clone());
+        let control = self.control_service();
         let authz = AuthzLayer(Arc::new(RpcAuthorizer {
             cluster: identity.subject().cluster,
             listing: self.listing.clone(),
@@ -152,12 +152,13 @@ impl ManagerComponents {
             notes: context.notes.clone(),
             metrics: context.metrics.clone(),
             limiter: RpcRateLimiter::default(),
+            memory: Default::default(),
+            cpu: control.cpu.clone(),
             stop: tasks.stop_token(),
         }));
         let (health, health_loop) =
             control::health(context.fresh.clone(), context.replica.clone(), tasks.stop_token());
         tasks.spawn("the health service", health_loop);
-        let control = self.control_service();
         let enrollment =
             EnrollmentService::new(context.clone(), self.ca.clone(), self.peers.addresses().clone())?;
         let dispatcher = DispatcherService::server(context.clone(), registry.clone(), enrollment.clone());

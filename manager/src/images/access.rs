@@ -8,25 +8,21 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
 
+use bulkhead_platform::fair_share::BudgetLease;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::Digest;
 use bulkhead_proto::wire::Image;
-use tokio::sync::OwnedSemaphorePermit;
 
 use super::store::IncomingBlob;
 use super::{BlobError, ImageRegistry, blobs};
-use crate::keyed_semaphore::KeyedSemaphore;
 
 /// Maximum number of uploaded blobs that a manager remembers for one user. One image has far fewer blobs.
 const MAX_REMEMBERED_UPLOADS: usize = 4_096;
-/// Maximum number of blobs that the store receives from one user at once. The user can send them slowly, so this is well
-/// below the store's own limit.
-const MAX_RECEIVES_PER_USER: usize = 8;
+/// Maximum number of blobs that the store receives at once from all users who are limited to some stacks. They can send
+/// them slowly, so this is below the store's own limit.
+pub(super) const MAX_RECEIVES_OF_USERS: usize = 24;
 /// The least that a blob is charged, which limits the number of files.
 const MIN_CHARGED_BYTES: u64 = 16 << 10;
-
-/// The semaphores that limit how many blobs each user may upload at once.
-pub(super) type ReceiveShares = KeyedSemaphore<String, MAX_RECEIVES_PER_USER>;
 
 /// The blobs that each user has recently sent to this manager or pulled through it, oldest first.
 pub(super) type RecentUploads = Mutex<BTreeMap<String, VecDeque<Digest>>>;
@@ -98,25 +94,19 @@ impl ImageRegistry {
     }
 
     /// Starts receiving a blob whose transfer speed the user of this handle controls. Waits while that user
-    /// has too many other blob transfers in progress. The caller must hold the returned permit until the blob
+    /// has too many other blob transfers in progress. The caller must hold the returned lease until the blob
     /// is complete.
     pub(super) async fn receive_from_user(
         &self,
         digest: Digest,
         size: u64,
-    ) -> Result<(IncomingBlob, Option<OwnedSemaphorePermit>), BlobError> {
-        let mut permit = None;
-        if let Some(access) = &self.access {
-            let share = self.receive_shares.get(access.actor.clone());
-            permit = Some(
-                share
-                    .acquire_owned()
-                    .await
-                    .expect("the semaphore is never closed"),
-            );
-        }
+    ) -> Result<(IncomingBlob, Option<BudgetLease>), BlobError> {
+        let lease = match &self.access {
+            Some(access) => Some(self.receive_shares.acquire(&access.actor).await),
+            None => None,
+        };
         self.charge(digest, size)?;
-        Ok((self.store.receive(digest, Some(size)).await?, permit))
+        Ok((self.store.receive(digest, Some(size)).await?, lease))
     }
 
     /// Records that the user of this handle has uploaded or pulled the whole blob, and may therefore use it.

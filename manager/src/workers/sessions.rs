@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
+use bulkhead_platform::fair_share::{BudgetLease, SharedBudget};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::{
     Cluster, HasSessionRequest, Kind, LogRequest, LogUp, Managers, Node, Published, Task, TrustFile, Volume,
@@ -16,7 +17,7 @@ use bulkhead_proto::{Code, KeyId, NodeId, TaskId};
 use bulkhead_raft::RaftReplica;
 use bulkhead_raft::state::{ChangedObject, State};
 use futures::stream::BoxStream;
-use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
+use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -31,7 +32,6 @@ use super::revocation::ValidIdentityFeed;
 use super::session_fencing::{ACTIVITY_TIMEOUT, IN_FLIGHT_GRACE};
 use super::trust_metadata::DelegationCache;
 use crate::ca::{manager_addresses, trust};
-use crate::keyed_semaphore::KeyedSemaphore;
 use crate::queries::newest_spec_of;
 use crate::replication::peers::PeerManagers;
 use crate::ticker::watch_state;
@@ -44,11 +44,9 @@ const REQUEST_QUEUE_CAPACITY: usize = 64;
 const ACTIVITY_POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Maximum number of concurrent log streams through this manager.
 const MAX_LOG_STREAMS: usize = 1_024;
-/// Maximum number of concurrent log streams through this manager for the tasks of one stack.
-const MAX_LOG_STREAMS_PER_STACK: usize = MAX_LOG_STREAMS / 2;
-/// Maximum number of concurrent exec commands and file copies that one stack may run on one worker. It is
-/// half of the worker's own limit.
-const MAX_EXECS_PER_STACK: usize = 32;
+/// Maximum number of concurrent exec commands and file copies that all stacks may run on one worker. It is the worker's
+/// own limit.
+const MAX_EXECS_PER_WORKER: usize = 64;
 
 /// The table of this manager's sessions. Clones share the table.
 #[derive(Clone, Default)]
@@ -59,15 +57,25 @@ struct SessionTableState {
     next: AtomicU64,
     open: Mutex<BTreeMap<NodeId, Arc<SharedSessionState>>>,
     logs: Mutex<BTreeMap<u64, LogStream>>,
-    log_shares: KeyedSemaphore<String, MAX_LOG_STREAMS_PER_STACK>,
+    log_shares: LogStreamShares,
     execs: Mutex<BTreeMap<u64, PendingExec>>,
-    exec_shares: KeyedSemaphore<(NodeId, String), MAX_EXECS_PER_STACK>,
+    /// The stacks' shares of the commands on each worker that runs any.
+    exec_shares: Mutex<BTreeMap<NodeId, SharedBudget>>,
     rate_limiter: Mutex<StatusReportRateLimiter>,
     peers: OnceLock<PeerManagers>,
     managers: Mutex<Option<Arc<Managers>>>,
     published_cache: Mutex<PublishedPortsCache>,
     identities: Arc<ValidIdentityFeed>,
     delegations: DelegationCache,
+}
+
+/// The stacks' shares of the log streams.
+struct LogStreamShares(SharedBudget);
+
+impl Default for LogStreamShares {
+    fn default() -> Self {
+        Self(SharedBudget::new(MAX_LOG_STREAMS))
+    }
 }
 
 /// State shared between a session and the session table.
@@ -210,13 +218,7 @@ impl WorkerSessionTable {
             .filter(|_| !request.traffic_stats)
             .and_then(|task| state.task(task));
         let permit = match logged_task.and_then(|task| newest_spec_of(state, task)) {
-            Some(spec) if !spec.stack.is_empty() => Some(
-                self.0
-                    .log_shares
-                    .get(spec.stack.clone())
-                    .try_acquire_owned()
-                    .ok()?,
-            ),
+            Some(spec) if !spec.stack.is_empty() => Some(self.0.log_shares.0.try_acquire(&spec.stack)?),
             Some(_) | None => None,
         };
         let (stream, guard) = self.allocate_stream();
@@ -229,26 +231,18 @@ impl WorkerSessionTable {
         sent.then(|| with_guard(ReceiverStream::new(receiver), (guard, permit)))
     }
 
-    /// Counts an exec command or a file copy against the limit of `stack` on a worker, until the returned
-    /// permit is dropped. Tasks and volumes outside any stack need no permit.
-    pub(super) fn admit_exec(
-        &self,
-        node: NodeId,
-        stack: &str,
-    ) -> Result<Option<OwnedSemaphorePermit>, Status> {
+    /// Counts an exec command or a file copy against the share of `stack` on a worker, until the returned
+    /// lease is dropped. Tasks and volumes outside any stack need no lease.
+    pub(super) fn admit_exec(&self, node: NodeId, stack: &str) -> Result<Option<BudgetLease>, Status> {
         if stack.is_empty() {
             return Ok(None);
         }
-        let permit = self
-            .0
-            .exec_shares
-            .get((node, stack.to_owned()))
-            .try_acquire_owned();
-        permit.map(Some).map_err(|_| {
+        let mut budgets = lock(&self.0.exec_shares);
+        budgets.retain(|_, budget| !budget.is_unused());
+        let budget = budgets.entry(node).or_insert_with(|| SharedBudget::new(MAX_EXECS_PER_WORKER));
+        budget.try_acquire(stack).map(Some).ok_or_else(|| {
             Code::Busy.to_status(
-                format!(
-                    "stack {stack} already runs {MAX_EXECS_PER_STACK} commands and copies on this worker"
-                ),
+                format!("stack {stack} already uses its share of the {MAX_EXECS_PER_WORKER} commands and copies on this worker"),
                 "wait until one of them has finished",
             )
         })
@@ -443,13 +437,19 @@ mod tests {
             sessions.logs(&state, node, request)
         };
         let logs: Vec<_> = std::iter::from_fn(|| open_log(1)).collect();
-        assert_eq!(logs.len(), MAX_LOG_STREAMS_PER_STACK);
+        assert_eq!(logs.len(), MAX_LOG_STREAMS / 8 * 3);
         assert!(open_log(2).is_some());
 
         let mut execs: Vec<_> = (0..100).flat_map(|_| sessions.admit_exec(node, "shop")).collect();
-        assert_eq!(execs.len(), MAX_EXECS_PER_STACK);
+        assert_eq!(execs.len(), MAX_EXECS_PER_WORKER / 8 * 3);
         assert!(sessions.admit_exec(node, "billing").is_ok());
         execs.pop();
         assert!(sessions.admit_exec(node, "shop").is_ok());
+
+        for stack in ["a", "b", "c", "d"] {
+            execs.extend((0..100).flat_map(|_| sessions.admit_exec(node, stack)));
+        }
+        assert!(execs.len() < MAX_EXECS_PER_WORKER);
+        assert!(sessions.admit_exec(node, "billing").is_ok());
     }
 }

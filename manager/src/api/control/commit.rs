@@ -55,7 +55,7 @@ impl ControlService {
     ) -> ControlResult<ChangeResponse> {
         let (caller, request) = split(request)?;
         let (decide, request) = (&decide, &request);
-        let decide = |state: State| self.planning.run(&caller.access, move || decide(&state, request));
+        let decide = |state: State| self.cpu.plan(&caller.access, move || decide(&state, request));
         let changed = self
             .plan_and_commit(&caller, request.request_id(), kind, decide)
             .await;

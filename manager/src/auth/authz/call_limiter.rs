@@ -14,9 +14,6 @@ use bulkhead_platform::sync::lock;
 use bulkhead_proto::method::RpcRateLimit;
 use bulkhead_proto::{KeyId, Method, NodeId};
 
-use super::request_size::MAX_BUFFERED_BYTES;
-use crate::keyed_semaphore::KeyedSemaphore;
-
 /// Maximum number of unregistered callers that get their own rate limit for one RPC method. All further
 /// unregistered callers share one token bucket.
 const MAX_UNLISTED_CALLERS: usize = 4_096;
@@ -42,8 +39,6 @@ pub(crate) struct RpcRateLimiter {
     methods: Vec<Arc<Mutex<RpcMethodRateLimiter>>>,
     /// The rate limiter that all requests to unknown RPC methods share.
     other: Arc<Mutex<RpcMethodRateLimiter>>,
-    /// The memory budget of each user for the receive buffers of its requests, in bytes.
-    pub(super) buffers: KeyedSemaphore<String, MAX_BUFFERED_BYTES>,
 }
 
 impl Default for RpcRateLimiter {
@@ -55,7 +50,6 @@ impl Default for RpcRateLimiter {
                 .map(|method| limiter(method.budget()))
                 .collect(),
             other: limiter(RpcRateLimit::OTHER),
-            buffers: KeyedSemaphore::default(),
         }
     }
 }

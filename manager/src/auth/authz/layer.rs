@@ -8,7 +8,6 @@ use std::time::Duration;
 use bulkhead_identity::{ConnectInfo, PeerIdentity};
 use bulkhead_platform::environment::Clock;
 use bulkhead_platform::net::source_prefix;
-use bulkhead_proto::method::Service as ApiService;
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::User;
 use bulkhead_proto::{CODE_KEY, CallerClass, CallerKeyCheck, ClusterId, Code, Method};
@@ -22,7 +21,7 @@ use tower::{Layer, Service};
 
 use super::call_limiter::{RateLimitKey, RpcPermit, RpcRateLimiter};
 use super::guard::{AuthorizedRequestBody, AuthorizedResponseBody, StreamAuthorization};
-use super::request_size::SizeLimitedRequestBody;
+use super::request_size::{RequestMemory, SizeLimitedRequestBody};
 use super::{
     AuthzDecision, CallerKeyStatus, KeyRegistry, Principal, RaftReplicaFreshness, decide, denied,
     over_budget_error, root_rotated_error, stale_replica_error, unlisted_key_error,
@@ -30,6 +29,7 @@ use super::{
 use crate::auth::audit::AuditBuffer;
 use crate::auth::users::{self, AuthenticateError};
 use crate::ca::clone_detection::{self, ClonedNodeReport};
+use crate::cpu_budget::{CpuAccount, CpuBudget};
 use crate::metrics::ManagerMetrics;
 use crate::replication::freshness::FreshnessMonitor;
 use crate::replication::peers::PeerManagers;
@@ -54,6 +54,8 @@ pub(crate) struct RpcAuthorizer {
     pub(crate) notes: AuditBuffer,
     pub(crate) metrics: Arc<ManagerMetrics>,
     pub(crate) limiter: RpcRateLimiter,
+    pub(crate) memory: RequestMemory,
+    pub(crate) cpu: Arc<CpuBudget>,
     /// A token that closes all open streams when it is cancelled.
     pub(crate) stop: CancellationToken,
 }
@@ -118,18 +120,20 @@ where
                     authorizer: authorizer.clone(),
                     principal: principal.clone(),
                 });
-            // The other services that a user can call accept only small messages.
-            if let Some(method) = method.filter(|method| method.service() == ApiService::Control)
-                && principal.caller == CallerClass::User
-            {
-                let budget = authorizer.limiter.buffers.get(principal.actor.clone());
-                request = request.map(|body| Body::new(SizeLimitedRequestBody::new(body, method, budget)));
+            let lease = method.and_then(|method| authorizer.memory.lease(method, &principal));
+            if let (Some(method), Some(lease)) = (method, lease.clone()) {
+                request = request.map(|body| Body::new(SizeLimitedRequestBody::new(body, method, lease)));
             }
+            let account = match principal.caller {
+                CallerClass::User => CpuAccount::of(&principal.access),
+                _ => None,
+            };
             request.extensions_mut().insert(principal);
             if let Some(authorization) = authorization.clone() {
                 request = request.map(|body| Body::new(AuthorizedRequestBody { body, authorization }));
             }
-            let response = ready.call(request).await?;
+            let response = authorizer.cpu.meter(account, ready.call(request)).await?;
+            drop(lease); // the handler holds the decoded message for longer than the body
             // The headers have a status only if the handler has failed.
             let status = response.headers().get(Status::GRPC_STATUS);
             let code = status.map_or(tonic::Code::Ok, |code| tonic::Code::from_bytes(code.as_bytes()));

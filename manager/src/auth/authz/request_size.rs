@@ -1,26 +1,35 @@
-//! Limits the memory that a user's requests take before a handler can validate them.
+//! Limits the memory that the requests of users and nodes take before a handler can validate them.
 //!
 //! The limit on the size of a message is not enough. An empty entry of a list has two bytes on the wire, and up to a
-//! kilobyte once it is decoded. A user can also keep thousands of incomplete messages open.
+//! kilobyte once it is decoded. A caller can also keep thousands of incomplete messages open.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::task::{Context, Poll, ready};
 
-use bulkhead_proto::{Code, Method, wire};
+use bulkhead_platform::fair_share::{BudgetLease, SharedBudget};
+use bulkhead_platform::sync::lock;
+use bulkhead_proto::method::Service as ApiService;
+use bulkhead_proto::permission::Permission;
+use bulkhead_proto::{CallerClass, Code, Method, wire};
 use bytes::{Buf as _, Bytes, BytesMut};
 use http_body::{Body as HttpBody, Frame};
 use prost::Message as _;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{FieldDescriptorProto, FileDescriptorSet};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 use tonic::body::Body;
 
-/// Maximum total size of the receive buffers of one user's requests.
-pub(super) const MAX_BUFFERED_BYTES: usize = 128 << 20;
+use super::Principal;
+
+/// The size of each budget of [`RequestMemory`].
+const BUDGET_BYTES: usize = 384 << 20;
+/// The estimated memory of a decoded list entry.
+const ENTRY_BYTES: usize = 512;
+/// The same in a stream, whose entries are small, such as log lines.
+const STREAM_ENTRY_BYTES: usize = 64;
 /// Maximum number of entries in all repeated fields of one request message. This allows 256 entries for each
 /// service of the largest stack.
 const MAX_LIST_ENTRIES: usize = 1 << 16;
@@ -31,54 +40,97 @@ const PREFIX_BYTES: usize = 5;
 
 static SCHEMA: LazyLock<ApiSchema> = LazyLock::new(ApiSchema::load);
 
-/// A gRPC request body that returns an error if a message has too many list entries, or if its user exceeds
-/// the memory budget for requests.
+/// The part of a budget that one request holds. It covers the most memory that the request has needed, because its
+/// receive buffer does not shrink.
+pub(super) type RequestLease = Arc<Mutex<BudgetLease>>;
+
+/// The memory for requests, in bytes. Each kind of caller has its own budget, so that users can lock out neither the
+/// administrators nor the workers. Sessions are separate because users can make workers open other streams.
+#[derive(Debug)]
+pub(crate) struct RequestMemory {
+    administrators: SharedBudget,
+    users: SharedBudget,
+    sessions: SharedBudget,
+    nodes: SharedBudget,
+}
+
+impl Default for RequestMemory {
+    fn default() -> Self {
+        Self {
+            administrators: SharedBudget::new(BUDGET_BYTES),
+            users: SharedBudget::new(BUDGET_BYTES),
+            sessions: SharedBudget::new(BUDGET_BYTES),
+            nodes: SharedBudget::new(BUDGET_BYTES),
+        }
+    }
+}
+
+impl RequestMemory {
+    /// Returns an empty lease for a request. Managers and the local socket need none, and neither do the services that
+    /// accept only small messages.
+    pub(super) fn lease(&self, method: Method, caller: &Principal) -> Option<RequestLease> {
+        let accepts_large_messages = matches!(
+            method.service(),
+            ApiService::Control | ApiService::Dispatcher | ApiService::Discovery
+        );
+        let budget = match caller.caller {
+            _ if !accepts_large_messages => return None,
+            CallerClass::Manager | CallerClass::Local | CallerClass::Anonymous => return None,
+            CallerClass::User if caller.access.allows(Permission::Admin, "") => &self.administrators,
+            CallerClass::User => &self.users,
+            CallerClass::Worker if method == Method::DispatcherSession => &self.sessions,
+            CallerClass::Worker | CallerClass::Standby => &self.nodes,
+        };
+        Some(Arc::new(Mutex::new(budget.empty_lease(&caller.actor))))
+    }
+}
+
+/// A gRPC request body that returns an error if a message has too many list entries, or if its caller exceeds
+/// its share of the memory for requests.
 pub(super) struct SizeLimitedRequestBody {
     body: Body,
     method: Method,
     /// The bytes of the next gRPC message that have been received so far.
     incomplete: BytesMut,
-    /// The user's memory budget for requests, as a semaphore with one permit for each byte.
-    budget: Arc<Semaphore>,
-    /// The part of the user's memory budget that this request holds. It covers the largest size that the
-    /// receive buffer has had, because the buffer does not shrink.
-    charged: Option<OwnedSemaphorePermit>,
+    lease: RequestLease,
 }
 
 impl SizeLimitedRequestBody {
-    pub(super) fn new(body: Body, method: Method, budget: Arc<Semaphore>) -> Self {
+    pub(super) fn new(body: Body, method: Method, lease: RequestLease) -> Self {
         Self {
             body,
             method,
             incomplete: BytesMut::new(),
-            budget,
-            charged: None,
+            lease,
         }
     }
 
     fn receive(&mut self, data: &[u8]) -> Result<(), Status> {
-        self.charge(self.incomplete.len() + data.len())?;
+        let buffered_bytes = self.incomplete.len() + data.len();
+        self.charge(buffered_bytes)?;
         self.incomplete.extend_from_slice(data);
+        let entry_bytes = if self.method.takes_stream() {
+            STREAM_ENTRY_BYTES
+        } else {
+            ENTRY_BYTES
+        };
         while let Some((&[_, length @ ..], rest)) = self.incomplete.split_first_chunk::<PREFIX_BYTES>()
             && let Some(message) = rest.get(..u32::from_be_bytes(length) as usize)
         {
-            SCHEMA.check_request(self.method, message)?;
+            let entries = SCHEMA.check_request(self.method, message)?;
+            self.charge(buffered_bytes + entries * entry_bytes)?;
             let checked_bytes = PREFIX_BYTES + message.len();
             self.incomplete.advance(checked_bytes);
         }
         Ok(())
     }
 
-    fn charge(&mut self, bytes: usize) -> Result<(), Status> {
-        let charged = self.charged.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
-        let missing = u32::try_from(bytes.saturating_sub(charged)).unwrap_or(u32::MAX);
-        let permit = self.budget.clone().try_acquire_many_owned(missing);
-        let permit = permit.map_err(|_| super::over_budget_error(self.method.path()))?;
-        match &mut self.charged {
-            Some(charged) => charged.merge(permit),
-            None => self.charged = Some(permit),
+    fn charge(&self, bytes: usize) -> Result<(), Status> {
+        if lock(&self.lease).try_grow_to(bytes) {
+            Ok(())
+        } else {
+            Err(super::over_budget_error(self.method.path()))
         }
-        Ok(())
     }
 }
 
@@ -130,10 +182,11 @@ impl ApiSchema {
         schema
     }
 
-    fn check_request(&self, method: Method, message: &[u8]) -> Result<(), Status> {
+    /// Returns the number of list entries in a request message. Fails if it is malformed or has too many.
+    fn check_request(&self, method: Method, message: &[u8]) -> Result<usize, Status> {
         let request_type = self.requests.get(method.path());
         match request_type.and_then(|name| self.count_entries(name, message, MAX_DEPTH)) {
-            Some(0..=MAX_LIST_ENTRIES) => Ok(()),
+            Some(entries @ 0..=MAX_LIST_ENTRIES) => Ok(entries),
             Some(entries) => Err(Code::OverLimit.to_status(
                 format!("the lists in the request have {entries} entries (the limit is {MAX_LIST_ENTRIES})"),
                 "split the request, or the stack, into smaller ones",
@@ -180,15 +233,17 @@ impl ApiSchema {
 
 #[cfg(test)]
 mod tests {
+    use bulkhead_proto::permission::UserAccess;
     use bulkhead_proto::status_error;
 
     use super::*;
 
-    fn body(budget: &Arc<Semaphore>) -> SizeLimitedRequestBody {
-        SizeLimitedRequestBody::new(Body::empty(), Method::ControlDeployStack, budget.clone())
+    fn body(budget: &SharedBudget, owner: &str) -> SizeLimitedRequestBody {
+        let lease = Arc::new(Mutex::new(budget.empty_lease(owner)));
+        SizeLimitedRequestBody::new(Body::empty(), Method::ControlDeployStack, lease)
     }
 
-    fn code(result: Result<(), Status>) -> Option<Code> {
+    fn code<T>(result: Result<T, Status>) -> Option<Code> {
         status_error::code(&result.err()?)
     }
 
@@ -209,7 +264,7 @@ mod tests {
             let message = request.encode_to_vec();
             let length = u32::try_from(message.len()).expect("a small message");
             let stream = [&[0; PREFIX_BYTES][..], &[0], &length.to_be_bytes(), &message].concat();
-            let mut body = body(&Arc::new(Semaphore::new(MAX_BUFFERED_BYTES)));
+            let mut body = body(&SharedBudget::new(BUDGET_BYTES), "alice");
             assert_eq!(
                 code(stream.chunks(7).try_for_each(|frame| body.receive(frame))),
                 expected
@@ -228,12 +283,45 @@ mod tests {
 
     #[test]
     fn incomplete_requests_of_a_user_share_one_memory_budget() {
-        let budget = Arc::new(Semaphore::new(100));
+        let budget = SharedBudget::new(200);
         let incomplete = [0x0f; 60];
-        let mut first = body(&budget);
+        let mut first = body(&budget, "alice");
         assert_eq!(code(first.receive(&incomplete)), None);
-        assert_eq!(code(body(&budget).receive(&incomplete)), Some(Code::Busy));
+        assert_eq!(code(body(&budget, "alice").receive(&incomplete)), Some(Code::Busy));
+        assert_eq!(code(body(&budget, "bob").receive(&incomplete)), None);
         drop(first);
-        assert_eq!(code(body(&budget).receive(&incomplete)), None);
+        assert_eq!(code(body(&budget, "alice").receive(&incomplete)), None);
+    }
+
+    #[test]
+    fn requests_of_many_users_or_workers_have_one_total_and_leave_memory_for_other_callers() {
+        const MESSAGE_BYTES: usize = 4 << 20;
+        let memory = RequestMemory::default();
+        let request = |method: Method, caller: CallerClass, number: usize, bytes: usize| {
+            let principal = Principal {
+                caller,
+                certificate: None,
+                actor: format!("{caller}/{number}"),
+                access: UserAccess::default(),
+                address: None,
+                opened_ms: 0,
+            };
+            let lease = memory.lease(method, &principal).expect("the method has a budget");
+            let is_admitted = lock(&lease).try_grow_to(bytes);
+            is_admitted.then_some(lease)
+        };
+        let mut held = Vec::new();
+        for (method, caller) in [
+            (Method::ControlDeployStack, CallerClass::User),
+            (Method::DispatcherPushLogs, CallerClass::Worker),
+            (Method::DispatcherSession, CallerClass::Worker),
+        ] {
+            let flood = (0..2_000).filter_map(|number| request(method, caller, number / 100, MESSAGE_BYTES));
+            let flood = Vec::from_iter(flood);
+            assert!((1..=BUDGET_BYTES / MESSAGE_BYTES).contains(&flood.len()), "{method:?}");
+            assert!(request(method, caller, 1_000, 1 << 20).is_some(), "{method:?}");
+            held.extend(flood);
+        }
+        assert!(!held.is_empty());
     }
 }

@@ -70,6 +70,8 @@ fn authorizer(
         notes: AuditBuffer::default(),
         metrics: manager.metrics.clone(),
         limiter: RpcRateLimiter::default(),
+        memory: Default::default(),
+        cpu: Arc::default(),
         stop: stop.clone(),
     })
 }

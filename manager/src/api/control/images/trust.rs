@@ -76,7 +76,7 @@ impl ControlService {
         let id = request_id(&request.request_id)?;
         new_id(&request.change_id)?;
         for _ in 0..MAX_PLAN_ATTEMPTS {
-            let scan = self.scans.acquire(&caller.access).await;
+            let scan = self.cpu.acquire(&caller.access).await;
             let (state, ring, now_ms) = (self.state(), self.context.key_ring.clone(), self.now());
             let (access, submitted) = (caller.access.clone(), request.clone());
             let decided = scan.run(move || {

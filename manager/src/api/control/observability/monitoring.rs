@@ -49,7 +49,7 @@ impl ControlService {
     /// Returns the conditions that the caller may see.
     pub(crate) async fn read_health(&self, caller: &Principal) -> Result<ClusterHealth, Status> {
         let signers = ca::external_signer::survey(&self.context, self.ca.signers(), &self.peers).await;
-        let scan = self.scans.acquire(&caller.access).await;
+        let scan = self.cpu.acquire(&caller.access).await;
         let access = self.authorize_again(caller, Method::ControlGetHealth)?;
         let observed = Observation::read(&self.context, signers);
         scan.run(move || Ok(health::evaluate(&observed, &access))).await
@@ -157,7 +157,7 @@ impl ControlService {
     /// Returns the report of the manager with this id, or of this manager if the id is empty.
     async fn ask_manager(&self, caller: &Principal, id: &[u8], query: Query) -> Result<Report, Status> {
         if id.is_empty() || id == self.context.node.as_bytes() {
-            let (scan, context) = (self.scans.acquire(&caller.access).await, self.context.clone());
+            let (scan, context) = (self.cpu.acquire(&caller.access).await, self.context.clone());
             let ca = self.ca.clone();
             return scan
                 .run(move || own_report(&context, ca.signers(), Some(&query)))

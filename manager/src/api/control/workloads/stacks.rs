@@ -89,7 +89,7 @@ impl ControlService {
                 now_ms: self.now(),
             };
             let plan = || plan_deployment(&state, request, &context);
-            let deployment = self.planning.run(&caller.access, plan).await?;
+            let deployment = self.cpu.plan(&caller.access, plan).await?;
             let committed = if request.dry_run || deployment.plan.changes.is_empty() {
                 Some((state.index(), Vec::new()))
             } else {
