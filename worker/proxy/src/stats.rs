@@ -4,9 +4,11 @@
 use crate::metrics::TrafficMetrics;
 use crate::routing_table::TaskRoutes;
 use bulkhead_launcher_protocol::message::{DeniedTraffic, NetworkDestination};
+use bulkhead_platform::fair_share::interleave;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::{DenialReason, TrafficStats};
-use bulkhead_proto::{TaskId, limits, policy};
+use bulkhead_proto::{TaskId, limits, policy, stack_name};
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -19,6 +21,8 @@ use tokio::time::Instant;
 const MAX_REQUEST_PATTERNS: usize = 64;
 /// The placeholder pattern under which requests are counted once the limit on distinct patterns is reached.
 const OVERFLOW_PATTERN: &str = "…";
+/// Number of entries that remain when the table is full. Dropping many at once keeps a flood of new entries cheap.
+const RETAINED_ENTRIES: usize = limits::MAX_TRAFFIC_ENTRIES_PER_NODE / 8 * 7;
 
 /// An edge in the service graph: the key under which traffic is counted.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,6 +53,15 @@ impl ServiceGraphEdge {
         Self {
             request,
             ..self.clone()
+        }
+    }
+
+    /// Returns the service whose share of the table the entry uses: its source, unless that is an external client.
+    fn owner(&self) -> &str {
+        if self.source.is_empty() {
+            &self.destination
+        } else {
+            &self.source
         }
     }
 }
@@ -132,15 +145,7 @@ impl TrafficCounters {
             edge.request = OVERFLOW_PATTERN.into();
         }
         if edges.len() >= limits::MAX_TRAFFIC_ENTRIES_PER_NODE && !edges.contains_key(&edge) {
-            // Evict the least recently used edge, so that a client with many destinations cannot hide other
-            // traffic.
-            let idle = edges.iter().filter(|(_, count)| count.stats.open == 0);
-            let oldest = idle
-                .min_by_key(|(_, count)| count.last_seen)
-                .map(|(edge, _)| edge.clone());
-            if let Some(oldest) = oldest {
-                edges.remove(&oldest);
-            }
+            make_room(&mut edges);
         }
         change(edges.entry(edge).or_default());
     }
@@ -267,6 +272,19 @@ impl TrafficCounters {
     }
 }
 
+/// Drops the least recently used entries of the stacks and services that have the most.
+fn make_room(edges: &mut BTreeMap<ServiceGraphEdge, ServicePairTrafficCounters>) {
+    let mut entries: Vec<(&ServiceGraphEdge, &ServicePairTrafficCounters)> = edges.iter().collect();
+    entries.sort_by_key(|(_, count)| Reverse((count.stats.open > 0, count.last_seen)));
+    let by_service = interleave(entries, |&(edge, _)| edge.owner());
+    let by_stack = interleave(by_service, |&(edge, _)| stack_name::prefix(edge.owner()));
+    let surplus = by_stack.into_iter().skip(RETAINED_ENTRIES);
+    let surplus: Vec<ServiceGraphEdge> = surplus.map(|(edge, _)| edge.clone()).collect();
+    for edge in &surplus {
+        edges.remove(edge);
+    }
+}
+
 /// Formats a denied destination. The BPF program does not record IPv6 addresses.
 fn display_address(address: Ipv4Addr) -> String {
     if address.is_unspecified() {
@@ -375,6 +393,25 @@ mod tests {
             snapshot.iter().map(|stats| stats.allowed).sum::<u64>(),
             10 * MAX_REQUEST_PATTERNS as u64
         );
+    }
+
+    #[test]
+    fn flood_of_destinations_displaces_only_the_entries_of_its_own_stack() {
+        let counters = TrafficCounters::default();
+        for port in 0..100 {
+            counters.record_denied(&ServiceGraphEdge::new("shop_web", "db", port), 1, "");
+        }
+        let mut open = Vec::new();
+        for number in 0..2 * limits::MAX_TRAFFIC_ENTRIES_PER_NODE {
+            let name = format!("flood_{number}");
+            counters.record_denied(&ServiceGraphEdge::new("scanner", &name, 53), 1, "");
+            open.push(counters.record_allowed(ServiceGraphEdge::new(&name, "api", 80), true));
+        }
+        let snapshot = counters.snapshot();
+        assert!(snapshot.len() <= limits::MAX_TRAFFIC_ENTRIES_PER_NODE);
+        let victims = snapshot.iter().filter(|stats| stats.source == "shop_web");
+        assert_eq!(victims.count(), 100);
+        drop(open);
     }
 
     #[test]

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use bulkhead_proto::limits;
+use bulkhead_platform::fair_share::interleave;
 use bulkhead_proto::wire::{
     GetTrafficStatsResponse, LogRequest, Service, ServiceSpec, TaskState, TrafficStats,
 };
+use bulkhead_proto::{limits, stack_name};
 use bulkhead_raft::state::State;
 use futures::{FutureExt as _, StreamExt as _, stream};
 use tonic::Status;
@@ -71,9 +72,7 @@ pub(crate) async fn list(
         .len()
         .saturating_sub(limits::MAX_TRAFFIC_ENTRIES_PER_RESPONSE);
     if left_out > 0 {
-        // Keep denied traffic first, then the busiest.
-        calls.sort_by_key(|stats| std::cmp::Reverse((stats.denied > 0, stats.allowed)));
-        calls.truncate(limits::MAX_TRAFFIC_ENTRIES_PER_RESPONSE);
+        calls = select(calls, limits::MAX_TRAFFIC_ENTRIES_PER_RESPONSE);
     }
     for stats in &mut calls {
         stats.hint = egress::denial_hint(state, stats).unwrap_or_default();
@@ -84,6 +83,25 @@ pub(crate) async fn list(
         missing,
         omitted: u32::try_from(left_out).unwrap_or(u32::MAX),
     })
+}
+
+/// Returns `count` entries, divided equally between the stacks and then between their services. Each service keeps its
+/// denied traffic first, and then its busiest.
+fn select(mut calls: Vec<TrafficStats>, count: usize) -> Vec<TrafficStats> {
+    calls.sort_by_key(|stats| std::cmp::Reverse((stats.denied > 0, stats.allowed)));
+    let by_service = interleave(calls, |stats| owner(stats).to_owned());
+    let mut by_stack = interleave(by_service, |stats| stack_name::prefix(owner(stats)).map(str::to_owned));
+    by_stack.truncate(count);
+    by_stack
+}
+
+/// Returns the service whose share an entry uses: its source, unless that is an external client.
+fn owner(stats: &TrafficStats) -> &str {
+    if stats.source.is_empty() {
+        &stats.destination
+    } else {
+        &stats.source
+    }
 }
 
 /// Returns whether the calling user may see an entry of the traffic statistics. The user must be allowed to
@@ -157,6 +175,19 @@ mod tests {
             );
             assert!(is_readable(&viewer_of("", &state), &stats), "{stats:?}");
         }
+    }
+
+    #[test]
+    fn service_with_many_denials_does_not_push_other_services_out_of_the_response() {
+        let stats = |source: &str, denied: u64| TrafficStats {
+            source: source.into(),
+            denied,
+            ..Default::default()
+        };
+        let mut calls = vec![stats("a_scanner", 1); 10];
+        calls.extend([stats("a_web", 1), stats("b_web", 0)]);
+        let sources = Vec::from_iter(select(calls, 4).into_iter().map(|stats| stats.source));
+        assert_eq!(sources, ["a_scanner", "b_web", "a_web", "a_scanner"]);
     }
 
     #[test]
