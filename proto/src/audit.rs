@@ -138,6 +138,8 @@ fn hash(before: &[u8; 32], record: &AuditRecord) -> [u8; 32] {
         detail,
         count,
         hash: _,
+        // It only decides how long the record is kept, and clients of release 0.1 must be able to verify the chain.
+        origin: _,
     } = record;
     let mut hasher = Sha256::new();
     hasher.update(DOMAIN);
@@ -169,6 +171,15 @@ fn hash(before: &[u8; 32], record: &AuditRecord) -> [u8; 32] {
         hasher.update(bytes);
     }
     hasher.finalize().into()
+}
+
+/// Returns whose share of the audit log's archive a record uses, such as `user/ID` or `stack/NAME`.
+pub fn originator(record: &AuditRecord) -> &str {
+    if record.origin.is_empty() {
+        &record.actor
+    } else {
+        &record.origin
+    }
 }
 
 /// Returns the action's display name, derived from its name in `audit.proto`, for example `key-ring`.

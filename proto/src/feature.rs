@@ -41,6 +41,8 @@ pub enum GatedFeature {
     ManagerPorts,
     /// The object kind `AddressLease`, and the task IDs and routes that are derived from it.
     AddressLeases,
+    /// The field `AuditRecord.origin`, and the archive of the audit log.
+    AuditArchive,
 }
 
 impl GatedFeature {
@@ -63,6 +65,7 @@ impl GatedFeature {
             ),
             Self::ManagerPorts => (2, "storing the ports of a manager"),
             Self::AddressLeases => (2, "allocating virtual addresses"),
+            Self::AuditArchive => (2, "archiving audit records"),
         }
     }
 

@@ -52,6 +52,7 @@ pub(crate) async fn run(audit: AuditOptions, app: &mut CliInvocation<'_>) -> Res
         .since
         .map_or(i64::MIN, |since| since.resolve(text::now_ms()));
     let log = verify::fetch(&mut connection).await?;
+    let mut records = retention::fetch_archive(&mut connection, &log).await?;
     retention::warn_if_short(&log, app);
     let table = |records: &[AuditRecord]| {
         let is_selected = |record: &&AuditRecord| {
@@ -69,9 +70,10 @@ pub(crate) async fn run(audit: AuditOptions, app: &mut CliInvocation<'_>) -> Res
         }
     };
     if audit.follow {
-        follow::run(&mut connection, log, table, &audit.filters, app).await
+        follow::run(&mut connection, records, log, table, &audit.filters, app).await
     } else {
-        app.list(table(&log.records), &audit.filters)
+        records.extend(log.records);
+        app.list(table(&records), &audit.filters)
     }
 }
 

@@ -732,6 +732,6 @@ impl Service for ControlService {
         &self,
         request: Request<wire::ListAuditRequest>,
     ) -> ControlResult<wire::ListAuditResponse> {
-        Ok(Response::new(audit::list(&self.state(), request.get_ref().after)))
+        Ok(Response::new(audit::list(&self.state(), request.get_ref())))
     }
 }

@@ -3,6 +3,9 @@
 //!
 //! The log is a hash chain ([`bulkhead_proto::audit`]). The state retains the newest records and the head of
 //! the evicted ones, from which the retained records can be verified. The state's digest covers the head.
+//!
+//! Whoever causes many records pushes all others out of that chain. Evicted records therefore move to an archive, which
+//! is divided fairly between their originators. It has gaps, so the chain cannot verify it.
 
 mod derive;
 #[cfg(test)]
@@ -10,7 +13,9 @@ mod tests;
 
 use std::sync::Arc;
 
-use bulkhead_proto::audit::{AuditChainError, AuditChainHead};
+use bulkhead_platform::fair_share::interleave;
+use bulkhead_proto::audit::{AuditChainError, AuditChainHead, originator};
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{AuditAction, AuditRecord};
 use imbl::{OrdMap, Vector};
@@ -31,6 +36,8 @@ pub struct AuditLog {
     anchor: AuditChainHead,
     head: AuditChainHead,
     records: Vector<Arc<AuditRecord>>,
+    /// The evicted records that are still kept, oldest first.
+    archive: Vector<Arc<AuditRecord>>,
     /// The time and sequence number of the newest retained audit record about each node's access to each
     /// secret.
     accesses: OrdMap<(ObjectKey, ObjectKey), (i64, u64)>,
@@ -62,6 +69,11 @@ impl AuditLog {
     /// Returns the retained records, oldest first.
     pub fn records(&self) -> impl ExactSizeIterator<Item = &Arc<AuditRecord>> + DoubleEndedIterator {
         self.records.iter()
+    }
+
+    /// Returns the evicted records that are still kept, oldest first.
+    pub fn archived(&self) -> impl ExactSizeIterator<Item = &Arc<AuditRecord>> + DoubleEndedIterator {
+        self.archive.iter()
     }
 
     /// Returns the retained records after `sequence`, oldest first.
@@ -108,10 +120,22 @@ impl AuditLog {
             .count()
     }
 
-    /// Appends an audit record to the hash chain.
-    pub(super) fn append(&mut self, record: AuditRecord) {
+    /// Appends an audit record of a transaction with this feature version to the hash chain.
+    pub(super) fn append(&mut self, record: AuditRecord, feature_version: u32) {
         let record = self.head.append(record);
-        self.retain(record);
+        if let Some(evicted) = self.retain(record)
+            && GatedFeature::AuditArchive.is_enabled(feature_version)
+        {
+            self.add_to_archive(evicted);
+        }
+    }
+
+    /// Adds a record that is newer than all archived ones, for example from a snapshot.
+    pub(super) fn add_to_archive(&mut self, record: Arc<AuditRecord>) {
+        self.archive.push_back(record);
+        if self.archive.len() >= limits::MAX_ARCHIVED_AUDIT_RECORDS {
+            self.archive = fair_selection(&self.archive, limits::ARCHIVED_AUDIT_RECORDS);
+        }
     }
 
     /// Adds an existing audit record, for example from a snapshot, after verifying that it continues the hash
@@ -122,7 +146,8 @@ impl AuditLog {
         Ok(())
     }
 
-    fn retain(&mut self, record: AuditRecord) {
+    /// Adds a record to the retained ones, and returns the record that this evicts.
+    fn retain(&mut self, record: AuditRecord) -> Option<Arc<AuditRecord>> {
         if let Some(pair) = access_key(&record) {
             self.accesses.insert(pair, (record.at, record.sequence));
         }
@@ -130,11 +155,12 @@ impl AuditLog {
             self.requests.insert(request, record.sequence);
         }
         self.records.push_back(Arc::new(record));
-        if self.records.len() > limits::MAX_AUDIT_RECORDS
-            && let Some(oldest) = self.records.pop_front()
-        {
-            self.evict(&oldest);
+        if self.records.len() <= limits::MAX_AUDIT_RECORDS {
+            return None;
         }
+        let oldest = self.records.pop_front()?;
+        self.evict(&oldest);
+        Some(oldest)
     }
 
     fn evict(&mut self, oldest: &AuditRecord) {
@@ -155,6 +181,20 @@ impl AuditLog {
             self.accesses.remove(&pair);
         }
     }
+}
+
+/// Returns `count` of the records, oldest first. They are divided equally between the kinds of originators, such as
+/// users and stacks, and then between the originators of each kind. Each keeps its newest records.
+///
+/// The first division matters because some originators can multiply: a provider creates workers, and a user stacks.
+fn fair_selection(records: &Vector<Arc<AuditRecord>>, count: usize) -> Vector<Arc<AuditRecord>> {
+    let newest_first: Vec<(&str, &Arc<AuditRecord>)> =
+        records.iter().rev().map(|record| (originator(record), record)).collect();
+    let by_originator = interleave(newest_first, |&(name, _)| name);
+    let mut kept = interleave(by_originator, |&(name, _)| name.split('/').next());
+    kept.truncate(count);
+    kept.sort_by_key(|(_, record)| record.sequence);
+    kept.into_iter().map(|(_, record)| Arc::clone(record)).collect()
 }
 
 /// Converts a request id to an integer, or returns `None` if it is not 16 bytes long.

@@ -24,7 +24,7 @@ pub enum SnapshotError {
     NewerRelease,
 }
 
-/// Encodes a state as a header, then chunks of objects, then chunks of audit records. Each chunk holds about
+/// Encodes a state as a header, then chunks of objects, then chunks of audit records, the archived ones first. Each chunk holds about
 /// [`bulkhead_proto::limits::CHUNK_BYTES`] of whole, length-delimited messages.
 pub fn chunks(state: &State) -> impl Iterator<Item = Vec<u8>> + use<> {
     let header = StateHeader {
@@ -33,10 +33,11 @@ pub fn chunks(state: &State) -> impl Iterator<Item = Vec<u8>> + use<> {
         digest: state.digest().to_vec(),
         audit: Some(state.audit.anchor().to_wire()),
         records: state.audit.records().len() as u64,
+        archived_records: state.audit.archived().len() as u64,
     };
     let objects = pack_into_chunks(state.objects.clone().into_iter().map(|(_, held)| held.object));
     let audit = state.audit.clone();
-    let records: Vec<Arc<AuditRecord>> = audit.records().cloned().collect();
+    let records: Vec<Arc<AuditRecord>> = audit.archived().chain(audit.records()).cloned().collect();
     std::iter::once(header.encode_to_vec())
         .chain(objects)
         .chain(pack_into_chunks(records.into_iter()))
@@ -64,6 +65,7 @@ pub struct SnapshotDecoder {
     audit: AuditLog,
     /// Number of objects that the snapshot has yet to deliver. The audit records follow them.
     objects: u64,
+    archived_records: u64,
     records: u64,
     digest: [u8; 32],
 }
@@ -82,6 +84,7 @@ impl SnapshotDecoder {
             },
             audit: AuditLog::after(anchor.ok_or(SnapshotError::Header)?),
             objects: header.objects,
+            archived_records: header.archived_records,
             records: header.records,
             digest: digest.map_err(|_| SnapshotError::Header)?,
         })
@@ -95,6 +98,10 @@ impl SnapshotDecoder {
                 let key = object::key(&object).ok_or(SnapshotError::Record)?;
                 self.state.insert(key, Arc::new(object));
                 self.objects -= 1;
+            } else if self.archived_records > 0 {
+                let record: AuditRecord = decode_record(&mut chunk)?;
+                self.audit.add_to_archive(Arc::new(record));
+                self.archived_records -= 1;
             } else {
                 let record: AuditRecord = decode_record(&mut chunk)?;
                 self.audit.restore(record).map_err(|_| SnapshotError::Record)?;
@@ -114,7 +121,7 @@ impl SnapshotDecoder {
             return Err(SnapshotError::NewerRelease);
         }
         self.state.audit = Arc::new(self.audit);
-        let whole = (self.objects, self.records) == (0, 0) && self.state.digest() == self.digest;
+        let whole = (self.objects, self.archived_records, self.records) == (0, 0, 0) && self.state.digest() == self.digest;
         whole.then_some(self.state).ok_or(SnapshotError::Incomplete)
     }
 }

@@ -13,10 +13,11 @@ use crate::output::{FilterArgs, OutputTable};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Prints the audit records in `log`, and then each new record as it is committed. `table` filters and
+/// Prints the audit records in `archive` and `log`, and then each new record as it is committed. `table` filters and
 /// formats the records.
 pub(super) async fn run(
     connection: &mut ApiConnection,
+    mut archive: Vec<AuditRecord>,
     log: AuditLog,
     table: impl Fn(&[AuditRecord]) -> OutputTable,
     filters: &FilterArgs,
@@ -32,12 +33,13 @@ pub(super) async fn run(
         if std::mem::replace(&mut has_started, true) {
             app.continue_list(table(&records), filters)?;
         } else {
-            app.list(table(&records), filters)?;
+            archive.extend_from_slice(&records);
+            app.list(table(&archive), filters)?;
         }
         if records.is_empty() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        let request = ListAuditRequest { after: head.sequence };
+        let request = ListAuditRequest { after: head.sequence, archived: false };
         let response = connection
             .query(ERROR_SUBJECT, request, Control::list_audit)
             .await?;

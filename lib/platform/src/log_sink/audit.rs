@@ -30,6 +30,7 @@ pub fn audit_record_json(record: &AuditRecord) -> Value {
         "role": record.role().is_specified().then_some(role),
         "actor": record.actor,
         "actor_name": record.actor_name,
+        "origin": record.origin,
         "address": record.address,
         "related": reference(&record.related, &record.related_name),
         "key_id": hex(&record.key_id),

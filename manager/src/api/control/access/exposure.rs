@@ -61,7 +61,7 @@ fn uses(state: &State, secret: &[u8]) -> Vec<SecretUse> {
 /// Returns the latest audit record of a change that gave the service access to the secret.
 fn grant(state: &State, secret: &[u8], service: &[u8]) -> Option<AuditRecord> {
     let is = |of: &Option<ObjectRef>, id: &[u8]| of.as_ref().is_some_and(|reference| reference.id == id);
-    let mut records = state.audit().records().rev();
+    let mut records = state.audit().archived().chain(state.audit().records()).rev();
     let found = records.find(|record| {
         record.action() == AuditAction::Grant && is(&record.object, secret) && is(&record.related, service)
     });

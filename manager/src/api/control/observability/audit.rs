@@ -1,9 +1,11 @@
 //! Lists the audit log, and adds the records for actions that change no object.
 
+use std::sync::Arc;
+
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::{
-    AuditAction, AuditNote, AuditRecord, Kind, ListAuditResponse, ObjectRef, Precondition, change::Change,
+    AuditAction, AuditNote, AuditRecord, Kind, ListAuditRequest, ListAuditResponse, ObjectRef, Precondition, change::Change,
     precondition::Precondition as Condition,
 };
 use bulkhead_proto::{RequestId, limits};
@@ -86,14 +88,19 @@ pub(crate) fn quota(access: &UserAccess) -> Option<Precondition> {
     (!access.allows(Permission::Admin, "")).then_some(Precondition { precondition })
 }
 
-/// Returns one page of the retained audit records that follow `after`. Even if every text has its maximum length, a
+/// Returns one page of the retained or the archived audit records. Even if every text has its maximum length, a
 /// page takes only half of the gRPC message size limit.
-pub(crate) fn list(state: &State, after: u64) -> ListAuditResponse {
+pub(crate) fn list(state: &State, request: &ListAuditRequest) -> ListAuditResponse {
     let log = state.audit();
-    let records = log.since(after).take(limits::MAX_LIST_ENTRIES);
+    let records: Vec<&Arc<AuditRecord>> = if request.archived {
+        let later = log.archived().skip_while(|record| record.sequence <= request.after);
+        later.take(limits::MAX_LIST_ENTRIES).collect()
+    } else {
+        log.since(request.after).take(limits::MAX_LIST_ENTRIES).collect()
+    };
     ListAuditResponse {
         index: state.index(),
-        records: records.map(|record| AuditRecord::clone(record)).collect(),
+        records: records.into_iter().map(|record| AuditRecord::clone(record)).collect(),
         anchor: Some(log.anchor().to_wire()),
         head: Some(log.head().to_wire()),
     }
@@ -157,12 +164,14 @@ mod tests {
     #[test]
     fn audit_log_page_starts_after_requested_record_and_includes_hashes_to_verify_it() {
         let state = state((1..=9).map(|n| secret(n, &format!("s{n}"))));
-        let response = list(&state, 8);
+        let page = |after: u64, archived: bool| list(&state, &ListAuditRequest { after, archived });
+        let response = page(8, false);
         let numbers: Vec<u64> = response.records.iter().map(|record| record.sequence).collect();
         assert_eq!(numbers, [9, 10]);
         assert_eq!(response.index, state.index());
         assert_eq!(response.head, Some(state.audit().head().to_wire()));
         assert_eq!(response.anchor, Some(state.audit().anchor().to_wire()));
-        assert_eq!(list(&state, 10).records, []);
+        assert_eq!(page(10, false).records, []);
+        assert_eq!(page(0, true).records, []);
     }
 }

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use bulkhead_proto::limits;
 use bulkhead_proto::object::current_spec;
 use bulkhead_proto::spec::task_template;
-use bulkhead_proto::wire::{AuditAction as Action, Kind, Service, ServiceSpec, Task};
+use bulkhead_proto::wire::{AuditAction as Action, AuditRecord, Kind, Service, ServiceSpec, Task};
 
-use super::AuditRecordBuilder;
+use super::{AuditRecordBuilder, origin};
 use crate::state::{ObjectKey, StateObject};
 
 impl AuditRecordBuilder<'_> {
@@ -87,13 +87,16 @@ impl AuditRecordBuilder<'_> {
                 continue;
             }
             if self.accesses.len() > limits::MAX_AUDITED_ACCESSES {
-                *self.overflow.entry(secret).or_default() += 1;
+                let summary = self.overflow.entry(secret);
+                summary.or_insert_with(|| (0, origin::of_stack(&spec.stack))).0 += 1;
                 continue;
             }
             let detail = format!("service {}", spec.name);
             let name = self.name(node);
             let record = self.add(Action::Access, secret, detail);
             (record.related, record.related_name) = (Some(node.to_wire()), name.into());
+            // A shared secret belongs to another stack than the service that causes the access.
+            record.origin = origin::of_stack(&spec.stack);
         }
     }
 
@@ -103,20 +106,25 @@ impl AuditRecordBuilder<'_> {
     /// audit log.
     pub(super) fn audit_access_overflow(&mut self) {
         let mut further = std::mem::take(&mut self.overflow).into_iter();
-        for (secret, count) in further.by_ref().take(limits::MAX_AUDITED_ACCESSES) {
+        for (secret, (count, origin)) in further.by_ref().take(limits::MAX_AUDITED_ACCESSES) {
             let detail = "additional nodes, too many to record individually";
-            self.add(Action::Access, secret, detail).count = count;
+            let record = self.add(Action::Access, secret, detail);
+            (record.count, record.origin) = (count, origin);
         }
-        if let count @ 1.. = further.map(|(_, count)| count).sum::<u64>() {
+        if let Some((_, (first_count, origin))) = further.next() {
+            let count = first_count + further.map(|(_, (count, _))| count).sum::<u64>();
             let detail = "additional secrets and nodes, too many to record individually";
-            self.add_summary_record(Action::Access, count, detail);
+            if let Some(record) = self.add_summary_record(Action::Access, count, detail) {
+                record.origin = origin;
+            }
         }
     }
 
     /// Adds an audit record about the cluster that summarizes `count` events.
-    fn add_summary_record(&mut self, action: Action, count: u64, detail: impl Into<String>) {
-        if let Some(key) = self.after.cluster().and_then(StateObject::key) {
-            self.add(action, key, detail).count = count;
-        }
+    fn add_summary_record(&mut self, action: Action, count: u64, detail: impl Into<String>) -> Option<&mut AuditRecord> {
+        let key = self.after.cluster().and_then(StateObject::key)?;
+        let record = self.add(action, key, detail);
+        record.count = count;
+        Some(record)
     }
 }

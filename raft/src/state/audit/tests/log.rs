@@ -44,6 +44,7 @@ fn oldest_audit_records_are_evicted_and_hash_chain_still_verifies() {
             .expect("a known level");
     }
     assert_eq!(state.audit().records().len(), limits::MAX_AUDIT_RECORDS);
+    assert_eq!(state.audit().archived().len(), 0, "release 0.1 has no archive");
     let anchor = state.audit().anchor();
     assert!(anchor.sequence >= 50);
     assert_eq!(verify_chain(&state), state.audit().head());
@@ -60,6 +61,99 @@ fn oldest_audit_records_are_evicted_and_hash_chain_still_verifies() {
         (anchor, state.audit().head())
     );
     assert_eq!(again.digest(), state.digest());
+}
+
+/// Applies a transaction of the leader at feature version 2, and returns the origins of its records.
+fn apply_with_archive(state: &mut State, at: i64, steps: Vec<Step>) -> Vec<String> {
+    let (index, before) = (state.index() + 1, state.audit().head().sequence);
+    let transaction = Transaction {
+        feature_version: 2,
+        actor: actor(MANAGER),
+        at,
+        changes: steps.into_iter().map(Change::from).collect(),
+        ..Default::default()
+    };
+    let applied = state.apply(index, 1, &transaction.encode_to_vec());
+    assert_eq!(applied.expect("a known level").outcome.rejection, None);
+    let records = state.audit().since(before);
+    records.map(|record| record.origin.clone()).collect()
+}
+
+#[test]
+fn flood_of_secret_accesses_displaces_only_the_records_of_its_own_stack() {
+    let mut state = initial_state();
+    let secrets = Vec::from_iter(10..210_u8);
+    let mut service = test_service(&secrets);
+    service.id = id(SERVICE + 1);
+    let spec = service.versions[0].spec.as_mut().expect("has one");
+    (spec.name, spec.stack) = ("flood_web".into(), "flood".into());
+    apply_ok(&mut state, secrets.iter().map(|n| create(test_secret(*n))).collect());
+    apply_ok(&mut state, vec![create(service)]);
+    apply_with_archive(&mut state, 1_000, vec![create(test_task(80, Some(WORKER)))]);
+    let history = Vec::from_iter(state.audit().records().cloned());
+
+    let flood = Task {
+        service_id: id(SERVICE + 1),
+        ..test_task(81, Some(WORKER))
+    };
+    let rounds = (limits::MAX_AUDIT_RECORDS + limits::MAX_ARCHIVED_AUDIT_RECORDS) / secrets.len() + 20;
+    for hour in (1..).take(rounds) {
+        let origins = apply_with_archive(&mut state, hour * HOUR, vec![create(flood.clone())]);
+        assert_eq!(origins, vec!["stack/flood"; secrets.len()]);
+        apply_with_archive(&mut state, hour * HOUR, vec![delete(Kind::Task, 81)]);
+    }
+    let archive = Vec::from_iter(state.audit().archived().cloned());
+    assert!(archive.starts_with(&history));
+    assert!((limits::ARCHIVED_AUDIT_RECORDS..limits::MAX_ARCHIVED_AUDIT_RECORDS).contains(&archive.len()));
+    assert_eq!(verify_chain(&state), state.audit().head());
+    let again = restored(&state).expect("whole");
+    assert!(again.audit().archived().eq(state.audit().archived()));
+}
+
+#[test]
+fn records_about_the_machines_of_a_group_count_against_their_provider() {
+    use bulkhead_proto::wire::{Group, Instance, InstanceTemplate};
+    let mut state = initial_state();
+    let group = Group {
+        id: id(91),
+        name: "workers".into(),
+        ..Default::default()
+    };
+    apply_ok(&mut state, vec![create(group)]);
+    let instance = Instance {
+        id: id(92),
+        name: "workers-a".into(),
+        group_id: id(91),
+        template: Some(InstanceTemplate {
+            provider: "cloud".into(),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    let token = JoinToken {
+        id: id(92),
+        instance_id: id(92),
+        ..test_join_token()
+    };
+    let token_use = Step::UseJoinToken(JoinTokenUse {
+        join_token_id: id(92),
+        pending_join: None,
+    });
+    let node = Node {
+        join_token_id: id(92),
+        ..test_node(3, Role::Worker)
+    };
+    for steps in [
+        vec![create(instance)],
+        vec![create(token)],
+        vec![token_use, create(node)],
+        vec![delete(Kind::Node, 3), delete(Kind::JoinToken, 92)],
+        vec![delete(Kind::Instance, 92)],
+    ] {
+        let mut origins = apply_with_archive(&mut state, 1_000, steps);
+        origins.dedup();
+        assert_eq!(origins, ["provider/cloud"]);
+    }
 }
 
 #[test]
