@@ -1,9 +1,10 @@
 //! The handles that all parts of a running manager share.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use bulkhead_platform::environment::{Clock, Entropy, random};
 use bulkhead_platform::init_client::InitClient;
+use bulkhead_proto::wire::AuditForwardingStatus;
 use bulkhead_proto::{NodeId, RequestId};
 use bulkhead_raft::RaftReplica;
 use bulkhead_raft::state::State;
@@ -44,6 +45,8 @@ pub struct ManagerContext {
     pub reports: StatusReportSender,
     /// The buffer of denied requests for the audit log.
     pub notes: AuditBuffer,
+    /// Whether this manager fails to forward the audit log.
+    pub(crate) audit_forwarding: Mutex<AuditForwardingStatus>,
     /// The counters and histograms of this manager.
     pub(crate) metrics: Arc<ManagerMetrics>,
     /// The source of the current time.

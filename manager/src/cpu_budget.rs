@@ -269,7 +269,10 @@ mod tests {
 
         let serves = |access: &UserAccess| {
             let handler = std::future::ready(());
-            budget.meter(CpuAccount::of(access), handler).now_or_never().is_some()
+            budget
+                .meter(CpuAccount::of(access), handler)
+                .now_or_never()
+                .is_some()
         };
         assert!(serves(&victim) && serves(&UserAccess::admin("root")) && !serves(&attacker));
         let started = Instant::now();

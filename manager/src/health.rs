@@ -21,9 +21,12 @@ mod volumes;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::text::printable;
-use bulkhead_proto::wire::{self, ClusterHealth, MemberStatus, Severity, SignerStatus};
+use bulkhead_proto::wire::{
+    self, AuditForwardingStatus, ClusterHealth, MemberStatus, Severity, SignerStatus,
+};
 use bulkhead_raft::state::{State, StateObject};
 
 use self::code::{Audience, ConditionCode};
@@ -49,6 +52,8 @@ pub(crate) struct Observation {
     failure_tolerance: u32,
     members: Vec<MemberStatus>,
     signers: Vec<SignerStatus>,
+    /// The status of audit log forwarding, with the name of each manager.
+    audit_forwarding: Vec<(String, AuditForwardingStatus)>,
     now_ms: i64,
 }
 
@@ -57,14 +62,23 @@ impl Observation {
     pub(crate) fn read(context: &ManagerContext, signers: Vec<SignerStatus>) -> Self {
         let state = context.replica.state();
         let quorum = QuorumStatus::read(context, &state);
+        let name = state.node(context.node).map(|node| node.name.clone());
+        let forwarding = lock(&context.audit_forwarding).clone();
         Self {
             has_quorum: quorum.has_quorum,
             failure_tolerance: quorum.failure_tolerance(),
             members: quorum.member_statuses(&state),
             signers,
+            audit_forwarding: vec![(name.unwrap_or_default(), forwarding)],
             now_ms: context.now_ms(),
             state,
         }
+    }
+
+    /// Adds what the other managers have reported about their forwarding of the audit log.
+    pub(crate) fn with_audit_forwarding(mut self, others: Vec<(String, AuditForwardingStatus)>) -> Self {
+        self.audit_forwarding.extend(others);
+        self
     }
 
     /// Returns whether at least `duration_ms` has passed since `since_ms`.

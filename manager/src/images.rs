@@ -17,8 +17,8 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use bulkhead_platform::fair_share::SharedBudget;
 use bulkhead_oci::image::{self, InvalidImageError};
+use bulkhead_platform::fair_share::SharedBudget;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::platform::ARCHITECTURES;
 use bulkhead_proto::wire::peer_client::PeerClient;

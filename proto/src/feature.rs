@@ -43,6 +43,10 @@ pub enum GatedFeature {
     AddressLeases,
     /// The field `AuditRecord.origin`, and the archive of the audit log.
     AuditArchive,
+    /// The field `User.audit_quota`.
+    UserAuditQuota,
+    /// The method `Peer.GetAuditForwarding`.
+    SharedForwardingHealth,
 }
 
 impl GatedFeature {
@@ -66,6 +70,8 @@ impl GatedFeature {
             Self::ManagerPorts => (2, "storing the ports of a manager"),
             Self::AddressLeases => (2, "allocating virtual addresses"),
             Self::AuditArchive => (2, "archiving audit records"),
+            Self::UserAuditQuota => (2, "changing a user's audit quota"),
+            Self::SharedForwardingHealth => (2, "asking all managers about audit log forwarding"),
         }
     }
 

@@ -131,7 +131,7 @@ pub const MAX_AUDIT_RECORDS: usize = 20_000;
 pub const ARCHIVED_AUDIT_RECORDS: usize = 10_000;
 /// Size at which the archive is reduced to [`ARCHIVED_AUDIT_RECORDS`] again. That visits every record, so it is rare.
 pub const MAX_ARCHIVED_AUDIT_RECORDS: usize = 12_000;
-/// Number of audit records that a user who is not an admin may cause within [`AUDIT_QUOTA_WINDOW`]. The quota
+/// Number of audit records that a user who is not an admin may cause within [`AUDIT_QUOTA_WINDOW`] by default. It
 /// is a quarter of the audit log, so such a user needs days to evict the records of other users.
 pub const AUDIT_QUOTA: u32 = 5_000;
 /// The period over which [`AUDIT_QUOTA`] applies.

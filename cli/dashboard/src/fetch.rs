@@ -107,7 +107,11 @@ async fn new_audit_records(store: &Store, mut control: Control) -> Result<VecDeq
     };
     let mut records = VecDeque::new();
     loop {
-        let page = with_deadline(control.list_audit(ListAuditRequest { after, archived: false })).await?;
+        let page = with_deadline(control.list_audit(ListAuditRequest {
+            after,
+            archived: false,
+        }))
+        .await?;
         let Some(last) = page.records.last() else {
             return Ok(records);
         };

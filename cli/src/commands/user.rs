@@ -49,7 +49,7 @@ pub(crate) enum UserCommand {
     Ls(FilterArgs),
     /// Show the roles, credentials and unused login tokens of users
     Inspect(SelectorArgs<User>),
-    /// Change the roles or the expiry of a user, or revoke one of its credentials
+    /// Change the roles, the expiry or the audit quota of a user, or revoke one of its credentials
     Update(UpdateUserArgs),
     /// Remove users, and list the users, credentials and tokens that they created
     #[command(visible_alias = "remove")]
@@ -112,6 +112,9 @@ pub(crate) struct UpdateUserArgs {
     /// Revoke the credential with this key ID, which 'user inspect' shows; may be repeated
     #[arg(long, value_name = "KEY_ID", group = "change")]
     credential_rm: Vec<String>,
+    /// Number of audit records that the user may cause in 24 hours, 'default' or 'unlimited'
+    #[arg(long, value_name = "RECORDS", group = "change", value_parser = audit_quota)]
+    audit_quota: Option<u32>,
 }
 
 fn role() -> impl TypedValueParser<Value = UserRole> {
@@ -124,6 +127,19 @@ fn ttl_ms_or_never(text: &str) -> Result<u64, String> {
     match text {
         "never" => Ok(0),
         text => duration_in(EXPIRY_RANGE)(text).map(in_millis),
+    }
+}
+
+/// Parses an audit quota. The API represents `default` as 0.
+fn audit_quota(text: &str) -> Result<u32, String> {
+    match (text, text.parse::<u32>()) {
+        ("default", _) => Ok(0),
+        ("unlimited", _) => Ok(u32::MAX),
+        (_, Ok(records)) if (1..limits::MAX_AUDIT_RECORDS).contains(&(records as usize)) => Ok(records),
+        _ => Err(format!(
+            "expected a positive number below {}, 'default' or 'unlimited'",
+            limits::MAX_AUDIT_RECORDS
+        )),
     }
 }
 
@@ -220,6 +236,7 @@ async fn update(app: &mut CliInvocation<'_>, args: UpdateUserArgs) -> Result<(),
         binding_rm: bindings(&args.role_rm, &args.stack),
         ttl_ms: args.expires,
         credential_rm: credential_rm.collect::<Result<_, _>>()?,
+        audit_quota: args.audit_quota,
     };
     let subject = format!("user {}", user.name);
     let users: Vec<User> = connection.all().await?;
@@ -228,6 +245,16 @@ async fn update(app: &mut CliInvocation<'_>, args: UpdateUserArgs) -> Result<(),
         revoked.push(user.id.clone());
     }
     connection.change(&subject, request, Control::update_user).await?;
+    if let Some(audit_quota) = args.audit_quota {
+        // A manager of release 0.1 does not know the field, and reports success.
+        let updated: User = connection.get(&text::id(&user.id)).await?;
+        if updated.audit_quota != audit_quota {
+            let reason = "the manager has not stored the audit quota";
+            let help =
+                "upgrade every node, and raise the feature version; `bulkhead status` shows the command";
+            return Err(CliError::new(Code::Unsupported, "--audit-quota", reason, help));
+        }
+    }
     lockout::warn(app, &users, |id| revoked.iter().any(|revoked| revoked == id));
     app.show_name(&ObjectName::of(&user))
 }
@@ -261,6 +288,9 @@ pub(crate) struct UserJson {
     issued_by: Option<String>,
     credentials: Vec<CredentialJson>,
     login_tokens: Vec<LoginTokenJson>,
+    /// Present only if an admin has changed it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    audit_quota: Option<u32>,
 }
 
 #[derive(Serialize)]
@@ -327,6 +357,7 @@ impl PrintableObject for User {
             issued_by: issuer(&self.issued_by),
             credentials: self.credentials.iter().map(credential).collect(),
             login_tokens: self.login_tokens.iter().map(token).collect(),
+            audit_quota: (self.audit_quota > 0).then_some(self.audit_quota),
         }
     }
 }

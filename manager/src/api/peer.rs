@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_platform::environment::blocking;
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::wire::peer_server::{Peer, PeerServer};
 use bulkhead_proto::wire::{self, Availability, KeyRingEpoch, Node, Transaction};
 use bulkhead_proto::{Code, MemberId, NodeId, TaskId, limits};
@@ -247,6 +248,14 @@ impl Peer for PeerService {
         let cluster = state.cluster().ok_or_else(stale_replica_error)?;
         let signers = rotation::signers(cluster, Some(self.ca.signers()));
         Ok(Response::new(wire::GetSignersResponse { signers }))
+    }
+
+    async fn get_audit_forwarding(
+        &self,
+        _: Request<wire::GetAuditForwardingRequest>,
+    ) -> RpcResult<wire::AuditForwardingStatus> {
+        let status = lock(&self.context.audit_forwarding).clone();
+        Ok(Response::new(status))
     }
 
     async fn has_session(

@@ -16,8 +16,9 @@ use bulkhead_platform::external_tls::TrustAnchor;
 use bulkhead_platform::log_sink::{
     LogEntry, LogMessage, LogSink, LogSinkClient, LogStream, audit_record_json, format_time,
 };
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::audit::AuditChainHead;
-use bulkhead_proto::wire::AuditRecord;
+use bulkhead_proto::wire::{AuditForwardingStatus, AuditRecord};
 use bulkhead_raft::state::AuditLog;
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -179,9 +180,15 @@ async fn forward_forever(config: AuditSinkConfig, member: &ActiveManager) {
                 forwarded = forwarded.sequence,
                 "could not forward the audit log; will retry"
             );
+            record_failure(
+                &mut lock(&member.audit_forwarding),
+                error_chain(&error),
+                member.now_ms(),
+            );
             sleep(backoff.next_delay()).await;
             continue;
         }
+        *lock(&member.audit_forwarding) = AuditForwardingStatus::default();
         if !matches!(entries[0], AuditEntry::Record(_)) {
             tracing::error!(notice = %entries[0].json(), "the forwarded audit log has a gap or starts over");
         }
@@ -192,6 +199,14 @@ async fn forward_forever(config: AuditSinkConfig, member: &ActiveManager) {
             tracing::warn!(%error, "could not save how far the audit log was forwarded; a restart will repeat records");
         }
     }
+}
+
+/// Updates the status that becomes the condition `AuditForwardingFailing`.
+fn record_failure(status: &mut AuditForwardingStatus, reason: String, now_ms: i64) {
+    if status.failing_since == 0 {
+        status.failing_since = now_ms;
+    }
+    status.reason = reason;
 }
 
 /// Loads the position of the last forwarded audit record. Without a usable checkpoint file, forwarding starts

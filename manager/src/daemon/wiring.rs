@@ -85,6 +85,7 @@ impl ManagerComponents {
                 fresh: FreshnessMonitor::new(replica.clone(), clock.clone()),
                 heartbeats: WorkerHeartbeats::default(),
                 notes: audit::AuditBuffer::default(),
+                audit_forwarding: Default::default(),
                 metrics: Arc::new(ManagerMetrics::new(environment.data.clone())),
                 init: environment.init.clone(),
                 replica,

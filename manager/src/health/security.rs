@@ -1,4 +1,4 @@
-//! The conditions of the root CA, the encryption keys, backups, signatures and users.
+//! The conditions of the root CA, the encryption keys, backups, the audit log, signatures and users.
 
 use bulkhead_identity::x509::bundle::RootCertificate;
 use bulkhead_platform::environment::millis;
@@ -23,6 +23,8 @@ const ROTATION_GRACE_MS: i64 = 2 * HOUR_MS;
 const MAX_BACKUP_AGE_MS: i64 = 2 * DAY_MS;
 /// Time within which a connected worker should accept a new TUF root and report that.
 const TRUST_ROOT_GRACE_MS: i64 = MINUTE_MS;
+/// Time for which the destination of the audit log may fail, for example while it restarts.
+const FORWARDING_GRACE_MS: i64 = 10_000;
 
 pub(super) fn conditions(observed: &Observation, access: &UserAccess) -> Vec<Condition> {
     let Some(cluster) = observed.state.cluster() else {
@@ -48,6 +50,18 @@ pub(super) fn conditions(observed: &Observation, access: &UserAccess) -> Vec<Con
         .because(&signer.reason)
         .suggest("ca status")
     }));
+    for (manager, status) in &observed.audit_forwarding {
+        if status.failing_since != 0 && observed.has_lasted(status.failing_since, FORWARDING_GRACE_MS) {
+            let summary = format!("manager {manager} cannot forward the audit log");
+            let condition = Condition::new(Code::AuditForwardingFailing, Warning, summary);
+            conditions.push(
+                condition
+                    .about(manager)
+                    .since(status.failing_since)
+                    .because(&status.reason),
+            );
+        }
+    }
     conditions.extend(signatures(observed, access));
     conditions.extend(
         observed

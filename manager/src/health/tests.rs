@@ -88,6 +88,7 @@ impl Observation {
             failure_tolerance: 1,
             members: ["m1", "m2", "m3"].map(member).into(),
             signers: Vec::new(),
+            audit_forwarding: Vec::new(),
             now_ms: START_MS,
         };
         cluster.add(Cluster {
@@ -735,6 +736,7 @@ fn troubled_clusters() -> [Observation; 2] {
     let mut cluster = Observation::healthy();
     cluster.members.pop();
     (cluster.members[1].reachable, cluster.failure_tolerance) = (false, 0);
+    cluster.audit_forwarding.push(("m1".into(), failing_forwarding()));
     cluster.signers.push(SignerStatus {
         failing_since: 1,
         ..Default::default()
@@ -773,6 +775,31 @@ fn troubled_clusters() -> [Observation; 2] {
     });
     cluster.wait(HOUR_MS);
     [first, cluster]
+}
+
+fn failing_forwarding() -> AuditForwardingStatus {
+    AuditForwardingStatus {
+        failing_since: START_MS,
+        reason: "connection refused".into(),
+    }
+}
+
+#[test]
+fn manager_that_keeps_failing_to_forward_the_audit_log_is_named_with_the_reason() {
+    let mut cluster = Observation::healthy().with_audit_forwarding(vec![
+        ("m1".into(), AuditForwardingStatus::default()),
+        ("m2".into(), failing_forwarding()),
+    ]);
+    assert!(cluster.conditions().is_empty());
+    cluster.wait(MINUTE_MS);
+    let conditions = cluster.conditions();
+    let found = conditions
+        .iter()
+        .map(|found| [&*found.code, &*found.name, &*found.cause]);
+    assert_eq!(
+        Vec::from_iter(found),
+        [["AuditForwardingFailing", "m2", "connection refused"]]
+    );
 }
 
 fn add_troubled_nodes(cluster: &mut Observation) {

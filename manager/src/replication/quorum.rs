@@ -7,14 +7,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bulkhead_proto::wire::peer_client::PeerClient;
 use bulkhead_proto::wire::{MemberStatus, NodeStatus};
 use bulkhead_raft::RaftMembership;
 use bulkhead_raft::state::State;
 use tokio_util::sync::CancellationToken;
+use tonic::transport::Channel;
 
+use super::peers::PeerManagers;
 use crate::context::ManagerContext;
 use crate::ticker::Ticker;
 
+/// Time for which another manager's view of a problem is awaited. One that does not respond has a condition of its own.
+pub(crate) const PEER_VIEW_TIMEOUT: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of consecutive checks that must find a problem before it is logged. An election takes fewer.
 const CHECKS_BEFORE_WARNING: u32 = 4;
@@ -74,6 +79,19 @@ impl QuorumStatus {
             }
         });
         members.collect()
+    }
+
+    /// Returns the names of the other managers that are reachable, each with a client.
+    pub(crate) fn reachable_peers(
+        &self,
+        state: &State,
+        peers: &PeerManagers,
+    ) -> Vec<(String, PeerClient<Channel>)> {
+        let members = self.member_statuses(state).into_iter();
+        members
+            .filter(|member| member.reachable && member.member_id != peers.replica.member())
+            .filter_map(|member| Some((member.name, peers.client(member.member_id)?)))
+            .collect()
     }
 
     /// Returns how many more voters can fail without losing quorum.

@@ -239,7 +239,9 @@ impl WorkerSessionTable {
         }
         let mut budgets = lock(&self.0.exec_shares);
         budgets.retain(|_, budget| !budget.is_unused());
-        let budget = budgets.entry(node).or_insert_with(|| SharedBudget::new(MAX_EXECS_PER_WORKER));
+        let budget = budgets
+            .entry(node)
+            .or_insert_with(|| SharedBudget::new(MAX_EXECS_PER_WORKER));
         budget.try_acquire(stack).map(Some).ok_or_else(|| {
             Code::Busy.to_status(
                 format!("stack {stack} already uses its share of the {MAX_EXECS_PER_WORKER} commands and copies on this worker"),

@@ -198,7 +198,7 @@ impl Method {
 
             M::RaftAppend => raft_members(B::REPLICATION),
             M::RaftVote | M::RaftPreVote | M::RaftInstallSnapshot | M::RaftTransferLeader => raft_members(B::BULK),
-            M::PeerForward | M::PeerReadIndex | M::PeerHasSession | M::PeerGetSigners
+            M::PeerForward | M::PeerReadIndex | M::PeerHasSession | M::PeerGetSigners | M::PeerGetAuditForwarding
             | M::PeerRelayLogs | M::PeerRelayExec | M::PeerRelayNodeOperation => only(&[Manager], B::REPLICATION),
             M::PeerQueryManager => RpcAuthorizationRule {
                 key_check: CallerKeyCheck::ListedMaybeStale,

@@ -188,8 +188,11 @@ impl AuditLog {
 ///
 /// The first division matters because some originators can multiply: a provider creates workers, and a user stacks.
 fn fair_selection(records: &Vector<Arc<AuditRecord>>, count: usize) -> Vector<Arc<AuditRecord>> {
-    let newest_first: Vec<(&str, &Arc<AuditRecord>)> =
-        records.iter().rev().map(|record| (originator(record), record)).collect();
+    let newest_first: Vec<(&str, &Arc<AuditRecord>)> = records
+        .iter()
+        .rev()
+        .map(|record| (originator(record), record))
+        .collect();
     let by_originator = interleave(newest_first, |&(name, _)| name);
     let mut kept = interleave(by_originator, |&(name, _)| name.split('/').next());
     kept.truncate(count);

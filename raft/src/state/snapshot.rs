@@ -121,7 +121,8 @@ impl SnapshotDecoder {
             return Err(SnapshotError::NewerRelease);
         }
         self.state.audit = Arc::new(self.audit);
-        let whole = (self.objects, self.archived_records, self.records) == (0, 0, 0) && self.state.digest() == self.digest;
+        let whole = (self.objects, self.archived_records, self.records) == (0, 0, 0)
+            && self.state.digest() == self.digest;
         whole.then_some(self.state).ok_or(SnapshotError::Incomplete)
     }
 }

@@ -147,7 +147,12 @@ impl LocalTask {
         }
     }
 
-    async fn serve_discovery_api(self: &Arc<Self>, client: WaitingClientConnection, to: SocketAddrV4, permit: &ConnectionPermit) {
+    async fn serve_discovery_api(
+        self: &Arc<Self>,
+        client: WaitingClientConnection,
+        to: SocketAddrV4,
+        permit: &ConnectionPermit,
+    ) {
         let task = self.id;
         let Ok(slot) = self.discovery_permits.clone().try_acquire_owned() else {
             tracing::info!(task.id = %task, "task has too many connections to the discovery API");

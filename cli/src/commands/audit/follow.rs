@@ -39,7 +39,10 @@ pub(super) async fn run(
         if records.is_empty() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        let request = ListAuditRequest { after: head.sequence, archived: false };
+        let request = ListAuditRequest {
+            after: head.sequence,
+            archived: false,
+        };
         let response = connection
             .query(ERROR_SUBJECT, request, Control::list_audit)
             .await?;

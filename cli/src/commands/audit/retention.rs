@@ -19,12 +19,20 @@ use crate::output::text;
 const EXPECTED_RETENTION: Duration = Duration::from_secs(14 * 24 * 3_600);
 
 /// Fetches the archived records that precede `log`. A manager of release 0.1 responds with later ones, which are ignored.
-pub(super) async fn fetch_archive(connection: &mut ApiConnection, log: &AuditLog) -> Result<Vec<AuditRecord>, CliError> {
+pub(super) async fn fetch_archive(
+    connection: &mut ApiConnection,
+    log: &AuditLog,
+) -> Result<Vec<AuditRecord>, CliError> {
     let mut archive: Vec<AuditRecord> = Vec::new();
     let (mut after, last) = (0, log.anchor.sequence);
     while after < last && archive.len() < limits::MAX_ARCHIVED_AUDIT_RECORDS {
-        let request = ListAuditRequest { after, archived: true };
-        let response = connection.query(ERROR_SUBJECT, request, Control::list_audit).await?;
+        let request = ListAuditRequest {
+            after,
+            archived: true,
+        };
+        let response = connection
+            .query(ERROR_SUBJECT, request, Control::list_audit)
+            .await?;
         let mut page = response.records;
         page.retain(|record| record.sequence > after && record.sequence <= last);
         after = page.last().map_or(last, |record| record.sequence);

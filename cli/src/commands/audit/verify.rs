@@ -60,7 +60,10 @@ async fn try_fetch(connection: &mut ApiConnection) -> Result<Option<AuditLog>, C
     loop {
         let first = log.records.is_empty();
         let after = log.records.last().map_or(0, |record| record.sequence);
-        let request = ListAuditRequest { after, archived: false };
+        let request = ListAuditRequest {
+            after,
+            archived: false,
+        };
         let response = connection
             .query(ERROR_SUBJECT, request, Control::list_audit)
             .await?;

@@ -161,11 +161,8 @@ pub(crate) fn rejected(state: &State, rejection: &Rejection) -> Status {
         RejectionCode::AuditQuota => error_status(
             Code::AuditQuota,
             tonic::Code::FailedPrecondition,
-            format!(
-                "this request would exceed the user's quota of {} audit records in 24 hours",
-                bulkhead_proto::limits::AUDIT_QUOTA
-            ),
-            "`bulkhead audit --actor NAME` shows an auditor what used up the quota; wait, or let another user make the change",
+            "this request would exceed the user's quota of audit records for 24 hours",
+            "`bulkhead audit --actor NAME` shows an auditor what used up the quota; wait, or ask an admin to run `bulkhead user update NAME --audit-quota unlimited`",
         ),
         RejectionCode::Unspecified
         | RejectionCode::JoinToken

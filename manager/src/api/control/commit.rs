@@ -226,7 +226,7 @@ impl ControlService {
             };
             step.preconditions.extend(admission.signing.preconditions);
             step.preconditions
-                .extend(super::observability::audit::quota(&caller.access));
+                .extend(super::observability::audit::quota(&self.state(), &caller.access));
             step.changes.extend(admission.signing.changes);
             let outcome = self
                 .context

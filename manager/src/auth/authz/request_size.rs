@@ -287,7 +287,10 @@ mod tests {
         let incomplete = [0x0f; 60];
         let mut first = body(&budget, "alice");
         assert_eq!(code(first.receive(&incomplete)), None);
-        assert_eq!(code(body(&budget, "alice").receive(&incomplete)), Some(Code::Busy));
+        assert_eq!(
+            code(body(&budget, "alice").receive(&incomplete)),
+            Some(Code::Busy)
+        );
         assert_eq!(code(body(&budget, "bob").receive(&incomplete)), None);
         drop(first);
         assert_eq!(code(body(&budget, "alice").receive(&incomplete)), None);
@@ -318,7 +321,10 @@ mod tests {
         ] {
             let flood = (0..2_000).filter_map(|number| request(method, caller, number / 100, MESSAGE_BYTES));
             let flood = Vec::from_iter(flood);
-            assert!((1..=BUDGET_BYTES / MESSAGE_BYTES).contains(&flood.len()), "{method:?}");
+            assert!(
+                (1..=BUDGET_BYTES / MESSAGE_BYTES).contains(&flood.len()),
+                "{method:?}"
+            );
             assert!(request(method, caller, 1_000, 1 << 20).is_some(), "{method:?}");
             held.extend(flood);
         }

@@ -1,10 +1,8 @@
 //! Combines the managers' views of the external signers. A manager learns of a failure only from its own requests, so its
 //! view alone can show a failing signer as healthy.
 
-use std::time::Duration;
-
 use bulkhead_proto::feature::GatedFeature;
-use bulkhead_proto::wire::{GetSignersRequest, MemberStatus, SignerStatus};
+use bulkhead_proto::wire::{GetSignersRequest, SignerStatus};
 use futures::future::join_all;
 use tokio::time::timeout;
 
@@ -12,10 +10,7 @@ use super::SignerClient;
 use crate::ca::rotation;
 use crate::context::ManagerContext;
 use crate::replication::peers::PeerManagers;
-use crate::replication::quorum::QuorumStatus;
-
-/// Time for which another manager's view is awaited. A manager that does not respond has a condition of its own.
-const PEER_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::replication::quorum::{PEER_VIEW_TIMEOUT, QuorumStatus};
 
 /// Returns the status of each external signer according to all reachable managers. Sends no request if there is no signer.
 pub(crate) async fn survey(
@@ -31,18 +26,14 @@ pub(crate) async fn survey(
     if signers.is_empty() || !GatedFeature::SharedSignerHealth.is_enabled(cluster.feature_version) {
         return signers;
     }
-    let members = QuorumStatus::read(context, &state).member_statuses(&state);
-    let is_asked = |member: &MemberStatus| member.reachable && member.member_id != context.replica.member();
-    let ask = |member: MemberStatus| async move {
-        let mut peer = peers.client(member.member_id)?;
-        let response = timeout(PEER_TIMEOUT, peer.get_signers(GetSignersRequest {})).await;
-        Some((member.name, response.ok()?.ok()?.into_inner().signers))
-    };
-    for (manager, view) in join_all(members.into_iter().filter(is_asked).map(ask))
-        .await
-        .into_iter()
-        .flatten()
-    {
+    let mut requests = Vec::new();
+    for (manager, mut peer) in QuorumStatus::read(context, &state).reachable_peers(&state, peers) {
+        requests.push(async move {
+            let response = timeout(PEER_VIEW_TIMEOUT, peer.get_signers(GetSignersRequest {})).await;
+            Some((manager, response.ok()?.ok()?.into_inner().signers))
+        });
+    }
+    for (manager, view) in join_all(requests).await.into_iter().flatten() {
         merge(&mut signers, &manager, &view);
     }
     signers

@@ -89,6 +89,7 @@ impl TestLeader {
             heartbeats: WorkerHeartbeats::default(),
             reports: workers::reports(proposer.clone()).0,
             notes: audit::AuditBuffer::default(),
+            audit_forwarding: Default::default(),
             metrics: Arc::new(crate::metrics::ManagerMetrics::new(Default::default())),
             replica,
             proposer,

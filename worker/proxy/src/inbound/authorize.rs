@@ -230,7 +230,11 @@ pub(crate) struct InboundConnection<S> {
 
 impl InboundConnection<UdpSocket> {
     /// Relays datagrams without inspecting them.
-    pub(crate) async fn relay(mut self, client: &mut impl udp::DatagramEndpoint, permit: &ConnectionPermit) -> io::Result<()> {
+    pub(crate) async fn relay(
+        mut self,
+        client: &mut impl udp::DatagramEndpoint,
+        permit: &ConnectionPermit,
+    ) -> io::Result<()> {
         permit.watch_socket(&self.server);
         let listed = self.authorizer.would_allow_all();
         let _counted = self.authorizer.metrics().open_connection();

@@ -70,7 +70,9 @@ impl ServiceMesh {
         let accepted = match &connection {
             BackendConnection::Local(_) => client.accept(permit).await,
             // The replica can fill the stream's window while the client delays its handshake.
-            BackendConnection::Remote(server) => server.buffer_during(permit, pin!(client.accept(permit))).await,
+            BackendConnection::Remote(server) => {
+                server.buffer_during(permit, pin!(client.accept(permit))).await
+            }
         };
         let Some(mut client) = accepted else {
             return Ok(());

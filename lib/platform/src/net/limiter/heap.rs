@@ -156,12 +156,18 @@ mod tests {
     #[test]
     fn large_allocation_is_counted_until_it_is_freed() {
         let (allocator, account) = (CountingAllocator::new(System), HeapAccount::default());
-        for (size, counted) in [(MIN_BUFFER_BYTES - 1, 0), (MIN_BUFFER_BYTES + 1, MIN_BUFFER_BYTES + 1)] {
+        for (size, counted) in [
+            (MIN_BUFFER_BYTES - 1, 0),
+            (MIN_BUFFER_BYTES + 1, MIN_BUFFER_BYTES + 1),
+        ] {
             let layout = Layout::array::<u8>(size).expect("a small size");
             // SAFETY: the size is not zero.
             let allocate = || unsafe { allocator.alloc(layout) };
             let allocations = [account.enter(allocate), allocate()];
-            assert_eq!((allocator.buffer_bytes(), account.bytes()), (2 * counted, counted));
+            assert_eq!(
+                (allocator.buffer_bytes(), account.bytes()),
+                (2 * counted, counted)
+            );
             for allocation in allocations {
                 assert!(!allocation.is_null());
                 // SAFETY: this allocator has just returned the allocation for the same layout.

@@ -255,7 +255,8 @@ impl AccountTreeNode {
         self.used.descriptors = self.used.descriptors + after.cost.descriptors - before.cost.descriptors;
         self.used.bytes = self.used.bytes + after.bytes() - before.bytes();
         let Some((&account, rest)) = path.split_first() else {
-            self.by_buffered_bytes.remove(&(before.backlog_bytes(), change.id));
+            self.by_buffered_bytes
+                .remove(&(before.backlog_bytes(), change.id));
             if after.backlog_bytes() > 0 {
                 self.by_buffered_bytes.insert((after.backlog_bytes(), change.id));
             }

@@ -134,7 +134,7 @@ impl ControlService {
             }
             let mut step = claim::plan(state, &provider, instance, &secret, self.now())?;
             if is_repeated && !are_claims_aggregated {
-                step.preconditions.extend(audit::quota(&caller.access));
+                step.preconditions.extend(audit::quota(state, &caller.access));
             }
             Ok(Some(step))
         };

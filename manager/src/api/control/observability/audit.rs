@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::{
-    AuditAction, AuditNote, AuditRecord, Kind, ListAuditRequest, ListAuditResponse, ObjectRef, Precondition, change::Change,
-    precondition::Precondition as Condition,
+    AuditAction, AuditNote, AuditRecord, Kind, ListAuditRequest, ListAuditResponse, ObjectRef, Precondition,
+    User, change::Change, precondition::Precondition as Condition,
 };
 use bulkhead_proto::{RequestId, limits};
 use bulkhead_raft::state::State;
@@ -82,10 +82,16 @@ fn repeats_recent_read(state: &State, note: &AuditNote, now_ms: i64) -> bool {
 
 /// Returns the transaction precondition that limits how many audit records a user may cause, so that the user
 /// cannot evict the records of others. An admin has no quota, because an admin can create any number of
-/// users.
-pub(crate) fn quota(access: &UserAccess) -> Option<Precondition> {
-    let precondition = Some(Condition::AuditQuota(limits::AUDIT_QUOTA));
-    (!access.allows(Permission::Admin, "")).then_some(Precondition { precondition })
+/// users. Neither has a user whose quota covers the whole log.
+pub(crate) fn quota(state: &State, access: &UserAccess) -> Option<Precondition> {
+    if access.allows(Permission::Admin, "") {
+        return None;
+    }
+    let own = state.named::<User>(access.name()).map(|user| user.audit_quota);
+    let records = own.filter(|records| *records > 0).unwrap_or(limits::AUDIT_QUOTA);
+    let is_limited = (records as usize) < limits::MAX_AUDIT_RECORDS;
+    let precondition = Some(Condition::AuditQuota(records));
+    is_limited.then_some(Precondition { precondition })
 }
 
 /// Returns one page of the retained or the archived audit records. Even if every text has its maximum length, a
@@ -93,14 +99,19 @@ pub(crate) fn quota(access: &UserAccess) -> Option<Precondition> {
 pub(crate) fn list(state: &State, request: &ListAuditRequest) -> ListAuditResponse {
     let log = state.audit();
     let records: Vec<&Arc<AuditRecord>> = if request.archived {
-        let later = log.archived().skip_while(|record| record.sequence <= request.after);
+        let later = log
+            .archived()
+            .skip_while(|record| record.sequence <= request.after);
         later.take(limits::MAX_LIST_ENTRIES).collect()
     } else {
         log.since(request.after).take(limits::MAX_LIST_ENTRIES).collect()
     };
     ListAuditResponse {
         index: state.index(),
-        records: records.into_iter().map(|record| AuditRecord::clone(record)).collect(),
+        records: records
+            .into_iter()
+            .map(|record| AuditRecord::clone(record))
+            .collect(),
         anchor: Some(log.anchor().to_wire()),
         head: Some(log.head().to_wire()),
     }
@@ -116,8 +127,8 @@ mod tests {
     #[test]
     fn audit_record_quota_applies_to_every_user_except_admins() {
         let deployer = UserAccess::new("ci", &[RoleBinding::new(UserRole::Deployer, "")]);
-        assert!(quota(&deployer).is_some());
-        assert_eq!(quota(&UserAccess::admin("root")), None);
+        assert!(quota(&State::default(), &deployer).is_some());
+        assert_eq!(quota(&State::default(), &UserAccess::admin("root")), None);
     }
 
     #[test]

@@ -90,7 +90,9 @@ pub(crate) async fn list(
 fn select(mut calls: Vec<TrafficStats>, count: usize) -> Vec<TrafficStats> {
     calls.sort_by_key(|stats| std::cmp::Reverse((stats.denied > 0, stats.allowed)));
     let by_service = interleave(calls, |stats| owner(stats).to_owned());
-    let mut by_stack = interleave(by_service, |stats| stack_name::prefix(owner(stats)).map(str::to_owned));
+    let mut by_stack = interleave(by_service, |stats| {
+        stack_name::prefix(owner(stats)).map(str::to_owned)
+    });
     by_stack.truncate(count);
     by_stack
 }

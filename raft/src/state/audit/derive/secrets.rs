@@ -121,7 +121,12 @@ impl AuditRecordBuilder<'_> {
     }
 
     /// Adds an audit record about the cluster that summarizes `count` events.
-    fn add_summary_record(&mut self, action: Action, count: u64, detail: impl Into<String>) -> Option<&mut AuditRecord> {
+    fn add_summary_record(
+        &mut self,
+        action: Action,
+        count: u64,
+        detail: impl Into<String>,
+    ) -> Option<&mut AuditRecord> {
         let key = self.after.cluster().and_then(StateObject::key)?;
         let record = self.add(action, key, detail);
         record.count = count;

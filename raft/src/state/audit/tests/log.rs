@@ -87,7 +87,10 @@ fn flood_of_secret_accesses_displaces_only_the_records_of_its_own_stack() {
     service.id = id(SERVICE + 1);
     let spec = service.versions[0].spec.as_mut().expect("has one");
     (spec.name, spec.stack) = ("flood_web".into(), "flood".into());
-    apply_ok(&mut state, secrets.iter().map(|n| create(test_secret(*n))).collect());
+    apply_ok(
+        &mut state,
+        secrets.iter().map(|n| create(test_secret(*n))).collect(),
+    );
     apply_ok(&mut state, vec![create(service)]);
     apply_with_archive(&mut state, 1_000, vec![create(test_task(80, Some(WORKER)))]);
     let history = Vec::from_iter(state.audit().records().cloned());

@@ -2,6 +2,7 @@
 
 use bulkhead_identity::enrollment::join_token::JoinTokenSecret;
 use bulkhead_platform::environment::millis;
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{
     CreateLoginTokenRequest, CreateUserRequest, LoginToken, RoleBinding, UpdateUserRequest, User, UserRole,
 };
@@ -15,6 +16,7 @@ use crate::api::control::change::{PlannedTransaction, new_id};
 use crate::api::control::check;
 use crate::api::control::object::{StateObject as _, find};
 use crate::auth::users::{self, expiry};
+use crate::queries;
 
 /// Plans the creation of a user with a first login token. A retry replaces that token, whose secret was lost with
 /// the first response.
@@ -99,6 +101,10 @@ pub(super) fn update(
         // An attacker with the credential may have used it to create a login token for the same user.
         new.login_tokens
             .retain(|token| token.issued_by.first() != Some(&old.id));
+    }
+    if let Some(audit_quota) = request.audit_quota {
+        GatedFeature::UserAuditQuota.require(queries::feature_version(state))?;
+        new.audit_quota = audit_quota;
     }
     new.expires_at = match request.ttl_ms {
         None => old.expires_at,

@@ -77,6 +77,28 @@ async fn update(manager: &TestManager, name: &str, edit: impl FnOnce(&mut Update
         .expect("updated");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn admin_can_lower_and_lift_the_audit_quota_of_a_user() {
+    let manager = TestManager::start().await;
+    let deployer = add_user(&manager, &manager.admin, "ci", UserRole::Deployer).await;
+    let create_config = async |name: &str| {
+        let request = CreateConfigRequest {
+            request_id: new_request_id(&manager),
+            config_id: new_request_id(&manager),
+            name: name.into(),
+            value: b"value".to_vec(),
+            ..Default::default()
+        };
+        let response = client(&manager, &deployer).create_config(request).await;
+        response.map(drop).map_err(|status| code(&status))
+    };
+    assert_eq!(create_config("first").await, Ok(()));
+    update(&manager, "ci", |request| request.audit_quota = Some(1)).await;
+    assert_eq!(create_config("second").await, Err(Some(Code::AuditQuota)));
+    update(&manager, "ci", |request| request.audit_quota = Some(u32::MAX)).await;
+    assert_eq!(create_config("second").await, Ok(()));
+}
+
 fn has_denial(manager: &TestManager, method: Method) -> bool {
     let state = manager.replica.state();
     let mut records = state.audit().records();
