@@ -42,6 +42,9 @@ pub(crate) const BLOCKED_WRITE_BYTES: usize = 256 << 10;
 /// Maximum amount of data that the kernel queues for a socket before it can send it. The default is up to 4 MiB. Data
 /// in flight is not limited, so neither is the throughput.
 const MAX_UNSENT_BYTES: u32 = 128 << 10;
+/// The receive buffer of a socket whose peer is a local task. The kernel doubles it. By default it grows to several MiB,
+/// although a round trip on the same host takes only microseconds.
+const LOCAL_RECEIVE_BYTES: usize = 192 << 10;
 /// Interval at which the proxy looks for connections whose receiver has stopped reading.
 const STALL_INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum value of `stalled_bytes_per_client`, the unread data that the proxy buffers for a client
@@ -156,6 +159,13 @@ fn identity_account(identity: &SpiffeIdPath) -> Account {
 /// Limits the kernel memory that a peer occupies by not reading. Accepted sockets inherit the limit from their listener.
 pub(crate) fn limit_unsent_data(socket: &impl AsFd) -> io::Result<()> {
     SockRef::from(socket).set_tcp_notsent_lowat(MAX_UNSENT_BYTES)
+}
+
+/// Limits the buffers of a socket whose peer is a local task, so that a slow receiver slows the sender down instead of
+/// filling the budget. Call this on a listener or before connecting, because the handshake fixes the largest window.
+pub(crate) fn limit_local_buffers(socket: &impl AsFd) -> io::Result<()> {
+    limit_unsent_data(socket)?;
+    SockRef::from(socket).set_recv_buffer_size(LOCAL_RECEIVE_BYTES)
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use crate::handover::HostListeningSockets;
 use crate::inbound::connect::ProxiedStreamEndpoint as _;
 use crate::mesh::pause_after_accept_error;
 use crate::raw_socket::{RawSockets, TransportProtocol};
-use bulkhead_platform::net::limiter::ConnectionPermit;
+use bulkhead_platform::net::limiter::{ConnectionPermit, WatchedStream};
 use bulkhead_platform::sync::lock;
 use futures::FutureExt as _;
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,14 +42,13 @@ pub(crate) enum WaitingClientConnection {
 impl WaitingClientConnection {
     /// Completes the client's TCP handshake, and counts its socket against `permit`. Returns `None` if the client has
     /// given up.
-    pub(crate) async fn accept(self, permit: &ConnectionPermit) -> Option<TcpStream> {
+    pub(crate) async fn accept(self, permit: &Arc<ConnectionPermit>) -> Option<WatchedStream> {
         let stream = match self {
             Self::Held(syn, handshakes) => handshakes.complete(&syn).await?,
             Self::Accepted(stream) => stream,
         };
-        permit.watch_socket(&stream);
         let _ = stream.set_nodelay(true); // a failure only affects latency
-        Some(stream)
+        Some(WatchedStream::new(stream, permit))
     }
 
     /// Refuses the connection, or resets it if the handshake is already complete.

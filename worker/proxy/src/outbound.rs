@@ -22,7 +22,7 @@ use crate::stats::{ConnectError, ServiceGraphEdge};
 use crate::tunnel::ConnectionOrigin;
 use crate::udp::{self, FlowTable, SharedUdpSocketClient};
 use bulkhead_launcher_client::register;
-use bulkhead_platform::net::limiter::ConnectionPermit;
+use bulkhead_platform::net::limiter::{ConnectionPermit, WatchedStream};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::TaskId;
 use bulkhead_proto::port::HostPort;
@@ -87,6 +87,7 @@ impl LocalTask {
         };
         let raw = Arc::new(RawSockets::new(v4, sockets.next())?);
         let listener = TcpListener::from_std(listener.into())?;
+        budget::limit_local_buffers(&listener)?;
         let connect = |client, to| self.clone().admit(client, to);
         tokio::select! {
             result = self.serve_datagrams(datagrams, raw.clone()) => result,
@@ -151,7 +152,7 @@ impl LocalTask {
         self: &Arc<Self>,
         client: WaitingClientConnection,
         to: SocketAddrV4,
-        permit: &ConnectionPermit,
+        permit: &Arc<ConnectionPermit>,
     ) {
         let task = self.id;
         let Ok(slot) = self.discovery_permits.clone().try_acquire_owned() else {
@@ -176,14 +177,13 @@ impl LocalTask {
     ) -> Result<(), ConnectError> {
         let revoked = self.grant_revoked(target.route.clone());
         let mut server = match target.connect(&self.mesh.forward_proxy).await {
-            Ok(server) => server,
+            Ok(server) => WatchedStream::new(server, permit),
             Err(error) => {
                 tracing::info!(task.id = %self.id, host = edge.destination, port = edge.port, %error, "egress connection failed");
                 client.refuse();
                 return Err(error.into());
             }
         };
-        permit.watch_socket(&server);
         if let Some(mut client) = client.accept(permit).await {
             let _counted = self.mesh.stats.metrics.pair(edge).open_connection();
             let _open = self.mesh.stats.record_allowed(edge.clone(), true);

@@ -19,7 +19,7 @@ use crate::mesh::{ServiceMesh, accept_loop};
 use crate::routing_table::RoutingTable;
 use crate::threads;
 use bulkhead_identity::x509::workload::{self, SpiffeIdPath, WorkloadIdentity};
-use bulkhead_platform::net::limiter::{ConnectionPermit, RemotelyClosableStream};
+use bulkhead_platform::net::limiter::{ConnectionPermit, RemotelyClosableStream, WatchedStream};
 use bulkhead_proto::TaskId;
 use bulkhead_proto::limits::HANDSHAKE_TIMEOUT;
 use bulkhead_proto::mutants::{Bug, is_injected};
@@ -198,10 +198,7 @@ async fn connect(
         .limiter
         .admit(client, budget::TUNNEL)
         .ok_or(io::ErrorKind::QuotaExceeded)?;
-    let read_ahead = |stream: TcpStream| {
-        permit.watch_socket(&stream);
-        ReadAheadStream::new(stream, &permit)
-    };
+    let read_ahead = |stream| ReadAheadStream::new(WatchedStream::new(stream, &permit), &permit);
     let (mut stream, tunnel) =
         OutboundTunnel::dial(&mesh.identities, source_svid, task, at, read_ahead).await?;
     stream.get_mut().1.set_buffer_limit(Some(TLS_SEND_BUFFER_BYTES));
@@ -296,7 +293,7 @@ async fn serve_tunnel(
 ) -> io::Result<()> {
     let stream = threads::adopt(stream)?;
     set_keepalive(&stream)?;
-    permit.watch_socket(&stream);
+    let stream = WatchedStream::new(stream, &permit);
     // When the limiter closes the permit, the connection fails, which resets all of its streams.
     let stream = RemotelyClosableStream {
         stream: Box::new(stream),

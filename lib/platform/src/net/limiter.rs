@@ -13,12 +13,14 @@ mod ledger;
 mod listener;
 mod permit;
 mod socket;
+mod stream;
 #[cfg(test)]
 mod tests;
 
 pub use heap::{CountingAllocator, HeapAccount};
 pub use listener::{ACCEPT_RETRY_DELAY, LimitedListener, RemotelyClosableStream, is_per_connection_error};
 pub use permit::{ConnectionPermit, MemoryReservation};
+pub use stream::WatchedStream;
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -203,12 +205,12 @@ impl ConnectionLimiter {
         }
     }
 
-    /// Closes the connection that has reserved the most memory, if any has. Call this if the process uses memory that
-    /// no connection accounts for. Connections that only have their fixed cost stay open.
+    /// Closes the largest connection of the top-level account that has reserved the most memory, if any has. Call this if
+    /// the process uses memory that no connection accounts for. Connections that only have their fixed cost stay open.
     pub fn close_largest_reservation(&self) {
         let mut state = self.lock_refreshed();
         if let Some(id) = state.ledger.largest_reservation() {
-            state.close(id, "memory is short, and it has reserved the most");
+            state.close(id, "memory is short, and its client has reserved the most");
         }
     }
 

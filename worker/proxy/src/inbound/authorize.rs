@@ -10,7 +10,7 @@ use crate::routing_table::RoutingTable;
 use crate::stats::{ServiceGraphEdge, TrafficCounters};
 use crate::udp;
 use bulkhead_identity::tls::ingress_cert::IngressCertificate;
-use bulkhead_platform::net::limiter::ConnectionPermit;
+use bulkhead_platform::net::limiter::{ConnectionPermit, WatchedStream};
 use bulkhead_proto::TaskId;
 use bulkhead_proto::limits::HANDSHAKE_TIMEOUT;
 use bulkhead_proto::policy::{self, PortAccess};
@@ -275,9 +275,10 @@ impl InboundConnection<ApplicationConnection> {
         match authorizer.access() {
             PortAccess::Denied => client.reset(),
             PortAccess::Any => {
-                let Ok(mut server) = server.into_stream().await else {
+                let Ok(server) = server.into_stream().await else {
                     return client.reset();
                 };
+                let mut server = WatchedStream::new(server, permit);
                 let _open = authorizer.stats.record_allowed(authorizer.edge.clone(), true);
                 connect::relay(&mut client, &mut server, permit, authorizer.connection_revoked()).await;
             }

@@ -2,10 +2,10 @@
 //! both directions.
 
 use crate::address;
-use crate::budget::BLOCKED_WRITE_BYTES;
+use crate::budget::{self, BLOCKED_WRITE_BYTES};
 use bulkhead_launcher_protocol::ipv6;
 use bulkhead_platform::net::DuplexIo;
-use bulkhead_platform::net::limiter::{ConnectionPermit, MemoryReservation};
+use bulkhead_platform::net::limiter::{ConnectionPermit, MemoryReservation, WatchedStream};
 use bulkhead_proto::TaskId;
 use bytes::{Buf as _, Bytes, BytesMut};
 use rustix::net::{AddressFamily, sockopt};
@@ -168,6 +168,7 @@ async fn connect_socket(socket: OwnedFd, (from, to): AddressPair, port: u16) -> 
     let to = namespace_socket.address(to, port)?;
     let socket = std::net::TcpStream::from(socket);
     socket.set_nonblocking(true)?;
+    budget::limit_local_buffers(&socket)?;
     let connected = TcpSocket::from_std_stream(socket).connect(to).await?;
     connected.set_nodelay(true)?;
     Ok(connected)
@@ -294,6 +295,16 @@ impl ProxiedStreamEndpoint for TcpStream {
 
     fn poll_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.poll_read_ready(cx)
+    }
+}
+
+impl ProxiedStreamEndpoint for WatchedStream {
+    fn reset(&mut self) {
+        self.abort();
+    }
+
+    fn poll_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.get_ref().poll_read_ready(cx)
     }
 }
 
@@ -458,6 +469,28 @@ mod tests {
             others
                 .iter()
                 .all(|(from, _)| from.is_some_and(|ip| !ip.is_loopback()))
+        );
+    }
+
+    #[tokio::test]
+    async fn connection_to_an_application_that_does_not_read_holds_little_kernel_memory() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("an address");
+        let socket = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::STREAM, None);
+        let socket = OwnedFd::from(socket.expect("a socket"));
+        let connected = connect_socket(socket, (None, address.ip()), address.port()).await;
+        let stream = connected.expect("a connection");
+        stream.writable().await.expect("an open socket");
+        let chunk = vec![0_u8; MAX_READ_BYTES];
+        let sent_bytes: usize = std::iter::from_fn(|| stream.try_write(&chunk).ok()).sum();
+
+        let budget = budget::testing::large_budget();
+        let permit = budget::testing::permit(&budget);
+        permit.watch_socket(&stream);
+        let socket_bytes = budget.limiter.measure().await.socket_bytes;
+        assert!(
+            sent_bytes > 0 && socket_bytes <= 2 * BLOCKED_WRITE_BYTES,
+            "{socket_bytes}"
         );
     }
 

@@ -13,7 +13,7 @@ use crate::metrics::PairMetrics;
 use crate::stats::{self, ServiceGraphEdge};
 use bulkhead_platform::environment::{SystemEntropy, random};
 use bulkhead_platform::net::DuplexIo;
-use bulkhead_platform::net::limiter::{ConnectionPermit, HeapAccount};
+use bulkhead_platform::net::limiter::{ConnectionPermit, HeapAccount, WatchedStream};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::policy::{self, PortAccess};
 use bulkhead_proto::text;
@@ -256,6 +256,7 @@ pub(crate) async fn proxy_audited(
         FirstSideToSend::Neither => authorizer.stats.record_allowed(authorizer.edge.clone(), true),
     };
     permit.establish();
+    let server = WatchedStream::new(server, &permit);
     let meter = ConnectionMemoryMeter::new(permit);
     let mut client = MeteredStream::new(
         client,
@@ -515,8 +516,7 @@ impl UpstreamConnection {
         closed: CancellationToken,
     ) -> Option<Arc<Self>> {
         let opening = async {
-            let stream = server.into_stream().await?;
-            meter.permit.watch_socket(&stream);
+            let stream = WatchedStream::new(server.into_stream().await?, &meter.permit);
             let heap = meter.permit.heap_account();
             let stream = MeteredStream::new(
                 stream,
@@ -538,7 +538,7 @@ impl UpstreamConnection {
     }
 
     async fn handshake(
-        stream: MeteredStream<TcpStream>,
+        stream: MeteredStream<WatchedStream>,
         heap: HeapAccount,
         is_http2: bool,
         closed: CancellationToken,

@@ -11,6 +11,7 @@ use bulkhead_docker_api::view::{self, WorkloadAddresses};
 use bulkhead_docker_api::{
     ApiError, Body, ClusterStateReader, DockerObject, QueryParameters, handle_get, path_segments,
 };
+use bulkhead_platform::net::limiter::WatchedStream;
 use bulkhead_proto::TaskId;
 use bulkhead_proto::wire::discovery_response::Payload;
 use bulkhead_proto::wire::{ClusterStatus, Kind};
@@ -20,7 +21,6 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use tokio::net::TcpStream;
 use tokio::sync::OwnedSemaphorePermit;
 
 /// Maximum number of concurrent connections per task. A response may be large and is buffered until the
@@ -97,7 +97,7 @@ impl ClusterStateReader for TaskVisibleClusterState<'_> {
 }
 
 /// Serves the discovery API on one connection. Each request uses the current routing table.
-pub(crate) async fn serve(client: TcpStream, task: &Arc<LocalTask>, permit: Arc<OwnedSemaphorePermit>) {
+pub(crate) async fn serve(client: WatchedStream, task: &Arc<LocalTask>, permit: Arc<OwnedSemaphorePermit>) {
     bulkhead_docker_api::serve(client, |request| handle_request(task, &permit, request)).await;
 }
 

@@ -15,7 +15,7 @@ use crate::routing_table::{RoutingTable, TaskRoutes};
 use crate::stats::ServiceGraphEdge;
 use bulkhead_launcher_protocol::ipv6;
 use bulkhead_platform::net::dial::with_timeout;
-use bulkhead_platform::net::limiter::ConnectionPermit;
+use bulkhead_platform::net::limiter::{ConnectionPermit, WatchedStream};
 use bulkhead_platform::net::resolver;
 use bulkhead_proto::egress::{EgressDestination, EgressHost, OWN_HOST, SERVICE_NETWORK};
 use bulkhead_proto::{TaskId, dns};
@@ -25,7 +25,6 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
@@ -176,7 +175,11 @@ impl LocalTask {
     }
 
     /// Responds to the DNS queries on a TCP connection, until it is closed or idle.
-    pub(super) async fn serve_dns_stream(&self, client: WaitingClientConnection, permit: &ConnectionPermit) {
+    pub(super) async fn serve_dns_stream(
+        &self,
+        client: WaitingClientConnection,
+        permit: &Arc<ConnectionPermit>,
+    ) {
         let Ok(_permit) = self.dns_limits.connections.try_acquire() else {
             tracing::debug!(task.id = %self.id, "task has too many connections to the DNS server");
             return client.refuse();
@@ -185,7 +188,10 @@ impl LocalTask {
             return;
         };
         // The listener is an IPv6 socket if the task's network has IPv6.
-        let has_v6 = client.local_addr().is_ok_and(|address| address.is_ipv6());
+        let has_v6 = client
+            .get_ref()
+            .local_addr()
+            .is_ok_and(|address| address.is_ipv6());
         while with_timeout(EXCHANGE_TIMEOUT, self.exchange(&mut client, has_v6))
             .await
             .is_ok()
@@ -194,7 +200,7 @@ impl LocalTask {
 
     /// Reads one DNS query from a TCP connection and writes its response. Each message starts with its length
     /// (RFC 1035, section 4.2.2).
-    async fn exchange(&self, client: &mut TcpStream, has_v6: bool) -> io::Result<()> {
+    async fn exchange(&self, client: &mut WatchedStream, has_v6: bool) -> io::Result<()> {
         let length = usize::from(client.read_u16().await?);
         if length > MAX_QUERY_BYTES {
             return Err(io::ErrorKind::InvalidData.into());

@@ -106,6 +106,10 @@ impl<T> ConnectionLedger<T> {
         self.entries.get(&id).map(|entry| &entry.value)
     }
 
+    pub(super) fn client(&self, id: ConnectionId) -> Option<&Client> {
+        self.entries.get(&id).map(|entry| &entry.client)
+    }
+
     /// Returns each connection with its latest measurement and its value.
     pub(super) fn measurements(&self) -> Vec<(ConnectionId, usize, T)>
     where
@@ -185,11 +189,18 @@ impl<T> ConnectionLedger<T> {
         }
     }
 
-    /// Returns the connection that uses the most memory in addition to its fixed cost, unless none uses any.
+    /// Finds the top-level account that uses the most memory in addition to its fixed costs, and returns its connection
+    /// that uses the most. Returns `None` if no connection uses any.
     pub(super) fn largest_reservation(&self) -> Option<ConnectionId> {
-        let entries = self.entries.iter();
-        let reserved = entries.map(|(id, entry)| (entry.usage.bytes() - entry.usage.cost.bytes, *id));
-        reserved.max().filter(|(bytes, _)| *bytes > 0).map(|(_, id)| id)
+        let mut accounts = BTreeMap::<Option<&Account>, (usize, (usize, ConnectionId))>::new();
+        for (id, entry) in &self.entries {
+            let bytes = entry.usage.bytes() - entry.usage.cost.bytes;
+            let (total, largest) = accounts.entry(entry.client.0.first()).or_default();
+            *total += bytes;
+            *largest = (bytes, *id).max(*largest);
+        }
+        let (total, (_, id)) = accounts.into_values().max()?;
+        (total > 0).then_some(id)
     }
 
     /// Returns the stalled connections: those that have delivered none of their buffered data since the

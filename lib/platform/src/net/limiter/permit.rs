@@ -92,7 +92,7 @@ impl ConnectionPermit {
     }
 
     /// Counts the kernel's buffers of `socket` against the connection, for as long as the socket is open. Repeating the
-    /// call has no effect.
+    /// call has no effect. A TCP stream that is written to needs a [`super::WatchedStream`] too.
     pub fn watch_socket(&self, socket: &impl AsFd) {
         let Some(socket) = WatchedSocket::new(socket.as_fd()) else {
             return;
@@ -101,6 +101,16 @@ impl ConnectionPermit {
         if !sockets.contains(&socket) {
             sockets.push(socket);
         }
+    }
+
+    /// Admits another connection of the same client, unless this one is closed.
+    pub(super) fn admit_another(&self, cost: Resources) -> Option<Arc<Self>> {
+        if self.is_closed() {
+            return None;
+        }
+        let (limiter, id) = lock(&self.registration).clone();
+        let client = lock(&limiter.0).ledger.client(id)?.clone();
+        limiter.admit(client, cost)
     }
 
     pub(super) fn poll_closed(&self, cx: &Context<'_>) -> Poll<()> {

@@ -23,13 +23,24 @@ impl WatchedSocket {
 
     /// Returns the memory of the socket's receive and send queues, or 0 if it is closed.
     pub(super) fn buffer_bytes(self) -> usize {
-        // The order is that of `SK_MEMINFO_*` in sock_diag(7). TCP has a send queue, and UDP only packets in transit.
-        let [received, _, in_transit, _, _, queued] =
-            read_option::<6>(self.descriptor, libc::SO_MEMINFO).unwrap_or_default();
-        let bytes = received as usize + in_transit.max(queued) as usize;
+        let (receive_bytes, send_bytes) = queue_bytes(self.descriptor);
+        let bytes = receive_bytes + send_bytes;
         let is_own = || read_option::<2>(self.descriptor, libc::SO_COOKIE) == Some(self.cookie);
         if bytes > 0 && is_own() { bytes } else { 0 }
     }
+}
+
+/// Returns the memory of the data that the socket's peer has not acknowledged yet.
+pub(super) fn send_queue_bytes(socket: BorrowedFd<'_>) -> usize {
+    queue_bytes(socket.as_raw_fd()).1
+}
+
+/// Returns the memory of a socket's receive queue and of its send queue.
+fn queue_bytes(descriptor: RawFd) -> (usize, usize) {
+    // The order is that of `SK_MEMINFO_*` in sock_diag(7). TCP has a send queue, and UDP only packets in transit.
+    let [received, _, in_transit, _, _, queued] =
+        read_option::<6>(descriptor, libc::SO_MEMINFO).unwrap_or_default();
+    (received as usize, in_transit.max(queued) as usize)
 }
 
 /// Reads the first `WORDS` words of a socket option.

@@ -139,6 +139,16 @@ async fn socket_buffers_count_against_their_connection_until_the_socket_is_close
 }
 
 #[test]
+fn unaccounted_memory_closes_a_connection_of_the_client_that_has_reserved_the_most_in_total() {
+    let limiter = limiter(10, 1 << 30);
+    let permits = connect(&limiter, [task(1), task(1), task(2)]);
+    let _buffers = [(0, 96), (1, 64), (2, 128)]
+        .map(|(number, kib): (usize, usize)| permits[number].reserve_buffer(kib * KIB));
+    limiter.close_largest_reservation();
+    assert_eq!(open(&permits), [false, true, true]);
+}
+
+#[test]
 fn released_memory_is_available_to_other_connections() {
     let limiter = limiter(100, 1_000 * KIB);
     let permits = connect(&limiter, [task(1), task(2)]);
