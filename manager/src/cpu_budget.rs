@@ -153,7 +153,8 @@ impl CpuBudget {
         queue
     }
 
-    fn wait_time(&self, account: CpuAccount) -> Duration {
+    /// Returns the time for which the next request of `account` has to wait.
+    pub(crate) fn wait_time(&self, account: CpuAccount) -> Duration {
         let ledger = lock(&self.ledger);
         ledger.buckets.wait_time(account, self.created.elapsed())
     }

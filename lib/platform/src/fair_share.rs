@@ -22,6 +22,8 @@ const RESERVE_SHARES: usize = 32;
 #[derive(Debug)]
 struct ShareLedger {
     total: usize,
+    /// The amount that each owner may hold even beyond the total.
+    minimum: usize,
     used: usize,
     held: BTreeMap<String, usize>,
 }
@@ -30,6 +32,7 @@ impl ShareLedger {
     fn new(total: usize) -> Self {
         Self {
             total,
+            minimum: 0,
             used: 0,
             held: BTreeMap::new(),
         }
@@ -50,10 +53,10 @@ impl ShareLedger {
 
     /// Adds `amount` to what `owner` holds. Returns `false`, and changes nothing, if that exceeds its share.
     fn try_take(&mut self, owner: &str, amount: usize) -> bool {
-        let free = self.total - self.used;
+        let free = self.total.saturating_sub(self.used);
         let limit = free.saturating_sub(self.reserve()).max(self.guaranteed());
         let wanted = self.held_by(owner).saturating_add(amount);
-        let is_allowed = amount == 0 || (amount <= free && wanted <= limit);
+        let is_allowed = amount == 0 || wanted <= self.minimum || (amount <= free && wanted <= limit);
         if is_allowed && amount > 0 {
             self.used += amount;
             self.held.insert(owner.to_owned(), wanted);
@@ -90,8 +93,18 @@ struct BudgetState {
 impl SharedBudget {
     /// Creates a budget of `total` units.
     pub fn new(total: usize) -> Self {
+        Self::with_minimum(total, 0)
+    }
+
+    /// Creates a budget in which each owner gets `minimum` units, even if all owners together then exceed `total`. Use this
+    /// if thousands of owners must not fail, and an attacker cannot add owners.
+    pub fn with_minimum(total: usize, minimum: usize) -> Self {
+        let ledger = ShareLedger {
+            minimum,
+            ..ShareLedger::new(total)
+        };
         Self(Arc::new(BudgetState {
-            ledger: Mutex::new(ShareLedger::new(total)),
+            ledger: Mutex::new(ledger),
             released: Notify::new(),
         }))
     }
@@ -195,6 +208,14 @@ mod tests {
         leases.clear();
         assert!(waiting.now_or_never().is_some());
         assert!(budget.is_unused());
+    }
+
+    #[test]
+    fn each_owner_gets_the_minimum_of_a_used_up_budget_and_no_more() {
+        let budget = SharedBudget::with_minimum(64, 4);
+        let mut leases = Vec::from_iter((0..100_u32).map(|number| budget.empty_lease(&number.to_string())));
+        assert!(leases.iter_mut().all(|lease| lease.try_grow_to(4)));
+        assert!(!leases.iter_mut().any(|lease| lease.try_grow_to(5)));
     }
 
     proptest! {

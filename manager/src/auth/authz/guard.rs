@@ -18,6 +18,7 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::call_limiter::RpcPermit;
+use super::request_size::ResponseShare;
 use super::{
     CallerKeyStatus, Principal, RpcAuthorizer, binding_removed_error, lost_contact_error,
     response_withheld_error, root_rotated_error,
@@ -44,6 +45,8 @@ pub(super) struct AuthorizedResponseBody {
     closed: bool,
     /// The rate limiter's permit, which counts the RPC as in progress until the response has ended.
     permit: Option<RpcPermit>,
+    /// The share that pays for the data that the caller has not read.
+    share: Option<ResponseShare>,
 }
 
 impl AuthorizedResponseBody {
@@ -60,11 +63,13 @@ impl AuthorizedResponseBody {
             started: false,
             closed: false,
             permit: None,
+            share: None,
         }
     }
 
-    pub(super) fn holding(mut self, permit: RpcPermit) -> Self {
+    pub(super) fn holding(mut self, permit: RpcPermit, share: Option<ResponseShare>) -> Self {
         self.permit = Some(permit);
+        self.share = share;
         self
     }
 
@@ -119,9 +124,13 @@ impl HttpBody for AuthorizedResponseBody {
             };
             return Poll::Ready(Some(this.end(&reason)));
         }
-        if let ready @ Poll::Ready(_) = Pin::new(&mut this.body).poll_frame(cx) {
+        if let Poll::Ready(next) = Pin::new(&mut this.body).poll_frame(cx) {
             this.started = true;
-            return ready;
+            let charged = match (next, &this.share) {
+                (Some(Ok(frame)), Some(share)) => share.charge(frame),
+                (next, _) => return Poll::Ready(next),
+            };
+            return Poll::Ready(Some(charged.or_else(|reason| this.end(&reason))));
         }
         // Check for shutdown last, so that completed responses are delivered and only waiting streams are
         // closed.

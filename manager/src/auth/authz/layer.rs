@@ -21,7 +21,7 @@ use tower::{Layer, Service};
 
 use super::call_limiter::{RateLimitKey, RpcPermit, RpcRateLimiter};
 use super::guard::{AuthorizedRequestBody, AuthorizedResponseBody, StreamAuthorization};
-use super::request_size::{RequestMemory, SizeLimitedRequestBody};
+use super::request_size::{RequestMemory, SizeLimitedRequestBody, try_reserve_window};
 use super::{
     AuthzDecision, CallerKeyStatus, KeyRegistry, Principal, RaftReplicaFreshness, decide, denied,
     over_budget_error, root_rotated_error, stale_replica_error, unlisted_key_error,
@@ -120,14 +120,24 @@ where
                     authorizer: authorizer.clone(),
                     principal: principal.clone(),
                 });
-            let lease = method.and_then(|method| authorizer.memory.lease(method, &principal));
-            if let (Some(method), Some(lease)) = (method, lease.clone()) {
-                request = request.map(|body| Body::new(SizeLimitedRequestBody::new(body, method, lease)));
-            }
             let account = match principal.caller {
                 CallerClass::User => CpuAccount::of(&principal.access),
                 _ => None,
             };
+            let lease = method.and_then(|method| authorizer.memory.lease(method, &principal));
+            let share = method.and_then(|method| authorizer.memory.response_share(method, &principal));
+            if let (Some(method), Some(lease)) = (method, lease.clone()) {
+                // A user's stream waits for its reader, and any request for the user's CPU time.
+                let may_wait = account.is_some_and(|account| {
+                    method.takes_stream() || !authorizer.cpu.wait_time(account).is_zero()
+                });
+                if may_wait && !try_reserve_window(&lease) {
+                    let status = over_budget_error(method.path());
+                    authorizer.record_request(Some(method), status.code(), started);
+                    return Ok(status.into_http());
+                }
+                request = request.map(|body| Body::new(SizeLimitedRequestBody::new(body, method, lease)));
+            }
             request.extensions_mut().insert(principal);
             if let Some(authorization) = authorization.clone() {
                 request = request.map(|body| Body::new(AuthorizedRequestBody { body, authorization }));
@@ -145,7 +155,8 @@ where
                 authorizer.record_denial(method, &authorization.principal);
             }
             let authorization = authorization.filter(|_| !method.is_some_and(may_remove_callers_key));
-            let guarded = |body| AuthorizedResponseBody::new(body, authorization, stop).holding(permit);
+            let guarded =
+                |body| AuthorizedResponseBody::new(body, authorization, stop).holding(permit, share);
             Ok(response.map(guarded).map(Body::new))
         }
         .boxed()

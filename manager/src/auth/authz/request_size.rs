@@ -1,4 +1,5 @@
-//! Limits the memory that the requests of users and nodes take before a handler can validate them.
+//! Limits the memory that the requests of users and nodes take before a handler can validate them, and that of the
+//! responses that they have not read.
 //!
 //! The limit on the size of a message is not enough. An empty entry of a list has two bytes on the wire, and up to a
 //! kilobyte once it is decoded. A caller can also keep thousands of incomplete messages open.
@@ -26,6 +27,12 @@ use super::Principal;
 
 /// The size of each budget of [`RequestMemory`].
 const BUDGET_BYTES: usize = 384 << 20;
+/// The unread responses that a node may always have. This covers the image downloads of an honest worker.
+const MIN_NODE_RESPONSE_BYTES: usize = 8 << 20;
+/// The size of the smallest part of a response that is counted. A smaller one takes about as much as its stream.
+const MIN_COUNTED_RESPONSE_BYTES: usize = 4 << 10;
+/// hyper's HTTP/2 flow control window: the data that a client can send while the handler does not read.
+const STREAM_WINDOW_BYTES: usize = 1 << 20;
 /// The estimated memory of a decoded list entry.
 const ENTRY_BYTES: usize = 512;
 /// The same in a stream, whose entries are small, such as log lines.
@@ -52,6 +59,7 @@ pub(crate) struct RequestMemory {
     users: SharedBudget,
     sessions: SharedBudget,
     nodes: SharedBudget,
+    node_responses: SharedBudget,
 }
 
 impl Default for RequestMemory {
@@ -61,27 +69,87 @@ impl Default for RequestMemory {
             users: SharedBudget::new(BUDGET_BYTES),
             sessions: SharedBudget::new(BUDGET_BYTES),
             nodes: SharedBudget::new(BUDGET_BYTES),
+            node_responses: SharedBudget::with_minimum(BUDGET_BYTES, MIN_NODE_RESPONSE_BYTES),
         }
     }
 }
 
 impl RequestMemory {
-    /// Returns an empty lease for a request. Managers and the local socket need none, and neither do the services that
-    /// accept only small messages.
+    /// Returns an empty lease for a request, if it has a budget.
     pub(super) fn lease(&self, method: Method, caller: &Principal) -> Option<RequestLease> {
+        let lease = self.budget(method, caller)?.empty_lease(&caller.actor);
+        Some(Arc::new(Mutex::new(lease)))
+    }
+
+    /// Returns the share that pays for the response to a request, if the request has a budget.
+    pub(super) fn response_share(&self, method: Method, caller: &Principal) -> Option<ResponseShare> {
+        let mut budget = self.budget(method, caller)?;
+        if caller.caller != CallerClass::User {
+            budget = &self.node_responses;
+        }
+        Some(ResponseShare {
+            budget: budget.clone(),
+            owner: caller.actor.clone(),
+            method,
+        })
+    }
+
+    /// Returns the budget of a request. Managers and the local socket have none, and neither do the services that accept
+    /// only small messages.
+    fn budget(&self, method: Method, caller: &Principal) -> Option<&SharedBudget> {
         let accepts_large_messages = matches!(
             method.service(),
             ApiService::Control | ApiService::Dispatcher | ApiService::Discovery
         );
-        let budget = match caller.caller {
-            _ if !accepts_large_messages => return None,
-            CallerClass::Manager | CallerClass::Local | CallerClass::Anonymous => return None,
-            CallerClass::User if caller.access.allows(Permission::Admin, "") => &self.administrators,
-            CallerClass::User => &self.users,
-            CallerClass::Worker if method == Method::DispatcherSession => &self.sessions,
-            CallerClass::Worker | CallerClass::Standby => &self.nodes,
-        };
-        Some(Arc::new(Mutex::new(budget.empty_lease(&caller.actor))))
+        match caller.caller {
+            _ if !accepts_large_messages => None,
+            CallerClass::Manager | CallerClass::Local | CallerClass::Anonymous => None,
+            CallerClass::User if caller.access.allows(Permission::Admin, "") => Some(&self.administrators),
+            CallerClass::User => Some(&self.users),
+            CallerClass::Worker if method == Method::DispatcherSession => Some(&self.sessions),
+            CallerClass::Worker | CallerClass::Standby => Some(&self.nodes),
+        }
+    }
+}
+
+/// Charges a request for the data that can arrive while it waits. Returns `false` if that exceeds its caller's share.
+pub(super) fn try_reserve_window(lease: &RequestLease) -> bool {
+    lock(lease).try_grow_to(STREAM_WINDOW_BYTES)
+}
+
+/// A caller's share of the memory for unread responses.
+///
+/// The limit on open requests is not enough, because a request ends as soon as HTTP/2 has queued its response.
+pub(super) struct ResponseShare {
+    budget: SharedBudget,
+    owner: String,
+    method: Method,
+}
+
+impl ResponseShare {
+    /// Counts the data of `frame` until it is sent or its stream is reset. Fails if that exceeds the share.
+    pub(super) fn charge(&self, frame: Frame<Bytes>) -> Result<Frame<Bytes>, Status> {
+        let bytes = frame.data_ref().map_or(0, Bytes::len);
+        if bytes < MIN_COUNTED_RESPONSE_BYTES {
+            return Ok(frame);
+        }
+        let mut lease = self.budget.empty_lease(&self.owner);
+        if !lease.try_grow_to(bytes) {
+            return Err(super::over_budget_error(self.method.path()));
+        }
+        Ok(frame.map_data(|data| Bytes::from_owner(ChargedData { data, _lease: lease })))
+    }
+}
+
+/// A part of a response, with the lease that pays for it.
+struct ChargedData {
+    data: Bytes,
+    _lease: BudgetLease,
+}
+
+impl AsRef<[u8]> for ChargedData {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
     }
 }
 
@@ -243,6 +311,17 @@ mod tests {
         SizeLimitedRequestBody::new(Body::empty(), Method::ControlDeployStack, lease)
     }
 
+    fn principal(caller: CallerClass, number: usize) -> Principal {
+        Principal {
+            caller,
+            certificate: None,
+            actor: format!("{caller}/{number}"),
+            access: UserAccess::default(),
+            address: None,
+            opened_ms: 0,
+        }
+    }
+
     fn code<T>(result: Result<T, Status>) -> Option<Code> {
         status_error::code(&result.err()?)
     }
@@ -297,19 +376,32 @@ mod tests {
     }
 
     #[test]
+    fn unread_responses_count_against_their_caller_until_they_are_sent() {
+        let memory = RequestMemory::default();
+        let data = Bytes::from(vec![0_u8; 4 << 20]);
+        for (method, caller) in [
+            (Method::ControlListObjects, CallerClass::User),
+            (Method::DispatcherFetchBlob, CallerClass::Worker),
+        ] {
+            let respond = |number: usize| {
+                let share = memory.response_share(method, &principal(caller, number));
+                share.expect("a budget").charge(Frame::data(data.clone()))
+            };
+            let mut unread = Vec::from_iter((0..1_000).filter_map(|_| respond(1).ok()));
+            assert!(unread.len() * data.len() <= BUDGET_BYTES / 2, "{method:?}");
+            assert_eq!((code(respond(1)), code(respond(2))), (Some(Code::Busy), None));
+            unread.clear();
+            assert_eq!(code(respond(1)), None);
+        }
+    }
+
+    #[test]
     fn requests_of_many_users_or_workers_have_one_total_and_leave_memory_for_other_callers() {
         const MESSAGE_BYTES: usize = 4 << 20;
         let memory = RequestMemory::default();
         let request = |method: Method, caller: CallerClass, number: usize, bytes: usize| {
-            let principal = Principal {
-                caller,
-                certificate: None,
-                actor: format!("{caller}/{number}"),
-                access: UserAccess::default(),
-                address: None,
-                opened_ms: 0,
-            };
-            let lease = memory.lease(method, &principal).expect("the method has a budget");
+            let lease = memory.lease(method, &principal(caller, number));
+            let lease = lease.expect("the method has a budget");
             let is_admitted = lock(&lease).try_grow_to(bytes);
             is_admitted.then_some(lease)
         };
