@@ -68,6 +68,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "bulkhead.v1.RotateRootRequest",
             "bulkhead.v1.RestoreOptions",
             "bulkhead.v1.BackupKey",
+            "bulkhead.v1.BackupChunk",
+            "bulkhead.v1.SetRecoveryKeyRequest",
             "bulkhead.v1.ForwardRequest",
             "bulkhead.v1.CreateConfigRequest",
             "bulkhead.v1.StackValue",

@@ -29,6 +29,7 @@ mod raft;
 mod revoked_tasks;
 mod rogue_worker;
 mod stack_files;
+mod stored_data;
 mod unauthenticated;
 mod workers;
 

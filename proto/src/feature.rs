@@ -47,6 +47,8 @@ pub enum GatedFeature {
     UserAuditQuota,
     /// The method `Peer.GetAuditForwarding`.
     SharedForwardingHealth,
+    /// The field `Cluster.backup_authentication_key`.
+    AuthenticatedBackups,
 }
 
 impl GatedFeature {
@@ -72,6 +74,7 @@ impl GatedFeature {
             Self::AuditArchive => (2, "archiving audit records"),
             Self::UserAuditQuota => (2, "changing a user's audit quota"),
             Self::SharedForwardingHealth => (2, "asking all managers about audit log forwarding"),
+            Self::AuthenticatedBackups => (2, "authenticating backups"),
         }
     }
 

@@ -524,6 +524,7 @@ fn hide_keys(cluster: &mut wire::Cluster) {
     cluster.root_key = None;
     cluster.key_ring.clear();
     cluster.trust_keys.clear();
+    cluster.backup_authentication_key = None;
     cluster.root_history.clear(); // too long for lists
     cluster
         .autolock
@@ -647,6 +648,7 @@ mod tests {
         };
         let cluster = Cluster {
             root_key: sealed(),
+            backup_authentication_key: sealed(),
             key_ring: vec![KeyRingEpoch::default()],
             rotation: Some(Rotation {
                 root_key: sealed(),

@@ -13,7 +13,7 @@ use super::{
     impostor, other_stacks, unauthenticated, workers,
 };
 use super::{false_addresses, other_ports, revoked_tasks};
-use super::{lying_manager, stack_files};
+use super::{lying_manager, stack_files, stored_data};
 
 /// An attack that the test suite runs against a cluster. All attacks run in order on one cluster, so each
 /// attack sees the state that the previous one left.
@@ -340,6 +340,14 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         expected: AttackBlockReason::Ignored,
         slow: false,
         run: |fixture| administrators::missing_key_file(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "forged-backup",
+        attack: "replaces a backup with one that is encrypted to the same public key",
+        capabilities: "write access to the backups",
+        expected: Coded(Code::CorruptBackup),
+        slow: false,
+        run: |fixture| stored_data::forged_backup(fixture).boxed_local(),
     },
     AttackCase {
         name: "cross-user-secret",

@@ -45,7 +45,7 @@ pub(crate) enum BackupCommand {
         #[arg(long, value_name = "FILE")]
         recovery_key: Option<PathBuf>,
     },
-    /// Decrypt a whole backup and verify its integrity
+    /// Decrypt a whole backup and verify that it is complete and authentic
     Verify {
         /// Backup file
         file: PathBuf,
@@ -132,6 +132,8 @@ impl BackupSummary {
 /// A summary of a backup's decrypted contents. It is updated as each chunk of the backup is decrypted.
 #[derive(Default)]
 struct BackupContents {
+    /// Whether the recovery key has proved that the cluster created the backup.
+    is_authenticated: bool,
     chunks: u64,
     /// The backup's manifest, with the encryption keys in it zeroized.
     manifest: BackupManifest,
@@ -235,6 +237,7 @@ struct BackupJson<'a> {
     binary_version: &'a str,
     bytes: u64,
     verified: bool,
+    authenticated: Option<bool>,
     root: Option<&'a str>,
     /// The number of objects of each kind.
     objects: Option<&'a BTreeMap<String, u64>>,
@@ -262,6 +265,7 @@ fn format_json(
         binary_version: &header.binary_version,
         bytes: *bytes,
         verified: contents.is_some(),
+        authenticated: contents.as_ref().map(|contents| contents.is_authenticated),
         root: contents.as_ref().map(|contents| contents.root.as_str()),
         objects: contents.as_ref().map(|contents| &contents.kinds),
         key_ring: contents.as_ref().map(BackupContents::epochs),
@@ -295,6 +299,7 @@ fn backup_error(path: &Path, error: &BackupError) -> CliError {
         ),
         BackupError::Key { .. } => (Code::WrongRecoveryKey, OTHER_KEY_HINT),
         BackupError::Header
+        | BackupError::NotAuthentic
         | BackupError::Chunk { .. }
         | BackupError::Truncated { .. }
         | BackupError::TrailingData { .. }
@@ -307,7 +312,10 @@ fn backup_error(path: &Path, error: &BackupError) -> CliError {
 fn verify_backup(path: &Path, key: &RecoveryKey) -> Result<BackupSummary, CliError> {
     let corrupt = |reason| corrupt_backup(path, reason);
     let file = BackupFile::open(path)?;
-    let mut contents = BackupContents::default();
+    let mut contents = BackupContents {
+        is_authenticated: key.authentication_key().is_some(),
+        ..BackupContents::default()
+    };
     let mut state = file.state()?.decrypt(BackupDecryptor::new(key))?;
     while let Some(chunk) = state.next_chunk()? {
         contents.add_chunk(&chunk).map_err(corrupt)?;

@@ -1,7 +1,7 @@
 //! The backup file format: a plaintext header, followed by chunks that only the recovery key can decrypt.
 //!
 //! ```text
-//! BHBACKUP2\n  length (4)  header  encapsulated key (32)  tag (16)  SHA-256 of all before (32)
+//! BHBACKUP3\n  length (4)  header  encapsulated key (32)  tag (16)  SHA-256 of all before (32)
 //! { 0 or 1   length (4)   chunk and its tag (16 more) }...      1 is the last one
 //! ```
 //!
@@ -12,6 +12,9 @@
 //! which binds the header to this part's chunks. Each chunk is then one message whose associated data is its
 //! last-chunk flag, so chunks cannot be reordered, dropped or truncated. The SHA-256 only detects accidental
 //! corruption of the header without the key. The caller defines the contents of the chunks.
+//!
+//! The context uses HPKE's PSK mode with a [`BackupAuthenticationKey`], so the public recovery key is not enough to
+//! write a part. The backups of a recovery key of version 1 use the base mode, and begin with `BHBACKUP2`.
 
 use std::fmt;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -21,17 +24,20 @@ use bulkhead_proto::wire::BackupHeader;
 use hpke::aead::{AeadCtxR, AeadCtxS, ChaCha20Poly1305};
 use hpke::kdf::HkdfSha256;
 use hpke::kem::X25519HkdfSha256;
-use hpke::{Deserializable as _, Kem, OpModeR, OpModeS, Serializable as _};
+use hpke::{Deserializable as _, Kem, OpModeR, OpModeS, PskBundle, Serializable as _};
 use prost::Message as _;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
-use crate::keys::recovery_key::{self, PublicKey, RecoveryKey};
+use crate::keys::recovery_key::{self, BackupAuthenticationKey, PublicKey, RecoveryKey};
 use bulkhead_platform::environment::{Entropy, EntropyError};
 
-const MAGIC: &[u8; 10] = b"BHBACKUP2\n";
+/// The first bytes of an authenticated part. A client of release 0.1 rejects them, instead of appending volumes that
+/// nobody could restore.
+const MAGIC: &[u8; 10] = b"BHBACKUP3\n";
+const UNAUTHENTICATED_MAGIC: &[u8; 10] = b"BHBACKUP2\n";
 /// The first bytes of a backup file, which are the same in all format versions.
 const MAGIC_PREFIX: &[u8; 8] = b"BHBACKUP";
 const INFO: &[u8] = b"bulkhead backup 1";
@@ -60,11 +66,16 @@ pub enum BackupError {
     #[error("the file is not a backup")]
     NotBackup,
     /// The format version is not supported.
-    #[error("unsupported backup format (expected version 2); use the binary that created it, or a newer one")]
+    #[error(
+        "unsupported backup format (expected version 2 or 3); use the binary that created it, or a newer one"
+    )]
     Version,
-    /// The header's checksum, encoding or authentication tag is invalid.
+    /// The header's checksum or encoding is invalid.
     #[error("the backup's header is corrupt")]
     Header,
+    /// The header's checksum is correct, but its authentication tag is not.
+    #[error("the backup is not authentic: it was modified, or the cluster did not create it")]
+    NotAuthentic,
     /// The backup is encrypted to a different key.
     #[error("the backup is encrypted to recovery key {wanted}, but the given key is {got}")]
     Key {
@@ -108,23 +119,28 @@ impl fmt::Debug for BackupEncryptor {
 }
 
 impl BackupEncryptor {
-    /// Starts a backup that is encrypted to the header's recovery key. Returns the encryptor and the first
-    /// bytes of the file.
+    /// Starts a part of a backup that is encrypted to the header's recovery key. Returns the encryptor and the
+    /// first bytes of the part. `authentication` is `None` only for a recovery key of version 1.
     ///
     /// # Errors
     /// Fails with [`BackupEncryptionError`].
     pub fn begin(
         header: &BackupHeader,
+        authentication: Option<&BackupAuthenticationKey>,
         entropy: &dyn Entropy,
     ) -> Result<(Self, Vec<u8>), BackupEncryptionError> {
         let recipient =
             PublicKey::from_bytes(&header.recovery_key).map_err(|_| BackupEncryptionError::Key)?;
         let mut seed = Zeroizing::new([0; 32]);
         entropy.fill(seed.as_mut())?;
-        let setup = hpke::setup_sender(&OpModeS::Base, &recipient, INFO, &mut StdRng::from_seed(*seed));
+        let (magic, mode) = match authentication {
+            Some(key) => (MAGIC, OpModeS::<X25519HkdfSha256>::Psk(pre_shared_key(key))),
+            None => (UNAUTHENTICATED_MAGIC, OpModeS::Base),
+        };
+        let setup = hpke::setup_sender(&mode, &recipient, INFO, &mut StdRng::from_seed(*seed));
         let (encapsulated, context) = setup.map_err(|_| BackupEncryptionError::Key)?; // a point of small order (RFC 9180 §7.1.4)
         let mut sealer = Self(context);
-        let mut bytes = MAGIC.to_vec();
+        let mut bytes = magic.to_vec();
         bytes.extend(encode_length(header.encoded_len()));
         header
             .encode(&mut bytes)
@@ -151,6 +167,10 @@ impl BackupEncryptor {
     }
 }
 
+fn pre_shared_key(key: &BackupAuthenticationKey) -> PskBundle<'_> {
+    PskBundle::new(key.expose(), INFO).expect("neither the key nor its ID is empty")
+}
+
 fn encode_length(bytes: usize) -> [u8; LENGTH_BYTES] {
     u32::try_from(bytes).expect("bounded by the limits").to_be_bytes()
 }
@@ -174,7 +194,7 @@ struct BackupFileHeader {
 /// Parses the unencrypted header at the start of a backup file. Returns `None` if more bytes are needed.
 fn parse_preamble(bytes: &[u8]) -> Result<Option<BackupFileHeader>, BackupError> {
     let seen = bytes.len().min(MAGIC.len());
-    if bytes[..seen] != MAGIC[..seen] {
+    if bytes[..seen] != MAGIC[..seen] && bytes[..seen] != UNAUTHENTICATED_MAGIC[..seen] {
         let versioned = bytes.len() > MAGIC_PREFIX.len() && bytes.starts_with(MAGIC_PREFIX);
         return Err(if versioned {
             BackupError::Version
@@ -246,9 +266,18 @@ pub fn find_part_end(mut file: impl Read + Seek, start: u64) -> io::Result<Optio
 
 type Context = AeadCtxR<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>;
 
+/// What the reader expects a part to hold. It selects the authentication key, so the file must not decide it: the
+/// client that writes the volumes could otherwise write a cluster state.
+#[derive(Debug, Clone, Copy)]
+enum BackupPartKind {
+    State,
+    Volume,
+}
+
 /// Decrypts one part of a backup file incrementally.
 pub struct BackupDecryptor<'k> {
     key: &'k RecoveryKey,
+    kind: BackupPartKind,
     buffer: Vec<u8>,
     /// Number of bytes of the backup file that precede the buffered data.
     offset: u64,
@@ -270,6 +299,7 @@ impl<'k> BackupDecryptor<'k> {
     pub fn new(key: &'k RecoveryKey) -> Self {
         Self {
             key,
+            kind: BackupPartKind::State,
             buffer: Vec::new(),
             offset: 0,
             opened: None,
@@ -283,6 +313,7 @@ impl<'k> BackupDecryptor<'k> {
     /// file. Unlike the cluster state, a volume is never held in memory, so its size is not limited.
     pub fn for_volume(key: &'k RecoveryKey, offset: u64) -> Self {
         Self {
+            kind: BackupPartKind::Volume,
             offset,
             max_bytes: u64::MAX,
             ..Self::new(key)
@@ -382,9 +413,18 @@ impl<'k> BackupDecryptor<'k> {
         let (encapsulated, rest) = rest.split_at(ENCAPSULATED_BYTES);
         let encapsulated =
             <X25519HkdfSha256 as Kem>::EncappedKey::from_bytes(encapsulated).map_err(invalid_header)?;
-        let setup = hpke::setup_receiver(&OpModeR::Base, &self.key.private(), &encapsulated, INFO);
+        let authentication = self.key.authentication_key().map(|key| match self.kind {
+            BackupPartKind::State => key,
+            BackupPartKind::Volume => key.for_volumes(&head.header.id),
+        });
+        let mode = match &authentication {
+            Some(key) => OpModeR::<X25519HkdfSha256>::Psk(pre_shared_key(key)),
+            None => OpModeR::Base,
+        };
+        let setup = hpke::setup_receiver(&mode, &self.key.private(), &encapsulated, INFO);
         let mut context: Context = setup.map_err(invalid_header)?;
-        context.open(&rest[..TAG_BYTES], bound).map_err(invalid_header)?;
+        let opened = context.open(&rest[..TAG_BYTES], bound);
+        opened.map_err(|_| BackupError::NotAuthentic)?;
         Ok(context)
     }
 }
@@ -395,7 +435,7 @@ mod tests {
     use bulkhead_platform::environment::SystemEntropy;
 
     fn key(n: u8) -> RecoveryKey {
-        RecoveryKey::from_wire(&[n; 32]).expect("32 bytes")
+        RecoveryKey::from_wire(&[[2].as_slice(), &[n; 32]].concat()).expect("a key of version 2")
     }
 
     fn header(n: u8) -> BackupHeader {
@@ -403,6 +443,7 @@ mod tests {
             cluster_id: vec![9; 16],
             epoch: 3,
             index: 70,
+            id: vec![4; 16],
             recovery_key: key(n).public().to_vec(),
             ..Default::default()
         }
@@ -410,8 +451,18 @@ mod tests {
 
     const CHUNKS: [&[u8]; 4] = [b"keys", b"", b"objects and more objects", b"the last"];
 
+    fn begin() -> (BackupEncryptor, Vec<u8>) {
+        BackupEncryptor::begin(&header(1), key(1).authentication_key().as_ref(), &SystemEntropy)
+            .expect("sealed")
+    }
+
     fn file() -> Vec<u8> {
-        let (mut sealer, mut bytes) = BackupEncryptor::begin(&header(1), &SystemEntropy).expect("sealed");
+        file_authenticated_by(key(1).authentication_key().as_ref())
+    }
+
+    fn file_authenticated_by(authentication: Option<&BackupAuthenticationKey>) -> Vec<u8> {
+        let begun = BackupEncryptor::begin(&header(1), authentication, &SystemEntropy);
+        let (mut sealer, mut bytes) = begun.expect("sealed");
         for (at, chunk) in CHUNKS.iter().enumerate() {
             bytes.extend(sealer.chunk(chunk, at + 1 == CHUNKS.len()));
         }
@@ -436,6 +487,50 @@ mod tests {
             assert_eq!(read(&file, &key(1), step).expect("whole"), CHUNKS, "{step}");
         }
         assert_eq!(read_header(&file), Ok(Some(header(1))));
+    }
+
+    #[test]
+    fn part_of_a_backup_is_accepted_only_with_the_authentication_key_for_its_kind() {
+        let recovery = key(1);
+        let state_key = recovery.authentication_key().expect("version 2");
+        let read_volume = |bytes: &[u8]| BackupDecryptor::for_volume(&recovery, 0).push(bytes).map(drop);
+        let (accepted, rejected) = (Ok(()), Err(BackupError::NotAuthentic));
+        for (writer, authentication, as_state, as_volume) in [
+            ("a manager", Some(state_key.clone()), &accepted, &rejected),
+            (
+                "its client",
+                Some(state_key.for_volumes(&header(1).id)),
+                &rejected,
+                &accepted,
+            ),
+            (
+                "the client of another backup",
+                Some(state_key.for_volumes(&[5; 16])),
+                &rejected,
+                &rejected,
+            ),
+            (
+                "another cluster",
+                key(2).authentication_key(),
+                &rejected,
+                &rejected,
+            ),
+            ("anyone, in the old format", None, &rejected, &rejected),
+        ] {
+            let file = file_authenticated_by(authentication.as_ref());
+            assert_eq!(&read(&file, &recovery, 64).map(drop), as_state, "{writer}");
+            assert_eq!(&read_volume(&file), as_volume, "{writer}");
+        }
+    }
+
+    #[test]
+    fn recovery_key_of_version_1_reads_backups_in_the_format_of_release_0_1() {
+        let file = file_authenticated_by(None);
+        assert!(file.starts_with(b"BHBACKUP2\n"));
+        assert_eq!(
+            read(&file, &key(1).without_authentication(), 64).expect("whole"),
+            CHUNKS
+        );
     }
 
     #[test]
@@ -474,7 +569,7 @@ mod tests {
             read(b"#!/bin/sh\nexit 0", &key(1), 64),
             Err(BackupError::NotBackup)
         );
-        let newer = [b"BHBACKUP3\n".as_slice(), &file[10..]].concat();
+        let newer = [b"BHBACKUP4\n".as_slice(), &file[10..]].concat();
         assert_eq!(read(&newer, &key(1), 64), Err(BackupError::Version));
         let mut corrupted = file.clone();
         corrupted[MAGIC.len() + LENGTH_BYTES + 3] ^= 1;
@@ -491,7 +586,7 @@ mod tests {
 
     #[test]
     fn backup_chunk_that_was_reordered_or_copied_from_another_backup_is_rejected() {
-        let (mut sealer, head) = BackupEncryptor::begin(&header(1), &SystemEntropy).expect("sealed");
+        let (mut sealer, head) = begin();
         let (one, two) = (sealer.chunk(b"one", false), sealer.chunk(b"two", true));
         let join = |parts: &[&Vec<u8>]| {
             parts
@@ -515,7 +610,7 @@ mod tests {
         early[head.len()] = 1;
         assert!(read(&early, &key(1), 64).is_err());
         // Another header for the same key, with a valid checksum.
-        let (_, other) = BackupEncryptor::begin(&header(1), &SystemEntropy).expect("sealed");
+        let (_, other) = begin();
         assert!(read(&join(&[&other, &one, &two]), &key(1), 64).is_err());
         let mut forged = head.clone();
         let at = MAGIC.len() + LENGTH_BYTES + 3;
@@ -525,7 +620,7 @@ mod tests {
         forged[summed..].copy_from_slice(&sum);
         assert_eq!(
             read(&join(&[&forged, &one, &two]), &key(1), 64),
-            Err(BackupError::Header)
+            Err(BackupError::NotAuthentic)
         );
     }
 
@@ -550,7 +645,7 @@ mod tests {
             ..header(1)
         };
         assert!(matches!(
-            BackupEncryptor::begin(&none, &SystemEntropy),
+            BackupEncryptor::begin(&none, None, &SystemEntropy),
             Err(BackupEncryptionError::Key)
         ));
     }

@@ -282,7 +282,8 @@ impl Service for ControlService {
         &self,
         request: Request<wire::SetRecoveryKeyRequest>,
     ) -> ControlResult<ChangeResponse> {
-        let set = |_: &_, old: &_, request: &_| backup::set_key(old, request, self.now());
+        let set =
+            |_: &_, old: &_, request: &_| backup::set_key(old, request, &self.context.key_ring, self.now());
         self.change_cluster(request, set).await
     }
 

@@ -208,7 +208,8 @@ fn old_in_cluster(cluster: &mut Cluster, newest: u32) -> impl Iterator<Item = &m
     let all = roots
         .chain(unlock_keys.map(|unlock_key| &mut unlock_key.key))
         .flatten()
-        .chain(&mut cluster.trust_keys);
+        .chain(&mut cluster.trust_keys)
+        .chain(&mut cluster.backup_authentication_key);
     all.filter(move |sealed| sealed.epoch < newest)
 }
 

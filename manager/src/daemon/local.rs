@@ -192,7 +192,7 @@ impl local_server::Local for UnixSocketService {
             return Err(invalid(why, "use a CLI version that matches the manager"));
         };
         let key = RecoveryKey::from_wire(&Zeroizing::new(options.recovery_key))
-            .map_err(|error| invalid(error.to_string(), "send the 32-byte private recovery key"))?;
+            .map_err(|error| invalid(error.to_string(), "use a CLI version that matches the manager"))?;
         let addresses = parse_addresses(&options.listen, &options.advertise)?;
         check_forget_count(&options.forget)?;
         let admin = first_admin(&options.user_csr, &options.user_id, options.user_name)?;
@@ -200,10 +200,10 @@ impl local_server::Local for UnixSocketService {
         let backup = bootstrap::receive(&mut messages, &key).await?;
         let bootstrap = FoundingManager::new(&self.0, options.name, addresses, Some(admin));
         let bootstrap = bootstrap.map_err(recover::recovery_error)?;
-        self.run_to_completion(async move {
+        self.run_to_completion(Box::pin(async move {
             let restored = bootstrap.restore(entering, backup, &options.forget, &actor).await;
             restored.map_err(recover::recovery_error)
-        })
+        }))
         .await
     }
 

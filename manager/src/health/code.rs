@@ -82,6 +82,7 @@ conditions! {
     AutolockIncomplete: Cluster, Operators;
     NoBackup: Cluster, Operators;
     BackupTooOld: Cluster, Operators;
+    BackupNotAuthenticated: Cluster, Operators;
     AuditForwardingFailing: Node, Operators;
     TrustMetadataExpiring: TrustFile, Anyone;
     TrustKeyExposed: Cluster, Operators;

@@ -3,6 +3,7 @@
 use bulkhead_identity::x509::bundle::RootCertificate;
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::describe::{self, relative_time};
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::limits;
 use bulkhead_proto::permission::UserAccess;
 use bulkhead_proto::wire::Severity::{Advice, Critical, Notice, Warning};
@@ -37,6 +38,7 @@ pub(super) fn conditions(observed: &Observation, access: &UserAccess) -> Vec<Con
         reencryption(observed, cluster),
         incomplete_autolock(observed, cluster),
         backup(observed, cluster),
+        unauthenticated_backups(cluster),
     ];
     let mut conditions = Vec::from_iter(found.into_iter().flatten());
     let failing = observed.signers.iter().filter(|signer| signer.failing_since != 0);
@@ -176,6 +178,19 @@ fn backup(observed: &Observation, cluster: &Cluster) -> Option<Condition> {
         return None;
     };
     Some(condition.suggest("help backup create"))
+}
+
+fn unauthenticated_backups(cluster: &Cluster) -> Option<Condition> {
+    if cluster.recovery_key.is_none() || cluster.backup_authentication_key.is_some() {
+        return None;
+    }
+    let remedy = match GatedFeature::AuthenticatedBackups.is_enabled(cluster.feature_version) {
+        true => "replace the recovery key",
+        false => "raise the feature version, and then replace the recovery key",
+    };
+    let summary = "backups are not authenticated, so anyone who can write to their storage can forge one";
+    let condition = Condition::new(Code::BackupNotAuthenticated, Advice, summary);
+    Some(condition.because(remedy).suggest("help backup key create"))
 }
 
 fn signatures(observed: &Observation, access: &UserAccess) -> Vec<Condition> {

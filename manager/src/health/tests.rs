@@ -93,6 +93,10 @@ impl Observation {
         };
         cluster.add(Cluster {
             recovery_key: Some(RecoveryKey::default()),
+            backup_authentication_key: Some(wire::Sealed {
+                epoch: 1,
+                ..Default::default()
+            }),
             last_backup_at: START_MS,
             feature_version,
             ..cluster_of(&ring(1), [1; 16], START_MS)
@@ -746,6 +750,7 @@ fn troubled_clusters() -> [Observation; 2] {
         (cluster.reenroll_until, cluster.reseal, cluster.last_backup_at) = (i64::MAX, 1, 1);
         cluster.key_ring.push(cluster.key_ring[0].clone());
         cluster.trust_keys = vec![Default::default(); 2];
+        cluster.backup_authentication_key = None;
         cluster.autolock = Some(Autolock {
             on: true,
             generation: 1,

@@ -1,19 +1,19 @@
 //! Backups: a snapshot of the cluster state and the keys that decrypt its secrets, encrypted to the recovery
-//! key.
+//! key and authenticated with the secret that the cluster received with that key.
 //!
 //! A backup is written from an immutable clone of the state, so it is consistent however long it takes and
 //! blocks no writers. The first encrypted chunk is the manifest with the key ring's keys; the state follows
 //! in the snapshot format.
 
 use bulkhead_identity::backup::{BackupDecryptor, BackupEncryptionError, BackupEncryptor, BackupError};
-use bulkhead_identity::keys::recovery_key::RecoveryKey;
-use bulkhead_platform::environment::Entropy;
-use bulkhead_proto::wire::{BackupHeader, BackupKey, BackupManifest, Cluster};
+use bulkhead_identity::keys::recovery_key::{BackupAuthenticationKey, RecoveryKey};
+use bulkhead_platform::environment::{Entropy, random};
+use bulkhead_proto::wire::{BackupChunk, BackupHeader, BackupKey, BackupManifest, Cluster};
 use bulkhead_raft::state::{self, SnapshotDecoder, SnapshotError, State};
 use prost::Message as _;
 use zeroize::{Zeroize as _, Zeroizing};
 
-use crate::keys::key_ring::{EpochKey, KeyRing, KeyRingError};
+use crate::keys::key_ring::{EpochKey, KeyRing, KeyRingError, cluster_object_key};
 
 /// An error from creating a backup.
 #[derive(Debug, thiserror::Error)]
@@ -29,8 +29,8 @@ pub(crate) enum CreateBackupError {
     Seal(#[from] BackupEncryptionError),
 }
 
-/// Creates a backup of `state`, and returns an iterator over the bytes of the file. The header records the
-/// number of `volumes` that the client appends to the file.
+/// Creates a backup of `state`, and returns an iterator over the pieces of the file. The header records the
+/// number of `volumes` that the client appends to the file, and the first piece has the key that authenticates them.
 ///
 /// # Errors
 /// See [`CreateBackupError`]. The returned iterator cannot fail.
@@ -41,13 +41,21 @@ pub(crate) fn create_backup(
     entropy: &dyn Entropy,
     now_ms: i64,
     volumes: u32,
-) -> Result<impl Iterator<Item = Vec<u8>> + Send + use<>, CreateBackupError> {
+) -> Result<impl Iterator<Item = BackupChunk> + Send + use<>, CreateBackupError> {
     let recovery = cluster
         .recovery_key
         .as_ref()
         .ok_or(CreateBackupError::NoRecoveryKey)?;
     let keys = ring.keys(cluster)?;
+    let authentication = authentication_key(cluster, ring)?;
+    let id = match authentication {
+        Some(_) => random::<16>(entropy)
+            .map_err(BackupEncryptionError::from)?
+            .to_vec(),
+        None => Vec::new(),
+    };
     let header = BackupHeader {
+        id,
         cluster_id: cluster.id.clone(),
         epoch: cluster.epoch,
         index: state.index(),
@@ -59,16 +67,38 @@ pub(crate) fn create_backup(
         volumes,
         part: 0,
     };
-    let (mut sealer, head) = BackupEncryptor::begin(&header, entropy)?;
+    let (mut sealer, head) = BackupEncryptor::begin(&header, authentication.as_ref(), entropy)?;
+    let head = BackupChunk {
+        data: head,
+        volume_key: authentication
+            .filter(|_| volumes > 0)
+            .map_or_else(Vec::new, |key| key.for_volumes(&header.id).expose().to_vec()),
+    };
     let manifest = encode(state, &keys);
     let mut chunks = std::iter::once(manifest)
         .chain(state::chunks(state).map(Zeroizing::new))
         .peekable();
     let sealed = std::iter::from_fn(move || {
         let chunk = chunks.next()?;
-        Some(sealer.chunk(&chunk, chunks.peek().is_none()))
+        Some(BackupChunk {
+            data: sealer.chunk(&chunk, chunks.peek().is_none()),
+            volume_key: Vec::new(),
+        })
     });
     Ok(std::iter::once(head).chain(sealed))
+}
+
+/// Returns the key that authenticates the cluster's backups, or `None` if its recovery key has version 1.
+fn authentication_key(
+    cluster: &Cluster,
+    ring: &KeyRing,
+) -> Result<Option<BackupAuthenticationKey>, KeyRingError> {
+    let Some(sealed) = &cluster.backup_authentication_key else {
+        return Ok(None);
+    };
+    let opened = ring.open(cluster, cluster_object_key(cluster)?, sealed)?;
+    let key = BackupAuthenticationKey::from_bytes(&opened);
+    key.map(Some).ok_or(KeyRingError::Decrypt(sealed.epoch))
 }
 
 fn encode(state: &State, keys: &[(u32, EpochKey)]) -> Zeroizing<Vec<u8>> {
@@ -197,6 +227,12 @@ mod tests {
             public: key.public().to_vec(),
             since: 1,
         });
+        cluster.backup_authentication_key = recovery.and_then(RecoveryKey::authentication_key).map(|key| {
+            initial
+                .ring
+                .seal_in_cluster(&cluster, key.expose())
+                .expect("sealed")
+        });
         let secrets = (1..=4_u8).map(|n| {
             let object_key = ObjectKey::new(Kind::Secret, [n; 16]);
             let value = initial.ring.seal(&cluster, object_key, &vec![n; 400 << 10]);
@@ -218,7 +254,8 @@ mod tests {
 
     fn parts(state: &State, ring: &KeyRing) -> Result<Vec<Vec<u8>>, CreateBackupError> {
         let cluster = state.cluster().expect("the cluster is initialized");
-        create_backup(state, cluster, ring, &SystemEntropy, 5, 0).map(Iterator::collect)
+        let pieces = create_backup(state, cluster, ring, &SystemEntropy, 5, 0)?;
+        Ok(pieces.map(|piece| piece.data).collect())
     }
 
     fn read(file: &[u8], key: &RecoveryKey) -> Result<ClusterBackup, ReadBackupError> {
@@ -255,6 +292,24 @@ mod tests {
             other.open(cluster, object_key, sealed).expect("opens").as_slice(),
             vec![3; 400 << 10]
         );
+    }
+
+    #[test]
+    fn backup_of_another_cluster_that_knows_the_public_recovery_key_is_rejected() {
+        let key = RecoveryKey::generate(&SystemEntropy).expect("random");
+        let own_key = RecoveryKey::generate(&SystemEntropy).expect("random");
+        let (state, ring) = cluster_with_secrets(Some(&own_key));
+        let mut forger = state.cluster().expect("the cluster is initialized").clone();
+        forger.recovery_key.get_or_insert_default().public = key.public().to_vec();
+        for authentication in [forger.backup_authentication_key.clone(), None] {
+            forger.backup_authentication_key = authentication;
+            let pieces = create_backup(&state, &forger, &ring, &SystemEntropy, 5, 0).expect("created");
+            let file = Vec::from_iter(pieces.take(2).flat_map(|piece| piece.data));
+            assert!(matches!(
+                read(&file, &key),
+                Err(ReadBackupError::File(BackupError::NotAuthentic))
+            ));
+        }
     }
 
     #[test]

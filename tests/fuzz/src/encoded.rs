@@ -116,7 +116,7 @@ pub(crate) fn key_files() -> Vec<Vec<u8>> {
 }
 
 fn recovery_key() -> RecoveryKey {
-    RecoveryKey::from_wire(&[9; 32]).expect("long enough")
+    RecoveryKey::from_wire(&[2; 33]).expect("a key of version 2")
 }
 
 pub(crate) fn backup(bytes: &[u8]) {
@@ -138,7 +138,9 @@ pub(crate) fn backups() -> Vec<Vec<u8>> {
         recovery_key: recovery_key().public().to_vec(),
         ..BackupHeader::default()
     };
-    let (mut sealer, mut bytes) = BackupEncryptor::begin(&header, &SystemEntropy).expect("a key");
+    let authentication = recovery_key().authentication_key();
+    let (mut sealer, mut bytes) =
+        BackupEncryptor::begin(&header, authentication.as_ref(), &SystemEntropy).expect("a key");
     bytes.extend(sealer.chunk(b"one", false));
     bytes.extend(sealer.chunk(b"two", true));
     vec![bytes]

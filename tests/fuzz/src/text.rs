@@ -61,7 +61,7 @@ pub(crate) fn unlock_keys() -> Vec<Vec<u8>> {
 pub(crate) fn recovery_key(bytes: &[u8]) {
     if let Some(key) = text(bytes).and_then(|input| RecoveryKey::parse(input).ok()) {
         let again = RecoveryKey::parse(&key.to_text()).expect("the formatted value parses");
-        assert_eq!(again.expose(), key.expose());
+        assert_eq!(again.to_wire(), key.to_wire());
     }
 }
 

@@ -5,6 +5,9 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use bulkhead_identity::backup::{BackupDecryptor, BackupEncryptor};
+use bulkhead_identity::keys::recovery_key::RecoveryKey;
+use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_tests::{TestCluster, eventually, has_root, text};
 
 #[test]
@@ -75,7 +78,10 @@ fn cluster_is_restored_from_backup_on_empty_manager() {
     assert_serves(&cluster);
     root_rotates_after_restore(&cluster);
     another_manager_joins(&cluster);
+    // The authentication key has survived the restore and the rotation of the key ring.
     cluster.ok("backup create -o after.backup");
+    let verified = cluster.json("backup verify after.backup --recovery-key recovery.key");
+    assert_eq!(verified["authenticated"], true);
 }
 
 #[test]
@@ -311,7 +317,30 @@ pub(crate) fn restore(cluster: &TestCluster, backup: &str, key: &str) -> String 
     )
 }
 
+/// Writes `forged.backup`: a valid cluster state, which is encrypted with only the public recovery key. The private key
+/// is used only to obtain that state.
+fn forge_backup(cluster: &TestCluster) {
+    let path = |name: &str| cluster.directory().join(name);
+    let key = fs::read_to_string(path("recovery.key")).expect("the key file");
+    let key = RecoveryKey::parse(&key).expect("a recovery key");
+    let mut decryptor = BackupDecryptor::new(&key);
+    let chunks = decryptor.push(&fs::read(path("before.backup")).expect("the backup"));
+    let chunks = chunks.expect("an authentic backup");
+    let header = decryptor.header().expect("a header");
+    let (mut encryptor, mut forged) =
+        BackupEncryptor::begin(header, None, &SystemEntropy).expect("a public key");
+    for (number, chunk) in chunks.iter().enumerate() {
+        forged.extend(encryptor.chunk(chunk, number + 1 == chunks.len()));
+    }
+    fs::write(path("forged.backup"), forged).expect("written");
+}
+
 fn invalid_restore_changes_nothing(cluster: &TestCluster) {
+    forge_backup(cluster);
+    cluster
+        .run(&restore(cluster, "forged.backup", "recovery.key"))
+        .assert_error(1, "BH-E0111")
+        .assert_contains("authentic");
     cluster
         .run(&restore(cluster, "cut.backup", "recovery.key"))
         .assert_error(1, "BH-E0111");

@@ -10,6 +10,7 @@ use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_client::error::from_status;
 use bulkhead_client::{copy, volume};
 use bulkhead_identity::backup::read_header;
+use bulkhead_identity::keys::recovery_key::BackupAuthenticationKey;
 use bulkhead_proto::limits;
 use bulkhead_proto::permission::Permission;
 use bulkhead_proto::wire::{BackupHeader, CreateBackupRequest, Kind, ListItem, ListRequest, Volume};
@@ -113,7 +114,7 @@ async fn write_backup(
     let mut connection = app.connect()?;
     let volumes = chosen_volumes(args, &mut connection).await?;
     let count = u32::try_from(volumes.len()).unwrap_or(u32::MAX);
-    let header = write_state(&mut connection, count, output, &args.output).await?;
+    let (header, volume_key) = write_state(&mut connection, count, output, &args.output).await?;
     for (part, volume) in (1..).zip(volumes) {
         let request = args.pause.export_request(&volume.name, text::id(&volume.id));
         let header = BackupHeader {
@@ -123,9 +124,16 @@ async fn write_backup(
         let output = output
             .try_clone()
             .map_err(|error| unwritable(&args.output, &error))?;
+        let key = volume_key.clone();
         let encrypt = move |archive| {
             let fill = |content: &mut dyn std::io::Write| copy_volume_archive(archive, content);
-            parts::write_volume(&header, &volume, fill, FreeSpaceCheckingWriter(output))
+            parts::write_volume(
+                &header,
+                key.as_ref(),
+                &volume,
+                fill,
+                FreeSpaceCheckingWriter(output),
+            )
         };
         copy::receive(&mut connection, request, encrypt)
             .await?
@@ -162,18 +170,18 @@ async fn chosen_volumes(
     Ok(volumes)
 }
 
-/// Downloads the encrypted cluster state to `output`, and returns its header.
+/// Downloads the encrypted cluster state to `output`. Returns its header, and the key that authenticates the volumes.
 async fn write_state(
     connection: &mut ApiConnection,
     volumes: u32,
     mut output: &File,
     path: &Path,
-) -> Result<BackupHeader, CliError> {
+) -> Result<(BackupHeader, Option<BackupAuthenticationKey>), CliError> {
     let request = CreateBackupRequest { volumes };
     let mut chunks = connection
         .query("backup", request, Control::create_backup)
         .await?;
-    let mut start = Vec::new();
+    let (mut start, mut volume_key) = (Vec::new(), None);
     loop {
         let Ok(chunk) = timeout(CHUNK_TIMEOUT, chunks.message()).await else {
             let reason = format!(
@@ -185,6 +193,9 @@ async fn write_state(
         let Some(chunk) = chunk.map_err(|status| from_status(&status, "backup"))? else {
             break;
         };
+        if start.is_empty() {
+            volume_key = BackupAuthenticationKey::from_bytes(&chunk.volume_key);
+        }
         if start.len() < 2 * limits::MAX_BACKUP_HEADER_BYTES {
             start.extend(&chunk.data);
         }
@@ -193,7 +204,8 @@ async fn write_state(
             .map_err(|error| unwritable(path, &error))?;
     }
     let header = read_header(&start).ok().flatten();
-    header.filter(|header| header.volumes == volumes).ok_or_else(|| {
+    let header = header.filter(|header| header.volumes == volumes);
+    header.map(|header| (header, volume_key)).ok_or_else(|| {
         let help = "use a client of the same version as the cluster";
         CliError::new(
             Code::CorruptBackup,

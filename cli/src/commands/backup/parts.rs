@@ -2,7 +2,8 @@
 //!
 //! A manager encrypts the state, and the CLI encrypts the volumes to the same recovery key. The state's header has the
 //! number of volumes, and each volume repeats that header with its own number. A part therefore cannot be dropped,
-//! reordered or taken from another backup.
+//! reordered or taken from another backup. The CLI authenticates the volumes with a key that the manager derives for
+//! this one backup.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -12,7 +13,7 @@ use std::path::{Path, PathBuf};
 
 use bulkhead_client::error::ResultExt as _;
 use bulkhead_identity::backup::{BackupDecryptor, BackupEncryptor, BackupError, find_part_end, read_header};
-use bulkhead_identity::keys::recovery_key::RecoveryKey;
+use bulkhead_identity::keys::recovery_key::{BackupAuthenticationKey, RecoveryKey};
 use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{BackupHeader, Volume};
@@ -26,12 +27,13 @@ use crate::error::CliError;
 /// describes. `fill` writes the archive. If it fails, the part has no last chunk, and does not verify.
 pub(super) fn write_volume(
     header: &BackupHeader,
+    authentication: Option<&BackupAuthenticationKey>,
     volume: &Volume,
     fill: impl FnOnce(&mut dyn Write) -> io::Result<()>,
     mut output: impl Write,
 ) -> io::Result<()> {
     let (mut encryptor, preamble) =
-        BackupEncryptor::begin(header, &SystemEntropy).map_err(io::Error::other)?;
+        BackupEncryptor::begin(header, authentication, &SystemEntropy).map_err(io::Error::other)?;
     output.write_all(&preamble)?;
     output.write_all(&encryptor.chunk(&volume.encode_to_vec(), false))?;
     let mut writer = ChunkWriter {
@@ -99,27 +101,24 @@ impl BackupFile {
         self.part(0, 0)
     }
 
-    /// Returns the volumes in the backup. This decrypts their records, but not their content.
+    /// Returns the volumes in the backup. This authenticates the header and decrypts the volumes' records, but not
+    /// their content.
     pub(crate) fn volumes(&self, key: &RecoveryKey) -> Result<Vec<BackedUpVolume>, CliError> {
         let mut volumes = Vec::new();
-        let mut start = self.state()?.range.end;
+        let state = self.state()?;
+        state.open_expecting(BackupDecryptor::new(key), &self.header)?;
+        let mut start = state.range.end;
         for number in 1..=self.header.volumes {
             let part = self.part(number, start)?;
-            let mut reader = part.decrypt(BackupDecryptor::for_volume(key, start))?;
-            let record = reader
-                .next_chunk()?
-                .and_then(|chunk| Volume::decode(&chunk[..]).ok());
-            let expected = BackupHeader {
+            let header = BackupHeader {
                 part: number,
                 ..self.header.clone()
             };
-            let Some(volume) = record.filter(|_| reader.decryptor.header() == Some(&expected)) else {
-                let reason =
-                    format!("the volume at byte {start} is out of order, or belongs to another backup");
-                return Err(corrupt_backup(&self.path, &reason));
-            };
+            let (record, _) = part.open_expecting(BackupDecryptor::for_volume(key, start), &header)?;
+            let volume = Volume::decode(&record[..])
+                .map_err(|_| corrupt_backup(&self.path, "the record of a volume cannot be decoded"))?;
             start = part.range.end;
-            volumes.push(BackedUpVolume { volume, part });
+            volumes.push(BackedUpVolume { volume, header, part });
         }
         Ok(volumes)
     }
@@ -174,6 +173,24 @@ impl BackupPart {
             chunks: VecDeque::new(),
         })
     }
+
+    /// Checks that this part has the header `expected`. Returns its first chunk, and a reader of the others.
+    fn open_expecting<'k>(
+        &self,
+        decryptor: BackupDecryptor<'k>,
+        expected: &BackupHeader,
+    ) -> Result<(Zeroizing<Vec<u8>>, BackupPartReader<'k>), CliError> {
+        let mut reader = self.decrypt(decryptor)?;
+        match reader.next_chunk()? {
+            Some(first) if reader.decryptor.header() == Some(expected) => Ok((first, reader)),
+            Some(_) | None => {
+                let start = self.range.start;
+                let reason =
+                    format!("the part at byte {start} is out of order, or belongs to another backup");
+                Err(corrupt_backup(&self.path, &reason))
+            }
+        }
+    }
 }
 
 /// A reader that decrypts one part of a backup file, chunk by chunk.
@@ -203,16 +220,16 @@ impl BackupPartReader<'_> {
 pub(crate) struct BackedUpVolume {
     /// The volume's record at the time of the backup.
     pub(crate) volume: Volume,
+    /// The header of its part. Each read checks it again, because others may be able to write to the file.
+    header: BackupHeader,
     part: BackupPart,
 }
 
 impl BackedUpVolume {
     /// Returns a reader of the chunks of the volume's tar archive.
     pub(super) fn open<'k>(&self, key: &'k RecoveryKey) -> Result<BackupPartReader<'k>, CliError> {
-        let mut reader = self
-            .part
-            .decrypt(BackupDecryptor::for_volume(key, self.part.range.start))?;
-        reader.next_chunk()?; // the volume's record
+        let decryptor = BackupDecryptor::for_volume(key, self.part.range.start);
+        let (_record, reader) = self.part.open_expecting(decryptor, &self.header)?;
         Ok(reader)
     }
 
@@ -232,14 +249,28 @@ mod tests {
     use super::*;
 
     fn key() -> RecoveryKey {
-        RecoveryKey::from_wire(&[1; 32]).expect("32 bytes")
+        RecoveryKey::from_wire(&[2; 33]).expect("a key of version 2")
     }
 
-    /// Builds one encrypted part of a test backup that has two volumes and was created at the time `at`.
-    fn part(at: i64, number: u32, content: &[u8]) -> Vec<u8> {
+    /// Builds one authenticated part of the test backup `id`, which has two volumes.
+    fn part(id: u8, number: u32, content: &[u8]) -> Vec<u8> {
+        let state_key = key().authentication_key().expect("version 2");
+        let authentication = match number {
+            0 => state_key,
+            _ => state_key.for_volumes(&[id; 16]),
+        };
+        part_authenticated_by(Some(&authentication), id, number, content)
+    }
+
+    fn part_authenticated_by(
+        authentication: Option<&BackupAuthenticationKey>,
+        id: u8,
+        number: u32,
+        content: &[u8],
+    ) -> Vec<u8> {
         let header = BackupHeader {
             recovery_key: key().public().to_vec(),
-            at,
+            id: vec![id; 16],
             volumes: 2,
             part: number,
             ..Default::default()
@@ -249,7 +280,14 @@ mod tests {
             ..Default::default()
         };
         let mut bytes = Vec::new();
-        write_volume(&header, &volume, |to| to.write_all(content), &mut bytes).expect("write to memory");
+        write_volume(
+            &header,
+            authentication,
+            &volume,
+            |to| to.write_all(content),
+            &mut bytes,
+        )
+        .expect("write to memory");
         bytes
     }
 
@@ -297,5 +335,26 @@ mod tests {
         assert!(read(&[&state, &two, &one]).is_err());
         assert!(read(&[&state, &one, &part(6, 2, b"two")]).is_err());
         assert!(read(&[&state, &one, &two, b"x"]).is_err());
+    }
+
+    #[test]
+    fn volumes_are_not_restored_from_a_backup_with_a_forged_part() {
+        let (state, one, two) = (part(5, 0, b"state"), part(5, 1, b"one"), part(5, 2, b"two"));
+        let forged = |number| part_authenticated_by(None, 5, number, b"forged");
+        for error in [read(&[&state, &one, &forged(2)]), read(&[&forged(0), &one, &two])] {
+            assert!(error.is_err_and(|error| error.contains("not authentic")));
+        }
+    }
+
+    #[test]
+    fn volume_that_is_swapped_after_the_backup_was_opened_is_rejected() {
+        let backup = |id| [part(id, 0, b"state"), part(id, 1, b"one"), part(id, 2, b"two")].concat();
+        let file = tempfile::NamedTempFile::new().expect("a temporary file");
+        std::fs::write(file.path(), backup(5)).expect("write the file");
+        let volumes = BackupFile::open(file.path()).and_then(|file| file.volumes(&key()));
+        let volume = volumes.expect("authentic").remove(0);
+        std::fs::write(file.path(), backup(6)).expect("write the file");
+        let error = volume.write_archive(&key(), io::sink()).expect_err("swapped");
+        assert!(error.to_string().contains("another backup"), "{error}");
     }
 }

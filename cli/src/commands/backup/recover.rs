@@ -84,7 +84,7 @@ pub(crate) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
     let connection = connect_empty_manager(app, "backup restore", help).await?;
     let restore = async |user_csr| {
         let restore_options = RestoreOptions {
-            recovery_key: key.expose().to_vec(),
+            recovery_key: key.to_wire(),
             listen,
             advertise: advertise.clone(),
             name: options.name.unwrap_or_default(),
@@ -120,10 +120,7 @@ pub(crate) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
     print_context_notice(app);
     let roots = restored.user.unwrap_or_default().roots;
     let root = roots.first().map_or_else(String::new, |der| super::root(der));
-    app.info(&format!(
-        "its root CA is {root}; check that this is the root you expect, because anyone who has the public \
-         recovery key can forge a backup"
-    ));
+    app.info(&format!("its root CA is {root}"));
     print_consequences(app, &summary);
     app.info("the backup does not include images; push them again, or the tasks that need them stay pending");
     if header.volumes > 0 {

@@ -10,6 +10,7 @@ use bulkhead_client::error::ResultExt as _;
 use bulkhead_client::input;
 use bulkhead_identity::keys::recovery_key::{self, RECOVERY_FILE_BYTES, RecoveryKey};
 use bulkhead_platform::environment::SystemEntropy;
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::SetRecoveryKeyRequest;
 use clap::Subcommand;
 use serde::Serialize;
@@ -66,9 +67,17 @@ async fn create(path: &Path, replace: bool, app: &mut CliInvocation<'_>) -> Resu
     let mut connection = app.connect_daemon()?;
     let mut file = create_private(path)?;
     let created = async {
-        let key =
+        let mut key =
             RecoveryKey::generate(&SystemEntropy).or_error(Code::Internal, ERROR_SUBJECT, NO_ENTROPY_HINT)?;
-        let cluster = text::id(&connection.status().await?.cluster_id);
+        let status = connection.status().await?;
+        if let Err(error) = GatedFeature::AuthenticatedBackups.require(status.feature_version) {
+            app.print_stderr(&format!(
+                "warning: {error}; {}, and replace this key",
+                error.hint()
+            ));
+            key = key.without_authentication();
+        }
+        let cluster = text::id(&status.cluster_id);
         let content = Zeroizing::new(format!(
             "# Recovery key {} of the Bulkhead cluster {cluster}.\n\
              # Anyone who has it can read every secret in every backup. Store it separately from the managers.\n{}\n",
@@ -83,6 +92,9 @@ async fn create(path: &Path, replace: bool, app: &mut CliInvocation<'_>) -> Resu
             request_id: text::new_id().to_vec(),
             public_key: key.public().to_vec(),
             replace,
+            authentication_key: key
+                .authentication_key()
+                .map_or_else(Vec::new, |key| key.expose().to_vec()),
         };
         connection
             .change(ERROR_SUBJECT, request, Control::set_recovery_key)
@@ -152,6 +164,13 @@ pub(crate) fn read(path: &Path, app: &mut CliInvocation<'_>) -> Result<RecoveryK
     } else {
         ""
     };
-    let help = "copy the complete file; the key is the line that starts with BULKHEAD-RECOVERY-1";
-    RecoveryKey::parse(content).or_error(Code::BadField, &input.source, help)
+    let help = "copy the complete file; the key is the line that starts with BULKHEAD-RECOVERY";
+    let key = RecoveryKey::parse(content).or_error(Code::BadField, &input.source, help)?;
+    if key.authentication_key().is_none() {
+        app.print_stderr(
+            "warning: this recovery key has version 1, so its backups are not authenticated; use only a file that no \
+             one else could write, and check the root CA that 'bulkhead backup verify' shows",
+        );
+    }
+    Ok(key)
 }

@@ -3,8 +3,9 @@
 use std::future::ready;
 use std::sync::Arc;
 
-use bulkhead_identity::keys::recovery_key;
-use bulkhead_proto::wire::{BackupChunk, Cluster, RecoveryKey, SetRecoveryKeyRequest};
+use bulkhead_identity::keys::recovery_key::{self, BackupAuthenticationKey};
+use bulkhead_proto::feature::GatedFeature;
+use bulkhead_proto::wire::{BackupChunk, Cluster, RecoveryKey, Sealed, SetRecoveryKeyRequest};
 use bulkhead_proto::{Code, RequestId};
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
@@ -13,6 +14,7 @@ use tonic::Status;
 use crate::api::control::check;
 use crate::api::control::cluster;
 use crate::context::ManagerContext;
+use crate::keys::key_ring::KeyRing;
 use crate::plan::AtomicChangeSet;
 use crate::recovery::backup::{CreateBackupError, create_backup};
 use crate::status_error::{failed_precondition, internal};
@@ -22,6 +24,7 @@ use crate::status_error::{failed_precondition, internal};
 pub(crate) fn set_key(
     cluster: &Cluster,
     request: &SetRecoveryKeyRequest,
+    ring: &KeyRing,
     now_ms: i64,
 ) -> Result<Cluster, Status> {
     if !recovery_key::is_valid_public_key(&request.public_key) {
@@ -46,8 +49,23 @@ pub(crate) fn set_key(
             public: request.public_key.clone(),
             since: now_ms,
         }),
+        backup_authentication_key: seal_authentication_key(cluster, &request.authentication_key, ring)?,
         ..cluster.clone()
     })
+}
+
+/// Encrypts the key that authenticates backups. A recovery key of version 1 has none.
+fn seal_authentication_key(cluster: &Cluster, key: &[u8], ring: &KeyRing) -> Result<Option<Sealed>, Status> {
+    if key.is_empty() {
+        return Ok(None);
+    }
+    GatedFeature::AuthenticatedBackups.require(cluster.feature_version)?;
+    let key = BackupAuthenticationKey::from_bytes(key);
+    let key = key.ok_or_else(|| check::invalid("authentication_key", "must have 32 bytes"))?;
+    let sealed = ring.seal_in_cluster(cluster, key.expose());
+    sealed
+        .map(Some)
+        .map_err(|error| internal("cannot encrypt the key that authenticates backups", &error))
 }
 
 /// Streams a backup of the latest state. `volumes` is the number of volumes that the client appends to it.
@@ -81,9 +99,9 @@ pub(crate) fn create(
     let fresh = context.fresh.clone();
     // Although encrypted, a backup holds the whole cluster, so the caller must stay authorized until the last
     // chunk is sent.
-    let sent = move |data| {
+    let sent = move |chunk: BackupChunk| {
         if fresh.is_fresh() {
-            Ok(BackupChunk { data })
+            Ok(chunk)
         } else {
             Err(crate::auth::authz::stale_replica_error())
         }
@@ -117,6 +135,7 @@ mod tests {
 
     use super::*;
     use crate::api::control::testing::assert_error;
+    use crate::testing::{cluster_of, ring};
 
     #[test]
     fn existing_backup_recovery_key_is_overwritten_only_with_the_replace_flag() {
@@ -129,6 +148,7 @@ mod tests {
             request_id: vec![1; 16],
             public_key: key.to_vec(),
             replace,
+            ..Default::default()
         };
         let cluster = |key: Option<&[u8]>| Cluster {
             id: vec![9; 16],
@@ -142,22 +162,46 @@ mod tests {
             let key = cluster.expect("allowed").recovery_key.expect("a key");
             (key.public, key.since)
         };
-        let first = set_key(&cluster(None), &request(&one, false), 5);
+        let first = set_key(&cluster(None), &request(&one, false), &ring(1), 5);
         assert_eq!(public(first), (one.clone(), 5));
-        let again = set_key(&cluster(Some(&one)), &request(&one, false), 5);
+        let again = set_key(&cluster(Some(&one)), &request(&one, false), &ring(1), 5);
         assert_eq!(public(again), (one.clone(), 3), "the key is unchanged");
-        let status = set_key(&cluster(Some(&one)), &request(&two, false), 5).expect_err("another");
+        let status = set_key(&cluster(Some(&one)), &request(&two, false), &ring(1), 5).expect_err("another");
         assert_error(
             &status,
             Code::Conflict,
             &recovery_key::fingerprint(&one),
             "--replace",
         );
-        let replaced = set_key(&cluster(Some(&one)), &request(&two, true), 5);
+        let replaced = set_key(&cluster(Some(&one)), &request(&two, true), &ring(1), 5);
         assert_eq!(public(replaced), (two, 5));
         for bad in [vec![0; 32], vec![7; 5]] {
-            let status = set_key(&cluster(None), &request(&bad, false), 5).expect_err("no key");
+            let status = set_key(&cluster(None), &request(&bad, false), &ring(1), 5).expect_err("no key");
             assert_error(&status, Code::BadField, "X25519", "");
         }
+    }
+
+    #[test]
+    fn authentication_key_needs_feature_version_2_and_is_replaced_with_its_recovery_key() {
+        let request = |authentication_key: &[u8]| SetRecoveryKeyRequest {
+            public_key: Key::generate(&SystemEntropy).expect("random").public().to_vec(),
+            authentication_key: authentication_key.to_vec(),
+            replace: true,
+            ..Default::default()
+        };
+        let set = |cluster: &Cluster, key: &[u8]| set_key(cluster, &request(key), &ring(1), 5);
+        let cluster = |feature_version| Cluster {
+            feature_version,
+            ..cluster_of(&ring(1), [9; 16], 0)
+        };
+        let code = |result: Result<Cluster, Status>| {
+            bulkhead_proto::status_error::code(&result.expect_err("rejected"))
+        };
+        assert_eq!(code(set(&cluster(1), &[7; 32])), Some(Code::Unsupported));
+        assert_eq!(code(set(&cluster(2), &[7; 31])), Some(Code::BadField));
+        let authenticating = set(&cluster(2), &[7; 32]).expect("allowed");
+        assert!(authenticating.backup_authentication_key.is_some());
+        let replaced = set(&authenticating, &[]).expect("a key of version 1");
+        assert_eq!(replaced.backup_authentication_key, None);
     }
 }
