@@ -19,6 +19,7 @@ use bulkhead_proto::wire::to_proxy::Message as ToProxy;
 use bulkhead_proto::wire::{CertifyTasksResponse, ServiceSpec};
 use bytes::Bytes;
 use h2::client::SendRequest;
+use tokio::io::AsyncReadExt as _;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::yield_now;
 
@@ -176,6 +177,51 @@ async fn connection_waits_until_both_ends_know_the_new_issuer() {
         );
         // The server's policy allows no client, so a denial shows that the tunnel has opened.
         assert_eq!(result, Err(io::ErrorKind::PermissionDenied));
+    }
+}
+
+#[tokio::test]
+async fn traffic_to_a_false_address_reaches_only_the_task_that_it_is_meant_for() {
+    /// A task whose worker is listed at the address of `SERVER`'s worker.
+    const VICTIM: u8 = 3;
+    let nodes = TwoNodeTestMesh::start().await;
+    set_valid_tasks(&nodes.client, &[CLIENT, SERVER, VICTIM]);
+    // The worker at that address presents the valid certificate of its own task, whichever task a client asks for.
+    let identities = &nodes.server.identities;
+    let own = identities.svid(Some(id(SERVER))).expect("a certificate");
+    let mut posing = SpiffeCredentials::clone(&own);
+    posing.workload.path = task_path(VICTIM);
+    let certificates = workload::TaskCertResolver::default();
+    certificates.set([&*own, &posing].into_iter());
+    let issuers = identities.issuers().expect("an issuer");
+    let acceptor = tokio_rustls::TlsAcceptor::from(workload::server_config(&certificates, &issuers));
+
+    for (destination, is_delivered) in [(SERVER, true), (VICTIM, false)] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let balancer = Mutex::new(LoadBalancer::default());
+        lock(&balancer).set(&[Backend {
+            task: id(destination),
+            port: 80,
+            node_address: Some(listener.local_addr().expect("an address")),
+        }]);
+        let from = ConnectionOrigin::Task {
+            task: id(CLIENT),
+            to: "127.0.0.1:80".parse().expect("an address"),
+        };
+        let flow = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
+        let permit = permit(&large_budget());
+        let send = async {
+            let _ended = Box::pin(nodes.client.proxy_udp(flow, from, &balancer, &permit)).await;
+            sleep(HANDSHAKE_TIMEOUT).await;
+        };
+        let receive = async {
+            let (stream, _) = listener.accept().await.expect("a connection");
+            Box::pin(acceptor.accept(stream)).await?.read_u8().await
+        };
+        tokio::select! {
+            received = receive => assert_eq!(received.is_ok(), is_delivered, "task {destination}: {received:?}"),
+            () = send => panic!("the client did not connect to the address of task {destination}"),
+        }
     }
 }
 
