@@ -11,6 +11,7 @@ mod demotion;
 mod election_timeout;
 mod environment;
 mod error;
+mod host_keys;
 mod join;
 mod key_store;
 mod local;
@@ -63,6 +64,7 @@ pub use self::bootstrap_file::UnattendedInitOptions;
 pub use self::consensus_runtime::ConsensusRuntime;
 pub use self::environment::{ManagerEnvironment, ReplicaObserver};
 pub use self::error::DaemonError;
+pub use self::host_keys::HostKeys;
 pub use self::join::UnattendedJoinOptions;
 
 /// The manager's startup configuration.
@@ -80,6 +82,8 @@ pub struct ManagerConfig {
     pub addresses: SetAddressesRequest,
     /// Path of the unlock key, for an unattended start with autolock.
     pub unlock_key_file: Option<PathBuf>,
+    /// Path of the [`HostKeys`], if the host may provide some.
+    pub host_key_file: Option<PathBuf>,
     /// The role to join as. Once in a cluster, the key file determines the role.
     pub role: Role,
     /// The destination to which this manager forwards the audit log.
@@ -95,7 +99,7 @@ const BACKLOG: usize = 64;
 /// Time that a stopping manager waits for the results of its proposals. After a leadership transfer this
 /// takes milliseconds.
 const PROPOSAL_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum size of a bootstrap file or an unlock key file.
+/// Maximum size of a bootstrap file, an unlock key file or a host key file.
 const MAX_TEXT_FILE_BYTES: u64 = 4_096;
 
 /// The state of the manager daemon.
@@ -128,6 +132,11 @@ pub async fn run(config: ManagerConfig, stop: CancellationToken) -> Result<(), D
     let environment = ManagerEnvironment {
         consensus,
         init: InitClient::from_environment().await?,
+        host_keys: config
+            .host_key_file
+            .as_deref()
+            .map(HostKeys::read)
+            .unwrap_or_default(),
         ..ManagerEnvironment::real(config.data.clone())
     };
     run_on(environment, config, stop).await
@@ -218,7 +227,7 @@ async fn resume(daemon: &Arc<ManagerDaemon>, unlock_key_file: Option<&Path>) -> 
         }
         opened => opened,
     };
-    match keys {
+    match keys.or_else(|error| daemon.environment.open_with_host_key().ok_or(error)) {
         Ok(mut keys) => {
             addresses::apply_flags(daemon, &mut keys).await?;
             daemon.clone().resume_role(keys).await
@@ -228,6 +237,7 @@ async fn resume(daemon: &Arc<ManagerDaemon>, unlock_key_file: Option<&Path>) -> 
             tracing::warn!(
                 node = locked.name,
                 unlock_key = locked.generation,
+                detail = daemon.environment.describe_lock(locked.generation),
                 "this manager is locked; run `bulkhead cluster unlock`"
             );
             *daemon.stage_mut() = DaemonStage::Locked(locked);
@@ -317,6 +327,7 @@ impl ManagerDaemon {
 
     /// Starts this manager as a cluster member, and supervises it until it stops.
     async fn start(self: &Arc<Self>, keys: KeyFile) -> Result<Arc<ActiveManager>, DaemonError> {
+        self.environment.store_unlock_keys(&Vec::from_iter(&keys.lock))?;
         let (end, stop_requests) = mpsc::channel(1);
         let (member, mut tasks) = ActiveManager::start(self, keys, end).await?;
         tracing::info!(node.id = %member.node, raft.member = member.replica.member(), "started as a member of the cluster");

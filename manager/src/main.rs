@@ -68,6 +68,10 @@ struct ManagerArgs {
     /// credential bulkhead.unlock-key, if present]
     #[arg(long, value_name = "FILE")]
     unlock_key_file: Option<PathBuf>,
+    /// File with a secret of this host that is not on its disk, as 64 hexadecimal digits. With autolock, the manager
+    /// unlocks itself with it. The file may be missing
+    #[arg(long, value_name = "FILE")]
+    host_key_file: Option<PathBuf>,
     /// Forward the audit log to syslog+tls://HOST:6514, otlp+https://HOST:4318 or file:/PATH; a collector on this
     /// host may also use syslog+tcp:// or otlp+http://
     #[arg(long, value_name = "DESTINATION")]
@@ -173,6 +177,7 @@ fn config(arguments: ManagerArgs) -> anyhow::Result<ManagerConfig> {
         init,
         addresses,
         unlock_key_file: arguments.unlock_key_file.or_else(credential),
+        host_key_file: arguments.host_key_file,
         role: if arguments.standby {
             Role::Standby
         } else {

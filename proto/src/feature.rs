@@ -49,6 +49,8 @@ pub enum GatedFeature {
     SharedForwardingHealth,
     /// The field `Cluster.backup_authentication_key`.
     AuthenticatedBackups,
+    /// The field `Node.has_host_key`, and `Autolock.only_with_host_key`, which only a new cluster sets.
+    HostKeyReports,
 }
 
 impl GatedFeature {
@@ -75,6 +77,7 @@ impl GatedFeature {
             Self::UserAuditQuota => (2, "changing a user's audit quota"),
             Self::SharedForwardingHealth => (2, "asking all managers about audit log forwarding"),
             Self::AuthenticatedBackups => (2, "authenticating backups"),
+            Self::HostKeyReports => (2, "storing which managers unlock themselves"),
         }
     }
 

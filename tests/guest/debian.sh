@@ -6,9 +6,11 @@ NETNS=${NETNS:-bulkhead-hosts}
 SUBNET=192.0.2
 GUEST_PACKAGES=systemd,systemd-sysv,udev,dbus,dbus-user-session,libpam-systemd,apparmor,kmod,iproute2,procps,curl,uidmap
 GUEST_PACKAGES+=,e2fsprogs,openssh-server,busybox-static,passwd,sudo,redis-tools
+# The package recommends these libraries, and the guests cannot download them.
+GUEST_PACKAGES+=,libtss2-esys-3.0.2-0,libtss2-mu0,libtss2-rc0,tpm2-tools
 # Every wait gives up after this many seconds. The limit only ends a test that hangs.
 WAIT_TIMEOUT=${WAIT_TIMEOUT:-600}
-debian_root=$GUEST_CACHE/debian
+debian_root=$GUEST_CACHE/debian-$(cksum <<<"$GUEST_PACKAGES" | cut -d ' ' -f 1)
 state=$GUEST_CACHE/hosts
 
 fail() {
@@ -111,16 +113,24 @@ create_network() {
     done
 }
 
-# Starts a guest in the background. Its console goes to $state/GUEST.log: power_on GUEST
+# Starts a guest in the background. Its console goes to $state/GUEST.log: power_on GUEST [TPM]
+# The guest gets the emulated TPM with that name. A new name is a new TPM.
 power_on() {
-    local guest=$1 number=${1#server}
+    local guest=$1 number=${1#server} socket=/run/$NETNS-$1.tpm tpm=()
     fetch_kernel 6.1
+    if [ -n "${2:-}" ]; then
+        mkdir -p "$state/tpm-$2"
+        # It exits together with QEMU.
+        swtpm socket --tpm2 --daemon --terminate --tpmstate "dir=$state/tpm-$2" --ctrl "type=unixio,path=$socket" \
+            --pid "file=$state/$guest.tpm.pid"
+        tpm=(-chardev "socket,id=swtpm,path=$socket" -tpmdev "emulator,id=tpm,chardev=swtpm" -device "tpm-tis,tpmdev=tpm")
+    fi
     [ -e "$state/$guest.img" ] || cp --sparse=always "$state/base.img" "$state/$guest.img"
     in_network qemu-system-x86_64 -nodefaults -display none -daemonize -pidfile "$state/$guest.pid" \
         -machine q35 -accel tcg -cpu qemu64,+aes,+pclmulqdq,+ssse3,+sse4.1,+sse4.2,+popcnt -smp 1 -m 1536 \
         -chardev "file,id=console,path=$state/$guest.log,append=on" -serial chardev:console \
         -netdev "tap,id=net,ifname=$guest,script=no,downscript=no" \
-        -device "virtio-net-pci,netdev=net,romfile=,mac=52:54:00:00:00:1$number" -device virtio-rng-pci \
+        -device "virtio-net-pci,netdev=net,romfile=,mac=52:54:00:00:00:1$number" -device virtio-rng-pci "${tpm[@]}" \
         -drive "file=$state/$guest.img,format=raw,if=virtio,cache=unsafe" -kernel "$vmlinuz" -initrd "$state/initrd" \
         -append "console=ttyS0 quiet mitigations=off cryptomgr.notests systemd.hostname=$guest systemd.machine_id=$(printf %032d "$number")"
 }
@@ -135,8 +145,9 @@ power_off() {
     [ -e "$state/$1.pid" ] || return 0
     close_ssh_connections "$1"
     # QEMU deletes the file when it exits. A file without a lock is stale, and its process ID may be in use again.
-    pkill --logpidfile --pidfile "$state/$1.pid" 2>/dev/null || rm -f "$state/$1.pid"
+    pkill --logpidfile --pidfile "$state/$1.pid" 2>/dev/null || rm -f "$state/$1.pid" "$state/$1.tpm.pid"
     wait_for "$1 is powered off" test ! -e "$state/$1.pid"
+    wait_for "the TPM of $1 is powered off" test ! -e "$state/$1.tpm.pid"
 }
 
 stop_guests() {

@@ -2,13 +2,13 @@
 # Installs the packages on three Debian 12 guests, follows docs/tutorials/three-servers.md, and then disrupts the cluster.
 # Usage: tests/guest/hosts.sh PACKAGE-DIRECTORY [PHASE...]
 # Without phases, the script runs all of them and stops the guests. With phases, the guests keep running until the phase `stop`.
-# GUESTS=server1 boots only one guest, which is enough for the phases tarball, monitoring and dev_up.
+# GUESTS=server1 boots only one guest, which is enough for the phases tarball, monitoring, tpm and dev_up.
 set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 . "$(dirname "$0")/debian.sh"
 
 PHASES=(boot install form deploy restart upgrade backup address proxy_memory signing reboot power_cut remove_node purge bad_input ssh
-    tarball monitoring dev_up)
+    tarball monitoring tpm dev_up)
 read -ra GUESTS <<<"${GUESTS:-server1 server2 server3}"
 TUTORIAL=$repository/docs/tutorials/three-servers.md
 MONITORING_GUIDE=$repository/docs/how-to/monitor-a-cluster.md
@@ -495,6 +495,81 @@ END
     check_exporter
     pass "the exporter logs in again after its user was replaced"
     purge_package server1
+}
+
+# Boots the disk of server1 again, in a machine with this TPM or with none: boot_with_tpm [TPM]
+# A TPM locks itself after three power cuts in a short time, so the guest shuts down cleanly.
+boot_with_tpm() {
+    # The shutdown can close the connection before the command returns.
+    on -n server1 systemctl poweroff || [ $? = 255 ]
+    wait_for "server1 has shut down" test ! -e "$state/server1.pid" -a ! -e "$state/server1.tpm.pid"
+    close_ssh_connections server1
+    power_on server1 "$@"
+    wait_for "server1 accepts SSH connections" on server1 true
+}
+
+manager_health() { on -n server1 bulkhead health --socket /var/lib/bulkhead-manager/manager.sock; }
+
+# Waits until the manager serves its state without a person's help: expect_unlocked DESCRIPTION
+expect_unlocked() {
+    wait_for "the manager is ready" manager_health
+    on -n server1 bulkhead secret inspect canary >/dev/null
+    pass "$1"
+}
+
+reports_lost_tpm() { [[ $(manager_health 2>&1) == *"waiting for unlock key"*TPM* ]]; }
+
+expect_locked() {
+    wait_for "the manager reports that it is locked" reports_lost_tpm
+    ! on -n server1 bulkhead secret inspect canary || fail "a locked manager serves its state"
+    pass "$1"
+}
+
+phase_tpm() {
+    local canary=value-of-the-canary output unlock_key host_key pcrs
+    install_package server1
+    follow "Create the cluster" server1 >/dev/null
+    output=$(on -n server1 bulkhead cluster status)
+    [[ $output == *"autolock is off"*"reveals every secret"* ]] || fail "status does not say what the disk reveals: $output"
+    pass "without a TPM, status advises autolock"
+    purge_package server1
+
+    boot_with_tpm first
+    wait_for "the guest has a TPM" on server1 test -e /dev/tpmrm0
+    install_package server1
+    output=$(follow "Create the cluster" server1 2>&1)
+    unlock_key=$(grep -o 'BULKHEAD-UNLOCK-[-a-z0-9]*' <<<"$output") ||
+        fail "init printed no unlock key: $(on -n server1 journalctl --boot --unit bulkhead-manager)"
+    on server1 bulkhead secret create canary - <<<"$canary"
+    wait_for "status reports the TPM" on server1 "bulkhead status | grep 'sealed to each manager'"
+    on -n server1 test ! -e /run/bulkhead-manager/host-keys
+    host_key=$(on -n server1 'systemd-creds decrypt --name=bulkhead.host-key /var/lib/bulkhead-host-keys/*.cred -')
+    boot_with_tpm first
+    expect_unlocked "the manager unlocks itself after a reboot"
+
+    # Updates of the firmware, the boot loader, the kernel and the keys of Secure Boot change these PCRs.
+    pcrs=$(on -n server1 tpm2_pcrread sha256:0,7)
+    on -n server1 "tpm2_pcrextend $(echo {0..15}":sha256=$(printf %064d 1)")"
+    [ "$(on -n server1 tpm2_pcrread sha256:0,7)" != "$pcrs" ] || fail "the PCRs have not changed"
+    restart_unit bulkhead-manager server1
+    expect_unlocked "the manager unlocks itself after the PCRs have changed"
+
+    boot_with_tpm
+    expect_locked "a stolen disk stays locked in a machine without a TPM"
+    ! LC_ALL=C grep -qazF -e "$canary" -e "$unlock_key" -e "$host_key" < <(tr -s '\0' <"$state/server1.img") ||
+        fail "the disk has a secret or a key in plaintext"
+    pass "the blocks of the disk contain neither the secret nor a key"
+
+    boot_with_tpm second
+    expect_locked "the disk stays locked in a machine with another TPM"
+    on server1 bulkhead cluster unlock <<<"$unlock_key"
+    expect_unlocked "the unlock key that init printed recovers the only manager"
+    on -n server1 bulkhead cluster unlock-key rotate >/dev/null
+    wait_for "the manager uses the new key" on server1 "bulkhead status | grep 'unlock key 2 is sealed to each manager.s TPM\$'"
+    boot_with_tpm second
+    expect_unlocked "the manager unlocks itself with the new TPM and a rotated unlock key"
+    purge_package server1
+    boot_with_tpm
 }
 
 phase_dev_up() {

@@ -43,6 +43,7 @@ stage_prefix() {
     for binary in "${BINARIES[@]}"; do
         strip --remove-section=.comment -o "$prefix/bin/$binary" "$binaries/$binary"
     done
+    install -m 755 "$packaging/bulkhead-host-key" "$prefix/bin/"
     install -D -m 644 -t "$prefix/lib/systemd/system" "$packaging"/systemd/*.{service,timer}
     install -D -m 644 "$packaging/systemd/bulkhead.sysusers" "$prefix/lib/sysusers.d/bulkhead.conf"
     install -D -m 644 -t "$prefix/share/doc/bulkhead" "$repository/NOTICE" "$repository/docs/how-to/respond-to-alerts.md"
@@ -54,6 +55,7 @@ stage_prefix() {
     gzip -9n "$prefix"/share/man/man?/*
     ln -s bulkhead-worker.8.gz "$prefix/share/man/man8/bulkhead-launcher.8.gz"
     ln -s bulkhead-worker.8.gz "$prefix/share/man/man8/bulkhead-proxy.8.gz"
+    ln -s bulkhead-manager.8.gz "$prefix/share/man/man8/bulkhead-host-key.8.gz"
 
     "$binaries/bulkhead" completion bash >"$prefix/share/bash-completion/completions/bulkhead"
     "$binaries/bulkhead" completion zsh >"$prefix/share/zsh/site-functions/_bulkhead"

@@ -342,6 +342,14 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| administrators::missing_key_file(fixture).boxed_local(),
     },
     AttackCase {
+        name: "stolen-manager-disk",
+        attack: "starts a manager whose keys are sealed to its host on another host",
+        capabilities: "a copy of a manager's disk",
+        expected: Coded(Code::Locked),
+        slow: false,
+        run: |fixture| stored_data::stolen_disk(fixture).boxed_local(),
+    },
+    AttackCase {
         name: "forged-backup",
         attack: "replaces a backup with one that is encrypted to the same public key",
         capabilities: "write access to the backups",

@@ -130,6 +130,7 @@ impl SimDaemonMachine {
             }),
             addresses: bulkhead_proto::wire::SetAddressesRequest::default(),
             unlock_key_file: None,
+            host_key_file: None,
             audit_sink: None,
             role: bulkhead_proto::Role::Manager,
         };
@@ -144,6 +145,7 @@ impl SimDaemonMachine {
             timing: plan.timing(),
             consensus: manager::ConsensusRuntime::default(),
             init: None,
+            host_keys: manager::HostKeys::default(),
             observer: Some(ReplicaObserver(Arc::new(move |replica| {
                 drop(slot.send_replace(Some(replica)))
             }))),

@@ -92,7 +92,7 @@ pub(crate) struct ClusterUpdateArgs {
     /// Validity period of node certificates, from their next renewal: 5m to 365d
     #[arg(long, value_name = "DURATION", value_parser = duration_in(limits::CERTIFICATE_VALIDITY_RANGE))]
     cert_expiry: Option<Duration>,
-    /// Require an unlock key when a manager restarts; `on` prints the key
+    /// Lock the managers' keys, so that a restart needs the host's TPM or the unlock key; `on` prints the key
     #[arg(long, value_name = "on|off", value_parser = parse_on_off)]
     autolock: Option<bool>,
     /// Rotation period of the key ring, which encrypts secrets and the root CA key: 1h to 3653d

@@ -141,18 +141,38 @@ fn count_ready(machines: &[ClusterHost]) -> usize {
     machines.iter().filter(|machine| machine.is_ready()).count()
 }
 
-/// Describes the unlock key in use, and lists the managers that can only be unlocked with an older unlock key.
+/// Returns whether a manager stays unlocked although autolock is on, because it has no TPM.
+pub(crate) fn is_exempt_from_autolock(status: &ClusterStatus, member: &MemberStatus) -> bool {
+    status.autolock_only_with_host_key && !member.has_host_key && member.unlock_key_generation == 0
+}
+
+/// Describes the unlock key in use, which managers wait for it after a restart, and which still need an older one.
 fn autolock(status: &ClusterStatus) -> String {
-    let mut text = format!(
-        "on: a restarted manager waits for unlock key {}",
-        status.unlock_generation
-    );
+    let generation = status.unlock_generation;
+    let without_host_key = status
+        .members
+        .iter()
+        .filter(|member| !member.has_host_key && !is_exempt_from_autolock(status, member));
+    let waiting = Vec::from_iter(without_host_key.map(|member| member.name.as_str()));
+    let mut text = match waiting.len() {
+        count if count == status.members.len() => {
+            format!("on: a restarted manager waits for unlock key {generation}")
+        }
+        0 => format!("on: unlock key {generation} is sealed to each manager's TPM"),
+        _ => format!(
+            "on: a restart of {} waits for unlock key {generation}; the other managers have a TPM",
+            waiting.join(", ")
+        ),
+    };
     if let key @ 1.. = status.unlock_pending {
         text += &format!("; key {key} has not been shown yet: run 'bulkhead cluster unlock-key show'");
     }
     for member in &status.members {
         match member.unlock_key_generation {
             key if key == status.unlock_generation => {}
+            0 if is_exempt_from_autolock(status, member) => {
+                text += &format!("; {} has no TPM, and is not locked", member.name);
+            }
             0 => text += &format!("; {} is not locked yet", member.name),
             key => text += &format!("; {} still waits for key {key}", member.name),
         }
@@ -243,6 +263,7 @@ struct MemberJson<'a> {
     matched: u64,
     resealed: u32,
     unlock_key_generation: Option<u32>,
+    has_host_key: bool,
 }
 
 fn json<'a>(status: &'a ClusterStatus, health: Option<&'a ClusterHealth>) -> ClusterStatusJson<'a> {
@@ -302,6 +323,7 @@ fn json<'a>(status: &'a ClusterStatus, health: Option<&'a ClusterHealth>) -> Clu
                 resealed: member.resealed,
                 unlock_key_generation: (member.unlock_key_generation != 0)
                     .then_some(member.unlock_key_generation),
+                has_host_key: member.has_host_key,
             })
             .collect(),
     }
@@ -398,6 +420,24 @@ manager-3  127.77.0.3:7443  unreachable
         assert_eq!(
             describe(&locked),
             "on: a restarted manager waits for unlock key 3; manager-2 still waits for key 2"
+        );
+        locked.members[1].unlock_key_generation = 3;
+        locked.members[0].has_host_key = true;
+        assert_eq!(
+            describe(&locked),
+            "on: a restart of manager-2 waits for unlock key 3; the other managers have a TPM"
+        );
+        locked.members[1].has_host_key = true;
+        assert_eq!(
+            describe(&locked),
+            "on: unlock key 3 is sealed to each manager's TPM"
+        );
+        locked.autolock_only_with_host_key = true;
+        locked.members[1].has_host_key = false;
+        locked.members[1].unlock_key_generation = 0;
+        assert_eq!(
+            describe(&locked),
+            "on: unlock key 3 is sealed to each manager's TPM; manager-2 has no TPM, and is not locked"
         );
         let stale = ClusterStatus {
             stale: true,

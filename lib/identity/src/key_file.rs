@@ -225,8 +225,9 @@ impl KeyFile {
         key_file(node, certificate?, &secrets, lock).map_err(corrupt)
     }
 
-    /// Atomically replaces the key file, with mode 0600. If an encrypted key file replaces a plaintext one,
-    /// the plaintext is also overwritten. That erases it only on file systems that write in place.
+    /// Atomically replaces the key file, with mode 0600. If an encrypted key file or a manager's key file replaces a
+    /// plaintext one, the plaintext is also overwritten, so that autolock leaves no earlier version in free disk
+    /// blocks. That erases it only on file systems that write in place.
     ///
     /// # Errors
     /// Fails with [`KeyFileError`], in which case the old file remains. A failure to overwrite the old
@@ -237,9 +238,10 @@ impl KeyFile {
             source,
         };
         let bytes = self.encode()?;
-        let previous = match self.lock {
-            Some(_) => open(path, true).map_err(io_error)?.filter(is_plaintext),
-            None => None,
+        let previous = match (&self.lock, &self.manager) {
+            (Some(_), _) => open(path, true).map_err(io_error)?.filter(is_plaintext),
+            (None, Some(_)) => open(path, true).ok().flatten().filter(is_plaintext),
+            (None, None) => None,
         };
         replace(path, &bytes).map_err(io_error)?;
         if let Some(Err(error)) = previous.as_ref().map(overwrite) {

@@ -90,6 +90,8 @@ pub(crate) struct InitOptions {
     /// Whether autolock, which encrypts the managers' key files with an unlock key, is enabled from the
     /// start.
     pub(crate) autolock: bool,
+    /// Whether the first manager has a host key. Without `autolock`, the managers that have one are then locked.
+    pub(crate) has_host_key: bool,
     /// The heartbeat timeouts for detecting failed nodes. `None` selects the lowest allowed values.
     pub(crate) timeouts: Option<HeartbeatTimeouts>,
 }
@@ -143,10 +145,11 @@ impl InitialClusterMembers {
         timeouts.store(cluster.settings.get_or_insert_default());
         cluster.key_ring = ring.with_next_epoch(&cluster, &[(ring.node(), &ring.public())], now_ms)?;
         cluster.root_key = Some(ring.seal_in_cluster(&cluster, root.key_pkcs8())?);
-        if options.autolock {
+        if options.autolock || options.has_host_key {
             // The first unlock key is confirmed immediately, because the client receives it in the response.
             let mut lock = autolock::with_new_key(&cluster, ring, entropy)?;
             lock.confirmed = lock.generation;
+            lock.only_with_host_key = !options.autolock;
             cluster.autolock = Some(lock);
         }
         let trust_files = create_repository(&mut cluster, ring, now_ms)?;

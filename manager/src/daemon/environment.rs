@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
 
-use bulkhead_identity::key_file::{ManagerKeyFileState, StandbyRecord};
+use bulkhead_identity::UnlockKey;
+use bulkhead_identity::key_file::{self, KeyFile, ManagerKeyFileState, StandbyRecord};
 use bulkhead_platform::environment::{Clock, Entropy, EntropyError, SystemClock, SystemEntropy, random};
 use bulkhead_platform::init_client::InitClient;
 use bulkhead_platform::locked_memory::LockedMemory;
@@ -21,6 +22,7 @@ use bulkhead_raft::{RaftMemberInfo, RaftReplica, RaftTiming, log_store};
 
 use super::consensus_runtime::ConsensusRuntime;
 use super::error::{DaemonError, StartClusterError};
+use super::host_keys::HostKeys;
 use crate::ca::admission::sanitize_description;
 use crate::keys::key_ring::KeyRing;
 
@@ -58,6 +60,8 @@ pub struct ManagerEnvironment {
     pub observer: Option<ReplicaObserver>,
     /// The client of `bulkhead-init`, if the manager runs under it.
     pub init: Option<InitClient>,
+    /// The keys with which the manager unlocks itself.
+    pub host_keys: HostKeys,
 }
 
 impl ManagerEnvironment {
@@ -75,11 +79,60 @@ impl ManagerEnvironment {
             consensus: ConsensusRuntime::default(),
             observer: None,
             init: None,
+            host_keys: HostKeys::default(),
         }
     }
 
     pub(super) fn key_file_path(&self) -> PathBuf {
         self.data.join("keys")
+    }
+
+    /// Returns the path of the unlock keys that a host key encrypts.
+    fn unlock_keys_path(&self) -> PathBuf {
+        self.data.join("unlock-keys")
+    }
+
+    /// Ensures that the host key can open a key file that is locked with one of `unlock_keys`.
+    pub(super) fn store_unlock_keys(&self, unlock_keys: &[&UnlockKey]) -> Result<(), DaemonError> {
+        let path = self.unlock_keys_path();
+        let stored = self.host_keys.store(&path, unlock_keys, &*self.entropy);
+        stored.map_err(|error| disk_error(&path, error))
+    }
+
+    /// Returns whether this manager has a host key, or has used one that its host does not provide now.
+    pub(super) fn has_had_host_key(&self) -> bool {
+        !self.host_keys.is_empty() || self.unlock_keys_path().exists()
+    }
+
+    /// Opens the locked key file, if a host key decrypts its unlock key.
+    pub(super) fn open_with_host_key(&self) -> Option<KeyFile> {
+        let unlock_keys = self.host_keys.load(&self.unlock_keys_path());
+        let path = self.key_file_path();
+        unlock_keys
+            .iter()
+            .find_map(|key| KeyFile::open(&path, Some(key)).ok())
+    }
+
+    /// Describes what a locked manager waits for, and why if it used to unlock itself.
+    pub(super) fn describe_lock(&self, generation: u32) -> String {
+        let cause = match self.unlock_keys_path().exists() {
+            true => ", because this host's TPM is missing, has failed or was replaced",
+            false => "",
+        };
+        format!("waiting for unlock key {generation}{cause}")
+    }
+
+    /// Returns the path of the file with the ID of a node key that was on disk in plaintext before autolock protected
+    /// it. The file exists until the cluster has stopped accepting that key.
+    pub(super) fn exposed_key_path(&self) -> PathBuf {
+        self.data.join("exposed-key")
+    }
+
+    /// Records that the node key in `keys` was on disk in plaintext.
+    pub(super) fn mark_key_exposed(&self, keys: &KeyFile) -> Result<(), DaemonError> {
+        let path = self.exposed_key_path();
+        let written = key_file::replace(&path, keys.credentials.key.key_id().as_bytes());
+        written.map_err(|error| disk_error(&path, error))
     }
 
     /// Returns the directory of the Raft log and snapshot for the cluster epoch `epoch`. A restore or
@@ -196,7 +249,7 @@ impl ManagerEnvironment {
     }
 
     /// Removes the data that only a manager has: all Raft stores, the saved log positions of the other
-    /// managers, and the images.
+    /// managers, the records of autolock, and the images.
     pub(super) fn remove_manager_data(&self) -> io::Result<()> {
         for name in self.fs.list(&self.data)? {
             if name == "raft" || name.starts_with("raft-") {
@@ -204,6 +257,8 @@ impl ManagerEnvironment {
             }
         }
         ignore_not_found(self.fs.unlink(&self.watermarks_path()))?;
+        ignore_not_found(std::fs::remove_file(self.unlock_keys_path()))?;
+        ignore_not_found(std::fs::remove_file(self.exposed_key_path()))?;
         ignore_not_found(std::fs::remove_dir_all(self.images_path()))
     }
 

@@ -202,6 +202,10 @@ fn save_keys(
         standby,
         lock: enrolled.lock,
     };
+    // A join that has waited for approval has stored its key.
+    if keys.lock.is_some() && environment.pending_join_path().exists() {
+        environment.mark_key_exposed(&keys)?;
+    }
     keys.save(&environment.key_file_path())?;
     daemon.attempts.forget();
     Ok(keys)

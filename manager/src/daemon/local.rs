@@ -41,6 +41,7 @@ impl local_server::Local for UnixSocketService {
     async fn get_status(&self, _: Request<wire::GetLocalStatusRequest>) -> RpcResult<LocalStatus> {
         let mut status = LocalStatus::default();
         status.set_role(self.0.role.to_wire());
+        status.has_host_key = !self.0.environment.host_keys.is_empty();
         let (phase, detail) = match self.0.stage() {
             DaemonStage::Empty(detail) => (Phase::Uninitialized, detail),
             DaemonStage::Entering(detail) => (Phase::Joining, detail),
@@ -59,10 +60,7 @@ impl local_server::Local for UnixSocketService {
                 status.cluster_id = locked.subject.cluster.to_wire();
                 status.unlock_key_generation = locked.generation;
                 status.name = locked.name;
-                (
-                    Phase::Locked,
-                    format!("waiting for unlock key {}", locked.generation),
-                )
+                (Phase::Locked, self.0.environment.describe_lock(locked.generation))
             }
             DaemonStage::Member(member) => {
                 fill_identity(&mut status, &member.key_store);
@@ -104,6 +102,7 @@ impl local_server::Local for UnixSocketService {
             cluster_id: None,
             allow_fault_injection: request.allow_fault_injection,
             autolock: request.autolock,
+            has_host_key: !self.0.environment.host_keys.is_empty(),
             timeouts: Some(timeouts),
         };
         let failed = |error: StartClusterError| {

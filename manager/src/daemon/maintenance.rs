@@ -5,6 +5,7 @@
 //! data key when the cluster requests that. It reports all of this in its node record, and re-enrolls with
 //! its key if the other managers reject its certificate.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ use bulkhead_identity::enrollment::renewal::CertificateRenewal;
 use bulkhead_identity::key_file::ManagerKeyFileState;
 use bulkhead_identity::root_rotation::{RootRotationAction, next_action};
 use bulkhead_platform::error::error_chain;
-use bulkhead_proto::wire::Cluster;
+use bulkhead_proto::feature::GatedFeature;
+use bulkhead_proto::wire::{Cluster, Node};
 use bulkhead_raft::state::StateObject;
 use tokio::time::{Instant, timeout};
 
@@ -152,22 +154,72 @@ async fn sync_trust(member: &ActiveManager, cluster: &Cluster) -> Result<bool, M
         tracing::info!(target: "audit", "this manager's trusted root CAs changed");
     }
     let before = locked_with(member);
-    let wanted = autolock::generation(cluster);
+    let wanted = wanted_lock(member, cluster);
     if before != wanted {
-        let lock = autolock::active_key(cluster, &member.key_ring)?;
-        member.key_store.update(|file| file.lock = lock)?;
+        change_lock(member, autolock::key(cluster, &member.key_ring, wanted)?).await?;
         tracing::info!(target: "audit", unlock_key = wanted, "this manager's key file was re-encrypted");
         if before == 0 {
             // Report immediately, because the administrator who enabled autolock is waiting.
             report(member, cluster).await;
-            // The current key was stored in plaintext. The first renewal replaces it, and the second makes
-            // the cluster discard it.
-            let _later = renew(member).await && renew(member).await;
         }
+    }
+    if wanted != 0 {
+        retire_exposed_key(member).await?;
     }
     let behind = due()? == Some(RootRotationAction::Renew) && !renew(member).await;
     report(member, cluster).await;
     Ok(behind)
+}
+
+/// Encrypts the key file with another unlock key, or with none. The manager can unlock itself after a crash at any step.
+async fn change_lock(member: &ActiveManager, lock: Option<UnlockKey>) -> Result<(), DaemonError> {
+    // A renewal could otherwise write another key in plaintext, after the current one is marked.
+    let _turn = member.key_store.renewal_lock.lock().await;
+    let current = member.key_store.file();
+    if current.lock.is_none() {
+        member.environment.mark_key_exposed(&current)?;
+    }
+    let unlock_keys = Vec::from_iter(current.lock.iter().chain(&lock));
+    member.environment.store_unlock_keys(&unlock_keys)?;
+    member.key_store.update(|file| file.lock = lock)
+}
+
+/// Makes the cluster discard a node key that was on disk in plaintext, with which an old copy of the disk could join Raft.
+/// The first renewal replaces the key, and the second removes it from the node's record. After a failure or a crash, the
+/// next call continues.
+async fn retire_exposed_key(member: &ActiveManager) -> io::Result<()> {
+    let path = member.environment.exposed_key_path();
+    let exposed = match std::fs::read(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        read => read?,
+    };
+    let lists_key = |node: &Node| node.keys.iter().any(|key| key.key_id == exposed);
+    let is_retired = || {
+        member
+            .replica
+            .state()
+            .node(member.node)
+            .is_some_and(|node| !lists_key(node))
+    };
+    for _ in 0..2 {
+        if is_retired() || !renew(member).await {
+            break;
+        }
+    }
+    if is_retired() {
+        std::fs::remove_file(&path)?;
+    }
+    Ok(())
+}
+
+/// Returns the generation of the unlock key that should encrypt this manager's key file, or 0 for none. A failed TPM
+/// never causes the keys to be written in plaintext.
+fn wanted_lock(member: &ActiveManager, cluster: &Cluster) -> u32 {
+    if member.environment.has_had_host_key() {
+        autolock::generation(cluster)
+    } else {
+        autolock::generation_without_host_key(cluster)
+    }
 }
 
 /// Returns the generation of the unlock key that encrypts this manager's key file, or 0 if there is none.
@@ -194,6 +246,8 @@ async fn report(member: &ActiveManager, cluster: &Cluster) {
         let ports = member.key_store.listen_ports(member.metrics_address);
         node.listen_ports = stored_listen_ports(cluster.feature_version, ports);
         node.unlock_key_generation = locked_with(member);
+        node.has_host_key = GatedFeature::HostKeyReports.is_enabled(cluster.feature_version)
+            && !member.environment.host_keys.is_empty();
         // Without an envelope for the latest epoch, keep the previously reported one.
         node.decrypted_epoch = member.key_ring.newest(cluster).unwrap_or(node.decrypted_epoch);
     });
@@ -238,7 +292,7 @@ fn pending_reseal(member: &ActiveManager) -> Option<u32> {
     let done = state.node(member.node)?.resealed;
     // Update the unlock key first, so that a new data key is never stored under the previous one or in
     // plaintext.
-    let is_locked = locked_with(member) == autolock::generation(cluster);
+    let is_locked = locked_with(member) == wanted_lock(member, cluster);
     (is_locked && (done < cluster.reseal || has_previous_data_key(member))).then_some(cluster.reseal)
 }
 

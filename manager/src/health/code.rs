@@ -79,6 +79,7 @@ conditions! {
     SignerFailing: Cluster, Operators;
     KeyRingRotating: Cluster, Operators;
     StoreReencrypting: Cluster, Operators;
+    AutolockOff: Cluster, Operators;
     AutolockIncomplete: Cluster, Operators;
     NoBackup: Cluster, Operators;
     BackupTooOld: Cluster, Operators;

@@ -36,6 +36,7 @@ pub(super) fn conditions(observed: &Observation, access: &UserAccess) -> Vec<Con
         root_rotation(observed, cluster),
         key_ring_rotation(observed, cluster),
         reencryption(observed, cluster),
+        disabled_autolock(observed, cluster),
         incomplete_autolock(observed, cluster),
         backup(observed, cluster),
         unauthenticated_backups(cluster),
@@ -130,6 +131,26 @@ fn reencryption(observed: &Observation, cluster: &Cluster) -> Option<Condition> 
     let lagging = member_names(observed, |member| member.resealed < cluster.reseal)?;
     let summary = format!("older keys and entries are still on the disk of {lagging}");
     Some(Condition::new(Code::StoreReencrypting, Notice, summary))
+}
+
+fn disabled_autolock(observed: &Observation, cluster: &Cluster) -> Option<Condition> {
+    let scope = if autolock::is_only_with_host_key(cluster) {
+        let unlocked = member_names(observed, |member| member.unlock_key_generation == 0)?;
+        format!(" on {unlocked}")
+    } else if autolock::generation(cluster) == 0 {
+        String::new()
+    } else {
+        return None;
+    };
+    let summary = format!(
+        "autolock is off{scope}, so a copy of a manager's disk reveals every secret and the root CA key"
+    );
+    let cost = match observed.members.iter().all(|member| member.has_host_key) {
+        true => "every manager has a TPM, and would unlock itself after a restart",
+        false => "with autolock, a manager without a TPM waits for an unlock key after each restart",
+    };
+    let condition = Condition::new(Code::AutolockOff, Advice, summary);
+    Some(condition.because(cost).suggest("cluster update --autolock on"))
 }
 
 fn incomplete_autolock(observed: &Observation, cluster: &Cluster) -> Option<Condition> {

@@ -1,11 +1,14 @@
 //! Autolock decisions, without I/O: which unlock keys the cluster keeps, and which one the managers use.
 //!
-//! With autolock on, each manager encrypts its key file with the latest unlock key. That key is not on its
-//! disk, so after a restart the manager waits for it. The unlock keys are stored in the replicated state,
+//! With autolock on, each manager encrypts its key file with the latest unlock key. Its disk does not reveal that
+//! key, so after a restart the manager needs its host key or an administrator. The unlock keys are stored in the replicated state,
 //! encrypted under the key ring, so a running manager can switch to a new key automatically and an administrator
 //! can display one. No manager uses a key until an administrator confirms having seen it; otherwise a crash could
 //! lock the managers out permanently. A manager that was down during a key change still needs the previous
 //! key, so that key is kept until the manager reports a newer one.
+//!
+//! If `init` enabled autolock because its host has a host key, nobody has agreed to unlock managers after each restart.
+//! A manager without a host key is then not locked, until an administrator turns autolock on.
 
 use bulkhead_identity::UnlockKey;
 use bulkhead_platform::environment::Entropy;
@@ -108,6 +111,21 @@ pub(crate) fn generation(cluster: &Cluster) -> u32 {
     }
 }
 
+/// Returns whether autolock is on, but only for the managers that have a host key.
+pub(crate) fn is_only_with_host_key(cluster: &Cluster) -> bool {
+    let lock = cluster.autolock.as_ref();
+    lock.is_some_and(|lock| lock.on && lock.only_with_host_key)
+}
+
+/// Returns the generation of the unlock key that a manager without a host key must use, or 0 if it is not locked.
+pub(crate) fn generation_without_host_key(cluster: &Cluster) -> u32 {
+    if is_only_with_host_key(cluster) {
+        0
+    } else {
+        generation(cluster)
+    }
+}
+
 /// Returns the unlock key of a generation, if it is still kept.
 ///
 /// # Errors
@@ -132,7 +150,10 @@ pub(crate) fn plan(state: &State) -> Option<(AtomicChangeSet, &'static str)> {
     // Fast path: the latest key is always kept, and this runs on every commit.
     let lock = cluster.autolock.as_ref().filter(|lock| lock.keys.len() > 1)?;
     let oldest = queries::managers(state)
-        .map(|node| node.unlock_key_generation)
+        .map(|node| match node.unlock_key_generation {
+            0 if is_only_with_host_key(cluster) => lock.confirmed,
+            reported => reported,
+        })
         .min()?;
     let needed = |generation: u32| generation >= oldest;
     if lock.keys.iter().all(|key| needed(key.generation)) {
@@ -245,6 +266,9 @@ mod tests {
         assert_eq!(kept(&cluster, &[2, 3, 3]), Some(vec![2, 3]));
         assert_eq!(kept(&cluster, &[0, 3, 3]), None, "a manager that has just joined");
         assert_eq!(kept(&cluster, &[3, 3, 3]), Some(vec![3]));
+        let mut mixed = cluster.clone();
+        mixed.autolock.get_or_insert_default().only_with_host_key = true;
+        assert_eq!(kept(&mixed, &[0, 2, 3]), Some(vec![2, 3]), "one is never locked");
         let mut unconfirmed = cluster.clone();
         unconfirmed.autolock = Some(with_new_key(&cluster, &ring(), &SystemEntropy).expect("renewed"));
         assert_eq!(kept(&unconfirmed, &[3, 3, 3]), Some(vec![3, 4]));

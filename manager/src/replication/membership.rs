@@ -235,6 +235,7 @@ fn remove_or_demote(node: &Node) -> AtomicChangeSet {
         decrypted_epoch: 0,
         envelope_key: Vec::new(),
         unlock_key_generation: 0,
+        has_host_key: false,
         resealed: 0,
         store: Vec::new(),
         ..node.clone()

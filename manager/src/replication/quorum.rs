@@ -75,6 +75,7 @@ impl QuorumStatus {
                 leader: raft.leader == Some(*id),
                 unlock_key_generation: node.unlock_key_generation,
                 resealed: node.resealed,
+                has_host_key: node.has_host_key,
                 reachable: self.is_reachable(*id),
             }
         });

@@ -33,7 +33,7 @@ if [ "$*" = --purge ]; then
     done
     # /var/lib/bulkhead-provider stays, because the machines of a provider keep running and may have their disks there.
     rm -f /etc/systemd/system/*.wants/bulkhead-provider@*.service
-    for directory in /var/lib/bulkhead-manager /var/lib/bulkhead-worker /etc/bulkhead; do
+    for directory in /var/lib/bulkhead-manager /var/lib/bulkhead-host-keys /var/lib/bulkhead-worker /etc/bulkhead; do
         [ -d "$directory" ] || continue
         find "$directory/" -xdev -mindepth 1 -delete
         # A mount point or a symbolic link stays, empty.

@@ -22,6 +22,7 @@ use crate::app::{CliInvocation, ObjectName};
 use crate::args::input::prompt_without_echo;
 use crate::client::daemon;
 use crate::client::wait;
+use crate::commands::status::is_exempt_from_autolock;
 use crate::error::{CliError, Code};
 use crate::output::text;
 
@@ -33,8 +34,8 @@ const KEY_ADOPTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The subject of the errors in this module. The CLI prints the subject to identify what failed.
 const ERROR_SUBJECT: &str = "unlock key";
 /// The notice that is printed with every new unlock key.
-pub(super) const STORE_KEY_NOTICE: &str = "store this unlock key separately from the managers; without it, a restarted manager cannot be \
-     unlocked";
+pub(super) const STORE_KEY_NOTICE: &str = "store this unlock key separately from the managers; a restarted manager needs it if its host has no \
+     TPM, or if the TPM was replaced";
 
 /// Flags of `cluster unlock`.
 #[derive(Debug, Args)]
@@ -169,11 +170,16 @@ pub(crate) async fn wait_for_adoption(
             let help = "'bulkhead status' shows the current setting";
             return Err(CliError::new(Code::Conflict, "autolock", reason, help));
         }
-        let mut lagging = status.members;
-        lagging.retain(|member| member.unlock_key_generation != generation);
+        let mut lagging = status.members.clone();
+        lagging.retain(|member| {
+            member.unlock_key_generation != generation && !is_exempt_from_autolock(&status, member)
+        });
         if lagging.is_empty() {
             app.info(&match generation {
                 0 => "no manager is locked anymore".to_owned(),
+                key if status.autolock_only_with_host_key => {
+                    format!("every manager with a TPM is locked with unlock key {key}")
+                }
                 key => format!("every manager is locked with unlock key {key}"),
             });
             return Ok(());

@@ -27,6 +27,9 @@ use crate::output::text;
 /// which gives a cluster of three managers.
 const INITIAL_TOKEN_USES: u32 = 2;
 
+/// The device of a TPM 2.0.
+const TPM_DEVICE: &str = "/dev/tpmrm0";
+
 /// The help's heading for the flags that require `--socket`.
 const SOCKET_HEADING: &str = "With --socket";
 
@@ -250,13 +253,20 @@ async fn init_host(options: HostInitArgs, app: &mut CliInvocation<'_>) -> Result
                 name: node.name.clone().unwrap_or_default(),
                 ..Default::default()
             };
-            call_once(
+            let created = call_once(
                 "init",
                 READY_TIMEOUT,
                 READ_LOG_HINT,
                 DaemonKind::Manager.connect().local().init(request),
             )
             .await?;
+            // Scripts read the join command or the cluster's ID from stdout. Even they must not miss this key.
+            if !created.unlock_key.is_empty() {
+                app.print_stderr(&format!(
+                    "Store this unlock key away from the servers. It unlocks a manager whose TPM was replaced:\n{}",
+                    created.unlock_key
+                ));
+            }
         }
         _ => app.info("This host is already a manager; no new cluster was created."),
     }
@@ -400,6 +410,7 @@ async fn finish_manager(node: &NodeSetupArgs, app: &mut CliInvocation<'_>) -> Re
         );
         return Err(CliError::new(Code::AlreadyMember, "this host", reason, help));
     }
+    describe_disk_protection(&connection.status().await?, &manager, app);
     if node.no_worker {
         return Ok(manager.name);
     }
@@ -429,6 +440,34 @@ async fn finish_manager(node: &NodeSetupArgs, app: &mut CliInvocation<'_>) -> Re
         )));
     }
     Ok(worker.name)
+}
+
+/// Tells what a copy of this manager's disk reveals, and what a restart needs.
+fn describe_disk_protection(
+    cluster: &wire::ClusterStatus,
+    manager: &LocalStatus,
+    app: &mut CliInvocation<'_>,
+) {
+    if !manager.has_host_key && Path::new(TPM_DEVICE).exists() {
+        app.print_stderr(
+            "warning: the manager cannot use this host's TPM. 'journalctl -u bulkhead-manager' gives the reason. After you \
+             have fixed it, restart that unit.",
+        );
+    }
+    match (cluster.autolock, manager.has_host_key) {
+        (true, true) => app.info(
+            "The manager's keys are sealed to this host's TPM. Keep a copy of the unlock key, which 'sudo bulkhead cluster unlock-key show' prints.",
+        ),
+        (true, false) if cluster.autolock_only_with_host_key => app.print_stderr(
+            "warning: this host has no usable TPM, so a copy of its disk reveals every secret of the cluster. 'sudo bulkhead status' shows how autolock prevents that.",
+        ),
+        (true, false) => app.print_stderr(
+            "warning: autolock is on, and this host has no usable TPM. After each restart, this manager waits for 'sudo bulkhead cluster unlock'.",
+        ),
+        (false, _) => app.info(
+            "A copy of this host's disk reveals every secret. 'sudo bulkhead status' shows how autolock prevents that.",
+        ),
+    }
 }
 
 /// Joins a daemon to the cluster, and shows only the steps that fail or wait for an administrator.

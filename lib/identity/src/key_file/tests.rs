@@ -89,6 +89,23 @@ fn locked_key_file_has_no_plaintext_key_and_needs_unlock_key() {
 }
 
 #[test]
+fn replaced_plaintext_key_file_of_a_manager_is_erased() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let (path, link) = (directory.path().join("keys"), directory.path().join("old blocks"));
+    let file = key_file();
+    file.save(&path).expect("saved");
+    fs::hard_link(&path, &link).expect("a link");
+    file.save(&path).expect("saved");
+    assert!(
+        fs::read(&link)
+            .expect("it is there")
+            .iter()
+            .all(|byte| *byte == 0)
+    );
+    KeyFile::load(&path).expect("the new file is intact");
+}
+
+#[test]
 fn tampering_with_the_unencrypted_part_of_a_locked_key_file_is_detected() {
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("node.keys");

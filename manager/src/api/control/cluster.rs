@@ -99,9 +99,14 @@ pub(super) fn update(
         new.settings.get_or_insert_default().lost_after_ms = lost_after_ms;
     }
     default_limits::update(&mut new, request)?;
+    let is_off = autolock::generation(cluster) == 0 && autolock::pending(cluster) == 0;
     match request.autolock {
-        Some(true) if autolock::generation(cluster) == 0 && autolock::pending(cluster) == 0 => {
-            new.autolock = Some(renewed().map_err(|error| autolock_error(&error))?);
+        // The disk of a manager that was not locked has revealed the current unlock key.
+        Some(true) if is_off || autolock::is_only_with_host_key(cluster) => {
+            new.autolock = Some(Autolock {
+                only_with_host_key: false,
+                ..renewed().map_err(|error| autolock_error(&error))?
+            });
         }
         Some(false) => new.autolock = autolock::disable(cluster).or(new.autolock),
         Some(true) | None => {}
@@ -468,6 +473,20 @@ mod tests {
         for nothing in [Some(true), None] {
             assert_eq!(set(&on, nothing, || panic!("no new key")), on);
         }
+        let chosen_by_init = with(Autolock {
+            only_with_host_key: true,
+            ..locked(1)
+        });
+        let for_all = set(&chosen_by_init, Some(true), || {
+            Ok(Autolock {
+                on: true,
+                generation: 2,
+                confirmed: 2,
+                only_with_host_key: true,
+                ..Default::default()
+            })
+        });
+        assert_eq!(for_all, with(locked(2)));
         let off = set(&on, Some(false), || panic!("no new key"));
         assert!(!off.autolock.expect("a lock").on);
         assert_eq!(set(&cluster(), Some(false), || panic!("no new key")), cluster());

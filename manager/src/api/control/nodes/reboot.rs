@@ -29,7 +29,7 @@ pub(super) fn check(state: &State, node: &Node, raft: &RaftMembership, now_ms: i
     let (Some(manager), Some(cluster)) = (manager_of(state, node), state.cluster()) else {
         return Ok(());
     };
-    if autolock::generation(cluster) != 0 {
+    if autolock::generation_without_host_key(cluster) != 0 {
         return Err(Code::Unsafe.to_status(
             "autolock is on, and the manager would wait for an unlock key on a machine without a shell",
             "turn autolock off first, or repeat with --force",
@@ -166,6 +166,10 @@ mod tests {
         edit_cluster(&mut state, |cluster| cluster.autolock = Some(autolock));
         let error = check(&state, manager(&state, 0), &raft, 0).expect_err("it would stay locked");
         assert_error(&error, Code::Unsafe, "autolock", "--force");
+        edit_cluster(&mut state, |cluster| {
+            cluster.autolock.get_or_insert_default().only_with_host_key = true;
+        });
+        check(&state, manager(&state, 0), &raft, 0).expect("no manager waits for a person");
     }
 
     #[test]

@@ -39,6 +39,7 @@ pub(crate) fn status(
         members: quorum.member_statuses(state),
         allow_fault_injection: cluster.allow_fault_injection,
         autolock: autolock::generation(&cluster) != 0,
+        autolock_only_with_host_key: autolock::is_only_with_host_key(&cluster),
         unlock_generation: autolock::generation(&cluster),
         unlock_pending: autolock::pending(&cluster),
         key_ring_epochs: u32::try_from(cluster.key_ring.len()).unwrap_or(u32::MAX),
