@@ -127,7 +127,11 @@ struct ClusterDirectoryArgs {
 
 impl ClusterDirectoryArgs {
     fn bin_dir(&self) -> anyhow::Result<PathBuf> {
-        self.bin.clone().map_or_else(executable_dir, Ok)
+        match &self.bin {
+            // Some attacks run the CLI in another directory.
+            Some(directory) => Ok(std::path::absolute(directory)?),
+            None => executable_dir(),
+        }
     }
 
     fn parent_dir(&self) -> PathBuf {

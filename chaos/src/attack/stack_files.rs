@@ -3,12 +3,16 @@
 use std::fs;
 
 use bulkhead_harness::client::{new_id, new_user, retry_unavailable};
+use bulkhead_harness::tool;
 use bulkhead_proto::wire::{DeployStackRequest, RoleBinding, ServiceSpec, UserRole};
 use tempfile::TempDir;
 
 use super::fixture::{AttackFixture, STEP_TIMEOUT};
 use super::host::parse_error_code;
 use super::{AttackBlockReason, AttackOutcome, AttackResult};
+
+/// A stack file that chooses the stack `ledger`.
+const NAMED_STACK: &str = "name: ledger\nservices: {web: {image: 'probe:1', deploy: {replicas: 0}}}\n";
 
 /// A fake home directory with a private file `key`, and a subdirectory `app` for a stack file.
 struct VictimHomeDirectory(TempDir);
@@ -45,6 +49,14 @@ impl VictimHomeDirectory {
             stack,
         ];
         fixture.cluster.bulkhead(&line).await
+    }
+
+    /// Runs `stack deploy` in the directory `app`, without naming a file or a stack.
+    async fn deploy_implicitly(&self, fixture: &AttackFixture) -> anyhow::Result<String> {
+        let directory = format!("--chdir={}", self.0.path().join("app").display());
+        let mut command = vec!["env".to_owned(), directory];
+        command.extend(fixture.cluster.cli_command()?);
+        tool::output(&command, &["stack", "deploy", "--detach"]).await
     }
 
     fn write(&self, name: &str, content: &str) -> std::io::Result<()> {
@@ -99,6 +111,17 @@ pub(super) async fn overwrite_foreign_secret(fixture: &mut AttackFixture) -> Att
         true => AttackOutcome::Succeeded("another stack's secret has a new value".to_owned()),
         false => outcome(deployed, "the stack uses another stack's secret"),
     })
+}
+
+/// Runs an attack in which another user leaves a stack file where the administrator's command finds it.
+pub(super) async fn plant_stack_file(fixture: &mut AttackFixture) -> AttackResult {
+    fixture.cluster.pack_probe("probe:1").await?;
+    let directory = VictimHomeDirectory::new()?;
+    let planted = directory.0.path().join("compose.yaml");
+    fs::write(&planted, NAMED_STACK)?;
+    std::os::unix::fs::chown(&planted, Some(4242), None)?;
+    let deployed = directory.deploy_implicitly(fixture).await;
+    Ok(outcome(deployed, "the file of another user was deployed"))
 }
 
 /// Runs an attack that gives a service the highest priority, with which it would preempt the tasks of every

@@ -3,6 +3,9 @@
 //! A stack file is untrusted. It may read regular files below its own directory, and below the paths that the user
 //! allows. A path is resolved first, and then opened one component at a time without following symbolic links. A link
 //! that replaces a component after the check therefore makes the read fail.
+//!
+//! Other users can create files in a shared directory such as `/tmp`. A file that defines the stack must therefore
+//! also have a trusted owner, unless the user has named it.
 
 #[cfg(test)]
 mod tests;
@@ -13,6 +16,7 @@ use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -33,6 +37,10 @@ pub struct LocalFileAccess {
     /// The paths that the stack may read: its own directory, and those that the user allows. Like all paths
     /// in this type, they contain no symbolic links.
     allowed: Vec<PathBuf>,
+    /// The paths that the user allows. The files in them may have any owner.
+    allowed_by_user: Vec<PathBuf>,
+    /// The uids whose files may define the stack.
+    trusted_owners: Vec<u32>,
     /// Private paths such as `~/.ssh`. The stack may not read them merely because it may read a parent
     /// directory.
     private: Vec<PathBuf>,
@@ -51,6 +59,8 @@ pub enum LocalFileError {
     Private(PathBuf),
     #[error("{} holds your Bulkhead credentials", .0.display())]
     Credentials(PathBuf),
+    #[error("{} belongs to another user (uid {owner})", .path.display())]
+    ForeignOwner { path: PathBuf, owner: u32 },
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -80,9 +90,10 @@ impl LocalFileAccess {
     /// Returns the file access rules for a stack in `directory`. The result shares the log of read files with
     /// `self`.
     pub(crate) fn for_directory(&self, directory: &Path, options: &LoadOptions) -> Self {
-        let directory = directory.join(".");
-        let allowed = std::iter::once(&directory).chain(&options.allowed_paths);
-        let allowed: Vec<PathBuf> = allowed.filter_map(|path| path.canonicalize().ok()).collect();
+        let named = options.allowed_paths.iter();
+        let allowed_by_user: Vec<PathBuf> = named.filter_map(|path| path.canonicalize().ok()).collect();
+        let mut allowed = allowed_by_user.clone();
+        allowed.extend(directory.join(".").canonicalize().ok());
         let home = options.variables.iter().find(|(name, _)| name == "HOME");
         let home = home.map(|(_, path)| PathBuf::from(path));
         let mut private = Vec::from(SYSTEM_DIRECTORIES.map(PathBuf::from));
@@ -94,11 +105,20 @@ impl LocalFileAccess {
         let credentials = options.credentials_directory.as_ref();
         Self {
             allowed,
+            allowed_by_user,
+            trusted_owners: trusted_owners(options),
             private,
             credentials: credentials.and_then(|path| path.canonicalize().ok()),
             home,
             paths_read: self.paths_read.clone(),
         }
+    }
+
+    /// Also trusts the owner of a stack file that the user has named.
+    pub(crate) fn trust_owner_of(&mut self, path: &Path) {
+        let metadata = path.metadata().ok();
+        self.trusted_owners
+            .extend(metadata.map(|metadata| metadata.uid()));
     }
 
     /// Returns the absolute paths of the files that the stack has read, and of the directories that its image
@@ -113,9 +133,25 @@ impl LocalFileAccess {
         Ok(input::read_file(self.open(path)?, limit)?)
     }
 
-    /// Reads a stack file or an environment file.
+    /// Reads a file that defines what is deployed, such as a stack file or a Dockerfile. The file, and a symbolic link
+    /// at `path`, must have a trusted owner.
+    pub fn read_definition(&self, path: &Path) -> Result<Vec<u8>, LocalFileError> {
+        let resolved = self.resolve(path)?;
+        let mut allowed_by_user = self.allowed_by_user.iter();
+        let may_have_any_owner = allowed_by_user.any(|allowed| resolved.starts_with(allowed));
+        let file = self.open_resolved(resolved)?;
+        for owner in [path.symlink_metadata()?.uid(), file.metadata()?.uid()] {
+            if !may_have_any_owner && !self.trusted_owners.contains(&owner) {
+                let path = std::path::absolute(path)?;
+                return Err(LocalFileError::ForeignOwner { path, owner });
+            }
+        }
+        Ok(input::read_file(file, input::MAX_TEXT_BYTES)?)
+    }
+
+    /// Reads a stack file or an environment file that the user has not named.
     pub(crate) fn read_text(&self, path: &Path) -> Result<String, LocalFileError> {
-        Ok(input::into_text(self.read(path, input::MAX_TEXT_BYTES)?)?)
+        Ok(input::into_text(self.read_definition(path)?)?)
     }
 
     /// Reads a stack file or an environment file that the user has named. It may be anywhere, and may be a pipe.
@@ -127,7 +163,10 @@ impl LocalFileAccess {
 
     /// Opens a regular file for reading.
     pub(crate) fn open(&self, path: &Path) -> Result<File, LocalFileError> {
-        let resolved = self.resolve(path)?;
+        self.open_resolved(self.resolve(path)?)
+    }
+
+    fn open_resolved(&self, resolved: PathBuf) -> Result<File, LocalFileError> {
         let LocalDirectoryEntryKind::File(file) = open_entry(&resolved)?.1 else {
             return Err(io::Error::other("not a regular file").into());
         };
@@ -237,6 +276,9 @@ impl LocalFileError {
             Self::Credentials(_) => {
                 "no stack may read them; keep the stack and your credentials in separate directories"
             }
+            Self::ForeignOwner { .. } => {
+                "name the stack file that you mean with -c FILE; or, if you trust this file, add --allow-path PATH"
+            }
             Self::Io(_) => "correct the path, which is relative to the stack file's directory",
         }
     }
@@ -250,6 +292,16 @@ impl LocalFileError {
         };
         findings.add(kind, location, format!("{written}: {self}"), self.hint());
     }
+}
+
+/// Returns the uids of root, of this process, and of the user who has started it with `sudo`. Git trusts the same users.
+fn trusted_owners(options: &LoadOptions) -> Vec<u32> {
+    let own = rustix::process::geteuid();
+    let sudo = options.variables.iter().find(|(name, _)| name == "SUDO_UID");
+    let sudo = sudo.and_then(|(_, uid)| uid.parse::<u32>().ok());
+    let mut owners = vec![0, own.as_raw()];
+    owners.extend(sudo.filter(|_| own.is_root()));
+    owners
 }
 
 /// Returns the resolved paths of the dotfiles and dot-directories in `home`, except for environment files

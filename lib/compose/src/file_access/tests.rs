@@ -1,7 +1,8 @@
 //! Tests of the local files and environment variables that a hostile stack file can read.
 
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{lchown, symlink};
 
+use bulkhead_test_requirements::has_root;
 use rustix::fs::{CWD, FileType, mknodat};
 use tempfile::TempDir;
 
@@ -11,6 +12,7 @@ use crate::{ComposeApplication, InterpolationVariables, build_layer, load};
 /// The content of every private file in these tests. It is valid both as a stack file and as an environment
 /// file.
 const PRIVATE: &str = "services: {canary: {image: 'canary:1'}}\n";
+const OTHER_USER: u32 = 4242;
 
 /// A home directory with private files, and a stack in its subdirectory `app` with symbolic links to them.
 struct TestHomeDirectory(TempDir);
@@ -45,6 +47,10 @@ impl TestHomeDirectory {
 
     fn link(&self, name: &str, target: &str) {
         symlink(target, self.path(name)).expect("create the link");
+    }
+
+    fn give_to_other_user(&self, name: &str) {
+        lchown(self.path(name), Some(OTHER_USER), None).expect("root can change the owner");
     }
 
     /// Returns the loader options for a CLI command that runs in `directory`.
@@ -146,6 +152,69 @@ fn default_compose_file_that_is_a_symlink_out_of_the_stack_directory_is_denied()
         home.link(name, "../outside/key");
         assert!(is_denied(&home.load("app", ("", ""), &[]).0), "{name}");
     }
+}
+
+#[test]
+fn file_of_another_user_does_not_define_the_stack_unless_the_user_allows_it() {
+    if !has_root() {
+        return;
+    }
+    let stack =
+        "include: [included]\nservices: {web: {image: 'a:1', env_file: [{path: optional, required: false}]}}";
+    for name in [
+        "compose.yaml",
+        "compose.override.yaml",
+        ".env",
+        "included",
+        "optional",
+    ] {
+        for is_link in [false, true] {
+            let (home, name) = (TestHomeDirectory::new(), format!("app/{name}"));
+            home.write("app/compose.yaml", stack);
+            home.write("app/included", PRIVATE);
+            if !home.path(&name).exists() {
+                home.write(&name, "# empty\n");
+            }
+            if is_link {
+                fs::rename(home.path(&name), home.path("app/target")).expect("move the file");
+                home.link(&name, "target");
+            }
+            // The command runs in a subdirectory that has no stack file.
+            let options = home.options("app/own");
+            assert!(!is_denied(&load(&options).0), "{name}");
+            home.give_to_other_user(&name);
+            assert!(is_denied(&load(&options).0), "{name}");
+            let allowed = LoadOptions {
+                allowed_paths: vec![home.path(&name)],
+                ..options
+            };
+            assert!(!is_denied(&load(&allowed).0), "{name}");
+        }
+    }
+}
+
+#[test]
+fn owner_of_a_named_stack_file_and_the_user_of_sudo_are_trusted() {
+    if !has_root() {
+        return;
+    }
+    let home = TestHomeDirectory::new();
+    home.write("app/compose.yaml", PRIVATE);
+    home.write("app/.env", "TAG=2");
+    let named = LoadOptions {
+        files: vec![home.path("app/compose.yaml")],
+        ..home.options("app")
+    };
+    home.give_to_other_user("app/.env");
+    assert!(is_denied(&load(&named).0));
+    home.give_to_other_user("app/compose.yaml");
+    assert!(!is_denied(&load(&named).0));
+
+    let mut searched = home.options("app");
+    assert!(is_denied(&load(&searched).0));
+    let sudo = ("SUDO_UID".to_owned(), OTHER_USER.to_string());
+    searched.variables.push(sudo);
+    assert!(!is_denied(&load(&searched).0));
 }
 
 #[test]

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use super::{LoadOptions, relative};
 use crate::file_access::{LocalFileAccess, LocalFileError};
 use crate::finding::{StackFileFindingKind, StackFileFindings};
+use crate::input;
 use crate::location::{SourceFile, SourceLocation};
 use crate::syntax::variables::{self, InterpolationVariables};
 
@@ -85,6 +86,9 @@ pub(super) fn find_files(options: &LoadOptions, findings: &mut StackFileFindings
         if are_named_by_user || is_searched {
             file_access = file_access.for_directory(project_directory(first), options);
         }
+        if are_named_by_user && !is_searched {
+            file_access.trust_owner_of(first);
+        }
         if reads_default {
             variables = with_default_env_file(&variables, project_directory(first), &file_access, findings);
         }
@@ -101,7 +105,7 @@ pub(super) fn find_files(options: &LoadOptions, findings: &mut StackFileFindings
 /// the stack's author, so it must not be a symbolic link that leaves the directory.
 pub(super) fn read_named_file(file_access: &LocalFileAccess, path: &Path) -> Result<String, LocalFileError> {
     if path.is_file() && file_access.is_in_allowed_directory(path) {
-        file_access.read_text(path)
+        Ok(input::into_text(file_access.read(path, input::MAX_TEXT_BYTES)?)?)
     } else {
         file_access.read_named_text(path)
     }
