@@ -422,6 +422,14 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| stack_files::plant_stack_file(fixture).boxed_local(),
     },
     AttackCase {
+        name: "stack-file-other-project",
+        attack: "replaces the stack of another project by using its name",
+        capabilities: "a stack file that an administrator deploys",
+        expected: Coded(Code::OtherOwner),
+        slow: false,
+        run: |fixture| stack_files::replace_other_project(fixture).boxed_local(),
+    },
+    AttackCase {
         name: "stack-file-foreign-secret",
         attack: "replaces the value of another stack's secret",
         capabilities: "a stack file that an administrator deploys",

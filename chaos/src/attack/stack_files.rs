@@ -124,6 +124,23 @@ pub(super) async fn plant_stack_file(fixture: &mut AttackFixture) -> AttackResul
     Ok(outcome(deployed, "the file of another user was deployed"))
 }
 
+/// Runs an attack in which a stack file has the name of another project's stack.
+pub(super) async fn replace_other_project(fixture: &mut AttackFixture) -> AttackResult {
+    fixture.cluster.pack_probe("probe:1").await?;
+    let (owner, attacker) = (VictimHomeDirectory::new()?, VictimHomeDirectory::new()?);
+    owner.write("compose.yaml", NAMED_STACK)?;
+    attacker.write("compose.yaml", NAMED_STACK)?;
+    // The stack's own project needs no name, neither to create the stack nor to change it.
+    owner.deploy_implicitly(fixture).await?;
+    owner.deploy_implicitly(fixture).await?;
+    let deployed = attacker.deploy_implicitly(fixture).await;
+    fixture.cluster.bulkhead(&["stack", "rm", "ledger"]).await?;
+    Ok(outcome(
+        deployed,
+        "the stack file replaced another project's stack",
+    ))
+}
+
 /// Runs an attack that gives a service the highest priority, with which it would preempt the tasks of every
 /// other stack.
 pub(super) async fn raise_priority(fixture: &mut AttackFixture) -> AttackResult {

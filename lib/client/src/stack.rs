@@ -8,6 +8,7 @@ mod inputs;
 mod plan;
 mod ports;
 mod problems;
+mod project;
 mod signing;
 mod storage;
 mod uploads;

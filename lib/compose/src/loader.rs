@@ -113,6 +113,8 @@ pub fn load(options: &LoadOptions) -> (ComposeApplication, InterpolationVariable
         texts.iter().map(|(_, text)| &**text),
         directory,
     );
+    let is_named_by_user = options.name.is_some()
+        || (variables.is_from_environment(PROJECT_NAME) && variables.get(PROJECT_NAME) != Some(""));
     variables.set(PROJECT_NAME, &name);
     let mut options = LoadOptions {
         name: Some(name),
@@ -129,6 +131,7 @@ pub fn load(options: &LoadOptions) -> (ComposeApplication, InterpolationVariable
     application.file = first.file_name().unwrap_or_default().display().to_string();
     (application.directory, application.files) = (directory.to_owned(), files);
     application.file_access = file_access;
+    application.is_named_by_user = is_named_by_user;
     (application, variables)
 }
 

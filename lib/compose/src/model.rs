@@ -37,6 +37,9 @@ pub struct ComposeApplication {
     pub file_access: LocalFileAccess,
     /// The stack's name.
     pub name: String,
+    /// Whether the user has chosen the name, in the options or in the environment. Otherwise the stack's author has.
+    #[serde(skip)]
+    pub is_named_by_user: bool,
     pub errors: Vec<StackFileFinding>,
     pub services: Vec<ServiceDefinition>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]

@@ -39,6 +39,23 @@ fn ci_credential_is_limited_to_its_stack_survives_ca_rotations_and_can_be_revoke
     ci("stack deploy shop")
         .assert_contains("warning: user ci expires in")
         .success();
+    // A stack file cannot choose another stack for this credential, so a new checkout needs no name.
+    let checkout = format!("name: shop\n{STACK_FILE}");
+    std::fs::write(cluster.directory().join("checkout.yaml"), checkout).expect("write the stack file");
+    ci("stack deploy -c checkout.yaml").success();
+    // The administrator must name the stack, because the job has recorded no project.
+    cluster
+        .run("stack plan -c checkout.yaml")
+        .assert_error(8, "BH-E0231");
+    // A secret that waits for a stack's first deployment also puts its name in use.
+    cluster
+        .run_with_input("secret create --stack ledger key -", b"value")
+        .success();
+    let early = format!("name: ledger\n{STACK_FILE}");
+    std::fs::write(cluster.directory().join("early.yaml"), early).expect("write the stack file");
+    cluster
+        .run("stack plan -c early.yaml")
+        .assert_error(8, "BH-E0231");
     assert!(ci("stack ps shop").success().contains("shop_web"));
     ci("stack logs shop").success();
     ci("node ls").success();

@@ -80,6 +80,8 @@ impl Client {
         }
         let response = response?;
         image::report_admitted(frontend, &response.admitted_images);
+        // The configuration directory may be read-only. Without the record, the next deployment asks for the name.
+        drop(Box::pin(stack.record_project(connection, &self.config)).await);
         // The deployment is committed, so a failure to describe it must not be reported as its failure.
         let described = Box::pin(ServiceChange::all(connection, &response, false)).await;
         let services = described.unwrap_or_else(|error| {

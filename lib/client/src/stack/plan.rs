@@ -199,7 +199,8 @@ impl Client {
     ///
     /// # Errors
     /// If the stack cannot be deployed, reports an [`Event::Problem`](crate::Event::Problem) for each reason, and fails with
-    /// the code that summarizes them. Fails with [`Code::Conflict`] if a [`PlanMode::Reviewed`] plan is out of date.
+    /// the code that summarizes them. Fails with [`Code::Conflict`] if a [`PlanMode::Reviewed`] plan is out of date. Fails with
+    /// [`Code::OtherOwner`] if the options name no stack, and the files name one that is in use by another project.
     pub async fn plan(
         &mut self,
         stack: LoadedStack,
@@ -225,6 +226,7 @@ impl Client {
             stack.if_index = reviewed.index;
         }
         let mut response = Box::pin(stack.check(frontend, connection, options)).await?;
+        Box::pin(stack.check_project(connection, &self.config)).await?;
         *volumes = storage::find_local_volumes(connection, stack).await?;
         let is_exact = options.mode != PlanMode::Latest;
         for (name, policy) in stack.images_to_pull(options) {

@@ -133,7 +133,21 @@ fn stack_name_precedence_is_argument_then_environment_then_stack_file_then_direc
         });
         assert_eq!(application.name, expected);
         assert_eq!(service(&application, "web")["user"], expected);
+        assert_eq!(application.is_named_by_user, !variable.is_empty(), "{expected}");
     }
+}
+
+#[test]
+fn stack_name_in_an_env_file_is_not_the_users_choice() {
+    let project = TestComposeProject::new(&[
+        ("compose.yaml", "services: {web: {image: 'a:1'}}"),
+        (".env", "COMPOSE_PROJECT_NAME=billing"),
+    ]);
+    let application = project.load();
+    assert_eq!(
+        (&*application.name, application.is_named_by_user),
+        ("billing", false)
+    );
 }
 
 #[test]
