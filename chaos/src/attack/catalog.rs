@@ -414,6 +414,14 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| stack_files::read_private_file(fixture).boxed_local(),
     },
     AttackCase {
+        name: "stack-file-git-context",
+        attack: "builds an image from a private directory, as the subdirectory of a Git repository",
+        capabilities: "a stack file that an administrator deploys",
+        expected: Coded(Code::Denied),
+        slow: false,
+        run: |fixture| stack_files::leave_git_context(fixture).boxed_local(),
+    },
+    AttackCase {
         name: "stack-file-other-user",
         attack: "leaves a stack file in a parent directory, where an administrator's command finds it",
         capabilities: "an account on the administrator's machine",

@@ -113,6 +113,16 @@ pub(super) async fn overwrite_foreign_secret(fixture: &mut AttackFixture) -> Att
     })
 }
 
+/// Runs an attack in which the directory of a Git build context climbs out of the clone, to a private file.
+pub(super) async fn leave_git_context(fixture: &mut AttackFixture) -> AttackResult {
+    let directory = VictimHomeDirectory::new()?;
+    let outside = format!("../../../../../..{}", directory.0.path().display());
+    let stack = format!("services: {{web: {{build: 'git://localhost/app.git#main:{outside}'}}}}\n");
+    directory.write("compose.yaml", &stack)?;
+    let deployed = directory.deploy_implicitly(fixture).await;
+    Ok(outcome(deployed, "a private directory became a build context"))
+}
+
 /// Runs an attack in which another user leaves a stack file where the administrator's command finds it.
 pub(super) async fn plant_stack_file(fixture: &mut AttackFixture) -> AttackResult {
     fixture.cluster.pack_probe("probe:1").await?;

@@ -87,6 +87,16 @@ pub enum LocalDirectoryEntryKind {
 }
 
 impl LocalFileAccess {
+    /// Returns rules that allow only the files below `directory`, such as a clone of an untrusted repository.
+    pub fn confined_to(directory: &Path) -> Self {
+        let allowed = Vec::from_iter(directory.canonicalize().ok());
+        Self {
+            allowed_by_user: allowed.clone(),
+            allowed,
+            ..Self::default()
+        }
+    }
+
     /// Returns the file access rules for a stack in `directory`. The result shares the log of read files with
     /// `self`.
     pub(crate) fn for_directory(&self, directory: &Path, options: &LoadOptions) -> Self {
@@ -204,7 +214,7 @@ impl LocalFileAccess {
 
     /// Resolves the path of a file or directory that an image build reads. The stack must be allowed to read
     /// everything below that path.
-    pub(crate) fn resolve_for_builder(&self, path: &Path) -> Result<PathBuf, LocalFileError> {
+    pub fn resolve_for_builder(&self, path: &Path) -> Result<PathBuf, LocalFileError> {
         let resolved = self.resolve(path)?;
         let restricted = self.credentials.iter().chain(&self.private);
         for inner in restricted.filter(|inner| inner.starts_with(&resolved)) {

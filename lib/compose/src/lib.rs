@@ -40,7 +40,8 @@ pub use key_reference::key_reference;
 pub use layer::{build_layer, resource_content};
 pub use loader::{LoadOptions, load};
 pub use model::{
-    BuildDefinition, BuildSecret, ComposeApplication, LocalDirectory, ResourceDefinition, ServiceDefinition,
+    BuildContext, BuildDefinition, BuildSecret, ComposeApplication, GitRepository, LocalDirectory,
+    ResourceDefinition, ServiceDefinition,
 };
 pub use spec::{InvalidServiceError, StackServiceSpecs, build_specs, cluster_name, service_of};
 pub use syntax::variables::InterpolationVariables;

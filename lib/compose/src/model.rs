@@ -4,7 +4,8 @@
 //! the cluster's defaults.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::fmt;
+use std::path::PathBuf;
 
 use bulkhead_proto::wire::ServiceSpec;
 use serde::{Serialize, Serializer};
@@ -144,10 +145,11 @@ pub struct LocalDirectory {
 /// The inputs for building an image.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct BuildDefinition {
-    /// The build context: an absolute path or a URL.
-    #[serde(serialize_with = "serialize_path")]
-    pub context: PathBuf,
-    /// The Dockerfile: an absolute path, or a path within a remote build context.
+    pub context: BuildContext,
+    /// The additional contexts that are not images, by name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub additional_contexts: BTreeMap<String, BuildContext>,
+    /// The Dockerfile: an absolute path, or a path within a context from a Git repository.
     #[serde(skip)]
     pub dockerfile: Option<PathBuf>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -163,9 +165,36 @@ pub struct BuildDefinition {
     pub(crate) platforms: Vec<String>,
 }
 
-/// Serializes a path that may not be UTF-8.
-fn serialize_path<S: Serializer>(path: &Path, to: S) -> Result<S::Ok, S::Error> {
-    to.collect_str(&path.display())
+/// A directory whose files a build can copy.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct BuildContext {
+    /// The repository that has the directory, unless the directory is local.
+    pub repository: Option<GitRepository>,
+    /// An absolute local path, or a relative path in the repository.
+    pub directory: PathBuf,
+}
+
+/// A revision of a remote Git repository.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GitRepository {
+    pub url: String,
+    /// A branch, a tag, a commit or `HEAD`.
+    pub reference: String,
+}
+
+impl fmt::Display for BuildContext {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(GitRepository { url, reference }) = &self.repository {
+            write!(f, "{url}#{reference}:")?;
+        }
+        write!(f, "{}", self.directory.display())
+    }
+}
+
+impl Serialize for BuildContext {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
 }
 
 /// A secret that a build can mount.

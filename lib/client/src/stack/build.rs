@@ -1,10 +1,16 @@
 //! Builds the images of a stack with the user's own `docker` or `buildah`, and loads them into the cluster.
 //!
 //! The stack file is untrusted. No shell is involved, each of its values is the value of one fixed option, and it
-//! sets no environment variable that a builder reads.
+//! sets no environment variable that a builder reads. A builder gets only the local paths that [`files`] has checked.
+//! Docker's engine receives nothing else from its client, and Buildah runs in a [`sandbox`] that has nothing else.
+
+mod files;
+mod git;
+mod sandbox;
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
+use std::io;
 use std::path::Path;
 use std::process::Stdio;
 
@@ -12,6 +18,8 @@ use bulkhead_compose::BuildDefinition;
 use bulkhead_proto::wire::Image;
 use tokio::process::Command;
 
+use self::files::BuildFiles;
+use self::sandbox::BuildahSandbox;
 use super::{LoadedStack, StagedImage};
 use crate::Frontend;
 use crate::connection::ApiConnection;
@@ -21,6 +29,7 @@ use crate::image;
 use crate::text;
 
 const TEMPORARY_FILE_HINT: &str = "free disk space in $TMPDIR";
+const BUILDER_HINT: &str = "see the builder's output above; nothing was changed";
 
 /// A tool that builds images.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -50,15 +59,17 @@ impl ImageBuilder {
     }
 
     fn command(self) -> Command {
-        let mut command = Command::from(child_command(self.binary()));
-        command.stdin(Stdio::null()).kill_on_drop(true);
-        command
+        tool(self.binary())
     }
 
-    /// Returns the command that builds an image and writes its id to `id_file`.
-    fn build_command(self, name: &str, build: &BuildDefinition, id_file: &Path) -> Command {
-        let mut command = self.command();
-        command.arg("build").arg(option("--iidfile=", id_file));
+    /// Appends the arguments that make a `build` command build an image from `files`.
+    fn add_build_arguments(
+        self,
+        command: &mut Command,
+        name: &str,
+        build: &BuildDefinition,
+        files: &BuildFiles,
+    ) {
         let tags = std::iter::once(name).chain(build.tags.iter().map(String::as_str));
         match self {
             // An attestation contains the time, which would make the image of every build a new one.
@@ -70,9 +81,7 @@ impl ImageBuilder {
                 .args(["--layers", "--format=docker"])
                 .args(tags.map(|tag| option("--tag=", buildah_tag(tag)))),
         };
-        command.args(build.dockerfile.iter().map(|path| option("--file=", path)));
-        command.args(&build.options).arg("--").arg(&build.context);
-        command
+        command.args(&build.options).args(files.arguments());
     }
 
     /// Returns the command that writes the image `id` to an archive.
@@ -104,6 +113,13 @@ fn buildah_tag(name: &str) -> String {
         Some(_) => format!("localhost/{name}"),
         None => name.to_owned(),
     }
+}
+
+/// Returns a command that has no input, and that ends if the deployment is canceled.
+fn tool(binary: &str) -> Command {
+    let mut command = Command::from(child_command(binary));
+    command.stdin(Stdio::null()).kill_on_drop(true);
+    command
 }
 
 /// Joins a command-line option and its value into one argument.
@@ -159,7 +175,10 @@ impl LoadedStack {
         let mut ids = BTreeMap::new();
         for (name, build) in builds {
             frontend.info(&format!("building image {name} with {}", builder.binary()));
-            ids.insert(name, self.build_image(frontend, builder, name, build).await?);
+            ids.insert(
+                name,
+                Box::pin(self.build_image(frontend, builder, name, build)).await?,
+            );
         }
         let mut staged = Vec::new();
         for (name, id) in ids {
@@ -171,7 +190,8 @@ impl LoadedStack {
             }
             let directory = temporary_directory()?;
             let archive = directory.path().join("image.tar");
-            run(builder.save_command(&id, &archive), name, frontend).await?;
+            let saved = run(builder.save_command(&id, &archive), builder.binary(), frontend).await;
+            saved.or_error(Code::BuildFailed, format!("image {name}"), BUILDER_HINT)?;
             let (id, digest) =
                 image::load_as(frontend, connection, &archive, self.staged_image(name)).await?;
             let local_digest = Some(digest);
@@ -188,37 +208,26 @@ impl LoadedStack {
         name: &str,
         build: &BuildDefinition,
     ) -> Result<String, ClientError> {
-        let directory = temporary_directory()?;
-        let write = |file_name: &str, content: &[u8]| {
-            let path = directory.path().join(file_name);
-            let written = std::fs::write(&path, content);
-            written.or_error(Code::Unwritable, path.display(), TEMPORARY_FILE_HINT)?;
-            Ok::<_, ClientError>(path)
+        let access = &self.application.file_access;
+        let files = BuildFiles::collect(build, access, &self.values.build_secrets, frontend).await?;
+        let mount_point = temporary_directory()?;
+        let mut command = match builder {
+            ImageBuilder::Docker => {
+                let mut command = builder.command();
+                command.arg("build");
+                command
+            }
+            ImageBuilder::Buildah => BuildahSandbox::inspect()
+                .await?
+                .command(mount_point.path(), &files),
         };
-        let mut build = build.clone();
-        if let Some(text) = &build.dockerfile_inline {
-            build.dockerfile = Some(write("Dockerfile", text.as_bytes())?);
-        }
-        for (number, secret) in build.secrets.iter().enumerate() {
-            let value = self.values.build_secrets.get(&secret.source);
-            // The secret's own path could contain a comma, which would start another field of the option.
-            let path = write(
-                &format!("secret-{number}"),
-                value.map_or(&[][..], |value| value.as_slice()),
-            )?;
-            build
-                .options
-                .push(format!("--secret=id={},src={}", secret.id, path.display()));
-        }
-        let id_file = directory.path().join("id");
-        run(builder.build_command(name, &build, &id_file), name, frontend).await?;
+        builder.add_build_arguments(&mut command, name, build, &files);
+        let built = run(command, builder.binary(), frontend).await;
+        built.or_error(Code::BuildFailed, format!("image {name}"), BUILDER_HINT)?;
         let help = "check that the builder stores its images locally";
-        let id = std::fs::read_to_string(&id_file).or_error(
-            Code::BuildFailed,
-            format!("id of image {name}"),
-            help,
-        )?;
-        Ok(id.trim().trim_start_matches("sha256:").to_owned())
+        files
+            .image_id()
+            .or_error(Code::BuildFailed, format!("id of image {name}"), help)
     }
 }
 
@@ -230,24 +239,17 @@ fn temporary_directory() -> Result<tempfile::TempDir, ClientError> {
     created.or_error(Code::Unwritable, "temporary directory", TEMPORARY_FILE_HINT)
 }
 
-/// Runs a builder's command for the image `name`, and fails unless it succeeds.
-async fn run(mut command: Command, name: &str, frontend: &dyn Frontend) -> Result<(), ClientError> {
+/// Runs a command of the tool `binary`, shows its output, and fails unless it succeeds.
+async fn run(mut command: Command, binary: &str, frontend: &dyn Frontend) -> io::Result<()> {
     command
         .stdout(frontend.builder_output())
         .stderr(frontend.builder_output());
-    let binary = command.as_std().get_program().to_string_lossy().into_owned();
-    let reason = match command.status().await {
-        Ok(status) if status.success() => return Ok(()),
-        Ok(status) => format!("{binary} failed ({status})"),
-        Err(error) => format!("cannot run {binary}: {error}"),
-    };
-    let help = "see the builder's output above; nothing was changed";
-    Err(ClientError::new(
-        Code::BuildFailed,
-        format!("image {name}"),
-        reason,
-        help,
-    ))
+    let program = command.as_std().get_program().to_string_lossy().into_owned();
+    match command.status().await {
+        Ok(status) if status.success() => Ok(()),
+        Ok(status) => Err(io::Error::other(format!("{binary} failed ({status})"))),
+        Err(error) => Err(io::Error::other(format!("cannot run {program}: {error}"))),
+    }
 }
 
 #[cfg(test)]
@@ -255,9 +257,10 @@ mod tests {
     use bulkhead_compose::LoadOptions;
 
     use super::*;
+    use crate::Unattended;
 
-    #[test]
-    fn build_arguments_that_start_with_a_dash_are_not_parsed_as_builder_options() {
+    #[tokio::test]
+    async fn build_arguments_that_start_with_a_dash_are_not_parsed_as_builder_options() {
         let text = r#"
 services:
   web:
@@ -272,6 +275,7 @@ services:
         let directory = tempfile::tempdir().expect("a directory");
         let context = directory.path().join("--privileged");
         std::fs::create_dir(&context).expect("the directory is writable");
+        std::fs::write(context.join("-"), "FROM scratch").expect("the directory is writable");
         std::fs::write(directory.path().join("compose.yaml"), text).expect("the directory is writable");
         let stack = LoadedStack::read(&LoadOptions {
             working_directory: directory.path().to_owned(),
@@ -280,18 +284,22 @@ services:
         let [(name, build)] = stack.builds()[..] else {
             panic!("one image is built: {:?}", stack.application.errors)
         };
-        let command = ImageBuilder::Buildah.build_command(name, build, Path::new("/id"));
+        let secrets = BTreeMap::new();
+        let files = BuildFiles::collect(build, &stack.application.file_access, &secrets, &Unattended).await;
+        let files = files.expect("the files are in the stack's directory");
+        let mut command = ImageBuilder::Buildah.command();
+        ImageBuilder::Buildah.add_build_arguments(&mut command, name, build, &files);
         let context = context.to_str().expect("the path is UTF-8");
+        let private = files.directory().display();
         let expected = [
-            "build",
-            "--iidfile=/id",
             "--layers",
             "--format=docker",
             "--tag=localhost/dir:x",
             "--tag=localhost/oci-1/x",
-            &format!("--file={context}/-"),
             "--build-arg=--push=$(id)",
             "--target=a --network=host",
+            &format!("--iidfile={private}/id"),
+            &format!("--file={private}/dockerfile/Dockerfile"),
             "--",
             context,
         ];

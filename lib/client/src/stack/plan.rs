@@ -343,7 +343,7 @@ impl LoadedStack {
             name: name.to_owned(),
             digest: None,
             action: ImageAction::Build {
-                context: build.context.display().to_string(),
+                context: build.context.to_string(),
                 secrets: build.secrets.iter().map(|secret| secret.source.clone()).collect(),
             },
         });

@@ -315,6 +315,8 @@ fn build_url_that_could_name_a_local_path_is_rejected() {
         "context: 'file:///etc'",
         "context: 'HTTPS://../../outside'",
         "context: 'https://localhost/a.git', dockerfile: /etc/passwd",
+        "context: 'git://localhost/a.git#main:a/../../../etc'",
+        "additional_contexts: {x: 'https://localhost/a.git#:..'}",
         "additional_contexts: {x: 'oci-layout:///etc'}",
         "additional_contexts: {x: missing/../../outside}",
         "additional_contexts: {'x=/a': 'https://../../etc'}",

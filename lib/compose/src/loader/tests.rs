@@ -429,6 +429,10 @@ fn build_section_that_requests_host_privileges_is_rejected() {
             StackFileFindingKind::BadValue,
         ),
         (
+            "secrets: [{source: key, target: 'a/../../b'}]",
+            StackFileFindingKind::BadValue,
+        ),
+        (
             "tags: ['docker-archive:/etc/passwd']",
             StackFileFindingKind::BadValue,
         ),
@@ -446,18 +450,18 @@ fn build_section_that_requests_host_privileges_is_rejected() {
 }
 
 #[test]
-fn dockerfile_that_buildah_would_preprocess_is_rejected() {
-    for build in [
-        "{dockerfile: real.in}",
-        "{context: .}",
-        "{context: 'https://localhost/app.git', dockerfile: real.in/.}",
+fn git_build_context_is_split_into_url_reference_and_directory() {
+    for (fragment, expected) in [
+        ("", "#HEAD:./"),
+        ("#v1", "#v1:./"),
+        ("#:/src/app", "#HEAD:./src/app"),
     ] {
-        let text = format!("services: {{web: {{build: {build}}}}}");
-        let project = TestComposeProject::new(&[("compose.yaml", &text), ("real.in", "")]);
-        std::os::unix::fs::symlink("real.in", project.path("Dockerfile")).expect("the directory is writable");
-        let application = project.load();
-        let blocking = application.errors.iter().chain(application.ungrantable_denials());
-        let kinds: Vec<_> = blocking.map(|finding| finding.kind).collect();
-        assert_eq!(kinds, [StackFileFindingKind::LocalPath], "{build}");
+        let text = format!("services: {{web: {{build: 'https://localhost/app.git{fragment}'}}}}");
+        let application = TestComposeProject::new(&[("compose.yaml", &text)]).load();
+        assert_eq!(application.denied, []);
+        assert_eq!(
+            service(&application, "web")["build"]["context"],
+            format!("https://localhost/app.git{expected}")
+        );
     }
 }

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::finding::StackFileFindingKind;
 use crate::location::SourceLocation;
-use crate::model::{BuildDefinition, BuildSecret, ServiceDefinition};
+use crate::model::{BuildContext, BuildDefinition, BuildSecret, GitRepository, ServiceDefinition};
 use crate::schema::field::ComposeSchemaField::{Text, Texts};
 use crate::schema::key::SchemaKey;
 use crate::schema::reader::StackFileReader;
@@ -20,11 +20,8 @@ use crate::value::{is_remote, quantity};
 
 const BUILD_YOURSELF: &str =
     "build the image yourself, load it with 'bulkhead image load', and deploy with --no-build";
-/// The URL schemes that both Docker and Buildah accept as a build context. They would treat any other URL as
-/// a local path.
-const CONTEXT_SCHEMES: &[&str] = &["https://", "http://", "git://"];
-/// The URL schemes that are accepted in a build's `additional_contexts`. See [`CONTEXT_SCHEMES`].
-const ADDITIONAL_CONTEXT_SCHEMES: &[&str] = &["https://", "http://", "docker-image://"];
+/// The URL schemes of the Git repositories that a build context may name.
+const GIT_SCHEMES: &[&str] = &["https://", "http://", "git://"];
 
 pub(crate) const BUILD: &[SchemaKey<BuildDefinition>] = &[
     SchemaKey::unread("context").note("a directory, or the URL of a Git repository"),
@@ -136,10 +133,10 @@ pub(crate) fn read(
     let written = context.text().unwrap_or(".");
     let is_local = !is_remote(written);
     let mut build = BuildDefinition {
-        context: resolve_context(reader, written, &context.location, CONTEXT_SCHEMES),
+        context: resolve_context(reader, written, &context.location),
         ..BuildDefinition::default()
     };
-    let has_context = !is_local || build.context.is_dir();
+    let has_context = !is_local || build.context.directory.is_dir();
     if service.spec.image_name.is_empty() {
         service.spec.image_name = default_image;
     } else if !has_context {
@@ -165,7 +162,7 @@ pub(crate) fn read(
         service.deploy_errors.push(error);
     } else if is_local && build.dockerfile_inline.is_none() {
         let name = build.dockerfile.as_deref().unwrap_or(Path::new("Dockerfile"));
-        let path = build.context.join(name);
+        let path = build.context.directory.join(name);
         if !path.is_file() {
             let error = format!(
                 "{} does not exist; create it, or set build.dockerfile",
@@ -180,19 +177,10 @@ pub(crate) fn read(
             &node.location,
         ));
     } else if let Some(path) = &build.dockerfile
-        && !path
-            .components()
-            .all(|part| matches!(part, Component::Normal(_) | Component::CurDir))
+        && !only_descends(path)
     {
         let what = format!("the Dockerfile {} is outside the build context", path.display());
         let help = "write a path within the repository";
-        reader.add(StackFileFindingKind::LocalPath, &node.location, what, help);
-    }
-    // Buildah runs such a file through the C preprocessor, whose #include reads any local file.
-    let file_name = build.dockerfile.as_deref().and_then(Path::file_name);
-    if let Some(name) = file_name.filter(|name| name.as_encoded_bytes().ends_with(b".in")) {
-        let what = format!("the Dockerfile {} could include any local file", name.display());
-        let help = "give the Dockerfile a name that does not end with .in";
         reader.add(StackFileFindingKind::LocalPath, &node.location, what, help);
     }
     match (&*service.spec.platform, &build.platforms.clone()[..]) {
@@ -211,35 +199,58 @@ pub(crate) fn read(
     service.build = Some(build);
 }
 
-/// Resolves a build context. A URL is returned unchanged. A local path is made absolute, so that Docker or
-/// Buildah cannot mistake it for an option or a URL.
-///
-/// An SSH URL is denied. The builder would clone it with the user's keys, and Docker would also give the user's SSH
-/// agent to the Dockerfile.
+/// Returns whether a path is relative and has no `..`.
+fn only_descends(path: &Path) -> bool {
+    let mut parts = path.components();
+    parts.all(|part| matches!(part, Component::Normal(_) | Component::CurDir))
+}
+
+/// Resolves a build context. A local path is made absolute, so that Docker or Buildah cannot mistake it for an option
+/// or a URL.
 fn resolve_context(
     reader: &mut StackFileReader<'_>,
     written: &str,
     location: &SourceLocation,
-    schemes: &[&str],
-) -> PathBuf {
-    if written.starts_with("git@") || written.to_ascii_lowercase().starts_with("ssh://") {
-        let what = "the build would use your SSH keys";
-        let help = "clone the repository yourself, and use its directory as the context";
-        reader.add(StackFileFindingKind::Privileged, location, what, help);
-    } else if is_remote(written) && !schemes.iter().any(|scheme| written.starts_with(scheme)) {
-        let what = format!("the builder could read local files through the URL {written}");
-        let help = format!(
-            "write a directory, or a URL that starts with {}",
-            schemes.join(" or ")
-        );
-        reader.add(StackFileFindingKind::LocalPath, location, what, help);
-    }
+) -> BuildContext {
     let path = match (written.strip_prefix("~/"), reader.file_access.home()) {
-        _ if is_remote(written) => return written.into(),
+        _ if is_remote(written) => return git_context(reader, written, location),
         (Some(rest), Some(home)) => home.join(rest),
         _ => location.source.directory.join(written),
     };
-    resolve_local(reader, written, path, location)
+    BuildContext {
+        repository: None,
+        directory: resolve_local(reader, written, path, location),
+    }
+}
+
+/// Parses a build context of the form `URL[#REFERENCE[:DIRECTORY]]`. An SSH URL is denied, because Git would clone it
+/// with the user's keys.
+fn git_context(reader: &mut StackFileReader<'_>, written: &str, location: &SourceLocation) -> BuildContext {
+    let (url, fragment) = written.split_once('#').unwrap_or((written, ""));
+    let (reference, directory) = fragment.split_once(':').unwrap_or((fragment, ""));
+    let reference = if reference.is_empty() { "HEAD" } else { reference };
+    let directory = Path::new(".").join(directory.trim_start_matches('/'));
+    if url.starts_with("git@") || url.to_ascii_lowercase().starts_with("ssh://") {
+        let what = "the build would use your SSH keys";
+        let help = "clone the repository yourself, and use its directory as the context";
+        reader.add(StackFileFindingKind::Privileged, location, what, help);
+    } else if !GIT_SCHEMES.iter().any(|scheme| url.starts_with(scheme)) {
+        let what = format!("the builder could read local files through the URL {written}");
+        let help = format!(
+            "write a directory, or the URL of a Git repository that starts with {}",
+            GIT_SCHEMES.join(" or ")
+        );
+        reader.add(StackFileFindingKind::LocalPath, location, what, help);
+    } else if !only_descends(&directory) {
+        let what = format!("the directory {} is outside the repository", directory.display());
+        let help = "write a path within the repository";
+        reader.add(StackFileFindingKind::LocalPath, location, what, help);
+    }
+    let (url, reference) = (url.to_owned(), reference.to_owned());
+    BuildContext {
+        repository: Some(GitRepository { url, reference }),
+        directory,
+    }
 }
 
 /// Returns the absolute form of a local path that an image build reads. Reports an error if the stack may not
@@ -283,9 +294,12 @@ fn additional_contexts(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &m
             let what = format!("'{name}' is not a valid name for a build context");
             reader.bad_value(&location, what, "remove the '='");
         }
-        let context = resolve_context(reader, &written, &location, ADDITIONAL_CONTEXT_SCHEMES);
-        // Builders remove `..` without resolving links, so they might find a path that does not exist for the check.
-        if !is_remote(&written) && !written.starts_with("service:") && !context.is_dir() {
+        if written.starts_with("docker-image://") {
+            to.add_option("build-context", &format!("{name}={written}"));
+            continue;
+        }
+        let context = resolve_context(reader, &written, &location);
+        if !is_remote(&written) && !written.starts_with("service:") && !context.directory.is_dir() {
             let what = format!("the build context {written} is not a directory");
             reader.add(
                 StackFileFindingKind::Unreadable,
@@ -294,7 +308,7 @@ fn additional_contexts(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &m
                 "correct the path",
             );
         }
-        to.add_option("build-context", &format!("{name}={}", context.display()));
+        to.additional_contexts.insert(name, context);
     }
 }
 
@@ -313,8 +327,8 @@ fn secrets(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut BuildDefi
         if secret.id.is_empty() {
             secret.id.clone_from(&secret.source);
         }
-        // The id becomes part of a comma-separated option.
-        if !is_alphanumeric_or(&secret.id, "_.-/") {
+        // The id becomes part of a comma-separated option, and of the path to which Buildah copies the secret.
+        if !is_alphanumeric_or(&secret.id, "_.-/") || secret.id.split('/').any(|part| part == "..") {
             let what = format!("'{}' is not a valid id for a build secret", secret.id);
             reader.bad_value(&item.location, what, "use letters, digits, '_', '.' and '-'");
         }
