@@ -6,7 +6,7 @@ services:
     command:
       - metrics
       - serve
-      # Only this stack can connect, and its traffic between nodes uses mTLS.
+      # Only this stack can connect.
       - --listen=0.0.0.0:9743
       - --login-token-file=/run/secrets/login-token
       - --bearer-token-file=/run/secrets/bearer-token
@@ -29,7 +29,7 @@ services:
       - {source: alerts, target: /etc/prometheus/alerts.yml}
       - {source: runbooks, target: /etc/prometheus/assets/runbooks.html}
     volumes: ["data:/prometheus"]
-    secrets: [bearer-token]
+    secrets: [bearer-token, {source: certificate, target: bearer-token.crt}]
     # Prometheus has no authentication, so only the workers' own hosts can reach it, for example through SSH.
     ports: ["127.0.0.1:9090:9090"]
     restart: always
@@ -42,6 +42,7 @@ configs:
 secrets:
   login-token: {environment: LOGIN_TOKEN}
   bearer-token: {environment: BEARER_TOKEN}
+  certificate: {environment: CERTIFICATE}
 
 volumes:
   credential:

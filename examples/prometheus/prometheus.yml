@@ -8,11 +8,18 @@ scrape_configs:
   - job_name: bulkhead
     scrape_interval: 15s
     http_sd_configs:
-      - url: "http://exporter:9743/targets"
+      - url: "https://exporter:9743/targets"
         refresh_interval: 15s
         authorization:
           type: Bearer
           credentials_file: "/run/secrets/bearer-token"
+        tls_config:
+          ca_file: "/run/secrets/bearer-token.crt"
+          server_name: bulkhead-exporter
+    scheme: https
+    tls_config:
+      ca_file: "/run/secrets/bearer-token.crt"
+      server_name: bulkhead-exporter
     authorization:
       type: Bearer
       credentials_file: "/run/secrets/bearer-token"

@@ -475,11 +475,12 @@ phase_monitoring() {
     run_as_admin server1 "sudo $block"
     block=$(guide_block "$section" 2)
     run_as_admin server1 "$block"
-    check_exporter
     block=$(guide_block "$section" 3)
-    run_as_admin server1 "$block" | grep 'url: "http://127.0.0.1:9743/targets"'
-    on -n server1 'runuser -u prometheus -- cat /etc/bulkhead/metrics.token /usr/share/bulkhead/alerts.yml >/dev/null'
-    pass "Prometheus's user can read the bearer token and the alert rules"
+    run_as_admin server1 "$block" | grep 'url: "https://127.0.0.1:9743/targets"'
+    on -n server1 'runuser -u prometheus -- cat /etc/bulkhead/metrics.token /etc/bulkhead/metrics.token.crt \
+        /usr/share/bulkhead/alerts.yml >/dev/null'
+    pass "Prometheus's user can read the bearer token, the certificate and the alert rules"
+    check_exporter
 
     on server1 'cat >>/etc/bulkhead/bulkhead.conf && systemctl restart bulkhead-manager bulkhead-worker bulkhead-metrics' <<'END'
 BULKHEAD_MANAGER_OPTIONS="--metrics-address 127.0.0.1:9741"

@@ -18,7 +18,10 @@ firing() {
 fires() { local alerts && alerts=$(firing) && echo "$alerts" && [[ " $alerts " == *" $1 "* ]]; }
 # Waits until Prometheus has scraped this many daemons successfully, starting from now: expect_scrapes COUNT
 expect_scrapes() { eventually "$1 daemons are scraped" prints "$1" value "count(timestamp(up) > $(date +%s) and up == 1)"; }
-fetch() { curl -fsS -H "Authorization: Bearer $(<"$token")" "http://$exporter$1"; }
+fetch() {
+    curl -fsS --noproxy '*' --cacert "$token.crt" --connect-to "::$exporter" -H "Authorization: Bearer $(<"$token")" \
+        "https://bulkhead-exporter$1"
+}
 
 # The cluster's file system is small enough to fill.
 disk=$work/disk
@@ -42,13 +45,13 @@ bulkhead image pack "$(command -v bulkhead-probe)" -t web:1 --entrypoint /bin/bu
 bulkhead service create --name web --replicas 2 --publish 18080:80 web:1 >/dev/null
 eventually "the service responds" curl -fsS "http://$BULKHEAD_DEV_SUBNET.4:18080/health"
 bulkhead user create prometheus --role metrics >"$work/login.token"
-XDG_CONFIG_HOME=$work/exporter bulkhead metrics serve --listen "$exporter" --bearer-token-file "$token" \
-    --login-token-file "$work/login.token" 2>"$work/exporter.log" &
-eventually "the exporter lists the daemons" fetch /targets
 {
     bulkhead metrics config --exporter "$exporter" --bearer-token-file "$token"
     printf 'global: {evaluation_interval: 5s}\nrule_files: ["%s"]\n' "$rules"
 } >"$work/prometheus.yml"
+XDG_CONFIG_HOME=$work/exporter bulkhead metrics serve --listen "$exporter" --bearer-token-file "$token" \
+    --login-token-file "$work/login.token" 2>"$work/exporter.log" &
+eventually "the exporter lists the daemons" fetch /targets
 promtool check config "$work/prometheus.yml"
 mkdir "$work/assets"
 bulkhead metrics runbooks >"$work/assets/runbooks.html"

@@ -38,10 +38,10 @@ expect() {
 # Downloads a URL to a file: fetch FILE URL [CURL-OPTION...]
 fetch() { curl -fsS --noproxy '*' --max-time 30 -o "$@" || fail "the request for ${1#"$work"/} failed"; }
 
-# Checks the HTTP status of a request without credentials: expect_status STATUS URL
+# Checks the HTTP status of a request without credentials: expect_status STATUS URL [CURL-OPTION...]
 expect_status() {
     local status
-    status=$(curl -sS --noproxy '*' --max-time 30 -o /dev/null -w '%{http_code}' "$2")
+    status=$(curl -sS --noproxy '*' --max-time 30 -o /dev/null -w '%{http_code}' "${@:2}")
     [ "$status" = "$1" ] || fail "the status is $status, not $1"
 }
 
@@ -94,27 +94,29 @@ scrape_daemons() {
     local name
     for name in $2; do
         expect "$work/targets" "\"/metrics/$1/$name\""
-        fetch "$work/$1-$name" "$url/metrics/$1/$name" -H "@$work/authorization"
+        fetch "$work/$1-$name" "$url/metrics/$1/$name" -H "@$work/authorization" "${tls[@]}"
         "expect_$1_metrics" "$work/$1-$name"
     done
 }
 
 scrape_exporter() {
-    fetch "$work/targets" "$url/targets" -H "@$work/authorization"
+    fetch "$work/targets" "$url/targets" -H "@$work/authorization" "${tls[@]}"
     scrape_daemons manager "$managers"
     scrape_daemons worker "$workers"
     expect_traffic_and_volume_metrics "$work"/worker-*
 }
 
 check_exporter() {
-    local service=$1 url=http://$2 managers workers
+    local service=$1 url=https://bulkhead-exporter managers workers
+    local tls=(--cacert "$3.crt" --connect-to "::$2")
     managers=$(nodes manager)
     workers=$(nodes worker)
     eventually test -s "$3"
+    [ -s "$3.crt" ] || bulkhead metrics config --bearer-token-file "$3" >/dev/null
     printf 'Authorization: Bearer %s\n' "$(cat "$3")" >"$work/authorization"
     eventually scrape_exporter
-    expect_status 401 "$url/targets"
-    echo "ok: the exporter serves the metrics of every manager, worker and proxy, and only with the bearer token"
+    expect_status 401 "$url/targets" "${tls[@]}"
+    echo "ok: the exporter serves the metrics of every manager, worker and proxy, and only with TLS and the bearer token"
 }
 
 scrape_addresses() {

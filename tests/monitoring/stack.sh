@@ -33,9 +33,11 @@ strip -o "$work/bulkhead" "$bin/bulkhead"
 bulkhead image pack "$work/bulkhead" -t bulkhead:1 >/dev/null
 bulkhead grant create host-port 7443 --service monitoring_exporter >/dev/null
 LOGIN_TOKEN=$(bulkhead user create prometheus --role metrics)
-BEARER_TOKEN=$(head -c 24 /dev/urandom | base64)
+bulkhead metrics config --bearer-token-file "$work/metrics.token" >/dev/null
+BEARER_TOKEN=$(cat "$work/metrics.token")
+CERTIFICATE=$(cat "$work/metrics.token.crt")
 RUNBOOKS=$(bulkhead metrics runbooks)
-export LOGIN_TOKEN BEARER_TOKEN RUNBOOKS MANAGER_NETWORK=192.0.2.0/24 PROMETHEUS_IMAGE=prometheus:1
+export LOGIN_TOKEN BEARER_TOKEN CERTIFICATE RUNBOOKS MANAGER_NETWORK=192.0.2.0/24 PROMETHEUS_IMAGE=prometheus:1
 bulkhead stack deploy -c "$(dirname "$0")/../../examples/prometheus/docker-compose.yml" monitoring
 bulkhead stack logs --follow monitoring >"$work/b/stack.log" 2>&1 &
 

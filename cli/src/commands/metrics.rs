@@ -5,13 +5,18 @@ mod exporter;
 mod runbooks;
 mod targets;
 
+use std::fs::{File, Permissions};
+use std::io::{self, Write as _};
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use bulkhead_client::connection::ApiConnection;
 use bulkhead_client::error::{CHECK_PATH_HINT, ResultExt as _};
 use bulkhead_client::input;
 use bulkhead_client::login::parse_token;
+use bulkhead_identity::tls::exporter::SERVER_NAME;
+use bulkhead_platform::fs::remove_if_exists;
 use bulkhead_platform::net::NetworkListener;
 use bulkhead_platform::net::limiter::LimitedListener;
 use bulkhead_proto::limits;
@@ -35,7 +40,8 @@ const MAX_CONNECTIONS: usize = 512;
 pub(crate) enum MetricsCommand {
     /// Serve the metrics of all managers and workers to Prometheus, until interrupted; needs the role 'metrics'
     Serve(ServeArgs),
-    /// Print the Prometheus configuration that scrapes the cluster through 'metrics serve'
+    /// Print the Prometheus configuration that scrapes the cluster through 'metrics serve', and write the
+    /// exporter's certificate next to the bearer token
     Config {
         /// Address at which Prometheus reaches 'metrics serve'
         #[arg(long, value_name = "HOST:PORT", default_value = DEFAULT_ADDRESS)]
@@ -50,7 +56,7 @@ pub(crate) enum MetricsCommand {
 /// Flags of `metrics serve`.
 #[derive(Debug, Args)]
 pub(crate) struct ServeArgs {
-    /// Address to listen on, with plain HTTP
+    /// Address to listen on, with HTTPS
     #[arg(long, value_name = "IP:PORT", default_value = DEFAULT_ADDRESS)]
     listen: SocketAddr,
     #[command(flatten)]
@@ -63,8 +69,8 @@ pub(crate) struct ServeArgs {
 /// The `--bearer-token-file` flag.
 #[derive(Debug, Args)]
 pub(crate) struct BearerTokenArgs {
-    /// File with the token that Prometheus must send; 'metrics serve' creates it if it is missing [default:
-    /// ~/.config/bulkhead/metrics.token]
+    /// File with the token that Prometheus must send, from which the exporter derives its TLS key; created if it is
+    /// missing [default: ~/.config/bulkhead/metrics.token]
     #[arg(long, value_name = "FILE")]
     bearer_token_file: Option<PathBuf>,
 }
@@ -86,9 +92,11 @@ pub(crate) async fn run(command: MetricsCommand, app: &mut CliInvocation<'_>) ->
             .map(|()| Exit::Done),
         MetricsCommand::Config { exporter, token } => {
             let token_file = token.path(app)?;
+            write_certificate(&token_file)?;
             let result = ScrapeConfiguration {
                 discovery_url: discovery_url(&exporter),
                 bearer_token_file: token_file.display().to_string(),
+                certificate_file: certificate_file(&token_file).display().to_string(),
                 prometheus_yml: scrape_configuration(&exporter, &token_file),
             };
             app.show(|| result.prometheus_yml.clone(), || &result)?;
@@ -109,11 +117,8 @@ async fn serve(args: ServeArgs, app: &mut CliInvocation<'_>) -> Result<Exit, Cli
         log_in_once(path, app).await?;
     }
     let connection = ApiConnection::with_credential(app.credential()?)?;
-    if !args.listen.ip().is_loopback() {
-        app.print_stderr("warning: the bearer token and the metrics cross the network unencrypted");
-    }
     app.info(&format!(
-        "serving metrics at http://{}; 'bulkhead metrics config' prints the configuration for Prometheus",
+        "serving metrics at https://{}; 'bulkhead metrics config' prints the configuration for Prometheus",
         args.listen
     ));
     let listener = LimitedListener::new("metrics exporter", listener, MAX_CONNECTIONS);
@@ -131,22 +136,42 @@ async fn log_in_once(path: &Path, app: &mut CliInvocation<'_>) -> Result<(), Cli
     Ok(())
 }
 
+fn certificate_file(token_file: &Path) -> PathBuf {
+    token_file.with_added_extension("crt")
+}
+
+/// Writes the certificate that belongs to a bearer token. Every user may read it.
+fn write_certificate(token_file: &Path) -> Result<(), CliError> {
+    let tls = BearerToken::load_or_create(token_file)?.tls()?;
+    let path = certificate_file(token_file);
+    let write = || -> io::Result<()> {
+        remove_if_exists(&path)?;
+        let mut file = File::create_new(&path)?;
+        file.set_permissions(Permissions::from_mode(0o644))?;
+        file.write_all(tls.certificate_pem().as_bytes())
+    };
+    let help = "run the command as a user who can write to the directory of the bearer token";
+    write().or_error(Code::Unwritable, path.display(), help)
+}
+
 /// The result of `metrics config`.
 #[derive(Serialize)]
 struct ScrapeConfiguration {
     discovery_url: String,
     bearer_token_file: String,
+    certificate_file: String,
     prometheus_yml: String,
 }
 
 fn discovery_url(exporter: &Authority) -> String {
-    format!("http://{exporter}{}", targets::DISCOVERY_PATH)
+    format!("https://{exporter}{}", targets::DISCOVERY_PATH)
 }
 
 /// Returns a complete `prometheus.yml`.
 fn scrape_configuration(exporter: &Authority, token_file: &Path) -> String {
     // A JSON string is also a YAML string. In service discovery, Prometheus 2.42 has no default `type`.
     let url = json!(discovery_url(exporter));
+    let certificate_file = json!(certificate_file(token_file).to_string_lossy());
     let token_file = json!(token_file.to_string_lossy());
     format!(
         "\
@@ -159,6 +184,13 @@ scrape_configs:
         authorization:
           type: Bearer
           credentials_file: {token_file}
+        tls_config:
+          ca_file: {certificate_file}
+          server_name: {SERVER_NAME}
+    scheme: https
+    tls_config:
+      ca_file: {certificate_file}
+      server_name: {SERVER_NAME}
     authorization:
       type: Bearer
       credentials_file: {token_file}

@@ -6,6 +6,7 @@
 mod client;
 mod connection_limit;
 pub(crate) mod credentials;
+pub mod exporter;
 pub mod ingress_cert;
 pub mod pinned_keys;
 mod server;

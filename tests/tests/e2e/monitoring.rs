@@ -1,6 +1,5 @@
 //! The Prometheus exporter, the alert rules and the support bundle. `make test-full ONLY=monitoring` tests them with Prometheus.
 
-use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
@@ -121,6 +120,18 @@ fn exporter_and_support_bundle_report_dead_nodes_and_reveal_no_secret() {
             .0,
         401
     );
+    let mut plain = Command::new("curl");
+    plain.args([
+        "-sS",
+        "--noproxy",
+        "*",
+        &format!("http://{}/targets", exporter.address),
+    ]);
+    assert_ne!(
+        CommandOutput::run(&mut plain, b"").code,
+        0,
+        "a response without TLS"
+    );
     cluster.ok("ca rotate");
     exporter.until("/metrics/manager/manager-2", "bulkhead_manager_has_quorum 1");
     exporter.until("/metrics/worker/worker-1", "bulkhead_worker_session_connected 1");
@@ -200,6 +211,7 @@ pub(crate) struct Exporter {
     _process: CommandOutputReader,
     address: String,
     token: String,
+    certificate: PathBuf,
 }
 
 impl Exporter {
@@ -217,10 +229,13 @@ impl Exporter {
             TcpStream::connect(&address).map_err(|error| error.to_string())
         });
         let token = std::fs::read_to_string(config.join("bulkhead/metrics.token")).expect("a token");
+        let mut configure = cluster.command("metrics config");
+        CommandOutput::run(configure.env("XDG_CONFIG_HOME", &config), b"").success();
         let exporter = Self {
             _process: process,
             address,
             token,
+            certificate: config.join("bulkhead/metrics.token.crt"),
         };
         exporter.until("/targets", "/metrics/worker/worker-1");
         exporter
@@ -240,16 +255,17 @@ impl Exporter {
 
     /// Returns the status and the body of the response.
     fn request(&self, path: &str, host: &str, token: &str) -> (u16, String) {
-        let mut stream = TcpStream::connect(&self.address).expect("the exporter listens");
-        write!(
-            stream,
-            "GET {path} HTTP/1.1\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\n\r\n"
-        )
-        .expect("sent");
-        let mut response = String::new();
-        stream.read_to_string(&mut response).expect("a response");
-        let (head, body) = response.split_once("\r\n\r\n").expect("a complete response");
-        let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
-        (status.expect("a status line"), body.to_owned())
+        let mut curl = Command::new("curl");
+        curl.args(["-sS", "--noproxy", "*", "--write-out", "\n%{http_code}"])
+            .args(["--connect-to", &format!("::{}", self.address)])
+            .args(["--header", &format!("Host: {host}")])
+            .args(["--header", &format!("Authorization: Bearer {token}")])
+            .arg("--cacert")
+            .arg(&self.certificate)
+            .arg(format!("https://bulkhead-exporter{path}"));
+        let response = CommandOutput::run(&mut curl, b"");
+        assert_eq!(response.code, 0, "{}", response.describe());
+        let (body, status) = response.out.rsplit_once('\n').expect("a status");
+        (status.parse().expect("a number"), body.to_owned())
     }
 }

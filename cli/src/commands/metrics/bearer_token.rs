@@ -1,7 +1,8 @@
 //! The token that every request to the exporter must carry.
 //!
 //! A loopback address alone protects nothing: other users of the host can connect to it, and so can a web page through
-//! DNS rebinding. Neither can read the token's file.
+//! DNS rebinding. Neither can read the token's file. Another user can also take the port of a stopped exporter, but cannot
+//! derive its TLS key from the token.
 
 use std::fs::DirBuilder;
 use std::io::Write as _;
@@ -10,6 +11,7 @@ use std::path::Path;
 
 use bulkhead_client::error::{CHECK_PATH_HINT, ResultExt as _};
 use bulkhead_client::input::{self, parent_directory};
+use bulkhead_identity::tls::exporter::ExporterTls;
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
 use subtle::ConstantTimeEq as _;
@@ -21,6 +23,7 @@ use crate::output::text;
 
 /// The accepted lengths of a token, in bytes.
 const LENGTHS: std::ops::RangeInclusive<usize> = 20..=256;
+const SCHEME: &[u8] = b"Bearer ";
 
 /// The expected value of the `Authorization` header.
 pub(super) struct BearerToken(Zeroizing<Vec<u8>>);
@@ -49,7 +52,17 @@ impl BearerToken {
                 format!("a bearer token has {min} to {max} printable ASCII characters, without spaces");
             return Err(invalid(&reason, "remove the file to get a random token"));
         }
-        Ok(Self(Zeroizing::new([b"Bearer ", token].concat())))
+        Ok(Self(Zeroizing::new([SCHEME, token].concat())))
+    }
+
+    /// Returns the TLS certificate and key that belong to the token.
+    pub(super) fn tls(&self) -> Result<ExporterTls, CliError> {
+        let derived = ExporterTls::derive(&self.0[SCHEME.len()..]);
+        derived.or_error(
+            Code::Internal,
+            "certificate of the exporter",
+            "report this as a bug",
+        )
     }
 
     /// Returns whether a request carries the token.

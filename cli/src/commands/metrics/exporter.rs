@@ -1,4 +1,4 @@
-//! The exporter's HTTP server, and the loop that keeps its targets and its credential current.
+//! The exporter's HTTPS server, and the loop that keeps its targets and its credential current.
 //!
 //! The exporter caches no metrics. If a daemon does not respond, its scrape fails, and Prometheus sets `up` to 0.
 
@@ -10,8 +10,10 @@ use std::time::Duration;
 use bulkhead_client::connection::ApiConnection;
 use bulkhead_client::connection::follow_managers;
 use bulkhead_client::error::ResultExt as _;
+use bulkhead_identity::tls::exporter::ExporterTls;
 use bulkhead_platform::http_server::{response, serve_connection, text_response};
 use bulkhead_platform::metrics;
+use bulkhead_platform::net::Stream;
 use bulkhead_platform::net::limiter::LimitedListener;
 use bulkhead_proto::wire::Role;
 use bytes::Bytes;
@@ -20,7 +22,7 @@ use http::header::{HOST, HeaderValue, WWW_AUTHENTICATE};
 use http::request::Parts;
 use http::{Response, StatusCode};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::bearer_token::BearerToken;
 use super::targets::{DISCOVERY_PATH, ScrapeTargets};
@@ -29,12 +31,13 @@ use crate::error::{CliError, Code, Exit};
 
 /// The interval at which the exporter lists the daemons, and checks whether its certificate is due for renewal.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
-/// Time within which a client must send its request and read the response.
+/// Time within which a client must complete the TLS handshake, and then send its request and read the response.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The state that all requests share. No borrow lasts across an `await`.
 struct Exporter {
     token: BearerToken,
+    tls: ExporterTls,
     targets: RefCell<ScrapeTargets>,
     /// The connection of the latest refresh, which has selected a responsive manager.
     connection: RefCell<ApiConnection>,
@@ -52,6 +55,7 @@ pub(super) async fn run(
     let terminate = signal(SignalKind::terminate());
     let mut terminate = terminate.or_error(Code::Internal, "SIGTERM", "check the limit on open files")?;
     let exporter = Exporter {
+        tls: token.tls()?,
         token,
         targets: RefCell::default(),
         connection: RefCell::new(connection),
@@ -104,15 +108,20 @@ impl Exporter {
     }
 
     async fn accept(&self, listener: &LimitedListener) -> Infallible {
-        let respond = |request| Box::pin(self.respond(request));
         let mut connections = FuturesUnordered::new();
         loop {
             tokio::select! {
-                (stream, _) = listener.accept() => {
-                    connections.push(serve_connection(stream, CONNECTION_TIMEOUT, &respond));
-                }
+                (stream, _) = listener.accept() => connections.push(Box::pin(self.serve(stream))),
                 Some(()) = connections.next() => {}
             }
+        }
+    }
+
+    async fn serve(&self, stream: Stream) {
+        // A failed handshake is not reported, because any client can cause one.
+        if let Ok(Ok(stream)) = timeout(CONNECTION_TIMEOUT, Box::pin(self.tls.accept(stream))).await {
+            let respond = |request| Box::pin(self.respond(request));
+            Box::pin(serve_connection(stream, CONNECTION_TIMEOUT, &respond)).await;
         }
     }
 

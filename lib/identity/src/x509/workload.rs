@@ -288,21 +288,15 @@ pub use authority::WorkloadCertIssuer;
 /// The CA that issues workload certificates. Only managers use it.
 #[cfg(any(test, feature = "authority"))]
 mod authority {
-    use rcgen::{DnType, ExtendedKeyUsagePurpose, KeyPair, PKCS_ED25519, SanType};
-    use ring::hkdf::{HKDF_SHA256, Salt};
-    use rustls_pki_types::PrivatePkcs8KeyDer;
-    use zeroize::Zeroizing;
+    use rcgen::{DnType, ExtendedKeyUsagePurpose, KeyPair, SanType};
 
     use super::*;
     use crate::IssueCertificateError;
+    use crate::keys::derived::derive_key;
     use crate::x509::authority::{authority_params, base_params, generate_serial, sign_leaf};
     use crate::x509::csr::PublicKey;
     use bulkhead_platform::environment::millis;
 
-    /// The PKCS#8 prefix of an Ed25519 key, before its 32 bytes (RFC 8410 §7).
-    const PKCS8_PREFIX: [u8; 16] = [
-        0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
-    ];
     /// Time by which a task's certificate is backdated, because a node's clock may be behind
     /// the signing manager's.
     const BACKDATE_MS: i64 = 60_000;
@@ -328,16 +322,9 @@ mod authority {
             epoch: u32,
             secret: &[u8; 32],
         ) -> Result<Self, IssueCertificateError> {
-            let mut pkcs8 = Zeroizing::new([0; PKCS8_PREFIX.len() + 32]);
-            pkcs8[..PKCS8_PREFIX.len()].copy_from_slice(&PKCS8_PREFIX);
-            let salt = Salt::new(HKDF_SHA256, b"bulkhead issuer of tasks 1");
             let info = [cluster.as_bytes().as_slice(), &epoch.to_be_bytes()];
-            let extracted = salt.extract(secret);
-            let expanded = extracted.expand(&info, HKDF_SHA256);
-            let filled = expanded.and_then(|key| key.fill(&mut pkcs8[PKCS8_PREFIX.len()..]));
-            filled.map_err(|_| IssueCertificateError::Key)?;
-            let key = PrivatePkcs8KeyDer::from(pkcs8.as_slice());
-            let key = KeyPair::from_pkcs8_der_and_sign_algo(&key, &PKCS_ED25519)?;
+            let key = derive_key(b"bulkhead issuer of tasks 1", secret, &info);
+            let key = key.map_err(|_| IssueCertificateError::Key)?;
             // The certificate is identical on every manager: its times are fixed, and Ed25519 signatures are
             // deterministic.
             let number = [&[1; 12][..], &epoch.to_be_bytes()].concat();
