@@ -10,6 +10,7 @@ import subprocess
 import tempfile
 import time
 from pathlib import Path
+from urllib.parse import urlsplit
 
 from selenium import webdriver
 from selenium.common.exceptions import NoSuchElementException, StaleElementReferenceException
@@ -99,6 +100,7 @@ class Dashboard:
                                         stderr=subprocess.DEVNULL, text=True)
         self.link = self._read_link()
         self.base = self.link.split("login?")[0]
+        self.host, self.port = urlsplit(self.link).hostname, urlsplit(self.link).port
 
     def _read_link(self):
         assert select.select([self.process.stdout], [], [], TIMEOUT_SECONDS)[0], "bulkhead ui printed nothing"
@@ -116,14 +118,14 @@ class Dashboard:
 
 
 class Browser(webdriver.Chrome):
-    """Headless Chromium, which can reach only 127.0.0.1."""
+    """Headless Chromium, which can reach only loopback."""
 
     def __init__(self, javascript=True):
         options = webdriver.ChromeOptions()
         options.binary_location = shutil.which("chromium")
         for flag in ["headless=new", "window-size=1280,900", "disable-gpu", "disable-dev-shm-usage", "no-proxy-server",
                      "disable-background-networking", "disable-component-update", "disable-sync",
-                     "host-resolver-rules=MAP rebound.example 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+                     "host-resolver-rules=MAP rebound.example 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE *.localhost",
                      "no-sandbox"]:  # Chromium's sandbox does not run as root
             options.add_argument(f"--{flag}")
         if not javascript:

@@ -93,14 +93,48 @@ class DashboardTest(unittest.TestCase):
 
         with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Recorder) as server:
             threading.Thread(target=server.serve_forever, daemon=True).start()
-            self.open("").execute_script(f"location.href = 'http://127.0.0.1:{server.server_port}/'")
+            self.open("").execute_script(f"location.href = 'http://{self.dashboard.host}:{server.server_port}/'")
             until("the request", lambda: received)
             server.shutdown()
         self.assertNotIn("bulkhead_session", received[0])
         self.assertNotIn(self.dashboard.base.split("/")[3], received[0])
-        self.browser.get(self.dashboard.base.replace("127.0.0.1", "rebound.example"))
+        self.browser.get(self.dashboard.base.replace(self.dashboard.host, "rebound.example"))
         self.browser.until_shown("answers only requests for", "body")
         self.browser.console()  # the pages of these two origins have no icon
+
+    def test_server_that_takes_the_port_changes_no_open_page_and_shares_no_origin_with_the_next_run(self):
+        streams = []
+
+        class Impostor(http.server.BaseHTTPRequestHandler):
+            def do_GET(self):
+                self.send_response(200)
+                self.send_header("Content-Type", "text/event-stream")
+                self.end_headers()
+                for name in ["page", "page-", "page-undefined", "message"]:
+                    self.wfile.write(f"event: {name}\ndata: <main>forged</main>\n\n".encode())
+                streams.append(self.path)
+
+            def log_message(self, *_):
+                pass
+
+        browser, first = Browser(), Dashboard(self.cluster)
+        self.addCleanup(browser.quit)
+        try:
+            browser.open(first.link)
+            browser.execute_script("localStorage.planted = 'yes'")
+        finally:
+            first.stop()
+        with http.server.ThreadingHTTPServer(("127.0.0.1", first.port), Impostor) as server:
+            threading.Thread(target=server.serve_forever, daemon=True).start()
+            until("the page to reconnect twice", lambda: len(streams) >= 2)
+            server.shutdown()
+        self.assertNotIn("forged", browser.text("body"))
+        browser.until_shown("Stale since", "#connection")
+
+        second = Dashboard(self.cluster, f"--port {first.port}")
+        self.addCleanup(second.stop)
+        browser.open(second.link)
+        self.assertIsNone(browser.execute_script("return localStorage.planted ?? null"))
 
     def test_scaling_asks_for_confirmation_and_shows_the_new_tasks(self):
         browser = self.open("services/web")

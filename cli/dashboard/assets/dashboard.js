@@ -13,6 +13,8 @@ const FOLLOW_MARGIN_PX = 24;
 const CLIENT_ATTRIBUTES = new Set(["open", "data-copied"]);
 // Whether the server updates this page.
 const IS_LIVE = document.currentScript.hasAttribute("data-live");
+// The secret in the names of the server's events. A server that takes over the port later does not know it.
+const EVENT_SECRET = document.currentScript.dataset.events;
 
 document.documentElement.classList.add("js");
 
@@ -96,11 +98,11 @@ function connect() {
   // A browser opens at most six connections to a server, so hidden tabs must not hold one.
   if (document.hidden || !IS_LIVE) return;
   source = new EventSource(location.pathname + location.search);
-  source.addEventListener("page", (event) => {
+  source.addEventListener(`page-${EVENT_SECRET}`, (event) => {
     onEvent();
     showPage(event.data);
   });
-  source.addEventListener("heartbeat", onEvent);
+  source.addEventListener(`heartbeat-${EVENT_SECRET}`, onEvent);
   source.addEventListener("error", onConnectionLost);
   timer = setTimeout(onConnectionLost, SILENCE_TIMEOUT_MS);
 }

@@ -7,7 +7,7 @@ mod respond;
 
 use std::convert::Infallible;
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use futures::stream::FuturesUnordered;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 
 use self::gate::Gate;
 pub use self::gate::LOGIN_LINK_LIFETIME;
@@ -40,6 +40,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub struct Dashboard {
     listener: LimitedListener,
+    _ipv6_port: Option<TcpSocket>,
     port: u16,
     site: Arc<Site>,
 }
@@ -58,12 +59,14 @@ impl Dashboard {
     /// Returns the operating system's error.
     pub async fn bind(port: u16, cluster_name: String, describe: Descriptions) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await?;
+        let port = listener.local_addr()?.port();
         let site = Site {
             gate: Mutex::new(Gate::new(&SystemEntropy).map_err(io::Error::other)?),
             store: Arc::new(Store::new(cluster_name, describe)),
         };
         Ok(Self {
-            port: listener.local_addr()?.port(),
+            port,
+            _ipv6_port: reserve_ipv6_port(port)?,
             listener: LimitedListener::new("dashboard", listener.into(), MAX_CONNECTIONS),
             site: Arc::new(site),
         })
@@ -79,8 +82,10 @@ impl Dashboard {
     /// # Errors
     /// Fails if the system's random number generator does.
     pub fn create_login_link(&self) -> Result<String, EntropyError> {
-        let path = lock(&self.site.gate).create_link(&SystemEntropy, self.site.store.now())?;
-        Ok(format!("http://{}:{}{path}", Ipv4Addr::LOCALHOST, self.port))
+        let now = self.site.store.now();
+        let mut gate = lock(&self.site.gate);
+        let path = gate.create_link(&SystemEntropy, now)?;
+        Ok(format!("http://{}:{}{path}", gate.host_name(), self.port))
     }
 
     /// Waits until [`Dashboard::serve`] has loaded the cluster's state, or has failed to.
@@ -115,5 +120,18 @@ impl Dashboard {
             .serve_connection(TokioIo::new(stream), service);
         // Errors are not reported, because any local user can cause them.
         drop(connection.await);
+    }
+}
+
+/// Keeps other users from listening on a port of `::1`, which browsers try first for a name under `.localhost`. The socket
+/// does not listen, so they continue with 127.0.0.1. Returns `None` on a host without IPv6.
+fn reserve_ipv6_port(port: u16) -> io::Result<Option<TcpSocket>> {
+    let Ok(socket) = TcpSocket::new_v6() else {
+        return Ok(None);
+    };
+    match socket.bind((Ipv6Addr::LOCALHOST, port).into()) {
+        Ok(()) => Ok(Some(socket)),
+        Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => Ok(None),
+        Err(error) => Err(error),
     }
 }

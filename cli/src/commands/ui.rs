@@ -94,7 +94,8 @@ async fn offer_links(
     } else if !args.no_open {
         let port = dashboard.port();
         app.info(&format!(
-            "From another machine, first run: ssh -L {port}:127.0.0.1:{port} THIS_HOST"
+            "From another machine, first run: ssh -o ExitOnForwardFailure=yes -L 127.0.0.1:{port}:127.0.0.1:{port} \
+             -L '[::1]:{port}:127.0.0.1:{port}' THIS_HOST"
         ));
     }
     loop {

@@ -1,7 +1,7 @@
 //! The dashboard, over plain HTTP. `make test-full ONLY=dashboard` tests it with a browser.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::TcpStream;
+use std::net::{Ipv4Addr, Ipv6Addr, TcpListener, TcpStream};
 use std::time::Duration;
 
 use bulkhead_tests::{CommandOutputReader, TestCluster, eventually, has_root, text};
@@ -12,7 +12,9 @@ const PLANTED: &str = "planted5d1f8a37";
 /// A running `bulkhead ui`, and a session in it.
 pub(crate) struct Dashboard {
     _command: CommandOutputReader,
+    /// The host name and the port of the login link.
     address: String,
+    port: u16,
     prefix: String,
     cookie: String,
 }
@@ -26,9 +28,16 @@ impl Dashboard {
         let [_, _, address, prefix, login] = link.split('/').collect::<Vec<_>>()[..] else {
             panic!("unexpected link: {link}");
         };
+        let (_, port) = address
+            .split_once(".localhost:")
+            .expect("a name under .localhost");
+        let port: u16 = port.parse().expect("a port");
+        // A browser would send the link there first.
+        assert!(TcpListener::bind((Ipv6Addr::LOCALHOST, port)).is_err());
         let mut dashboard = Self {
             _command: command,
             address: address.to_owned(),
+            port,
             prefix: prefix.to_owned(),
             cookie: String::new(),
         };
@@ -45,7 +54,8 @@ impl Dashboard {
             cookie,
             ..
         } = self;
-        let mut stream = TcpStream::connect(address).expect("connect to the dashboard");
+        let mut stream =
+            TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)).expect("connect to the dashboard");
         stream
             .set_read_timeout(Some(Duration::from_secs(60)))
             .expect("set a timeout");
@@ -125,6 +135,8 @@ fn dashboard_follows_the_cluster_within_the_permissions_of_its_user() {
             "no update contains {words}"
         );
     };
+    let secret = between(&logs, "data-events=\"", "\"");
+    wait_for_update(&format!("event: page-{secret}"));
     wait_for_update("web.1");
     let scaled = admin.confirm(&scale, &admin.address, "replicas=2");
     assert!(scaled.starts_with("HTTP/1.1 303 "), "{scaled}");

@@ -32,6 +32,7 @@ pub(super) struct View {
     pub(super) failure: Option<Problem>,
     /// Whether the document is sent as a live update.
     pub(super) is_streamed: bool,
+    pub(super) event_secret: Token,
     done: Option<ActionKind>,
     csrf_token: Token,
 }
@@ -44,6 +45,7 @@ impl View {
             link: link.with(DONE_PARAMETER, ""),
             failure: None,
             is_streamed: false,
+            event_secret: session.event_secret.clone(),
             csrf_token: session.csrf_token.clone(),
         }
     }
@@ -73,7 +75,7 @@ impl View {
             cluster: cx.cluster_name,
             head: html! {
                 (head(&self.base))
-                script src="assets/dashboard.js" defer data-live[is_live] {}
+                script src="assets/dashboard.js" defer data-live[is_live] data-events=(self.event_secret.expose()) {}
                 @if is_live {
                     noscript { meta http-equiv="refresh" content=(if cx.is_waiting() { 1 } else { RELOAD_SECONDS }); }
                 }

@@ -6,7 +6,10 @@
 //! - A one-time login link creates a session, so the port alone gives no access.
 //! - Browsers send a cookie to every port of a host. The cookie's path is therefore a secret prefix, which another
 //!   server on this host does not know.
-//! - The `Host` header must name loopback, which defeats DNS rebinding.
+//! - Each run has a random name under `.localhost`, and so a new origin. A server that had the port earlier cannot have
+//!   left a service worker there. The `Host` header must have that name, which also defeats DNS rebinding.
+//! - The names of live updates contain a secret that the browser never sends, so a server that gets the port later
+//!   cannot change an open page.
 //! - A change needs the dashboard's own `Origin` and the session's CSRF token. `SameSite` is not enough, because
 //!   all ports of a host are the same site.
 
@@ -57,6 +60,9 @@ impl fmt::Debug for Token {
 pub(super) struct Session {
     cookie: Token,
     pub(super) csrf_token: Token,
+    /// The secret in the names of server-sent events. All sessions share it, so that a new login keeps the browser's open
+    /// pages working.
+    pub(super) event_secret: Token,
     /// The expiry of the login link, and later of the session, in milliseconds since the Unix epoch. The wall clock
     /// also advances while a laptop sleeps.
     expires_at: i64,
@@ -75,7 +81,10 @@ pub(super) enum Rejection {
 /// The login links and the sessions of one dashboard.
 #[derive(Debug)]
 pub(super) struct Gate {
+    host_name: String,
     prefix: Token,
+    /// The secret in the names of server-sent events.
+    event_secret: Token,
     /// The token of each unused login link, with the session that it starts.
     links: VecDeque<(Token, Session)>,
     sessions: VecDeque<Session>,
@@ -84,10 +93,17 @@ pub(super) struct Gate {
 impl Gate {
     pub(super) fn new(entropy: &dyn Entropy) -> Result<Self, EntropyError> {
         Ok(Self {
+            host_name: format!("{}.localhost", Token::generate(entropy)?.expose()),
             prefix: Token::generate(entropy)?,
+            event_secret: Token::generate(entropy)?,
             links: VecDeque::new(),
             sessions: VecDeque::new(),
         })
+    }
+
+    /// Returns the only host name for which requests are served.
+    pub(super) fn host_name(&self) -> &str {
+        &self.host_name
     }
 
     /// Returns the path under which all pages are served, with both slashes.
@@ -101,6 +117,7 @@ impl Gate {
         let session = Session {
             cookie: Token::generate(entropy)?,
             csrf_token: Token::generate(entropy)?,
+            event_secret: self.event_secret.clone(),
             expires_at: now + millis(LOGIN_LINK_LIFETIME),
         };
         let link = format!("{}login?token={}", self.base(), token.expose());
@@ -111,7 +128,7 @@ impl Gate {
 
     /// Checks the host and the prefix of a request, and returns the rest of its path.
     pub(super) fn locate<'a>(&self, headers: &HeaderMap, path: &'a str) -> Result<&'a str, Rejection> {
-        if !single_header(headers, HOST).is_some_and(is_loopback) {
+        if single_header(headers, HOST).map(without_port) != Some(self.host_name()) {
             return Err(Rejection::ForeignHost);
         }
         match path.strip_prefix('/').and_then(|path| path.split_once('/')) {
@@ -173,13 +190,12 @@ fn single_header(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     values.next().filter(|_| values.next().is_none())?.to_str().ok()
 }
 
-/// Returns whether a `Host` header names loopback. Any port is accepted, because an SSH tunnel may use another one.
-fn is_loopback(host: &str) -> bool {
-    let name = match host.rsplit_once(':') {
+/// Returns the name in a `Host` header. The port is not checked, because an SSH tunnel may use another one.
+fn without_port(host: &str) -> &str {
+    match host.rsplit_once(':') {
         Some((name, port)) if port.parse::<u16>().is_ok() => name,
         _ => host,
-    };
-    ["127.0.0.1", "localhost", "[::1]"].contains(&name)
+    }
 }
 
 #[cfg(test)]

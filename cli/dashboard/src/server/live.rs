@@ -32,8 +32,9 @@ struct LivePage {
     next_update: Instant,
 }
 
-/// Returns the response that streams a page. The event `page` carries the whole document, and `heartbeat` reports that
-/// it has not changed. A page is rendered only when the browser has read the previous event.
+/// Returns the response that streams a page. The event `page-SECRET` carries the whole document, and
+/// `heartbeat-SECRET` reports that it has not changed. A page is rendered only when the browser has read the
+/// previous event.
 pub(super) fn stream(site: Arc<Site>, mut view: View, headers: HeaderMap) -> Response {
     view.is_streamed = true;
     let mut changes = site.store.changes();
@@ -70,13 +71,13 @@ impl LivePage {
         let (document, _) = self.view.render(store);
         // An expensive page must leave time for the watch and for other pages.
         self.next_update = Instant::now() + MIN_UPDATE_INTERVAL.max(started.elapsed() * 2);
+        let named =
+            |kind: &str| Event::default().event(format!("{kind}-{}", self.view.event_secret.expose()));
         if document == self.sent {
-            return Some(Event::default().event("heartbeat").data("-"));
+            return Some(named("heartbeat").data("-"));
         }
         // A carriage return would end a line of the event.
-        let event = Event::default()
-            .event("page")
-            .data(document.replace('\r', "&#13;"));
+        let event = named("page").data(document.replace('\r', "&#13;"));
         self.sent = document;
         Some(event)
     }

@@ -174,7 +174,7 @@ fn reject(site: &Site, rejection: Rejection) -> Response {
     let new_link = "Press Enter in the terminal that runs 'bulkhead ui' to get a new login link.";
     match rejection {
         Rejection::ForeignHost => {
-            let text = "The dashboard answers only requests for 127.0.0.1 and localhost.\n";
+            let text = "The dashboard answers only requests for the host name in its login link.\n";
             (StatusCode::MISDIRECTED_REQUEST, text).into_response()
         }
         Rejection::UnknownPrefix => {

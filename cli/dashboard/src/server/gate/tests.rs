@@ -52,13 +52,8 @@ fn dashboard_cookie_is_limited_to_the_secret_prefix_and_hidden_from_scripts() {
 fn dashboard_rejects_requests_for_other_host_names() {
     let gate = gate();
     let path = format!("{}nodes", gate.base());
-    for host in [
-        "127.0.0.1:8000",
-        "localhost:9",
-        "localhost",
-        "[::1]:8000",
-        "[::1]",
-    ] {
+    let own = gate.host_name();
+    for host in [own, &format!("{own}:8000")] {
         assert_eq!(
             gate.locate(&headers(&[(HOST, host)]), &path),
             Ok("nodes"),
@@ -69,7 +64,13 @@ fn dashboard_rejects_requests_for_other_host_names() {
         "evil.example:8000",
         "127.0.0.1.evil.example",
         "a.localhost",
-        "localhost:1@evil.example",
+        &format!("{own}:1@evil.example"),
+        &format!("a.{own}"),
+        // Another server may have used these origins before.
+        "127.0.0.1:8000",
+        "localhost:8000",
+        "[::1]:8000",
+        self::gate().host_name(),
         "",
     ] {
         assert_eq!(
@@ -78,7 +79,7 @@ fn dashboard_rejects_requests_for_other_host_names() {
             "{host}"
         );
     }
-    for hosts in [&[][..], &[(HOST, "localhost"), (HOST, "evil.example")]] {
+    for hosts in [&[][..], &[(HOST, own), (HOST, "evil.example")]] {
         assert_eq!(gate.locate(&headers(hosts), &path), Err(Rejection::ForeignHost));
     }
 }
@@ -88,7 +89,7 @@ fn path_without_the_prefix_is_not_served() {
     let gate = gate();
     for path in ["/", "//", "/nodes", "/login", "/x/nodes", &self::gate().base()] {
         assert_eq!(
-            gate.locate(&headers(&[(HOST, "localhost")]), path),
+            gate.locate(&headers(&[(HOST, gate.host_name())]), path),
             Err(Rejection::UnknownPrefix)
         );
     }

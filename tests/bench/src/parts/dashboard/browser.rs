@@ -1,5 +1,6 @@
 //! Starts `bulkhead ui`, and requests its pages as a browser does, without rendering them.
 
+use std::net::Ipv4Addr;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -25,6 +26,7 @@ const MAX_HEADER_BYTES: usize = 64 << 10;
 pub(super) struct Browser {
     _server: Child,
     host: String,
+    port: u16,
     /// The path under which the pages are served, with both slashes.
     base: String,
     cookie: String,
@@ -53,6 +55,7 @@ impl Browser {
         let mut browser = Self {
             _server: server,
             host: link.authority().context("the link has no host")?.to_string(),
+            port: link.port_u16().context("the link has no port")?,
             base: link.path().trim_end_matches("login").to_owned(),
             cookie: String::new(),
         };
@@ -113,7 +116,7 @@ impl Browser {
             .header(COOKIE, &self.cookie)
             .header(ACCEPT, accept)
             .body(String::new())?;
-        let stream = TcpStream::connect(&self.host).await?;
+        let stream = TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)).await?;
         Ok(timeout(TIMEOUT, send_request(stream, request, MAX_HEADER_BYTES)).await??)
     }
 }
