@@ -32,6 +32,8 @@ pub(super) struct BuildFiles {
     directory: TempDir,
     /// The resolved directories of the contexts, starting with the main one.
     contexts: Vec<PathBuf>,
+    /// The resolved paths of the contexts' ignore files, which may be links to other files of the stack.
+    ignore_files: Vec<PathBuf>,
     /// The builder's options that name the files.
     options: Vec<OsString>,
 }
@@ -49,6 +51,7 @@ impl BuildFiles {
         let mut files = Self {
             options: vec![option("--iidfile=", directory.path().join(ID_FILE))],
             contexts: Vec::new(),
+            ignore_files: Vec::new(),
             directory,
         };
         let (context, access) = files.add_context(&build.context, stack_access, frontend).await?;
@@ -77,9 +80,14 @@ impl BuildFiles {
         self.directory.path()
     }
 
-    /// Returns the directories of all contexts.
+    /// Returns the directories of the contexts.
     pub(super) fn contexts(&self) -> &[PathBuf] {
         &self.contexts
+    }
+
+    /// Returns the other paths that the builder reads, starting with the main context.
+    pub(super) fn inputs(&self) -> Vec<PathBuf> {
+        self.contexts.iter().chain(&self.ignore_files).cloned().collect()
     }
 
     /// Returns the last arguments of the builder: the options that name files, and the main context.
@@ -123,7 +131,10 @@ impl BuildFiles {
         let directory = directory.map_err(|error| file_error(&path, &error))?;
         // The builder reads these files itself, and follows symbolic links.
         for name in IGNORE_FILES {
-            read_ignore_file(&access, &directory.join(name))?;
+            let file = directory.join(name);
+            if read_ignore_file(&access, &file)?.is_some() {
+                self.ignore_files.extend(file.canonicalize().ok());
+            }
         }
         self.contexts.push(directory.clone());
         Ok((directory, access))
@@ -233,6 +244,12 @@ mod tests {
         let files = collect(None).await.expect("the files are in the stack");
         let copy = files.directory().join("dockerfile/Dockerfile");
         assert!(files.arguments().contains(&option("--file=", &copy)));
+        let inputs = files.inputs();
+        assert!(
+            inputs
+                .iter()
+                .any(|path| path.ends_with("stack/app/.containerignore"))
+        );
         let read = |path: PathBuf| fs::read_to_string(path).expect("the file was copied");
         assert_eq!(
             read(copy.with_extension("dockerignore")),

@@ -157,7 +157,7 @@ mod tests {
         let files = collect(&url, "web")
             .await
             .expect("the directory is in the repository");
-        assert!(files.contexts()[0].join("Dockerfile").is_file());
+        assert!(files.inputs()[0].join("Dockerfile").is_file());
         for directory in ["outside", "linked", "../.."] {
             let error = collect(&url, directory).await.expect_err(directory);
             assert_eq!(error.code(), Code::Denied, "{directory}");

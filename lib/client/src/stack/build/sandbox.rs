@@ -176,7 +176,7 @@ impl BuildahSandbox {
     pub(super) fn command(&self, mount_point: &Path, files: &BuildFiles) -> Command {
         let mut readable = settings();
         readable.extend_from_slice(&self.driver_paths);
-        readable.extend_from_slice(files.contexts());
+        readable.extend(files.inputs());
         let writable = vec![self.storage.clone(), files.directory().to_owned()];
         let guard = self.guard_arguments(files);
         let mut command = confined(mount_point, readable, writable, credentials(), &guard);
