@@ -15,6 +15,7 @@ use tuf_jiff::Timestamp;
 
 pub use self::search::{UnverifiedDelegations, VerifiedTarget};
 use crate::document::{MetadataHeader, SignedEnvelope, check_role_name, parse_policy};
+use crate::publish::MAX_VERSION_LEAD_MS;
 use crate::{
     MetadataFiles, MetadataRequest, MetadataSource, PublicKey, RoleSigners, RootDocument, TargetsDocument,
     TrustError, TrustPolicy, crypto, key, path, role,
@@ -47,9 +48,8 @@ pub enum RollbackCheck {
     /// Check only the TUF timestamp and snapshot for a rollback, as the specification requires. A new
     /// snapshot key resets the remembered versions of all roles.
     Snapshot,
-    /// Also check each TUF targets file for a rollback. A role's remembered version is reset only when its
-    /// own keys change, so the snapshot key is not enough to roll it back. Delegated roles must follow the
-    /// naming scheme in [`role`].
+    /// Also check each TUF targets file for a rollback. Neither the snapshot key nor a change of the role's own
+    /// keys brings back an older file. Delegated roles must follow the naming scheme in [`role`].
     EveryRole,
     /// Check every role for a rollback, like `EveryRole`. But if the TUF snapshot lists an older version of a
     /// delegated role, use the newer file that was accepted earlier instead of failing. This case occurs
@@ -269,11 +269,23 @@ impl TrustedRepository {
         if let (RollbackCheck::EveryRole | RollbackCheck::KeepNewerRole, Some(previous)) =
             (self.rollback_check, &previous)
         {
-            check_role_version(role, previous, &file, &keys, &role_keys)?;
+            let delegated_at_ms = self.signed_at_ms(delegator);
+            check_role_version(role, previous, &file, &keys, &role_keys, delegated_at_ms)?;
         }
         self.verify_role(role, delegator, &file, now)?;
         self.accept(role, file);
         Ok(())
+    }
+
+    /// Returns the time at which the verified root or a verified targets role was signed.
+    fn signed_at_ms(&self, role: &str) -> u64 {
+        if let Some(targets) = self.verified.targets_role(role) {
+            return targets.version;
+        }
+        // The version of a root is a counter.
+        let expires_at_ms = u64::try_from(self.verified.root().expires.as_millisecond()).unwrap_or(0);
+        let lifetime_ms = u64::try_from(role::lifetime(role::ROOT).as_millis()).unwrap_or(u64::MAX);
+        expires_at_ms.saturating_sub(lifetime_ms)
     }
 
     fn verify_role(
@@ -504,23 +516,29 @@ fn check_snapshot_versions(
     Ok(())
 }
 
-/// Rejects a TUF targets file that is a rollback of the `previous` file of the same role. The check is
-/// skipped if the role's current keys do not verify `previous`.
+/// Rejects a TUF targets file that is a rollback of the `previous` file of the same role. `delegated_at_ms` is the time
+/// at which the metadata that lists the role's keys was signed.
+///
+/// A version is a time, so a change of keys need not reset it. The exception undoes a fast-forward attack: if a key that
+/// has been removed signed a version far ahead of its removal, a file that is not older than the removal may follow.
 fn check_role_version(
     role: &str,
     previous: &[u8],
     next: &[u8],
     keys: &BTreeMap<String, Key>,
     role_keys: &RoleKeys,
+    delegated_at_ms: u64,
 ) -> Result<(), TrustError> {
     let parse = |file| Metadata::<Targets>::from_slice(file).map_err(tuf_error(role));
     let (previous, next) = (parse(previous)?, parse(next)?);
     let (trusted, offered) = (previous.signed().version, next.signed().version);
     let succeeds = offered > trusted || previous.signed_canonical() == next.signed_canonical();
-    if succeeds
-        || is_injected(Bug::AcceptsMetadataRollback)
-        || previous.verify_threshold(keys, role_keys, role).is_err()
-    {
+    let undoes_fast_forward = || {
+        trusted > delegated_at_ms.saturating_add(MAX_VERSION_LEAD_MS.unsigned_abs())
+            && offered >= delegated_at_ms
+            && previous.verify_threshold(keys, role_keys, role).is_err()
+    };
+    if succeeds || is_injected(Bug::AcceptsMetadataRollback) || undoes_fast_forward() {
         return Ok(());
     }
     Err(TrustError::Rollback {

@@ -388,6 +388,68 @@ fn rollback_to_older_tuf_metadata_is_rejected_even_after_a_restart() {
     }
 }
 
+/// Changes the keys of `targets` or of `cluster`, with a threshold of one. Key 5 signs the role again.
+fn set_keys(repository: &mut TestRepository, name: &str, keys: &[u8]) {
+    repository.now_ms += 1_000;
+    let changed = repository.change(&[1, 2, 5], |editor| match name {
+        role::TARGETS => editor.set_top_level_signers(name, &signers(keys, 1)),
+        _ => editor.delegate(name, &signers(keys, 1), path::cluster_patterns()),
+    });
+    changed.expect("published");
+}
+
+/// Returns a client that has accepted a faked restore, so that only the versions of the targets roles protect it.
+fn forgetful(client: &TrustedRepository) -> TrustedRepository {
+    let mut client = client.clone();
+    client.forget_snapshot();
+    restarted(&client)
+}
+
+#[test]
+fn removing_the_key_that_signed_the_newest_metadata_does_not_allow_a_rollback() {
+    for name in [role::TARGETS, role::CLUSTER] {
+        let mut repository = signed_repository();
+        set_keys(&mut repository, name, &[5, 6]);
+        let old = repository.files.0[name].clone();
+        repository.now_ms += 1_000;
+        let renewed = repository.change(&[6], |editor| editor.renew(name));
+        renewed.expect("published");
+        let client = up_to_date_client(&repository);
+        set_keys(&mut repository, name, &[5]);
+
+        let mut files = repository.files.clone();
+        files.0.insert(name.to_owned(), old);
+        list_in_snapshot(&mut files, name);
+        let found = look_up(&mut forgetful(&client), &files);
+        assert!(
+            matches!(found, Err(TrustError::Rollback { .. })),
+            "{name}: {found:?}"
+        );
+        assert!(look_up(&mut forgetful(&client), &repository.files).is_ok());
+    }
+}
+
+#[test]
+fn removing_a_stolen_key_undoes_its_fast_forward_attack_without_allowing_a_rollback() {
+    for name in [role::TARGETS, role::CLUSTER] {
+        let mut repository = signed_repository();
+        set_keys(&mut repository, name, &[5, 6]);
+        let (old, mut stolen) = (repository.files.0[name].clone(), repository.files.clone());
+        forge(&mut stolen, name, &[6], |next| next["version"] = json!(1_u64 << 62));
+        list_in_snapshot(&mut stolen, name);
+        let mut client = up_to_date_client(&repository);
+        look_up(&mut client, &stolen).expect("validly signed");
+        set_keys(&mut repository, name, &[5]);
+
+        let found = look_up(&mut forgetful(&client), &repository.files);
+        assert_eq!(found, Ok(Some(Target::of(b"good"))), "{name}");
+        let mut files = repository.files.clone();
+        files.0.insert(name.to_owned(), old);
+        list_in_snapshot(&mut files, name);
+        assert!(look_up(&mut forgetful(&client), &files).is_err(), "{name}");
+    }
+}
+
 #[test]
 fn signing_key_of_a_stack_cannot_replace_the_tuf_metadata_of_another_role() {
     let mut repository = signed_repository();
