@@ -260,6 +260,10 @@ impl Frontend for CliInvocation<'_> {
         CliInvocation::confirm(self, question)
     }
 
+    fn confirms_automatically(&self) -> bool {
+        self.global.yes
+    }
+
     fn passphrase(&self, key: &str) -> Result<Passphrase, CliError> {
         if !self.environment.may_prompt {
             return Err(passphrase::missing());

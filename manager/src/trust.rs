@@ -19,8 +19,8 @@ use bulkhead_oci::ImageReference;
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::permission::{Permission, UserAccess};
-use bulkhead_proto::wire::{ExpiringTrustRole, Image, Node, TrustFile, TrustWarnings};
-use bulkhead_proto::{Code, Digest, stack_name};
+use bulkhead_proto::wire::{Cluster, ExpiringTrustRole, Image, Node, TrustFile, TrustWarnings};
+use bulkhead_proto::{ClusterId, Code, Digest, stack_name};
 use bulkhead_raft::state::State;
 use bulkhead_trust::{
     ExpiryCheck, MetadataFiles, MetadataRequest, MetadataSource, RollbackCheck, Target, TargetsDocument,
@@ -29,7 +29,7 @@ use bulkhead_trust::{
 use bytes::Bytes;
 use tonic::Status;
 
-pub(crate) use self::keys::{ManagerSigningKeys, TrustKeyError, add_key, create_repository};
+pub(crate) use self::keys::{ManagerSigningKeys, TrustKeyError, add_key, create_repository, is_small};
 
 /// Time before a TUF role's metadata expires at which the cluster status starts to warn about it.
 const EXPIRY_WARNING: Duration = Duration::from_secs(30 * 86_400);
@@ -101,8 +101,20 @@ pub(crate) fn open(state: &State) -> Result<Option<TrustedRepository>, TrustErro
     // Each root was verified from its predecessor before it was committed.
     let root = Bytes::copy_from_slice(&root.content);
     let mut repository = TrustedRepository::from_root(root, RollbackCheck::Snapshot)?;
+    if let Some(cluster) = state.unrestricted().cluster().and_then(cluster_id) {
+        repository.expect_cluster(cluster);
+    }
     repository.refresh(&StoredTufMetadata(state), ExpiryCheck::Skip)?;
     Ok(Some(repository))
+}
+
+fn cluster_id(cluster: &Cluster) -> Option<ClusterId> {
+    ClusterId::try_from(&cluster.id[..]).ok()
+}
+
+/// Returns the ID that new metadata must name, or `None` if the cluster's feature version does not allow that yet.
+fn id_to_name(cluster: &Cluster) -> Option<ClusterId> {
+    cluster_id(cluster).filter(|_| GatedFeature::NamedTrustMetadata.is_enabled(cluster.feature_version))
 }
 
 /// Returns the trust policy, or `None` if the cluster has no repository yet. Its signatures were verified before it was
@@ -169,6 +181,10 @@ pub(crate) fn trust_error_status(error: &TrustError) -> Status {
         TrustError::Expired { .. } => Code::TrustChangeRejected.to_status(
             error.to_string(),
             "sign a new version with `bulkhead trust renew`",
+        ),
+        TrustError::NoCluster { .. } => Code::TrustChangeRejected.to_status(
+            error.to_string(),
+            "sign with a CLI of the same release as the managers",
         ),
         _ => Code::TrustChangeRejected.to_status(
             error.to_string(),

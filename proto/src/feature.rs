@@ -27,6 +27,8 @@ pub enum GatedFeature {
     ProvisionalVolumes,
     /// Claiming an instance again derives no audit record, because managers aggregate these claims.
     AggregatedClaims,
+    /// The field `x-bulkhead-cluster` of the trust metadata. Release 0.1 would drop it when it signs a role again.
+    NamedTrustMetadata,
     /// The field `Node.trust_root_outdated_since`.
     TrustRootTracking,
     /// Changing the priority of a spec version. The scheduler of release 0.1 relies on it being constant.
@@ -63,6 +65,7 @@ impl GatedFeature {
             Self::DiskLimits => (2, "limiting the disk space of a stack or of its volumes"),
             Self::ProvisionalVolumes => (2, "the expiry of volumes"),
             Self::AggregatedClaims => (2, "aggregating a provider's audit records"),
+            Self::NamedTrustMetadata => (2, "naming the cluster in its trust metadata"),
             Self::TrustRootTracking => (2, "tracking the trust root of each worker"),
             Self::PriorityInPlace => (2, "changing a priority within a spec version"),
             Self::AbandonedMoves => (2, "storing why a volume's move was given up"),

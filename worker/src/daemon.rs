@@ -17,6 +17,7 @@ mod reserved_addresses;
 
 pub use error::{CleanupError, WorkerError};
 
+use crate::agent::trust::WorkerTrustStore;
 use crate::daemon::config::WorkerConfig;
 use crate::daemon::key_store::KeyStore;
 use crate::daemon::node_description::describe_node;
@@ -303,6 +304,7 @@ impl ClusterJoiner<'_> {
                 let (to, from) = mpsc::channel(PROGRESS_QUEUE_CAPACITY);
                 // If no name is requested, the node is named after the host name in its description.
                 let requested = Some(request.name).filter(|name| !name.is_empty());
+                let trust_pin = join_token.trust_pin();
                 let enrollment = JoinOptions {
                     role: Role::Worker,
                     join_token,
@@ -320,6 +322,10 @@ impl ClusterJoiner<'_> {
                 match enrolled {
                     Ok(enrolled) => {
                         advertise::save(config, advertised).map_err(WorkerError::AdvertiseFile)?;
+                        if let Some(pin) = trust_pin {
+                            WorkerTrustStore::pin_at_join(&config.records(), pin)
+                                .map_err(WorkerError::TrustRecord)?;
+                        }
                         let key_store = KeyStore::create(&config.key_file(), enrolled)?;
                         self.attempts.forget();
                         return Ok(Some(key_store));

@@ -734,6 +734,22 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| lying_manager::rollback(fixture).boxed_local(),
     },
     AttackCase {
+        name: "rollback-after-key-change",
+        attack: "sends the policy from before a revocation whose signer was removed since",
+        capabilities: ALL_MANAGER_KEYS,
+        expected: AttackBlockReason::NotSigned,
+        slow: true,
+        run: |fixture| lying_manager::rollback_after_key_change(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "metadata-of-other-cluster",
+        attack: "presents what the same keys have signed for another cluster",
+        capabilities: ALL_MANAGER_KEYS,
+        expected: AttackBlockReason::NotSigned,
+        slow: true,
+        run: |fixture| lying_manager::other_cluster(fixture).boxed_local(),
+    },
+    AttackCase {
         name: "metadata-mix-and-match",
         attack: "combines a new snapshot with the policy from before a revocation",
         capabilities: ALL_MANAGER_KEYS,

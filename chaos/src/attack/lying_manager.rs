@@ -222,6 +222,27 @@ pub(super) async fn rollback(fixture: &mut AttackFixture) -> AttackResult {
     target.expect_denial(revoked, "is revoked").await
 }
 
+/// Runs the attack [`rollback`] after the owners have removed the key that signed the revocation. A remaining key has
+/// signed the older policy.
+pub(super) async fn rollback_after_key_change(fixture: &mut AttackFixture) -> AttackResult {
+    let mut target = TargetWorker::start(fixture, now_ms()).await?;
+    let (revoked, definition) = signed_service("vulnerable", &target.image);
+    target.repository.sign_definition(&definition)?;
+    let before = target.repository.revoke_as_former_holder(&definition)?;
+    target.run_signed_task().await?;
+    target.epoch += 1;
+    target.repository = before;
+    target.expect_denial(revoked, "is revoked").await
+}
+
+/// Runs an attack that presents a service which the owners have signed for another cluster with the same keys.
+pub(super) async fn other_cluster(fixture: &mut AttackFixture) -> AttackResult {
+    let mut target = TargetWorker::with_signed_task(fixture).await?;
+    let (spec, definition) = signed_service("staging", &target.image);
+    target.repository.sign_in_other_cluster(&definition)?;
+    target.expect_denial(spec, "signed for another cluster").await
+}
+
 /// Runs a TUF mix-and-match attack: the manager combines the newest snapshot metadata with the policy from
 /// before a revocation that the worker has not seen.
 pub(super) async fn mix_and_match(fixture: &mut AttackFixture) -> AttackResult {

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use bulkhead_client::connection::{ApiConnection, Control};
-use bulkhead_proto::limits;
+use bulkhead_client::trust::uploads::{UploadName, UploadRecord};
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{Config, CreateConfigRequest, Kind, Label, ListItem};
+use bulkhead_proto::{Digest, limits};
 use clap::Subcommand;
 use serde::Serialize;
 
@@ -91,7 +92,7 @@ pub(crate) async fn run(command: ConfigCommand, app: &mut CliInvocation<'_>) -> 
                 stack,
                 ..Default::default()
             };
-            let id = store(&mut connection, new).await?;
+            let id = store_and_record(app, &mut connection, &name, new).await?;
             app.show_id(&ObjectName::new(&id, name))?;
         }
         ConfigCommand::Rotate { name, file, waiting } => {
@@ -105,7 +106,7 @@ pub(crate) async fn run(command: ConfigCommand, app: &mut CliInvocation<'_>) -> 
                 replace: true,
                 ..Default::default()
             };
-            let id = store(&mut connection, new).await?;
+            let id = store_and_record(app, &mut connection, &name, new).await?;
             return service::wait_for_rotation(
                 app,
                 &mut connection,
@@ -124,6 +125,25 @@ pub(crate) async fn run(command: ConfigCommand, app: &mut CliInvocation<'_>) -> 
         ConfigCommand::Rm(args) => resource::rm(app, Config::ABOUT, &args.selectors, false).await?,
     }
     Ok(Exit::Done)
+}
+
+/// Like [`store`], and records that the content of the config `name` comes from this machine.
+async fn store_and_record(
+    app: &CliInvocation<'_>,
+    connection: &mut ApiConnection,
+    name: &str,
+    new: CreateConfigRequest,
+) -> Result<Vec<u8>, CliError> {
+    let (config, digest) = (app.environment.client_config(), Digest::of(&new.value));
+    let id = Box::pin(store(connection, new)).await?;
+    Box::pin(UploadRecord::add(
+        &config,
+        connection,
+        UploadName::Config(name),
+        digest,
+    ))
+    .await;
+    Ok(id)
 }
 
 /// Stores a config under a new ID, and returns the ID.

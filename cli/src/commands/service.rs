@@ -222,16 +222,15 @@ async fn update(update: UpdateServiceArgs, app: &mut CliInvocation<'_>) -> Resul
         }
         return Box::pin(roll_back(app, &service, None, update.waiting)).await;
     }
-    let before = signing::selected_spec(&update.service, &connection.get(&update.service).await?)?;
+    let before = newest(&connection.get(&update.service).await?);
     if let Some(image) = &update.changes.image {
-        let stack = newest(&connection.get(&update.service).await?).stack;
-        image::resolve(app, &mut connection, &stack, image, update.pull.policy()).await?;
+        image::resolve(app, &mut connection, &before.stack, image, update.pull.policy()).await?;
     }
     let mut prepared = None;
     if let Some(mut signer) = ServiceDefinitionSigner::open(&app.client()?).await? {
         let mut spec = Box::new(before.clone());
         update.changes.apply(&mut spec)?;
-        Box::pin(signer.prepare_update(&mut spec, &before)).await?;
+        Box::pin(signer.prepare_update(&update.service, &mut spec, &before)).await?;
         signer.sign(app, &before.stack).await?;
         prepared = Some(spec);
     }

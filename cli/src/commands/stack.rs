@@ -19,7 +19,7 @@ use crate::app::CliInvocation;
 use crate::commands::image;
 use crate::commands::service::{self, WaitOptions};
 use crate::error::{CliError, Code, Exit};
-use crate::output::{FilterArgs, OutputTable, OutputTableRow, to_value};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, lines, to_value};
 use crate::resource;
 
 /// Subcommands of `stack`.
@@ -37,6 +37,18 @@ pub(crate) enum StackCommand {
     /// something would change, and 7 if no node can run a service
     #[command(visible_alias = "diff")]
     Plan(DeployOptions),
+    /// Pin the stack's images to their current digests, in a lock file next to the stack file. 'deploy' then uses
+    /// these digests, and a pipeline can sign them
+    Pin {
+        #[command(flatten)]
+        source: StackFileOptions,
+        /// Name of the stack [default: as for 'deploy']
+        #[arg(value_parser = crate::args::parsers::name)]
+        stack: Option<String>,
+        /// Also pin the images of services with a 'build' key, for 'deploy --no-build'
+        #[arg(long)]
+        no_build: bool,
+    },
     /// Print a stack file as the cluster reads it, with all errors, denials and warnings
     Config(StackFileOptions),
     /// Validate a stack file without a cluster
@@ -158,6 +170,18 @@ pub(crate) async fn run(command: StackCommand, app: &mut CliInvocation<'_>) -> R
             return Box::pin(deploy::deploy(app, &wanted, waiting)).await;
         }
         StackCommand::Plan(wanted) => return Box::pin(deploy::plan(app, &wanted)).await,
+        StackCommand::Pin {
+            source,
+            stack,
+            no_build,
+        } => {
+            let options = LoadOptions {
+                name: stack,
+                no_build,
+                ..source.load_options(app)
+            };
+            Box::pin(pin(app, &options)).await?;
+        }
         StackCommand::Config(source) => {
             let application = bulkhead_compose::load(&source.load_options(app)).0.into_config();
             let text = serde_json::to_string_pretty(&application).expect("all keys are strings");
@@ -186,6 +210,25 @@ pub(crate) async fn run(command: StackCommand, app: &mut CliInvocation<'_>) -> R
         }
     }
     Ok(Exit::Done)
+}
+
+async fn pin(app: &mut CliInvocation<'_>, options: &LoadOptions) -> Result<(), CliError> {
+    let (stack, mut client) = (LoadedStack::read(options), app.client()?);
+    for finding in stack.findings() {
+        app.print_stderr(&finding.render(stack.file()));
+    }
+    let pinned = client.pin(&stack, app).await?;
+    let entries = pinned
+        .images
+        .iter()
+        .map(|(name, digest)| format!("{name}@{digest}"));
+    let entries = Vec::from_iter(entries);
+    app.show(|| lines(&entries), || &pinned)?;
+    app.info(&format!(
+        "review {}, and commit it with the stack file",
+        pinned.file
+    ));
+    Ok(())
 }
 
 /// The result of `stack validate`.

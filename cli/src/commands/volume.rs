@@ -4,16 +4,22 @@ mod relocate;
 mod replace;
 
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Seek as _};
+use std::os::fd::AsFd as _;
 use std::time::Duration;
 
 use bulkhead_client::connection::ApiConnection;
 use bulkhead_client::copy::{self, CopyRequest};
+use bulkhead_client::error::ResultExt as _;
+use bulkhead_client::trust::{DigestOrigin, SigningSession};
 use bulkhead_client::volume::{VolumeLifetime, create, create_request, find, import_request, replace};
 use bulkhead_platform::environment::millis;
-use bulkhead_proto::limits;
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::{CopyFiles, CreateVolumeRequest, Label, ListItem, Volume, VolumeMove};
+use bulkhead_proto::{Digest, limits};
+use bulkhead_trust::{Target, TargetHasher, path};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
@@ -87,6 +93,9 @@ pub(crate) enum VolumeCommand {
         /// Replace the volume's files instead of adding to them. If the import fails, the volume is unchanged
         #[arg(long)]
         replace: bool,
+        /// Sign the archive, which must be a file. At the trust level 'services', no service then needs --allow-exec
+        #[arg(long, requires = "replace")]
+        sign: bool,
     },
     /// Move a volume that no task uses to another worker. The volume stays on its node until the copy is complete
     Move(relocate::MoveVolumeArgs),
@@ -118,6 +127,7 @@ impl PauseTasksArgs {
             pause_timeout_ms: self
                 .pause_timeout
                 .map_or(0, |timeout| millis(timeout).unsigned_abs()),
+            ..CopyFiles::default()
         };
         CopyRequest::for_volume(name, selector, files)
     }
@@ -149,7 +159,8 @@ pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> 
             volume,
             node,
             replace,
-        } => import(app, volume, node, replace).await,
+            sign,
+        } => Box::pin(import(app, volume, node, replace, sign)).await,
         VolumeCommand::Ls(filters) => resource::ls::<Volume>(app, &filters).await,
         VolumeCommand::Inspect(args) => resource::inspect::<Volume>(app, &args.selectors).await,
         VolumeCommand::Rm { volumes, force } => resource::rm(app, Volume::ABOUT, &volumes, force).await,
@@ -179,6 +190,7 @@ async fn import(
     volume: String,
     node: Option<String>,
     replaces_files: bool,
+    signs: bool,
 ) -> Result<(), CliError> {
     if app.environment.stdin_terminal {
         let help = "'bulkhead volume import NAME < FILE' reads what 'volume export' or tar wrote";
@@ -194,9 +206,14 @@ async fn import(
         Err(error) if error.code() != Code::NameTaken => return Err(error),
         _ => {}
     }
-    let fill = async |connection: &mut ApiConnection, request| {
-        let read = |mut archive| std::io::copy(&mut std::io::stdin(), &mut archive).map(drop);
-        copy::send(connection, request, read).await
+    let (mut stack, mut digest) = (String::new(), None);
+    if signs {
+        stack = find(&mut connection, &volume).await?.stack;
+        digest = Some(Box::pin(sign_archive(app, &stack, &volume)).await?);
+    }
+    let fill = async |connection: &mut ApiConnection, request: CopyRequest| {
+        let read = |mut archive| io::copy(&mut io::stdin(), &mut archive).map(drop);
+        copy::send(connection, request.signed_as(&stack, digest), read).await
     };
     let warnings = if replaces_files {
         let original = find(&mut connection, &volume).await?;
@@ -210,6 +227,27 @@ async fn import(
     };
     warnings.report(app);
     Ok(())
+}
+
+/// Signs the archive on stdin for the volume `name` of `stack`, and returns its digest.
+async fn sign_archive(app: &mut CliInvocation<'_>, stack: &str, name: &str) -> Result<Digest, CliError> {
+    let mut session = SigningSession::open(&app.client()?).await?;
+    session.require_key_holders()?;
+    let help = "--sign reads the archive twice, so redirect stdin from a file instead of a pipe";
+    let archive = hash_stdin().or_error(Code::Unreadable, "stdin", help)?;
+    let signed_path = path::volume_archive(stack, name, archive.digest);
+    let targets = [(signed_path, archive, DigestOrigin::LOCAL)];
+    session.sign_targets(app, stack, &targets).await?;
+    Ok(archive.digest)
+}
+
+/// Reads the rest of stdin, and returns to where it started.
+fn hash_stdin() -> io::Result<Target> {
+    let mut file = File::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let (start, mut hasher) = (file.stream_position()?, TargetHasher::default());
+    io::copy(&mut file, &mut hasher)?;
+    file.seek(io::SeekFrom::Start(start))?;
+    Ok(hasher.target())
 }
 
 /// A volume in the JSON output.

@@ -3,10 +3,13 @@
 use std::io::{self, Read, Write};
 use std::pin::pin;
 
+use bulkhead_proto::Digest;
 use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::exec_input::Message as Up;
 use bulkhead_proto::wire::exec_output::Message as Down;
-use bulkhead_proto::wire::{CopyFiles, EndOfInput, ExecCommand, ExecEnd, ExecInput, ExecStart};
+use bulkhead_proto::wire::{
+    CopyFiles, EndOfInput, ExecCommand, ExecEnd, ExecInput, ExecStart, SignedArchive,
+};
 use futures::future::{Either, select};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
@@ -60,6 +63,17 @@ impl CopyRequest {
             volume: selector,
             files,
         }
+    }
+
+    /// Tells the worker that the trust metadata lists the archive with this digest for a volume of `stack`. The worker
+    /// then needs no service that allows exec. `None` stands for an archive that is not signed.
+    #[must_use]
+    pub fn signed_as(mut self, stack: &str, digest: Option<Digest>) -> Self {
+        self.files.signed_archive = digest.map(|digest| SignedArchive {
+            stack: stack.to_owned(),
+            digest: digest.as_bytes().to_vec(),
+        });
+        self
     }
 
     async fn open(

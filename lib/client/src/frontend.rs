@@ -55,6 +55,12 @@ pub trait Frontend {
         Err(ClientError::new(Code::NotConfirmed, "confirmation", reason, help))
     }
 
+    /// Returns whether [`Self::confirm`] agrees without asking a person, as the CLI does with `--yes`. A deployment
+    /// then signs only content that this machine has verified.
+    fn confirms_automatically(&self) -> bool {
+        false
+    }
+
     /// Asks for the passphrase of the key file `key`. It is called only if the environment has none.
     fn passphrase(&self, _key: &str) -> Result<Passphrase, ClientError> {
         Err(passphrase::missing())

@@ -5,6 +5,7 @@ mod build;
 mod change;
 mod deploy;
 mod inputs;
+mod pins;
 mod plan;
 mod ports;
 mod problems;
@@ -29,6 +30,7 @@ use crate::connection::{ApiConnection, Control};
 use crate::{ClientError, Code, image, text};
 pub use change::{ObjectAction, ObjectChange, Placement, ServiceAction, ServiceChange};
 pub use deploy::Deployment;
+pub use pins::PinnedImages;
 pub use plan::{ImageAction, InvalidPlanId, Plan, PlanId, PlanMode, PlanOptions, PlannedImage};
 pub use storage::LocalVolume;
 
@@ -52,6 +54,10 @@ pub struct LoadedStack {
     /// The images that were uploaded for this deployment and have no name yet, by their future name without
     /// the default tag.
     staged_images: BTreeMap<String, StagedImage>,
+    /// The digests that the lock file pins for images that were loaded into the cluster, by the image's name.
+    pinned_digests: BTreeMap<String, Digest>,
+    /// The digests of the signed archives that fill new volumes, by the volume's name.
+    archive_digests: BTreeMap<String, Digest>,
     /// The index after which a change to the stack makes a deployment fail; 0 makes it unconditional.
     if_index: u64,
 }
@@ -80,6 +86,8 @@ impl LoadedStack {
             missing_uploads: Vec::new(),
             files_digests: BTreeMap::new(),
             staged_images: BTreeMap::new(),
+            pinned_digests: BTreeMap::new(),
+            archive_digests: BTreeMap::new(),
             if_index: 0,
             application,
             directory,

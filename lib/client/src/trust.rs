@@ -7,21 +7,67 @@ mod agent;
 pub mod keys;
 pub mod pin;
 pub mod remote;
+mod restore;
 pub mod review;
 mod session;
 pub mod settings;
+pub mod uploads;
 
+use std::fmt;
+
+use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTrustPin};
 use bulkhead_oci::ImageReference;
 use bulkhead_proto::wire::Image;
 use bulkhead_proto::{Digest, stack_name};
-use bulkhead_trust::{AdmissionDenial, Target, TrustError, TrustPolicy, path};
+use bulkhead_trust::{
+    AdmissionDenial, MetadataFiles, MetadataScope, RootDocument, Target, TrustError, TrustPolicy, path, role,
+};
+use zeroize::Zeroizing;
 
 use crate::error::{ClientError, Code, ResultExt as _};
 pub use session::{SigningSession, TrustChangeOutcome, no_key};
 
+/// The source of a digest that is about to be signed. The signing prompt shows it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DigestOrigin {
+    /// Neither a manager, a registry nor another user can have chosen the digest. The text says why.
+    Verified(&'static str),
+    /// The digest is the managers' answer to a name, which others can move.
+    Reported,
+    /// The content was built on this machine, but has the reported digests of the parts that the text lists.
+    PartlyReported(String),
+}
+
+impl DigestOrigin {
+    /// The origin of a digest that this machine has computed, or has read from the user's files.
+    pub const LOCAL: Self = Self::Verified("verified on this machine");
+
+    fn is_verified(&self) -> bool {
+        match self {
+            Self::Verified(_) => true,
+            Self::Reported | Self::PartlyReported(_) => false,
+        }
+    }
+}
+
+impl fmt::Display for DigestOrigin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Verified(reason) => f.write_str(reason),
+            Self::Reported => f.write_str("as reported by the managers"),
+            Self::PartlyReported(parts) => {
+                write!(f, "built on this machine, with {parts} {}", Self::Reported)
+            }
+        }
+    }
+}
+
+/// A TUF target to sign, with its path and the source of its digest.
+pub type TargetToSign = (String, Target, DigestOrigin);
+
 /// Returns the TUF targets to sign for an image: one that allows its digest to run, and one that maps its tag
-/// to that digest. Each comes with its path and with `origin`, a note on where the digest came from.
-pub fn image_targets(image: &Image, origin: &str) -> Result<Vec<(String, Target, String)>, ClientError> {
+/// to that digest.
+pub fn image_targets(image: &Image, origin: &DigestOrigin) -> Result<Vec<TargetToSign>, ClientError> {
     let (subject, help) = (format!("image {}", image.name), "load or pull the image again");
     let name = stack_name::split_image_name(&image.name).1;
     let reference = name
@@ -38,13 +84,13 @@ pub fn image_targets(image: &Image, origin: &str) -> Result<Vec<(String, Target,
     }
     Ok(paths
         .into_iter()
-        .map(|path| (path, target, origin.to_owned()))
+        .map(|path| (path, target, origin.clone()))
         .collect())
 }
 
 /// Fails if `image` is revoked. A signature would not allow it to run.
 pub fn check_image_not_revoked(policy: &TrustPolicy, image: &Image) -> Result<(), ClientError> {
-    let digest = image_targets(image, "")?[0].1.digest;
+    let digest = image_targets(image, &DigestOrigin::Reported)?[0].1.digest;
     if !policy.revoked.contains(&digest.to_string()) {
         return Ok(());
     }
@@ -61,6 +107,37 @@ pub fn check_image_not_revoked(policy: &TrustPolicy, image: &Image) -> Result<()
     ))
 }
 
+/// Returns whether users' keys sign the TUF root in `file`. The managers can replace any other root at any time.
+fn is_key_holders_root(file: &[u8]) -> bool {
+    RootDocument::parse(file).is_ok_and(|root| root.signers(role::ROOT) != root.signers(role::TIMESTAMP))
+}
+
+/// Returns a join token with a pin of the root and the policy in the `verified` metadata.
+///
+/// The token stays as it is before `trust init`, and while the policy names no cluster. Until then, the node may run
+/// release 0.1, which cannot read a pin.
+pub fn pin_join_token(token: &str, verified: &MetadataFiles) -> Result<Zeroizing<String>, ClientError> {
+    let root = verified
+        .0
+        .get(role::ROOT)
+        .filter(|root| is_key_holders_root(root));
+    let Some((root, targets)) = root.zip(verified.0.get(role::TARGETS)) else {
+        return Ok(Zeroizing::new(token.to_owned()));
+    };
+    if MetadataScope::parse(role::TARGETS, targets)?.cluster.is_none() {
+        return Ok(Zeroizing::new(token.to_owned()));
+    }
+    let help = "run the command again; if this error remains, that manager may be compromised";
+    let token = token
+        .parse::<JoinToken>()
+        .or_error(Code::UnexpectedResponse, "join token", help)?;
+    let pin = JoinTrustPin {
+        root_digest: RootDocument::digest_of(root)?,
+        policy_version: review::version_of(targets),
+    };
+    Ok(token.with_trust_pin(pin).to_text())
+}
+
 impl From<TrustError> for ClientError {
     fn from(error: TrustError) -> Self {
         let (code, help) = match &error {
@@ -75,6 +152,11 @@ impl From<TrustError> for ClientError {
                 "after a restore from a backup, run 'bulkhead trust renew'; after a 'trust reset' that an administrator \
                  confirms, delete ~/.config/bulkhead/trust/CLUSTER_ID or replace BULKHEAD_CREDENTIAL; otherwise a manager \
                  may be compromised",
+            ),
+            TrustError::OtherCluster { .. } | TrustError::NoCluster { .. } => (
+                Code::UnverifiedMetadata,
+                "sign the role in this cluster, with a CLI of this release; if nobody has imported it, a manager may be \
+                 compromised",
             ),
             TrustError::Expired { .. } => (Code::UnverifiedMetadata, "run 'bulkhead trust renew'"),
             _ => (

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::document::SignedEnvelope;
+use crate::document::{MetadataScope, SignedEnvelope};
 use crate::repository::signers_in;
 use crate::{MetadataSource, PublicKey, RoleSigners, Signer, TrustError, TrustedRepository, role};
 
@@ -15,6 +15,9 @@ use crate::{MetadataSource, PublicKey, RoleSigners, Signer, TrustError, TrustedR
 pub struct MetadataChange {
     /// The new TUF metadata files, keyed by the name of their role.
     pub files: BTreeMap<String, ChangedMetadataFile>,
+    /// The signed roots between the repository's current root and the root in `files`, oldest first. A restored
+    /// cluster needs them in one change, because its managers may lack the keys that those roots list.
+    pub earlier_roots: Vec<Bytes>,
 }
 
 /// A new version of one TUF role's metadata file.
@@ -46,8 +49,19 @@ impl SignatureRequirement {
 }
 
 impl MetadataChange {
+    /// Returns the change that consists of `files`.
+    pub fn of(files: BTreeMap<String, ChangedMetadataFile>) -> Self {
+        Self {
+            files,
+            earlier_roots: Vec::new(),
+        }
+    }
+
     /// Returns the signatures that each changed TUF metadata file needs. A new TUF root appears twice,
-    /// because both the current and the new root keys must sign it.
+    /// because both the previous and the new root keys must sign it.
+    ///
+    /// # Errors
+    /// Fails if a file belongs to no role of the repository, or to another cluster.
     pub fn requirements(
         &self,
         repository: &mut TrustedRepository,
@@ -55,6 +69,7 @@ impl MetadataChange {
     ) -> Result<Vec<SignatureRequirement>, TrustError> {
         let mut requirements = Vec::new();
         for (name, file) in &self.files {
+            repository.check_cluster(name, &MetadataScope::parse(name, &file.content)?)?;
             let delegator = role::delegator_of(name);
             let mut delegator_files: Vec<Bytes> = self
                 .files
@@ -63,7 +78,10 @@ impl MetadataChange {
                 .into_iter()
                 .collect();
             if name == role::ROOT || delegator_files.is_empty() {
-                delegator_files.push(repository.role_file(delegator, source)?);
+                delegator_files.push(match self.earlier_roots.last() {
+                    Some(previous) if delegator == role::ROOT => previous.clone(),
+                    Some(_) | None => repository.role_file(delegator, source)?,
+                });
             }
             let envelope = SignedEnvelope::parse(name, &file.content)?;
             for delegator_file in delegator_files {

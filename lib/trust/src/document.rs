@@ -13,6 +13,8 @@ use sigstore_tuf::canonical_json::to_canonical_bytes;
 use crate::{PublicKey, RoleSigners, Signer, TrustError, TrustPolicy, path, role};
 
 const SPEC_VERSION: &str = "1.0.34";
+/// The field in which a root or a targets role names its cluster.
+pub(crate) const CLUSTER_FIELD: &str = "x-bulkhead-cluster";
 
 /// Formats milliseconds since the Unix epoch as TUF does: RFC 3339 in UTC, in whole seconds.
 pub(crate) fn format_time(time_ms: i64) -> String {
@@ -220,6 +222,13 @@ pub struct RootDocument {
     pub(crate) header: MetadataHeader,
     #[serde(default)]
     consistent_snapshot: bool,
+    /// The only cluster in which this root is valid. All targets roles must then name that cluster too.
+    #[serde(
+        rename = "x-bulkhead-cluster",
+        default,
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub(crate) cluster: Option<String>,
     keys: BTreeMap<String, PublicKey>,
     roles: BTreeMap<String, RoleKeyIds>,
 }
@@ -228,6 +237,12 @@ impl RootDocument {
     /// Parses a TUF root metadata file without verifying its signatures.
     pub fn parse(file: &[u8]) -> Result<Self, TrustError> {
         parse_document(role::ROOT, file)
+    }
+
+    /// Returns the digest of the document in a TUF root metadata file. It does not depend on the signatures.
+    pub fn digest_of(file: &[u8]) -> Result<Digest, TrustError> {
+        let signed = SignedEnvelope::parse(role::ROOT, file)?.signed_bytes(role::ROOT)?;
+        Ok(Digest::of(&signed))
     }
 
     /// Returns the version of this TUF root metadata.
@@ -337,9 +352,16 @@ struct DelegationList {
 pub struct TargetsDocument {
     #[serde(flatten)]
     pub(crate) header: MetadataHeader,
-    /// The TUF role for which this metadata was written. See [`check_role_name`].
+    /// The TUF role for which this metadata was written. See [`MetadataScope`].
     #[serde(rename = "x-bulkhead-role", default, skip_serializing_if = "Option::is_none")]
     pub(crate) role: Option<String>,
+    /// The only cluster in which this metadata is valid.
+    #[serde(
+        rename = "x-bulkhead-cluster",
+        default,
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub(crate) cluster: Option<String>,
     pub(crate) targets: BTreeMap<String, TargetEntry>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     delegations: Option<DelegationList>,
@@ -426,24 +448,29 @@ impl TargetsDocument {
     }
 }
 
-/// Rejects a TUF targets file that was written for another role. In plain TUF, a file is valid for every role
-/// that has its keys, such as a role and its hash bins. A file from another TUF tool may name no role.
-pub(crate) fn check_role_name(role: &str, file: &[u8]) -> Result<(), TrustError> {
-    #[derive(Deserialize)]
-    struct RoleNameDocument {
-        signed: RoleNameField,
+/// The role and the cluster for which a TUF metadata file was written. In plain TUF, a file is valid wherever its keys
+/// are: in a role and its hash bins, or in two clusters that share a key.
+#[derive(Debug, Deserialize)]
+pub struct MetadataScope {
+    /// A root, and a file from another TUF tool, name no role.
+    #[serde(rename = "x-bulkhead-role")]
+    pub(crate) role: Option<String>,
+    /// The ID of the cluster. Metadata from before feature version 2 names none.
+    #[serde(rename = "x-bulkhead-cluster")]
+    pub cluster: Option<String>,
+}
+
+impl MetadataScope {
+    /// Reads the scope of the metadata file of `role`, without verifying its signatures.
+    pub fn parse(role: &str, file: &[u8]) -> Result<Self, TrustError> {
+        #[derive(Deserialize)]
+        struct ScopedEnvelope {
+            signed: MetadataScope,
+        }
+        let envelope: ScopedEnvelope =
+            serde_json::from_slice(file).map_err(|error| TrustError::malformed(role, error))?;
+        Ok(envelope.signed)
     }
-    #[derive(Deserialize)]
-    struct RoleNameField {
-        #[serde(rename = "x-bulkhead-role")]
-        role: Option<String>,
-    }
-    let envelope: RoleNameDocument =
-        serde_json::from_slice(file).map_err(|error| TrustError::malformed(role, error))?;
-    if envelope.signed.role.is_some_and(|named| named != role) {
-        return Err(TrustError::malformed(role, "it was signed for another role"));
-    }
-    Ok(())
 }
 
 /// Parses the trust policy from the `custom` field of its TUF target.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use bulkhead_proto::Digest;
+use bulkhead_proto::{ClusterId, Digest};
 use serde::Serialize;
 
 use crate::document::{MetadataHeader, SignedEnvelope};
@@ -23,6 +23,8 @@ pub struct RepositoryEditor<'a> {
     source: &'a dyn MetadataSource,
     root: Option<RootDocument>,
     roles: BTreeMap<String, TargetsDocument>,
+    /// The cluster that [`Self::name_cluster`] has set.
+    cluster: Option<String>,
 }
 
 impl std::fmt::Debug for RepositoryEditor<'_> {
@@ -41,6 +43,7 @@ impl<'a> RepositoryEditor<'a> {
             source,
             root: None,
             roles: BTreeMap::new(),
+            cluster: None,
         }
     }
 
@@ -208,9 +211,30 @@ impl<'a> RepositoryEditor<'a> {
         }
     }
 
+    /// Makes the edited roles valid only in `cluster`. Call this after the last edit.
+    ///
+    /// A root that names a cluster requires that of every role, so an edited root gets the name only if no role is
+    /// left without it.
+    pub fn name_cluster(&mut self, cluster: ClusterId) -> Result<(), TrustError> {
+        self.cluster = Some(cluster.to_string());
+        if self.root.as_ref().is_none_or(|root| root.cluster.is_some()) {
+            return Ok(());
+        }
+        for name in self.role_tree(role::TARGETS)? {
+            let is_left = role::must_name_cluster(&name) && !self.roles.contains_key(&name);
+            if is_left && self.document(&name)?.cluster.is_none() {
+                return Ok(());
+            }
+        }
+        self.edit_root()?.cluster = Some(cluster.to_string());
+        Ok(())
+    }
+
     /// Returns the edited TUF metadata files, still unsigned. Each file is valid for its role's
-    /// [`role::lifetime`] from `now_ms`.
+    /// [`role::lifetime`] from `now_ms`. If the repository already names its cluster, so do the edited roles.
     pub fn finish(self, now_ms: i64) -> MetadataChange {
+        let named = self.repository.named_cluster().map(str::to_owned);
+        let cluster = self.cluster.or(named);
         let mut files = BTreeMap::new();
         if let Some(mut root) = self.root {
             let base_version = root.version();
@@ -221,9 +245,12 @@ impl<'a> RepositoryEditor<'a> {
             let base_version = document.header.version;
             document.header = MetadataHeader::next(&name, base_version, now_ms);
             document.role = Some(name.clone());
+            if cluster.is_some() {
+                document.cluster.clone_from(&cluster);
+            }
             files.insert(name, unsigned_file(&document, base_version));
         }
-        MetadataChange { files }
+        MetadataChange::of(files)
     }
 
     fn edit_root(&mut self) -> Result<&mut RootDocument, TrustError> {

@@ -43,6 +43,14 @@ pub enum TrustError {
     /// The metadata file does not match its entry in the TUF snapshot or timestamp.
     #[error("the TUF metadata of role {role} does not belong to the current snapshot: {reason}")]
     Mismatch { role: String, reason: String },
+    /// The TUF metadata file names another cluster.
+    #[error("the TUF metadata of role {role} was signed for another cluster")]
+    OtherCluster { role: String },
+    /// The TUF metadata file names no cluster, although the root or an earlier version of the role does.
+    #[error(
+        "the TUF metadata of role {role} must name this cluster in x-bulkhead-cluster, which release 0.1 does not write"
+    )]
+    NoCluster { role: String },
     /// The TUF metadata file has expired.
     #[error("the TUF metadata of role {role} is stale since {}", format_time(*expired_at_ms))]
     Expired { role: String, expired_at_ms: i64 },

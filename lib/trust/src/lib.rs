@@ -32,19 +32,21 @@ pub mod role;
 mod source;
 #[cfg(test)]
 mod tests;
+mod volume_archive;
 
 pub use admission::{AdmissionDenial, MetadataFreshness, SignedContent, check_image};
 pub use change::{ChangedMetadataFile, MetadataChange, SignatureRequirement};
 pub use definition::{ContentDigests, DefinitionError, DefinitionSalt, ServiceDefinition};
-pub use document::{Delegation, RootDocument, Target, TargetsDocument, parse_expiry};
+pub use document::{Delegation, MetadataScope, RootDocument, Target, TargetsDocument, parse_expiry};
 pub use editor::RepositoryEditor;
 pub use error::TrustError;
 pub use host_pin::{HostTrustPin, HostTrustPinError};
 pub use key::{Ed25519Signer, PublicKey, RoleSigners, Signer};
 pub use os_image::check_os_image;
 pub use policy::{PublisherRule, TrustLevel, TrustPolicy};
-pub use publish::{create_repository, publish};
+pub use publish::{create_named_repository, create_repository, publish};
 pub use repository::{
     ExpiryCheck, RoleStatus, RollbackCheck, TrustedRepository, UnverifiedDelegations, VerifiedTarget,
 };
 pub use source::{MetadataFiles, MetadataRequest, MetadataSource};
+pub use volume_archive::TargetHasher;

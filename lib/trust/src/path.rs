@@ -5,6 +5,7 @@
 //! | `images/REGISTRY/REPOSITORY/TAG` | the digest that the tag currently stands for |
 //! | `images/REGISTRY/REPOSITORY/@DIGEST` | the image may run |
 //! | `services/NAME/@DIGEST` | the service definition may run |
+//! | `volumes/NAME/@DIGEST` | the tar archive may fill a new volume of this name |
 //! | `os/NAME/@DIGEST` | machines may boot the OS image |
 //! | `os/NAME/@DIGEST/disk.img` | the digest of that image's bootable disk |
 //! | `policy.json` | the [`TrustPolicy`](crate::TrustPolicy), which is never delegated |
@@ -40,6 +41,11 @@ pub fn image_digest(stack: &str, image: &ImageReference, digest: Digest) -> Stri
 /// digest.
 pub fn service_definition(stack: &str, service: &str, digest: Digest) -> String {
     format!("{}services/{service}/@{digest}", prefix(stack))
+}
+
+/// Returns the TUF target path that must be signed before the tar archive with this digest may fill `volume`.
+pub fn volume_archive(stack: &str, volume: &str, digest: Digest) -> String {
+    format!("{}volumes/{volume}/@{digest}", prefix(stack))
 }
 
 /// Returns the TUF target path that must be signed before a machine may boot the OS image with this name and digest.

@@ -3,14 +3,16 @@
 
 use std::collections::BTreeSet;
 
-use bulkhead_proto::limits;
+use bulkhead_proto::{ClusterId, limits};
 use bytes::Bytes;
 use serde::Serialize;
 
-use crate::document::{MetadataHeader, SignedEnvelope, SnapshotOrTimestampDocument, parse_document};
+use crate::document::{
+    MetadataHeader, SignedEnvelope, SnapshotOrTimestampDocument, parse_document, parse_expiry,
+};
 use crate::{
-    Delegation, ExpiryCheck, MetadataChange, MetadataFiles, MetadataSource, RoleSigners, RootDocument,
-    Signer, TargetsDocument, TrustError, TrustPolicy, TrustedRepository, path, role,
+    Delegation, ExpiryCheck, MetadataChange, MetadataFiles, MetadataSource, RoleSigners, RoleStatus,
+    RootDocument, Signer, TargetsDocument, TrustError, TrustPolicy, TrustedRepository, path, role,
 };
 
 /// Maximum amount by which the version of new TUF metadata may exceed the current time: one day. Versions are
@@ -18,12 +20,30 @@ use crate::{
 pub(crate) const MAX_VERSION_LEAD_MS: i64 = 86_400_000;
 
 /// Returns the metadata files of a new TUF repository, in which `signer` is the only key of every role. Its
-/// policy has the lowest trust level, `pinned`.
+/// policy has the lowest trust level, `pinned`. It names no cluster, as feature version 1 requires.
 pub fn create_repository(signer: &dyn Signer, now_ms: i64) -> Result<MetadataFiles, TrustError> {
+    create_files(None, signer, now_ms)
+}
+
+/// Like [`create_repository`], but the repository is valid only in `cluster`.
+pub fn create_named_repository(
+    cluster: ClusterId,
+    signer: &dyn Signer,
+    now_ms: i64,
+) -> Result<MetadataFiles, TrustError> {
+    create_files(Some(cluster), signer, now_ms)
+}
+
+fn create_files(
+    cluster_id: Option<ClusterId>,
+    signer: &dyn Signer,
+    now_ms: i64,
+) -> Result<MetadataFiles, TrustError> {
     let signers = RoleSigners::any_of([signer.public_key().clone()]);
     let header = |role| MetadataHeader::next(role, 0, now_ms);
     let mut root = RootDocument::default();
     root.header = header(role::ROOT);
+    root.cluster = cluster_id.map(|id| id.to_string());
     for role in [role::ROOT, role::TARGETS, role::SNAPSHOT, role::TIMESTAMP] {
         root.set_signers(role, &signers);
     }
@@ -46,6 +66,7 @@ pub fn create_repository(signer: &dyn Signer, now_ms: i64) -> Result<MetadataFil
     );
     for (role, mut document) in [(role::TARGETS, targets), (role::CLUSTER, cluster)] {
         document.role = Some(role.to_owned());
+        document.cluster.clone_from(&root.cluster);
         snapshot.set_version(role, document.header.version);
         files
             .0
@@ -69,8 +90,8 @@ pub fn create_repository(signer: &dyn Signer, now_ms: i64) -> Result<MetadataFil
 /// change. An empty change renews the timestamp, and the snapshot only once a quarter of its lifetime has passed.
 ///
 /// # Errors
-/// Fails if a file lacks signatures, has expired or is based on an outdated version, and if the change would leave a role
-/// that clients cannot verify.
+/// Fails if a file lacks signatures, is based on an outdated version or would make its role expire, and if the change
+/// would leave a role that clients cannot verify.
 pub fn publish(
     repository: &TrustedRepository,
     source: &dyn MetadataSource,
@@ -84,8 +105,28 @@ pub fn publish(
     let timestamp: SnapshotOrTimestampDocument =
         parse_document(role::TIMESTAMP, &repository.role_file(role::TIMESTAMP, source)?)?;
     let mut files = MetadataFiles::default();
+    let mut root_version = repository.root_version();
+    for root in &change.earlier_roots {
+        root_version += 1;
+        files
+            .0
+            .insert(MetadataFiles::root_name(root_version), root.clone());
+    }
     for (name, file) in &change.files {
-        let version = next_version(&repository, name, &file.content, file.base_version)?;
+        let trusted = match name.as_str() {
+            role::ROOT => root_version,
+            _ => repository.listed_version(name).unwrap_or(0),
+        };
+        let version = next_version(name, &file.content, file.base_version, trusted)?;
+        // After a restore, metadata that has expired may still be newer than that of the backup.
+        let expired_at_ms = parse_expiry(name, &file.content)?;
+        let expires_later = |current: RoleStatus| current.expires_at_ms > expired_at_ms;
+        if expired_at_ms < now_ms && repository.role_status(name, source).is_ok_and(expires_later) {
+            return Err(TrustError::Expired {
+                role: name.clone(),
+                expired_at_ms,
+            });
+        }
         // Versions never fall, so a version near the maximum would block the role permanently. The direct successor is
         // always allowed, because a leader whose clock was wrong may have signed the current version.
         let by_time = u64::try_from(now_ms.saturating_add(MAX_VERSION_LEAD_MS)).unwrap_or(0);
@@ -114,18 +155,13 @@ pub fn publish(
         add_versions_file(&mut files, role::SNAPSHOT, snapshot, signer, now_ms)?
     };
     add_timestamp(&mut files, timestamp, snapshot_version, signer, now_ms)?;
-    verify_change(repository, &(&files, source), change, now_ms)?;
+    verify_change(repository, &(&files, source), change)?;
     Ok(files)
 }
 
 /// Returns the version of a changed TUF metadata file, after checking that the file is based on the current
-/// version.
-fn next_version(
-    repository: &TrustedRepository,
-    role: &str,
-    file: &[u8],
-    base_version: u64,
-) -> Result<u64, TrustError> {
+/// version `trusted`.
+fn next_version(role: &str, file: &[u8], base_version: u64, trusted: u64) -> Result<u64, TrustError> {
     if file.len() > limits::MAX_TRUST_METADATA_BYTES {
         return Err(TrustError::limit(role, limits::MAX_TRUST_METADATA_BYTES, "bytes"));
     }
@@ -136,10 +172,6 @@ fn next_version(
         ));
     }
     let offered = parse_document::<MetadataHeader>(role, file)?.version;
-    let trusted = match role {
-        role::ROOT => repository.root_version(),
-        _ => repository.listed_version(role).unwrap_or(0),
-    };
     if base_version < trusted {
         return Err(TrustError::Conflict {
             role: role.to_owned(),
@@ -155,25 +187,18 @@ fn next_version(
     Ok(offered)
 }
 
-/// Verifies the changed TUF roles, and the roles that they directly delegate to, as a client would. Unchanged
-/// roles may have expired, so that expired metadata never prevents its own renewal.
+/// Verifies the changed TUF roles, and the roles that they directly delegate to, as a client would. Roles
+/// may have expired, so that expired metadata never prevents its own renewal.
 fn verify_change(
     mut repository: TrustedRepository,
     source: &dyn MetadataSource,
     change: &MetadataChange,
-    now_ms: i64,
 ) -> Result<(), TrustError> {
     repository.refresh(source, ExpiryCheck::Skip)?;
     repository.policy()?;
     let mut delegates = BTreeSet::new();
     for (name, file) in &change.files {
-        let expired_at_ms = repository.role_status(name, source)?.expires_at_ms;
-        if expired_at_ms < now_ms {
-            return Err(TrustError::Expired {
-                role: name.clone(),
-                expired_at_ms,
-            });
-        }
+        repository.role_status(name, source)?;
         if name != role::ROOT {
             for delegation in TargetsDocument::parse(name, &file.content)?.delegations() {
                 // Managers match each path against the patterns of a role, so only `targets` may add patterns.

@@ -7,14 +7,14 @@ mod search;
 
 use std::collections::BTreeMap;
 
-use bulkhead_proto::limits;
 use bulkhead_proto::mutants::{Bug, is_injected};
+use bulkhead_proto::{ClusterId, limits};
 use bytes::Bytes;
 use sigstore_tuf::{Error as TufError, Key, Metadata, RoleKeys, Snapshot, Targets, TrustedMetadataSet};
 use tuf_jiff::Timestamp;
 
 pub use self::search::{UnverifiedDelegations, VerifiedTarget};
-use crate::document::{MetadataHeader, SignedEnvelope, check_role_name, parse_policy};
+use crate::document::{CLUSTER_FIELD, MetadataHeader, MetadataScope, SignedEnvelope, parse_policy};
 use crate::publish::MAX_VERSION_LEAD_MS;
 use crate::{
     MetadataFiles, MetadataRequest, MetadataSource, PublicKey, RoleSigners, RootDocument, TargetsDocument,
@@ -80,6 +80,8 @@ pub struct TrustedRepository {
     /// The latest verified metadata file of each TUF role, keyed by the role's name.
     accepted: BTreeMap<String, Bytes>,
     rollback_check: RollbackCheck,
+    /// The ID of the client's own cluster, if the client has set it.
+    own_cluster: Option<String>,
 }
 
 impl TrustedRepository {
@@ -101,7 +103,53 @@ impl TrustedRepository {
             verified: load_root(root)?,
             accepted,
             rollback_check,
+            own_cluster: None,
         })
+    }
+
+    /// Rejects metadata that names another cluster than `cluster` from now on. Without this call, the client
+    /// expects the cluster that its root names, and a root from before feature version 2 names none.
+    pub fn expect_cluster(&mut self, cluster: ClusterId) {
+        self.own_cluster = Some(cluster.to_string());
+    }
+
+    /// Returns the cluster that the verified root names.
+    fn cluster_of_root(&self) -> Option<&str> {
+        self.verified.root().extra.get(CLUSTER_FIELD)?.as_str()
+    }
+
+    /// Returns the cluster that the verified root or the verified role `targets` names.
+    pub(crate) fn named_cluster(&self) -> Option<&str> {
+        self.cluster_of_root().or_else(|| {
+            let targets = self.verified.targets_role(role::TARGETS)?;
+            targets.extra.get(CLUSTER_FIELD)?.as_str()
+        })
+    }
+
+    /// Rejects a metadata file of another cluster. A file that names no cluster is valid only until the root or
+    /// a version of the same role has named one.
+    pub(crate) fn check_cluster(&self, role: &str, scope: &MetadataScope) -> Result<(), TrustError> {
+        let expected = self.own_cluster.as_deref().or_else(|| self.cluster_of_root());
+        let was_named = || {
+            let previous = self
+                .accepted
+                .get(role)
+                .map(|file| MetadataScope::parse(role, file));
+            previous.is_some_and(|scope| scope.is_ok_and(|scope| scope.cluster.is_some()))
+        };
+        let is_required =
+            || role::must_name_cluster(role) && (self.cluster_of_root().is_some() || was_named());
+        match scope.cluster.as_deref() {
+            Some(named) if expected.is_some_and(|expected| expected != named) => {
+                Err(TrustError::OtherCluster {
+                    role: role.to_owned(),
+                })
+            }
+            None if is_required() => Err(TrustError::NoCluster {
+                role: role.to_owned(),
+            }),
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Returns the latest verified metadata file of each TUF role, keyed by the role's name. A client stores
@@ -148,6 +196,7 @@ impl TrustedRepository {
                 return Ok(());
             };
             load_root(&file)?;
+            self.check_cluster(role::ROOT, &MetadataScope::parse(role::ROOT, &file)?)?;
             let previous = self.verified.root().clone();
             self.verified.update_root(&file).map_err(tuf_error(role::ROOT))?;
             self.accepted.insert(role::ROOT.to_owned(), file);
@@ -295,7 +344,11 @@ impl TrustedRepository {
         file: &[u8],
         now: Timestamp,
     ) -> Result<(), TrustError> {
-        check_role_name(role, file)?;
+        let scope = MetadataScope::parse(role, file)?;
+        if scope.role.as_deref().is_some_and(|named| named != role) {
+            return Err(TrustError::malformed(role, "it was signed for another role"));
+        }
+        self.check_cluster(role, &scope)?;
         let verified = match (role, delegator) {
             (role::TARGETS, role::ROOT) => self.verified.update_targets(file, now),
             _ => self.verified.update_delegated_targets(file, role, delegator, now),
@@ -371,6 +424,12 @@ impl TrustedRepository {
                 .target(path::POLICY)
                 .and_then(|entry| entry.custom.as_ref()),
         )
+    }
+
+    /// Returns the version of the verified role `targets`, which holds the policy, or 0 before a refresh.
+    pub fn policy_version(&self) -> u64 {
+        let targets = self.verified.targets_role(role::TARGETS);
+        targets.map_or(0, |targets| targets.version)
     }
 
     /// Returns the current metadata file of a TUF role, after verifying it and the roles that delegate to it.

@@ -47,6 +47,12 @@ pub fn delegator_of(role: &str) -> &str {
     }
 }
 
+/// Returns whether the metadata of a role must name its cluster. Only the managers sign [`PUBLISHERS`], and no two
+/// clusters share their key.
+pub(crate) fn must_name_cluster(role: &str) -> bool {
+    without_hash_bin(role) != PUBLISHERS
+}
+
 /// Returns how long newly signed metadata of a TUF role is valid.
 pub fn lifetime(role: &str) -> Duration {
     DAY * match role {

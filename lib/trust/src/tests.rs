@@ -232,3 +232,18 @@ fn tuf_role_can_still_be_changed_after_a_clock_that_was_ahead_is_corrected() {
     repository.change(&[0], add(b"b")).expect("published");
     assert_eq!(repository.find(PATH), Ok(Some(Target::of(b"b"))));
 }
+
+#[test]
+fn expired_metadata_is_published_only_if_it_expires_after_the_metadata_that_it_replaces() {
+    let mut repository = TestRepository::new();
+    repository.now_ms = NOW - 100 * DAY;
+    let from_a_slow_clock = repository.prepare(&[0], add(b"a"));
+    repository.now_ms = NOW + DAY;
+    let newer_than_the_backup = repository.prepare(&[0], add(b"b"));
+    repository.now_ms = NOW + 200 * DAY;
+    assert!(matches!(
+        repository.publish(&from_a_slow_clock),
+        Err(TrustError::Expired { .. })
+    ));
+    assert_eq!(repository.publish(&newer_than_the_backup), Ok(()));
+}

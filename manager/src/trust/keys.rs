@@ -8,12 +8,18 @@ use bulkhead_proto::wire::{Cluster, TrustFile};
 use bulkhead_raft::state::State;
 use bulkhead_trust::{
     Ed25519Signer, MetadataChange, MetadataFiles, PublicKey, RepositoryEditor, RoleSigners, RootDocument,
-    SignatureRequirement, Signer as _, TrustError, TrustedRepository, parse_expiry, publish, role,
+    SignatureRequirement, Signer as _, TrustError, TrustedRepository, create_named_repository, parse_expiry,
+    publish, role,
 };
+use prost::Message as _;
 
-use super::{StoredTufMetadata, file, role_of_file};
+use super::{StoredTufMetadata, file, id_to_name, role_of_file};
 use crate::keys::key_ring::{KeyRing, KeyRingError, cluster_object_key};
 use crate::plan::AtomicChangeSet;
+
+/// Size up to which new TUF metadata goes into one transaction. Each entry may rewrite another hash bin, and the size of a
+/// bin depends on the images of all stacks.
+const MAX_SIGNING_BYTES: usize = 256 << 10;
 
 /// An error from signing TUF metadata with the managers' keys.
 #[derive(Debug, thiserror::Error)]
@@ -50,10 +56,17 @@ pub(crate) fn create_repository(
 ) -> Result<Vec<TrustFile>, TrustKeyError> {
     add_key(cluster, ring)?;
     let keys = ManagerSigningKeys::of_cluster(cluster, ring)?;
-    Ok(to_objects(bulkhead_trust::create_repository(
-        &keys.newest,
-        now_ms,
-    )?)?)
+    let files = match id_to_name(cluster) {
+        Some(id) => create_named_repository(id, &keys.newest, now_ms)?,
+        None => bulkhead_trust::create_repository(&keys.newest, now_ms)?,
+    };
+    Ok(to_objects(files)?)
+}
+
+/// Returns whether the metadata that `step` publishes leaves room for other changes in its transaction.
+pub(crate) fn is_small(step: &AtomicChangeSet) -> bool {
+    let sizes = step.changes.iter().map(|change| change.encoded_len());
+    sizes.sum::<usize>() <= MAX_SIGNING_BYTES
 }
 
 impl ManagerSigningKeys {
@@ -124,10 +137,34 @@ impl ManagerSigningKeys {
         let source = StoredTufMetadata(state);
         let mut editor = RepositoryEditor::new(repository, &source);
         edit(&mut editor)?;
+        if let Some(id) = state.unrestricted().cluster().and_then(id_to_name) {
+            editor.name_cluster(id)?;
+        }
         let mut change = editor.finish(now_ms);
         let requirements = change.requirements(repository, &source)?;
         self.sign(&mut change, &requirements)?;
         self.publish(state, repository, &change, now_ms)
+    }
+
+    /// Like [`Self::sign_edit`], but applies only as many of the first `entries` as keep the result
+    /// [small](is_small), and at least one.
+    pub(crate) fn sign_some<T>(
+        &self,
+        state: &State,
+        repository: &mut TrustedRepository,
+        now_ms: i64,
+        mut entries: &[T],
+        edit: impl Fn(&mut RepositoryEditor<'_>, &T) -> Result<(), TrustError>,
+    ) -> Result<AtomicChangeSet, TrustError> {
+        loop {
+            let step = self.sign_edit(state, repository, now_ms, |editor| {
+                entries.iter().try_for_each(|entry| edit(editor, entry))
+            })?;
+            if entries.len() <= 1 || is_small(&step) {
+                return Ok(step);
+            }
+            entries = &entries[..entries.len() / 2];
+        }
     }
 
     /// Signs each changed TUF metadata file that one of the managers' keys may sign according to

@@ -31,15 +31,14 @@ use crate::keys::key_ring::KeyRing;
 use crate::plan::AtomicChangeSet;
 use crate::ticker::Ticker;
 
-/// Interval at which a manager checks whether it has become the leader, or the cluster object has changed.
+/// Interval at which a manager checks whether it has become the leader, or the cluster object or the metadata has changed.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval at which the leader checks whether the TUF repository needs maintenance, if nothing else triggers
 /// a check. Each check verifies every role that the managers sign.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Total size of renewed TUF metadata files at which the leader stops adding roles to one transaction.
 const RENEWAL_BATCH_BYTES: usize = 256 << 10;
-/// Maximum number of TUF targets that one transaction adds or removes. Each target may cause a metadata file
-/// of 50 KB to be rewritten.
+/// Maximum number of TUF targets that one transaction adds or removes.
 const MAX_ENTRY_CHANGES: usize = 16;
 /// Time after which a pending change to the TUF repository is discarded if it still lacks signatures.
 const PENDING_CHANGE_LIFETIME: Duration = Duration::from_secs(30 * 86_400);
@@ -57,8 +56,8 @@ pub(crate) async fn run(context: Arc<ManagerContext>, stop: CancellationToken) {
         let Some(term) = context.leading() else {
             continue;
         };
-        let cluster_version = context.replica.state().cluster().map(StateObject::version);
-        let check = Some((term, cluster_version, context.now_ms() / millis(CHECK_INTERVAL)));
+        let versions = watched_versions(&context.replica.state());
+        let check = Some((term, versions, context.now_ms() / millis(CHECK_INTERVAL)));
         if check != last_check
             && commit_next_step(&context, term)
                 .instrument(reconcile_span("trust", Some(term)))
@@ -68,6 +67,15 @@ pub(crate) async fn run(context: Arc<ManagerContext>, stop: CancellationToken) {
             last_check = check;
         }
     }
+}
+
+/// Returns the versions of the objects whose changes can make maintenance due. A deployment that publishes metadata may
+/// leave some of its images to the leader.
+fn watched_versions(state: &State) -> [Option<u64>; 2] {
+    [
+        state.cluster().map(StateObject::version),
+        file(state, role::TIMESTAMP).map(StateObject::version),
+    ]
 }
 
 /// The result of one attempt to maintain the TUF repository. It tells the leader whether to try again
@@ -123,7 +131,7 @@ async fn commit_next_step(context: &ManagerContext, term: u64) -> MaintenanceSte
 }
 
 /// Returns the transaction for the most urgent maintenance that the TUF repository needs.
-pub(super) fn next_step(
+pub(crate) fn next_step(
     state: &State,
     ring: &KeyRing,
     now_ms: i64,
@@ -370,20 +378,19 @@ impl TrustMaintenancePlanner<'_> {
         if missing.is_empty() && gone.is_empty() {
             return Ok(None);
         }
-        gone.truncate(MAX_ENTRY_CHANGES.saturating_sub(missing.len()));
-        self.sign(|editor| {
-            for (name, path) in gone {
-                // An entry outside of its hash bin would otherwise make this step due forever.
-                if !editor.remove_target(name, &path)? {
-                    return Err(TrustError::NotDelegated {
-                        role: name.to_owned(),
-                        path,
-                    });
-                }
-            }
-            let mut added = missing.iter().take(MAX_ENTRY_CHANGES);
-            added.try_for_each(|(path, target)| editor.add_target(signing_role, path, *target))
-        })
+        let added = missing
+            .into_iter()
+            .map(|(path, target)| (signing_role, path, Some(target)));
+        let removed = gone.into_iter().map(|(name, path)| (name, path, None));
+        let entries = Vec::from_iter(added.chain(removed).take(MAX_ENTRY_CHANGES));
+        let step = self.keys.sign_some(
+            state,
+            &mut self.repository,
+            self.now_ms,
+            &entries,
+            |editor, (name, path, target)| set_entry(editor, name, path, *target),
+        );
+        step.map(Some)
     }
 
     /// Removes unused TUF data: the metadata of roles that are no longer delegated, pending changes that have
@@ -429,6 +436,26 @@ impl TrustMaintenancePlanner<'_> {
         }
         step.if_any()
     }
+}
+
+/// Adds a TUF target to the role `name`, or removes it if `target` is `None`.
+fn set_entry(
+    editor: &mut RepositoryEditor<'_>,
+    name: &str,
+    path: &str,
+    target: Option<Target>,
+) -> Result<(), TrustError> {
+    if let Some(target) = target {
+        return editor.add_target(name, path, target);
+    }
+    // An entry outside of its hash bin would otherwise make the maintenance due forever.
+    if !editor.remove_target(name, path)? {
+        return Err(TrustError::NotDelegated {
+            role: name.to_owned(),
+            path: path.to_owned(),
+        });
+    }
+    Ok(())
 }
 
 fn is_image_path(path: &str) -> bool {

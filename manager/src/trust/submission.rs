@@ -51,6 +51,8 @@ pub(crate) fn decide(
     let reject = |error: TrustError| trust_error_status(&error);
     let source = StoredTufMetadata(state);
     let mut change = from_wire(&request.files);
+    let earlier_roots = request.earlier_roots.iter();
+    change.earlier_roots = earlier_roots.map(|root| Bytes::copy_from_slice(root)).collect();
     if is_published(state, &change) {
         return Ok(TrustChangeDecision {
             step: AtomicChangeSet::default(),
@@ -86,6 +88,11 @@ pub(crate) fn decide(
             step.delete(pending);
         }
         step
+    } else if !request.earlier_roots.is_empty() {
+        return Err(Code::TrustChangeRejected.to_status(
+            "a change with several roots cannot wait for more signatures",
+            "run `bulkhead trust renew` with enough keys; `--signing-key FILE` adds one",
+        ));
     } else {
         store_pending(state, pending, request, &change)?
     };
@@ -99,6 +106,16 @@ fn check_request(access: &UserAccess, request: &ChangeTrustRequest) -> Result<()
         return Err(invalid(&format!(
             "a change to the trust metadata must have 1 to {MAX_FILES} files, each for a different role"
         )));
+    }
+    let max_earlier_roots = if roles.contains(role::ROOT) {
+        limits::MAX_TRUST_ROOT_VERSIONS
+    } else {
+        0
+    };
+    if request.earlier_roots.len() > max_earlier_roots {
+        return Err(invalid(
+            "the change has too many earlier roots, or no root that follows them",
+        ));
     }
     if request.description.chars().count() > limits::MAX_REASON_CHARS || !is_printable(&request.description) {
         return Err(invalid(
@@ -271,9 +288,7 @@ pub(super) fn from_wire(files: &[ChangedTrustFile]) -> MetadataChange {
             },
         )
     };
-    MetadataChange {
-        files: files.iter().map(entry).collect(),
-    }
+    MetadataChange::of(files.iter().map(entry).collect())
 }
 
 /// Returns whether the TUF repository already contains the metadata in `change`.
@@ -288,9 +303,9 @@ fn is_published(state: &State, change: &MetadataChange) -> bool {
             },
         ))
     };
-    change.has_same_documents(&MetadataChange {
-        files: change.files.keys().filter_map(current).collect(),
-    })
+    change.has_same_documents(&MetadataChange::of(
+        change.files.keys().filter_map(current).collect(),
+    ))
 }
 
 /// Returns a TUF role in `change` whose metadata has been updated since the change was prepared, if there is

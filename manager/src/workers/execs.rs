@@ -8,11 +8,12 @@ use bulkhead_proto::mount::may_use;
 use bulkhead_proto::object::current_spec;
 use bulkhead_proto::wire::node_operation::Operation;
 use bulkhead_proto::wire::{
-    ExecCommand, ExecInput, ExecOutput, ExecRequest, NodeOperation, Task, Volume, VolumeMount,
-    session_down::Message as Down,
+    ExecCommand, ExecInput, ExecOutput, ExecRequest, NodeOperation, Task, TrustMetadataFile, Volume,
+    VolumeMount, session_down::Message as Down,
 };
-use bulkhead_proto::{Code, NodeId};
+use bulkhead_proto::{Code, Digest, NodeId, limits};
 use bulkhead_raft::state::State;
+use bulkhead_trust::path;
 use futures::stream::{BoxStream, pending};
 use futures::{Stream, StreamExt as _};
 use tokio::sync::oneshot;
@@ -23,6 +24,7 @@ use tonic::{Status, Streaming};
 use super::WorkerSessionTable;
 use super::assignments::{image_for_node, to_assigned_task};
 use super::secrets::load_value;
+use super::trust_metadata::files_for;
 use crate::keys::key_ring::KeyRing;
 
 /// Time within which a worker must open the stream for an exec that this manager has requested.
@@ -90,6 +92,7 @@ fn build_request(
             return Some(ExecRequest {
                 volume_name: name.clone(),
                 volume_definition: definition_that_allows_writes(state, name),
+                trust_files: files_for_archive(state, name, &command).unwrap_or_default(),
                 volume_id: volume.id.clone(),
                 volume_bytes: volume.size_bytes,
                 volume_has_data: volume.has_data,
@@ -114,6 +117,19 @@ fn build_request(
         command: Some(command),
         ..Default::default()
     })
+}
+
+/// Returns the metadata with which a worker verifies the signed archive that `command` copies into the volume `name`.
+fn files_for_archive(state: &State, name: &str, command: &ExecCommand) -> Option<Vec<TrustMetadataFile>> {
+    let archive = command.copy.as_ref()?.signed_archive.as_ref()?;
+    if archive.stack.len() > limits::MAX_NAME_CHARS {
+        return None;
+    }
+    let digest = Digest::from_bytes(archive.digest[..].try_into().ok()?);
+    Some(files_for(
+        state,
+        &path::volume_archive(&archive.stack, name, digest),
+    ))
 }
 
 /// Returns the signed definition of a service that writes to the volume `name` and allows exec. A worker

@@ -61,11 +61,9 @@ impl SentTrustMetadata {
     ) -> Vec<TrustMetadataFile> {
         let state = node_tasks.state;
         let newest_root = trust::root_version(state);
-        // The newest root is always sent, because a worker pins it when it joins, and may pin it again after a restore.
-        let first_root = match self.known_root {
-            0 => newest_root,
-            known => known.saturating_add(1).min(newest_root),
-        };
+        // A new worker gets every root, because its join token may pin any of them. The newest root is always sent,
+        // because a worker may pin it again after a restore.
+        let first_root = self.known_root.saturating_add(1).min(newest_root);
         // A worker that has just pinned a root needs all later ones, even if several are published at once.
         self.known_root = self.known_root.max(newest_root);
         let mut names: BTreeSet<String> = (first_root..=newest_root).map(MetadataFiles::root_name).collect();
@@ -76,12 +74,7 @@ impl SentTrustMetadata {
         let files = names.iter().filter_map(|name| trust::file(state, name));
         let changed = files
             .filter(|file| self.versions.insert(file.name.clone(), file.version()) != Some(file.version()));
-        changed
-            .map(|file| TrustMetadataFile {
-                name: file.name.clone(),
-                content: file.content.clone(),
-            })
-            .collect()
+        changed.map(to_message).collect()
     }
 }
 
@@ -103,6 +96,21 @@ fn signed_paths(node_tasks: &NodeTasks<'_>) -> BTreeSet<String> {
     let writers = current.filter(|spec| spec.allow_exec && has_volumes(spec));
     let writers = writers.map(|spec| Some(ServiceDefinition::parse(&spec.definition).ok()?.path()));
     paths.chain(writers).flatten().collect()
+}
+
+/// Returns the files with which a worker that has the newest root can look up the target `path`.
+pub(crate) fn files_for(state: &State, path: &str) -> Vec<TrustMetadataFile> {
+    let mut names = delegated_roles(state, path, &DelegationCache::default());
+    names.extend([role::TIMESTAMP, role::SNAPSHOT, role::TARGETS].map(str::to_owned));
+    let files = names.iter().filter_map(|name| trust::file(state, name));
+    files.map(to_message).collect()
+}
+
+fn to_message(file: &TrustFile) -> TrustMetadataFile {
+    TrustMetadataFile {
+        name: file.name.clone(),
+        content: file.content.clone(),
+    }
 }
 
 /// Returns the delegated TUF roles that a worker may visit when it searches for the target `path`.
@@ -178,7 +186,7 @@ mod tests {
         };
         assert_eq!(
             next(&mut SentTrustMetadata::new(0), &state, 2),
-            "3.root snapshot targets timestamp"
+            "1.root 2.root 3.root snapshot targets timestamp"
         );
         let mut sent = SentTrustMetadata::new(1);
         assert_eq!(

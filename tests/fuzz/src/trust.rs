@@ -116,9 +116,7 @@ pub(crate) fn signed_change(bytes: &[u8]) {
         content: file.to_vec().into(),
         base_version: u64::MAX, // never outdated
     };
-    let change = MetadataChange {
-        files: [(name.to_owned(), file)].into(),
-    };
+    let change = MetadataChange::of([(name.to_owned(), file)].into());
     if let Ok(published) = REPOSITORY.sign_and_publish(change) {
         let source = (&published, &REPOSITORY.files);
         let mut client = REPOSITORY.client.clone();

@@ -82,6 +82,13 @@ fn image_of_a_deployer_runs_only_after_a_key_holder_has_deployed_it() {
     assert_ne!(denied.code, 0);
     assert_eq!(cluster.ok("service ls -q"), "");
 
-    as_key_holder("stack deploy --yes -c reports.yml reports");
+    // --yes does not vouch for an image that someone else has stored.
+    let deploy = "stack deploy --yes -c reports.yml reports";
+    cluster
+        .run(deploy)
+        .assert_error(8, "BH-E0330")
+        .assert_contains("stack pin");
+    cluster.ok("stack pin -c reports.yml reports");
+    as_key_holder(deploy);
     cluster.until_running("reports_daily", 1);
 }

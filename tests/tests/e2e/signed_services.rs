@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use bulkhead_tests::{CommandOutput, TestCluster, eventually, has_root, text};
+use bulkhead_tests::{CommandOutput, TestCluster, bin_dir, eventually, has_root, text};
 
 use crate::disaster_recovery::{empty_dir, restore};
 
@@ -64,7 +64,7 @@ fn revoked_image_is_neither_signed_nor_started_until_the_revocation_is_undone() 
     let cluster = TestCluster::up(1, 1);
     cluster.pack("web:1");
     sign(&cluster, "trust init -y");
-    sign(&cluster, "service create -y --name web web:1");
+    sign(&cluster, "service create -y --name web --mode global web:1");
     cluster
         .run("exec web /bin/bulkhead-probe env")
         .assert_error(8, "BH-E0331")
@@ -79,6 +79,81 @@ fn revoked_image_is_neither_signed_nor_started_until_the_revocation_is_undone() 
 
     sign(&cluster, "trust revoke -y --undo web:1");
     cluster.ok("service scale web=1");
+}
+
+#[test]
+fn definition_is_not_signed_if_the_managers_would_deny_its_image() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 0);
+    cluster.pack("registry.example/acme/web:1");
+    sign(&cluster, "trust init -y");
+    let mut keygen = cluster.command("trust keygen");
+    let key = CommandOutput::run(keygen.env("BULKHEAD_PASSPHRASE", "correct horse"), b"").success();
+    fs::write(cluster.directory().join("publisher.pub"), key).expect("write the public key");
+    sign(
+        &cluster,
+        "trust publisher add -y registry.example/acme/* --key publisher.pub",
+    );
+    // The command has no passphrase, so it would fail with another code if it tried to sign.
+    cluster
+        .run("service create -y -d --name web registry.example/acme/web:1")
+        .assert_error(8, "BH-E0330")
+        .assert_contains("trusted publisher");
+}
+
+#[test]
+fn pipeline_fills_a_volume_and_signs_its_own_image_but_not_that_of_another_deployer() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    sign(&cluster, "trust init -y");
+    let mut add_key = cluster.command("trust signer add -y --stack shop --generate");
+    let key = CommandOutput::run(add_key.env("BULKHEAD_PASSPHRASE", "correct horse"), b"").success();
+    let token = cluster.ok("user create ci --role deployer --stack shop");
+    let without_root = cluster.ok(&format!("login --export {token}"));
+    let run_on = |machine: &str, credential: &str, line: &str| {
+        let mut command = cluster.command(line);
+        command
+            .env("XDG_CONFIG_HOME", cluster.directory().join(machine))
+            .env("BULKHEAD_CREDENTIAL", credential)
+            .env("BULKHEAD_SIGNING_KEY", &key);
+        CommandOutput::run(&mut command, b"")
+    };
+    let credential = run_on("job", &without_root, "context export").success();
+    let pack = |machine: &str, verb: &str| {
+        let probe = bin_dir().join("bulkhead-probe");
+        let flags = format!("--stack shop -t web:1 --entrypoint /bin/bulkhead-probe --entrypoint {verb}");
+        run_on(
+            machine,
+            &credential,
+            &format!("image pack {} {flags}", probe.display()),
+        )
+        .success()
+    };
+    fs::create_dir_all(cluster.directory().join("shop/state")).expect("create the directory");
+    fs::write(cluster.directory().join("shop/state/table"), "signed rows").expect("write the file");
+    let mount = "{type: bind, source: ./state, target: /state, x-persist: true}";
+    let stack = format!("services: {{web: {{image: 'web:1', volumes: [{mount}]}}}}");
+    fs::write(cluster.directory().join("shop/compose.yml"), stack).expect("write the stack file");
+    let deploy = || run_on("job", &credential, "stack deploy -c shop/compose.yml shop");
+
+    pack("job", "serve");
+    deploy().assert_contains("stacks/shop/volumes/").success();
+    let pids = cluster.pids("shop_web");
+    let volume = text(&cluster.list("volume ls")[0], "name");
+    assert!(
+        cluster
+            .ok(&format!("volume export {volume}"))
+            .contains("signed rows")
+    );
+
+    pack("thief", "sleep");
+    deploy().assert_error(8, "BH-E0330").assert_contains("stack pin");
+    run_on("job", &credential, "trust sign -y --stack shop web:1").assert_error(8, "BH-E0330");
+    assert_eq!(cluster.pids("shop_web"), pids);
 }
 
 #[test]

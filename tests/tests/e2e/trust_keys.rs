@@ -43,6 +43,12 @@ fn tuf_keys_can_be_created_shared_and_rotated_without_restarting_tasks() {
 
     run_as("alice", "trust signer add -y --threshold 4").assert_error(2, "BH-E0002");
 
+    // The part of a join token with the root CA's digest now also pins the trust root.
+    for role in ["worker", "manager"] {
+        let token = cluster.ok(&format!("cluster join-token {role}"));
+        assert_eq!(token.split('-').nth(2).map(str::len), Some(116), "{role}");
+    }
+
     cluster.ok("dev kill worker-2");
     for _ in 0..5 {
         let keys = run_as("alice", "trust signer ls -q --filter role=root").success();

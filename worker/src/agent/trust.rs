@@ -1,7 +1,9 @@
 //! The worker's copy of the cluster's TUF metadata, which decides what may start on this node.
 //!
-//! The worker pins the root in the host's trust file, or else the first root that a manager sends. Until then
-//! it starts nothing. From then on it follows only signed changes. It stores the metadata before it starts
+//! The worker pins the root in the host's trust file, or else the root in its join token. Without either, it pins
+//! the first root that a manager sends, and starts nothing until then.
+//!
+//! From then on it follows only signed changes. It stores the metadata before it starts
 //! anything that the metadata allows, so that it also detects a rollback after a restart. Metadata that fails
 //! verification changes nothing, and never stops a running task.
 
@@ -12,14 +14,16 @@ mod services;
 pub(super) mod tests;
 
 use bindings::TaskAndVolumeIdBindings;
+use bulkhead_identity::enrollment::join_token::JoinTrustPin;
 use bulkhead_platform::sync::lock;
-use bulkhead_proto::{limits, wire};
+use bulkhead_proto::{ClusterId, limits, wire};
 use bulkhead_trust::{
     AdmissionDenial, DefinitionError, ExpiryCheck, HostTrustPin, MetadataFiles, MetadataFreshness,
-    RollbackCheck, SignedContent, TrustError, TrustLevel, TrustedRepository, role,
+    RollbackCheck, RootDocument, SignedContent, TrustError, TrustLevel, TrustedRepository, role,
 };
 use bytes::Bytes;
 use record::PersistedTrustState;
+pub(crate) use services::SignedImport;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
@@ -49,6 +53,10 @@ pub(crate) enum TrustDenial {
          has --allow-exec"
     )]
     VolumeWriteNotAllowed,
+    #[error("a signed archive can fill only a new volume")]
+    VolumeNotNew,
+    #[error("the archive differs from the one that was signed")]
+    OtherArchive,
     #[error("no manager has sent the trust metadata")]
     NoMetadata,
     #[error("the manager's trust metadata was rejected: {0}")]
@@ -79,10 +87,16 @@ impl TrustDenial {
             Self::Definition(_) => {
                 format!("denied: {self}; a key holder must deploy the service again")
             }
-            Self::ExecNotAllowed | Self::VolumeWriteNotAllowed => {
+            Self::ExecNotAllowed => {
                 format!("denied: {self}; a key holder can run `bulkhead service update --allow-exec SERVICE`")
             }
-            Self::OtherImage | Self::Altered | Self::OtherVolume | Self::Unusable(_) => {
+            Self::VolumeWriteNotAllowed => {
+                format!("denied: {self}; a key holder can run `bulkhead volume import NAME --replace --sign`")
+            }
+            Self::OtherArchive => {
+                format!("denied: {self}; its files must not change until the copy has ended")
+            }
+            Self::OtherImage | Self::Altered | Self::OtherVolume | Self::VolumeNotNew | Self::Unusable(_) => {
                 format!("denied: {self}")
             }
         }
@@ -95,7 +109,9 @@ impl TrustDenial {
             Self::Admission(AdmissionDenial::Revoked { .. })
             | Self::Unusable(_)
             | Self::ExecNotAllowed
-            | Self::VolumeWriteNotAllowed => false,
+            | Self::VolumeWriteNotAllowed
+            | Self::VolumeNotNew
+            | Self::OtherArchive => false,
             Self::Admission(_)
             | Self::OtherImage
             | Self::Definition(_)
@@ -120,6 +136,8 @@ pub struct WorkerTrustStore {
 #[derive(Debug)]
 struct TrustState {
     host: HostTrustPin,
+    /// The cluster in the worker's certificate.
+    cluster: Option<ClusterId>,
     record: PersistedTrustState,
     /// The verified TUF repository, or `None` until the worker trusts a TUF root.
     repository: Option<TrustedRepository>,
@@ -150,6 +168,21 @@ impl WorkerTrustStore {
         Self {
             state: Arc::new(Mutex::new(state)),
             bindings: Arc::new(Mutex::new(bindings)),
+        }
+    }
+
+    /// Stores what the join token of a new worker pins. Call this before the worker becomes a member.
+    pub(crate) fn pin_at_join(directory: &Path, pin: JoinTrustPin) -> std::io::Result<()> {
+        PersistedTrustState::create(directory, pin)
+    }
+
+    /// Rejects metadata that names another cluster than `cluster` from now on.
+    pub(crate) fn expect_cluster(&self, cluster: ClusterId) {
+        if let Ok(state) = &mut *lock(&self.state) {
+            state.cluster = Some(cluster);
+            if let Some(repository) = &mut state.repository {
+                repository.expect_cluster(cluster);
+            }
         }
     }
 
@@ -215,6 +248,35 @@ impl WorkerTrustStore {
             Err(reason) => Err(TrustDenial::Unusable(reason.clone())),
         }
     }
+
+    /// Like [`Self::check`], for content whose metadata comes with a request. That metadata may be older or newer
+    /// than the session's, so the worker keeps none of it.
+    fn check_with(
+        &self,
+        content: &SignedContent,
+        files: &[wire::TrustMetadataFile],
+        now_ms: i64,
+    ) -> Result<(), TrustDenial> {
+        let file = |file: &wire::TrustMetadataFile| (file.name.clone(), Bytes::from(file.content.clone()));
+        let files = MetadataFiles(files.iter().map(file).collect());
+        let guard = lock(&self.state);
+        let state = guard
+            .as_ref()
+            .map_err(|reason| TrustDenial::Unusable(reason.clone()))?;
+        let (Some(current), Some(level)) = (&state.repository, state.level) else {
+            return Err(TrustDenial::NoMetadata);
+        };
+        if let Some(minimum) = state.host.minimum_level.filter(|minimum| level < *minimum) {
+            return Err(TrustDenial::LevelTooLow { level, minimum });
+        }
+        let source = (&files, &state.offered);
+        let mut repository = current.clone();
+        if repository.refresh(&source, ExpiryCheck::Skip).is_err() {
+            repository = current.clone();
+        }
+        content.check(&mut repository, &source, MetadataFreshness::WithinGrace(now_ms))?;
+        Ok(())
+    }
 }
 
 impl TrustState {
@@ -227,6 +289,7 @@ impl TrustState {
         let (record, files, epoch) = PersistedTrustState::open(directory, &host)?;
         let mut state = Self {
             host,
+            cluster: None,
             record,
             repository: None,
             level: None,
@@ -273,8 +336,19 @@ impl TrustState {
             });
         }
         let mut repository = self.starting_point(epoch)?;
+        if let Some(cluster) = self.cluster {
+            repository.expect_cluster(cluster);
+        }
         // Expiry is checked for each task, together with the grace period.
         repository.refresh(&self.offered, ExpiryCheck::Skip)?;
+        let lowest_version = self.record.join_pin.map_or(0, |pin| pin.policy_version);
+        if repository.policy_version() < lowest_version {
+            return Err(TrustError::Rollback {
+                role: role::TARGETS.to_owned(),
+                trusted: lowest_version,
+                offered: repository.policy_version(),
+            });
+        }
         self.level = Some(repository.policy()?.level);
         self.epoch = self.epoch.max(epoch);
         self.allowed.clear();
@@ -309,7 +383,12 @@ impl TrustState {
                     .0
                     .iter()
                     .filter_map(|(name, file)| Some((version(name)?, file)));
-                let newest = roots.max_by_key(|(version, _)| *version);
+                let is_allowed = |file: &Bytes| {
+                    let pin = self.record.join_pin;
+                    pin.is_none_or(|pin| RootDocument::digest_of(file) == Ok(pin.root_digest))
+                };
+                let allowed = roots.filter(|(_, file)| is_allowed(file));
+                let newest = allowed.max_by_key(|(version, _)| *version);
                 let (_, root) = newest.ok_or(TrustError::Missing {
                     role: role::ROOT.to_owned(),
                 })?;

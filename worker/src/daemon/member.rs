@@ -202,6 +202,7 @@ async fn spawn_components(
     let (port_errors, ports) = watch::channel(bulkhead_proxy::PortErrors::new());
     let now_ms = move || clock.now_ms();
     let trust = WorkerTrustStore::open(&node.config.records(), node.trust_file.as_deref());
+    trust.expect_cluster(member.key_store.identity.subject().cluster);
     let mut agent = WorkerAgent::new(
         node.runtime.clone(),
         blobs,

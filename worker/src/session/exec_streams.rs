@@ -3,7 +3,7 @@
 
 use super::volume_copies::VolumeCopies;
 use crate::agent::exec::{self, ExecError, ExecInput, ExecProcess, exec_output};
-use crate::agent::trust::WorkerTrustStore;
+use crate::agent::trust::{SignedImport, WorkerTrustStore};
 use bulkhead_launcher_client::LauncherClient;
 use bulkhead_launcher_protocol::message::ExitCause;
 use bulkhead_platform::environment::Clock;
@@ -42,17 +42,25 @@ pub(super) async fn serve(
         if others >= MAX_EXECS {
             return Err(ExecError::TooMany(MAX_EXECS));
         }
-        if let Err(denial) = trust.check_exec(&request, clock.now_ms()) {
+        let import = trust.authorize(&request, clock.now_ms()).map_err(|denial| {
             tracing::warn!(target: "audit", %denial, "denied an exec or cp request");
-            return Err(ExecError::Denied(denial));
-        }
+            ExecError::Denied(denial)
+        })?;
         let copy = copies.begin(&request)?;
         let (to, process) = exec::start(&runtime, exec::launcher_request(request)?).await?;
-        Ok((to, process, copy))
+        Ok((to, process, copy, import))
     };
     let end = match started.await {
         // The copy ends before the client learns the result, so that the client can start the next one at once.
-        Ok((to, exec_process, _copy)) => relay_io(to, &exec_process, &up, &mut input).await,
+        Ok((to, exec_process, _copy, mut import)) => {
+            let end = relay_io(to, &exec_process, &up, &mut input, &mut import).await;
+            match (end, &mut import) {
+                (Some(end), Some(import)) if end.exit_code == Some(0) => {
+                    Some(verify_import(&trust, import, &mut input).await.unwrap_or(end))
+                }
+                (end, _) => end,
+            }
+        }
         Err(error) => Some(wire::ExecEnd {
             error: error.to_string(),
             ..Default::default()
@@ -60,6 +68,26 @@ pub(super) async fn serve(
     };
     close(up, input, end).await;
     Ok(())
+}
+
+/// Verifies the archive of an import whose extraction has succeeded. Returns the failure to report, if there is one.
+async fn verify_import(
+    trust: &WorkerTrustStore,
+    import: &mut SignedImport,
+    input: &mut Streaming<wire::ExecInput>,
+) -> Option<wire::ExecEnd> {
+    // The extraction ends before the padding of the archive.
+    while !import.has_ended()
+        && let Ok(Some(message)) = input.message().await
+    {
+        import.receive(&message);
+    }
+    let denial = trust.finish_import(import).err()?;
+    tracing::warn!(target: "audit", %denial, "denied an import into a volume");
+    Some(wire::ExecEnd {
+        error: denial.message(),
+        ..Default::default()
+    })
 }
 
 /// Passes an operation on this node to `bulkhead-init`. The trust level does not restrict these operations, because they run
@@ -136,9 +164,13 @@ async fn relay_io(
     process: &ExecProcess,
     up: &mpsc::Sender<wire::ExecOutput>,
     input: &mut Streaming<wire::ExecInput>,
+    import: &mut Option<SignedImport>,
 ) -> Option<wire::ExecEnd> {
     let feed_input = async {
         while let Ok(Some(message)) = input.message().await {
+            if let Some(import) = import.as_mut() {
+                import.receive(&message);
+            }
             match message.message {
                 Some(Down::Data(bytes)) => stdin.write(&bytes).await,
                 Some(Down::EndOfInput(_)) => stdin.close(),

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use bulkhead_oci::{ContentDescriptor, HOST_ARCHITECTURE, OciManifest, media_type};
-use bulkhead_proto::Digest;
 use bulkhead_proto::wire::{
     AssignedSecret, ConfigReference, Image, ImageConfig, ImageLayer, ServiceSpec, TrustMetadataFile,
 };
+use bulkhead_proto::{ClusterId, Digest};
 use bulkhead_trust::{
     ContentDigests, Ed25519Signer, ExpiryCheck, MetadataFiles, RepositoryEditor, RoleSigners, RollbackCheck,
     ServiceDefinition, SignedContent, Signer as _, Target, TrustError, TrustLevel, TrustPolicy,
@@ -20,6 +20,8 @@ use crate::attack::fixture::now_ms;
 const MANAGER_SEED: [u8; 32] = [1; 32];
 /// The seed of the TUF signing key of the cluster's owners. The attacker does not have this key.
 const KEY_HOLDER_SEED: [u8; 32] = [2; 32];
+/// The seed of a second owner's key, which is added and later removed. The attacker does not have it either.
+const FORMER_HOLDER_SEED: [u8; 32] = [4; 32];
 
 /// An image with its blobs.
 #[derive(Clone)]
@@ -171,6 +173,40 @@ impl AttackTufRepository {
             ..services_policy()
         };
         self.change(&[KEY_HOLDER_SEED], |editor| editor.set_policy(&policy))
+    }
+
+    /// Signs a service definition as the owners do in another cluster, in which they use the same keys.
+    pub(super) fn sign_in_other_cluster(&mut self, definition: &ServiceDefinition) -> anyhow::Result<()> {
+        self.change(&[KEY_HOLDER_SEED], |editor| {
+            editor.add_target(role::CLUSTER, &definition.path(), definition.target())?;
+            editor.name_cluster(ClusterId::from_bytes([9; 16]))
+        })
+    }
+
+    /// Adds a second owner, who revokes a service definition. Returns the repository from before the revocation,
+    /// with the later root that removes that owner again.
+    pub(super) fn revoke_as_former_holder(&mut self, definition: &ServiceDefinition) -> anyhow::Result<Self> {
+        let set_holders = |repository: &mut Self, seeds: &[[u8; 32]]| {
+            let keys = seeds
+                .iter()
+                .map(|seed| Ed25519Signer::from_seed(seed).public_key().clone());
+            let holders = RoleSigners::any_of(keys);
+            repository.change(&[KEY_HOLDER_SEED], |editor| {
+                editor.set_top_level_signers(role::TARGETS, &holders)
+            })
+        };
+        set_holders(self, &[KEY_HOLDER_SEED, FORMER_HOLDER_SEED])?;
+        let mut before = self.clone();
+        let policy = TrustPolicy {
+            revoked: [definition.target().digest.to_string()].into(),
+            ..services_policy()
+        };
+        self.change(&[FORMER_HOLDER_SEED], |editor| editor.set_policy(&policy))?;
+        let mut later = self.clone();
+        set_holders(&mut later, &[KEY_HOLDER_SEED])?;
+        later.files.0.retain(|name, _| name.ends_with(".root"));
+        before.files.0.extend(later.files.0);
+        Ok(before)
     }
 
     /// Returns forged TUF metadata that lowers the trust level to `pinned` and allows `image`, signed with

@@ -6,8 +6,11 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 use std::time::Duration;
 
+use bulkhead_client::Client;
 use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_client::error::ResultExt as _;
+use bulkhead_client::trust::pin_join_token;
+use bulkhead_client::trust::remote::RemoteTufRepository;
 use bulkhead_identity::key_file::replace;
 use bulkhead_proto::limits;
 use bulkhead_proto::object::StateObject as _;
@@ -170,8 +173,34 @@ pub(crate) async fn run(arguments: JoinTokenArgs, app: &mut CliInvocation<'_>) -
     }
 }
 
-/// Requests a join token from the cluster.
+/// Requests a join token from the cluster. The token gets a pin of the trust metadata that this machine has verified. A
+/// host that joins as a manager passes the pin on to its worker.
 pub(crate) async fn issue(
+    app: &CliInvocation<'_>,
+    connection: &mut ApiConnection,
+    options: &CreateJoinTokenArgs,
+) -> Result<CreateJoinTokenResponse, CliError> {
+    if !matches!(options.role, Role::Worker | Role::Manager) {
+        return issue_unpinned(connection, options).await;
+    }
+    let client = Client {
+        connection: connection.clone(),
+        config: app.environment.client_config(),
+    };
+    let verified = Box::pin(RemoteTufRepository::open(&client))
+        .await?
+        .verified_files();
+    let mut response = issue_unpinned(connection, options).await?;
+    let unpinned = Zeroizing::new(std::mem::take(&mut response.join_token));
+    response
+        .join_token
+        .push_str(&pin_join_token(&unpinned, &verified)?);
+    Ok(response)
+}
+
+/// Requests a join token that pins no trust metadata. A pin adds nothing if this machine has just created the cluster,
+/// or could take the metadata only from its own manager.
+pub(crate) async fn issue_unpinned(
     connection: &mut ApiConnection,
     options: &CreateJoinTokenArgs,
 ) -> Result<CreateJoinTokenResponse, CliError> {
@@ -191,13 +220,13 @@ pub(crate) async fn issue(
         .await
 }
 
-/// Creates a token that can be used `uses` times, with the default lifetime.
+/// Creates a token that can be used `uses` times, with the default lifetime. It pins no trust metadata.
 pub(crate) async fn issue_for(
     connection: &mut ApiConnection,
     role: Role,
     uses: u32,
 ) -> Result<JoinToken, CliError> {
-    let mut response = issue(connection, &CreateJoinTokenArgs::for_uses(role, uses)).await?;
+    let mut response = issue_unpinned(connection, &CreateJoinTokenArgs::for_uses(role, uses)).await?;
     Ok(Zeroizing::new(std::mem::take(&mut response.join_token)))
 }
 
@@ -218,7 +247,7 @@ pub(crate) async fn create(
     options: CreateJoinTokenArgs,
     app: &mut CliInvocation<'_>,
 ) -> Result<(), CliError> {
-    let mut response = issue(&mut app.connect()?, &options).await?;
+    let mut response = Box::pin(issue(app, &mut app.connect()?, &options)).await?;
     let join_token: JoinToken = Zeroizing::new(std::mem::take(&mut response.join_token));
     let result = IssuedJoinToken {
         id: text::id(&response.id),

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use bulkhead_client::connection::{READ_LOG_HINT, call_once};
 use bulkhead_client::error::ResultExt as _;
-use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTokenMetadata};
+use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTokenMetadata, JoinTrustPin};
 use bulkhead_proto::Role;
 use bulkhead_proto::limits::MAX_NAME_CHARS;
 use bulkhead_proto::wire::{self, InitRequest, JoinRequest, LocalStatus, Node, Phase, StepState};
@@ -29,6 +29,8 @@ const INITIAL_TOKEN_USES: u32 = 2;
 
 /// The device of a TPM 2.0.
 const TPM_DEVICE: &str = "/dev/tpmrm0";
+
+const TOKEN_HINT: &str = "copy the whole token, or create a new one with 'bulkhead cluster join-token'";
 
 /// The help's heading for the flags that require `--socket`.
 const SOCKET_HEADING: &str = "With --socket";
@@ -270,7 +272,7 @@ async fn init_host(options: HostInitArgs, app: &mut CliInvocation<'_>) -> Result
         }
         _ => app.info("This host is already a manager; no new cluster was created."),
     }
-    let name = finish_manager(node, app).await?;
+    let name = finish_manager(node, None, app).await?;
     let mut result = NewCluster {
         cluster_id: text::id(&DaemonKind::Manager.status().await?.cluster_id),
         name: &name,
@@ -350,7 +352,7 @@ async fn join_host(options: HostJoinArgs, app: &mut CliInvocation<'_>) -> Result
         app.info("This host has already joined the cluster; the token was not used.");
     }
     let name = match first {
-        DaemonKind::Manager => finish_manager(node, app).await?,
+        DaemonKind::Manager => finish_manager(node, parse_token(&token)?.trust_pin(), app).await?,
         DaemonKind::Worker => wait_ready(first, node).await?.name,
     };
     app.info(&format!("Node {name} is ready."));
@@ -384,8 +386,12 @@ fn daemons_for(role: Role, node: &NodeSetupArgs) -> Result<&'static [DaemonKind]
 }
 
 /// Completes the setup of a manager host and returns the node's name. Waits until the manager is ready, and
-/// then adds a worker on the same host unless `--no-worker` is set.
-async fn finish_manager(node: &NodeSetupArgs, app: &mut CliInvocation<'_>) -> Result<String, CliError> {
+/// then adds a worker on the same host unless `--no-worker` is set. That worker starts from `trust_pin`.
+async fn finish_manager(
+    node: &NodeSetupArgs,
+    trust_pin: Option<JoinTrustPin>,
+    app: &mut CliInvocation<'_>,
+) -> Result<String, CliError> {
     let manager = wait_ready(DaemonKind::Manager, node).await?;
     if !manager.role().is_raft_member() {
         let help = format!("run 'bulkhead node promote {}' on a manager", manager.name);
@@ -422,9 +428,18 @@ async fn finish_manager(node: &NodeSetupArgs, app: &mut CliInvocation<'_>) -> Re
             // The machine was reinstalled, and the cluster still lists its old worker.
             CreateJoinTokenArgs::replacing(wire::Role::Worker, &manager.name)
         };
-        let response = join_token::issue(&mut connection, &options).await?;
+        let mut token = join_token::issue_unpinned(&mut connection, &options)
+            .await?
+            .join_token;
+        if let Some(pin) = trust_pin {
+            token = parse_token(&token)?
+                .with_trust_pin(pin)
+                .to_text()
+                .as_str()
+                .to_owned();
+        }
         let request = JoinRequest {
-            join_token: response.join_token,
+            join_token: token,
             advertise: node.advertised_ip().unwrap_or_default(),
             ..Default::default()
         };
@@ -559,16 +574,17 @@ pub(super) fn read_token(path: &Path) -> Result<(Zeroizing<String>, JoinTokenMet
     Ok((text, hints))
 }
 
+fn parse_token(text: &str) -> Result<JoinToken, CliError> {
+    text.parse::<JoinToken>()
+        .or_error(Code::BadJoinToken, "join token", TOKEN_HINT)
+}
+
 pub(super) fn token_hints(text: &str) -> Result<JoinTokenMetadata, CliError> {
-    let help = "copy the whole token, or create a new one with 'bulkhead cluster join-token'";
-    let token = text
-        .parse::<JoinToken>()
-        .or_error(Code::BadJoinToken, "join token", help)?;
-    let hints = token
+    let hints = parse_token(text)?
         .hints()
         .cloned()
         .ok_or("the token contains no manager address");
-    hints.or_error(Code::BadJoinToken, "join token", help)
+    hints.or_error(Code::BadJoinToken, "join token", TOKEN_HINT)
 }
 
 pub(super) fn require_root(command: &str) -> Result<(), CliError> {

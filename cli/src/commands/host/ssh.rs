@@ -181,7 +181,7 @@ async fn join_once(
     connection: &mut ApiConnection,
     app: &mut CliInvocation<'_>,
 ) -> Result<(), CliError> {
-    let mut issued = join_token::issue(connection, token_options).await?;
+    let mut issued = Box::pin(join_token::issue(app, connection, token_options)).await?;
     let token = Zeroizing::new(std::mem::take(&mut issued.join_token));
     let command = bulkhead_command(&["join", "--token-file", "-"], node)?;
     let joined = run(destination, &command, token.as_bytes(), app).await;

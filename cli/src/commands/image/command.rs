@@ -7,6 +7,7 @@ use bulkhead_client::error::ResultExt as _;
 use bulkhead_client::image::{ImageDestination, digest, find_stored, layout_error, store};
 use bulkhead_client::input::{self, parent_directory};
 use bulkhead_client::spec::{HealthCheckJson, health_json};
+use bulkhead_client::trust::uploads::{UploadName, UploadRecord};
 use bulkhead_oci::layout::{BlobDescriptor, ImageInLayout};
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{Image, ListItem};
@@ -198,6 +199,18 @@ async fn pack_and_store(options: &PackImageArgs, app: &mut CliInvocation<'_>) ->
         is_staged: false,
     };
     let id = store(app, &mut connection, &packed, destination).await?;
+    let uploaded = UploadName::Image {
+        stack: &stack,
+        name: &options.tag,
+    };
+    let config = app.environment.client_config();
+    Box::pin(UploadRecord::add(
+        &config,
+        &mut connection,
+        uploaded,
+        packed.manifest,
+    ))
+    .await;
     app.show_name(&ObjectName::new(&id, &options.tag))
 }
 

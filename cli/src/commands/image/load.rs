@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bulkhead_client::error::ResultExt as _;
 use bulkhead_client::image::{ImageDestination, find_as, layout_error, upload};
+use bulkhead_client::trust::uploads::{UploadName, UploadRecord};
 use bulkhead_oci::layout::{ImageInLayout, ImageLayout};
 use bulkhead_proto::platform;
 
@@ -60,7 +61,14 @@ pub(super) async fn load(
             name: &name,
             is_staged: false,
         };
+        let digest = image.root.digest;
         let id = upload(app, &mut connection, &layout, image, destination).await?;
+        let uploaded = UploadName::Image {
+            stack: &stack,
+            name: &name,
+        };
+        let config = app.environment.client_config();
+        Box::pin(UploadRecord::add(&config, &mut connection, uploaded, digest)).await;
         app.info(&format!("loaded image {name} for {}", platforms.join(" and ")));
         app.show_item_name(&ObjectName::new(&id, name))?;
     }

@@ -5,9 +5,11 @@ use std::path::PathBuf;
 
 use bulkhead_client::connection::ApiConnection;
 use bulkhead_client::trust::settings::VariableValues;
-use bulkhead_client::trust::{SigningSession, TrustChangeOutcome, check_image_not_revoked, image_targets};
+use bulkhead_client::trust::{
+    DigestOrigin, SigningSession, TrustChangeOutcome, check_image_not_revoked, image_targets,
+};
 use bulkhead_proto::Digest;
-use bulkhead_proto::wire::{Image, Service, ServiceSpec};
+use bulkhead_proto::wire::{Image, Service, ServiceSpec, Task};
 use bulkhead_providers::trust::os_image::{self, image_of, readable_groups};
 use bulkhead_trust::{RepositoryEditor, ServiceDefinition, Target, TrustLevel, role};
 use clap::Args;
@@ -21,8 +23,6 @@ use crate::commands::service::signing::sign_running_services;
 use crate::commands::service::{self, newest};
 use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text, to_value};
-
-const REPORTED_BY_MANAGERS: &str = "as reported by the managers";
 
 /// Flags of `trust sign`.
 #[derive(Debug, Args)]
@@ -48,7 +48,7 @@ pub(super) struct TrustRevokeArgs {
     /// The stack that owns the image
     #[arg(long, value_name = "STACK", value_parser = parsers::name)]
     stack: Option<String>,
-    /// Also scale the services that run it to 0
+    /// Also scale the services that run it to 0, including global ones
     #[arg(long)]
     stop: bool,
     /// Remove the revocation instead
@@ -71,7 +71,7 @@ pub(super) async fn sign(app: &mut CliInvocation<'_>, args: TrustSignArgs) -> Re
         let targets = Vec::from_iter(
             unsigned
                 .into_iter()
-                .map(|(path, target)| (path, target, REPORTED_BY_MANAGERS.to_owned())),
+                .map(|(path, target)| (path, target, DigestOrigin::Reported)),
         );
         return session.sign_targets(app, "", &targets).await;
     }
@@ -92,7 +92,7 @@ pub(super) async fn sign(app: &mut CliInvocation<'_>, args: TrustSignArgs) -> Re
         Box::pin(image::resolve(app, connection, &stack, name, None)).await?;
         let image = image::find(connection, &stack, name).await?;
         check_image_not_revoked(&policy, &image)?;
-        targets.extend(image_targets(&image, digest_origin(name, &image)?)?);
+        targets.extend(image_targets(&image, &digest_origin(name, &image)?)?);
     }
     session.sign_targets(app, &stack, &targets).await?;
     args.images
@@ -100,12 +100,14 @@ pub(super) async fn sign(app: &mut CliInvocation<'_>, args: TrustSignArgs) -> Re
         .try_for_each(|name| app.show_item_name(&ObjectName::local(name)))
 }
 
-/// Returns a note for the signing prompt on where the digest of the image `name` came from. Fails if `name`
+/// Returns where the digest of the image `name` came from. Fails if `name`
 /// includes a digest, and the managers returned an image with a different one.
-fn digest_origin(name: &str, image: &Image) -> Result<&'static str, CliError> {
+fn digest_origin(name: &str, image: &Image) -> Result<DigestOrigin, CliError> {
     match name.split_once("@sha256:") {
-        None => Ok(REPORTED_BY_MANAGERS),
-        Some((_, hex)) if hex == text::hex(&image.manifest_digest) => Ok("from your command line"),
+        None => Ok(DigestOrigin::Reported),
+        Some((_, hex)) if hex == text::hex(&image.manifest_digest) => {
+            Ok(DigestOrigin::Verified("from your command line"))
+        }
         Some(_) => {
             let reason = format!(
                 "the manager returned an image with the digest sha256:{}",
@@ -132,23 +134,19 @@ pub(super) async fn running_targets(
     let connection = &mut session.remote.connection;
     let services: Vec<Service> = connection.all().await?;
     let used = BTreeSet::from_iter(services.iter().map(|service| newest(service).image_id));
-    let mut targets = os_image::group_targets(connection, REPORTED_BY_MANAGERS).await?;
+    let mut targets = os_image::group_targets(connection).await?;
     for image in connection
         .all::<Image>()
         .await?
         .iter()
         .filter(|image| used.contains(&image.id))
     {
-        targets.extend(image_targets(image, REPORTED_BY_MANAGERS)?);
+        targets.extend(image_targets(image, &DigestOrigin::Reported)?);
     }
     if level >= TrustLevel::Services {
         let definitions = Box::pin(sign_running_services(app, connection)).await?;
         for definition in definitions {
-            targets.push((
-                definition.path(),
-                definition.target(),
-                REPORTED_BY_MANAGERS.to_owned(),
-            ));
+            targets.push((definition.path(), definition.target(), DigestOrigin::Reported));
             session.notes.add_definition(definition, VariableValues::Shown);
         }
     }
@@ -200,22 +198,31 @@ pub(super) async fn revoke(app: &mut CliInvocation<'_>, args: TrustRevokeArgs) -
         }
     }
     let services: Vec<Service> = connection.all().await?;
-    for spec in services.iter().map(newest).filter(|spec| uses(spec, digest)) {
+    let tasks: Vec<Task> = connection.all().await?;
+    let revoked = BTreeSet::from_iter(platforms.iter().copied().chain([digest]));
+    for listed in services.iter().filter(|listed| !listed.removing) {
+        let Some(spec) = revoked_spec(listed, &tasks, &revoked) else {
+            continue;
+        };
         let name = &spec.name;
-        if spec.global {
-            app.print_stderr(&format!(
-                "the global service {name} still runs it; stop it with 'bulkhead service rm {name}'"
-            ));
-        } else if args.stop {
+        if args.stop {
+            // The leader sets the replica count of a global service.
             let stop = |spec: &mut ServiceSpec| {
-                spec.replicas = 0;
+                (spec.global, spec.replicas) = (false, 0);
                 Ok(())
             };
-            Box::pin(service::apply(connection, name, stop)).await?;
-            app.print_stderr(&format!("service {name} is scaled to 0"));
-        } else if spec.replicas > 0 {
+            Box::pin(service::apply(connection, &text::id(&listed.id), stop)).await?;
+            let mode = if spec.global {
+                ", and is no longer global"
+            } else {
+                ""
+            };
+            app.print_stderr(&format!("service {name} is scaled to 0{mode}"));
+        } else {
             // `service update` signs no change to a revoked definition.
-            let is_image = spec.image_digest == digest.as_bytes();
+            let is_image = revoked
+                .iter()
+                .any(|digest| spec.image_digest == digest.as_bytes());
             let fix = if is_image {
                 "update the service"
             } else {
@@ -244,9 +251,28 @@ fn platform_digests(images: &[Image], digest: Digest) -> BTreeSet<Digest> {
         .collect()
 }
 
-fn uses(spec: &ServiceSpec, digest: Digest) -> bool {
-    spec.image_digest == digest.as_bytes()
-        || (!spec.definition.is_empty() && Digest::of(&spec.definition) == digest)
+/// Returns the spec with which `service` runs one of the `revoked` digests. That may be an older spec, whose tasks an
+/// unfinished update has not replaced.
+fn revoked_spec<'a>(
+    service: &'a Service,
+    tasks: &[Task],
+    revoked: &BTreeSet<Digest>,
+) -> Option<&'a ServiceSpec> {
+    let uses = |spec: &ServiceSpec, digest: &Digest| {
+        spec.image_digest == digest.as_bytes()
+            || (!spec.definition.is_empty() && Digest::of(&spec.definition) == *digest)
+    };
+    let has_task = |number: u64| {
+        let mut live = tasks.iter().filter(|task| task.is_live());
+        live.any(|task| task.service_id == service.id && task.spec_version == number)
+    };
+    let mut newest_first = service.versions.iter().rev().enumerate();
+    newest_first.find_map(|(age, version)| {
+        let spec = version.spec.as_ref()?;
+        let is_revoked = revoked.iter().any(|digest| uses(spec, digest));
+        let has_replicas = spec.global || spec.replicas > 0;
+        (is_revoked && ((age == 0 && has_replicas) || has_task(version.number))).then_some(spec)
+    })
 }
 
 /// Returns the digest that the argument of `trust revoke` stands for.
@@ -265,7 +291,7 @@ async fn digest_of(connection: &mut ApiConnection, args: &TrustRevokeArgs) -> Re
         .map(newest)
         .find(|spec| spec.name == name && !spec.definition.is_empty());
     let (reason, help) = match (image, spec) {
-        (Some(image), None) => return Ok(image_targets(&image, "")?[0].1.digest),
+        (Some(image), None) => return Ok(image_targets(&image, &DigestOrigin::Reported)?[0].1.digest),
         (None, Some(spec)) => return Ok(Digest::of(&spec.definition)),
         (Some(_), Some(spec)) => (
             "both an image and a service have this name",
@@ -298,7 +324,7 @@ pub(super) async fn check(app: &mut CliInvocation<'_>, level: TrustLevel) -> Res
     for spec in services.iter().map(newest) {
         let mut needed = Vec::new();
         if let Some(image) = images.iter().find(|image| image.id == spec.image_id) {
-            let (path, target, _) = image_targets(image, "")?.swap_remove(0);
+            let (path, target, _) = image_targets(image, &DigestOrigin::Reported)?.swap_remove(0);
             needed.push((format!("image {}", spec.image_name), Some((path, target))));
         }
         if level >= TrustLevel::Services {
@@ -372,6 +398,33 @@ mod tests {
     }
 
     #[test]
+    fn revocation_finds_global_services_and_the_old_tasks_of_an_unfinished_update() {
+        let version = |number: u64, image: &[u8]| bulkhead_proto::wire::ServiceVersion {
+            number,
+            spec: Some(ServiceSpec {
+                image_digest: Digest::of(image).as_bytes().to_vec(),
+                global: true,
+                ..ServiceSpec::default()
+            }),
+            ..Default::default()
+        };
+        let service = Service {
+            id: vec![1; 16],
+            versions: vec![version(1, b"old"), version(2, b"new")],
+            ..Service::default()
+        };
+        let old_task = Task {
+            service_id: service.id.clone(),
+            spec_version: 1,
+            ..Task::default()
+        };
+        let runs = |image: &[u8], tasks: &[Task]| {
+            revoked_spec(&service, tasks, &BTreeSet::from([Digest::of(image)])).is_some()
+        };
+        assert!(runs(b"new", &[]) && !runs(b"old", &[]) && runs(b"old", &[old_task]));
+    }
+
+    #[test]
     fn cli_refuses_to_sign_if_the_manager_returns_a_different_image_digest() {
         let (named, other) = (Digest::of(b"named"), Digest::of(b"other"));
         let origin = |digest: Digest| {
@@ -381,7 +434,10 @@ mod tests {
             };
             digest_origin(&format!("web:1@{named}"), &image).map_err(|error| error.code())
         };
-        assert_eq!(origin(named), Ok("from your command line"));
+        assert_eq!(
+            origin(named),
+            Ok(DigestOrigin::Verified("from your command line"))
+        );
         assert_eq!(origin(other), Err(Code::UnexpectedResponse));
     }
 }

@@ -1,14 +1,15 @@
 //! `trust init`, `trust level` and `trust reset`: choose what must be signed, and whether the managers or
 //! users hold the signing keys.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use bulkhead_client::connection::Control;
+use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_client::trust::keys::read_public_key;
 use bulkhead_client::trust::pin::PinnedTrustMetadata;
-use bulkhead_client::trust::{SigningSession, TrustChangeOutcome};
-use bulkhead_proto::wire::{GetTrustMetadataRequest, ResetTrustRequest};
+use bulkhead_client::trust::{DigestOrigin, SigningSession, TrustChangeOutcome, image_targets};
+use bulkhead_proto::wire::{GetTrustMetadataRequest, Image, ResetTrustRequest, Service};
 use bulkhead_providers::trust::os_image::{image_of, readable_groups};
 use bulkhead_trust::{
     PublicKey, RepositoryEditor, RoleSigners, Target, TrustError, TrustLevel, TrustPolicy, path, role,
@@ -74,6 +75,7 @@ pub(super) async fn init(app: &mut CliInvocation<'_>, args: InitTrustArgs) -> Re
     let root = signers(&[role::ROOT, "root-backup"])?;
     let (targets, cluster) = (signers(&[role::TARGETS])?, signers(&[role::CLUSTER])?);
     let running = running_targets(app, &mut session, args.level).await?;
+    let in_use = image_paths_in_use(&mut session.remote.connection).await?;
     let groups = readable_groups(&mut session.remote.connection).await?;
     app.print_stderr(
         "You are signing what runs now, as reported by the managers. Check the images and the settings:",
@@ -95,7 +97,7 @@ pub(super) async fn init(app: &mut CliInvocation<'_>, args: InitTrustArgs) -> Re
         })?;
         editor.set_top_level_signers(role::ROOT, &root)?;
         editor.set_top_level_signers(role::TARGETS, &targets)?;
-        editor.delegate(role::CLUSTER, &cluster, path::cluster_patterns())?;
+        take_over_cluster_role(editor, &cluster, &in_use)?;
         apply_level(editor, args.level, None, &running)
     };
     if Box::pin(session.submit(app, "trust init", edit)).await? == TrustChangeOutcome::Published {
@@ -127,6 +129,41 @@ pub(super) async fn init(app: &mut CliInvocation<'_>, args: InitTrustArgs) -> Re
     }
     app.info("Create a new backup of the cluster. Workers reject the trust metadata of an older one.");
     Ok(())
+}
+
+/// Returns the TUF target paths of the images that services run, or can roll back to.
+async fn image_paths_in_use(connection: &mut ApiConnection) -> Result<BTreeSet<String>, CliError> {
+    let services: Vec<Service> = connection.all().await?;
+    let images: Vec<Image> = connection.all().await?;
+    let versions = services.iter().flat_map(|service| &service.versions);
+    let ids = BTreeSet::from_iter(versions.filter_map(|version| Some(&version.spec.as_ref()?.image_id)));
+    let mut paths = BTreeSet::new();
+    for image in images.iter().filter(|image| ids.contains(&image.id)) {
+        let targets = image_targets(image, &DigestOrigin::Reported)?;
+        paths.extend(targets.into_iter().map(|(path, _, _)| path));
+    }
+    Ok(paths)
+}
+
+/// Gives the role `cluster` to `signers`. Of the entries of stacks it keeps only those `in_use`, because any deployer can
+/// make the managers add entries.
+fn take_over_cluster_role(
+    editor: &mut RepositoryEditor<'_>,
+    signers: &RoleSigners,
+    in_use: &BTreeSet<String>,
+) -> Result<(), TrustError> {
+    let mut kept = Vec::new();
+    for name in editor.role_tree(role::CLUSTER)? {
+        for (listed, target) in editor.document(&name)?.targets() {
+            if !listed.starts_with("stacks/") || in_use.contains(listed) {
+                kept.push((listed.to_owned(), target));
+            }
+        }
+    }
+    editor.remove_delegation(role::CLUSTER)?;
+    editor.delegate(role::CLUSTER, signers, path::cluster_patterns())?;
+    kept.iter()
+        .try_for_each(|(listed, target)| editor.add_target(role::CLUSTER, listed, *target))
 }
 
 pub(super) async fn set_level(
@@ -206,4 +243,54 @@ fn apply_level(
     running
         .iter()
         .try_for_each(|(path, target)| editor.add_target(role::CLUSTER, path, *target))
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_trust::{
+        Ed25519Signer, ExpiryCheck, MetadataFiles, RollbackCheck, Signer as _, TargetsDocument,
+        TrustedRepository, create_repository, publish,
+    };
+
+    use super::*;
+
+    const NOW: i64 = 1_800_000_000_000;
+
+    fn verify(files: &MetadataFiles) -> TrustedRepository {
+        let root = files.0["1.root"].clone();
+        let mut repository = TrustedRepository::from_root(root, RollbackCheck::EveryRole).expect("a root");
+        repository
+            .refresh(files, ExpiryCheck::Skip)
+            .expect("valid metadata");
+        repository
+    }
+
+    #[test]
+    fn trust_init_does_not_sign_the_unused_images_of_a_stack() {
+        let managers = Ed25519Signer::from_seed(&[0; 32]);
+        let mut files = create_repository(&managers, NOW).expect("a repository");
+        let mut repository = verify(&files);
+        let mut editor = RepositoryEditor::new(&mut repository, &files);
+        let of_stack = |number: u32| format!("stacks/shop/images/a/web/{number}");
+        for listed in (0..300).map(of_stack).chain(["images/a/db/1".to_owned()]) {
+            let added = editor.add_target(role::CLUSTER, &listed, Target::of(b"image"));
+            added.expect("a valid edit");
+        }
+        let mut change = editor.finish(NOW);
+        let requirements = change.requirements(&mut repository, &files).expect("known roles");
+        change.sign(&requirements, &managers).expect("signed");
+        let published = publish(&repository, &files, &change, &managers, NOW).expect("published");
+        files.0.extend(published.0);
+
+        let mut repository = verify(&files);
+        let mut editor = RepositoryEditor::new(&mut repository, &files);
+        let people = RoleSigners::any_of([Ed25519Signer::from_seed(&[1; 32]).public_key().clone()]);
+        take_over_cluster_role(&mut editor, &people, &BTreeSet::from([of_stack(7)])).expect("a valid edit");
+        let change = editor.finish(NOW);
+        assert_eq!(change.files.len(), 2, "no hash bin is signed again");
+        let document =
+            TargetsDocument::parse(role::CLUSTER, &change.files[role::CLUSTER].content).expect("valid");
+        let listed = Vec::from_iter(document.targets().map(|(listed, _)| listed));
+        assert_eq!(listed, ["images/a/db/1", "stacks/shop/images/a/web/7"]);
+    }
 }

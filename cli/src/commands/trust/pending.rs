@@ -87,9 +87,7 @@ impl OfflineSigningRequest {
                 },
             )
         };
-        MetadataChange {
-            files: self.changed.iter().map(file).collect(),
-        }
+        MetadataChange::of(self.changed.iter().map(file).collect())
     }
 
     fn set_change(&mut self, change: &MetadataChange) {

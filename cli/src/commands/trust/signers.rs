@@ -4,7 +4,6 @@ use std::path::PathBuf;
 
 use bulkhead_client::trust::SigningSession;
 use bulkhead_client::trust::keys::{SigningKeys, read_public_key};
-use bulkhead_client::trust::remote::RemoteTufRepository;
 use bulkhead_trust::{PublicKey, RepositoryEditor, RoleSigners, TrustError, path, role};
 use clap::{Args, Subcommand};
 use serde::Serialize;
@@ -378,10 +377,8 @@ pub(super) async fn renew(app: &mut CliInvocation<'_>, mut roles: Vec<String>) -
             app.confirm(
                 "Was the cluster restored from a backup? Publish the newer metadata that this machine has?",
             )?;
-            SigningSession::new(
-                Box::pin(RemoteTufRepository::open_after_restore(&app.client()?)).await?,
-                app.environment.client_config(),
-            )?
+            let client = app.client()?;
+            Box::pin(SigningSession::open_after_restore(&client, app)).await?
         }
         session => session?,
     };
@@ -405,6 +402,8 @@ pub(super) async fn renew(app: &mut CliInvocation<'_>, mut roles: Vec<String>) -
             help,
         ));
     }
+    // The root comes last, because it can name the cluster only after all other roles do.
+    roles.sort_by_key(|name| name == role::ROOT);
     // One change for each role, so that a role that waits for other key holders does not delay the others.
     for name in &roles {
         let edit = |editor: &mut RepositoryEditor<'_>| -> Result<(), TrustError> {

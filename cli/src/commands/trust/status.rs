@@ -19,8 +19,8 @@ use crate::resource;
 pub(super) fn guarantee(level: TrustLevel) -> &'static str {
     match level {
         TrustLevel::Pinned => {
-            "after first use, no registry, mirror or network changes what an image name means, and workers verify every \
-             byte against the signed digest"
+            "no registry, mirror or network changes the image of a service until it is deployed or updated, and workers \
+             verify every byte against the signed digest"
         }
         TrustLevel::Images => {
             "registry access or a user's login is not enough to bring in an image; where people's keys sign, a manager is \
@@ -37,7 +37,8 @@ pub(super) fn guarantee(level: TrustLevel) -> &'static str {
 fn limitation(level: TrustLevel) -> &'static str {
     match level {
         TrustLevel::Pinned => {
-            "the first pull, and attacks by a user or a manager; 'bulkhead trust init' raises the level"
+            "what a tag points to when a service is created or deployed, and attacks by a user or a manager; \
+             'bulkhead trust init' raises the level"
         }
         TrustLevel::Images => {
             "that only signed code runs: a command, a variable or a config can bring in other code"

@@ -1,7 +1,8 @@
 //! Signs what a command is about to run: its images at the trust level `images`, and also its service definitions at the
 //! level `services`.
 //!
-//! The client builds each definition itself. A digest that it cannot compute comes from a manager, and the review says so.
+//! The client builds each definition itself. A digest that it cannot verify comes from a manager. The review says so, and
+//! such a digest is signed only if a person confirms it.
 
 #[cfg(test)]
 mod tests;
@@ -9,23 +10,21 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_oci::ImageReference;
-use bulkhead_proto::selector::ObjectSelector;
-use bulkhead_proto::wire::{Config, Image, Service, ServiceSpec, UpdateState};
+use bulkhead_proto::wire::{Config, DeployStackRequest, Image, Service, ServiceSpec, UpdateState};
 use bulkhead_proto::{Digest, stack_name};
 use bulkhead_trust::{
-    ContentDigests, DefinitionSalt, ServiceDefinition, Target, TrustLevel, TrustPolicy, cosign,
+    ContentDigests, DefinitionSalt, ServiceDefinition, Target, TrustLevel, TrustPolicy, cosign, path,
 };
 
 use super::{apply, newest};
-use crate::connection::ApiConnection;
+use crate::connection::{ApiConnection, Control};
 use crate::error::{ClientError, Code, ResultExt as _};
 use crate::image;
 use crate::text;
 use crate::trust::settings::VariableValues;
-use crate::trust::{SigningSession, check_image_not_revoked, image_targets};
+use crate::trust::uploads::{UploadName, UploadRecord};
+use crate::trust::{DigestOrigin, SigningSession, TargetToSign, check_image_not_revoked, image_targets};
 use crate::{Client, Frontend};
-
-const REPORTED_BY_MANAGERS: &str = "as reported by the managers";
 
 /// The digests of a service's image, uploaded files and configs that the client knows without trusting a
 /// manager.
@@ -42,20 +41,33 @@ pub struct LocallyComputedDigests {
 #[derive(Debug)]
 pub struct ServiceDefinitionSigner {
     session: SigningSession,
-    targets: Vec<(String, Target, String)>,
+    uploads: UploadRecord,
+    targets: Vec<TargetToSign>,
     /// The IDs of the images that get their tag in this deployment.
     pub(crate) staged_image_ids: BTreeSet<Vec<u8>>,
+}
+
+/// What a signer has found out about the image of a service.
+#[derive(Debug)]
+struct ReviewedImage {
+    image: Image,
+    /// Whether a definition may have the image's digest without a person's review.
+    is_verified: bool,
+    /// The reason why the managers would deny the image, even after this signer's change.
+    denial: Option<ClientError>,
 }
 
 impl ServiceDefinitionSigner {
     /// Returns a signer, or `None` if the cluster's trust level does not require users to sign anything.
     pub async fn open(client: &Client) -> Result<Option<Box<Self>>, ClientError> {
-        let session = match Box::pin(SigningSession::open(client)).await {
+        let mut session = match Box::pin(SigningSession::open(client)).await {
             Err(error) if error.code() == Code::NotReady => return Ok(None),
             session => session?,
         };
+        session.is_deployment = true;
         Ok((session.policy().level > TrustLevel::Pinned).then(|| {
             Box::new(Self {
+                uploads: UploadRecord::of_cluster(&client.config.directory, session.remote.cluster()),
                 session,
                 targets: Vec::new(),
                 staged_image_ids: BTreeSet::new(),
@@ -76,50 +88,217 @@ impl ServiceDefinitionSigner {
         current: Option<&ServiceSpec>,
         known: &LocallyComputedDigests,
     ) -> Result<(), ClientError> {
-        let connection = &mut self.session.remote.connection;
-        let (mut image, is_known) = pin_image(connection, spec, known.image).await?;
-        // The managers mark a staged image as superseded until the deployment gives it its tag.
-        image.superseded &= !self.staged_image_ids.contains(&image.id);
-        // The managers check a publisher's signature, and their denial says where they looked for it.
-        let reference = stack_name::split_image_name(&image.name)
-            .1
-            .parse::<ImageReference>();
-        let policy = self.session.policy();
-        let has_publisher =
-            reference.is_ok_and(|reference| !cosign::rules_for(policy, &reference).is_empty());
-        if !has_publisher {
-            let origin = if is_known {
-                "verified on this machine"
-            } else {
-                REPORTED_BY_MANAGERS
-            };
-            self.targets.extend(image_targets(&image, origin)?);
-        }
+        let image = Box::pin(self.prepare_image(spec, known.image)).await?;
         if !self.signs_definitions() {
             return Ok(());
         }
-        keep_secret_names(spec);
-        let is_verified = is_known || is_signed_by_publisher(self.session.policy(), &spec.image_name, &image);
+        Box::pin(self.prepare_definition(spec, current, known, image)).await
+    }
+
+    /// Pins `spec` to its image, and adds the image to the targets to sign unless someone else must sign it.
+    async fn prepare_image(
+        &mut self,
+        spec: &mut ServiceSpec,
+        known: Option<Digest>,
+    ) -> Result<ReviewedImage, ClientError> {
+        let (mut image, is_known) = pin_image(&mut self.session.remote.connection, spec, known).await?;
+        // The managers mark a staged image as superseded until the deployment gives it its tag.
+        image.superseded &= !self.staged_image_ids.contains(&image.id);
+        let is_listed = Box::pin(self.is_listed(&image)).await?;
+        let origin = match is_known {
+            true => DigestOrigin::LOCAL,
+            false => Box::pin(self.origin_of(spec, &image)).await?,
+        };
+        let is_verified = origin != DigestOrigin::Reported;
+        let has_publisher = has_publisher(self.session.policy(), &image.name);
+        // The user of one stack can neither read nor sign the roles outside that stack.
+        let is_confined = self.session.has_hidden_roles;
+        let can_sign = !has_publisher && (!is_confined || image.stack == spec.stack);
+        let denial = match is_listed || (can_sign && is_verified) {
+            true => None,
+            false => Box::pin(self.denial_of(spec, &image)).await?,
+        };
+        // Such an image needs no signature of ours, and workers run it only if its own is valid.
+        let is_signed_unseen =
+            is_confined && !has_publisher && !is_listed && !is_verified && denial.is_none();
+        if !has_publisher && !is_signed_unseen {
+            let origin = match requested_tag_path(spec, &image) {
+                Some(_) => origin,
+                None => DigestOrigin::Reported,
+            };
+            self.targets.extend(image_targets(&image, &origin)?);
+        }
+        // With a publisher rule, a manager could make that signature itself.
+        let is_signed_by_others = is_signed_unseen
+            && self.session.policy().publishers.is_empty()
+            && !Box::pin(self.has_own_tag(spec)).await?;
+        Ok(ReviewedImage {
+            image,
+            is_verified: is_verified || is_signed_by_others,
+            denial: denial.filter(|_| !can_sign),
+        })
+    }
+
+    /// Like [`Self::prepare_image`], for a service that keeps the image of its signed definition. Signs no image.
+    async fn keep_image(
+        &mut self,
+        spec: &mut ServiceSpec,
+        signed: Option<Digest>,
+    ) -> Result<ReviewedImage, ClientError> {
+        let (image, is_verified) = pin_image(&mut self.session.remote.connection, spec, signed).await?;
+        let denial = match Box::pin(self.is_listed(&image)).await? {
+            true => None,
+            false => Box::pin(self.denial_of(spec, &image)).await?,
+        };
+        Ok(ReviewedImage {
+            image,
+            is_verified,
+            denial,
+        })
+    }
+
+    /// Returns whether a role that this user may read allows `image` to run.
+    async fn is_listed(&mut self, image: &Image) -> Result<bool, ClientError> {
+        let (path, target, _) = image_targets(image, &DigestOrigin::Reported)?.swap_remove(0);
+        Ok(self.session.find(&path).await? == Some(target))
+    }
+
+    /// Returns the evidence that `image` is what the name in `spec` stands for.
+    async fn origin_of(&mut self, spec: &ServiceSpec, image: &Image) -> Result<DigestOrigin, ClientError> {
+        if is_signed_by_publisher(self.session.policy(), &spec.image_name, image) {
+            return Ok(DigestOrigin::Verified("signed by its publisher"));
+        }
+        let Some(tag_path) = requested_tag_path(spec, image) else {
+            return Ok(DigestOrigin::Reported);
+        };
+        let (_, target, _) = image_targets(image, &DigestOrigin::Reported)?.swap_remove(0);
+        let name = UploadName::Image {
+            stack: &image.stack,
+            name: stack_name::split_image_name(&spec.image_name).1,
+        };
+        if self.uploads.contains(name, target.digest) {
+            return Ok(DigestOrigin::Verified("uploaded from this machine"));
+        }
+        // The managers can sign the tags of a publisher's repositories.
+        let is_for_key_holders = !has_publisher(self.session.policy(), &spec.image_name);
+        if is_for_key_holders && self.session.find(&tag_path).await? == Some(target) {
+            return Ok(DigestOrigin::Verified("signed before under this tag"));
+        }
+        Ok(DigestOrigin::Reported)
+    }
+
+    /// Returns whether this machine has uploaded an image to the stack under the tag in `spec`, or the stack's role lists
+    /// that tag. No other image may then take its place, even if someone else has signed that image.
+    async fn has_own_tag(&mut self, spec: &ServiceSpec) -> Result<bool, ClientError> {
+        let Ok(reference) = spec.image_name.parse::<ImageReference>() else {
+            return Ok(false);
+        };
+        let name = UploadName::Image {
+            stack: &spec.stack,
+            name: &spec.image_name,
+        };
+        let tag_path = path::image_tag(&spec.stack, &reference);
+        Ok(self.uploads.digest_of(name).is_some() || self.session.find(&tag_path).await?.is_some())
+    }
+
+    /// Returns the reason why the managers would deny an image that no readable role lists.
+    async fn denial_of(
+        &mut self,
+        spec: &ServiceSpec,
+        image: &Image,
+    ) -> Result<Option<ClientError>, ClientError> {
+        if cosign::publisher_of(self.session.policy(), image).is_some() {
+            return Ok(None);
+        }
+        let subject = format!("image {}", spec.image_name);
+        if !self.session.has_hidden_roles {
+            let reason = "neither a key holder nor a trusted publisher has signed it, so no definition with it is signed";
+            let help = "have its publisher sign it and pull it again, or sign it with 'bulkhead trust sign'";
+            return Ok(Some(ClientError::new(Code::NotSigned, subject, reason, help)));
+        }
+        // Only the managers can read all roles. They check the image of a new service in a dry run.
+        let service = ServiceSpec {
+            name: stack_name::with_prefix(&spec.stack, "0"),
+            stack: spec.stack.clone(),
+            image_name: spec.image_name.clone(),
+            image_id: image.id.clone(),
+            ..ServiceSpec::default()
+        };
+        let request = DeployStackRequest {
+            request_id: text::new_id().to_vec(),
+            stack: spec.stack.clone(),
+            services: vec![service],
+            dry_run: true,
+            ..DeployStackRequest::default()
+        };
         let connection = &mut self.session.remote.connection;
-        let (content, mut unverified) = content_digests(connection, spec, known).await?;
-        if !is_verified {
-            unverified.push(format!(
+        let response = Box::pin(connection.change(&subject, request, Control::deploy_stack)).await?;
+        Ok(response.problems.into_iter().find_map(|problem| {
+            let code = Code::parse(&problem.code)
+                .filter(|code| matches!(code, Code::NotSigned | Code::TrustDenied))?;
+            Some(ClientError::new(
+                code,
+                subject.as_str(),
+                problem.message,
+                problem.hint,
+            ))
+        }))
+    }
+
+    /// Returns the digests of the configs in the definition of `current`, if that definition is signed.
+    async fn signed_configs(
+        &mut self,
+        current: Option<&ServiceSpec>,
+    ) -> Result<Vec<(String, Digest)>, ClientError> {
+        let definition = current.and_then(|current| ServiceDefinition::of_spec(current).ok());
+        let Some(definition) = definition else {
+            return Ok(Vec::new());
+        };
+        if self.session.find(&definition.path()).await? != Some(definition.target()) {
+            return Ok(Vec::new());
+        }
+        let names = definition.spec().configs.iter().map(|config| config.name.clone());
+        Ok(names.zip(definition.content().configs.iter().copied()).collect())
+    }
+
+    /// Attaches the definition to `spec`, and adds it to the targets to sign. Fails if its image would be denied.
+    async fn prepare_definition(
+        &mut self,
+        spec: &mut ServiceSpec,
+        current: Option<&ServiceSpec>,
+        known: &LocallyComputedDigests,
+        reviewed: ReviewedImage,
+    ) -> Result<(), ClientError> {
+        keep_secret_names(spec);
+        let connection = &mut self.session.remote.connection;
+        let (content, mut reported_configs) = content_digests(connection, spec, known).await?;
+        reported_configs.retain(|(name, digest)| !self.uploads.contains(UploadName::Config(name), *digest));
+        if !reported_configs.is_empty() {
+            let signed = Box::pin(self.signed_configs(current)).await?;
+            reported_configs.retain(|config| !signed.contains(config));
+        }
+        let mut reported = Vec::from_iter(reported_configs.iter().map(|(name, _)| format!("config {name}")));
+        if content.files != known.files {
+            reported.push("its uploaded files".to_owned());
+        }
+        if !reviewed.is_verified {
+            reported.push(format!(
                 "image {} as sha256:{}",
                 spec.image_name,
                 text::hex(&spec.image_digest)
             ));
         }
-        let current = current.filter(|current| has_signed_sandbox(current, spec));
-        let definition = definition_of(connection, spec, current, content);
-        let origin = match &unverified[..] {
-            [] => "built on this machine".to_owned(),
-            names => format!(
-                "built on this machine, with {} {REPORTED_BY_MANAGERS}",
-                names.join(" and ")
-            ),
+        let origin = match reported.is_empty() {
+            true => DigestOrigin::Verified("built on this machine"),
+            false => DigestOrigin::PartlyReported(reported.join(" and ")),
         };
+        let current = current.filter(|current| has_signed_sandbox(current, spec));
+        let definition = definition_of(&self.session.remote.connection, spec, current, content);
         if current.is_none_or(|current| current.definition != definition.as_bytes()) {
-            check_image_not_revoked(self.session.policy(), &image)?;
+            check_image_not_revoked(self.session.policy(), &reviewed.image)?;
+            if let Some(denial) = reviewed.denial {
+                return Err(denial);
+            }
         }
         spec.definition = definition.as_bytes().to_vec();
         self.targets
@@ -132,18 +311,20 @@ impl ServiceDefinitionSigner {
 
     /// Like [`Self::prepare`], for an update of the spec `current`, which came from a manager. The new
     /// signature also covers the unchanged fields, so this fails unless `current` already has a valid
-    /// signature.
+    /// signature. `selector` is the user's name for the service.
     pub async fn prepare_update(
         &mut self,
+        selector: &str,
         spec: &mut ServiceSpec,
         current: &ServiceSpec,
     ) -> Result<(), ClientError> {
         let keeps_image = !spec.image_id.is_empty();
         if !self.signs_definitions() {
-            return match keeps_image {
-                true => Ok(()),
-                false => self.prepare(spec, None, &LocallyComputedDigests::default()).await,
-            };
+            if keeps_image {
+                return Ok(());
+            }
+            check_named(selector, current)?;
+            return self.prepare(spec, None, &LocallyComputedDigests::default()).await;
         }
         let signed = ServiceDefinition::of_spec(current).ok();
         let changes_nothing = |signed: &ServiceDefinition| {
@@ -168,6 +349,7 @@ impl ServiceDefinitionSigner {
                 ));
             }
         };
+        check_named(selector, signed.spec())?;
         check_not_revoked(self.session.policy(), &signed)?;
         let is_kept = |id: &[u8]| spec.configs.iter().any(|config| config.config_id == id);
         let configs = current.configs.iter().zip(&signed.content().configs);
@@ -177,13 +359,23 @@ impl ServiceDefinitionSigner {
             .ok()
             .map(Digest::from_bytes);
         let known = LocallyComputedDigests {
-            image: image.filter(|_| keeps_image),
+            image: None,
             files: signed.content().files,
             configs: configs
                 .map(|(config, digest)| (config.name.clone(), *digest))
                 .collect(),
         };
-        self.prepare(spec, Some(current), &known).await
+        let image = match keeps_image {
+            true => Box::pin(self.keep_image(spec, image)).await?,
+            false => Box::pin(self.prepare_image(spec, None)).await?,
+        };
+        Box::pin(self.prepare_definition(spec, Some(current), &known, image)).await
+    }
+
+    /// Adds a tar archive to the targets to sign, so that it may fill the new volume `volume` of `stack`.
+    pub(crate) fn add_volume_archive(&mut self, stack: &str, volume: &str, archive: Target) {
+        let path = path::volume_archive(stack, volume, archive.digest);
+        self.targets.push((path, archive, DigestOrigin::LOCAL));
     }
 
     /// Shows the images and service definitions that are not signed yet, asks for confirmation, and signs
@@ -193,17 +385,19 @@ impl ServiceDefinitionSigner {
     }
 }
 
-/// Returns the newest spec of the service that a manager has returned for `selector`. Fails if it is another service,
-/// to which the client would otherwise apply the user's change, and then sign it.
-pub fn selected_spec(selector: &str, service: &Service) -> Result<ServiceSpec, ClientError> {
-    let spec = newest(service);
-    if ObjectSelector::parse(selector).matches(&service.id, Some(&spec.name)) {
-        return Ok(spec);
+/// Fails unless `selector` is the name of the service `spec`. No signature covers an ID, so a manager can answer an ID,
+/// or a name that could be the start of one, with any service.
+fn check_named(selector: &str, spec: &ServiceSpec) -> Result<(), ClientError> {
+    if selector == spec.name {
+        return Ok(());
     }
-    let reason = format!("a manager returned the service {}", spec.name);
-    let help = "run the command again; if this error remains, that manager may be compromised";
+    let reason = format!(
+        "a manager returned the service {}, but the CLI signs only for a service that you select by its name",
+        spec.name
+    );
+    let help = "specify the name instead of an ID; if you did, that manager may be compromised";
     Err(ClientError::new(
-        Code::UnexpectedResponse,
+        Code::NotSigned,
         format!("service {selector}"),
         reason,
         help,
@@ -232,6 +426,30 @@ fn check_not_revoked(policy: &TrustPolicy, base: &ServiceDefinition) -> Result<(
 /// enforce it.
 fn has_signed_sandbox(current: &ServiceSpec, spec: &ServiceSpec) -> bool {
     ServiceDefinition::parse(&current.definition).is_ok_and(|signed| signed.spec().sandbox == spec.sandbox)
+}
+
+/// Returns whether a publisher rule covers the image `name`.
+fn has_publisher(policy: &TrustPolicy, name: &str) -> bool {
+    let reference = stack_name::split_image_name(name).1.parse::<ImageReference>();
+    reference.is_ok_and(|reference| !cosign::rules_for(policy, &reference).is_empty())
+}
+
+/// Returns the TUF target path of the tag that `spec` names, or `None` if a manager has returned an image with another
+/// name or owner.
+fn requested_tag_path(spec: &ServiceSpec, image: &Image) -> Option<String> {
+    let tag_path = |name: &str| {
+        let reference = stack_name::split_image_name(name)
+            .1
+            .parse::<ImageReference>()
+            .ok()?;
+        Some(path::image_tag(&image.stack, &reference))
+    };
+    let has_owner = match stack_name::split_image_name(&spec.image_name).0 {
+        "" => image.stack.is_empty() || image.stack == spec.stack,
+        owner => image.stack == owner,
+    };
+    let requested = tag_path(&spec.image_name)?;
+    (has_owner && tag_path(&image.name)? == requested).then_some(requested)
 }
 
 /// Returns whether a trusted publisher of the repository in `name` has signed the digest of `image`. The image's own name
@@ -302,8 +520,8 @@ async fn pin_image(
         [] => image::find(connection, &spec.stack, &spec.image_name).await?,
         id => connection.get(&text::id(id)).await?,
     };
-    let in_name = spec
-        .image_name
+    let in_name = stack_name::split_image_name(&spec.image_name)
+        .1
         .parse::<ImageReference>()
         .ok()
         .and_then(|reference| reference.digest);
@@ -334,13 +552,13 @@ fn keep_secret_names(spec: &mut ServiceSpec) {
     }
 }
 
-/// Returns the digests of the uploaded files and configs of `spec`, and the names of those whose digest came
+/// Returns the digests of the uploaded files and configs of `spec`, and the configs whose digest came
 /// from a manager. Also fills in the ID and name of each config that it looks up, as the managers would.
 async fn content_digests(
     connection: &mut ApiConnection,
     spec: &mut ServiceSpec,
     known: &LocallyComputedDigests,
-) -> Result<(ContentDigests, Vec<String>), ClientError> {
+) -> Result<(ContentDigests, Vec<(String, Digest)>), ClientError> {
     let (mut content, mut unverified) = (ContentDigests::default(), Vec::new());
     content.files = known.files;
     if known.files.is_none() && !spec.files_id.is_empty() {
@@ -352,7 +570,6 @@ async fn content_digests(
             "deploy the stack again",
         )?;
         content.files = Some(Digest::from_bytes(digest));
-        unverified.push("its uploaded files".to_owned());
     }
     for reference in &mut spec.configs {
         if let Some(digest) = known.configs.get(&reference.name) {
@@ -363,8 +580,14 @@ async fn content_digests(
             [] => connection.get(&reference.name).await?,
             id => connection.get(&text::id(id)).await?,
         };
-        content.configs.push(Digest::of(&config.value));
-        unverified.push(format!("config {}", config.name));
+        let digest = Digest::of(&config.value);
+        content.configs.push(digest);
+        // The name may decide where the file is mounted, so a config with another name is never a known one.
+        let shown = match config.name == reference.name {
+            true => config.name.clone(),
+            false => format!("{} with the name {}", reference.name, config.name),
+        };
+        unverified.push((shown, digest));
         (reference.config_id, reference.name, reference.template) = (config.id, config.name, config.template);
     }
     Ok((content, unverified))

@@ -57,7 +57,7 @@ impl Client {
         Box::pin(stack.pull_images(frontend, connection, pulls)).await?;
         Box::pin(stack.stage_uploads(frontend, connection)).await?;
         if let Some(signer) = signer.take() {
-            Box::pin(stack.sign(frontend, connection, signer)).await?;
+            Box::pin(stack.sign(frontend, connection, signer, volumes)).await?;
         }
         let mut created_volumes = Vec::new();
         let seeded = storage::seed_volumes(
@@ -151,6 +151,15 @@ impl LoadedStack {
         } in pulls
         {
             let found = image::stage(frontend, connection, &self.name, name, *policy).await?;
+            if let Some((locked, (_, digest))) = self.pinned_digests.get(name).zip(found.identity())
+                && digest != locked.as_bytes()
+            {
+                let reason = format!(
+                    "it is now {}, which the lock file does not have",
+                    image::digest(digest)
+                );
+                return Err(image_conflict(format!("image {name}"), &reason));
+            }
             if let Some((planned, (id, digest))) = planned.as_ref().zip(found.identity()) {
                 if planned.identity().is_none_or(|(_, planned)| planned != digest) {
                     let reason = format!(

@@ -225,6 +225,7 @@ impl Client {
         if let PlanMode::Reviewed(reviewed) = &options.mode {
             stack.if_index = reviewed.index;
         }
+        Box::pin(stack.apply_pins(connection)).await?;
         let mut response = Box::pin(stack.check(frontend, connection, options)).await?;
         Box::pin(stack.check_project(connection, &self.config)).await?;
         *volumes = storage::find_local_volumes(connection, stack).await?;

@@ -5,21 +5,22 @@ use std::collections::BTreeMap;
 use bulkhead_proto::Digest;
 use bulkhead_proto::wire::{Service, ServiceSpec, StackProblem};
 
-use super::LoadedStack;
+use super::{LoadedStack, LocalVolume};
 use crate::Frontend;
 use crate::connection::ApiConnection;
 use crate::error::{ClientError, Code};
-use crate::service;
 use crate::service::signing::{LocallyComputedDigests, ServiceDefinitionSigner};
+use crate::{service, volume};
 
 impl LoadedStack {
     /// Pins each service of the stack to its image's digest, and signs the images and service definitions
-    /// that are not signed yet.
+    /// that are not signed yet, and the archives that will fill new volumes.
     pub(super) async fn sign(
         &mut self,
         frontend: &mut dyn Frontend,
         connection: &mut ApiConnection,
         mut signer: Box<ServiceDefinitionSigner>,
+        volumes: &[LocalVolume],
     ) -> Result<(), ClientError> {
         let deployed: Vec<ServiceSpec> = connection
             .all::<Service>()
@@ -47,13 +48,22 @@ impl LoadedStack {
             {
                 reference.template = true;
             }
+            let pinned = self.pinned_digests.get(&spec.image_name).copied();
             let known = LocallyComputedDigests {
-                image: staged.and_then(|staged| staged.local_digest),
+                image: staged.and_then(|staged| staged.local_digest).or(pinned),
                 files: self.files_digests.get(&number).copied(),
                 configs: configs.clone(),
             };
             let current = deployed.iter().find(|current| current.name == spec.name);
             Box::pin(signer.prepare(spec, current, &known)).await?;
+        }
+        for local in volumes {
+            if signer.signs_definitions() && local.needs_copy() {
+                let file_access = self.application.file_access.clone();
+                let archive = volume::hash_directory(file_access, self.directory.join(&local.path)).await?;
+                signer.add_volume_archive(&self.name, &local.name, archive);
+                self.archive_digests.insert(local.name.clone(), archive.digest);
+            }
         }
         signer.sign(frontend, &self.name).await
     }

@@ -26,6 +26,13 @@ pub struct LocalVolume {
     pub node: Option<String>,
 }
 
+impl LocalVolume {
+    /// Returns whether a deployment copies the directory to the volume.
+    pub(super) fn needs_copy(&self) -> bool {
+        self.node.is_none() && self.has_content
+    }
+}
+
 /// Returns the volume that stores the data of each local directory in the stack file.
 /// Fails if a directory whose data is in a volume would now be uploaded instead, unless the file sets
 /// `x-persist`.
@@ -110,16 +117,7 @@ pub(super) async fn seed_volumes(
     volumes: &[LocalVolume],
     created: &mut Vec<CreatedVolume>,
 ) -> Result<(), ClientError> {
-    for LocalVolume {
-        name,
-        path,
-        has_content,
-        node,
-    } in volumes
-    {
-        if node.is_some() || !has_content {
-            continue;
-        }
+    for LocalVolume { name, path, .. } in volumes.iter().filter(|local| local.needs_copy()) {
         // Plan again for each volume, because the previous one restricts where its services can run.
         let plan = stack.send_deploy(connection, options, true).await?;
         if let Some(problem) = plan.problems.first() {
@@ -161,6 +159,7 @@ pub(super) async fn seed_volumes(
             node.clone(),
             file_access,
             stack.directory.join(path),
+            stack.archive_digests.get(name).copied(),
         );
         let seeded = Box::pin(seeded).await;
         if plan.object_changes.iter().any(is_new) {

@@ -6,13 +6,13 @@ use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use bulkhead_proto::limits;
+use bulkhead_proto::{ClusterId, limits};
 use bulkhead_trust::role;
 use bytes::Bytes;
 
 use crate::context::{replace, unwritable};
 use crate::credential::ClientCredential;
-use crate::error::{ClientError, ResultExt as _};
+use crate::error::{ClientError, Code, ResultExt as _};
 use crate::input;
 
 const EXTENSION: &str = ".json";
@@ -23,6 +23,7 @@ const EXTENSION: &str = ".json";
 pub struct PinnedTrustMetadata {
     /// The directory that stores the files, or `None` if they are kept only in memory.
     directory: Option<PathBuf>,
+    pub(super) cluster: ClusterId,
     pub(super) files: BTreeMap<String, Bytes>,
 }
 
@@ -30,6 +31,10 @@ impl PinnedTrustMetadata {
     /// Reads the TUF metadata that this machine has verified for a cluster. It is empty if the machine has
     /// never verified any. All contexts of the cluster share it.
     pub fn load(config: &Path, cluster_id: &str) -> Result<Self, ClientError> {
+        let help = "check that the cluster is initialized";
+        let cluster = cluster_id
+            .parse::<ClusterId>()
+            .or_error(Code::Invalid, "cluster ID", help)?;
         let directory = config.join("trust").join(cluster_id);
         let mut files = BTreeMap::new();
         let entries = match std::fs::read_dir(&directory) {
@@ -45,6 +50,7 @@ impl PinnedTrustMetadata {
         }
         Ok(Self {
             directory: Some(directory),
+            cluster,
             files,
         })
     }
@@ -60,6 +66,7 @@ impl PinnedTrustMetadata {
             .map(|root| (role::ROOT.to_owned(), root.clone()));
         Ok(Self {
             directory: None,
+            cluster: credential.cluster_id(),
             files: root.into_iter().collect(),
         })
     }

@@ -2,15 +2,18 @@
 
 use std::collections::BTreeMap;
 
+use bulkhead_proto::ClusterId;
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{
     ChangeTrustRequest, ChangedTrustFile, GetTrustMetadataRequest, PendingTrustChange,
 };
 use bulkhead_trust::{
-    ChangedMetadataFile, ExpiryCheck, MetadataChange, MetadataFiles, PublicKey, RollbackCheck, RootDocument,
-    TrustError, TrustedRepository, role,
+    ChangedMetadataFile, ExpiryCheck, MetadataChange, MetadataFiles, PublicKey, RollbackCheck, TrustError,
+    TrustedRepository, role,
 };
 use bytes::Bytes;
 
+use super::is_key_holders_root;
 use super::pin::PinnedTrustMetadata;
 use super::review::version_of;
 use crate::Client;
@@ -31,7 +34,15 @@ pub struct RemoteTufRepository {
     /// The files that the managers sent. They are not verified.
     files: MetadataFiles,
     repository: TrustedRepository,
-    manager_key: Vec<u8>,
+    managers: ManagerReport,
+}
+
+/// What the managers say about themselves. The client cannot verify it.
+#[derive(Debug)]
+pub(super) struct ManagerReport {
+    /// The public key with which they sign.
+    pub(super) key: Vec<u8>,
+    feature_version: u32,
 }
 
 impl RemoteTufRepository {
@@ -58,7 +69,7 @@ impl RemoteTufRepository {
         pin: PinnedTrustMetadata,
     ) -> Result<Self, ClientError> {
         let pinned_version = pin.root().map_or(0, |root| version_of(root));
-        let (files, manager_key) = fetch(&mut connection, pinned_version, Vec::new()).await?;
+        let (files, managers) = fetch(&mut connection, pinned_version, Vec::new()).await?;
         let mut accepted = pin.roles();
         if pin.root().is_none() {
             let first = files.0.get(&MetadataFiles::root_name(1)).ok_or_else(|| {
@@ -72,82 +83,23 @@ impl RemoteTufRepository {
             connection,
             pin,
             files,
-            manager_key,
+            managers,
         };
+        remote.repository.expect_cluster(remote.pin.cluster);
         remote.repository.refresh(&remote.files, ExpiryCheck::Skip)?;
         remote.update_pin()?;
         Ok(remote)
     }
 
-    /// Opens the TUF repository of a cluster that was restored from a backup. First publishes the metadata
-    /// files of which this machine has a newer version than the cluster. The rollback check skips only the
-    /// snapshot and the timestamp.
-    pub async fn open_after_restore(client: &Client) -> Result<Self, ClientError> {
-        let mut connection = client.connection.clone();
-        let mut pin = load_pin(client, &mut connection).await?;
-        pin.files
-            .retain(|name, _| name != role::SNAPSHOT && name != role::TIMESTAMP);
-        let mut newer = BTreeMap::new();
-        for (name, content) in pin.roles().into_iter().filter(|(name, _)| name != role::ROOT) {
-            let (restored, _) = fetch(&mut connection, u64::MAX, vec![name.clone()]).await?;
-            let base_version = restored.0.get(&name).map_or(0, |file| version_of(file));
-            if version_of(&content) > base_version {
-                newer.insert(
-                    name,
-                    ChangedMetadataFile {
-                        content,
-                        base_version,
-                    },
-                );
-            }
-        }
-        let (restored, _) = fetch(&mut connection, 0, Vec::new()).await?;
-        let restored_version =
-            (1..).take_while(|&version| restored.0.contains_key(&MetadataFiles::root_name(version)));
-        let mut base_version = restored_version.last().unwrap_or(0);
-        let description = "restore the metadata that is newer than the backup";
-        // A change holds one root. The newer roles go with the first root whose keys have signed them.
-        while let Some(content) = pin
-            .files
-            .get(&MetadataFiles::root_name(base_version + 1))
-            .cloned()
-        {
-            let root = BTreeMap::from([(
-                role::ROOT.to_owned(),
-                ChangedMetadataFile {
-                    content,
-                    base_version,
-                },
-            )]);
-            let mut change = MetadataChange { files: root };
-            if signs_targets(&change.files[role::ROOT].content, &pin) {
-                change.files.append(&mut newer);
-            }
-            send(&mut connection, &text::new_id(), &change, description, Vec::new()).await?;
-            base_version += 1;
-        }
-        if !newer.is_empty() {
-            send(
-                &mut connection,
-                &text::new_id(),
-                &MetadataChange { files: newer },
-                description,
-                Vec::new(),
-            )
-            .await?;
-        }
-        Self::open_with(connection, pin).await
-    }
-
     /// Fetches the current metadata of the top-level TUF roles and of the delegated `roles`. Only the
     /// top-level roles are verified here.
     pub async fn refresh(&mut self, roles: Vec<String>) -> Result<(), ClientError> {
-        let (files, manager_key) = fetch(&mut self.connection, self.repository.root_version(), roles).await?;
+        let (files, managers) = fetch(&mut self.connection, self.repository.root_version(), roles).await?;
         if files.0.get(role::SNAPSHOT) != self.files.0.get(role::SNAPSHOT) {
             self.files.0.retain(|name, _| !role::is_valid_name(name)); // only the roots stay current
         }
         self.files.0.extend(files.0);
-        self.manager_key = manager_key;
+        self.managers = managers;
         self.repository.refresh(&self.files, ExpiryCheck::Skip)?;
         self.update_pin()
     }
@@ -187,6 +139,18 @@ impl RemoteTufRepository {
         })
     }
 
+    /// Returns the ID of the selected cluster.
+    pub(crate) fn cluster(&self) -> ClusterId {
+        self.pin.cluster
+    }
+
+    /// Returns the ID that new metadata must name, or `None` if the cluster's feature version does not allow that
+    /// yet. A manager that lies about the version cannot take the name from a repository that has it.
+    pub(super) fn id_to_name(&self) -> Option<ClusterId> {
+        let is_enabled = GatedFeature::NamedTrustMetadata.is_enabled(self.managers.feature_version);
+        is_enabled.then_some(self.pin.cluster)
+    }
+
     /// Returns the verified top-level roles.
     pub fn repository(&self) -> &TrustedRepository {
         &self.repository
@@ -204,15 +168,14 @@ impl RemoteTufRepository {
 
     /// Returns the public signing key of the managers, as they report it. The client cannot verify this key.
     pub fn manager_key(&self) -> Result<PublicKey, ClientError> {
-        Ok(PublicKey::from_ed25519(&self.manager_key)?)
+        Ok(PublicKey::from_ed25519(&self.managers.key)?)
     }
 
     /// Returns the TUF root if users' keys sign it, or `None` while the managers' key does. Such a root is
     /// not worth pinning, because the managers can replace it at any time.
     pub fn key_holders_root(&self) -> Option<&Bytes> {
         let file = self.repository.accepted_files().get(role::ROOT)?;
-        let root = RootDocument::parse(file).ok()?;
-        (root.signers(role::ROOT) != root.signers(role::TIMESTAMP)).then_some(file)
+        is_key_holders_root(file).then_some(file)
     }
 
     /// Stores the verified TUF metadata on this machine, so that later commands detect a rollback. If the
@@ -250,13 +213,7 @@ impl RemoteTufRepository {
     }
 }
 
-/// Returns whether `root` lists the same keys for `targets` as the pinned root does.
-fn signs_targets(root: &[u8], pin: &PinnedTrustMetadata) -> bool {
-    let signers = |root: &[u8]| RootDocument::parse(root).ok()?.signers(role::TARGETS);
-    signers(root) == pin.root().and_then(|root| signers(root))
-}
-
-async fn load_pin(
+pub(super) async fn load_pin(
     client: &Client,
     connection: &mut ApiConnection,
 ) -> Result<PinnedTrustMetadata, ClientError> {
@@ -268,12 +225,12 @@ async fn load_pin(
 }
 
 /// Fetches the TUF metadata of the top-level roles and of `roles`, all roots newer than `root_version`, and
-/// the managers' public signing key.
-async fn fetch(
+/// the managers' report about themselves.
+pub(super) async fn fetch(
     connection: &mut ApiConnection,
     root_version: u64,
     roles: Vec<String>,
-) -> Result<(MetadataFiles, Vec<u8>), ClientError> {
+) -> Result<(MetadataFiles, ManagerReport), ClientError> {
     let request = GetTrustMetadataRequest { root_version, roles };
     let response = connection
         .query("trust metadata", request, Control::get_trust_metadata)
@@ -282,7 +239,11 @@ async fn fetch(
         .files
         .into_iter()
         .map(|file| (file.name, Bytes::from(file.content)));
-    Ok((MetadataFiles(files.collect()), response.manager_key))
+    let managers = ManagerReport {
+        key: response.manager_key,
+        feature_version: response.feature_version,
+    };
+    Ok((MetadataFiles(files.collect()), managers))
 }
 
 /// Returns the TUF metadata files of a change that is waiting for more signatures.
@@ -297,9 +258,7 @@ pub fn change_of(pending: &PendingTrustChange) -> MetadataChange {
             },
         )
     });
-    MetadataChange {
-        files: files.collect(),
-    }
+    MetadataChange::of(files.collect())
 }
 
 /// Sends a TUF metadata change to the managers, and returns whether it had enough signatures to be published.
@@ -322,6 +281,7 @@ pub(super) async fn send(
         files: change.files.iter().map(file).collect(),
         description: description.to_owned(),
         definitions,
+        earlier_roots: change.earlier_roots.iter().map(|root| root.to_vec()).collect(),
     };
     Ok(connection
         .change("trust metadata", request, Control::change_trust)

@@ -6,11 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::limits;
 use bulkhead_trust::{
-    MetadataChange, MetadataSource, PublicKey, RoleSigners, RootDocument, ServiceDefinition,
+    MetadataChange, MetadataScope, MetadataSource, PublicKey, RoleSigners, RootDocument, ServiceDefinition,
     SignatureRequirement, TargetsDocument, TrustError, TrustedRepository, path, role,
 };
 use serde_json::Value;
 
+use super::DigestOrigin;
 use super::settings::{self, VariableValues};
 
 /// The start of the line with the trust level. The prompt shows it even if it does not change, because a manager can
@@ -33,8 +34,8 @@ pub enum SigningReviewScope {
 /// The details that the signing prompt shows about TUF targets, in addition to their paths and digests.
 #[derive(Debug, Default)]
 pub struct TargetNotes {
-    /// A note on where the digest of each new target came from, by the target's path.
-    pub(super) origins: BTreeMap<String, String>,
+    /// The source of the digest of each new target, by the target's path.
+    pub(super) origins: BTreeMap<String, DigestOrigin>,
     /// Service definitions, by their paths. A path includes the digest, so a definition from an untrusted source
     /// appears only under the target that signs it.
     definitions: BTreeMap<String, (ServiceDefinition, VariableValues)>,
@@ -157,6 +158,8 @@ pub fn describe(
 /// Returns one line of text for each key, policy setting and target in a TUF metadata file. The line of a
 /// target starts with its path.
 fn statements(name: &str, file: &[u8]) -> Result<Vec<String>, TrustError> {
+    let cluster = MetadataScope::parse(name, file)?.cluster;
+    let mut lines = Vec::from_iter(cluster.map(|id| format!("it is valid only in the cluster {id}")));
     if name == role::ROOT {
         let root = RootDocument::parse(file)?;
         let keys_of = |name: &str| {
@@ -164,10 +167,10 @@ fn statements(name: &str, file: &[u8]) -> Result<Vec<String>, TrustError> {
                 .map(|signers| signer_statements(name, &signers))
         };
         let roles = [role::ROOT, role::TARGETS, role::SNAPSHOT, role::TIMESTAMP];
-        return Ok(roles.into_iter().filter_map(keys_of).flatten().collect());
+        lines.extend(roles.into_iter().filter_map(keys_of).flatten());
+        return Ok(lines);
     }
     let document = TargetsDocument::parse(name, file)?;
-    let mut lines = Vec::new();
     for (path, target) in document.targets().filter(|(listed, _)| *listed != path::POLICY) {
         let names_its_digest = path.ends_with(&format!("/@{}", target.digest));
         lines.push(if names_its_digest {
@@ -244,7 +247,7 @@ mod tests {
         edit(&mut editor).expect("a valid edit");
         let change = editor.finish(NOW);
         let requirements = change.requirements(&mut repository, &files).expect("known roles");
-        let origins = [("images/a/b/1".to_owned(), "from you".to_owned())].into();
+        let origins = [("images/a/b/1".to_owned(), DigestOrigin::Verified("from you"))].into();
         let notes = TargetNotes {
             origins,
             ..TargetNotes::default()

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use super::keys::SigningKeys;
 use super::remote::{MAX_ATTEMPTS, RemoteTufRepository, change_of, send};
 use super::review::{SigningReviewScope, TargetNotes, describe};
+use super::{DigestOrigin, TargetToSign};
 use crate::environment::{CREDENTIAL_VARIABLE, SIGNING_KEY_VARIABLE};
 use crate::error::{ClientError, Code};
 use crate::frontend::{Event, Frontend};
@@ -35,7 +36,9 @@ pub struct SigningSession {
     keys: Option<SigningKeys>,
     pub notes: TargetNotes,
     /// Whether a target lookup needed a delegated TUF role that this user may not read.
-    has_hidden_roles: bool,
+    pub(crate) has_hidden_roles: bool,
+    /// Whether signing is a side effect of the user's command. `--yes` then does not vouch for the managers' word.
+    pub(crate) is_deployment: bool,
     /// The description of the change that the user has confirmed.
     confirmed: Vec<String>,
 }
@@ -58,6 +61,7 @@ impl SigningSession {
             keys: None,
             notes: TargetNotes::default(),
             has_hidden_roles: false,
+            is_deployment: false,
             confirmed: Vec::new(),
         })
     }
@@ -152,22 +156,24 @@ impl SigningSession {
         }
     }
 
-    /// Signs the TUF targets that are not signed yet. Each element of `targets` has a path, the target, and a
-    /// note on where its digest came from. Signs in the delegated role of `stack` if this machine has one of
-    /// its keys, and otherwise in the role `cluster`.
+    /// Signs the TUF targets that are not signed yet. Signs in the delegated role of `stack` if this machine has one
+    /// of its keys, and otherwise in the role `cluster`.
     ///
     /// Fails with [`Code::SignaturesMissing`] if the change needs more signatures from other people.
     pub async fn sign_targets(
         &mut self,
         frontend: &mut dyn Frontend,
         stack: &str,
-        targets: &[(String, Target, String)],
+        targets: &[TargetToSign],
     ) -> Result<(), ClientError> {
         let mut unsigned = self.unsigned(targets).await?;
         if self.has_hidden_roles {
             // What this user cannot sign may be signed in a role that it cannot read. The managers deny it otherwise.
             let has_key = self.holds_key_of(&role::for_stack(stack))?;
             unsigned.retain(|(path, _)| has_key && is_in_stack(path, stack));
+            self.notes
+                .origins
+                .retain(|path, _| has_key && is_in_stack(path, stack));
         }
         if unsigned.is_empty() {
             return Ok(());
@@ -198,10 +204,7 @@ impl SigningSession {
 
     /// Returns the TUF targets that are not signed yet, and remembers where their digests came from for the
     /// signing prompt.
-    pub async fn unsigned(
-        &mut self,
-        targets: &[(String, Target, String)],
-    ) -> Result<Vec<(String, Target)>, ClientError> {
+    pub async fn unsigned(&mut self, targets: &[TargetToSign]) -> Result<Vec<(String, Target)>, ClientError> {
         let mut unsigned = Vec::new();
         for (path, target, origin) in targets {
             if self.find(path).await? != Some(*target) {
@@ -286,9 +289,13 @@ impl SigningSession {
         &mut self,
         edit: &impl Fn(&mut RepositoryEditor<'_>) -> Result<(), TrustError>,
     ) -> Result<MetadataChange, ClientError> {
+        let cluster = self.remote.id_to_name();
         let prepared = self.remote.read(|repository, files| {
             let mut editor = RepositoryEditor::new(repository, files);
             edit(&mut editor)?;
+            if let Some(cluster) = cluster {
+                editor.name_cluster(cluster)?;
+            }
             Ok(editor.finish(text::now_ms()))
         });
         Box::pin(prepared).await
@@ -344,6 +351,15 @@ impl SigningSession {
                 reason,
                 help,
             ));
+        }
+        let is_unattended = is_pipeline || (self.is_deployment && frontend.confirms_automatically());
+        let unverified = self
+            .notes
+            .origins
+            .iter()
+            .find(|(_, origin)| !origin.is_verified());
+        if let Some((path, origin)) = unverified.filter(|_| is_unattended) {
+            return Err(unverified_error(path, origin));
         }
         if review != self.confirmed {
             show_review(frontend, &review);
@@ -406,7 +422,17 @@ impl SigningSession {
     }
 }
 
-fn show_review(frontend: &mut dyn Frontend, review: &[String]) {
+/// Returns the error for a digest that would be signed on the managers' word, although no person reviews it.
+fn unverified_error(path: &str, origin: &DigestOrigin) -> ClientError {
+    let reason = format!(
+        "nobody reviews this signature, so it cannot cover content that others may have replaced ({origin})"
+    );
+    let help = "run 'bulkhead stack pin' on your own machine and commit the lock file, or build or upload the content \
+        on the machine that signs; or have a key holder run the command without --yes";
+    ClientError::new(Code::NotSigned, path, reason, help)
+}
+
+pub(super) fn show_review(frontend: &mut dyn Frontend, review: &[String]) {
     let lines = review.iter().map(|line| printable(line)).collect();
     frontend.report(Event::SigningReview { lines });
 }

@@ -5,12 +5,15 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use bulkhead_compose::{LocalDirectoryEntry, LocalDirectoryEntryKind, LocalFileAccess, LocalFileError};
+use bulkhead_proto::Digest;
 use bulkhead_proto::wire::Volume;
+use bulkhead_trust::{Target, TargetHasher};
+use tokio::task::spawn_blocking;
 
 use super::{VolumeLifetime, find_or_create, replace};
 use crate::connection::ApiConnection;
-use crate::copy::{self, CopyWarnings};
-use crate::error::{ClientError, Code};
+use crate::copy::{self, CopyRequest, CopyWarnings};
+use crate::error::{ClientError, Code, ResultExt as _};
 
 /// The highest uid or gid that exists in a task.
 const MAX_TASK_ID: u32 = 65_534;
@@ -18,13 +21,14 @@ const MAX_TASK_ID: u32 = 65_534;
 /// Copies `directory` to the volume `wanted` on `node`. Fails if a task has ever used the volume.
 ///
 /// The copy gets the volume's name only when it is complete, so an interrupted copy leaves the volume unused. A new
-/// volume expires unless a service mounts it.
+/// volume expires unless a service mounts it. `signed` is the digest from [`hash_directory`], if the archive is signed.
 pub(crate) async fn seed(
     connection: &mut ApiConnection,
     wanted: &Volume,
     node: String,
     file_access: LocalFileAccess,
     directory: PathBuf,
+    signed: Option<Digest>,
 ) -> Result<CopyWarnings, ClientError> {
     let volume = find_or_create(connection, wanted, VolumeLifetime::Provisional).await?;
     if volume.may_have_data() {
@@ -39,13 +43,28 @@ pub(crate) async fn seed(
             "repeat the command",
         ));
     }
-    let fill = async |connection: &mut ApiConnection, import| {
+    let fill = async |connection: &mut ApiConnection, import: CopyRequest| {
+        let import = import.signed_as(&wanted.stack, signed);
         copy::send(connection, import, move |archive| {
             write_archive(&file_access, &directory, archive)
         })
         .await
     };
     replace(connection, &volume, node, VolumeLifetime::Provisional, fill).await
+}
+
+/// Returns the size and the digest of the archive that [`seed`] sends for `directory`, as long as it does not change.
+pub(crate) async fn hash_directory(
+    file_access: LocalFileAccess,
+    directory: PathBuf,
+) -> Result<Target, ClientError> {
+    let subject = directory.display().to_string();
+    let hashed = spawn_blocking(move || {
+        let mut hasher = TargetHasher::default();
+        write_archive(&file_access, &directory, &mut hasher).map(|()| hasher.target())
+    });
+    let hashed = hashed.await.or_error(Code::Internal, &subject, "try again")?;
+    hashed.or_error(Code::Unreadable, &subject, "check the source")
 }
 
 /// Writes a directory as a tar archive, with owners, modes and times. Symlinks are not followed. Sockets, pipes and

@@ -5,6 +5,8 @@
 //! that it cannot verify yet and compares it with the digest. Only then does it send the secret, over a
 //! verified connection, so an impostor never receives it.
 //!
+//! A token may also have a [`JoinTrustPin`], which follows the digest in the same part.
+//!
 //! The [`JoinTokenMetadata`] are not authenticated. A forged address cannot present the root, and the managers check the role.
 
 mod file;
@@ -13,6 +15,7 @@ mod hints;
 use std::fmt;
 use std::str::FromStr;
 
+use bulkhead_proto::Digest;
 use bulkhead_proto::ids::base32_lower;
 use bulkhead_proto::limits::MAX_JOIN_TOKEN_BYTES;
 use sha2::{Digest as _, Sha256};
@@ -68,10 +71,39 @@ impl fmt::Debug for JoinTokenSecret {
     }
 }
 
+/// The trust metadata from which a new worker starts. The client that requests a join token adds it from the metadata
+/// that it has verified, so the managers do not choose it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct JoinTrustPin {
+    /// The digest of a TUF root. The worker accepts only this root and its successors.
+    pub root_digest: Digest,
+    /// The lowest version of the trust policy that the worker accepts.
+    pub policy_version: u64,
+}
+
+impl JoinTrustPin {
+    fn encode(self) -> Vec<u8> {
+        [
+            &self.root_digest.as_bytes()[..],
+            &self.policy_version.to_be_bytes()[..],
+        ]
+        .concat()
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        let (digest, version) = bytes.split_first_chunk::<32>()?;
+        Some(Self {
+            root_digest: Digest::from_bytes(*digest),
+            policy_version: u64::from_be_bytes(version.try_into().ok()?),
+        })
+    }
+}
+
 /// A join token, which a user copies from a manager to a new node.
 #[derive(Debug)] // the digest is public
 pub struct JoinToken {
     root_digest: [u8; 32],
+    trust_pin: Option<JoinTrustPin>,
     secret: JoinTokenSecret,
     hints: Option<JoinTokenMetadata>,
 }
@@ -81,6 +113,7 @@ impl JoinToken {
     pub fn new(root_der: &[u8], secret: JoinTokenSecret) -> Self {
         Self {
             root_digest: Sha256::digest(root_der).into(),
+            trust_pin: None,
             secret,
             hints: None,
         }
@@ -92,6 +125,18 @@ impl JoinToken {
     pub fn with_hints(self, hints: JoinTokenMetadata) -> Self {
         let hints = Some(hints);
         Self { hints, ..self }
+    }
+
+    /// Pins the trust metadata from which a worker that joins with this token starts.
+    #[must_use]
+    pub fn with_trust_pin(self, pin: JoinTrustPin) -> Self {
+        let trust_pin = Some(pin);
+        Self { trust_pin, ..self }
+    }
+
+    /// Returns the trust metadata that the token pins.
+    pub fn trust_pin(&self) -> Option<JoinTrustPin> {
+        self.trust_pin
     }
 
     /// Returns the cluster, the role and the managers' addresses, if the join token contains them.
@@ -117,7 +162,8 @@ impl JoinToken {
     /// token is never logged by accident.
     pub fn to_text(&self) -> Zeroizing<String> {
         let secret = Zeroizing::new(base32_lower().encode(self.secret.expose()));
-        let digest = base32_lower().encode(&self.root_digest);
+        let pin = self.trust_pin.map(JoinTrustPin::encode).unwrap_or_default();
+        let digest = base32_lower().encode(&[&self.root_digest[..], &pin[..]].concat());
         let hints = self
             .hints
             .as_ref()
@@ -145,7 +191,7 @@ pub enum JoinTokenError {
     #[error("the join token's version is not {VERSION}; use a binary of the same version as the cluster")]
     Version,
     /// The join token's root CA digest does not decode.
-    #[error("the root CA digest in the join token is mistyped: expected 52 characters of a-z and 2-7")]
+    #[error("the root CA digest in the join token is mistyped: expected 52 or 116 characters of a-z and 2-7")]
     Digest,
     /// The part of the join token with the cluster id, role and manager addresses does not decode.
     #[error("the addresses in the join token are corrupt; copy the whole token again")]
@@ -174,10 +220,16 @@ impl FromStr for JoinToken {
         }
         let decode = |part: &str| base32_lower().decode(part.as_bytes());
         let digest = decode(digest).map_err(|_| JoinTokenError::Digest)?;
+        let (root_digest, pin) = digest.split_first_chunk::<32>().ok_or(JoinTokenError::Digest)?;
+        let trust_pin = match pin {
+            [] => None,
+            pin => Some(JoinTrustPin::decode(pin).ok_or(JoinTokenError::Digest)?),
+        };
         let secret = decode(secret).map_err(|_| JoinTokenError::Secret)?;
         let secret = JoinTokenSecret::from_wire(&Zeroizing::new(secret))?;
         Ok(Self {
-            root_digest: digest.try_into().map_err(|_| JoinTokenError::Digest)?,
+            root_digest: *root_digest,
+            trust_pin,
             secret,
             hints: hints
                 .map(|hints| JoinTokenMetadata::decode(hints).ok_or(JoinTokenError::Hints))
@@ -251,13 +303,19 @@ mod tests {
         let addresses = (0..40).map(|number| format!("{}{number}:7443", "m".repeat(200)));
         let cluster = bulkhead_proto::ClusterId::from_bytes([7; 16]);
         let hints = JoinTokenMetadata::new(cluster, bulkhead_proto::Role::Manager, addresses);
+        let pin = JoinTrustPin {
+            root_digest: Digest::of(b"a TUF root"),
+            policy_version: 7,
+        };
         let parsed: JoinToken = join_token()
             .with_hints(hints.clone())
+            .with_trust_pin(pin)
             .to_text()
             .parse()
             .expect("valid");
         assert_eq!(parsed.hints(), Some(&hints));
         assert_eq!(hints.managers.len(), 2);
+        assert!(parsed.trust_pin() == Some(pin) && parsed.matches_root(b"a root"));
     }
 
     #[test]

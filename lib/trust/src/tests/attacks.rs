@@ -3,7 +3,7 @@
 
 use std::cell::Cell;
 
-use bulkhead_proto::limits;
+use bulkhead_proto::{ClusterId, limits};
 use bytes::Bytes;
 use serde_json::{Value, json};
 
@@ -435,7 +435,9 @@ fn removing_a_stolen_key_undoes_its_fast_forward_attack_without_allowing_a_rollb
         let mut repository = signed_repository();
         set_keys(&mut repository, name, &[5, 6]);
         let (old, mut stolen) = (repository.files.0[name].clone(), repository.files.clone());
-        forge(&mut stolen, name, &[6], |next| next["version"] = json!(1_u64 << 62));
+        forge(&mut stolen, name, &[6], |next| {
+            next["version"] = json!(1_u64 << 62)
+        });
         list_in_snapshot(&mut stolen, name);
         let mut client = up_to_date_client(&repository);
         look_up(&mut client, &stolen).expect("validly signed");
@@ -490,6 +492,85 @@ fn tuf_metadata_of_one_role_is_not_accepted_for_another_role_with_the_same_keys(
     list_in_snapshot(&mut files, role::CLUSTER);
     let found = look_up(&mut repository.client(), &files);
     assert!(matches!(found, Err(TrustError::Malformed { .. })), "{found:?}");
+}
+
+const OWN_CLUSTER: ClusterId = ClusterId::from_bytes([1; 16]);
+const OTHER_CLUSTER: ClusterId = ClusterId::from_bytes([2; 16]);
+
+/// Signs the roles `names` again, for `cluster`.
+fn renew_for(repository: &mut TestRepository, cluster: ClusterId, names: &[&str]) {
+    repository.now_ms += 1_000;
+    let renewed = repository.change(KEY_HOLDERS, |editor| {
+        names.iter().try_for_each(|name| editor.renew(name))?;
+        editor.name_cluster(cluster)
+    });
+    renewed.expect("published");
+}
+
+#[test]
+fn metadata_that_was_signed_for_another_cluster_with_the_same_keys_is_rejected() {
+    let unnamed = signed_repository();
+    let mut client = up_to_date_client(&unnamed);
+    client.expect_cluster(OWN_CLUSTER);
+    let all = [role::ROOT, role::TARGETS, role::CLUSTER];
+    for names in [&all[..], &[role::TARGETS], &[role::CLUSTER]] {
+        let (mut own, mut other) = (unnamed.clone(), unnamed.clone());
+        renew_for(&mut own, OWN_CLUSTER, names);
+        renew_for(&mut other, OTHER_CLUSTER, names);
+        let found = look_up(&mut client.clone(), &own.files);
+        assert_eq!(found, Ok(Some(Target::of(b"good"))), "{names:?}");
+        let role = names[0].to_owned();
+        let found = look_up(&mut client.clone(), &other.files);
+        assert_eq!(found, Err(TrustError::OtherCluster { role }));
+    }
+}
+
+#[test]
+fn metadata_without_a_cluster_is_valid_only_until_its_role_or_the_root_names_one() {
+    let without_cluster = |repository: &TestRepository| {
+        let mut files = repository.files.clone();
+        forge(&mut files, role::CLUSTER, KEY_HOLDERS, |next| {
+            next.as_object_mut()
+                .expect("a document")
+                .remove("x-bulkhead-cluster");
+        });
+        list_in_snapshot(&mut files, role::CLUSTER);
+        files
+    };
+    let rejected = Err(TrustError::NoCluster {
+        role: role::CLUSTER.to_owned(),
+    });
+    let mut repository = signed_repository();
+    // The root cannot name the cluster before all roles do.
+    renew_for(&mut repository, OWN_CLUSTER, &[role::ROOT, role::TARGETS]);
+    assert!(look_up(&mut up_to_date_client(&repository), &without_cluster(&repository)).is_ok());
+
+    renew_for(&mut repository, OWN_CLUSTER, &[role::CLUSTER]);
+    let client = up_to_date_client(&repository);
+    assert_eq!(
+        look_up(&mut restarted(&client), &without_cluster(&repository)),
+        rejected
+    );
+
+    // This client has never seen the role.
+    renew_for(&mut repository, OWN_CLUSTER, &[role::ROOT]);
+    assert_eq!(
+        look_up(&mut repository.client(), &without_cluster(&repository)),
+        rejected
+    );
+}
+
+#[test]
+fn key_holder_does_not_sign_a_pending_change_for_another_cluster() {
+    let repository = signed_repository();
+    let change = repository.prepare(&[], |editor| {
+        editor.renew(role::CLUSTER)?;
+        editor.name_cluster(OTHER_CLUSTER)
+    });
+    let mut client = repository.client();
+    client.expect_cluster(OWN_CLUSTER);
+    let requirements = change.requirements(&mut client, &repository.files);
+    assert!(matches!(requirements, Err(TrustError::OtherCluster { .. })));
 }
 
 #[test]

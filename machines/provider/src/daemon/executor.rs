@@ -24,6 +24,7 @@ use bulkhead_client::context::Context;
 use bulkhead_client::credential::ClientCredential;
 use bulkhead_client::error::{ClientError, Code, ResultExt as _};
 use bulkhead_client::text;
+use bulkhead_client::trust::pin_join_token;
 
 /// A provider's driver, credential and images.
 #[derive(Debug)]
@@ -120,8 +121,8 @@ impl OrderExecutor {
             Some(wanted) => Some(self.find_image(wanted).await?),
             None => None,
         };
-        Box::pin(self.verify(image.as_ref().map(OsImageIdentity::of))).await?;
-        let config = self.claim(&name, instance).await?;
+        let verified = Box::pin(self.verify(image.as_ref().map(OsImageIdentity::of))).await?;
+        let config = self.claim(&name, instance, &verified).await?;
         let create = move |driver: &dyn Provider| {
             driver.create(&CreateRequest {
                 name,
@@ -141,14 +142,16 @@ impl OrderExecutor {
         self.call(move |driver| driver.create(&request)).await.map(drop)
     }
 
-    async fn verify(&self, image: Option<OsImageIdentity>) -> Result<(), ClientError> {
+    /// Checks that a machine may boot `image`, and returns the verified trust metadata.
+    async fn verify(&self, image: Option<OsImageIdentity>) -> Result<MetadataFiles, ClientError> {
         let trust = self.trust.lock().await;
         let files = self.update(&trust, image.clone()).await?;
         trust.check(
             &files,
             image.as_ref(),
             MetadataFreshness::WithinGrace(text::now_ms()),
-        )
+        )?;
+        Ok(files)
     }
 
     /// Stores and returns the current trust metadata for the images of all machines, and for `further_image`.
@@ -173,8 +176,14 @@ impl OrderExecutor {
         })
     }
 
-    /// Gets the instance's join token, and returns the configuration of its machine.
-    async fn claim(&self, name: &MachineName, instance: &Instance) -> Result<InstanceConfig, ClientError> {
+    /// Gets the instance's join token, and returns the configuration of its machine. A worker starts from the
+    /// `verified` trust metadata.
+    async fn claim(
+        &self,
+        name: &MachineName,
+        instance: &Instance,
+        verified: &MetadataFiles,
+    ) -> Result<InstanceConfig, ClientError> {
         let role = match instance.role() {
             Role::Manager => MachineRole::Manager,
             Role::Worker => MachineRole::Worker,
@@ -188,10 +197,15 @@ impl OrderExecutor {
         let claimed = connection
             .change(name.as_str(), request, Control::claim_instance)
             .await?;
+        let token = Zeroizing::new(claimed.join_token);
+        let token = match role {
+            MachineRole::Worker => pin_join_token(&token, verified)?,
+            MachineRole::Manager => token,
+        };
         Ok(InstanceConfig {
             name: name.to_string(),
             role,
-            enrollment: Enrollment::JoinToken(Zeroizing::new(claimed.join_token)),
+            enrollment: Enrollment::JoinToken(token),
             network: None,
             descriptor: None,
         })

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use bulkhead_client::Frontend;
 use bulkhead_client::connection::ApiConnection;
 use bulkhead_client::error::{ClientError, Code};
-use bulkhead_client::trust::SigningSession;
+use bulkhead_client::trust::{DigestOrigin, SigningSession, TargetToSign};
 
 /// The name and the digests of an OS image. They select its TUF targets.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -87,7 +87,7 @@ pub async fn sign_os_images(
             content
                 .check_not_revoked(session.policy())
                 .map_err(denial_error)?;
-            targets.push(os_target(content, "verified on this machine"));
+            targets.push(os_target(content, DigestOrigin::LOCAL));
         }
     }
     session.sign_targets(frontend, "", &targets).await
@@ -106,23 +106,20 @@ pub fn image_of(group: &Group) -> Option<&OsImage> {
     group.spec.as_ref()?.template.as_ref()?.image.as_ref()
 }
 
-/// Returns the TUF targets of the images from which the groups create machines. `origin` is the note for the signing prompt.
-pub async fn group_targets(
-    connection: &mut ApiConnection,
-    origin: &str,
-) -> Result<Vec<(String, Target, String)>, ClientError> {
+/// Returns the TUF targets of the images from which the groups create machines.
+pub async fn group_targets(connection: &mut ApiConnection) -> Result<Vec<TargetToSign>, ClientError> {
     let (mut targets, mut paths) = (Vec::new(), BTreeSet::new());
     for image in readable_groups(connection).await?.iter().filter_map(image_of) {
         let content = SignedContent::of_os_image(image).map_err(denial_error)?;
         if paths.insert(content.path.clone()) {
-            targets.push(os_target(content, origin));
+            targets.push(os_target(content, DigestOrigin::Reported));
         }
     }
     Ok(targets)
 }
 
-fn os_target(content: SignedContent, origin: &str) -> (String, Target, String) {
-    (content.path, Target::of_digest(content.digest), origin.to_owned())
+fn os_target(content: SignedContent, origin: DigestOrigin) -> TargetToSign {
+    (content.path, Target::of_digest(content.digest), origin)
 }
 
 pub(super) fn denial_error(denial: AdmissionDenial) -> ClientError {

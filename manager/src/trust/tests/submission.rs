@@ -185,3 +185,46 @@ fn pending_tuf_changes_of_a_deployer_do_not_block_those_of_an_admin() {
     of_targets.change_id = vec![2; 16];
     assert_eq!(cluster.submit(&admin(), &of_targets), Ok(false));
 }
+
+#[test]
+fn restored_cluster_accepts_roots_whose_timestamp_key_is_lost_if_a_later_root_lists_its_own() {
+    let mut cluster = cluster_of_key_holders();
+    let (backup, own_key) = (
+        cluster.state.clone(),
+        cluster.keys().newest().public_key().clone(),
+    );
+    let rotate_to = |cluster: &TestCluster, key| {
+        let managers = RoleSigners::any_of([key]);
+        cluster.request(&[1, 2], |editor| {
+            editor.set_top_level_signers(role::SNAPSHOT, &managers)?;
+            editor.set_top_level_signers(role::TIMESTAMP, &managers)
+        })
+    };
+    cluster.edit_cluster(|cluster, ring| add_key(cluster, ring).expect("encrypted"));
+    let to_lost_key = rotate_to(&cluster, cluster.keys().newest().public_key().clone());
+    assert_eq!(cluster.submit(&admin(), &to_lost_key), Ok(true));
+    let mut worker = cluster.new_client();
+    assert_eq!(cluster.is_signed_for(&mut worker, PATH), Ok(false));
+    let mut repair = rotate_to(&cluster, own_key);
+    repair.earlier_roots = vec![to_lost_key.files[0].content.clone()];
+
+    cluster.state = backup;
+    assert_eq!(
+        cluster.submit(&admin(), &to_lost_key),
+        Err(Code::TrustChangeRejected)
+    );
+    assert_eq!(cluster.submit(&admin(), &repair), Ok(true));
+    assert_eq!(root_version(&cluster.state), 4);
+    assert_eq!(cluster.is_signed_for(&mut worker, PATH), Ok(false));
+}
+
+#[test]
+fn metadata_of_another_cluster_with_the_same_keys_is_not_published() {
+    let mut cluster = cluster_of_key_holders();
+    let mut request = cluster.request(&[], add_path);
+    let own = cluster_id(cluster.state.cluster().expect("initialized")).expect("a valid ID");
+    let other = bulkhead_proto::ClusterId::from_bytes([0xEE; 16]);
+    let text = String::from_utf8(request.files[0].content.clone()).expect("JSON");
+    request.files[0].content = text.replace(&own.to_string(), &other.to_string()).into_bytes();
+    assert_eq!(cluster.submit(&admin(), &request), Err(Code::TrustChangeRejected));
+}

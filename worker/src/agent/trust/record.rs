@@ -1,6 +1,7 @@
 //! The files that hold the worker's trust state: the host's file that pins a TUF root, and the worker's own
 //! record of the metadata that it has verified.
 
+use bulkhead_identity::enrollment::join_token::JoinTrustPin;
 use bulkhead_identity::key_file::replace;
 use bulkhead_proto::{Digest, wire};
 use bulkhead_trust::{HostTrustPin, TrustedRepository, role};
@@ -30,9 +31,22 @@ pub(super) struct PersistedTrustState {
     /// The metadata and the cluster epoch that are on disk.
     stored: (AcceptedFiles, u64),
     admitted: Vec<String>,
+    /// What the worker's join token has pinned, if the worker had accepted no metadata when it started.
+    pub(super) join_pin: Option<JoinTrustPin>,
 }
 
 impl PersistedTrustState {
+    /// Writes the first record of a worker whose join token has a pin.
+    pub(super) fn create(directory: &Path, pin: JoinTrustPin) -> io::Result<()> {
+        fs::create_dir_all(directory)?;
+        let message = wire::WorkerTrustRecord {
+            join_root_digest: pin.root_digest.as_bytes().to_vec(),
+            join_policy_version: pin.policy_version,
+            ..Default::default()
+        };
+        write(directory, &message)
+    }
+
     /// Reads the worker's stored trust state. Also returns the verified TUF metadata files, which are empty
     /// if no root is pinned, and the cluster epoch in which they were accepted.
     pub(super) fn open(directory: &Path, host: &HostTrustPin) -> Result<(Self, AcceptedFiles, u64), String> {
@@ -48,6 +62,11 @@ impl PersistedTrustState {
             Err(error) => return Err(unreadable(error.to_string())),
             Ok(content) => decode(&content).ok_or_else(|| unreadable("it is corrupt".into()))?,
         };
+        let join_root = <[u8; 32]>::try_from(&message.join_root_digest[..]).ok();
+        let join_pin = join_root.map(|digest| JoinTrustPin {
+            root_digest: Digest::from_bytes(digest),
+            policy_version: message.join_policy_version,
+        });
         let files = message
             .files
             .into_iter()
@@ -61,9 +80,9 @@ impl PersistedTrustState {
             stored: (files.clone(), message.epoch),
             admitted: admitted.lines().map(str::to_owned).collect(),
             host_root_digest,
+            join_pin,
         };
-        // The host's administrator has pinned another root. The other files still set the lowest versions, as far as
-        // that root verifies them.
+        // The host's administrator has pinned another root. The other files still set the lowest versions.
         if let Some(root) = &host.root
             && record.host_root_digest != message.host_root_digest
         {
@@ -89,11 +108,10 @@ impl PersistedTrustState {
             files: files.iter().map(file).collect(),
             epoch,
             host_root_digest: self.host_root_digest.clone(),
+            ..Default::default()
         };
-        let mut content = message.encode_to_vec();
-        content.extend(*Digest::of(&content).as_bytes());
-        let replaced = replace(&self.directory.join(METADATA_FILE), &content);
-        replaced.map_err(|error| format!("it cannot store its trust record: {error}"))?;
+        write(&self.directory, &message)
+            .map_err(|error| format!("it cannot store its trust record: {error}"))?;
         self.stored = (files.clone(), epoch);
         Ok(())
     }
@@ -120,6 +138,12 @@ impl PersistedTrustState {
             tracing::warn!(%error, "could not record which images this node has allowed to run");
         }
     }
+}
+
+fn write(directory: &Path, message: &wire::WorkerTrustRecord) -> io::Result<()> {
+    let mut content = message.encode_to_vec();
+    content.extend(*Digest::of(&content).as_bytes());
+    replace(&directory.join(METADATA_FILE), &content)
 }
 
 /// Decodes the stored TUF metadata, which ends with its own SHA-256 checksum. Without the checksum, a

@@ -12,9 +12,41 @@ use crate::agent::{NodeAssignments, TaskAssignment};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::mount::{SLOT_PLACEHOLDER, may_use};
 use bulkhead_proto::wire::copy_files::Way;
+use bulkhead_proto::wire::exec_input::Message as Input;
 use bulkhead_proto::{Digest, SecretId, TaskId, VolumeId, wire};
-use bulkhead_trust::{ContentDigests, DefinitionError, ServiceDefinition, SignedContent, TrustLevel};
+use bulkhead_trust::{
+    ContentDigests, DefinitionError, ServiceDefinition, SignedContent, TargetHasher, TrustLevel,
+};
 use std::collections::BTreeSet;
+
+/// The recorded name of a volume from the start of a signed import until its archive is verified. It is not a valid
+/// name, so no task can mount the volume, even after a restart of the worker.
+const UNVERIFIED_VOLUME: &str = "/unverified";
+
+/// An import whose archive must have a signed digest.
+#[derive(Debug)]
+pub(crate) struct SignedImport {
+    volume: VolumeId,
+    name: String,
+    digest: Digest,
+    received: TargetHasher,
+    has_ended: bool,
+}
+
+impl SignedImport {
+    /// Accounts for a message of the input stream. What follows the end of the input is not extracted, and does not count.
+    pub(crate) fn receive(&mut self, input: &wire::ExecInput) {
+        match &input.message {
+            Some(Input::Data(bytes)) if !self.has_ended => self.received.update(bytes),
+            Some(Input::EndOfInput(_)) => self.has_ended = true,
+            Some(Input::Data(_) | Input::Resize(_) | Input::Start(_)) | None => {}
+        }
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.has_ended
+    }
+}
 
 impl WorkerTrustStore {
     /// Checks that the spec of a task that is about to start matches a signed service definition.
@@ -70,6 +102,52 @@ impl WorkerTrustStore {
         };
         let altered = started.filter(|task| self.check_unaltered(task).is_err() || has_other_image(task));
         altered.map(|task| task.task).collect()
+    }
+
+    /// Checks that an `exec` or `cp` request may start. For an import of a signed archive, the caller must pass the
+    /// input to the result, and then call [`Self::finish_import`].
+    pub(crate) fn authorize(
+        &self,
+        request: &wire::ExecRequest,
+        now_ms: i64,
+    ) -> Result<Option<SignedImport>, TrustDenial> {
+        let copy = request.command.as_ref().and_then(|command| command.copy.as_ref());
+        let import = copy.filter(|copy| matches!(copy.way, Some(Way::All(_))) && self.requires_definitions());
+        let Some(archive) = import.and_then(|copy| copy.signed_archive.as_ref()) else {
+            return self.check_exec(request, now_ms).map(|()| None);
+        };
+        let (Ok(volume), Ok(digest)) = (
+            VolumeId::try_from(&request.volume_id[..]),
+            <[u8; 32]>::try_from(&archive.digest[..]),
+        ) else {
+            return Err(TrustDenial::VolumeWriteNotAllowed);
+        };
+        let (name, digest) = (request.volume_name.clone(), Digest::from_bytes(digest));
+        let content = SignedContent::of_volume_archive(&archive.stack, &name, digest);
+        self.check_with(&content, &request.trust_files, now_ms)?;
+        // The files are extracted before their digest is known, so nothing may use the volume meanwhile.
+        self.with_bindings(|bindings| match bindings.volume_name(volume) {
+            Some(_) => Err(TrustDenial::VolumeNotNew),
+            None => bindings
+                .set_volume(volume, UNVERIFIED_VOLUME)
+                .map_err(unrecorded_volume),
+        })??;
+        Ok(Some(SignedImport {
+            volume,
+            name,
+            digest,
+            received: TargetHasher::default(),
+            has_ended: false,
+        }))
+    }
+
+    /// Lets tasks mount the volume of an import that has succeeded, if its archive was the signed one.
+    pub(crate) fn finish_import(&self, import: &SignedImport) -> Result<(), TrustDenial> {
+        if import.received.target().digest != import.digest {
+            return Err(TrustDenial::OtherArchive);
+        }
+        self.with_bindings(|bindings| bindings.set_volume(import.volume, &import.name))?
+            .map_err(unrecorded_volume)
     }
 
     /// Checks that the service's signed definition allows an `exec` or `cp` request. Copying files out of a
@@ -128,9 +206,7 @@ impl WorkerTrustStore {
                 return Err(TrustDenial::OtherVolume);
             }
             match bindings.set_volume(volume, name) {
-                Err(error) if is_enforced => Err(TrustDenial::Unusable(format!(
-                    "it cannot record a volume's name: {error}"
-                ))),
+                Err(error) if is_enforced => Err(unrecorded_volume(error)),
                 Err(error) => {
                     tracing::warn!(%volume, %error, "could not record a volume's name");
                     Ok(())
@@ -153,6 +229,10 @@ impl WorkerTrustStore {
             Err(reason) => Err(TrustDenial::Unusable(reason.clone())),
         }
     }
+}
+
+fn unrecorded_volume(error: std::io::Error) -> TrustDenial {
+    TrustDenial::Unusable(format!("it cannot record a volume's name: {error}"))
 }
 
 /// Returns the service definition (the signed form of a spec) from which a task's spec was built.

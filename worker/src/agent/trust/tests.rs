@@ -116,6 +116,30 @@ fn worker_pins_the_first_tuf_root_and_rejects_a_different_one_after_a_restart() 
 }
 
 #[test]
+fn new_worker_accepts_only_the_root_and_the_policy_that_its_join_token_pins() {
+    let directory = tempdir().expect("a directory");
+    let mut repository = signed(0, b"web");
+    let older = repository.clone();
+    repository.set_policy(TrustLevel::Images, &[]);
+    let pin = JoinTrustPin {
+        root_digest: RootDocument::digest_of(&repository.files.0["1.root"]).expect("a root"),
+        policy_version: repository.now_ms.unsigned_abs(),
+    };
+    repository.change(|editor| editor.renew(role::ROOT));
+    WorkerTrustStore::pin_at_join(directory.path(), pin).expect("stored");
+
+    let mut forged = signed(9, b"web");
+    for _ in 0..3 {
+        forged.set_policy(TrustLevel::Pinned, &[]);
+    }
+    for (offered, is_accepted) in [(forged, false), (older, false), (repository, true)] {
+        let trust = WorkerTrustStore::open(directory.path(), None);
+        trust.update(offered.wire(), 1);
+        assert_eq!(allows(&trust, b"web"), is_accepted);
+    }
+}
+
+#[test]
 fn revoked_image_stays_denied_after_a_worker_restart_or_a_faked_cluster_restore() {
     let directory = tempdir().expect("a directory");
     let mut repository = signed(0, b"web");
@@ -249,6 +273,8 @@ fn worker_enforces_the_tuf_root_and_minimum_level_pinned_by_its_host() {
     assert!(matches!(check(), Err(TrustDenial::Rejected(_))));
     trust.update(repository.wire(), 1);
     assert!(matches!(check(), Err(TrustDenial::LevelTooLow { .. })));
+    let with_request = trust.check_with(&image(b"web"), &repository.wire(), NOW);
+    assert!(matches!(with_request, Err(TrustDenial::LevelTooLow { .. })));
     repository.set_policy(TrustLevel::Images, &[]);
     trust.update(repository.wire(), 1);
     assert_eq!(check(), Ok(()));

@@ -1,4 +1,4 @@
-use bulkhead_proto::wire::{ImageSignature, ImageSignatureFormat, Sandbox, ServiceVersion};
+use bulkhead_proto::wire::{ImageSignature, ImageSignatureFormat, Sandbox};
 use bulkhead_trust::{Ed25519Signer, PublisherRule, Signer as _};
 
 use super::*;
@@ -17,20 +17,42 @@ fn signed_spec() -> (ServiceSpec, ServiceDefinition) {
 
 #[test]
 fn update_fails_if_a_manager_returns_another_service() {
-    let service = Service {
-        id: vec![1; 16],
-        versions: vec![ServiceVersion {
-            spec: Some(signed_spec().0),
-            ..ServiceVersion::default()
-        }],
-        ..Service::default()
-    };
-    let id = text::id(&service.id);
-    for (selector, is_selected) in [("db", true), (id.as_str(), true), ("debug", false)] {
+    // A manager can give the service `db` any ID, including one that starts with another service's name.
+    let id = text::id(&[1; 16]);
+    for (selector, is_signed) in [("db", true), (id.as_str(), false), ("loadbalancer", false)] {
         assert_eq!(
-            selected_spec(selector, &service).is_ok(),
-            is_selected,
+            check_named(selector, &signed_spec().0).is_ok(),
+            is_signed,
             "{selector}"
+        );
+    }
+}
+
+#[test]
+fn signed_tag_counts_only_for_the_name_and_the_owner_that_the_spec_names() {
+    for (requested, stack, name, is_requested) in [
+        ("web", "", "web:latest", true),
+        ("web:1", "shop", "shop//web:1", true),
+        ("billing//web:1", "billing", "billing//web:1", true),
+        ("web:1", "billing", "billing//web:1", false),
+        ("billing//web:1", "shop", "shop//web:1", false),
+        ("web:1", "", "web:2", false),
+        ("web:1", "", "shell:1", false),
+    ] {
+        let spec = ServiceSpec {
+            stack: "shop".into(),
+            image_name: requested.into(),
+            ..ServiceSpec::default()
+        };
+        let image = Image {
+            stack: stack.into(),
+            name: name.into(),
+            ..Image::default()
+        };
+        assert_eq!(
+            requested_tag_path(&spec, &image).is_some(),
+            is_requested,
+            "{requested} {name}"
         );
     }
 }

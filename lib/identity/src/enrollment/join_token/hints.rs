@@ -7,7 +7,7 @@ use crate::enrollment::join::MAX_JOIN_ADDRESSES;
 
 /// Maximum total size of the addresses and their separators, so that a token fits into
 /// `limits::MAX_JOIN_TOKEN_BYTES`.
-const MAX_ADDRESS_BYTES: usize = 520;
+const MAX_ADDRESS_BYTES: usize = 500;
 
 /// The cluster, role and manager addresses of a join token.
 ///

@@ -4,6 +4,8 @@
 //! higher levels they sign only an image that a trusted publisher has signed, and all other images must have
 //! been signed with offline keys beforehand.
 //!
+//! If the new metadata is too large for that transaction, the leader signs the remaining images right after it.
+//!
 //! Workers verify the same metadata again. This check makes a request fail at once, and not when its tasks start.
 
 #[cfg(test)]
@@ -15,8 +17,8 @@ use bulkhead_proto::wire::{AdmissionReason, AdmittedImage, Change, Image, Servic
 use bulkhead_proto::{Code, Digest, stack_name};
 use bulkhead_raft::state::{State, current_spec};
 use bulkhead_trust::{
-    AdmissionDenial, ExpiryCheck, MetadataFiles, MetadataFreshness, MetadataSource, Target, TrustError,
-    TrustLevel, TrustPolicy, TrustedRepository, check_image, cosign, role,
+    AdmissionDenial, ExpiryCheck, MetadataFiles, MetadataFreshness, MetadataSource, RepositoryEditor, Target,
+    TrustError, TrustLevel, TrustPolicy, TrustedRepository, check_image, cosign, role,
 };
 use bytes::Bytes;
 use tonic::Status;
@@ -57,6 +59,12 @@ struct NewTufTarget {
     replaces: Option<Digest>,
 }
 
+impl NewTufTarget {
+    fn add(&self, editor: &mut RepositoryEditor<'_>) -> Result<(), TrustError> {
+        editor.add_target(self.role, &self.path, self.target)
+    }
+}
+
 /// Checks the signatures of the images that the services in `changes` start to run, and signs those that the
 /// managers may sign. A change that starts no new version of a service, such as scaling or removing it, is
 /// never denied.
@@ -85,14 +93,21 @@ pub(crate) fn admit_images(
         .iter()
         .map(|image_use| missing_entries(&mut repository, &stored, &policy, image_use));
     let entries = entries.collect::<Result<Vec<_>, _>>().map_err(failed)?;
-    if entries.iter().any(|entries| !entries.is_empty()) {
+    let all = Vec::from_iter(entries.iter().flatten());
+    let mut partial = None;
+    if !all.is_empty() {
         let keys = ManagerSigningKeys::open(state, ring)
             .map_err(|error| internal("cannot decrypt its signing key", &error))?;
         let signing = keys.sign_edit(state, &mut repository, now_ms, |editor| {
-            let mut all = entries.iter().flatten();
-            all.try_for_each(|entry| editor.add_target(entry.role, &entry.path, entry.target))
+            all.iter().try_for_each(|entry| entry.add(editor))
         });
         admission.signing = signing.map_err(failed)?;
+        if !trust::is_small(&admission.signing) {
+            let signing = keys.sign_some(state, &mut repository, now_ms, &all, |editor, entry| {
+                entry.add(editor)
+            });
+            partial = Some(signing.map_err(failed)?);
+        }
     }
     // The decision is made on the metadata that workers will get.
     let files = written::<TrustFile>(&admission.signing.changes);
@@ -114,6 +129,9 @@ pub(crate) fn admit_images(
                 admission.denials.push((image_use.service.to_owned(), status));
             }
         }
+    }
+    if let Some(partial) = partial {
+        admission.signing = partial;
     }
     Ok(admission)
 }

@@ -63,6 +63,10 @@ pub(crate) fn metadata(
         files,
         manager_key: open_keys(state, ring)?.newest().public_key_bytes().to_vec(),
         withheld_roles,
+        feature_version: state
+            .unrestricted()
+            .cluster()
+            .map_or(0, |cluster| cluster.feature_version),
     })
 }
 

@@ -197,6 +197,54 @@ fn volume_import_requires_a_signed_service_that_mounts_the_volume_and_allows_exe
 }
 
 #[test]
+fn signed_archive_fills_only_a_new_volume_which_no_task_mounts_unless_the_digest_matches() {
+    let directory = tempdir().expect("a directory");
+    let trust = WorkerTrustStore::open(directory.path(), None);
+    let mut repository = TestRepository::new(0);
+    repository.set_policy(TrustLevel::Services, &[]);
+    trust.update(repository.wire(), 1);
+    let target = bulkhead_trust::Target::of(b"rows");
+    let path = SignedContent::of_volume_archive("", "database-data", target.digest).path;
+    repository.change(|editor| editor.add_target(bulkhead_trust::role::CLUSTER, &path, target));
+    let begin = |volume: u8, name: &str, claimed: &[u8]| {
+        let mut request = import(volume, name, database());
+        request.trust_files = repository.wire();
+        let copy = request.command.as_mut().and_then(|command| command.copy.as_mut());
+        copy.expect("a copy").signed_archive = Some(wire::SignedArchive {
+            stack: String::new(),
+            digest: Digest::of(claimed).as_bytes().to_vec(),
+        });
+        trust
+            .authorize(&request, NOW)
+            .map(|started| started.expect("a signed import"))
+    };
+    let mount = |volume: u8| trust.record_start(&parsed(task(volume, "database", false)));
+    let data = |bytes: &[u8]| Input::Data(bytes.to_vec());
+    let end = || Input::EndOfInput(wire::EndOfInput {});
+
+    for (name, claimed) in [("database-data", b"evil"), ("shell-data", b"rows")] {
+        assert!(matches!(begin(1, name, claimed), Err(TrustDenial::Admission(_))));
+    }
+    for (volume, messages, is_signed) in [
+        (1, vec![data(b"evil"), end()], false),
+        (2, vec![data(b"ro"), end(), data(b"ws")], false),
+        (3, vec![data(b"ro"), data(b"ws"), end()], true),
+    ] {
+        let mut started = begin(volume, "database-data", b"rows").expect("signed");
+        for message in messages {
+            started.receive(&wire::ExecInput {
+                message: Some(message),
+            });
+        }
+        assert_eq!(mount(volume), Err(TrustDenial::OtherVolume));
+        assert_eq!(trust.finish_import(&started).is_ok(), is_signed, "{volume}");
+        assert_eq!(mount(volume).is_ok(), is_signed, "{volume}");
+        let again = begin(volume, "database-data", b"rows");
+        assert!(matches!(again, Err(TrustDenial::VolumeNotNew)));
+    }
+}
+
+#[test]
 fn unreadable_trust_file_or_record_does_not_affect_running_tasks() {
     let (directory, _) = node(TrustLevel::Pinned);
     let invalid_host_file = WorkerTrustStore::open(directory.path(), Some("level = none"));

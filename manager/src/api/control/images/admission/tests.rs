@@ -3,7 +3,7 @@ use bulkhead_proto::status_error;
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::{CreateServiceRequest, ServiceSpec};
 use bulkhead_raft::state::{create, replace};
-use bulkhead_trust::{Ed25519Signer, PublisherRule, RepositoryEditor, RoleSigners, Signer as _, path};
+use bulkhead_trust::{Ed25519Signer, PublisherRule, RoleSigners, Signer as _, path};
 
 use super::*;
 use crate::api::control::testing::assert_error;
@@ -149,6 +149,48 @@ fn image_is_pinned_at_first_use_and_a_moved_tag_is_reported_with_both_digests() 
     let moved = fixture.run(2).expect("pinned").remove(0);
     assert_eq!((moved.previous_digest, moved.digest), (vec![1; 32], vec![2; 32]));
     assert_eq!(fixture.run(1).expect("a rollback"), []);
+}
+
+#[test]
+fn images_of_another_stack_do_not_make_a_deployment_too_large() {
+    let mut fixture = AdmissionTestCluster::new();
+    // Paths that are not those of images, so that the leader keeps them.
+    let padding = "a".repeat(2_000);
+    for batch in 0..2 {
+        fixture.edit(|editor, _| {
+            let mut paths =
+                (0..130).map(|number| format!("stacks/other/services/{padding}/@{batch}-{number}"));
+            paths.try_for_each(|path| editor.add_target(role::CLUSTER, &path, Target::of(b"other")))
+        });
+    }
+    let images: Vec<Image> = (1..=12).map(|id| image(id, &format!("web:{id}"))).collect();
+    commit(&mut fixture.state, images.iter().cloned().map(create).collect());
+    let services = (1..=12).map(|id| {
+        let spec = ServiceSpec {
+            name: format!("web-{id}"),
+            image_id: vec![id; 16],
+            ..ServiceSpec::default()
+        };
+        create(revision::create(
+            ServiceId::from_bytes([100 + id; 16]),
+            spec,
+            START,
+        ))
+    });
+    let mut changes = Vec::from_iter(services);
+    let admission = admit_images(&fixture.state, &changes, &fixture.ring, START).expect("admitted");
+    assert!(admission.denials.is_empty() && trust::is_small(&admission.signing));
+    changes.extend(admission.signing.changes);
+    commit(&mut fixture.state, changes);
+
+    let next_step =
+        |state: &State| trust::maintenance::next_step(state, &fixture.ring, START).expect("valid");
+    let mut state = fixture.state.clone();
+    while let Some((step, _)) = next_step(&state) {
+        assert!(trust::is_small(&step));
+        commit(&mut state, step.changes);
+    }
+    assert!(images.iter().all(|image| is_listed(&state, image)));
 }
 
 #[test]

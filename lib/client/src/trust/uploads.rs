@@ -1,0 +1,118 @@
+//! The digests of the images and configs that this machine has stored in a cluster.
+//!
+//! Other users can store other content under the same names. With this record, a later command can sign what was uploaded
+//! here without a person's review.
+
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+
+use bulkhead_oci::ImageReference;
+use bulkhead_proto::{ClusterId, Digest};
+use bulkhead_trust::path;
+
+use crate::ClientConfig;
+use crate::connection::ApiConnection;
+
+/// The name under which content was uploaded.
+#[derive(Debug, Clone, Copy)]
+pub enum UploadName<'a> {
+    /// An image of `stack`, or of the whole cluster if `stack` is empty.
+    Image { stack: &'a str, name: &'a str },
+    /// A config.
+    Config(&'a str),
+}
+
+/// The last digest that this machine has uploaded to one cluster under each name.
+#[derive(Debug)]
+pub struct UploadRecord {
+    directory: PathBuf,
+}
+
+impl UploadRecord {
+    pub(crate) fn of_cluster(config: &Path, cluster: ClusterId) -> Self {
+        Self {
+            directory: config.join("uploads").join(cluster.to_string()),
+        }
+    }
+
+    /// Records an upload to the cluster of `connection`. A failure is not reported: the upload has succeeded, and a
+    /// signer that misses the record says what to do.
+    pub async fn add(
+        config: &ClientConfig,
+        connection: &mut ApiConnection,
+        name: UploadName<'_>,
+        digest: Digest,
+    ) {
+        let cluster = match connection.credential() {
+            // Such a job cannot sign, and leaves no files behind.
+            Some(credential) if credential.context_name().is_none() && credential.trust_root().is_none() => {
+                None
+            }
+            Some(credential) => Some(credential.cluster_id()),
+            None => {
+                let status = connection.status().await.ok();
+                status.and_then(|status| ClusterId::try_from(&status.cluster_id[..]).ok())
+            }
+        };
+        if let Some(cluster) = cluster {
+            Self::of_cluster(&config.directory, cluster).store(name, digest);
+        }
+    }
+
+    fn store(&self, name: UploadName<'_>, digest: Digest) {
+        let created = DirBuilder::new()
+            .mode(0o700)
+            .recursive(true)
+            .create(&self.directory);
+        if let (Ok(()), Some(file)) = (created, self.file(name)) {
+            drop(fs::write(file, digest.to_string()));
+        }
+    }
+
+    /// Returns whether the last upload under `name` had this digest.
+    pub(crate) fn contains(&self, name: UploadName<'_>, digest: Digest) -> bool {
+        self.digest_of(name) == Some(digest)
+    }
+
+    /// Returns the digest of the last upload under `name`.
+    pub(crate) fn digest_of(&self, name: UploadName<'_>) -> Option<Digest> {
+        fs::read_to_string(self.file(name)?).ok()?.parse().ok()
+    }
+
+    fn file(&self, name: UploadName<'_>) -> Option<PathBuf> {
+        let key = match name {
+            UploadName::Image { stack, name } => {
+                path::image_tag(stack, &name.parse::<ImageReference>().ok()?)
+            }
+            UploadName::Config(name) => format!("configs/{name}"),
+        };
+        Some(self.directory.join(Digest::of(key.as_bytes()).hex()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn upload_counts_only_for_its_cluster_its_stack_and_its_name_until_it_is_replaced() {
+        let config = tempfile::tempdir().expect("a directory");
+        let [record, other_cluster] =
+            [1, 2].map(|id| UploadRecord::of_cluster(config.path(), ClusterId::from_bytes([id; 16])));
+        let image = |stack: &'static str, name: &'static str| UploadName::Image { stack, name };
+        let (old, new) = (Digest::of(b"old"), Digest::of(b"new"));
+        record.store(image("shop", "web"), old);
+        record.store(image("shop", "web"), new);
+        assert!(record.contains(image("shop", "docker.io/library/web:latest"), new));
+        assert!(!record.contains(image("shop", "web"), old));
+        assert!(!other_cluster.contains(image("shop", "web"), new));
+        for other in [
+            image("", "web"),
+            image("shop", "web:2"),
+            UploadName::Config("web"),
+        ] {
+            assert!(!record.contains(other, new), "{other:?}");
+        }
+    }
+}
