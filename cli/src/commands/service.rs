@@ -301,6 +301,7 @@ async fn change_each<T: Copy>(
 /// The earlier values of a secret or config that the cluster still stores.
 #[derive(Debug, Default)]
 struct EarlierValues {
+    kind: Kind,
     ids: Vec<Vec<u8>>,
     /// When the last of them was replaced, in Unix milliseconds on the leader's clock.
     replaced_at: i64,
@@ -316,7 +317,11 @@ impl EarlierValues {
             .map(|secret| (secret.successor.as_slice(), (&secret.id, &secret.meta)))
             .chain(configs.map(|config| (config.successor.as_slice(), (&config.id, &config.meta))))
             .collect();
-        let (mut earlier, mut successor) = (Self::default(), current);
+        let mut earlier = Self {
+            kind,
+            ..Self::default()
+        };
+        let mut successor = current;
         while let Some((id, meta)) = by_successor.remove(successor) {
             if earlier.ids.is_empty() {
                 earlier.replaced_at = meta.as_ref().map_or(0, |meta| meta.updated_at);
@@ -330,17 +335,17 @@ impl EarlierValues {
     /// Returns whether `spec` has one of these configs for good. The content of a config is part of a signed definition, so
     /// the managers do not replace it.
     fn are_signed_into(&self, spec: &ServiceSpec) -> bool {
-        !spec.definition.is_empty()
-            && spec
-                .configs
-                .iter()
-                .any(|config| self.ids.contains(&config.config_id))
+        self.kind == Kind::Config && !spec.definition.is_empty() && self.are_used_in(spec)
+    }
+
+    fn are_used_in(&self, spec: &ServiceSpec) -> bool {
+        self.ids.iter().any(|id| uses_value(spec, self.kind, id))
     }
 
     /// Returns whether the service uses one of these values, and could use the current one.
     fn are_left_in(&self, service: &Service) -> bool {
         let spec = newest(service);
-        self.ids.iter().any(|id| uses_value(&spec, id)) && !self.are_signed_into(&spec)
+        self.are_used_in(&spec) && !self.are_signed_into(&spec)
     }
 
     /// Returns whether the service has rolled back since the current value was stored. The managers then do not try that
@@ -352,9 +357,12 @@ impl EarlierValues {
 }
 
 /// Returns whether `spec` refers to the secret or config `id`.
-fn uses_value(spec: &ServiceSpec, id: &[u8]) -> bool {
-    spec.secrets.iter().any(|secret| secret.secret_id == id)
-        || spec.configs.iter().any(|config| config.config_id == id)
+fn uses_value(spec: &ServiceSpec, kind: Kind, id: &[u8]) -> bool {
+    if kind == Kind::Config {
+        spec.configs.iter().any(|config| config.config_id == id)
+    } else {
+        spec.secrets.iter().any(|secret| secret.secret_id == id)
+    }
 }
 
 /// Prints the name of a rotated secret or config, and waits until the services that use it run with the value `new`. It also
@@ -402,7 +410,7 @@ pub(crate) async fn wait_for_rotation(
         let spec = newest(service);
         let change = if earlier.are_left_in(service) {
             KnownChange::StartedUpdate
-        } else if uses_value(&spec, new) {
+        } else if uses_value(&spec, kind, new) {
             KnownChange::AfterSpec(newest_number(service))
         } else {
             return None;

@@ -11,7 +11,7 @@ use bulkhead_client::stack::{LoadedStack, PlanId};
 use bulkhead_client::{Event, Frontend as _};
 use bulkhead_compose::{LoadOptions, StackFileFinding, export};
 use bulkhead_proto::feature::GatedFeature;
-use bulkhead_proto::wire::{Config, ListItem, Secret, Service, ServiceSpec, Volume};
+use bulkhead_proto::wire::{Config, Kind, ListItem, Secret, Service, ServiceSpec, Volume};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
@@ -334,9 +334,13 @@ async fn export(app: &mut CliInvocation<'_>, stack: &str) -> Result<(), CliError
     let configs: Vec<Config> = connection.all().await?;
     let mut names: export::NamesById = secrets
         .into_iter()
-        .map(|secret| (secret.id, secret.name))
+        .map(|secret| ((Kind::Secret, secret.id), secret.name))
         .collect();
-    names.extend(configs.into_iter().map(|config| (config.id, config.name)));
+    names.extend(
+        configs
+            .into_iter()
+            .map(|config| ((Kind::Config, config.id), config.name)),
+    );
     let (document, lost) = export::document(stack, &specs, &names);
     app.show(|| export::yaml(&document), || export::json(&document))?;
     for what in lost {

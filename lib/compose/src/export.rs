@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bulkhead_proto::grant::is_device;
 use bulkhead_proto::text::is_alphanumeric_or;
 use bulkhead_proto::wire::{
-    ConfigReference, Dependency, DependencyState, FileOwner, NetworkMember, ServiceSpec, Upstream,
+    ConfigReference, Dependency, DependencyState, FileOwner, Kind, NetworkMember, ServiceSpec, Upstream,
 };
 use serde_json::{Value, json};
 
@@ -18,8 +18,8 @@ use crate::schema::service::SERVICE;
 use crate::value::mount::SLOT;
 use crate::value::quantity::nonzero;
 
-/// A map from the ids of secrets and configs to their names.
-pub type NamesById = BTreeMap<Vec<u8>, String>;
+/// A map from the kinds and ids of secrets and configs to their names.
+pub type NamesById = BTreeMap<(Kind, Vec<u8>), String>;
 
 /// Returns the stack file for these services, and a list of the settings that it cannot express.
 pub fn document(stack: &str, services: &[ServiceSpec], names: &NamesById) -> (Value, Vec<String>) {
@@ -155,7 +155,10 @@ impl StackExporter<'_> {
     }
 
     fn config(&mut self, config: &ConfigReference) -> Value {
-        let name = self.names.get(&config.config_id).unwrap_or(&config.name);
+        let name = self
+            .names
+            .get(&(Kind::Config, config.config_id.clone()))
+            .unwrap_or(&config.name);
         file(&self.resource("configs", name, false), &config.path, config.owner)
     }
 
@@ -167,7 +170,10 @@ impl StackExporter<'_> {
             } else {
                 &secret.source
             };
-            let name = self.names.get(&secret.secret_id).unwrap_or(source);
+            let name = self
+                .names
+                .get(&(Kind::Secret, secret.secret_id.clone()))
+                .unwrap_or(source);
             let path = if secret.path.is_empty() {
                 &secret.name
             } else {

@@ -7,15 +7,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::wire::{
-    AssignedSecret, AssignedTask, AssignedVolume, Assignments, DesiredState, Image, Node, RestartPolicy,
-    ServiceSpec, Task, TaskStatus, TrustMetadataFile, UpstreamServices, Volume,
+    AssignedSecret, AssignedTask, AssignedVolume, Assignments, DesiredState, Image, Kind, Node,
+    RestartPolicy, ServiceSpec, Task, TaskStatus, TrustMetadataFile, UpstreamServices, Volume,
 };
-use bulkhead_proto::{Digest, ImageId, NodeId, SecretId, TaskId, VolumeId};
-use bulkhead_raft::state::State;
+use bulkhead_proto::{Digest, ImageId, NodeId, TaskId, VolumeId};
+use bulkhead_raft::state::{ObjectKey, State};
 use prost::Message as _;
 
 use super::endpoints;
 use super::node_tasks::NodeTasks;
+use super::secrets::assigned_id;
 use crate::queries;
 
 /// Size at which a task assignment update for a worker is split into another message. The gRPC size limit
@@ -28,7 +29,7 @@ const ID_BYTES: usize = 20;
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct SentAssignments {
     tasks: BTreeMap<TaskId, (DesiredTaskState, Option<RestartPolicy>)>,
-    secrets: BTreeSet<SecretId>,
+    secrets: BTreeSet<ObjectKey>,
     /// The manifest digest of each image that was sent. A digest changes if the node is replaced by a machine
     /// with another architecture.
     images: BTreeMap<ImageId, Vec<u8>>,
@@ -55,9 +56,9 @@ pub struct AssignmentUpdate {
     /// Images that the worker needs and has not been sent.
     pub images: Vec<Image>,
     /// Secrets that the worker needs and has not been sent. They are not decrypted yet.
-    pub secrets: Vec<SecretId>,
+    pub secrets: Vec<ObjectKey>,
     /// Secrets that the worker no longer needs.
-    pub forget: Vec<SecretId>,
+    pub forget: Vec<ObjectKey>,
     /// Volumes that the worker must delete, with their content.
     pub drop: Vec<VolumeId>,
     /// The services that the worker's tasks connect to (their upstreams), or `None` if they are unchanged.
@@ -93,7 +94,8 @@ impl AssignmentUpdate {
     ) -> (SentAssignments, Vec<Assignments>) {
         let mut sent = self.sent;
         for wanted in &self.secrets {
-            if !secrets.iter().any(|secret| secret.id == wanted.as_bytes()) {
+            let id = assigned_id(*wanted);
+            if !secrets.iter().any(|secret| secret.id == id.as_bytes()) {
                 sent.secrets.remove(wanted);
             }
         }
@@ -117,7 +119,10 @@ impl AssignmentUpdate {
             parts.message_for(secret.encoded_len()).secrets.push(secret);
         }
         for secret in self.forget {
-            parts.message_for(ID_BYTES).forget.push(secret.to_wire());
+            parts
+                .message_for(ID_BYTES)
+                .forget
+                .push(assigned_id(secret).to_wire());
         }
         for volume in self.drop {
             parts.message_for(ID_BYTES).drop.push(volume.to_wire());
@@ -252,37 +257,57 @@ fn volumes<'a>(state: &'a State, task: &'a Task) -> impl Iterator<Item = Option<
     task.volumes.iter().map(|id| state.by_id(id))
 }
 
-/// Returns the ids of the secrets and configs that a task uses, including the keys of its volumes.
+/// Returns the secrets and configs that a task uses, including the encryption keys of its volumes.
 fn secrets<'a>(
     state: &'a State,
     task: &'a Task,
     spec: &'a ServiceSpec,
-) -> impl Iterator<Item = SecretId> + use<'a> {
-    let named = spec.secrets.iter().map(|secret| &secret.secret_id);
-    let named = named.chain(spec.configs.iter().map(|config| &config.config_id));
-    let keys = volumes(state, task).flatten().map(|volume| &volume.secret_id);
-    named.chain(keys).filter_map(|id| id[..].try_into().ok())
+) -> impl Iterator<Item = ObjectKey> + use<'a> {
+    let named = spec
+        .secrets
+        .iter()
+        .map(|secret| (Kind::Secret, &secret.secret_id));
+    let named = named.chain(
+        spec.configs
+            .iter()
+            .map(|config| (Kind::Config, &config.config_id)),
+    );
+    let keys = volumes(state, task)
+        .flatten()
+        .map(|volume| (Kind::Secret, &volume.secret_id));
+    named
+        .chain(keys)
+        .filter_map(|(kind, id)| ObjectKey::parse(kind, id))
+}
+
+/// Returns a reference to a secret or config as it is sent to a worker. An empty reference stays empty.
+fn to_assigned_reference(kind: Kind, id: &[u8]) -> Vec<u8> {
+    ObjectKey::parse(kind, id).map_or_else(Vec::new, |key| assigned_id(key).to_wire())
 }
 
 /// Returns the task as it is sent to its worker, or `None` if its spec no longer exists.
 pub(crate) fn to_assigned_task(state: &State, task: &Task) -> Option<AssignedTask> {
-    let spec = queries::spec_of(state, task)?;
+    let mut spec = queries::spec_of(state, task)?.clone();
     let newest = queries::newest_spec_of(state, task);
+    // The worker applies this policy while no manager is reachable. A new policy also applies to older tasks.
+    spec.restart = newest.and_then(|newest| newest.restart);
+    for secret in &mut spec.secrets {
+        secret.secret_id = to_assigned_reference(Kind::Secret, &secret.secret_id);
+    }
+    for config in &mut spec.configs {
+        config.config_id = to_assigned_reference(Kind::Config, &config.config_id);
+    }
     let volume = |stored: Option<&Volume>| {
         stored.map_or_else(AssignedVolume::default, |stored| AssignedVolume {
             size_bytes: stored.size_bytes,
-            secret_id: stored.secret_id.clone(),
+            secret_id: to_assigned_reference(Kind::Secret, &stored.secret_id),
             has_data: stored.has_data,
         })
     };
     Some(AssignedTask {
         volumes: volumes(state, task).map(volume).collect(),
         task: Some(strip_manager_fields(task, task_intent(task))),
-        spec: Some(ServiceSpec {
-            // The worker applies this policy while no manager is reachable. A new policy also applies to older tasks.
-            restart: newest.and_then(|newest| newest.restart),
-            ..spec.clone()
-        }),
+        spec: Some(spec),
         service_name: newest.map_or_else(String::new, |spec| spec.name.clone()),
     })
 }
@@ -347,8 +372,8 @@ pub fn needs_blob(state: &State, node: NodeId, digest: &Digest) -> bool {
 
 /// Returns whether a task on this node that may still run uses the secret. Checked again just before the
 /// secret is sent.
-pub fn needs_secret(state: &State, node: NodeId, secret: SecretId) -> bool {
-    runnable_tasks(state, node).any(|(task, spec)| secrets(state, task, spec).any(|id| id == secret))
+pub fn needs_secret(state: &State, node: NodeId, secret: ObjectKey) -> bool {
+    runnable_tasks(state, node).any(|(task, spec)| secrets(state, task, spec).any(|key| key == secret))
 }
 
 /// Returns the node's tasks that may still run, with their specs.

@@ -8,11 +8,11 @@ use bulkhead_proto::mount::may_use;
 use bulkhead_proto::object::current_spec;
 use bulkhead_proto::wire::node_operation::Operation;
 use bulkhead_proto::wire::{
-    ExecCommand, ExecInput, ExecOutput, ExecRequest, NodeOperation, Task, TrustMetadataFile, Volume,
+    ExecCommand, ExecInput, ExecOutput, ExecRequest, Kind, NodeOperation, Task, TrustMetadataFile, Volume,
     VolumeMount, session_down::Message as Down,
 };
 use bulkhead_proto::{Code, Digest, NodeId, limits};
-use bulkhead_raft::state::State;
+use bulkhead_raft::state::{ObjectKey, State};
 use bulkhead_trust::path;
 use futures::stream::{BoxStream, pending};
 use futures::{Stream, StreamExt as _};
@@ -101,7 +101,7 @@ fn build_request(
                     _ => Some(load_value(
                         state,
                         ring,
-                        volume.secret_id.as_slice().try_into().ok()?,
+                        ObjectKey::parse(Kind::Secret, &volume.secret_id)?,
                     )?),
                 },
                 command: Some(command),

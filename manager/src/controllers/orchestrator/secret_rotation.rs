@@ -113,10 +113,10 @@ fn with_new_value(
         .iter_mut()
         .filter(|version| !kept.contains(&version.number));
     for spec in unused.filter_map(|version| version.spec.as_mut()) {
-        replace_references(spec, old.key.id(), new);
+        replace_references(spec, old.key, new);
     }
     let mut spec = current_spec(&updated)?.clone();
-    replace_references(&mut spec, old.key.id(), new);
+    replace_references(&mut spec, old.key, new);
     // Retry a paused update only once, with the new value. Revising with an unchanged spec would retry it
     // again.
     let spec_changed = Some(&spec) != current_spec(service);
@@ -128,13 +128,18 @@ fn with_new_value(
 
 /// Replaces every reference to the old secret or config in a spec with the new one. A signed spec keeps its
 /// old configs, because the signature covers their content.
-fn replace_references(spec: &mut ServiceSpec, old: &[u8], new: &[u8]) {
-    let secrets = spec.secrets.iter_mut().map(|secret| &mut secret.secret_id);
+fn replace_references(spec: &mut ServiceSpec, old: ObjectKey, new: &[u8]) {
+    let secrets = spec
+        .secrets
+        .iter_mut()
+        .map(|secret| (Kind::Secret, &mut secret.secret_id));
     let is_signed = !spec.definition.is_empty();
     let configs = spec.configs.iter_mut().filter(|_| !is_signed);
-    let configs = configs.map(|config| &mut config.config_id);
-    for id in secrets.chain(configs).filter(|id| **id == old) {
-        *id = new.to_vec();
+    let configs = configs.map(|config| (Kind::Config, &mut config.config_id));
+    for (kind, id) in secrets.chain(configs) {
+        if ObjectKey::parse(kind, id) == Some(old) {
+            *id = new.to_vec();
+        }
     }
 }
 
@@ -291,5 +296,12 @@ mod tests {
             commit(&mut state, vec![replace(secret(1, 2)), create(secret(2, 0))]);
             assert_eq!(pass(&mut state), expected);
         }
+    }
+
+    #[test]
+    fn replaced_config_does_not_change_a_reference_to_a_secret_with_the_same_id() {
+        let mut spec = current_spec(&service(1)).expect("a spec").clone();
+        replace_references(&mut spec, ObjectKey::new(Kind::Config, [1; 16]), &[2; 16]);
+        assert_eq!(spec.secrets[0].secret_id, [1; 16]);
     }
 }

@@ -1,8 +1,11 @@
 //! Tests of the tasks, images, secrets and volumes that a manager sends to a worker.
 
+use bulkhead_proto::wire::{Config, ConfigReference};
+
 use super::*;
 use crate::workers::assignments::{self, AssignmentUpdate};
 use crate::workers::node_tasks::NodeTasks;
+use crate::workers::secrets::load_value;
 
 fn plan(state: &State, node: NodeId, sent: &SentAssignments) -> AssignmentUpdate {
     assignments::plan(&NodeTasks::read(state, node), sent)
@@ -14,14 +17,7 @@ fn worker_receives_only_what_its_tasks_need() {
     let update = plan(&state, NODE, &SentAssignments::default());
     assert_eq!(update.put.len(), 1);
     assert_eq!(update.put[0].service_name, "service-1");
-    assert_eq!(
-        update
-            .secrets
-            .iter()
-            .map(|id| id.as_bytes()[0])
-            .collect::<Vec<_>>(),
-        [1]
-    );
+    assert_eq!(update.secrets, [ObjectKey::new(Kind::Secret, [1; 16])]);
     assert_eq!(
         update.images.iter().map(|image| image.id[0]).collect::<Vec<_>>(),
         [1]
@@ -31,6 +27,41 @@ fn worker_receives_only_what_its_tasks_need() {
     assert!(plan(&state, NodeId::from_bytes([3; 16]), &SentAssignments::default()).is_empty());
     let blob = |n: u8| needs_blob(&state, NODE, &Digest::from_bytes([n; 32]));
     assert!(blob(1) && !blob(2));
+}
+
+/// Release 0.1 let a client choose such an id.
+#[test]
+fn worker_cannot_confuse_a_config_with_a_secret_that_has_the_same_id() {
+    let mut state = state();
+    let config = Config {
+        id: vec![1; 16],
+        name: "theme".into(),
+        value: b"own value".to_vec(),
+        ..Default::default()
+    };
+    let mut service = state.by_id::<Service>(&[1; 16]).expect("the service").clone();
+    service.versions[0].spec.as_mut().expect("a spec").configs = vec![ConfigReference {
+        config_id: config.id.clone(),
+        ..Default::default()
+    }];
+    let steps = vec![
+        Step::Create(config.into_object()),
+        Step::Replace(service.into_object()),
+    ];
+    apply(&mut state, steps);
+
+    let update = plan(&state, NODE, &SentAssignments::default());
+    let spec = update.put[0].spec.as_ref().expect("a spec");
+    assert_ne!(spec.secrets[0].secret_id, spec.configs[0].config_id);
+    assert_eq!(update.secrets.len(), 2);
+    // The secret has no value, so only the config can be loaded.
+    let ring = crate::testing::ring(1);
+    let loaded = update
+        .secrets
+        .iter()
+        .filter_map(|key| load_value(&state, &ring, *key));
+    let ids: Vec<_> = loaded.map(|value| value.id.clone()).collect();
+    assert_eq!(ids, [&spec.configs[0].config_id[..]]);
 }
 
 #[test]
@@ -125,7 +156,7 @@ fn worker_receives_a_volume_encryption_key_only_while_one_of_its_tasks_uses_the_
     };
     let objects = [Any::Secret(Box::new(secret)), Any::Volume(Box::new(volume))].map(put);
     apply(&mut state, objects.into());
-    let key = SecretId::from_bytes([9; 16]);
+    let key = ObjectKey::new(Kind::Secret, [9; 16]);
     let has = |state: &State, node| {
         let sent = plan(state, node, &SentAssignments::default())
             .secrets
