@@ -1,6 +1,6 @@
 //! Identifiers. Each kind has its own newtype, so that ids of different kinds cannot be confused.
 //!
-//! Object ids are 128 random bits chosen by the client (stable across its retries) and written as 26
+//! Object ids are 128 bits that the managers assign, and are written as 26
 //! lowercase base32 characters (RFC 4648 §6, no padding). See [`crate::selector`] for names and id prefixes.
 
 use std::fmt;

@@ -4,7 +4,7 @@
 //! - A string with the format of a full id is always an id, and no new object can have such a name.
 //! - Any other string is a name. With at least [`SHORT_ID_CHARS`] characters, the length that tables show, it
 //!   may also be an id prefix. If it is one object's name and another's id prefix, it is ambiguous and the
-//!   user must be more specific.
+//!   user must be more specific. The exception is the id of a stack's object, to which the managers prefer the name.
 //! - Tasks and join tokens have no names, so any id prefix selects them.
 //!
 //! Finding an id that starts with a given 12-character name takes 2^60 attempts. A node that chooses its own

@@ -202,7 +202,7 @@ pub fn new_id() -> anyhow::Result<Vec<u8>> {
     Ok(id)
 }
 
-/// Returns a request that creates a secret with this value. The request carries client-generated ids, so it
+/// Returns a request that creates a secret with this value. The request has a new request ID, so it
 /// is safe to retry.
 pub fn secret(value: Vec<u8>) -> anyhow::Result<CreateSecretRequest> {
     let id = new_id()?;

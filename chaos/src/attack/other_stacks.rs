@@ -238,7 +238,7 @@ pub(super) async fn exceed_disk_limit(fixture: &mut AttackFixture) -> AttackResu
 async fn create_victim_secret(admin: &mut Control) -> anyhow::Result<CreateSecretRequest> {
     let mut request = secret(b"real".to_vec())?;
     (request.name, request.stack) = (format!("victim_{}", request.name), "victim".into());
-    admin.create_secret(request.clone()).await?;
+    request.secret_id = admin.create_secret(request.clone()).await?.into_inner().id;
     Ok(request)
 }
 

@@ -271,7 +271,9 @@ pub(crate) async fn run(command: NodeCommand, app: &mut CliInvocation<'_>) -> Re
         NodeCommand::Promote { nodes, ssh } => {
             role::promote(app, nodes.which.selectors, ssh, nodes.waiting).await
         }
-        NodeCommand::Demote { node, clean, waiting } => role::demote(app, node, clean, waiting).await,
+        NodeCommand::Demote { node, clean, waiting } => {
+            Box::pin(role::demote(app, node, clean, waiting)).await
+        }
         NodeCommand::Approve(args) => decide_pending_joins(app, args.nodes, NodeChange::Approve).await,
         NodeCommand::Reject(args) => decide_pending_joins(app, args.nodes, NodeChange::Reject).await,
         NodeCommand::Rm {

@@ -92,17 +92,17 @@ pub async fn replace(
     fill: impl AsyncFnOnce(&mut ApiConnection, CopyRequest) -> Result<CopyWarnings, ClientError>,
 ) -> Result<CopyWarnings, ClientError> {
     let subject = format!("volume {}", original.name);
-    let id = text::new_id();
+    let name = format!("replacement-{}", text::id(&text::new_id()));
     let request = CreateVolumeRequest {
-        volume_id: id.to_vec(),
         size_bytes: original.size_bytes,
         replaces: original.id.clone(),
         provisional: lifetime == VolumeLifetime::Provisional,
-        ..create_request(format!("replacement-{}", text::id(&id)), Some(node))
+        ..create_request(name, Some(node))
     };
-    connection
+    let id = connection
         .change(&subject, request, Control::create_volume)
-        .await?;
+        .await?
+        .id;
     let filled = Box::pin(fill(connection, import_request(&original.name, text::id(&id)))).await;
     if filled.is_err() {
         // If this fails too, the next attempt removes the incomplete replacement.
@@ -112,7 +112,7 @@ pub async fn replace(
     // An error from here on must not remove the replacement, because it may already have become the volume.
     let request = ReplaceVolumeRequest {
         request_id: text::new_id().to_vec(),
-        replacement_id: id.to_vec(),
+        replacement_id: id,
     };
     connection
         .change(&subject, request, Control::replace_volume)

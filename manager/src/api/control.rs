@@ -12,6 +12,7 @@ mod check;
 pub(crate) mod cluster;
 mod commit;
 mod create;
+mod ids;
 pub(crate) mod images;
 mod list;
 pub(crate) mod nodes;
@@ -44,7 +45,7 @@ use tonic::{Request, Response, Status, Streaming};
 use zeroize::{Zeroize as _, Zeroizing};
 
 use self::access::{exposure, grants, sharing, stack_limits, users};
-use self::change::{cluster, conflict_error, plan_if_retry, request_id};
+use self::change::{cluster, conflict_error, request_id};
 use self::cluster::backup;
 use self::images::{pull, registries, trust};
 use self::nodes::{join_tokens, providers};
@@ -141,7 +142,7 @@ impl Service for ControlService {
         let (kind, id) = (object.kind(), &request.request_id);
         kind.write_permission().check(&caller.access)?;
         let decide = |state| async move {
-            plan_if_retry(&state, kind, object.id(), id)?.map_or_else(|| create::create(object), Ok)
+            ids::plan_creation(&state, id, kind, |assigned| create::create(object, assigned))
         };
         self.plan_and_commit(&caller, id, kind, decide)
             .await
@@ -154,9 +155,15 @@ impl Service for ControlService {
         list::list(&self.view(&caller), &request, self.now()).map(Response::new)
     }
 
-    async fn remove_object(&self, request: Request<wire::RemoveRequest>) -> ControlResult<ChangeResponse> {
-        let kind = request.get_ref().kind();
-        kind.write_permission().check(&Principal::of(&request)?.access)?;
+    async fn remove_object(
+        &self,
+        mut request: Request<wire::RemoveRequest>,
+    ) -> ControlResult<ChangeResponse> {
+        let (kind, caller) = (request.get_ref().kind(), Principal::of(&request)?);
+        kind.write_permission().check(&caller.access)?;
+        if kind == Kind::Volume {
+            ids::resolve_replacement(&self.state(), &caller.actor, &mut request.get_mut().selector);
+        }
         let wire::RemoveRequest { selector, force, .. } = request.get_ref();
         let members = self.raft_members(selector, *force && kind == Kind::Node).await?;
         let remove = |state: &_, request: &_| remove::remove(state, request, &members, self.now());
@@ -378,7 +385,7 @@ impl Service for ControlService {
         let value = Zeroizing::new(std::mem::take(&mut request.get_mut().value));
         let plan_new =
             |state: &_, request: &_| secrets::create(state, request, &value, &self.context.key_ring);
-        self.create(request, Kind::Secret, |request| &request.secret_id, plan_new)
+        self.create(request, Kind::Secret, |request| &mut request.secret_id, plan_new)
             .await
     }
 
@@ -389,7 +396,7 @@ impl Service for ControlService {
         self.create(
             request,
             Kind::Config,
-            |request| &request.config_id,
+            |request| &mut request.config_id,
             configs::create,
         )
         .await
@@ -418,14 +425,18 @@ impl Service for ControlService {
                 key.seal(name, cluster, &self.context.key_ring)
             })
         };
-        self.create(request, Kind::Volume, |request| &request.volume_id, plan_new)
+        self.create(request, Kind::Volume, |request| &mut request.volume_id, plan_new)
             .await
     }
 
     async fn replace_volume(
         &self,
-        request: Request<wire::ReplaceVolumeRequest>,
+        mut request: Request<wire::ReplaceVolumeRequest>,
     ) -> ControlResult<ChangeResponse> {
+        let actor = Principal::of(&request)?.actor;
+        if let Some(id) = ids::of_replacement(&self.state(), &actor, &request.get_ref().replacement_id) {
+            request.get_mut().replacement_id = id;
+        }
         self.change(request, Kind::Volume, volumes::replace).await
     }
 
@@ -448,8 +459,13 @@ impl Service for ControlService {
         request: Request<wire::CreateServiceRequest>,
     ) -> ControlResult<ChangeResponse> {
         let plan_new = |state: &_, request: &_| services::create(state, request, self.now());
-        self.create(request, Kind::Service, |request| &request.service_id, plan_new)
-            .await
+        self.create(
+            request,
+            Kind::Service,
+            |request| &mut request.service_id,
+            plan_new,
+        )
+        .await
     }
 
     async fn update_service(
@@ -614,6 +630,9 @@ impl Service for ControlService {
         let remote = registries::remote_from_request(&request, &password)?;
         let tried = remote.check().await;
         tried.map_err(|error| registries::registry_error_status(&request.name, &error))?;
+        let new_id = |kind| ids::derive(&self.state(), &request.request_id, kind, "").to_vec();
+        let (registry_id, secret_id) = (new_id(Kind::Registry), new_id(Kind::Secret));
+        (request.registry_id, request.secret_id) = (registry_id, secret_id);
         let ring = &self.context.key_ring;
         let set = |state: &State| registries::set(state, &request, &password, cluster(state)?, ring);
         let decide = |state| std::future::ready(set(&state));

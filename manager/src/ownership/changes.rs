@@ -18,6 +18,7 @@ use tonic::Status;
 use super::consent::{mounted_volumes, not_shared_error, references};
 use super::ports::{PortOwner, find_publisher, find_taken_port};
 use super::{is_shared_with, owner_stack, recorded_owner, reserving_stack};
+use crate::queries::id_text;
 use crate::trust::check_may_change_role;
 
 /// Checks that a user with the permissions `access` may make these changes to `state`:
@@ -136,7 +137,7 @@ impl TransactionOwnershipCheck<'_> {
         {
             return Err(Code::Conflict.to_status(
                 "the id is already in use",
-                "send the request with a new object id",
+                "send the request with a new request id",
             ));
         }
         if let Some(grant) = Grant::of_any(new) {
@@ -202,6 +203,14 @@ impl TransactionOwnershipCheck<'_> {
                     noun(kind)
                 ),
                 hint,
+            ));
+        }
+        // Commands prefer a name to the id prefix of a stack's object, so a stack file could redirect them.
+        let mut others = self.state.list(kind).filter_map(|stored| stored.object.as_ref());
+        if others.any(|other| selector::is_id_prefix(name, &id_text(other.id()))) {
+            return Err(Code::NameTaken.to_status(
+                format!("the name '{name}' is the start of another {}'s id", noun(kind)),
+                format!("name it {stack}_{name}; in a stack file, remove its key 'name'"),
             ));
         }
         match reserving_stack(self.state, name) {

@@ -17,7 +17,7 @@ use bulkhead_platform::fair_share::interleave;
 use bulkhead_proto::audit::{AuditChainError, AuditChainHead, originator};
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::limits;
-use bulkhead_proto::wire::{AuditAction, AuditRecord};
+use bulkhead_proto::wire::{AuditAction, AuditRecord, Kind};
 use imbl::{OrdMap, Vector};
 
 use super::ObjectKey;
@@ -82,6 +82,25 @@ impl AuditLog {
         let skip = sequence.saturating_sub(self.anchor.sequence);
         let skip = usize::try_from(skip).map_or(self.records.len(), |skip| skip.min(self.records.len()));
         self.records.iter().skip(skip)
+    }
+
+    /// Returns the record with this sequence number, if it is retained.
+    pub fn get(&self, sequence: u64) -> Option<&Arc<AuditRecord>> {
+        let position = sequence.checked_sub(self.anchor.sequence + 1)?;
+        self.records.get(usize::try_from(position).ok()?)
+    }
+
+    /// Returns the objects of `kind` that have a retained record of the request id `request`, each with the commit
+    /// index of that record.
+    pub fn changes_of(&self, request: &[u8], kind: Kind) -> Vec<(ObjectKey, u64)> {
+        let Some(request) = request_id_to_u128(request) else {
+            return Vec::new();
+        };
+        let of_kind = (request, Some(ObjectKey::first(kind)))..=(request, Some(ObjectKey::last(kind)));
+        self.requests
+            .range(of_kind)
+            .filter_map(|((_, key), sequence)| Some(((*key)?, self.get(*sequence)?.index)))
+            .collect()
     }
 
     /// Returns whether the audit log still holds a record that was written for the request id `request`.

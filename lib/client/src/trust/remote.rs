@@ -261,7 +261,7 @@ pub fn change_of(pending: &PendingTrustChange) -> MetadataChange {
     MetadataChange::of(files.collect())
 }
 
-/// Sends a TUF metadata change to the managers, and returns whether it had enough signatures to be published.
+/// Sends a TUF metadata change to the managers, and returns its id if it is pending because it lacks signatures.
 /// The managers store the encoded service `definitions` with a pending change, for the other key holders to review.
 pub(super) async fn send(
     connection: &mut ApiConnection,
@@ -269,7 +269,7 @@ pub(super) async fn send(
     change: &MetadataChange,
     description: &str,
     definitions: Vec<Vec<u8>>,
-) -> Result<bool, ClientError> {
+) -> Result<Option<Vec<u8>>, ClientError> {
     let file = |(role, file): (&String, &ChangedMetadataFile)| ChangedTrustFile {
         role: role.clone(),
         content: file.content.to_vec(),
@@ -283,8 +283,9 @@ pub(super) async fn send(
         definitions,
         earlier_roots: change.earlier_roots.iter().map(|root| root.to_vec()).collect(),
     };
-    Ok(connection
+    let response = connection
         .change("trust metadata", request, Control::change_trust)
-        .await?
-        .published)
+        .await?;
+    let assigned = Some(response.change_id).filter(|assigned| !assigned.is_empty());
+    Ok((!response.published).then(|| assigned.unwrap_or_else(|| id.to_vec())))
 }

@@ -46,7 +46,7 @@ impl SigningSession {
             restored.insert(name, version);
         }
         let mut change = newer_files(&pin.files, &restored);
-        let mut sent = Ok(true);
+        let mut sent = Ok(None);
         if !change.files.is_empty() {
             sent = send(&mut connection, &text::new_id(), &change, DESCRIPTION, Vec::new()).await;
         }

@@ -404,8 +404,8 @@ impl SigningSession {
         description: &str,
     ) -> Result<TrustChangeOutcome, ClientError> {
         let definitions = self.notes.definitions_to_send();
-        if !send(&mut self.remote.connection, id, change, description, definitions).await? {
-            return Ok(report_pending(frontend, id));
+        if let Some(id) = send(&mut self.remote.connection, id, change, description, definitions).await? {
+            return Ok(report_pending(frontend, &id));
         }
         // Pin the new versions, so that a manager cannot take the change back.
         self.remote.refresh(Vec::new()).await?;

@@ -27,19 +27,6 @@ pub(crate) fn cluster(state: &State) -> Result<&Cluster, Status> {
 /// that a user should see.
 pub(crate) const MAX_PLAN_ATTEMPTS: usize = 5;
 
-/// Returns an empty plan if this request has already created the object with the client-chosen `id`.
-pub(crate) fn plan_if_retry(
-    state: &State,
-    kind: Kind,
-    id: &[u8],
-    request: &[u8],
-) -> Result<Option<PlannedTransaction>, Status> {
-    let meta = meta(state, kind, &new_id(id)?);
-    Ok(meta
-        .filter(|meta| meta.last_request == request)
-        .map(|_| PlannedTransaction::about(id)))
-}
-
 /// Returns the metadata of the object with this kind and id.
 pub(crate) fn meta<'a>(state: &'a State, kind: Kind, id: &[u8]) -> Option<&'a Meta> {
     state.get(ObjectKey::parse(kind, id)?)?.object.as_ref()?.meta()
@@ -121,7 +108,7 @@ pub(crate) fn request_id(bytes: &[u8]) -> Result<RequestId, Status> {
     RequestId::try_from(bytes).map_err(|error| malformed(&error.to_string()))
 }
 
-/// Parses the id that a client chose for a new object.
+/// Parses an object id in a request.
 pub(crate) fn new_id(bytes: &[u8]) -> Result<[u8; 16], Status> {
     let why = || format!("invalid object id: {} bytes (expected 16)", bytes.len());
     bytes.try_into().map_err(|_| malformed(&why()))
@@ -149,7 +136,7 @@ pub(crate) fn rejected(state: &State, rejection: &Rejection) -> Status {
             Code::Conflict,
             tonic::Code::AlreadyExists,
             format!("{what} already exists and was created by another request"),
-            "send the request with a new object id",
+            "send the request with a new request id",
         ),
         RejectionCode::NotFound => {
             Code::NotFound.to_status(format!("{what} no longer exists"), "list the objects again")

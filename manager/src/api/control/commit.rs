@@ -3,16 +3,15 @@
 use bulkhead_platform::environment::{blocking, random};
 use bulkhead_proto::RequestId;
 use bulkhead_proto::permission::Permission;
+use bulkhead_proto::wire::change::Change as Step;
 use bulkhead_proto::wire::{self, AdmittedImage, ChangeResponse, Cluster, Kind, Outcome, RejectionCode};
 use bulkhead_raft::state::{ObjectKey, State};
 use tonic::{Request, Response, Status};
 
-use super::change::{
-    MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, meta, plan_if_retry, rejected, request_id,
-};
+use super::change::{MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, meta, rejected, request_id};
 use super::images::admission::{ImageAdmissionDecision, admit_images, starts_images};
 use super::object::id_text;
-use super::{ControlResult, ControlService, cluster, split};
+use super::{ControlResult, ControlService, cluster, ids, split};
 use crate::auth::authz::Principal;
 use crate::ownership;
 use crate::plan::AtomicChangeSet;
@@ -62,18 +61,21 @@ impl ControlService {
         changed.map(Response::new)
     }
 
-    /// Handles a request that creates an object with a client-chosen `id`, in the same way as `change`. A
-    /// retry finds that object and changes nothing.
-    pub(crate) async fn create<R: WriteRequest>(
+    /// Handles a request that creates an object, in the same way as `change`. `plan_new` gets the request with the
+    /// assigned id in the field that `id` selects. A retry finds the object and changes nothing.
+    pub(crate) async fn create<R: WriteRequest + Clone>(
         &self,
         request: Request<R>,
         kind: Kind,
-        id: impl Fn(&R) -> &[u8],
+        id: impl Fn(&mut R) -> &mut Vec<u8>,
         plan_new: impl Fn(&State, &R) -> Result<PlannedTransaction, Status>,
     ) -> ControlResult<ChangeResponse> {
         let decide = |state: &State, request: &R| {
-            let retry = plan_if_retry(state, kind, id(request), request.request_id())?;
-            retry.map_or_else(|| plan_new(state, request), Ok)
+            ids::plan_creation(state, request.request_id(), kind, |assigned| {
+                let mut request = R::clone(request);
+                *id(&mut request) = assigned;
+                plan_new(state, &request)
+            })
         };
         self.change(request, kind, decide).await
     }
@@ -161,6 +163,13 @@ impl ControlService {
             Box::pin(self.propose_with_signatures(caller, request, kind, &plan)).await?;
         match &outcome.rejection {
             Some(rejection) if rejection.code() == RejectionCode::Stale => Ok(None),
+            // A concurrent attempt of this request has created the object with another id. The next plan finds it.
+            Some(rejection)
+                if rejection.code() == RejectionCode::NameTaken
+                    && self.state().audit().has_request(request.as_bytes()) =>
+            {
+                Ok(None)
+            }
             Some(rejection) => {
                 if rejection.code() == RejectionCode::AuditQuota {
                     self.context
@@ -243,6 +252,22 @@ impl ControlService {
             }
         }
         Err(conflict_error("the trust metadata"))
+    }
+
+    /// Returns the request id for an attempt to store a token's secret. A later attempt replaces a secret that was lost,
+    /// so it must not count as a retry. A creation always has the client's id, on which [`ids`] relies.
+    pub(crate) fn request_for_token(
+        &self,
+        client_request: RequestId,
+        attempt: usize,
+        plan: &PlannedTransaction,
+    ) -> Result<RequestId, Status> {
+        let is_creation = |change: &wire::Change| matches!(change.change, Some(Step::Create(_)));
+        if attempt == 0 || plan.changes.iter().any(is_creation) {
+            Ok(client_request)
+        } else {
+            self.own_request()
+        }
     }
 
     /// Generates a request id for a change that the manager makes on its own, without a client request.

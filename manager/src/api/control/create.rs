@@ -1,34 +1,38 @@
-//! Creates objects that are validated and then stored as they were sent. A kind that needs more, such as a
-//! secret that is encrypted, has its own method.
+//! Creates objects that are validated and then stored as they were sent, except for their id. A kind that needs more,
+//! such as a secret that is encrypted, has its own method.
 
 use bulkhead_proto::object::noun;
+use bulkhead_proto::wire::Network;
 use bulkhead_proto::wire::object::Object as Any;
-use bulkhead_raft::state::create as creation;
 use tonic::Status;
 
 use super::change::{PlannedTransaction, malformed};
 use super::workloads::networks;
 
-/// Plans the creation of an object. The state machine later checks that the name is free and that the
-/// referenced objects exist.
-pub(super) fn create(object: &Any) -> Result<PlannedTransaction, Status> {
+/// Plans the creation of an object with the assigned `id`. The state machine later checks that the name is free and
+/// that the referenced objects exist.
+pub(super) fn create(object: &Any, id: Vec<u8>) -> Result<PlannedTransaction, Status> {
+    let plan = PlannedTransaction::about(&id);
     match object {
-        Any::Network(network) => networks::check(network)?,
-        other => {
-            return Err(malformed(&format!(
-                "a {} cannot be created with this method",
-                noun(other.kind())
-            )));
+        Any::Network(network) => {
+            networks::check(network)?;
+            Ok(plan.create(Network {
+                id,
+                ..Network::clone(network)
+            }))
         }
+        other => Err(malformed(&format!(
+            "a {} cannot be created with this method",
+            noun(other.kind())
+        ))),
     }
-    Ok(PlannedTransaction::about(object.id()).with(creation(object.clone())))
 }
 
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::Code;
     use bulkhead_proto::object::StateObject as _;
-    use bulkhead_proto::wire::{Cluster, Group, Instance, Network, Node, Secret};
+    use bulkhead_proto::wire::{Cluster, Group, Instance, Node, Secret};
 
     use super::super::testing::assert_error;
     use super::*;
@@ -39,8 +43,8 @@ mod tests {
             name: name.into(),
             ..Default::default()
         };
-        assert!(create(&network("front").into_any()).is_ok());
-        let status = create(&network("Front").into_any()).expect_err("no name");
+        assert!(create(&network("front").into_any(), vec![1; 16]).is_ok());
+        let status = create(&network("Front").into_any(), vec![1; 16]).expect_err("no name");
         assert_error(&status, Code::BadField, "'Front'", "a-z");
         for other in [
             Cluster::default().into_any(),
@@ -50,7 +54,7 @@ mod tests {
             Secret::default().into_any(),
         ] {
             assert_error(
-                &create(&other).expect_err("an unsupported kind"),
+                &create(&other, vec![1; 16]).expect_err("an unsupported kind"),
                 Code::Invalid,
                 "cannot be created with this method",
                 "",

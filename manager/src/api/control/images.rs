@@ -15,9 +15,9 @@ use bulkhead_proto::{Code, Digest, stack_name};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
-use super::change::{PlannedTransaction, new_id, plan_if_retry};
+use super::change::PlannedTransaction;
 use super::object::{StateObject, untagged};
-use super::{ControlService, check};
+use super::{ControlService, check, ids};
 use crate::auth::authz::Principal;
 use crate::images::{self, ImageError, ImageRegistry};
 use crate::stack_limits::disk;
@@ -187,17 +187,6 @@ pub(super) fn stored_name(caller: &Principal, stack: &str, name: &str) -> Result
     Ok(stack_name::stored_image_name(stack, &check::image_name(name)?))
 }
 
-/// Returns the id for a new image. An image of a stack cannot have a client-chosen id. Otherwise a service
-/// that requests a missing image such as `elasticsearch` could get an attacker's image whose id starts with
-/// that name.
-fn stored_id(stack: &str, requested: [u8; 16]) -> Vec<u8> {
-    if stack.is_empty() {
-        requested.to_vec()
-    } else {
-        Digest::of(&requested).as_bytes()[..requested.len()].to_vec()
-    }
-}
-
 impl ControlService {
     /// Returns the caller's view of the blob store, which hides the blobs that belong only to images of other
     /// stacks.
@@ -229,7 +218,6 @@ impl ControlService {
     ) -> Result<ChangeResponse, Status> {
         let root = images::parse_digest(&request.manifest_digest)?;
         let name = stored_name(caller, &request.stack, &request.name)?;
-        let id = stored_id(&request.stack, new_id(&request.image_id)?);
         let architectures = architectures(&self.state(), &name, request);
         let store = self.blob_store(caller);
         let described = store.describe(root, request.manifest_size, &architectures).await;
@@ -237,6 +225,7 @@ impl ControlService {
         self.registry
             .replicate(&Vec::from_iter(images::blobs(&image).into_keys()))
             .await?;
+        let id = ids::derive(&self.state(), &request.request_id, Image::KIND, "").to_vec();
         for manifest in &mut image.manifests {
             (manifest.id, manifest.name) = (id.clone(), name.clone());
             manifest.stack.clone_from(&request.stack);
@@ -248,9 +237,9 @@ impl ControlService {
         } else {
             ImageTagTiming::Immediate
         };
-        let decide = |state: &State| match plan_if_retry(state, Image::KIND, &image.id, &request.request_id)?
-        {
-            Some(done) => Ok(done),
+        // A retry that derives another id reuses the stored image.
+        let decide = |state: &State| match state.by_id::<Image>(&image.id) {
+            Some(created) => Ok(PlannedTransaction::done(created)),
             None => plan_store(state, &image, origin, naming, self.context.now_ms()),
         };
         let decide = |state| std::future::ready(decide(&state));

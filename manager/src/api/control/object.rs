@@ -9,6 +9,7 @@ pub(crate) use bulkhead_raft::state::{StateObject, current_spec};
 use tonic::Status;
 
 use super::check;
+use crate::ownership::owner_stack;
 pub(super) use crate::queries::{id_text, node_name};
 
 /// Maximum number of objects that an error message lists when a name or id is unknown or ambiguous.
@@ -68,8 +69,9 @@ pub(crate) fn find_any<'a>(
             format!("use the name or id that `bulkhead {listing}` shows"),
         ));
     }
-    let parsed = ObjectSelector::parse(untagged(what.kind, selector));
-    let found: Vec<&Any> = all_from(state, what, &[])
+    let text = untagged(what.kind, selector);
+    let parsed = ObjectSelector::parse(text);
+    let mut found: Vec<&Any> = all_from(state, what, &[])
         .filter(|object| {
             parsed.matches(
                 object.id(),
@@ -77,6 +79,15 @@ pub(crate) fn find_any<'a>(
             )
         })
         .collect();
+    // The id of a stack's object never makes a name ambiguous. Under release 0.1, its deployer could choose it.
+    let has_name = |object: &Any| {
+        object
+            .name()
+            .is_some_and(|name| untagged(what.kind, name) == text)
+    };
+    if found.iter().copied().any(has_name) {
+        found.retain(|&object| has_name(object) || owner_stack(state, object).is_none_or(str::is_empty));
+    }
     match found[..] {
         [found] => Ok(found),
         [] => Err(Code::NotFound.to_status(
@@ -192,9 +203,10 @@ fn is_similar(name: &str, typed: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::NodeId;
-    use bulkhead_proto::wire::Role;
+    use bulkhead_proto::object::IntoObject as _;
+    use bulkhead_proto::wire::{Role, Secret};
 
-    use super::super::testing::{assert_error, node, state};
+    use super::super::testing::{assert_error, node, secret, state};
     use super::*;
 
     #[test]
@@ -281,5 +293,18 @@ mod tests {
         assert_eq!(find::<Node>(&state, &own).expect("by id").name, name);
         let status = find::<Node>(&state, &name).expect_err("no node has this id");
         assert_error(&status, Code::NotFound, "there is no node", &own);
+    }
+
+    #[test]
+    fn id_of_a_stacks_object_does_not_make_a_name_ambiguous() {
+        let name = &id_text(&[0xAA; 16])[..SHORT_ID_CHARS];
+        let chosen = Secret {
+            id: vec![0xAA; 16],
+            name: "blog_key".into(),
+            stack: "blog".into(),
+            ..Default::default()
+        };
+        let state = state([chosen.into_object(), secret(1, name)]);
+        assert_eq!(find::<Secret>(&state, name).expect("a name").id, [1; 16]);
     }
 }

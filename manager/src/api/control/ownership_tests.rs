@@ -345,16 +345,22 @@ fn secret_name_in_a_spec_does_not_match_the_id_prefix_of_another_stacks_secret()
 }
 
 #[test]
+fn stack_cannot_name_an_object_after_the_id_prefix_of_another_object() {
+    let name = id_text(&[11; 16])[..16].to_owned();
+    let stored = store_config(&mut cluster(), &admin(), "shop", &name, 30);
+    assert_eq!(code(stored), Some(Code::NameTaken));
+}
+
+#[test]
 fn deployer_cannot_create_a_network_for_another_stack() {
     for (stack, name) in [("billing", "billing_x"), ("", "front")] {
         let network = Network {
-            id: vec![30; 16],
             name: name.into(),
             stack: stack.into(),
             ..Default::default()
         };
         let created = commit(&mut cluster(), &deployer("shop"), |_| {
-            create::create(&network.into_any())
+            create::create(&network.into_any(), vec![30; 16])
         });
         assert_eq!(code(created), Some(Code::Denied), "{name}");
     }

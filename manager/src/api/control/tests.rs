@@ -208,9 +208,9 @@ async fn secret_is_encrypted_in_state_and_never_returned() {
     }
 
     let state = manager.replica.state();
-    let stored = state.by_id::<wire::Secret>(&[4; 16]).expect("committed");
+    let stored = state.named::<wire::Secret>("db-password").expect("committed");
     assert!(!contains_canary(&stored.encode_to_vec()));
-    let secret_key = ObjectKey::new(Kind::Secret, [4; 16]);
+    let secret_key = ObjectKey::parse(Kind::Secret, &stored.id).expect("an id");
     let sealed = stored.value.as_ref().expect("a value");
     let opened = manager
         .key_ring
@@ -247,7 +247,7 @@ async fn retried_join_token_creation_returns_valid_token_whose_secret_is_not_sto
         let text: JoinTokenText = created.join_token.parse().expect("a join token");
         let state = manager.replica.state();
         assert!(text.matches_root(&state.cluster().expect("initialized").root_certificate));
-        let kept = state.by_id::<wire::JoinToken>(&[2; 16]).expect("committed");
+        let kept = state.by_id::<wire::JoinToken>(&created.id).expect("committed");
         assert!(
             text.secret().matches(&kept.secret_hash),
             "the token in the latest response is valid"
@@ -256,14 +256,9 @@ async fn retried_join_token_creation_returns_valid_token_whose_secret_is_not_sto
     }
     let join_tokens = list_all(&mut client, Kind::JoinToken).await;
     assert_eq!(join_tokens.len(), 1);
-    assert!(
-        join_tokens[0]
-            .of::<wire::JoinToken>()
-            .expect("a join token")
-            .secret_hash
-            .is_empty()
-    );
-    let id = bulkhead_proto::JoinTokenId::from_bytes([2; 16]).to_string();
+    let listed = join_tokens[0].of::<wire::JoinToken>().expect("a join token");
+    assert!(listed.secret_hash.is_empty());
+    let id = crate::queries::id_text(&listed.id);
     let revoked = client
         .remove_object(remove_request(Kind::JoinToken, &id, 3))
         .await;

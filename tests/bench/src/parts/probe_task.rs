@@ -35,9 +35,8 @@ impl ProbeTask {
         spec.command = command.map(str::to_owned).into();
         spec.stop_grace_ms = 1; // the task has nothing to clean up
         configure(spec);
-        let id = request.service_id.clone();
         let mut watch = TaskChangeStream::begin(control).await?;
-        control.create_service(request).await?;
+        let id = control.create_service(request).await?.into_inner().id;
         watch.wait_for_running(1, |task| task.service_id == id).await?;
         let pid = worker
             .processes()?

@@ -13,9 +13,9 @@ use crate::api::control::change::PlannedTransaction;
 use crate::api::control::check;
 use crate::api::control::object::{current_spec, find_if_named};
 
-/// Returns the id that the client chose for a new host access grant.
-pub(crate) fn id(request: &CreateGrantRequest) -> &[u8] {
-    request.grant.as_ref().map_or(&[], |grant| &grant.id)
+/// Returns the field of a request that holds the id of the new grant.
+pub(crate) fn id(request: &mut CreateGrantRequest) -> &mut Vec<u8> {
+    &mut request.grant.get_or_insert_default().id
 }
 
 /// Plans the creation of a grant, which permits access to a host path, the host network or a host port. The caller becomes

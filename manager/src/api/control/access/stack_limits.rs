@@ -13,12 +13,13 @@ use bulkhead_proto::wire::{
 };
 use bulkhead_proto::{Code, limits, selector};
 use bulkhead_raft::state::{ObjectKey, State};
+use sha2::{Digest as _, Sha256};
 use tonic::Status;
 
 use crate::api::control::change::{PlannedTransaction, conflict_error};
 use crate::api::control::check;
 use crate::api::control::object::{StateObject as _, current_spec};
-use crate::api::control::workloads::stacks::{MAX_PROBLEMS, derived_id, to_problem};
+use crate::api::control::workloads::stacks::{MAX_PROBLEMS, to_problem};
 use crate::ownership::ports::claimed_ports;
 use crate::stack_limits::{
     self, DeployPermissionScope, SpecChanges, StackLimitViolation, desired_spec, violation_error,
@@ -210,7 +211,11 @@ fn changes_by_stack(changes: &[Change]) -> BTreeMap<&str, SpecChanges<'_>> {
 /// Returns the key of the object that stores a stack's limits. The key depends only on the stack's name, so
 /// that a transaction can require that the object does not exist.
 fn stack_key(stack: &str) -> ObjectKey {
-    ObjectKey::new(Kind::Stack, derived_id(b"limits", stack))
+    let digest = Sha256::new_with_prefix(b"bulkhead stack 1\0limits")
+        .chain_update(stack)
+        .finalize();
+    let id = *digest.first_chunk().expect("a SHA-256 digest has 32 bytes");
+    ObjectKey::new(Kind::Stack, id)
 }
 
 #[cfg(test)]

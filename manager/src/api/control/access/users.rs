@@ -22,10 +22,10 @@ use tonic::Status;
 
 pub(crate) use self::issuer::IssuingUser;
 pub(crate) use self::revocation::{RevocationScope, UserRevocation};
-use crate::api::control::ControlService;
 use crate::api::control::change::{MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, request_id};
 use crate::api::control::nodes::join_tokens::token_text;
 use crate::api::control::object::{StateObject as _, find};
+use crate::api::control::{ControlService, ids};
 use crate::auth::authz::Principal;
 use crate::auth::users::{self, AuthenticateError};
 
@@ -45,7 +45,11 @@ impl ControlService {
         request: &CreateUserRequest,
     ) -> Result<LoginTokenResponse, Status> {
         self.issue_login_token(caller, &request.request_id, |state, issuer, secret| {
-            plan::create(state, issuer, request, secret, self.now())
+            let request = CreateUserRequest {
+                user_id: ids::assign(state, &request.request_id, Kind::User)?,
+                ..request.clone()
+            };
+            plan::create(state, issuer, &request, secret, self.now())
         })
         .await
     }
@@ -69,11 +73,12 @@ impl ControlService {
         request: &[u8],
         decide: impl Fn(&State, &IssuingUser<'_>, &JoinTokenSecret) -> Result<PlannedTransaction, Status>,
     ) -> Result<LoginTokenResponse, Status> {
-        let mut request = request_id(request)?;
-        for _ in 0..MAX_PLAN_ATTEMPTS {
+        let client_request = request_id(request)?;
+        for attempt in 0..MAX_PLAN_ATTEMPTS {
             let (state, secret) = (self.state(), self.new_token_secret()?);
             let plan = decide(&state, &IssuingUser::of(&state, caller, self.now())?, &secret)?;
             let id = plan.id.clone();
+            let request = self.request_for_token(client_request, attempt, &plan)?;
             self.commit(caller, request, Kind::User, plan).await?;
             let state = self.state();
             let has_token = |user: &User| {
@@ -92,7 +97,6 @@ impl ControlService {
                 });
             }
             // The plan had a conflict, or it was deduplicated against an earlier commit whose secret is lost.
-            request = self.own_request()?;
         }
         Err(conflict_error("the user"))
     }

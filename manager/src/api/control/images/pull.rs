@@ -81,7 +81,7 @@ pub(crate) fn pull(
         let create_request = CreateImageRequest {
             architectures: imported.map_err(|error| transfer_error(&exchange, &name, error))?,
             request_id: request.request_id,
-            image_id: request.image_id,
+            image_id: Vec::new(),
             name,
             stage: request.stage,
             manifest_digest: digest.as_bytes().to_vec(),

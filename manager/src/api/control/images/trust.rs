@@ -10,10 +10,8 @@ use bulkhead_raft::state::State;
 use bulkhead_trust::{MetadataFiles, role};
 use tonic::Status;
 
-use crate::api::control::change::{
-    MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, new_id, request_id,
-};
-use crate::api::control::{ControlService, check};
+use crate::api::control::change::{MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, request_id};
+use crate::api::control::{ControlService, check, ids};
 use crate::auth::authz::Principal;
 use crate::keys::key_ring::KeyRing;
 use crate::status_error::internal;
@@ -75,13 +73,13 @@ impl ControlService {
     pub(crate) async fn submit_trust_change(
         &self,
         caller: &Principal,
-        request: ChangeTrustRequest,
+        mut request: ChangeTrustRequest,
     ) -> Result<ChangeTrustResponse, Status> {
         let id = request_id(&request.request_id)?;
-        new_id(&request.change_id)?;
         for _ in 0..MAX_PLAN_ATTEMPTS {
             let scan = self.cpu.acquire(&caller.access).await;
             let (state, ring, now_ms) = (self.state(), self.context.key_ring.clone(), self.now());
+            request.change_id = change_id(&state, &request);
             let (access, submitted) = (caller.access.clone(), request.clone());
             let decided = scan.run(move || {
                 let keys = open_keys(&state, &ring)?;
@@ -99,11 +97,22 @@ impl ControlService {
                 return Ok(ChangeTrustResponse {
                     index,
                     published: is_published,
+                    change_id: request.change_id,
                 });
             }
         }
         Err(conflict_error("the trust metadata"))
     }
+}
+
+/// Returns the id of the pending change that `request` adds signatures to, or else the id for a new one.
+fn change_id(state: &State, request: &ChangeTrustRequest) -> Vec<u8> {
+    if state.by_id::<PendingTrustChange>(&request.change_id).is_some() {
+        return request.change_id.clone();
+    }
+    // The pending change of a retry may be gone because it was published, which is a success.
+    let (id, kind) = (&request.request_id, Kind::PendingTrustChange);
+    ids::assign(state, id, kind).unwrap_or_else(|_| ids::derive(state, id, kind, "").to_vec())
 }
 
 /// Plans to delete the cluster's TUF repository. The leader then creates a new one, in which the managers

@@ -18,7 +18,7 @@ use crate::api::control::change::{
     MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, new_id, request_id,
 };
 use crate::api::control::object::{StateObject, find_if_named};
-use crate::api::control::{ControlService, check, cluster};
+use crate::api::control::{ControlService, check, cluster, ids};
 use crate::auth::authz::Principal;
 use crate::ca;
 use crate::status_error::internal;
@@ -36,7 +36,11 @@ pub(crate) fn create(
     now_ms: i64,
 ) -> Result<PlannedTransaction, Status> {
     let id = new_id(&request.join_token_id)?;
-    let own = |token: &&JoinToken| token.meta().is_some_and(|meta| meta.last_actor == actor);
+    let own = |token: &&JoinToken| {
+        // Rejecting a pending join also makes an administrator the last actor of a token.
+        let is_issuer = token.issued_by.first() == issuer.user().map(|user| &user.id);
+        is_issuer && token.meta().is_some_and(|meta| meta.last_actor == actor)
+    };
     if let Some(existing) = state.by_id::<JoinToken>(&id).filter(own) {
         let mut updated = existing.clone();
         updated.secret_hash = secret.hash().to_vec();
@@ -171,19 +175,15 @@ impl ControlService {
     pub(crate) async fn create_join_token_with_retry(
         &self,
         caller: &Principal,
-        request: CreateJoinTokenRequest,
+        mut request: CreateJoinTokenRequest,
     ) -> Result<CreateJoinTokenResponse, Status> {
         let client_request_id = request_id(&request.request_id)?;
         for attempt in 0..MAX_PLAN_ATTEMPTS {
             let (state, secret, now_ms) = (self.state(), self.new_token_secret()?, self.now());
             let issuer = IssuingUser::of(&state, caller, now_ms)?;
+            request.join_token_id = ids::assign(&state, &request.request_id, Kind::JoinToken)?;
             let plan = create(&state, &request, &secret, &caller.actor, &issuer, now_ms)?;
-            // Replacing the secret of an existing token is a separate change, so it needs its own request id.
-            let own = if attempt == 0 {
-                client_request_id
-            } else {
-                self.own_request()?
-            };
+            let own = self.request_for_token(client_request_id, attempt, &plan)?;
             let Some(index) = self.commit(caller, own, Kind::JoinToken, plan).await? else {
                 continue;
             };

@@ -136,11 +136,11 @@ async fn viewer_of_the_cluster_cannot_test_a_guess_of_a_registry_password() {
     };
     let bindings = vec![RoleBinding::new(UserRole::Deployer, "")];
     let mut owner = ControlClient::new(manager.channel(&manager.add_user("owner", bindings).await));
-    owner.create_secret(request(1, "right")).await.expect("stored");
+    let stored = owner.create_secret(request(1, "right")).await.expect("stored");
     let registry = Registry {
         id: vec![1; 16],
         name: "registry.example".into(),
-        secret_id: vec![1; 16],
+        secret_id: stored.into_inner().id,
         ..Default::default()
     };
     manager.commit(vec![create(registry)]).await;

@@ -54,18 +54,13 @@ pub(super) fn new_id() -> Vec<u8> {
 /// objects.
 pub(super) struct TwoStackTestCluster {
     pub(super) manager: TestManager,
-    /// The commit index at which all objects of the fixture were in place.
-    pub(super) ready_index: u64,
 }
 
 impl TwoStackTestCluster {
     pub(super) async fn start() -> Self {
         let manager = TestManager::start().await;
         let worker = manager.add_node(Role::Worker, "worker-1").await.subject().node;
-        let mut cluster = Self {
-            manager,
-            ready_index: 0,
-        };
+        let cluster = Self { manager };
         cluster.commit_as_canary(shared_objects()).await;
         for (number, (stack, name, port)) in GROUPS.into_iter().enumerate() {
             let changes = group(object_id(number), stack, name, port, worker.as_bytes());
@@ -91,7 +86,6 @@ impl TwoStackTestCluster {
         cluster
             .commit_as_canary(vec![delete(task), delete(service)])
             .await;
-        cluster.ready_index = cluster.manager.replica.index();
         cluster
     }
 

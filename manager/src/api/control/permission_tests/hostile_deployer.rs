@@ -395,6 +395,17 @@ fn foreign_objects(state: &State) -> BTreeMap<ObjectKey, Object> {
     foreign.collect()
 }
 
+/// Returns whether an object was created with an id from the fixture. The attacker proposes these ids.
+fn has_new_object_with_known_id(before: &State, after: &State) -> bool {
+    let with_id = |id: Vec<u8>| {
+        KINDS
+            .iter()
+            .filter_map(move |about| ObjectKey::parse(about.kind, &id))
+    };
+    let mut keys = (0..ID_COUNT).map(object_id).flat_map(with_id);
+    keys.any(|key| before.get(key).is_none() && after.get(key).is_some())
+}
+
 /// Watches all retained events as the attacker, and checks that none is about another stack.
 async fn check_events(cluster: &TwoStackTestCluster, channel: Channel) {
     let request = WatchRequest {
@@ -417,11 +428,7 @@ async fn check_events(cluster: &TwoStackTestCluster, channel: Channel) {
             let text = String::from_utf8_lossy(&prost::Message::encode_to_vec(&event)).into_owned();
             assert!(!text.contains(CANARY), "{event:?}");
             if let Some(event::Change::Deleted(deleted)) = &event.change {
-                // The attacker may have reused the id, but not before the fixture was complete.
-                assert!(
-                    deleted.id != object_id(ID_COUNT - 1) || event.index > cluster.ready_index,
-                    "{event:?}"
-                );
+                assert_ne!(deleted.id, object_id(ID_COUNT - 1), "{event:?}");
             }
         }
     }
@@ -454,6 +461,10 @@ async fn attack(seed: u64) {
         assert!(
             foreign_objects(&replica.state()) == foreign,
             "{call:?} changed another stack"
+        );
+        assert!(
+            !has_new_object_with_known_id(&before, &replica.state()),
+            "{call:?} chose the id of an object"
         );
         commits += usize::from(replica.state().objects_digest() != before.objects_digest());
     }

@@ -82,6 +82,10 @@ fn check_no_pending_move(state: &State, volume: &Volume) -> Result<(), Status> {
 
 /// Plans to replace a volume with the one that a client has filled.
 pub(crate) fn replace(state: &State, request: &ReplaceVolumeRequest) -> Result<PlannedTransaction, Status> {
+    // The retry of a client of release 0.1 has an id that no longer refers to the replacement.
+    if state.unrestricted().audit().has_request(&request.request_id) {
+        return Ok(PlannedTransaction::about(&request.replacement_id));
+    }
     let finished = replacement::finish(state, &request.replacement_id)?;
     Ok(PlannedTransaction::about(&request.replacement_id).with_all(finished))
 }

@@ -15,10 +15,9 @@ use prost::Message as _;
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
-use crate::api::control::ControlService;
 use crate::api::control::change::{PlannedTransaction, conflict_error};
-use crate::api::control::check;
 use crate::api::control::object::{StateObject as _, find, node_name};
+use crate::api::control::{ControlService, check, ids};
 use crate::auth::authz::Principal;
 use crate::queries;
 use crate::volumes::replacement;
@@ -177,8 +176,9 @@ impl ControlService {
         caller: &Principal,
         mut input: Streaming<ExecInput>,
     ) -> Result<ExecOutputStream, Status> {
-        let (requested, command) = start(&mut input).await?;
+        let (mut requested, command) = start(&mut input).await?;
         let state = self.view(caller);
+        ids::resolve_replacement(state.unrestricted(), &caller.actor, &mut requested.volume);
         let target = target(&state, &requested, &command)?;
         caller.access.require(Permission::Exec, target.stack(&state))?;
         // Do not audit a command that cannot run.

@@ -24,7 +24,7 @@ pub(crate) fn find<T: StateObject>(state: &State, stack: &str, selector: &str) -
                 tonic::Code::NotFound => missing_error::<T>(stack, selector),
                 _ => status,
             })?;
-            // Another stack chooses the ids of its objects, and could make one start with a name.
+            // Under release 0.1, another stack could choose an id that starts with a name.
             if owner_stack(state, found).is_some_and(|owner| !owner.is_empty() && owner != stack) {
                 return Err(missing_error::<T>(stack, selector));
             }

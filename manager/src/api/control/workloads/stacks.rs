@@ -17,7 +17,6 @@ use bulkhead_proto::wire::{
 use bulkhead_proto::{Code, HINT_KEY, ServiceId, limits, selector, status_error};
 use bulkhead_raft::state::{State, create, replace};
 use prost::Message as _;
-use sha2::{Digest as _, Sha256};
 use tonic::Status;
 
 use super::services::{self, ServiceSpecResolutionContext, check_port_conflicts, in_use, revised};
@@ -25,7 +24,7 @@ use crate::api::control::access::stack_limits;
 use crate::api::control::change::{MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, request_id};
 use crate::api::control::images::admission;
 use crate::api::control::object::{StateObject, current_spec};
-use crate::api::control::{ControlService, check};
+use crate::api::control::{ControlService, check, ids};
 use crate::auth::authz::{Principal, stale_replica_error};
 use crate::controllers::orchestrator::revision;
 use crate::controllers::scheduler::{SchedulerCache, explain};
@@ -305,7 +304,7 @@ fn updated_service(
 ) -> Result<Service, Status> {
     let name = spec.name.clone();
     let Some(old) = old else {
-        let id = ServiceId::from_bytes(derived_id(&request.request_id, &name));
+        let id = ServiceId::from_bytes(ids::derive(state, &request.request_id, Kind::Service, &name));
         return Ok(revision::create(id, spec, now_ms));
     };
     revised(state, old, spec, now_ms).map_err(|error| {
@@ -386,16 +385,4 @@ fn encoded_len(plan: &PlannedTransaction) -> usize {
 fn other_stacks<'a>(state: &'a State, stack: &'a str) -> impl Iterator<Item = &'a ServiceSpec> {
     let specs = state.unrestricted().services().filter_map(current_spec);
     specs.filter(move |spec| spec.stack != stack)
-}
-
-/// Derives an id from the request id, so that a retry yields the same id.
-pub(crate) fn derived_id(request: &[u8], what: &str) -> [u8; 16] {
-    let digest = Sha256::new()
-        .chain_update(b"bulkhead stack 1\0")
-        .chain_update(request)
-        .chain_update(what)
-        .finalize();
-    *digest
-        .first_chunk()
-        .expect("a SHA-256 digest has at least 16 bytes")
 }

@@ -17,11 +17,11 @@ use tonic::Status;
 
 use super::super::services::ServiceSpecResolutionContext;
 use super::super::{configs, networks, secrets};
-use super::{DeployContext, derived_id};
+use super::DeployContext;
 use crate::api::control::change::{PlannedTransaction, cluster, rejected};
 use crate::api::control::object::{StateObject, id_text};
 use crate::api::control::storage::volumes::check_size;
-use crate::api::control::{check, images};
+use crate::api::control::{check, ids, images};
 use crate::auth::visibility;
 use crate::controllers::scheduler::SLOT_PLACEHOLDER;
 use crate::keys::key_ring::KeyRing;
@@ -70,7 +70,7 @@ pub(super) fn plan<'a>(
     };
     for secret in &request.secrets {
         let create_request = CreateSecretRequest {
-            secret_id: objects.new_id("secret", &secret.name),
+            secret_id: objects.new_id(Kind::Secret, &secret.name),
             name: secret.name.clone(),
             labels: secret.labels.clone(),
             stack: request.stack.clone(),
@@ -82,7 +82,7 @@ pub(super) fn plan<'a>(
     }
     for config in &request.configs {
         let create_request = CreateConfigRequest {
-            config_id: objects.new_id("config", &config.name),
+            config_id: objects.new_id(Kind::Config, &config.name),
             name: config.name.clone(),
             value: config.value.clone(),
             labels: config.labels.clone(),
@@ -97,7 +97,7 @@ pub(super) fn plan<'a>(
     with.collect(objects.keep_external_values(state))?;
     for name in networks {
         let network = Network {
-            id: objects.new_id("network", name),
+            id: objects.new_id(Kind::Network, name),
             name: name.to_owned(),
             stack: request.stack.clone(),
             ..Network::default()
@@ -118,7 +118,7 @@ pub(super) fn plan<'a>(
     for name in volumes {
         let volume = Volume {
             size_bytes: sizes.get(name).copied().unwrap_or(0),
-            id: objects.new_id("volume", name),
+            id: objects.new_id(Kind::Volume, name),
             name: name.to_owned(),
             stack: request.stack.clone(),
             ..Volume::default()
@@ -133,8 +133,8 @@ pub(super) fn plan<'a>(
 }
 
 impl PlannedStackObjects<'_> {
-    fn new_id(&self, noun: &str, name: &str) -> Vec<u8> {
-        derived_id(&self.request.request_id, &format!("{noun} {name}")).to_vec()
+    fn new_id(&self, kind: Kind, name: &str) -> Vec<u8> {
+        ids::derive(&self.state, &self.request.request_id, kind, name).to_vec()
     }
 
     /// Adds `step`, the changes that store the object `name`, to the deployment. Fails if the caller may not
