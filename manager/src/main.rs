@@ -153,6 +153,7 @@ fn config(arguments: ManagerArgs) -> anyhow::Result<ManagerConfig> {
         listen: arguments.listen.clone(),
         advertise: arguments.advertise.clone(),
         managers: arguments.join.clone(),
+        known_managers_only: false,
     };
     let init = arguments.bootstrap_file.map(|file| UnattendedInitOptions {
         file,

@@ -37,10 +37,12 @@ pub(crate) fn needs_addresses(status: &LocalStatus, cluster_id: &[u8], addresses
         && (!status.ready || addresses.iter().any(is_new))
 }
 
-/// Gives a worker new manager addresses, and waits until it has connected to a manager.
+/// Gives a worker the manager addresses of a repeated `join`, and waits until it has connected to a manager. An old token
+/// may name a manager that has since been removed, so the worker accepts only the managers that it knows.
 pub(crate) async fn reconnect_worker(worker: &ApiConnection, managers: Vec<String>) -> Result<(), CliError> {
     let request = SetAddressesRequest {
         managers,
+        known_managers_only: true,
         ..Default::default()
     };
     set(worker, request).await?;

@@ -124,6 +124,15 @@ fn rebooted_worker_rejoins_with_its_volume_after_the_cluster_is_restored_at_a_ne
             .ok_or_else(|| audit.describe())
     });
     cluster.ok("dev start worker-1");
+    // The worker cannot tell this manager from a removed one that an old token names.
+    let token = cluster.ok("cluster join-token create --role worker -q");
+    fs::write(cluster.directory().join("token"), token).expect("write the token");
+    eventually("a repeated join rejects the unknown manager", || {
+        let socket = cluster.socket("worker-1");
+        let output = cluster.run(&format!("--socket {} join --token-file token", socket.display()));
+        let is_rejected = output.err.contains("none of the managers that this node knows");
+        is_rejected.then_some(()).ok_or_else(|| output.describe())
+    });
     eventually("the worker accepts the address", || {
         let socket = cluster.socket("worker-1");
         let output = cluster.run(&format!(

@@ -44,6 +44,8 @@ pub(crate) enum LocalApiCommand {
     SetManagers {
         /// The managers' addresses.
         addresses: Vec<String>,
+        /// Whether to accept only managers whose keys are pinned.
+        known_only: bool,
         /// The channel on which the result is sent back.
         reply: oneshot::Sender<Result<(), Status>>,
     },
@@ -186,7 +188,11 @@ impl local_server::Local for LocalApi {
         }
         let (reply, response) = oneshot::channel();
         let command = match (request.advertise, request.managers) {
-            (address, addresses) if address.is_empty() => LocalApiCommand::SetManagers { addresses, reply },
+            (address, addresses) if address.is_empty() => LocalApiCommand::SetManagers {
+                addresses,
+                known_only: request.known_managers_only,
+                reply,
+            },
             (address, addresses) if addresses.is_empty() => LocalApiCommand::SetAdvertise { address, reply },
             _ => {
                 let message =

@@ -13,12 +13,23 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Applies new manager addresses from the host's administrator. If the worker has a session, or the managers
 /// at those addresses have no quorum yet, [`search_while_disconnected`] tries the addresses later.
-pub(super) async fn set(member: &JoinedWorker, addresses: Vec<String>) -> Result<(), ManagerSearchError> {
-    // The request accepts any manager of a trusted root CA. A worker with a session has a better list, and an old join
-    // token may name a manager that has since been removed.
+///
+/// Unless `known_only` is set, a worker without a session accepts any manager of a trusted root CA at these addresses.
+pub(super) async fn set(
+    member: &JoinedWorker,
+    addresses: Vec<String>,
+    known_only: bool,
+) -> Result<(), ManagerSearchError> {
+    // A worker with a session has a better list.
     if member.connected.borrow().is_none() {
         let current = member.key_store.identity.current();
-        match manager_search::request_current_list(&current, &addresses).await {
+        let listed = if known_only {
+            let known = member.managers.borrow().managers.clone();
+            manager_search::request_list_from_known(&current, &addresses, known).await
+        } else {
+            manager_search::request_current_list(&current, &addresses).await
+        };
+        match listed {
             Ok(managers) => replace_managers(member, managers),
             Err(ManagerSearchError::NoQuorum) => {}
             Err(error) => return Err(error),

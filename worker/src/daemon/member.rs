@@ -111,8 +111,12 @@ pub(crate) async fn run(
         let name = member.key_store.name.clone();
         let (force, reply) = match command {
             LocalApiCommand::Leave { force, reply } => (force, reply),
-            LocalApiCommand::SetManagers { addresses, reply } => {
-                let result = manager_addresses::set(&member, addresses).await;
+            LocalApiCommand::SetManagers {
+                addresses,
+                known_only,
+                reply,
+            } => {
+                let result = manager_addresses::set(&member, addresses, known_only).await;
                 drop(reply.send(result.map_err(Status::from)));
                 continue;
             }

@@ -38,6 +38,7 @@ impl NodeAddressArgs {
             listen: self.listen.unwrap_or_default(),
             advertise: self.advertise.unwrap_or_default(),
             managers: self.manager,
+            known_managers_only: false,
         };
         (request != SetAddressesRequest::default()).then_some(request)
     }
@@ -101,7 +102,7 @@ async fn update_worker(
         let own = SetAddressesRequest {
             listen: request.listen.clone(),
             advertise: advertise.clone(),
-            managers: Vec::new(),
+            ..Default::default()
         };
         addresses::set(worker, own).await?;
         app.info(&format!("the worker advertises {advertise}"));

@@ -40,6 +40,9 @@ pub enum ManagerSearchError {
     /// The managers that responded have no quorum.
     #[error("the managers at these addresses have no quorum")]
     NoQuorum,
+    /// No manager with a pinned key responded. The string holds the error for each address.
+    #[error("none of the managers that this node knows responded: {0}")]
+    NoKnownManager(String),
 }
 
 impl From<ManagerSearchError> for Status {
@@ -57,6 +60,11 @@ impl From<ManagerSearchError> for Status {
             ManagerSearchError::NoQuorum => (
                 Code::NoQuorum,
                 "update the addresses of a majority of the managers first, and try again",
+            ),
+            ManagerSearchError::NoKnownManager(_) => (
+                Code::Unreachable,
+                "check the addresses; if the cluster was restored or all its managers were replaced, run \
+                 `bulkhead node update NAME --manager ADDRESS` on this host, with the address of a current manager",
             ),
         };
         error_status(code, tonic::Code::FailedPrecondition, error.to_string(), hint)
@@ -124,10 +132,33 @@ pub async fn request_current_list(
     current: &Credentials,
     addresses: &[String],
 ) -> Result<Vec<ManagerAddress>, ManagerSearchError> {
+    request_list(current, addresses, &PinnedKeys::from_fn(|_, _| true)).await
+}
+
+/// Like [`request_current_list`], but accepts only the managers in `known`, so the addresses may be outdated.
+///
+/// # Errors
+/// See [`ManagerSearchError`].
+pub async fn request_list_from_known(
+    current: &Credentials,
+    addresses: &[String],
+    known: Vec<ManagerAddress>,
+) -> Result<Vec<ManagerAddress>, ManagerSearchError> {
+    let pinned = PinnedKeys::from_list(known);
+    match request_list(current, addresses, &pinned).await {
+        Err(ManagerSearchError::Unreachable(errors)) => Err(ManagerSearchError::NoKnownManager(errors)),
+        other => other,
+    }
+}
+
+async fn request_list(
+    current: &Credentials,
+    addresses: &[String],
+    pinned: &PinnedKeys,
+) -> Result<Vec<ManagerAddress>, ManagerSearchError> {
     check_addresses(addresses)?;
-    let any_key = PinnedKeys::from_fn(|_, _| true);
     let addresses = addresses.iter().cloned().collect();
-    select_current_list(query_all(current, &addresses, &any_key, "").await)
+    select_current_list(query_all(current, &addresses, pinned, "").await)
 }
 
 /// An address, and the response of the manager at that address.
