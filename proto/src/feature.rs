@@ -53,6 +53,8 @@ pub enum GatedFeature {
     AuthenticatedBackups,
     /// The field `Node.has_host_key`, and `Autolock.only_with_host_key`, which only a new cluster sets.
     HostKeyReports,
+    /// Deleting an object that only the services of stacks refer to with which it is no longer shared.
+    WithdrawnReferences,
 }
 
 impl GatedFeature {
@@ -81,6 +83,7 @@ impl GatedFeature {
             Self::SharedForwardingHealth => (2, "asking all managers about audit log forwarding"),
             Self::AuthenticatedBackups => (2, "authenticating backups"),
             Self::HostKeyReports => (2, "storing which managers unlock themselves"),
+            Self::WithdrawnReferences => (2, "removing an object that was withdrawn from another stack"),
         }
     }
 

@@ -178,6 +178,23 @@ impl IntoObject for Any {
     }
 }
 
+impl Any {
+    /// Returns whether the object belongs to a stack other than `stack`, and is not shared with it. Nothing is withheld
+    /// from the services of no stack.
+    pub fn is_withheld_from(&self, stack: &str) -> bool {
+        let (owner, shared_with) = match self {
+            Self::Secret(secret) => (&secret.stack, &secret.shared_with),
+            Self::Config(config) => (&config.stack, &config.shared_with),
+            Self::Volume(volume) => (&volume.stack, &volume.shared_with),
+            Self::Network(network) => (&network.stack, &network.shared_with),
+            Self::Image(image) => (&image.stack, &image.shared_with),
+            _ => return false,
+        };
+        let is_foreign = !stack.is_empty() && !owner.is_empty() && owner != stack;
+        is_foreign && !shared_with.iter().any(|shared| shared == stack)
+    }
+}
+
 /// The user-facing description of an object kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ObjectKindInfo {

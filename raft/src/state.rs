@@ -21,7 +21,7 @@ use std::sync::Arc;
 pub use bulkhead_proto::object::{
     IntoObject, ObjectKey, StateObject, create, current_spec, delete, replace, unchanged, unchanged_since,
 };
-use bulkhead_proto::wire::{Kind, Node, Object};
+use bulkhead_proto::wire::{Kind, Node, Object, Service};
 use bulkhead_proto::{KeyId, StateDigest};
 use imbl::OrdSet;
 use imbl::ordmap::{DiffItem, OrdMap};
@@ -223,7 +223,8 @@ impl State {
         self.references
             .range((target, ObjectKey::MIN)..=(target, ObjectKey::MAX))
             .filter_map(|(_, source)| self.get(*source))
-            .any(|source| object::needs(source, target))
+            .filter(|source| object::needs(source, target))
+            .any(|source| Service::of(source).is_none_or(|service| !self.is_withdrawn_from(target, service)))
     }
 
     /// Inserts an object, updates the indexes, and returns the replaced version. The caller has validated the

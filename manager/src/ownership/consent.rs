@@ -12,7 +12,7 @@ use bulkhead_proto::{Code, stack_name};
 use bulkhead_raft::state::{ObjectKey, State, current_spec};
 use tonic::Status;
 
-use super::{is_shared_with, recorded_owner, reserving_stack};
+use super::reserving_stack;
 use crate::queries::active_specs;
 
 /// Returns the images, secrets and configs that `spec` refers to, and the networks listed in `networks`. Each
@@ -64,15 +64,9 @@ fn used_objects<'a>(
     referenced.chain(mounted)
 }
 
-/// Returns whether `object` belongs to a stack other than `stack`, and is not shared with it.
-fn is_withheld(object: &Any, stack: &str) -> bool {
-    let is_foreign = recorded_owner(object).is_some_and(|owner| !owner.is_empty() && owner != stack);
-    !stack.is_empty() && is_foreign && !is_shared_with(object, stack)
-}
-
 /// Checks that `object` is not private to another stack, so that the services of `stack` may use it.
 pub(crate) fn check_consent(object: &Any, stack: &str) -> Result<(), Status> {
-    if is_withheld(object, stack) {
+    if object.is_withheld_from(stack) {
         Err(not_shared_error(
             object.kind(),
             object.name().unwrap_or("NAME"),
@@ -95,10 +89,20 @@ pub(crate) fn withheld_object(
     }
     let state = state.unrestricted();
     let newest = state.by_id(service_id).and_then(current_spec).unwrap_or(spec);
-    let withheld = used_objects(state, spec, newest).find(|(object, _)| is_withheld(object, &spec.stack));
+    let withheld = used_objects(state, spec, newest).find(|(object, _)| object.is_withheld_from(&spec.stack));
     if let Some((object, name)) = withheld {
         // A spec may give a secret another file name. The stack knows the real name, because it has used the object.
         return Some((object.kind(), object.name().unwrap_or(name).to_owned()));
+    }
+    // The owner has withdrawn the object and then removed it.
+    let is_removed = |key: ObjectKey| {
+        state.get(key).is_none()
+            && state
+                .users::<Service>(key)
+                .any(|service| service.id == service_id)
+    };
+    if let Some((key, name)) = references(spec, &newest.networks).find(|(key, _)| is_removed(*key)) {
+        return Some((key.kind(), name.to_owned()));
     }
     // The owner has removed a volume that it had shared. Placing the task would create a volume with that name.
     let mut sources = spec.volumes.iter().map(|mount| &mount.source);

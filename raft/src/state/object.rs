@@ -1,6 +1,7 @@
 //! Typed access to the state: one object by its id, all objects of a kind, and the objects that refer to another.
 
-use bulkhead_proto::object::{ObjectKey, ObjectReference, StateObject};
+use bulkhead_proto::feature::GatedFeature;
+use bulkhead_proto::object::{ObjectKey, ObjectReference, StateObject, current_spec};
 use bulkhead_proto::wire::object::Object as Any;
 use bulkhead_proto::wire::{
     Cluster, Image, JoinToken, Kind, Meta, Node, Object, Secret, Service, Task, Volume,
@@ -73,6 +74,17 @@ impl State {
     /// Returns the cluster object, or `None` before the first transaction.
     pub fn cluster(&self) -> Option<&Cluster> {
         self.one(self.cluster?)
+    }
+
+    /// Returns whether the owner of `target` has withdrawn it from the stack of `service`. A reference from that
+    /// service then does not keep the object from being deleted.
+    pub fn is_withdrawn_from(&self, target: ObjectKey, service: &Service) -> bool {
+        let state = self.unrestricted();
+        let version = state.cluster().map_or(0, |cluster| cluster.feature_version);
+        let stack = current_spec(service).map_or("", |spec| &spec.stack);
+        let object = state.get(target).and_then(|stored| stored.object.as_ref());
+        GatedFeature::WithdrawnReferences.is_enabled(version)
+            && object.is_some_and(|object| object.is_withheld_from(stack))
     }
 
     /// Returns the node that owns this public key.

@@ -67,7 +67,7 @@ pub(super) fn describe_object(object: &Any) -> String {
     format!("{} {}", noun(object.kind()), labelled(object.id(), object.name()))
 }
 
-/// Returns descriptions of the objects that refer to `key`.
+/// Returns descriptions of the objects whose references keep `key` from being removed.
 pub(super) fn users(state: &State, key: ObjectKey) -> Vec<String> {
     let all = KINDS.iter().flat_map(|about| state.referrers(key, about.kind));
     let user = |object: &Any| match object {
@@ -76,7 +76,10 @@ pub(super) fn users(state: &State, key: ObjectKey) -> Vec<String> {
         other if other.kind() == key.kind() => "tasks that still have an older value".to_owned(),
         other => describe_object(other),
     };
+    let is_withdrawn =
+        |object: &Any| matches!(object, Any::Service(service) if state.is_withdrawn_from(key, service));
     all.filter_map(|stored| stored.object.as_ref())
+        .filter(|&object| !is_withdrawn(object))
         .map(user)
         .collect()
 }

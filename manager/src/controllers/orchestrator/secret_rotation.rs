@@ -63,7 +63,10 @@ pub(crate) fn plan(state: &State, old: impl IntoIterator<Item = ObjectKey>, now_
         let users: Vec<&Service> = state.users(old.key).collect();
         // Keep a value that an even older one points to, because that one's services need the chain.
         let has_predecessor = state.referrers(old.key, old.key.kind()).next().is_some();
-        if users.is_empty() && !has_predecessor {
+        let is_unused = users
+            .iter()
+            .all(|service| state.is_withdrawn_from(old.key, service));
+        if is_unused && !has_predecessor {
             plan.steps
                 .extend(state.one::<Config>(old.key).map(AtomicChangeSet::deleting));
             plan.steps

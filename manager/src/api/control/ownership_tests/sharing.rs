@@ -1,11 +1,14 @@
 //! Tests of sharing objects with other stacks, and of unsharing them.
 
-use bulkhead_proto::wire::{Kind, Node, ShareObjectRequest};
+use bulkhead_proto::wire::{Kind, Node, RemoveRequest, ShareObjectRequest};
+use bulkhead_raft::RaftMembership;
 
 use super::*;
 use crate::api::control::access::sharing::share;
+use crate::api::control::remove::remove;
 use crate::controllers::scheduler::PlacementRequest;
 use crate::ownership::withheld_object;
+use crate::testing::objects::state_at_version;
 
 fn share_request(kind: Kind, selector: &str) -> ShareObjectRequest {
     ShareObjectRequest {
@@ -67,6 +70,46 @@ fn unsharing_an_object_in_use_requires_force_and_stops_the_tasks_that_use_it() {
         share_all(&mut state);
         assert!(may_run(&state), "{route}");
     }
+}
+
+/// Removes the objects of the stack `billing`, except for its service, as an administrator.
+fn remove_all(state: &mut State) -> Result<(), Status> {
+    let objects = billing_objects().into_iter().filter_map(|object| object.object);
+    for object in objects.filter(|object| object.kind() != Kind::Service) {
+        let request = RemoveRequest {
+            kind: object.kind().into(),
+            selector: id_text(object.id()),
+            ..Default::default()
+        };
+        commit(state, &admin(), |view| {
+            remove(view, &request, &RaftMembership::default(), 0)
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn withdrawn_object_can_be_removed_and_the_tasks_that_refer_to_it_stay_stopped() {
+    for (route, edit) in USES {
+        let mut state = cluster();
+        share_all(&mut state);
+        create_service(&mut state, &deployer("shop"), edit).expect(route);
+        assert_eq!(code(remove_all(&mut state.clone())), Some(Code::InUse), "{route}");
+        withdraw_all(&mut state, true).expect(route);
+        remove_all(&mut state).expect(route);
+        assert!(!may_run(&state), "{route}");
+        let removal = services::remove(state.named("shop_web").expect("a service"));
+        commit(&mut state, &deployer("shop"), |_| Ok(removal)).expect(route);
+    }
+}
+
+#[test]
+fn withdrawn_secret_stays_in_use_until_the_feature_version_is_raised() {
+    let mut state = state_at_version(1, [image(1, "web:1")].into_iter().chain(billing_objects()));
+    share_all(&mut state);
+    create_service(&mut state, &admin(), |spec| use_secret(spec, "key", &SECRET)).expect("shared");
+    withdraw_all(&mut state, true).expect("withdrawn");
+    assert_eq!(code(remove_all(&mut state)), Some(Code::InUse));
 }
 
 #[test]

@@ -3,11 +3,13 @@
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::permission::{Permission, UserAccess};
+use bulkhead_proto::wire::object::Object as Any;
 use bulkhead_proto::wire::{
-    CreateVolumeRequest, MoveVolumeRequest, Node, ReplaceVolumeRequest, Secret, Volume, VolumeMove,
+    CreateVolumeRequest, MoveVolumeRequest, Node, ReplaceVolumeRequest, Secret, ServiceSpec, Volume,
+    VolumeMove,
 };
-use bulkhead_proto::{Code, limits};
-use bulkhead_raft::state::State;
+use bulkhead_proto::{Code, limits, stack_name};
+use bulkhead_raft::state::{State, current_spec};
 use tonic::Status;
 
 use crate::api::control::change::PlannedTransaction;
@@ -142,8 +144,14 @@ pub(crate) fn request_move(
 /// Plans the removal of an unused volume. The record remains until its node confirms that the content is
 /// deleted. With `force`, or if the node has left the cluster, the record is deleted immediately.
 pub(crate) fn remove(state: &State, volume: &Volume, force: bool) -> Result<PlannedTransaction, Status> {
-    // A service that mounts the volume counts as a user even with zero replicas.
-    let services = mounting_services(state.unrestricted(), volume).map(|service| describe(state, service));
+    // A service that mounts the volume counts as a user even with zero replicas. One from which the volume is withdrawn
+    // does not, unless the name is not reserved for the owner, so that the service would create the volume again.
+    let is_reserved = stack_name::prefix(&volume.name) == Some(volume.stack.as_str());
+    let object = Any::Volume(Box::new(volume.clone()));
+    let is_withdrawn = |spec: &ServiceSpec| is_reserved && object.is_withheld_from(&spec.stack);
+    let services = mounting_services(state.unrestricted(), volume)
+        .filter(|&service| !current_spec(service).is_some_and(is_withdrawn))
+        .map(|service| describe(state, service));
     let tasks = live_tasks(state.unrestricted(), volume).map(|task| describe(state, task));
     let users: Vec<String> = services.chain(tasks).collect();
     if !users.is_empty() {
