@@ -82,7 +82,9 @@ struct GroupPass<'a> {
 impl GroupPass<'_> {
     fn run(&mut self) {
         if self.group.suspended {
-            self.wait_for("a `bulkhead group commit`, because the cluster was restored or recovered");
+            self.wait_for(
+                "a `bulkhead group commit`, because the cluster was restored or its provider is a new user",
+            );
         } else {
             for instance in self.goal.cluster.instances_of(self.goal.group) {
                 if self.actions.len() < MAX_ACTIONS_PER_STEP {

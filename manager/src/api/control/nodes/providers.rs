@@ -32,6 +32,7 @@ use crate::api::control::change::cluster;
 use crate::api::control::observability::audit;
 use crate::api::control::{ControlService, check};
 use crate::auth::authz::{Principal, stale_replica_error};
+use crate::plan::AtomicChangeSet;
 use crate::queries;
 use crate::status_error::contention_error;
 use crate::trust::os_images;
@@ -197,7 +198,28 @@ fn is_served_by(instance: &Instance, provider: &str) -> bool {
         .is_some_and(|template| template.provider == provider)
 }
 
-/// Returns the group of an instance, unless a recovery has suspended it.
+/// Returns the changes that suspend the groups which name `provider`. They accompany the creation of a user with that
+/// name, which is not the user that an administrator has chosen for these groups.
+pub(crate) fn suspend_groups_of(state: &State, provider: &str) -> AtomicChangeSet {
+    let mut step = AtomicChangeSet::default();
+    for group in state.all::<Group>().filter(|group| !group.suspended) {
+        let current = group.spec.as_ref().and_then(|spec| spec.template.as_ref());
+        let mut templates = current.into_iter().chain(&group.previous_template);
+        let mut instances = state.users_of::<Instance>(group);
+        if templates.any(|template| template.provider == provider)
+            || instances.any(|instance| is_served_by(instance, provider))
+        {
+            step.unless_changed(group);
+            step.replace(Group {
+                suspended: true,
+                ..group.clone()
+            });
+        }
+    }
+    step
+}
+
+/// Returns the group of an instance, unless it is suspended.
 fn active_group<'a>(state: &'a State, instance: &Instance) -> Option<&'a Group> {
     state
         .by_id::<Group>(&instance.group_id)

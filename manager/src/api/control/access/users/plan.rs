@@ -14,6 +14,7 @@ use tonic::Status;
 use super::IssuingUser;
 use crate::api::control::change::{PlannedTransaction, new_id};
 use crate::api::control::check;
+use crate::api::control::nodes::providers;
 use crate::api::control::object::{StateObject as _, find};
 use crate::auth::users::{self, expiry};
 use crate::queries;
@@ -59,7 +60,8 @@ pub(super) fn create(
     };
     add_bindings(&mut user, &request.bindings)?;
     let user = with_login_token(&user, token, now_ms)?;
-    Ok(issuer.guard(PlannedTransaction::about(&id).create(user)))
+    let plan = PlannedTransaction::about(&id).create(user);
+    Ok(issuer.guard(plan.with_all(providers::suspend_groups_of(state, &request.name))))
 }
 
 /// Plans the creation of an additional login token for an existing user.

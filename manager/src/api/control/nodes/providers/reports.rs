@@ -13,7 +13,7 @@ use prost::Message as _;
 use tonic::Status;
 
 use super::super::groups::MAX_INSTANCES;
-use super::is_served_by;
+use super::{active_group, is_served_by};
 use crate::api::control::check;
 use crate::plan::AtomicChangeSet;
 
@@ -60,14 +60,15 @@ impl<'a> MachineInventory<'a> {
             .filter(|report| report.status.as_ref().is_some_and(exists))
     }
 
-    /// Returns the provider's instances, each with the status of its machine according to this list.
+    /// Returns the provider's instances, each with the status of its machine according to this list. A suspended group
+    /// may be meant for an earlier user with this name, so its instances are left out.
     pub(super) fn instances<'s>(
         &self,
         state: &'s State,
     ) -> impl Iterator<Item = (&'s Instance, MachineStatus)> {
-        let own = state
-            .all::<Instance>()
-            .filter(|instance| is_served_by(instance, self.provider));
+        let own = state.all::<Instance>().filter(move |instance| {
+            is_served_by(instance, self.provider) && active_group(state, instance).is_some()
+        });
         own.map(|instance| (instance, self.status_of(instance)))
     }
 

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
+use bulkhead_identity::Identity;
 use bulkhead_identity::enrollment::join_token::JoinToken as JoinTokenText;
+use bulkhead_identity::user::login;
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
 use bulkhead_proto::wire::{
@@ -430,6 +432,40 @@ async fn suspended_group_gives_no_orders_and_no_tokens() {
         .edit_instance(|instance| instance.set_phase(InstancePhase::Destroying))
         .await;
     assert_eq!(cluster.sync(&cluster.cloud, vec![running(NAME)]).await, []);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_user_with_the_name_of_a_removed_provider_does_not_take_over_its_groups() {
+    let cluster = ProviderTestCluster::start().await;
+    let manager = &cluster.manager;
+    let mut admin = ControlClient::new(manager.channel(&manager.admin));
+    let removal = RemoveUserRequest {
+        request_id: vec![8; 16],
+        selector: "cloud".into(),
+        ..Default::default()
+    };
+    admin.remove_user(removal).await.expect("removed");
+    let creation = wire::CreateUserRequest {
+        request_id: vec![9; 16],
+        name: "cloud".into(),
+        bindings: vec![RoleBinding::new(UserRole::Provisioner, "")],
+        ..Default::default()
+    };
+    let created = admin.create_user(creation).await.expect("created").into_inner();
+    let token: JoinTokenText = created.login_token.parse().expect("a token");
+    let logged_in = login(&token, &[], &*manager.clock).await.expect("logged in");
+    let identity = Identity::new(logged_in.credentials).expect("valid credentials");
+    let successor = ControlClient::new(manager.channel(&identity));
+
+    assert_eq!(claim(&successor).await, Err(Some(Code::Conflict)));
+    let mut report = running(NAME);
+    report.status.get_or_insert_default().error = "forged".into();
+    assert_eq!(cluster.sync(&successor, vec![report]).await, []);
+    assert_eq!(cluster.machine().error, "");
+    cluster.edit_group(|group| group.suspended = false).await;
+    claim(&successor)
+        .await
+        .expect("an administrator has resumed the group");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
