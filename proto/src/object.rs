@@ -506,6 +506,14 @@ impl wire::Node {
     }
 }
 
+impl wire::LoginToken {
+    /// Returns the id that responses show for a stored token. It does not reveal `secret_hash`.
+    pub fn derived_id(&self) -> Vec<u8> {
+        let input = [&b"bulkhead login token 1\0"[..], &self.secret_hash[..]].concat();
+        crate::Digest::of(&input).as_bytes().to_vec()
+    }
+}
+
 impl wire::Service {
     /// Returns the spec with this version number, if the service still keeps it.
     pub fn spec(&self, number: u64) -> Option<&wire::ServiceSpec> {
@@ -555,6 +563,7 @@ fn hide_keys(cluster: &mut wire::Cluster) {
 
 fn hide_token_hashes(user: &mut wire::User) {
     for token in &mut user.login_tokens {
+        token.id = token.derived_id();
         token.secret_hash.clear();
     }
     for credential in &mut user.credentials {

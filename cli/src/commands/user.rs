@@ -49,7 +49,7 @@ pub(crate) enum UserCommand {
     Ls(FilterArgs),
     /// Show the roles, credentials and unused login tokens of users
     Inspect(SelectorArgs<User>),
-    /// Change the roles, the expiry or the audit quota of a user, or revoke one of its credentials
+    /// Change the roles, the expiry or the audit quota of a user, or revoke one of its credentials or login tokens
     Update(UpdateUserArgs),
     /// Remove users, and list the users, credentials and tokens that they created
     #[command(visible_alias = "remove")]
@@ -109,7 +109,7 @@ pub(crate) struct UpdateUserArgs {
     /// Time from now until the user expires, like 90d, or 'never'
     #[arg(long, value_name = "DURATION", group = "change", value_parser = ttl_ms_or_never)]
     expires: Option<u64>,
-    /// Revoke the credential with this key ID, which 'user inspect' shows; may be repeated
+    /// Revoke the credential or unused login token with this ID, which 'user inspect' shows; may be repeated
     #[arg(long, value_name = "KEY_ID", group = "change")]
     credential_rm: Vec<String>,
     /// Number of audit records that the user may cause in 24 hours, 'default' or 'unlimited'
@@ -259,17 +259,21 @@ async fn update(app: &mut CliInvocation<'_>, args: UpdateUserArgs) -> Result<(),
     app.show_name(&ObjectName::of(&user))
 }
 
-/// Returns the key ID of the user's only credential whose key ID starts with `prefix`.
+/// Returns the only ID of a credential or login token of the user that starts with `prefix`.
 fn find_key_id(user: &User, prefix: &str) -> Result<Vec<u8>, CliError> {
     let key_ids = user.credentials.iter().map(|credential| &credential.key_id);
+    let key_ids = key_ids.chain(user.login_tokens.iter().map(|token| &token.id));
     let is_match =
         |key_id: &&Vec<u8>| prefix.len() >= SHORT_ID_CHARS && text::hex(key_id).starts_with(prefix);
     if let [key_id] = Vec::from_iter(key_ids.filter(is_match))[..] {
         return Ok(key_id.clone());
     }
-    let reason = format!("'{prefix}' does not identify a credential of user {}", user.name);
+    let reason = format!(
+        "'{prefix}' does not identify a credential or login token of user {}",
+        user.name
+    );
     let help = format!(
-        "specify at least {SHORT_ID_CHARS} characters of a key ID from 'bulkhead user inspect {}'",
+        "specify at least {SHORT_ID_CHARS} characters of an ID from 'bulkhead user inspect {}'",
         user.name
     );
     Err(CliError::new(Code::NotFound, "--credential-rm", reason, help))
@@ -309,6 +313,7 @@ struct CredentialJson {
 
 #[derive(Serialize)]
 struct LoginTokenJson {
+    id: String,
     expires_at: Option<String>,
     issued_by: Option<String>,
 }
@@ -346,6 +351,7 @@ impl PrintableObject for User {
             issued_by: issuer(&credential.issued_by),
         };
         let token = |token: &LoginToken| LoginTokenJson {
+            id: text::hex(&token.id),
             expires_at: text::time(token.expires_at),
             issued_by: issuer(&token.issued_by),
         };

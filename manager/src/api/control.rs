@@ -44,6 +44,7 @@ use futures::stream::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 use zeroize::{Zeroize as _, Zeroizing};
 
+use self::access::users::LastingAccess;
 use self::access::{exposure, grants, sharing, stack_limits, users};
 use self::change::{cluster, conflict_error, request_id};
 use self::cluster::backup;
@@ -202,6 +203,9 @@ impl Service for ControlService {
         &self,
         request: Request<wire::UpdateClusterRequest>,
     ) -> ControlResult<ChangeResponse> {
+        if request.get_ref().autolock.is_some() {
+            self.require_permanent(&Principal::of(&request)?, LastingAccess::UnlockKey)?;
+        }
         let update =
             |state: &_, old: &_, request: &_| cluster::update(state, old, request, || self.renewed_lock(old));
         self.change_cluster(request, update).await
@@ -212,6 +216,7 @@ impl Service for ControlService {
         request: Request<wire::GetUnlockKeyRequest>,
     ) -> ControlResult<wire::GetUnlockKeyResponse> {
         let (caller, request) = split(request)?;
+        self.require_permanent(&caller, LastingAccess::UnlockKey)?;
         let state = self.state();
         let key = cluster::unlock_key(&state, &self.context.key_ring, request.generation)?;
         // Audit the access first. If that fails, the key is not returned.
@@ -225,6 +230,7 @@ impl Service for ControlService {
         &self,
         request: Request<wire::RotateUnlockKeyRequest>,
     ) -> ControlResult<ChangeResponse> {
+        self.require_permanent(&Principal::of(&request)?, LastingAccess::UnlockKey)?;
         let rotate = |_: &_, old: &_, _: &_| cluster::rotate_unlock_key(old, || self.renewed_lock(old));
         self.change_cluster(request, rotate).await
     }
@@ -233,6 +239,7 @@ impl Service for ControlService {
         &self,
         request: Request<wire::ConfirmUnlockKeyRequest>,
     ) -> ControlResult<ChangeResponse> {
+        self.require_permanent(&Principal::of(&request)?, LastingAccess::UnlockKey)?;
         self.change_cluster(request, |_, old, request| {
             cluster::confirm_unlock_key(old, request.generation)
         })
@@ -256,6 +263,9 @@ impl Service for ControlService {
     async fn rotate_root(&self, request: Request<wire::RotateRootRequest>) -> ControlResult<ChangeResponse> {
         let (caller, mut request) = split(request)?;
         let key = Zeroizing::new(std::mem::take(&mut request.root_key));
+        if !request.root.is_empty() || !key.is_empty() || request.external_signer.is_some() {
+            self.require_permanent(&caller, LastingAccess::RootCa)?;
+        }
         let decide = |state| self.decide_rotation(state, &request, &key).boxed();
         let changed = self.plan_and_commit(&caller, &request.request_id, Kind::Cluster, decide);
         changed.await.map(Response::new)
@@ -272,6 +282,7 @@ impl Service for ControlService {
 
     async fn move_signer(&self, request: Request<wire::MoveSignerRequest>) -> ControlResult<ChangeResponse> {
         let (caller, request) = split(request)?;
+        self.require_permanent(&caller, LastingAccess::RootCa)?;
         let decide = |state| self.decide_signer(state, &request).boxed();
         let changed = self.plan_and_commit(&caller, &request.request_id, Kind::Cluster, decide);
         changed.await.map(Response::new)
@@ -314,7 +325,7 @@ impl Service for ControlService {
     async fn change_node(&self, request: Request<wire::NodeRequest>) -> ControlResult<ChangeResponse> {
         let (caller, request) = split(request)?;
         let raft = self.raft_members(&request.selector, request.force).await?;
-        let decide = |state| nodes::change(state, &request, &raft, &self.ca, self.now()).boxed();
+        let decide = |state| nodes::change(state, &caller, &request, &raft, &self.ca, self.now()).boxed();
         let changed = self.plan_and_commit(&caller, &request.request_id, Kind::Node, decide);
         changed.await.map(Response::new)
     }
@@ -627,6 +638,9 @@ impl Service for ControlService {
     ) -> ControlResult<ChangeResponse> {
         let (caller, mut request) = split(request)?;
         let password = Zeroizing::new(std::mem::take(&mut request.password));
+        if registries::replaces_public_roots(&self.state(), &request) {
+            self.require_permanent(&caller, LastingAccess::RegistryCa)?;
+        }
         let remote = registries::remote_from_request(&request, &password)?;
         let tried = remote.check().await;
         tried.map_err(|error| registries::registry_error_status(&request.name, &error))?;

@@ -1,6 +1,7 @@
 //! Authenticates users against the replicated state.
 //!
-//! A user is identified by a public key among its credentials. The certificate only names the user.
+//! A user is identified by a public key among its credentials. The certificate only names the user. A credential
+//! works only until its user, or any of the users that issued it, expires.
 
 use bulkhead_identity::Certificate;
 use bulkhead_proto::permission::{Permission, UserAccess};
@@ -18,6 +19,9 @@ pub(crate) enum AuthenticateError {
     /// The user with this name has expired.
     #[error("user {0} has expired")]
     Expired(String),
+    /// The credential of `user` came from `issuer`, who has expired.
+    #[error("this credential of user {user} was issued by user {issuer}, and has expired with that user")]
+    IssuerExpired { user: String, issuer: String },
 }
 
 impl AuthenticateError {
@@ -34,6 +38,12 @@ impl AuthenticateError {
                 format!(
                     "an administrator, or root on a manager, can extend it with `bulkhead user update {name} \
                      --expires DURATION`; this credential then works again"
+                ),
+            ),
+            Self::IssuerExpired { user, .. } => Code::UserExpired.to_status(
+                self.to_string(),
+                format!(
+                    "log in again; an administrator creates a login token with `bulkhead user token {user}`"
                 ),
             ),
         }
@@ -59,7 +69,37 @@ pub(crate) fn authenticate(
         .find(|listed| listed.key_id == key.as_bytes());
     let credential = credential.ok_or(AuthenticateError::Unknown)?;
     check_not_expired(user, now_ms)?;
+    let first = first_to_expire(state, user, &credential.issued_by);
+    if now_ms >= expiry(first) {
+        return Err(AuthenticateError::IssuerExpired {
+            user: user.name.clone(),
+            issuer: first.name.clone(),
+        });
+    }
     Ok((user, credential))
+}
+
+/// Returns the user that expires first among `user` and those in `issued_by`. Removed issuers do not count, because
+/// removing a user that expires also revokes the credentials that came from it.
+pub(crate) fn first_to_expire<'a>(state: &'a State, user: &'a User, issued_by: &[Vec<u8>]) -> &'a User {
+    let issuers = issued_by.iter().filter_map(|id| state.by_id::<User>(id));
+    let first = std::iter::once(user)
+        .chain(issuers)
+        .min_by_key(|user| expiry(user));
+    first.unwrap_or(user)
+}
+
+/// Returns the user at whose expiry the credential in `certificate` stops working. Returns `None` for a node's
+/// certificate.
+pub(crate) fn limiting_user<'a>(state: &'a State, certificate: &Certificate) -> Option<&'a User> {
+    let (user, key) = (user_of(state, certificate)?, certificate.key_id());
+    let credential = user
+        .credentials
+        .iter()
+        .find(|listed| listed.key_id == key.as_bytes());
+    Some(credential.map_or(user, |credential| {
+        first_to_expire(state, user, &credential.issued_by)
+    }))
 }
 
 /// Checks that the user has not expired.
@@ -100,7 +140,9 @@ pub(crate) fn is_issuer_still_allowed(
     needed: Permission,
     now_ms: i64,
 ) -> bool {
-    let is_allowed = |user: &User| now_ms < expiry(user) && access(user).allows(needed, "");
+    let is_allowed = |user: &User| {
+        now_ms < expiry(first_to_expire(state, user, issued_by)) && access(user).allows(needed, "")
+    };
     issued_by
         .first()
         .is_none_or(|issuer| state.by_id::<User>(issuer).is_some_and(is_allowed))
@@ -151,5 +193,25 @@ mod tests {
             |issuer, now_ms| is_issuer_still_allowed(&state, &[vec![issuer; 16]], Permission::Admin, now_ms);
         assert!(is_valid(1, 999) && is_issuer_still_allowed(&state, &[], Permission::Admin, i64::MAX));
         assert!(!is_valid(1, 1_000) && !is_valid(2, 0) && !is_valid(3, 0));
+    }
+
+    #[test]
+    fn credential_and_token_end_when_any_user_in_their_chain_expires() {
+        let mut extended = User {
+            expires_at: 0,
+            ..user(2, UserRole::Admin)
+        };
+        extended.credentials[0].issued_by = vec![vec![7; 16], vec![1; 16]];
+        let state = state([user(1, UserRole::Admin), extended].map(create));
+        let (id, key) = (NodeId::from_bytes([2; 16]), KeyId::from_bytes([2; 32]));
+        assert!(authenticate(&state, id, key, 999).is_ok());
+        let expired = AuthenticateError::IssuerExpired {
+            user: "user-2".into(),
+            issuer: "user-1".into(),
+        };
+        assert_eq!(authenticate(&state, id, key, 1_000).map(drop), Err(expired));
+        let chain = [vec![2; 16], vec![1; 16]];
+        let is_valid = |now_ms| is_issuer_still_allowed(&state, &chain, Permission::Admin, now_ms);
+        assert!(is_valid(999) && !is_valid(1_000));
     }
 }

@@ -133,13 +133,11 @@ pub(crate) fn start_new_epoch<T: IntoObject>(
         })
     }));
     for user in from.all::<User>() {
+        let kept = without_revoked_access(user, &forgotten_users);
         if forgotten_users.iter().any(|forgotten| forgotten.id == user.id) {
             changes.push(delete(user));
-        } else if !user.login_tokens.is_empty() {
-            changes.push(replace(User {
-                login_tokens: Vec::new(),
-                ..user.clone()
-            }));
+        } else if kept != *user {
+            changes.push(replace(kept));
         }
     }
 
@@ -190,6 +188,18 @@ pub(crate) fn start_new_epoch<T: IntoObject>(
             != Some(&options.cluster.root_certificate),
     };
     Ok(RecoveredCluster { state, report })
+}
+
+/// Returns `user` without its login tokens, and without the credentials from a forgotten user that expires. These would
+/// otherwise lose their expiry.
+fn without_revoked_access(user: &User, forgotten: &[&User]) -> User {
+    let mut kept = user.clone();
+    kept.login_tokens.clear();
+    for issuer in forgotten.iter().filter(|issuer| issuer.expires_at != 0) {
+        kept.credentials
+            .retain(|credential| !credential.issued_by.contains(&issuer.id));
+    }
+    kept
 }
 
 /// Applies a transaction directly to `state`, without Raft. A rejected transaction is an error.
@@ -419,6 +429,33 @@ mod tests {
             (&kept.credentials, kept.login_tokens.len()),
             (&admin.credentials, 0)
         );
+    }
+
+    #[test]
+    fn forgetting_a_user_revokes_the_credentials_from_it_only_if_it_expires() {
+        for (expires_at, credentials_left) in [(0, 1), (NOW + 1, 0)] {
+            let mut initial = fixture();
+            let guest = User {
+                id: vec![9; 16],
+                name: "guest".into(),
+                expires_at,
+                ..Default::default()
+            };
+            let heir = User {
+                id: vec![10; 16],
+                name: "heir".into(),
+                credentials: vec![wire::UserCredential {
+                    key_id: vec![10; 32],
+                    issued_by: vec![guest.id.clone()],
+                    ..Default::default()
+                }],
+                ..Default::default()
+            };
+            apply(&mut initial.state, 21, vec![create(guest), create(heir)]);
+            let state = recovered(&initial, &["guest"]).expect("recovered").state;
+            let heir = state.named::<User>("heir").expect("kept");
+            assert_eq!(heir.credentials.len(), credentials_left);
+        }
     }
 
     #[test]

@@ -17,7 +17,7 @@ pub(crate) struct RemoveUserArgs {
     #[arg(required = true, value_name = "USER")]
     users: Vec<String>,
     /// Also revoke the users, credentials and tokens that the removed users created, directly or indirectly.
-    /// Without this flag, the command asks; with --yes, it keeps them
+    /// Without this flag, the command asks; with --yes, it keeps them, except for the credentials and tokens from a user that expires
     #[arg(long)]
     revoke_issued: bool,
     /// Only list the users, credentials and tokens that these users created
@@ -41,14 +41,12 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, args: RemoveUserArgs) -> Re
         let warn_of_lockout = |app: &mut CliInvocation<'_>, issued: &[IssuedAccess], revoke_issued: bool| {
             // The ID of a login token is that of its user, who is not revoked with the token.
             let kinds = [IssuedKind::User, IssuedKind::Credential];
-            let is_issued = |id: &[u8]| {
-                issued
-                    .iter()
-                    .any(|access| kinds.contains(&access.kind()) && access.id == id)
+            let is_revoked = |id: &[u8]| {
+                issued.iter().any(|access| {
+                    (revoke_issued || access.revoked) && kinds.contains(&access.kind()) && access.id == id
+                })
             };
-            lockout::warn(app, &users, |id| {
-                user.id == id || (revoke_issued && is_issued(id))
-            });
+            lockout::warn(app, &users, |id| user.id == id || is_revoked(id));
         };
         let mut remove = async |revoke_issued, dry_run| {
             let request = RemoveUserRequest {
@@ -131,7 +129,9 @@ fn revocation_hint(access: &IssuedAccess) -> String {
         IssuedKind::Credential => format!("user update {name} --credential-rm {id}"),
         IssuedKind::JoinToken => format!("cluster join-token revoke {id}"),
         IssuedKind::Node => format!("node quarantine {name}"),
-        IssuedKind::LoginToken => return format!("'bulkhead user inspect {name}' shows when it expires"),
+        IssuedKind::LoginToken => {
+            return format!("'bulkhead user inspect {name}' shows its ID for --credential-rm");
+        }
         IssuedKind::Unspecified => return "a newer CLI can describe it".to_owned(),
     };
     format!("revoke it with 'bulkhead {command}'")

@@ -9,17 +9,21 @@ pub(crate) mod providers;
 mod reboot;
 
 use bulkhead_proto::wire::Role;
+use bulkhead_proto::wire::change::Change as Step;
 use bulkhead_proto::wire::{
-    Availability, Node, NodeChange, NodeRequest, NodeStatus, RemoveRequest, Task, UpdateNodeRequest, Volume,
+    Availability, Change, Node, NodeChange, NodeRequest, NodeStatus, RemoveRequest, Task, UpdateNodeRequest,
+    Volume,
 };
 use bulkhead_proto::{Code, NodeId};
 use bulkhead_raft::RaftMembership;
 use bulkhead_raft::state::State;
 use tonic::Status;
 
+use super::access::users::{IssuingUser, LastingAccess};
 use super::change::{PlannedTransaction, cluster};
 use super::check;
 use super::object::{StateObject, companion, find, label};
+use crate::auth::authz::Principal;
 use crate::ca::ClusterCa;
 use crate::controllers::orchestrator::removal;
 use crate::replication::membership;
@@ -109,12 +113,13 @@ pub(super) fn update(state: &State, request: &UpdateNodeRequest) -> Result<Plann
 /// Computes the state changes for an administrator's request to change a node.
 pub(super) async fn change(
     state: State,
+    caller: &Principal,
     request: &NodeRequest,
     raft: &RaftMembership,
     ca: &ClusterCa,
     now_ms: i64,
 ) -> Result<PlannedTransaction, Status> {
-    match request.change() {
+    let plan = match request.change() {
         NodeChange::Quarantine => quarantine(&state, request, raft, now_ms),
         NodeChange::Approve => pending_joins::approve(&state, request, ca, now_ms).await,
         NodeChange::Reject => pending_joins::reject(&state, request),
@@ -124,7 +129,20 @@ pub(super) async fn change(
             "change",
             "this manager's version does not support this node action",
         )),
+    }?;
+    let is_addition = matches!(request.change(), NodeChange::Approve | NodeChange::Promote);
+    if is_addition && plan.changes.iter().any(writes_manager) {
+        IssuingUser::of(&state, caller, now_ms)?.check_permanent(LastingAccess::Manager)?;
     }
+    Ok(plan)
+}
+
+/// Returns whether a change creates or replaces the node object of a manager or a standby.
+fn writes_manager(change: &Change) -> bool {
+    let Some(Step::Create(object) | Step::Replace(object)) = &change.change else {
+        return false;
+    };
+    Node::of(object).is_some_and(|node| matches!(node.role(), Role::Manager | Role::Standby))
 }
 
 /// Plans the promotion of a standby node to a manager. The promotion takes effect when the standby learns of

@@ -7,7 +7,7 @@ use bulkhead_raft::RaftMembership;
 use bulkhead_raft::state::{ObjectKey, State};
 use tonic::Status;
 
-use super::access::users::{RevocationScope, UserRevocation};
+use super::access::users::UserRevocation;
 use super::change::{PlannedTransaction, conflict_error};
 use super::images::registries;
 use super::nodes;
@@ -29,11 +29,7 @@ pub(super) fn remove(
         Any::Service(service) => Ok(services::remove(service)),
         Any::Volume(volume) => volumes::remove(state, volume, request.force),
         Any::Registry(registry) => Ok(registries::remove(state, registry)),
-        Any::User(user) => Ok(UserRevocation {
-            user_id: &user.id,
-            scope: RevocationScope::OwnTokens,
-        }
-        .plan(state)),
+        Any::User(user) => Ok(UserRevocation::of(user, false).plan(state)),
         Any::Node(node) => nodes::remove(state, node, request, raft, now_ms),
         Any::Group(group) => groups::remove(state, group),
         Any::Instance(_) => Err(Code::Invalid.to_status(

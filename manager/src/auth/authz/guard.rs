@@ -242,11 +242,19 @@ impl StreamAuthorization {
         Some(self.principal.certificate.as_ref()?.subject().node)
     }
 
-    /// Returns the time at which the caller's certificate or its user expires, or `None` if it has no certificate.
+    /// Returns the time at which the caller's certificate or credential expires, or `None` if it has no certificate.
     fn expires_at(&self) -> Option<i64> {
-        let not_after_ms = self.principal.certificate.as_ref()?.not_after_ms();
-        let user_expiry = self.authorizer.read_user(&self.principal, users::expiry);
-        Some(not_after_ms.min(user_expiry.unwrap_or(i64::MAX)))
+        let certificate = self.principal.certificate.as_ref()?;
+        let credential_expiry = if certificate.subject().role.is_user() {
+            users::limiting_user(&self.authorizer.listing.state(), certificate).map(users::expiry)
+        } else {
+            None
+        };
+        Some(
+            certificate
+                .not_after_ms()
+                .min(credential_expiry.unwrap_or(i64::MAX)),
+        )
     }
 
     fn time_until(&self, at_ms: i64) -> Duration {

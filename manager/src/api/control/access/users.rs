@@ -20,8 +20,8 @@ use bulkhead_proto::{Role, limits};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
-pub(crate) use self::issuer::IssuingUser;
-pub(crate) use self::revocation::{RevocationScope, UserRevocation};
+pub(crate) use self::issuer::{IssuingUser, LastingAccess};
+pub(crate) use self::revocation::UserRevocation;
 use crate::api::control::change::{MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, request_id};
 use crate::api::control::nodes::join_tokens::token_text;
 use crate::api::control::object::{StateObject as _, find};
@@ -127,14 +127,7 @@ impl ControlService {
     ) -> Result<RemoveUserResponse, Status> {
         let state = self.state();
         let user = find::<User>(&state, &request.selector)?;
-        let revocation = UserRevocation {
-            user_id: &user.id,
-            scope: if request.revoke_issued {
-                RevocationScope::Everything
-            } else {
-                RevocationScope::OwnTokens
-            },
-        };
+        let revocation = UserRevocation::of(user, request.revoke_issued);
         let mut issued = revocation.list(&state);
         issued.truncate(MAX_LISTED_ISSUED);
         if request.dry_run {
@@ -149,9 +142,9 @@ impl ControlService {
             .await?
             .is_none()
         {
-            // The user could cause such conflicts on purpose, so its own removal must not depend on other objects.
-            let removal = PlannedTransaction::about(&user.id).delete(user);
-            self.commit(caller, self.own_request()?, Kind::User, removal)
+            // The user could cause such conflicts on purpose, so locking it out must not depend on other objects.
+            let lockout = PlannedTransaction::about(&user.id).with(revocation::lock_out(user));
+            self.commit(caller, self.own_request()?, Kind::User, lockout)
                 .await?;
         }
         // Revoke what did not fit into the transaction, and what was issued while it was being committed.
@@ -184,7 +177,7 @@ pub(crate) fn current_user(state: &State, caller: &Principal) -> Result<User, St
         .ok_or_else(|| AuthenticateError::Unknown.status())
 }
 
-/// Adds the calling user's expiry time to the cluster status. For an admin, also adds the users that expire
+/// Adds the expiry of the caller's credential to the cluster status. For an admin, also adds the users that expire
 /// soon or expired recently.
 pub(crate) fn with_expiries(
     status: ClusterStatus,
@@ -207,7 +200,7 @@ pub(crate) fn with_expiries(
     let certificate = caller.certificate.as_ref();
     ClusterStatus {
         caller: certificate
-            .and_then(|certificate| users::user_of(state, certificate))
+            .and_then(|certificate| users::limiting_user(state, certificate))
             .map(expiry_of),
         expiring_users,
         ..status

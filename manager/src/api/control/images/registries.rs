@@ -47,6 +47,13 @@ pub(crate) fn remote_from_request(
         .map_err(|error| check::invalid("ca", &error.to_string()))
 }
 
+/// Returns whether the request newly makes the managers trust another CA than the public ones for a registry, or none.
+pub(crate) fn replaces_public_roots(state: &State, request: &SetRegistryRequest) -> bool {
+    let is_unchanged = |old: &Registry| old.ca == request.ca && old.plain_http == request.plain_http;
+    (request.plain_http || !request.ca.is_empty())
+        && !state.named::<Registry>(&request.name).is_some_and(is_unchanged)
+}
+
 /// Computes the state changes that store a registry's settings, replacing any existing ones.
 pub(crate) fn set(
     state: &State,

@@ -10,6 +10,7 @@ use bulkhead_raft::state::State;
 use bulkhead_trust::{MetadataFiles, role};
 use tonic::Status;
 
+use crate::api::control::access::users::LastingAccess;
 use crate::api::control::change::{MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, request_id};
 use crate::api::control::{ControlService, check, ids};
 use crate::auth::authz::Principal;
@@ -81,10 +82,18 @@ impl ControlService {
             let (state, ring, now_ms) = (self.state(), self.context.key_ring.clone(), self.now());
             request.change_id = change_id(&state, &request);
             let (access, submitted) = (caller.access.clone(), request.clone());
+            let denial = self.check_top_level_change(caller, &request).err();
             let decided = scan.run(move || {
                 let keys = open_keys(&state, &ring)?;
                 let repository = trust::open(&state).map_err(|error| trust_error_status(&error))?;
                 let mut repository = repository.ok_or_else(no_repository_error)?;
+                // With offline keys, their holders decide instead.
+                if let Some(denial) = denial {
+                    let root = repository.role_status(role::ROOT, &trust::StoredTufMetadata(&state));
+                    if keys.can_sign(&root.map_err(|error| trust_error_status(&error))?.signers) {
+                        return Err(denial);
+                    }
+                }
                 submission::decide(&state, &mut repository, &keys, &access, &submitted, now_ms)
             });
             let TrustChangeDecision { step, is_published } = decided.await?;
@@ -102,6 +111,17 @@ impl ControlService {
             }
         }
         Err(conflict_error("the trust metadata"))
+    }
+
+    /// Checks that an admin that changes a top-level role may have the managers sign the change.
+    fn check_top_level_change(&self, caller: &Principal, request: &ChangeTrustRequest) -> Result<(), Status> {
+        let mut roles = request.files.iter().map(|file| file.role.as_str());
+        if caller.access.allows(Permission::Admin, "")
+            && roles.any(|name| matches!(name, role::ROOT | role::TARGETS))
+        {
+            self.require_permanent(caller, LastingAccess::TrustRoot)?;
+        }
+        Ok(())
     }
 }
 

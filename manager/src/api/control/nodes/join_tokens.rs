@@ -13,7 +13,7 @@ use bulkhead_raft::state::State;
 use tonic::Status;
 use zeroize::Zeroizing;
 
-use crate::api::control::access::users::IssuingUser;
+use crate::api::control::access::users::{IssuingUser, LastingAccess};
 use crate::api::control::change::{
     MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, new_id, request_id,
 };
@@ -49,12 +49,7 @@ pub(crate) fn create(
     let role = Role::try_from(request.role).unwrap_or_default();
     match role {
         Role::Worker => {}
-        Role::Manager | Role::Standby => {
-            issuer.check_expiry(
-                "root on the new manager would be an administrator that never expires",
-                i64::MAX,
-            )?;
-        }
+        Role::Manager | Role::Standby => issuer.check_permanent(LastingAccess::Manager)?,
         Role::User | Role::Unspecified => {
             let why = "the role must be manager, standby or worker; `bulkhead user create` adds a user";
             return Err(check::invalid("role", why));

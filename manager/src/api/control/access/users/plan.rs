@@ -97,8 +97,18 @@ pub(super) fn update(
     }
     add_bindings(&mut new, &request.binding_add)?;
     for key_id in &request.credential_rm {
+        let is_named = |token: &LoginToken| token.derived_id() == *key_id;
+        if old.login_tokens.iter().any(is_named) {
+            new.login_tokens.retain(|token| !is_named(token));
+            continue;
+        }
         let position = new.credentials.iter().position(|held| held.key_id == *key_id);
-        let missing = || not_found(old, &format!("credential {:.64}", HEXLOWER.encode(key_id)));
+        let missing = || {
+            not_found(
+                old,
+                &format!("credential or login token {:.64}", HEXLOWER.encode(key_id)),
+            )
+        };
         new.credentials.remove(position.ok_or_else(missing)?);
         // An attacker with the credential may have used it to create a login token for the same user.
         new.login_tokens
@@ -116,7 +126,29 @@ pub(super) fn update(
     if expiry(&new) > expiry(old) || !users::access(old).includes(&new.bindings) {
         issuer.check_expiry(&format!("user {} would expire later", new.name), expiry(&new))?;
     }
+    if old.expires_at == 0 && new.expires_at != 0 {
+        check_has_issued_nothing(state, old)?;
+    }
     Ok(issuer.guard(PlannedTransaction::change(old, new)))
+}
+
+/// Fails if another user has a credential or login token that came from `user`. It was meant to last, but would end
+/// when `user` expires.
+fn check_has_issued_nothing(state: &State, user: &User) -> Result<(), Status> {
+    let depends_on_user = |other: &&User| {
+        let mut chains = other.credentials.iter().map(|held| &held.issued_by);
+        let mut token_chains = other.login_tokens.iter().map(|token| &token.issued_by);
+        let has_user = |chain: &Vec<Vec<u8>>| chain.contains(&user.id);
+        other.id != user.id && (chains.any(has_user) || token_chains.any(has_user))
+    };
+    let Some(other) = state.all::<User>().find(depends_on_user) else {
+        return Ok(());
+    };
+    let name = &user.name;
+    Err(Code::Unsafe.to_status(
+        format!("user {name} cannot get an expiry: the credentials that it has issued, such as one of user {}, would expire with it", other.name),
+        format!("when its access should end, run `bulkhead user rm {name}`, which keeps these credentials"),
+    ))
 }
 
 fn add_bindings(user: &mut User, bindings: &[RoleBinding]) -> Result<(), Status> {
@@ -166,6 +198,7 @@ fn new_login_token(
         ));
     }
     Ok(LoginToken {
+        id: Vec::new(),
         bootstrap: false,
         secret_hash: secret.hash().to_vec(),
         expires_at: now_ms.saturating_add(ttl_ms),

@@ -12,7 +12,7 @@ use bulkhead_proto::status_error::code;
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
 use bulkhead_proto::wire::{
-    AuditAction, ChangeResponse, Cluster, CreateConfigRequest, CreateJoinTokenRequest, EnrollRequest,
+    self, AuditAction, ChangeResponse, Cluster, CreateConfigRequest, CreateJoinTokenRequest, EnrollRequest,
     GetClusterStatusRequest, GetCurrentUserRequest, Node, NodeDescription, Role as WireRole, RoleBinding,
     UserRole, WatchRequest, WatchResponse,
 };
@@ -418,6 +418,144 @@ async fn removing_a_user_revokes_the_users_that_it_created_and_lists_its_nodes()
     assert_eq!(
         current_user_name(&manager, &grandchild).await,
         Err(Some(Code::UnknownCaller))
+    );
+}
+
+/// Adds the admin `guest`, which expires in a day.
+async fn add_guest(manager: &TestManager) -> Identity {
+    let guest = add_user(manager, &manager.admin, "guest", UserRole::Admin).await;
+    update(manager, "guest", |request| request.ttl_ms = Some(DAY_MS)).await;
+    guest
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn credential_from_an_expiring_admin_ends_with_it_even_if_its_user_is_extended() {
+    let manager = TestManager::start().await;
+    let guest = add_guest(&manager).await;
+    let heir = add_user(&manager, &guest, "heir", UserRole::Admin).await;
+    update(&manager, "heir", |request| request.ttl_ms = Some(0)).await;
+
+    let watch = open_watch(&manager, &heir).await;
+    update(&manager, "guest", |request| request.ttl_ms = Some(1)).await;
+    let expires_at = manager
+        .replica
+        .state()
+        .named::<User>("guest")
+        .expect("exists")
+        .expires_at;
+    wait_until(|| manager.now_ms() >= expires_at).await;
+    // A change of its own user makes the stream check its authorization at once.
+    update(&manager, "heir", |request| {
+        request.binding_add.push(RoleBinding::new(UserRole::Viewer, ""))
+    })
+    .await;
+    assert_eq!(end_code(watch).await, Some(Code::UserExpired));
+    assert_eq!(
+        current_user_name(&manager, &heir).await,
+        Err(Some(Code::UserExpired))
+    );
+
+    let removal = RemoveUserRequest {
+        request_id: new_request_id(&manager),
+        selector: "guest".into(),
+        ..Default::default()
+    };
+    let removed = client(&manager, &manager.admin).remove_user(removal).await;
+    removed.expect("removed");
+    assert_eq!(
+        current_user_name(&manager, &heir).await,
+        Err(Some(Code::UnknownCaller))
+    );
+    assert!(manager.replica.state().named::<User>("heir").is_some());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn admin_that_expires_can_neither_install_nor_learn_a_lasting_key() {
+    let manager = TestManager::start().await;
+    let mut guest = client(&manager, &add_guest(&manager).await);
+    let id = || new_request_id(&manager);
+    let rotation = wire::RotateRootRequest {
+        request_id: id(),
+        ..Default::default()
+    };
+    guest
+        .rotate_root(rotation)
+        .await
+        .expect("the managers generate the key");
+
+    let standby = Node {
+        id: vec![5; 16],
+        name: "standby".into(),
+        role: WireRole::Standby.into(),
+        description: Some(NodeDescription::of_this_release()),
+        ..Default::default()
+    };
+    manager.commit(vec![create(standby)]).await;
+    macro_rules! assert_denied {
+        ($method:ident, $request:ident { $($field:ident: $value:expr),* }) => {{
+            let request = wire::$request { $($field: $value,)* ..Default::default() };
+            let status = Box::pin(guest.$method(request)).await.expect_err(stringify!($method));
+            assert_eq!(code(&status), Some(Code::OutlivesIssuer), "{status:?}");
+        }};
+    }
+    let signer = || Some(wire::ExternalSigner::default());
+    assert_denied!(
+        rotate_root,
+        RotateRootRequest {
+            request_id: id(),
+            root: vec![1],
+            root_key: vec![1]
+        }
+    );
+    assert_denied!(
+        rotate_root,
+        RotateRootRequest {
+            request_id: id(),
+            external_signer: signer()
+        }
+    );
+    assert_denied!(
+        move_signer,
+        MoveSignerRequest {
+            external_signer: signer()
+        }
+    );
+    assert_denied!(
+        update_cluster,
+        UpdateClusterRequest {
+            request_id: id(),
+            autolock: Some(true)
+        }
+    );
+    assert_denied!(get_unlock_key, GetUnlockKeyRequest {});
+    assert_denied!(rotate_unlock_key, RotateUnlockKeyRequest {});
+    assert_denied!(confirm_unlock_key, ConfirmUnlockKeyRequest {});
+    assert_denied!(
+        set_registry,
+        SetRegistryRequest {
+            name: "registry.example".into(),
+            plain_http: true
+        }
+    );
+    let promote = wire::NodeChange::Promote.into();
+    assert_denied!(
+        change_node,
+        NodeRequest {
+            request_id: id(),
+            change: promote,
+            selector: "standby".into()
+        }
+    );
+    let new_root = vec![wire::ChangedTrustFile {
+        role: bulkhead_trust::role::ROOT.into(),
+        ..Default::default()
+    }];
+    assert_denied!(
+        change_trust,
+        ChangeTrustRequest {
+            request_id: id(),
+            files: new_root
+        }
     );
 }
 

@@ -10,6 +10,7 @@ use bulkhead_proto::wire::{
 use bulkhead_raft::state::IntoObject as _;
 use zeroize::Zeroizing;
 
+use super::revocation::RevocationScope;
 use super::*;
 use crate::api::control::nodes::join_tokens;
 use crate::api::control::testing::{apply_plan, state};
@@ -53,7 +54,7 @@ fn fixture() -> State {
 }
 
 fn issuer<'a>(state: &'a State, name: &str) -> IssuingUser<'a> {
-    IssuingUser::of_user(state.named(name).expect(name), &[]).expect("an admin")
+    IssuingUser::of_user(state, state.named(name).expect(name), &[]).expect("an admin")
 }
 
 fn creation(ttl_ms: u64) -> CreateUserRequest {
@@ -214,7 +215,7 @@ fn admin_cannot_issue_a_login_token_for_a_user_that_expires_later() {
     };
     assert_eq!((create("brief"), create("visitor")), (None, None));
     assert_eq!(create("permanent"), Some(Code::OutlivesIssuer));
-    let viewer = IssuingUser::of_user(state.named("permanent").expect("exists"), &[]);
+    let viewer = IssuingUser::of_user(&state, state.named("permanent").expect("exists"), &[]);
     assert_eq!(error_code(viewer), Some(Code::Denied));
 }
 
@@ -283,11 +284,74 @@ fn chain_of_users_who_granted_access_lists_each_user_once() {
         issued_by: ids(&[3, 4]),
         ..user(1, "admin", UserRole::Admin, 0)
     };
-    let chain =
-        |credential_issuers: &[u8]| IssuingUser::of_user(&admin, &ids(credential_issuers))?.issued_by();
+    let state = state([]);
+    let chain = |credential_issuers: &[u8]| {
+        IssuingUser::of_user(&state, &admin, &ids(credential_issuers))?.issued_by()
+    };
     assert_eq!(chain(&[2, 4]).expect("a short chain"), ids(&[1, 2, 4, 3]));
     let long: Vec<u8> = (10..).take(limits::MAX_ISSUERS).collect();
     assert_eq!(error_code(chain(&long)), Some(Code::OverLimit));
+}
+
+#[test]
+fn admin_is_limited_by_the_issuer_of_its_credential_but_not_by_its_creator() {
+    let state = fixture();
+    let extended = User {
+        issued_by: ids(&[1, 2]),
+        ..user(4, "extended", UserRole::Admin, 0)
+    };
+    for (credential_issuers, expiry, chain, denial) in [
+        (
+            ids(&[1]),
+            VISITOR_EXPIRY,
+            ids(&[4, 1, 2]),
+            Some(Code::OutlivesIssuer),
+        ),
+        (ids(&[]), i64::MAX, ids(&[4, 2]), None),
+    ] {
+        let issuer = IssuingUser::of_user(&state, &extended, &credential_issuers).expect("an admin");
+        assert_eq!(
+            (issuer.expiry(), issuer.issued_by().expect("a short chain")),
+            (expiry, chain)
+        );
+        assert_eq!(error_code(issuer.check_permanent(LastingAccess::RootCa)), denial);
+    }
+}
+
+#[test]
+fn user_whose_credentials_others_rely_on_cannot_get_an_expiry() {
+    let state = state_with_issued_access();
+    for (name, expected) in [("leaver", Some(Code::Unsafe)), ("colleague", None)] {
+        let request = UpdateUserRequest {
+            request_id: vec![7; 16],
+            selector: name.into(),
+            ttl_ms: Some(MINUTE_MS),
+            ..Default::default()
+        };
+        let planned = plan::update(&state, &IssuingUser::default(), &request, NOW);
+        assert_eq!(error_code(planned), expected, "{name}");
+    }
+}
+
+#[test]
+fn one_login_token_can_be_revoked_by_the_id_that_responses_show() {
+    let (mut state, root) = (fixture(), IssuingUser::default());
+    for n in [1, 2] {
+        let planned =
+            plan::create_login_token(&state, &root, &token_request("permanent", n), &secret(n), NOW);
+        apply_plan(&mut state, &[n; 16], planned.expect("allowed"));
+    }
+    let shown = state.named::<User>("permanent").expect("exists").shown();
+    let request = UpdateUserRequest {
+        request_id: vec![7; 16],
+        selector: "permanent".into(),
+        credential_rm: vec![shown.login_tokens[0].id.clone()],
+        ..Default::default()
+    };
+    let planned = plan::update(&state, &root, &request, NOW);
+    apply_plan(&mut state, &[7; 16], planned.expect("a known id"));
+    let left = &state.named::<User>("permanent").expect("exists").login_tokens;
+    assert!(left.len() == 1 && secret(2).matches(&left[0].secret_hash));
 }
 
 /// Returns a cluster state in which user 1 has created users and tokens, both directly and through user 7,
@@ -348,6 +412,11 @@ fn removing_a_user_lists_the_users_and_tokens_it_created_and_can_revoke_them() {
             RevocationScope::OwnTokens,
             [false, false, true, true, false, false],
             (2, 2, 2),
+        ),
+        (
+            RevocationScope::Credentials,
+            [false, true, true, true, true, false],
+            (2, 1, 1),
         ),
         (
             RevocationScope::Everything,

@@ -15,7 +15,7 @@ use bulkhead_raft::state::{FEATURE_VERSION, State, StateObject as _};
 use tonic::Status;
 
 use super::{MAX_INSTANCES, has_managers, size};
-use crate::api::control::access::users::IssuingUser;
+use crate::api::control::access::users::{IssuingUser, LastingAccess};
 use crate::api::control::change::PlannedTransaction;
 use crate::api::control::check;
 use crate::api::control::object::find;
@@ -198,10 +198,7 @@ fn check_provider(state: &State, issuer: &IssuingUser<'_>, group: &Group) -> Res
         ));
     }
     if has_managers(group) {
-        issuer.check_expiry(
-            "root on the group's managers would be an administrator that never expires",
-            i64::MAX,
-        )?;
+        issuer.check_permanent(LastingAccess::Manager)?;
         if provider.expires_at != 0 {
             return Err(Code::OutlivesIssuer.to_status(
                 format!("its provider, the user {name}, expires, but root on a manager is an administrator that never expires"),

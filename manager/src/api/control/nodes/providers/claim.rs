@@ -10,7 +10,7 @@ use bulkhead_raft::state::State;
 use tonic::Status;
 
 use super::{active_group, is_served_by};
-use crate::api::control::access::users::IssuingUser;
+use crate::api::control::access::users::{IssuingUser, LastingAccess};
 use crate::api::control::change::new_id;
 use crate::plan::AtomicChangeSet;
 use crate::status_error::failed_precondition;
@@ -49,10 +49,7 @@ pub(super) fn find_claimable<'a>(
         return Err(failed_precondition(Code::Conflict, why, hint));
     }
     if instance.role().is_raft_member() {
-        provider.check_expiry(
-            "root on the new manager would be an administrator that never expires",
-            i64::MAX,
-        )?;
+        provider.check_permanent(LastingAccess::Manager)?;
     }
     Ok(instance)
 }
