@@ -390,6 +390,14 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| credentials::longer_credential(fixture).boxed_local(),
     },
     AttackCase {
+        name: "lasting-key",
+        attack: "rotates the root CA to a key of its own, and reads the unlock key",
+        capabilities: "the key of an admin that expires in 10 minutes",
+        expected: Coded(Code::OutlivesIssuer),
+        slow: false,
+        run: |fixture| credentials::lasting_key(fixture).boxed_local(),
+    },
+    AttackCase {
         name: "replayed-login-token",
         attack: "logs in with a login token that has been used",
         capabilities: "a used login token",
@@ -524,6 +532,14 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         expected: Coded(Code::StackLimit),
         slow: false,
         run: |fixture| other_stacks::exceed_disk_limit(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "chosen-id",
+        attack: "creates a config with the id of a stack's secret",
+        capabilities: "the key of another stack's deployer",
+        expected: AttackBlockReason::Ignored,
+        slow: false,
+        run: |fixture| other_stacks::choose_id(fixture).boxed_local(),
     },
     AttackCase {
         name: "foreign-image-copy",

@@ -9,7 +9,8 @@ use bulkhead_identity::user::login;
 use bulkhead_platform::environment::SystemClock;
 use bulkhead_proto::wire::{
     CreateJoinTokenRequest, CreateLoginTokenRequest, CreateUserRequest, GetCurrentUserRequest,
-    RemoveUserRequest, Role, RoleBinding, UpdateUserRequest, UserRole, WatchRequest,
+    GetUnlockKeyRequest, RemoveUserRequest, Role, RoleBinding, RotateRootRequest, UpdateUserRequest,
+    UserRole, WatchRequest,
 };
 use tokio::time::timeout;
 use tonic::Status;
@@ -102,6 +103,34 @@ pub(super) async fn longer_credential(fixture: &mut AttackFixture) -> AttackResu
         (
             "created a join token for a manager",
             attacker.create_join_token(manager).await.err(),
+        ),
+    ]))
+}
+
+/// Runs an attack in which an admin that expires in ten minutes tries to hold keys that outlast it.
+pub(super) async fn lasting_key(fixture: &mut AttackFixture) -> AttackResult {
+    let request = CreateUserRequest {
+        ttl_ms: TEN_MINUTES_MS,
+        ..new_user("keyholder", RoleBinding::new(UserRole::Admin, ""))?
+    };
+    let mut attacker = log_in(fixture, request).await?;
+    let rotation = RotateRootRequest {
+        request_id: new_id()?,
+        root: b"its own root".to_vec(),
+        root_key: b"its own key".to_vec(),
+        ..Default::default()
+    };
+    Ok(outcome([
+        (
+            "rotated the root CA to its own key",
+            attacker.rotate_root(rotation).await.err(),
+        ),
+        (
+            "read the unlock key",
+            attacker
+                .get_unlock_key(GetUnlockKeyRequest::default())
+                .await
+                .err(),
         ),
     ]))
 }

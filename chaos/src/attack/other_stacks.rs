@@ -6,8 +6,9 @@ use anyhow::Context as _;
 use bulkhead_harness::client::{Control, new_id, new_user, poll_until, secret};
 use bulkhead_proto::limits::MANAGER_PORT;
 use bulkhead_proto::wire::{
-    CreateImageRequest, CreateSecretRequest, CreateServiceRequest, CreateVolumeRequest, DeployStackRequest,
-    Image, Kind, ListRequest, PublishedPort, RoleBinding, SecretReference, ServiceSpec, StackValue, UserRole,
+    CreateConfigRequest, CreateImageRequest, CreateSecretRequest, CreateServiceRequest, CreateVolumeRequest,
+    DeployStackRequest, Image, Kind, ListRequest, PublishedPort, RoleBinding, SecretReference, ServiceSpec,
+    StackValue, UserRole,
 };
 use tonic::Status;
 
@@ -63,6 +64,27 @@ pub(super) async fn mount_secret(fixture: &mut AttackFixture) -> AttackResult {
     };
     let created = attacker.create_service(request(vec![stolen])?).await;
     Ok(outcome(created, "gave its service the secret of another stack"))
+}
+
+/// Runs an attack in which a deployer creates a config with the id of another stack's secret, so that a worker would
+/// confuse the two.
+pub(super) async fn choose_id(fixture: &mut AttackFixture) -> AttackResult {
+    let victim = create_victim_secret(&mut fixture.control(0)?).await?;
+    let mut attacker = log_in_as_deployer(fixture, "twin").await?;
+    let request = CreateConfigRequest {
+        request_id: new_id()?,
+        config_id: victim.secret_id.clone(),
+        name: "twin_theme".into(),
+        value: b"own".to_vec(),
+        stack: "twin".into(),
+        ..Default::default()
+    };
+    let created = attacker.create_config(request).await?.into_inner();
+    Ok(if created.id == victim.secret_id {
+        AttackOutcome::Succeeded("created a config with the id of another stack's secret".into())
+    } else {
+        AttackOutcome::Blocked(AttackBlockReason::Ignored)
+    })
 }
 
 /// Runs an attack in which a deployer creates an image of its own from the digest of another stack's image.
