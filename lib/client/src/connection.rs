@@ -1,6 +1,6 @@
 //! The connection to a cluster. It finds a responsive manager, and retries requests when that is safe.
 //!
-//! Every change carries client-generated IDs, which make it idempotent, so it can be retried across a broken
+//! Every change carries a request ID, which makes it idempotent, so it can be retried across a broken
 //! connection or an election. If there is still no response, the outcome is reported as unknown, never as
 //! failed.
 //!

@@ -13,7 +13,7 @@ pub fn short(id: &str) -> String {
     id.chars().take(SHORT_ID_CHARS).collect()
 }
 
-/// Generates a random object or request ID. The client chooses both, so that retries are idempotent.
+/// Generates a random request ID, or the ID that a request proposes to a manager of release 0.1.0 for a new object.
 pub fn new_id() -> [u8; ID_BYTES] {
     let mut bytes = [0; ID_BYTES];
     SystemEntropy
