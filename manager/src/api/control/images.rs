@@ -23,6 +23,22 @@ use crate::images::{self, ImageError, ImageRegistry};
 use crate::stack_limits::disk;
 use crate::status_error::error_status;
 
+/// Checks that a name of the form `NAME@DIGEST` has the `digest` of its image.
+pub(super) fn check_digest_in_name(name: &str, digest: &[u8]) -> Result<(), Status> {
+    let is_same = |named: &str| {
+        named
+            .parse::<Digest>()
+            .is_ok_and(|named| digest == named.as_bytes())
+    };
+    if name.split_once('@').is_none_or(|(_, named)| is_same(named)) {
+        return Ok(());
+    }
+    Err(Code::BadField.to_status(
+        format!("image '{name}' does not have the digest in its name"),
+        "store the image under a tag instead; if the cluster already has it, remove it with `bulkhead image rm`",
+    ))
+}
+
 /// Checks that the image with this digest may be stored under `name`. A pull must not accidentally replace an
 /// image that was loaded from an archive, because anyone may own the registry repository of the same name.
 pub(super) fn check_name(
@@ -31,6 +47,7 @@ pub(super) fn check_name(
     digest: Digest,
     origin: ImageOrigin,
 ) -> Result<(), Status> {
+    check_digest_in_name(name, digest.as_bytes())?;
     let Some(current) = state.named::<Image>(name) else {
         return if selector::is_id(untagged(Image::KIND, name)) {
             Err(check::bad_name(&NameError::Id(name.to_owned())))
@@ -329,6 +346,24 @@ mod tests {
             (image.id, image.pulled, image.unused_since),
             (vec![1; 16], false, 0)
         );
+    }
+
+    #[test]
+    fn image_is_not_stored_under_a_name_with_another_digest() {
+        let (own, other) = (Digest::of(b"own"), Digest::of(b"other"));
+        for (name, is_stored) in [
+            (format!("web@{own}"), true),
+            (format!("shop//web:1@{own}"), true),
+            (format!("web@{other}"), false),
+            (format!("shop//web:1@{other}"), false),
+            // A lookup adds this tag.
+            (format!("web@{other}:latest"), false),
+        ] {
+            for origin in [ImageOrigin::Loaded, ImageOrigin::Pulled] {
+                let checked = check_name(&state([]), &name, own, origin);
+                assert_eq!(checked.is_ok(), is_stored, "{name}");
+            }
+        }
     }
 
     #[test]

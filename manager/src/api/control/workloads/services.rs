@@ -21,6 +21,7 @@ use super::{default_limits, egress, networks, references};
 use crate::api::control::access::grants;
 use crate::api::control::change::{PlannedTransaction, conflict_error, new_id};
 use crate::api::control::check;
+use crate::api::control::images::check_digest_in_name;
 use crate::api::control::object::{StateObject, current_spec, find, label};
 use crate::controllers::orchestrator::revision::{self, ServiceRevisionError};
 use crate::queries::{completed_replicas, is_on_down_node};
@@ -201,6 +202,12 @@ pub(crate) fn resolve(
         with.collect(enabled.map_err(Status::from))?;
     }
     resolve_references(state, &mut spec, with)?;
+    // Release 0.1 stored any content under a name with a digest. A service that runs such an image can still be stopped.
+    if current.is_none_or(|old| old.image_id != spec.image_id || old.image_name != spec.image_name)
+        && let Some(image) = state.by_id::<Image>(&spec.image_id)
+    {
+        with.collect(check_digest_in_name(&spec.image_name, &image.manifest_digest))?;
+    }
     if let Some(schedule) = &mut spec.schedule {
         let known = current.and_then(|old| old.schedule.as_ref());
         let known = known.filter(|old| old.cron == schedule.cron);
@@ -480,6 +487,22 @@ mod tests {
             (&[1; 16][..], &[1; 32][..])
         );
         assert_eq!(kept.secrets[0].secret_id, [2; 16]);
+    }
+
+    #[test]
+    fn image_name_with_a_digest_never_resolves_to_other_content() {
+        let name = |id: u8| format!("web:1@{}", bulkhead_proto::Digest::from_bytes([id; 32]));
+        let state = state([image(1, &name(1)), image(3, &name(4)), secret(2, "db")]);
+        for (named, image_id, is_resolved) in [(1, vec![], true), (4, vec![], false), (4, vec![3; 16], false)]
+        {
+            let requested = ServiceSpec {
+                image_name: name(named),
+                image_id,
+                ..spec()
+            };
+            let resolved = resolve(&state, &requested, None, &ServiceSpecResolutionContext::default());
+            assert_eq!(resolved.is_ok(), is_resolved, "{resolved:?}");
+        }
     }
 
     #[test]
