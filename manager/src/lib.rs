@@ -21,6 +21,8 @@ pub mod plan;
 pub mod queries;
 mod recovery;
 pub mod replication;
+#[cfg(test)]
+mod stack_isolation_tests;
 mod stack_limits;
 pub mod status_error;
 #[cfg(test)]

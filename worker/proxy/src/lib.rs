@@ -40,4 +40,6 @@ pub use forward_proxy::ForwardProxy;
 pub use heap::retain_freed_buffers;
 pub use inbound::connect::{ClientKind, connect};
 pub use ipc::{IpcChannel, PortErrors};
+#[cfg(feature = "testing")]
+pub use outbound::testing::{ProbedDestination, RoutingProbe};
 pub use routing_table::{DISCOVERY_API, ServiceRoutes, Services, TaskRoutes, parse_services};

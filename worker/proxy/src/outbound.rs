@@ -7,6 +7,8 @@ mod discovery_api;
 mod egress;
 mod name_server;
 pub(crate) mod route;
+#[cfg(feature = "testing")]
+pub(crate) mod testing;
 mod workload_api;
 
 use crate::address::{self, DNS_SERVER};
