@@ -41,6 +41,15 @@ pub(crate) async fn fetch_health(
 
 /// Prints the status, and returns the cluster's health if it is known.
 pub(crate) async fn show(app: &mut CliInvocation<'_>) -> Result<Option<ClusterHealth>, CliError> {
+    match show_once(app).await {
+        // The quorum was lost between two requests. By now, the manager reports that in its status.
+        Err(error) if error.code() == Code::NoQuorum => {}
+        result => return result,
+    }
+    show_once(app).await
+}
+
+async fn show_once(app: &mut CliInvocation<'_>) -> Result<Option<ClusterHealth>, CliError> {
     let mut connection = app.connect()?;
     let status = connection.status().await?;
     let health = fetch_health(&mut connection, &status).await?;

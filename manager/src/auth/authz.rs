@@ -160,7 +160,7 @@ pub(crate) fn response_withheld_error(reason: &Status) -> Status {
 pub(crate) fn stale_replica_error() -> Status {
     Code::NoQuorum.to_status(
         "this manager's state may be out of date: it has no contact with a leader that has a quorum",
-        "try another manager, or `bulkhead status`",
+        "try again in a moment; if this repeats, check that a majority of the managers runs and is connected",
     )
 }
 

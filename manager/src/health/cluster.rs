@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bulkhead_proto::describe::relative_time;
 use bulkhead_proto::feature::{self, FEATURE_VERSION};
 use bulkhead_proto::wire::Severity::{Advice, Critical, Notice, Warning};
-use bulkhead_proto::wire::{Availability, MemberStatus, Node};
+use bulkhead_proto::wire::{Availability, MemberStatus, Node, NodeStatus};
 
 use super::{Condition, ConditionCode as Code, MINUTE_MS, Observation};
 use crate::queries;
@@ -28,8 +28,7 @@ pub(super) fn conditions(observed: &Observation) -> Vec<Condition> {
 
 fn quorum(observed: &Observation) -> Vec<Condition> {
     if !observed.has_quorum {
-        let cause =
-            "start the other managers, or restore the network between them; running tasks are not affected";
+        let cause = "a majority of the managers is stopped, locked or cut off from this one";
         return vec![
             Condition::new(Code::QuorumLost, Critical, "the managers have no quorum").because(cause),
         ];
@@ -38,12 +37,18 @@ fn quorum(observed: &Observation) -> Vec<Condition> {
         let node = observed.state.by_id::<Node>(&member.node_id);
         node.map_or(0, |node| node.status_since.max(super::created_at(node)))
     };
+    // The leader notices a loss before it is recorded. Until then, the recorded time is when the manager came up.
+    let lost_at = |member: &MemberStatus| {
+        let node = observed.state.by_id::<Node>(&member.node_id);
+        let is_recorded = node.is_some_and(|node| node.status() != NodeStatus::Ready);
+        if is_recorded { changed_at(member) } else { 0 }
+    };
     let unreachable = observed.members.iter().filter(|member| !member.reachable);
     let mut conditions = Vec::from_iter(unreachable.map(|member| {
         let summary = format!("manager {} ({}) is unreachable", member.name, member.address);
         Condition::new(Code::ManagerUnreachable, Warning, summary)
             .about(&member.name)
-            .since(changed_at(member))
+            .since(lost_at(member))
             .suggest(&format!("node inspect {}", member.name))
     }));
     let voters = || observed.members.iter().filter(|member| member.voter);

@@ -57,7 +57,11 @@ pub(super) fn conditions(observed: &Observation, view: &State) -> Vec<Condition>
             Some(schedule) => jobs::scheduled_runs(&subject, schedule),
             None => subject.replica_conditions(&available_workers),
         };
-        found.extend(subject.paused_update());
+        // If a restart has failed, the failure says it all, and a rollback would only run the same spec again.
+        let is_failure = |found: &Condition| matches!(found.code, Code::ServiceFailed | Code::JobFailed);
+        if !found.iter().any(is_failure) || subject.rollback_changes_spec() {
+            found.extend(subject.paused_update());
+        }
         if awaited.contains(&spec.name) && spec.schedule.is_none() {
             found.extend(jobs::awaited_run(&subject));
         }
@@ -261,6 +265,18 @@ impl<'a> ObservedService<'a> {
             let severity = if is_overdue { Critical } else { Notice };
             let summary = format!("the global service {name} runs on no node");
             Condition::new(Code::ServiceUnschedulable, severity, summary).suggest(&format!("explain {name}"))
+        })
+    }
+
+    /// Returns whether a rollback would do more than restart the service.
+    fn rollback_changes_spec(&self) -> bool {
+        let target = rollback_target(self.service).and_then(|version| version.spec.as_ref());
+        target.is_some_and(|target| {
+            let restarted = ServiceSpec {
+                force_update: self.spec.force_update,
+                ..target.clone()
+            };
+            restarted != *self.spec
         })
     }
 

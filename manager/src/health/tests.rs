@@ -451,6 +451,37 @@ fn drained_worker_may_be_down() {
 }
 
 #[test]
+fn failed_job_has_a_paused_update_only_if_a_rollback_would_change_it() {
+    let mut cluster = Observation::healthy();
+    cluster.service("migrate", 1, |spec| restarts(spec, RestartCondition::None));
+    cluster.update("migrate").run("migrate", SECOND_MS, Failed);
+    cluster.edit(&id("migrate"), |service: &mut Service| service.update = paused());
+    cluster.expect(&[("ServiceFailed", Critical)]);
+    cluster.edit(&id("migrate"), |service: &mut Service| {
+        delay_restarts(service.versions[0].spec.get_or_insert_default());
+    });
+    cluster.expect(&[("ServiceFailed", Critical), ("ServiceUpdatePaused", Warning)]);
+}
+
+#[test]
+fn unreachable_manager_has_no_age_until_its_loss_is_recorded() {
+    let mut cluster = Observation::healthy();
+    (cluster.members[0].node_id, cluster.members[0].reachable) = (id("w1"), false);
+    cluster.wait(MINUTE_MS).expect_since("ManagerUnreachable", 0);
+    cluster.set_status("w1", NodeStatus::Down);
+    cluster.expect_since("ManagerUnreachable", START_MS + MINUTE_MS);
+}
+
+#[test]
+fn lost_quorum_has_a_cause() {
+    let mut cluster = Observation::healthy();
+    cluster.has_quorum = false;
+    let conditions = cluster.conditions();
+    let lost = conditions.iter().find(|found| found.code == "QuorumLost");
+    assert!(lost.is_some_and(|lost| lost.cause.starts_with("a majority of the managers is stopped")));
+}
+
+#[test]
 fn service_that_is_not_restarted_is_a_problem_only_if_it_has_failed() {
     for (state, expected) in [(Complete, &[][..]), (Failed, &[("ServiceFailed", Critical)])] {
         let mut cluster = Observation::healthy();

@@ -64,7 +64,10 @@ fn help(failing: &FailingReplica, last: &ListItem, service: &str) -> String {
             "if the task is meant to exit, set 'restart: on-failure' (--restart-condition on-failure)"
         }
         (true, false) => "the task is restarted until you update or remove the service",
-        (false, _) => {
+        (false, false) => {
+            "the task will not be restarted: deploy a fix, or run it again with 'bulkhead service restart'"
+        }
+        (false, true) => {
             "the task will not be restarted: run it again with 'bulkhead service restart', or set \
              'restart: always' (--restart-condition any)"
         }
@@ -84,5 +87,17 @@ async fn last_lines(connection: &mut ApiConnection, task: &[u8], lines: &mut Vec
     };
     while let Ok(Some(response)) = stream.message().await {
         lines.extend(response.lines.iter().map(task::printable_line));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn task_that_has_failed_for_good_is_not_advised_to_restart_always() {
+        let advice = help(&FailingReplica::default(), &ListItem::default(), "migrate");
+        assert!(advice.contains("deploy a fix"), "{advice}");
+        assert!(!advice.contains("restart: always"), "{advice}");
     }
 }

@@ -8,6 +8,7 @@ use bulkhead_proto::NodeId;
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::{
     LogLine, LogRequest, LogUp, LogsRequest, LogsResponse, Node, ObjectRef, RelayLogsRequest, Service, Task,
+    TaskState,
 };
 use bulkhead_raft::state::State;
 use futures::StreamExt as _;
@@ -156,7 +157,14 @@ pub(crate) fn logs(
     workers: &impl WorkerLogClient,
 ) -> Result<BoxStream<'static, Result<LogsResponse, Status>>, Status> {
     let each = select_tasks(state, request)?.into_iter().map(|query| {
+        let task = state.by_id::<Task>(&query.request.task_id);
         let log = TaskLog {
+            is_unstarted: task.is_some_and(|task| {
+                matches!(
+                    task.state(),
+                    TaskState::Assigned | TaskState::Preparing | TaskState::Ready
+                )
+            }),
             workers: workers.clone(),
             query,
             parts: None,
@@ -175,6 +183,8 @@ struct TaskLog<W> {
     /// The log stream from the worker. `None` before the request is sent and after the stream has ended.
     parts: Option<LogStream>,
     attempts: u64,
+    /// Whether the task had not started at the time of the request, and has sent no line since. It has no log to miss.
+    is_unstarted: bool,
 }
 
 impl<W: WorkerLogClient> TaskLog<W> {
@@ -187,7 +197,9 @@ impl<W: WorkerLogClient> TaskLog<W> {
             }
             match self.read().await {
                 Ok(None) => {}
+                Ok(Some(part)) if self.is_unstarted && part.lines.is_empty() && !part.error.is_empty() => {}
                 Ok(Some(part)) => {
+                    self.is_unstarted &= part.lines.is_empty();
                     let why = Some(part.error).filter(|error| !error.is_empty());
                     return Some(self.build_response(part.lines, why));
                 }
@@ -332,6 +344,42 @@ mod tests {
                 .any(|reason| reason.contains("node here: the log is corrupt")),
             "{missing:?}"
         );
+    }
+
+    /// A worker that has no log of any task.
+    #[derive(Clone)]
+    struct EmptyWorker;
+
+    impl WorkerLogClient for EmptyWorker {
+        fn may_write(&self, _: &[u8]) -> bool {
+            true
+        }
+
+        async fn open(&self, _: NodeId, _: &LogRequest) -> Option<LogStream> {
+            let part = LogUp {
+                error: "not found".into(),
+                ..Default::default()
+            };
+            Some(futures::stream::iter([Ok(part)]).boxed())
+        }
+    }
+
+    #[tokio::test]
+    async fn log_is_missing_only_if_its_task_has_started() {
+        for (reached, expected) in [(TaskState::Ready, 0), (TaskState::Running, 1)] {
+            let cluster = state([
+                node(4, "here", Role::Worker),
+                image(1, "web:1"),
+                service(9, "shop", 1, |spec| spec.image_id = vec![1; 16]),
+                task(20, 9, |task| {
+                    task.node_id = vec![4; 16];
+                    task.status.get_or_insert_default().set_state(reached);
+                }),
+            ]);
+            let parts = logs(&cluster, &request("shop"), &EmptyWorker).expect("a stream");
+            let parts: Vec<LogsResponse> = parts.map(|part| part.expect("no error")).collect().await;
+            assert_eq!(parts.iter().flat_map(|part| &part.missing).count(), expected);
+        }
     }
 
     /// A worker that starts a new session after each line. It records its requests in order.
