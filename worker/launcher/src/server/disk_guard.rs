@@ -3,7 +3,7 @@
 //! The kernel limits only volumes with a size. The others share the free space, of which the launcher holds back a
 //! [`DiskReserve`]. When the disk is nearly full, the launcher measures these volumes, stops the tasks that the
 //! [`VolumeGrowthTracker`] blames, and then releases half of the reserve for everybody else. Their owner starts no task with
-//! such a volume until there is room again.
+//! such a volume until there is room again, or its volumes no longer hold half of the used space.
 
 use super::{LauncherServer, TrackedTask};
 use crate::clock;
@@ -37,8 +37,8 @@ pub(crate) struct DiskGuard {
     reserve: DiskReserve,
     growth: VolumeGrowthTracker,
     phase: DiskGuardPhase,
-    /// The owners that have filled the disk.
-    offenders: BTreeSet<String>,
+    /// The owners that have filled the disk, and the volumes with which they did.
+    offenders: BTreeMap<String, Vec<String>>,
 }
 
 #[derive(Debug)]
@@ -59,7 +59,7 @@ impl DiskGuard {
             reserve,
             growth: VolumeGrowthTracker::default(),
             phase: DiskGuardPhase::Watching,
-            offenders: BTreeSet::new(),
+            offenders: BTreeMap::new(),
         }
     }
 
@@ -78,7 +78,7 @@ impl DiskGuard {
         {
             return Ok(());
         }
-        if self.offenders.contains(&spec.owner) {
+        if self.offenders.contains_key(&spec.owner) {
             return Err(LauncherError::new(LauncherErrorCode::NoSpace, FILLED_DISK));
         }
         if let Err(error) = self.reserve.refill() {
@@ -160,9 +160,11 @@ impl LauncherServer {
         let free = self.disk.reserve.free_space()?;
         let available = self.disk.reserve.available(free);
         self.disk.growth.observe(available);
-        if free.slices() >= SLICES {
-            self.disk.offenders.clear();
-        }
+        let (growth, store) = (&self.disk.growth, &self.volumes);
+        self.disk.offenders.retain(|_, names| {
+            let remaining = names.iter().filter(|name| store.path(name).exists());
+            free.slices() < SLICES && growth.holds_half(free, remaining, 0)
+        });
         if free.slices() >= self.disk.reserve.held().div_ceil(4) {
             return Ok(Duration::from_millis(free.bytes / MAX_BYTES_PER_MS).max(MIN_CHECK_INTERVAL));
         }
@@ -211,7 +213,10 @@ impl LauncherServer {
     fn stop_offenders(&mut self, shortage: DiskShortage) {
         for (owner, writers) in self.writers_by_owner() {
             for id in self.disk.growth.blame(shortage, &writers) {
-                self.disk.offenders.insert(owner.clone());
+                let volumes = writers.iter().flat_map(|writer| &writer.volumes);
+                self.disk
+                    .offenders
+                    .insert(owner.clone(), volumes.cloned().collect());
                 let Some(task) = self.tasks.get_mut(id).filter(|task| task.is_alive()) else {
                     continue;
                 };

@@ -1,8 +1,8 @@
 //! Decides whose volumes have filled the disk.
 //!
-//! Each measurement of a volume is kept with the space that was available at that time. An owner is blamed only if its own
-//! growth explains at least half of the space that was lost over the same period. Neither a large volume nor one that takes
-//! the last bytes is therefore blamed for a disk that something else has filled. A volume that cannot be measured never is.
+//! An owner is blamed only if its volumes hold at least half of the used space, and its own growth explains at least half of
+//! the space that was lost over the same period. Size alone would blame an idle database, and growth alone whoever takes the
+//! last bytes. A volume that cannot be measured is never blamed.
 
 use crate::safe_fs::tree::DiskUse;
 use crate::storage::reserve::{FreeSpace, SLICES};
@@ -103,9 +103,26 @@ impl VolumeGrowthTracker {
         self.0.retain(|volume, _| keep(volume));
     }
 
+    /// Returns whether `volumes`, as last measured, and `deleted` together are at least half of the disk's used space.
+    pub(crate) fn holds_half<'a>(
+        &self,
+        free: FreeSpace,
+        volumes: impl Iterator<Item = &'a String>,
+        deleted: u64,
+    ) -> bool {
+        let volumes: BTreeSet<&String> = volumes.collect();
+        let histories = volumes.into_iter().filter_map(|volume| self.0.get(volume));
+        let sizes = histories.map(|history| free.scarce_part(history.recent[2].used));
+        sizes.fold(deleted, u64::saturating_add) >= free.scarce_part(free.used).div_ceil(2)
+    }
+
     /// Returns the tasks to stop among `writers`, which have one owner. There are none unless that owner has filled the disk.
     pub(crate) fn blame<'a>(&self, shortage: DiskShortage, writers: &'a [VolumeWriter]) -> Vec<&'a TaskId> {
         let free = shortage.free;
+        let volumes = writers.iter().flat_map(|writer| &writer.volumes);
+        if !self.holds_half(free, volumes, deleted_space(free, writers)) {
+            return Vec::new();
+        }
         let VolumeGrowth { burst, recent, total } = self.growth(shortage, writers);
         let minimum = |slices: u64| {
             free.scarce_part(DiskUse {
@@ -139,16 +156,19 @@ impl VolumeGrowthTracker {
             growth.total.include(shortage, history.emptiest, &history.recent);
         }
         // The age of deleted files is unknown, so they count only if they explain the full disk on their own.
-        let deleted = writers
-            .iter()
-            .map(|writer| shortage.free.scarce_part(writer.deleted));
-        let deleted = deleted.fold(0, u64::saturating_add);
+        let deleted = deleted_space(shortage.free, writers);
         if growth.total.lost > 0 && deleted >= growth.total.lost / 2 {
             growth.recent.taken = growth.recent.taken.saturating_add(deleted);
             growth.total.taken = growth.total.taken.saturating_add(deleted);
         }
         growth
     }
+}
+
+/// Returns the space of the files that `writers` have deleted, but keep open.
+fn deleted_space(free: FreeSpace, writers: &[VolumeWriter]) -> u64 {
+    let sizes = writers.iter().map(|writer| free.scarce_part(writer.deleted));
+    sizes.fold(0, u64::saturating_add)
 }
 
 impl DiskShare {
@@ -175,6 +195,11 @@ mod tests {
     /// Returns the names of the blamed tasks of one owner. Each row is a time in seconds, the space of the volumes `db`
     /// and `web`, and the available space. The task `web` also holds `deleted`.
     fn blamed(rows: &[[u64; 4]], deleted: u64, lacks_inodes: bool) -> String {
+        blamed_beside(0, rows, deleted, lacks_inodes)
+    }
+
+    /// Does the same on a disk of which others have taken `foreign` before the first row.
+    fn blamed_beside(foreign: u64, rows: &[[u64; 4]], deleted: u64, lacks_inodes: bool) -> String {
         let (scarce, other) = (u64::from(lacks_inodes), u64::from(!lacks_inodes));
         let amount = |amount: u64| DiskUse {
             bytes: amount * other,
@@ -196,12 +221,15 @@ mod tests {
             volumes: vec![name.to_owned()],
             deleted: amount(deleted),
         });
+        let capacity = foreign + rows[0][1..].iter().sum::<u64>();
+        let least = rows.iter().map(|row| row[3]).min().expect("a row");
         let free = FreeSpace {
             bytes: 9_000 * scarce,
             inodes: 9_000 * other,
             slice_bytes: 1,
+            used: amount(capacity - least),
         };
-        let available = amount(rows.iter().map(|row| row[3]).min().expect("a row"));
+        let available = amount(least);
         let shortage = DiskShortage { free, available };
         let names: Vec<&str> = tracker
             .blame(shortage, &writers)
@@ -227,6 +255,17 @@ mod tests {
         assert_eq!(blamed(&takes_what_is_released, 0, false), "web");
         let invisible = [[0, 50_000, 0, 9_000], [30, 50_010, 0, 290]];
         assert_eq!(blamed(&invisible, 8_700, false), "web");
+    }
+
+    #[test]
+    fn stack_that_takes_what_an_idle_attacker_has_left_is_not_blamed() {
+        // The database takes all of the space that is lost, and then holds 6,000.
+        let rows = [[0, 1_000, 0, 5_300], [30, 6_000, 0, 300]];
+        for lacks_inodes in [false, true] {
+            assert_eq!(blamed_beside(90_000, &rows, 0, lacks_inodes), "");
+            assert_eq!(blamed_beside(6_001, &rows, 0, lacks_inodes), "");
+            assert_eq!(blamed_beside(6_000, &rows, 0, lacks_inodes), "db");
+        }
     }
 
     #[test]

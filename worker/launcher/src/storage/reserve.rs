@@ -45,6 +45,8 @@ pub(crate) struct FreeSpace {
     pub inodes: u64,
     /// The size of one slice on this disk.
     pub slice_bytes: u64,
+    /// Everything that is allocated on this disk, including the reserves.
+    pub used: DiskUse,
 }
 
 impl FreeSpace {
@@ -63,6 +65,13 @@ impl FreeSpace {
                 disk.f_favail
             },
             slice_bytes: (reserve_bytes(disk) / SLICES).max(MIN_SLICE_BYTES),
+            used: DiskUse {
+                bytes: disk
+                    .f_blocks
+                    .saturating_sub(disk.f_bfree)
+                    .saturating_mul(disk.f_frsize),
+                inodes: disk.f_files.saturating_sub(disk.f_ffree),
+            },
         }
     }
 
