@@ -17,7 +17,7 @@ use crate::{
 
 /// Maximum amount by which the version of new TUF metadata may exceed the current time: one day. Versions are
 /// timestamps in milliseconds.
-pub(crate) const MAX_VERSION_LEAD_MS: i64 = 86_400_000;
+const MAX_VERSION_LEAD_MS: i64 = 86_400_000;
 
 /// Returns the metadata files of a new TUF repository, in which `signer` is the only key of every role. Its
 /// policy has the lowest trust level, `pinned`. It names no cluster, as feature version 1 requires.

@@ -15,7 +15,6 @@ use tuf_jiff::Timestamp;
 
 pub use self::search::{UnverifiedDelegations, VerifiedTarget};
 use crate::document::{CLUSTER_FIELD, MetadataHeader, MetadataScope, SignedEnvelope, parse_policy};
-use crate::publish::MAX_VERSION_LEAD_MS;
 use crate::{
     MetadataFiles, MetadataRequest, MetadataSource, PublicKey, RoleSigners, RootDocument, TargetsDocument,
     TrustError, TrustPolicy, crypto, key, path, role,
@@ -318,23 +317,11 @@ impl TrustedRepository {
         if let (RollbackCheck::EveryRole | RollbackCheck::KeepNewerRole, Some(previous)) =
             (self.rollback_check, &previous)
         {
-            let delegated_at_ms = self.signed_at_ms(delegator);
-            check_role_version(role, previous, &file, &keys, &role_keys, delegated_at_ms)?;
+            check_role_version(role, previous, &file)?;
         }
         self.verify_role(role, delegator, &file, now)?;
         self.accept(role, file);
         Ok(())
-    }
-
-    /// Returns the time at which the verified root or a verified targets role was signed.
-    fn signed_at_ms(&self, role: &str) -> u64 {
-        if let Some(targets) = self.verified.targets_role(role) {
-            return targets.version;
-        }
-        // The version of a root is a counter.
-        let expires_at_ms = u64::try_from(self.verified.root().expires.as_millisecond()).unwrap_or(0);
-        let lifetime_ms = u64::try_from(role::lifetime(role::ROOT).as_millis()).unwrap_or(u64::MAX);
-        expires_at_ms.saturating_sub(lifetime_ms)
     }
 
     fn verify_role(
@@ -575,29 +562,16 @@ fn check_snapshot_versions(
     Ok(())
 }
 
-/// Rejects a TUF targets file that is a rollback of the `previous` file of the same role. `delegated_at_ms` is the time
-/// at which the metadata that lists the role's keys was signed.
+/// Rejects a TUF targets file that is a rollback of the `previous` file of the same role.
 ///
-/// A version is a time, so a change of keys need not reset it. The exception undoes a fast-forward attack: if a key that
-/// has been removed signed a version far ahead of its removal, a file that is not older than the removal may follow.
-fn check_role_version(
-    role: &str,
-    previous: &[u8],
-    next: &[u8],
-    keys: &BTreeMap<String, Key>,
-    role_keys: &RoleKeys,
-    delegated_at_ms: u64,
-) -> Result<(), TrustError> {
+/// A change of keys does not reset the version, because a manager could hold that change back and use it to undo
+/// everything that was signed since. Instead, `publish` keeps a stolen key from using up the versions.
+fn check_role_version(role: &str, previous: &[u8], next: &[u8]) -> Result<(), TrustError> {
     let parse = |file| Metadata::<Targets>::from_slice(file).map_err(tuf_error(role));
     let (previous, next) = (parse(previous)?, parse(next)?);
     let (trusted, offered) = (previous.signed().version, next.signed().version);
     let succeeds = offered > trusted || previous.signed_canonical() == next.signed_canonical();
-    let undoes_fast_forward = || {
-        trusted > delegated_at_ms.saturating_add(MAX_VERSION_LEAD_MS.unsigned_abs())
-            && offered >= delegated_at_ms
-            && previous.verify_threshold(keys, role_keys, role).is_err()
-    };
-    if succeeds || is_injected(Bug::AcceptsMetadataRollback) || undoes_fast_forward() {
+    if succeeds || is_injected(Bug::AcceptsMetadataRollback) {
         return Ok(());
     }
     Err(TrustError::Rollback {

@@ -10,7 +10,7 @@ use bulkhead_client::Client;
 use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_client::error::ResultExt as _;
 use bulkhead_client::trust::pin_join_token;
-use bulkhead_client::trust::remote::RemoteTufRepository;
+use bulkhead_client::trust::remote::newest_verified_files;
 use bulkhead_identity::key_file::replace;
 use bulkhead_proto::limits;
 use bulkhead_proto::object::StateObject as _;
@@ -187,9 +187,7 @@ pub(crate) async fn issue(
         connection: connection.clone(),
         config: app.environment.client_config(),
     };
-    let verified = Box::pin(RemoteTufRepository::open(&client))
-        .await?
-        .verified_files();
+    let verified = Box::pin(newest_verified_files(&client)).await?;
     let mut response = issue_unpinned(connection, options).await?;
     let unpinned = Zeroizing::new(std::mem::take(&mut response.join_token));
     response

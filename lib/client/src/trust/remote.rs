@@ -213,6 +213,34 @@ impl RemoteTufRepository {
     }
 }
 
+/// Returns the newest metadata that this machine can verify, for the pin of a join token. If the managers' metadata
+/// fails verification, as it does after a restore, that is the metadata which this machine has verified before.
+pub async fn newest_verified_files(client: &Client) -> Result<MetadataFiles, ClientError> {
+    let error = match Box::pin(RemoteTufRepository::open(client)).await {
+        Ok(remote) => return Ok(remote.verified_files()),
+        Err(error) => error,
+    };
+    let mut connection = client.connection.clone();
+    let pinned = load_pin(client, &mut connection).await?.roles();
+    if !can_use_pin(error.code(), &pinned) {
+        return Err(error);
+    }
+    if let Some(credential) = connection.credential() {
+        credential.warn(format!(
+            "the token pins the trust metadata that this machine verified earlier, because that of the managers is \
+             rejected: {}; a new worker starts no tasks until that is resolved; after a restore, run 'bulkhead trust renew'",
+            error.reason()
+        ));
+    }
+    Ok(MetadataFiles(pinned))
+}
+
+/// Returns whether the `pinned` files can replace metadata that failed with `code`. Without a root and a policy they
+/// cannot, because a manager could then get a token without a pin by sending invalid metadata.
+fn can_use_pin(code: Code, pinned: &BTreeMap<String, Bytes>) -> bool {
+    code == Code::UnverifiedMetadata && pinned.contains_key(role::ROOT) && pinned.contains_key(role::TARGETS)
+}
+
 pub(super) async fn load_pin(
     client: &Client,
     connection: &mut ApiConnection,
@@ -288,4 +316,33 @@ pub(super) async fn send(
         .await?;
     let assigned = Some(response.change_id).filter(|assigned| !assigned.is_empty());
     Ok((!response.published).then(|| assigned.unwrap_or_else(|| id.to_vec())))
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_trust::{Ed25519Signer, create_repository};
+
+    use super::*;
+
+    #[test]
+    fn pin_replaces_the_older_metadata_of_a_restored_cluster_only_if_it_has_a_policy() {
+        let signer = Ed25519Signer::from_seed(&[0; 32]);
+        let backup = create_repository(&signer, text::now_ms() - 60_000).expect("a repository");
+        let later = create_repository(&signer, text::now_ms()).expect("a repository");
+        let root = later.0["1.root"].clone();
+        let mut repository = TrustedRepository::from_root(root, RollbackCheck::EveryRole).expect("a root");
+        repository
+            .refresh(&later, ExpiryCheck::Skip)
+            .expect("valid metadata");
+        let mut pinned = repository.accepted_files().clone();
+        let error = repository
+            .refresh(&backup, ExpiryCheck::Skip)
+            .expect_err("a rollback");
+        let code = ClientError::from(error).code();
+
+        assert!(can_use_pin(code, &pinned));
+        assert!(!can_use_pin(Code::NotReady, &pinned));
+        pinned.remove(role::TARGETS);
+        assert!(!can_use_pin(code, &pinned));
+    }
 }

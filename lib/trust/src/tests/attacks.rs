@@ -430,25 +430,40 @@ fn removing_the_key_that_signed_the_newest_metadata_does_not_allow_a_rollback() 
 }
 
 #[test]
-fn removing_a_stolen_key_undoes_its_fast_forward_attack_without_allowing_a_rollback() {
+fn change_of_keys_that_a_manager_has_held_back_does_not_allow_a_rollback() {
     for name in [role::TARGETS, role::CLUSTER] {
         let mut repository = signed_repository();
         set_keys(&mut repository, name, &[5, 6]);
-        let (old, mut stolen) = (repository.files.0[name].clone(), repository.files.clone());
+        let mut held_back = repository.clone();
+        set_keys(&mut held_back, name, &[5]);
+        repository.now_ms += 2 * DAY;
+        let renewed = repository.change(&[6], |editor| editor.renew(name));
+        renewed.expect("published");
+
+        let found = look_up(&mut forgetful(&up_to_date_client(&repository)), &held_back.files);
+        assert!(
+            matches!(found, Err(TrustError::Rollback { .. })),
+            "{name}: {found:?}"
+        );
+    }
+}
+
+#[test]
+fn stolen_key_cannot_block_its_role_by_publishing_a_huge_version() {
+    for name in [role::TARGETS, role::CLUSTER] {
+        let mut repository = signed_repository();
+        set_keys(&mut repository, name, &[5, 6]);
+        let mut stolen = repository.files.clone();
         forge(&mut stolen, name, &[6], |next| {
             next["version"] = json!(1_u64 << 62)
         });
-        list_in_snapshot(&mut stolen, name);
-        let mut client = up_to_date_client(&repository);
-        look_up(&mut client, &stolen).expect("validly signed");
-        set_keys(&mut repository, name, &[5]);
-
-        let found = look_up(&mut forgetful(&client), &repository.files);
-        assert_eq!(found, Ok(Some(Target::of(b"good"))), "{name}");
-        let mut files = repository.files.clone();
-        files.0.insert(name.to_owned(), old);
-        list_in_snapshot(&mut files, name);
-        assert!(look_up(&mut forgetful(&client), &files).is_err(), "{name}");
+        let file = ChangedMetadataFile {
+            content: stolen.0[name].clone(),
+            base_version: version(&document(&repository.files, name)),
+        };
+        let change = MetadataChange::of([(name.to_owned(), file)].into());
+        let error = repository.publish(&change).expect_err("too far ahead");
+        assert!(error.to_string().contains("ahead of the time"), "{name}: {error}");
     }
 }
 
