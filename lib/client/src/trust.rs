@@ -158,6 +158,10 @@ impl From<TrustError> for ClientError {
                 "sign the role in this cluster, with a CLI of this release; if nobody has imported it, a manager may be \
                  compromised",
             ),
+            TrustError::VersionAhead { .. } => (
+                Code::UnverifiedMetadata,
+                "synchronize this machine's clock; if it is right, a manager may be compromised",
+            ),
             TrustError::Expired { .. } => (Code::UnverifiedMetadata, "run 'bulkhead trust renew'"),
             _ => (
                 Code::UnverifiedMetadata,

@@ -40,6 +40,16 @@ pub enum TrustError {
         trusted: u64,
         offered: u64,
     },
+    /// The version of the TUF metadata, which is a time, is too far ahead of the client's clock. The client accepts it
+    /// once its clock shows `accepted_from_ms`.
+    #[error(
+        "version {version} of the TUF metadata of role {role} is more than a day ahead of this machine's clock"
+    )]
+    VersionAhead {
+        role: String,
+        version: u64,
+        accepted_from_ms: i64,
+    },
     /// The metadata file does not match its entry in the TUF snapshot or timestamp.
     #[error("the TUF metadata of role {role} does not belong to the current snapshot: {reason}")]
     Mismatch { role: String, reason: String },

@@ -10,14 +10,11 @@ use serde::Serialize;
 use crate::document::{
     MetadataHeader, SignedEnvelope, SnapshotOrTimestampDocument, parse_document, parse_expiry,
 };
+use crate::repository::MAX_VERSION_LEAD_MS;
 use crate::{
     Delegation, ExpiryCheck, MetadataChange, MetadataFiles, MetadataSource, RoleSigners, RoleStatus,
     RootDocument, Signer, TargetsDocument, TrustError, TrustPolicy, TrustedRepository, path, role,
 };
-
-/// Maximum amount by which the version of new TUF metadata may exceed the current time: one day. Versions are
-/// timestamps in milliseconds.
-const MAX_VERSION_LEAD_MS: i64 = 86_400_000;
 
 /// Returns the metadata files of a new TUF repository, in which `signer` is the only key of every role. Its
 /// policy has the lowest trust level, `pinned`. It names no cluster, as feature version 1 requires.

@@ -14,11 +14,19 @@ use sigstore_tuf::{Error as TufError, Key, Metadata, RoleKeys, Snapshot, Targets
 use tuf_jiff::Timestamp;
 
 pub use self::search::{UnverifiedDelegations, VerifiedTarget};
-use crate::document::{CLUSTER_FIELD, MetadataHeader, MetadataScope, SignedEnvelope, parse_policy};
+use crate::document::{
+    CLUSTER_FIELD, MetadataHeader, MetadataScope, SignedEnvelope, parse_document, parse_policy,
+};
 use crate::{
     MetadataFiles, MetadataRequest, MetadataSource, PublicKey, RoleSigners, RootDocument, TargetsDocument,
     TrustError, TrustPolicy, crypto, key, path, role,
 };
+
+/// Maximum amount by which the version of new TUF metadata may exceed the current time: one day. Versions are
+/// timestamps in milliseconds.
+pub(crate) const MAX_VERSION_LEAD_MS: i64 = 86_400_000;
+/// The length of the fixed intervals within which a version that is ahead of the clock may still rise: one hour.
+const VERSION_INTERVAL_MS: u64 = 3_600_000;
 
 /// The rule for whether expired TUF metadata is rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,6 +89,8 @@ pub struct TrustedRepository {
     rollback_check: RollbackCheck,
     /// The ID of the client's own cluster, if the client has set it.
     own_cluster: Option<String>,
+    /// The time that limits the versions of targets roles, if the client has set it.
+    now_ms: Option<i64>,
 }
 
 impl TrustedRepository {
@@ -103,6 +113,7 @@ impl TrustedRepository {
             accepted,
             rollback_check,
             own_cluster: None,
+            now_ms: None,
         })
     }
 
@@ -110,6 +121,38 @@ impl TrustedRepository {
     /// expects the cluster that its root names, and a root from before feature version 2 names none.
     pub fn expect_cluster(&mut self, cluster: ClusterId) {
         self.own_cluster = Some(cluster.to_string());
+    }
+
+    /// Rejects new versions of targets roles that are more than a day ahead of `now_ms` from now on.
+    ///
+    /// A client that stores its accepted files needs this. It never forgets the version of such a role, so a stolen key
+    /// could otherwise use up the versions. The other roles need no limit: a root's version rises in steps of one, and
+    /// new keys reset the versions of the snapshot and the timestamp.
+    pub fn limit_versions(&mut self, now_ms: i64) {
+        self.now_ms = Some(now_ms);
+    }
+
+    /// Applies the limit of [`Self::limit_versions`] to a version of a targets role.
+    fn check_version_lead(&self, role: &str, version: u64) -> Result<(), TrustError> {
+        let accepted_from_ms = i64::try_from(version).unwrap_or(i64::MAX) - MAX_VERSION_LEAD_MS;
+        if self.now_ms.is_none_or(|now_ms| now_ms >= accepted_from_ms) {
+            return Ok(());
+        }
+        // After clocks that were ahead are corrected, each version is one above the last. The interval is fixed,
+        // because a limit relative to the accepted version could be raised step by step.
+        let previous = self.accepted.get(role);
+        let previous = previous.and_then(|file| parse_document::<MetadataHeader>(role, file).ok());
+        let accepted = previous
+            .map_or(0, |header| header.version)
+            .max(self.policy_version());
+        if version / VERSION_INTERVAL_MS <= accepted / VERSION_INTERVAL_MS {
+            return Ok(());
+        }
+        Err(TrustError::VersionAhead {
+            role: role.to_owned(),
+            version,
+            accepted_from_ms,
+        })
     }
 
     /// Returns the cluster that the verified root names.
@@ -313,6 +356,8 @@ impl TrustedRepository {
         {
             return Ok(());
         }
+        // `verify_role` checks that the file has the listed version.
+        self.check_version_lead(role, version)?;
         let file = self.read_required(source, role, Some(version))?;
         if let (RollbackCheck::EveryRole | RollbackCheck::KeepNewerRole, Some(previous)) =
             (self.rollback_check, &previous)
@@ -565,7 +610,7 @@ fn check_snapshot_versions(
 /// Rejects a TUF targets file that is a rollback of the `previous` file of the same role.
 ///
 /// A change of keys does not reset the version, because a manager could hold that change back and use it to undo
-/// everything that was signed since. Instead, `publish` keeps a stolen key from using up the versions.
+/// everything that was signed since. Instead, a limit on versions keeps a stolen key from using them up.
 fn check_role_version(role: &str, previous: &[u8], next: &[u8]) -> Result<(), TrustError> {
     let parse = |file| Metadata::<Targets>::from_slice(file).map_err(tuf_error(role));
     let (previous, next) = (parse(previous)?, parse(next)?);

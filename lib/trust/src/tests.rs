@@ -234,6 +234,28 @@ fn tuf_role_can_still_be_changed_after_a_clock_that_was_ahead_is_corrected() {
 }
 
 #[test]
+fn version_that_is_ahead_of_the_clock_rises_only_within_its_hour() {
+    let mut repository = TestRepository::new();
+    repository.now_ms += 365 * DAY;
+    repository.change(&[0], add(b"a")).expect("published");
+    let mut client = repository.client();
+    let mut find = |repository: &TestRepository, now_ms| {
+        client.limit_versions(now_ms);
+        client.refresh(&repository.files, ExpiryCheck::Skip)?;
+        client.find(PATH, &repository.files, ExpiryCheck::Skip).map(drop)
+    };
+    let is_ahead = |found: Result<(), TrustError>| matches!(found, Err(TrustError::VersionAhead { .. }));
+    assert!(is_ahead(find(&repository, NOW)));
+    assert_eq!(find(&repository, NOW + 364 * DAY), Ok(()));
+
+    for minutes in [0, 20, 40, 60] {
+        repository.now_ms = NOW + 365 * DAY + minutes * 60_000;
+        repository.change(&[0], add(b"b")).expect("published");
+        assert_eq!(is_ahead(find(&repository, NOW)), minutes == 60, "{minutes}");
+    }
+}
+
+#[test]
 fn expired_metadata_is_published_only_if_it_expires_after_the_metadata_that_it_replaces() {
     let mut repository = TestRepository::new();
     repository.now_ms = NOW - 100 * DAY;

@@ -318,7 +318,8 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                 }
                 let result = self.world.assignments.apply(*update);
                 let files = std::mem::take(&mut self.world.assignments.trust_files);
-                self.trust.update(files, self.world.assignments.seen.epoch);
+                let epoch = self.world.assignments.seen.epoch;
+                self.trust.update_at(files, epoch, (self.now_ms)());
                 self.find_altered_tasks();
                 (result, Some(Ok(Up::Applied(Applied { sequence }))))
             }

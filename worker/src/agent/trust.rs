@@ -78,6 +78,11 @@ impl TrustDenial {
             Self::NoMetadata => {
                 format!("denied: {self}; upgrade the managers first, and check `bulkhead trust status`")
             }
+            Self::Rejected(TrustError::VersionAhead { .. }) => {
+                format!(
+                    "denied: {self}; synchronize this node's clock; if it is right, a manager may be compromised"
+                )
+            }
             Self::Rejected(_) => {
                 format!(
                     "denied: {self}; run `bulkhead trust renew` if the cluster was restored from a backup, and otherwise \
@@ -147,6 +152,8 @@ struct TrustState {
     epoch: u64,
     /// The TUF metadata files that the current manager has sent. Each is verified when it is first needed.
     offered: MetadataFiles,
+    /// The cluster epoch of the manager that has sent `offered`.
+    offered_epoch: u64,
     /// The reason why the current manager's latest metadata was not accepted.
     rejection: Option<TrustError>,
     /// A cache of the TUF target paths that were successfully checked against the current metadata.
@@ -230,11 +237,11 @@ impl WorkerTrustStore {
 
     /// Verifies and applies new TUF metadata files from a manager. `epoch` is that manager's cluster epoch,
     /// which increases with each restore.
-    pub(crate) fn update(&self, files: Vec<wire::TrustMetadataFile>, epoch: u64) {
+    pub(crate) fn update_at(&self, files: Vec<wire::TrustMetadataFile>, epoch: u64, now_ms: i64) {
         if let Ok(state) = &mut *lock(&self.state)
             && !files.is_empty()
         {
-            state.rejection = state.update(files, epoch).err();
+            state.rejection = state.update(files, epoch, now_ms).err();
             if let Some(error) = &state.rejection {
                 tracing::warn!(target: "audit", %error, "rejected the trust metadata from a manager");
             }
@@ -271,6 +278,9 @@ impl WorkerTrustStore {
         }
         let source = (&files, &state.offered);
         let mut repository = current.clone();
+        if let Some(time) = state.time_for_versions(now_ms) {
+            repository.limit_versions(time);
+        }
         if repository.refresh(&source, ExpiryCheck::Skip).is_err() {
             repository = current.clone();
         }
@@ -295,6 +305,7 @@ impl TrustState {
             level: None,
             epoch,
             offered: MetadataFiles::default(),
+            offered_epoch: epoch,
             rejection: None,
             allowed: BTreeSet::new(),
         };
@@ -317,7 +328,13 @@ impl TrustState {
     }
 
     /// Verifies new TUF metadata files, and applies them atomically.
-    fn update(&mut self, files: Vec<wire::TrustMetadataFile>, epoch: u64) -> Result<(), TrustError> {
+    fn update(
+        &mut self,
+        files: Vec<wire::TrustMetadataFile>,
+        epoch: u64,
+        now_ms: i64,
+    ) -> Result<(), TrustError> {
+        self.offered_epoch = epoch;
         let files = files
             .into_iter()
             .map(|file| (file.name, Bytes::from(file.content)));
@@ -339,6 +356,9 @@ impl TrustState {
         if let Some(cluster) = self.cluster {
             repository.expect_cluster(cluster);
         }
+        if let Some(time) = self.time_for_versions(now_ms) {
+            repository.limit_versions(time);
+        }
         // Expiry is checked for each task, together with the grace period.
         repository.refresh(&self.offered, ExpiryCheck::Skip)?;
         let lowest_version = self.record.join_pin.map_or(0, |pin| pin.policy_version);
@@ -356,6 +376,15 @@ impl TrustState {
         let _ = self.record.store(&repository, self.epoch);
         self.repository = Some(repository);
         Ok(())
+    }
+
+    /// Returns the time that limits new versions, or `None` while the managers hold all keys. A limit would then protect
+    /// nothing, because they can replace the root.
+    fn time_for_versions(&self, now_ms: i64) -> Option<i64> {
+        if let Some(pin) = self.record.join_pin {
+            return Some(now_ms.max(i64::try_from(pin.policy_version).unwrap_or(0)));
+        }
+        (self.level > Some(TrustLevel::Pinned) || self.host != HostTrustPin::default()).then_some(now_ms)
     }
 
     /// Returns the trusted TUF metadata against which an update is verified.
@@ -398,13 +427,23 @@ impl TrustState {
     }
 
     fn check(&mut self, content: &SignedContent, now_ms: i64) -> Result<(), TrustDenial> {
+        // A manager sends each file once, so a worker whose clock was behind must try the rejected files again.
+        if let Some(TrustError::VersionAhead { accepted_from_ms, .. }) = self.rejection
+            && now_ms >= accepted_from_ms
+        {
+            self.rejection = self.update(Vec::new(), self.offered_epoch, now_ms).err();
+        }
         if self.allowed.contains(&content.path) {
             return Ok(());
         }
         let rejection = self.rejection.clone().map(TrustDenial::Rejected);
+        let time_for_versions = self.time_for_versions(now_ms);
         let (Some(repository), Some(level)) = (&mut self.repository, self.level) else {
             return Err(rejection.unwrap_or(TrustDenial::NoMetadata));
         };
+        if let Some(time) = time_for_versions {
+            repository.limit_versions(time);
+        }
         if let Some(minimum) = self.host.minimum_level.filter(|minimum| level < *minimum) {
             return Err(TrustDenial::LevelTooLow { level, minimum });
         }

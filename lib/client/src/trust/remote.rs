@@ -86,6 +86,10 @@ impl RemoteTufRepository {
             managers,
         };
         remote.repository.expect_cluster(remote.pin.cluster);
+        // A machine without stored versions has none that a huge one could replace.
+        if remote.pin.files.contains_key(role::TARGETS) {
+            remote.repository.limit_versions(text::now_ms());
+        }
         remote.repository.refresh(&remote.files, ExpiryCheck::Skip)?;
         remote.update_pin()?;
         Ok(remote)

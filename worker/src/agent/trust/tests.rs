@@ -7,6 +7,13 @@ use tempfile::tempdir;
 pub(crate) const NOW: i64 = 1_800_000_000_000;
 const DAY: i64 = 86_400_000;
 
+impl WorkerTrustStore {
+    /// Applies metadata at the time [`NOW`].
+    pub(crate) fn update(&self, files: Vec<wire::TrustMetadataFile>, epoch: u64) {
+        self.update_at(files, epoch, NOW);
+    }
+}
+
 /// A TUF repository in which one key signs every role.
 #[derive(Clone)]
 pub(crate) struct TestRepository {
@@ -137,6 +144,57 @@ fn new_worker_accepts_only_the_root_and_the_policy_that_its_join_token_pins() {
         trust.update(offered.wire(), 1);
         assert_eq!(allows(&trust, b"web"), is_accepted);
     }
+}
+
+#[test]
+fn version_far_ahead_of_the_clock_does_not_block_later_versions() {
+    let attacks: [fn(&mut TestRepository); 2] = [
+        |stolen| stolen.sign(b"bad"),
+        |stolen| stolen.set_policy(TrustLevel::Images, &[]),
+    ];
+    for attack in attacks {
+        let directory = tempdir().expect("a directory");
+        let mut repository = signed(0, b"web");
+        repository.set_policy(TrustLevel::Images, &[]);
+        let trust = WorkerTrustStore::open(directory.path(), None);
+        trust.update(repository.wire(), 1);
+
+        let mut stolen = repository.clone();
+        stolen.now_ms += 10_000 * DAY;
+        attack(&mut stolen);
+        trust.update(stolen.wire(), 1);
+        assert!(!allows(&trust, b"bad"));
+
+        // The new epoch discards the attacker's snapshot, as a new key of the managers does.
+        repository.sign(b"later");
+        trust.start_session();
+        trust.update(repository.wire(), 2);
+        assert!(allows(&trust, b"later"));
+    }
+}
+
+#[test]
+fn worker_whose_clock_was_behind_applies_the_rejected_metadata_once_its_clock_is_right() {
+    let directory = tempdir().expect("a directory");
+    let mut repository = signed(0, b"web");
+    repository.set_policy(TrustLevel::Images, &[]);
+    let trust = WorkerTrustStore::open(directory.path(), None);
+    trust.update(repository.wire(), 1);
+    assert!(allows(&trust, b"web"));
+
+    repository.now_ms += 5 * DAY;
+    repository.sign(b"new");
+    repository.set_policy(TrustLevel::Images, &[b"web"]);
+    trust.update(repository.wire(), 1);
+    assert!(matches!(
+        trust.check(&image(b"new"), NOW),
+        Err(TrustDenial::Rejected(TrustError::VersionAhead { .. }))
+    ));
+    assert!(matches!(
+        trust.check(&image(b"web"), repository.now_ms),
+        Err(TrustDenial::Admission(AdmissionDenial::Revoked { .. }))
+    ));
+    assert_eq!(trust.check(&image(b"new"), repository.now_ms), Ok(()));
 }
 
 #[test]
