@@ -23,8 +23,8 @@ use bulkhead_proto::wire::{Cluster, ExpiringTrustRole, Image, Node, TrustFile, T
 use bulkhead_proto::{ClusterId, Code, Digest, stack_name};
 use bulkhead_raft::state::State;
 use bulkhead_trust::{
-    ExpiryCheck, MetadataFiles, MetadataRequest, MetadataSource, RollbackCheck, Target, TargetsDocument,
-    TrustError, TrustLevel, TrustPolicy, TrustedRepository, path, role,
+    ExpiryCheck, MetadataFiles, MetadataRequest, MetadataScope, MetadataSource, RollbackCheck, RootDocument,
+    Target, TargetsDocument, TrustError, TrustLevel, TrustPolicy, TrustedRepository, path, role,
 };
 use bytes::Bytes;
 use tonic::Status;
@@ -122,6 +122,18 @@ fn id_to_name(cluster: &Cluster) -> Option<ClusterId> {
 pub(crate) fn stored_policy(state: &State) -> Result<Option<TrustPolicy>, TrustError> {
     let policy = |file: &TrustFile| TargetsDocument::parse(role::TARGETS, &file.content)?.policy();
     file(state, role::TARGETS).map(policy).transpose()
+}
+
+/// Returns whether clients add a pin to the join tokens that they request now: users hold the root keys, and the policy
+/// names the cluster.
+pub(crate) fn requires_pinned_tokens(state: &State) -> bool {
+    let is_users =
+        |file: &TrustFile| RootDocument::parse(&file.content).is_ok_and(|root| root.has_key_holders());
+    let names_cluster = |file: &TrustFile| {
+        MetadataScope::parse(role::TARGETS, &file.content).is_ok_and(|scope| scope.cluster.is_some())
+    };
+    current_file(state, role::ROOT).is_some_and(is_users)
+        && file(state, role::TARGETS).is_some_and(names_cluster)
 }
 
 /// The TUF targets under which the cluster's repository lists an image.

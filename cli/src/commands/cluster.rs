@@ -258,7 +258,13 @@ pub(crate) async fn init(options: InitArgs, app: &mut CliInvocation<'_>) -> Resu
 async fn write_join_tokens(options: &InitArgs, app: &CliInvocation<'_>) -> Result<(), CliError> {
     if let Some(directory) = &options.cluster.token_dir {
         // Use a new connection: one that was opened before the cluster existed can only initialize it.
-        join_token::write_files(&mut app.connect_daemon()?, directory, options.cluster.token_uses).await?;
+        join_token::write_files(
+            app,
+            &mut app.connect_daemon()?,
+            directory,
+            options.cluster.token_uses,
+        )
+        .await?;
     }
     Ok(())
 }

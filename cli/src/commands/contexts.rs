@@ -134,13 +134,13 @@ pub(super) async fn export(
     let mut addresses = connection.addresses();
     addresses.retain(|address| !members.contains(address));
     addresses.extend(members.into_iter().filter(|address| !address.is_empty()));
-    let remote = match Box::pin(RemoteTufRepository::open_with(connection, pin)).await {
-        // A user with a role such as `backup` cannot read the trust metadata, and signs nothing.
-        Err(error) if matches!(error.code(), Code::Denied | Code::NotReady) => None,
-        remote => Some(remote?),
+    let pinned = pin.for_credential();
+    let trust_root = match Box::pin(RemoteTufRepository::open_with(connection, pin)).await {
+        // A user with a role such as `backup` cannot read the trust metadata. A manager could also pretend that.
+        Err(error) if matches!(error.code(), Code::Denied | Code::NotReady) => pinned,
+        remote => remote?.key_holders_root().cloned(),
     };
-    let trust_root = remote.as_ref().and_then(RemoteTufRepository::key_holders_root);
-    let text = credential.to_text(addresses, trust_root)?;
+    let text = credential.to_text(addresses, trust_root.as_ref())?;
     app.show(
         || format!("{}\n", *text),
         || ExportedCredential { credential: &text },

@@ -50,7 +50,9 @@ pub(crate) async fn run(args: LoginArgs, app: &mut CliInvocation<'_>) -> Result<
         let credential = Arc::new(ClientCredential::in_memory(key_file_of(login))?);
         // If this machine has verified the cluster's trust root before, the credential gets a successor of that root.
         let pin = PinnedTrustMetadata::load(&app.environment.config, &credential.cluster_id().to_string())?;
-        return Box::pin(contexts::export(app, credential, pin.read_only())).await;
+        let mut pin = pin.read_only();
+        pin.expect_pin_of(&token)?;
+        return Box::pin(contexts::export(app, credential, pin)).await;
     }
     let passphrase = if args.passphrase {
         Some(Passphrase::for_new_key(app)?)
@@ -83,6 +85,12 @@ pub(crate) async fn create_context(
     };
     let login = login.inspect_err(|_| contexts.discard(&context))?;
     let user = login.name.clone();
+    if token.trust_pin().is_some() {
+        let cluster = login.credentials.certificate.subject().cluster.to_string();
+        let pinned = PinnedTrustMetadata::load(&app.environment.config, &cluster)
+            .and_then(|mut pin| pin.expect_pin_of(token));
+        pinned.inspect_err(|_| contexts.discard(&context))?;
+    }
     context.save_login(login, passphrase)?;
     contexts.select(&context.name)?;
     Ok(user)

@@ -9,6 +9,9 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bulkhead_client::connection::Control;
+use bulkhead_client::trust::pin_token;
+use bulkhead_client::trust::remote::newest_trust_pin;
+use bulkhead_identity::enrollment::join_token::JoinTrustPin;
 use bulkhead_proto::limits;
 use bulkhead_proto::selector::SHORT_ID_CHARS;
 use bulkhead_proto::wire::{
@@ -155,11 +158,13 @@ pub(crate) async fn run(command: UserCommand, app: &mut CliInvocation<'_>) -> Re
                 ttl_ms: args.expires.map_or(0, in_millis),
                 token_ttl_ms: args.token_ttl.map_or(0, in_millis),
             };
-            let response = app
-                .connect()?
+            let mut client = app.client()?;
+            let pin = Box::pin(newest_trust_pin(&client)).await?;
+            let response = client
+                .connection
                 .change(&subject, request, Control::create_user)
                 .await?;
-            show_token(app, response)
+            show_token(app, response, pin)
         }
         UserCommand::Token { user, ttl } => {
             let subject = format!("user {user}");
@@ -168,11 +173,13 @@ pub(crate) async fn run(command: UserCommand, app: &mut CliInvocation<'_>) -> Re
                 selector: user,
                 ttl_ms: ttl.map_or(0, in_millis),
             };
-            let response = app
-                .connect()?
+            let mut client = app.client()?;
+            let pin = Box::pin(newest_trust_pin(&client)).await?;
+            let response = client
+                .connection
                 .change(&subject, request, Control::create_login_token)
                 .await?;
-            show_token(app, response)
+            show_token(app, response, pin)
         }
         UserCommand::Ls(filters) => resource::ls::<User>(app, &filters).await,
         UserCommand::Inspect(args) => resource::inspect::<User>(app, &args.selectors).await,
@@ -201,11 +208,14 @@ struct IssuedLoginToken<'a> {
     token_expires_at: Option<String>,
 }
 
-fn show_token(app: &mut CliInvocation<'_>, response: LoginTokenResponse) -> Result<(), CliError> {
-    let (token, user) = (
-        Zeroizing::new(response.login_token),
-        response.user.unwrap_or_default(),
-    );
+/// Prints a login token with the `pin` of the trust metadata that this machine has verified.
+fn show_token(
+    app: &mut CliInvocation<'_>,
+    response: LoginTokenResponse,
+    pin: Option<JoinTrustPin>,
+) -> Result<(), CliError> {
+    let token = pin_token(&Zeroizing::new(response.login_token), pin)?;
+    let user = response.user.unwrap_or_default();
     let result = IssuedLoginToken {
         id: text::id(&user.id),
         name: &user.name,

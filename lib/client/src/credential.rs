@@ -121,7 +121,8 @@ impl ClientCredential {
         )))
     }
 
-    /// Returns the pinned TUF root, if the credential came from `BULKHEAD_CREDENTIAL` and contains one.
+    /// Returns the pinned TUF root, if the credential came from `BULKHEAD_CREDENTIAL` and contains one. If its exporter
+    /// could not fetch the root, this is the encoded pin of its login token instead.
     pub fn trust_root(&self) -> Option<&Bytes> {
         self.trust_root.as_ref()
     }

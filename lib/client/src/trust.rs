@@ -109,32 +109,39 @@ pub fn check_image_not_revoked(policy: &TrustPolicy, image: &Image) -> Result<()
 
 /// Returns whether users' keys sign the TUF root in `file`. The managers can replace any other root at any time.
 fn is_key_holders_root(file: &[u8]) -> bool {
-    RootDocument::parse(file).is_ok_and(|root| root.signers(role::ROOT) != root.signers(role::TIMESTAMP))
+    RootDocument::parse(file).is_ok_and(|root| root.has_key_holders())
 }
 
-/// Returns a join token with a pin of the root and the policy in the `verified` metadata.
+/// Returns the pin of the root and the policy in the `verified` metadata.
 ///
-/// The token stays as it is before `trust init`, and while the policy names no cluster. Until then, the node may run
+/// There is none before `trust init`, and while the policy names no cluster. Until then, a node or a user may run
 /// release 0.1, which cannot read a pin.
-pub fn pin_join_token(token: &str, verified: &MetadataFiles) -> Result<Zeroizing<String>, ClientError> {
-    let root = verified
-        .0
-        .get(role::ROOT)
-        .filter(|root| is_key_holders_root(root));
-    let Some((root, targets)) = root.zip(verified.0.get(role::TARGETS)) else {
+pub fn trust_pin_of(verified: &MetadataFiles) -> Result<Option<JoinTrustPin>, ClientError> {
+    let root = verified.0.get(role::ROOT);
+    let Some(root) = root.filter(|root| is_key_holders_root(root)) else {
+        return Ok(None);
+    };
+    // An exported credential has only the root, which names the cluster only after the policy does.
+    let targets = verified.0.get(role::TARGETS);
+    let (name, file) = targets.map_or((role::ROOT, root), |targets| (role::TARGETS, targets));
+    if MetadataScope::parse(name, file)?.cluster.is_none() {
+        return Ok(None);
+    }
+    Ok(Some(JoinTrustPin {
+        root_digest: RootDocument::digest_of(root)?,
+        policy_version: targets.map_or(0, |targets| review::version_of(targets)),
+    }))
+}
+
+/// Returns a join token or a login token with `pin`, or the token as it is if there is no pin.
+pub fn pin_token(token: &str, pin: Option<JoinTrustPin>) -> Result<Zeroizing<String>, ClientError> {
+    let Some(pin) = pin else {
         return Ok(Zeroizing::new(token.to_owned()));
     };
-    if MetadataScope::parse(role::TARGETS, targets)?.cluster.is_none() {
-        return Ok(Zeroizing::new(token.to_owned()));
-    }
     let help = "run the command again; if this error remains, that manager may be compromised";
     let token = token
         .parse::<JoinToken>()
-        .or_error(Code::UnexpectedResponse, "join token", help)?;
-    let pin = JoinTrustPin {
-        root_digest: RootDocument::digest_of(root)?,
-        policy_version: review::version_of(targets),
-    };
+        .or_error(Code::UnexpectedResponse, "token", help)?;
     Ok(token.with_trust_pin(pin).to_text())
 }
 
@@ -169,5 +176,45 @@ impl From<TrustError> for ClientError {
             ),
         };
         Self::new(code, "trust metadata", error.to_string(), help)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::ClusterId;
+    use bulkhead_trust::{
+        Ed25519Signer, ExpiryCheck, RepositoryEditor, RoleSigners, RollbackCheck, Signer as _,
+        TrustedRepository, create_named_repository,
+    };
+
+    use super::*;
+
+    #[test]
+    fn root_of_key_holders_yields_a_pin_even_without_a_policy() {
+        let [managers, person] = [0, 1].map(|seed| Ed25519Signer::from_seed(&[seed; 32]));
+        let files =
+            create_named_repository(ClusterId::from_bytes([1; 16]), &managers, 5).expect("a repository");
+        let first = files.0["1.root"].clone();
+        let mut repository = TrustedRepository::from_root(first, RollbackCheck::EveryRole).expect("a root");
+        repository
+            .refresh(&files, ExpiryCheck::Skip)
+            .expect("valid metadata");
+        let mut verified = repository.as_source();
+        let pinned_version = |verified: &MetadataFiles| {
+            let pin = trust_pin_of(verified).expect("valid metadata");
+            pin.map(|pin| pin.policy_version)
+        };
+        assert_eq!(pinned_version(&verified), None);
+
+        let mut editor = RepositoryEditor::new(&mut repository, &files);
+        let people = RoleSigners::any_of([person.public_key().clone()]);
+        editor
+            .set_top_level_signers(role::ROOT, &people)
+            .expect("a valid edit");
+        let root = editor.finish(6).files[role::ROOT].content.clone();
+        verified.0.insert(role::ROOT.to_owned(), root);
+        assert_eq!(pinned_version(&verified), Some(5));
+        verified.0.remove(role::TARGETS);
+        assert_eq!(pinned_version(&verified), Some(0));
     }
 }

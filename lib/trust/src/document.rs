@@ -245,6 +245,11 @@ impl RootDocument {
         Ok(Digest::of(&signed))
     }
 
+    /// Returns whether users' keys sign this root. The managers can replace any other root at any time.
+    pub fn has_key_holders(&self) -> bool {
+        self.signers(role::ROOT) != self.signers(role::TIMESTAMP)
+    }
+
     /// Returns the version of this TUF root metadata.
     pub fn version(&self) -> u64 {
         self.header.version

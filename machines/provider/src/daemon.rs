@@ -13,6 +13,7 @@ use std::path::Path;
 use bulkhead_client::context::Context;
 use bulkhead_client::credential::ClientCredential;
 use bulkhead_client::login::{exchange, parse_token};
+use bulkhead_client::trust::pin::PinnedTrustMetadata;
 use bulkhead_client::{ClientError, Code, input};
 use bulkhead_identity::enrollment::join_token::JoinToken;
 use bulkhead_proto::wire::User;
@@ -81,6 +82,7 @@ pub async fn log_in(
     let issuer = login.credentials.certificate.subject().cluster;
     check_login((&login.name, issuer), (&directory.name, cluster))
         .map_err(|reason| ClientError::new(Code::LoginTokenRejected, "login token", reason, LOGIN_HINT))?;
+    PinnedTrustMetadata::load(&directory.path, &issuer.to_string())?.expect_pin_of(token)?;
     context.save_login(login, None)?;
     Ok(context)
 }

@@ -113,7 +113,7 @@ fn pipeline_fills_a_volume_and_signs_its_own_image_but_not_that_of_another_deplo
     let mut add_key = cluster.command("trust signer add -y --stack shop --generate");
     let key = CommandOutput::run(add_key.env("BULKHEAD_PASSPHRASE", "correct horse"), b"").success();
     let token = cluster.ok("user create ci --role deployer --stack shop");
-    let without_root = cluster.ok(&format!("login --export {token}"));
+    let exported = cluster.ok(&format!("login --export {token}"));
     let run_on = |machine: &str, credential: &str, line: &str| {
         let mut command = cluster.command(line);
         command
@@ -122,7 +122,7 @@ fn pipeline_fills_a_volume_and_signs_its_own_image_but_not_that_of_another_deplo
             .env("BULKHEAD_SIGNING_KEY", &key);
         CommandOutput::run(&mut command, b"")
     };
-    let credential = run_on("job", &without_root, "context export").success();
+    let credential = run_on("job", &exported, "context export").success();
     let pack = |machine: &str, verb: &str| {
         let probe = bin_dir().join("bulkhead-probe");
         let flags = format!("--stack shop -t web:1 --entrypoint /bin/bulkhead-probe --entrypoint {verb}");

@@ -48,6 +48,9 @@ fn tuf_keys_can_be_created_shared_and_rotated_without_restarting_tasks() {
         let token = cluster.ok(&format!("cluster join-token {role}"));
         assert_eq!(token.split('-').nth(2).map(str::len), Some(116), "{role}");
     }
+    let login_token = cluster.ok("user create dave --role admin");
+    assert_eq!(login_token.split('-').nth(2).map(str::len), Some(116));
+    run_as("dave", &format!("login --export {login_token}")).success();
 
     cluster.ok("dev kill worker-2");
     for _ in 0..5 {

@@ -9,8 +9,8 @@ use std::time::Duration;
 use bulkhead_client::Client;
 use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_client::error::ResultExt as _;
-use bulkhead_client::trust::pin_join_token;
-use bulkhead_client::trust::remote::newest_verified_files;
+use bulkhead_client::trust::pin_token;
+use bulkhead_client::trust::remote::newest_trust_pin;
 use bulkhead_identity::key_file::replace;
 use bulkhead_proto::limits;
 use bulkhead_proto::object::StateObject as _;
@@ -187,17 +187,14 @@ pub(crate) async fn issue(
         connection: connection.clone(),
         config: app.environment.client_config(),
     };
-    let verified = Box::pin(newest_verified_files(&client)).await?;
+    let pin = Box::pin(newest_trust_pin(&client)).await?;
     let mut response = issue_unpinned(connection, options).await?;
     let unpinned = Zeroizing::new(std::mem::take(&mut response.join_token));
-    response
-        .join_token
-        .push_str(&pin_join_token(&unpinned, &verified)?);
+    response.join_token.push_str(&pin_token(&unpinned, pin)?);
     Ok(response)
 }
 
-/// Requests a join token that pins no trust metadata. A pin adds nothing if this machine has just created the cluster,
-/// or could take the metadata only from its own manager.
+/// Requests a join token that pins no trust metadata. A signed cluster admits no worker or manager with it.
 pub(crate) async fn issue_unpinned(
     connection: &mut ApiConnection,
     options: &CreateJoinTokenArgs,
@@ -218,7 +215,8 @@ pub(crate) async fn issue_unpinned(
         .await
 }
 
-/// Creates a token that can be used `uses` times, with the default lifetime. It pins no trust metadata.
+/// Creates a token for a cluster that this command has just created. It can be used `uses` times, has the default
+/// lifetime, and pins no trust metadata.
 pub(crate) async fn issue_for(
     connection: &mut ApiConnection,
     role: Role,
@@ -275,6 +273,10 @@ pub(crate) async fn create(
     if !app.global.quiet {
         for line in next_steps(&options, response.expires_at) {
             app.info(&line);
+        }
+        let token = join_token.parse::<bulkhead_identity::enrollment::join_token::JoinToken>();
+        if options.role != Role::Standby && token.is_ok_and(|token| token.trust_pin().is_none()) {
+            app.info("the token pins no trust root; if key holders have run 'trust init', create it on one of their machines instead");
         }
     }
     Ok(())
@@ -362,12 +364,14 @@ impl PrintableObject for wire::JoinToken {
 /// Writes `manager/token` and `worker/token` for nodes that join automatically. Each role has its own
 /// directory, so that workers can be given their token without the managers'.
 pub(super) async fn write_files(
+    app: &CliInvocation<'_>,
     connection: &mut ApiConnection,
     directory: &Path,
     uses: u32,
 ) -> Result<(), CliError> {
     for role in [Role::Manager, Role::Worker] {
-        let join_token = issue_for(connection, role, uses).await?;
+        let options = CreateJoinTokenArgs::for_uses(role, uses);
+        let join_token = Zeroizing::new(Box::pin(issue(app, connection, &options)).await?.join_token);
         write_file(&directory.join(text::role(role)), &join_token)?;
     }
     Ok(())

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use bulkhead_client::connection::{READ_LOG_HINT, call_once};
 use bulkhead_client::error::ResultExt as _;
+use bulkhead_client::trust::pin_token;
 use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTokenMetadata, JoinTrustPin};
 use bulkhead_proto::Role;
 use bulkhead_proto::limits::MAX_NAME_CHARS;
@@ -281,12 +282,15 @@ async fn init_host(options: HostInitArgs, app: &mut CliInvocation<'_>) -> Result
     if app.global.quiet {
         return app.show(|| format!("{}\n", result.cluster_id), || &result);
     }
-    let token = join_token::issue_for(
-        &mut DaemonKind::Manager.connect(),
-        wire::Role::Manager,
-        INITIAL_TOKEN_USES,
-    )
-    .await?;
+    let (mut connection, token_options) = (
+        DaemonKind::Manager.connect(),
+        CreateJoinTokenArgs::for_uses(wire::Role::Manager, INITIAL_TOKEN_USES),
+    );
+    let token = Zeroizing::new(
+        Box::pin(join_token::issue(app, &mut connection, &token_options))
+            .await?
+            .join_token,
+    );
     app.info(&format!("Node {name} is ready. To add {INITIAL_TOKEN_USES} more managers, run this on each of them within an hour:"));
     result.token = Some(token.as_str());
     app.show(|| format!("sudo bulkhead join {}\n", token.as_str()), || &result)?;
@@ -428,16 +432,18 @@ async fn finish_manager(
             // The machine was reinstalled, and the cluster still lists its old worker.
             CreateJoinTokenArgs::replacing(wire::Role::Worker, &manager.name)
         };
-        let mut token = join_token::issue_unpinned(&mut connection, &options)
-            .await?
-            .join_token;
-        if let Some(pin) = trust_pin {
-            token = parse_token(&token)?
-                .with_trust_pin(pin)
-                .to_text()
-                .as_str()
-                .to_owned();
-        }
+        let token = match trust_pin {
+            Some(pin) => {
+                let issued = join_token::issue_unpinned(&mut connection, &options).await?;
+                pin_token(&issued.join_token, Some(pin))?.as_str().to_owned()
+            }
+            // The manager was set up earlier, and the cluster may have been signed since.
+            None => {
+                Box::pin(join_token::issue(app, &mut connection, &options))
+                    .await?
+                    .join_token
+            }
+        };
         let request = JoinRequest {
             join_token: token,
             advertise: node.advertised_ip().unwrap_or_default(),

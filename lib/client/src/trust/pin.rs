@@ -6,8 +6,11 @@ use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
+use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTrustPin};
 use bulkhead_proto::{ClusterId, limits};
-use bulkhead_trust::role;
+use bulkhead_trust::{
+    ExpiryCheck, MetadataFiles, RollbackCheck, RootDocument, TrustError, TrustedRepository, role,
+};
 use bytes::Bytes;
 
 use crate::context::{replace, unwritable};
@@ -16,6 +19,8 @@ use crate::error::{ClientError, Code, ResultExt as _};
 use crate::input;
 
 const EXTENSION: &str = ".json";
+/// The file with the pin of a login token. It is deleted once the machine has verified that root.
+const EXPECTED_FILE: &str = "expected";
 
 /// The TUF metadata that this machine has verified: the latest file of each role, and each earlier root as
 /// `VERSION.root`.
@@ -25,6 +30,8 @@ pub struct PinnedTrustMetadata {
     directory: Option<PathBuf>,
     pub(super) cluster: ClusterId,
     pub(super) files: BTreeMap<String, Bytes>,
+    /// What the issuer of this machine's login token has verified, until the machine has verified it too.
+    pub(super) expected: Option<JoinTrustPin>,
 }
 
 impl PinnedTrustMetadata {
@@ -36,7 +43,7 @@ impl PinnedTrustMetadata {
             .parse::<ClusterId>()
             .or_error(Code::Invalid, "cluster ID", help)?;
         let directory = config.join("trust").join(cluster_id);
-        let mut files = BTreeMap::new();
+        let (mut files, mut expected) = (BTreeMap::new(), None);
         let entries = match std::fs::read_dir(&directory) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
             entries => Some(entries.or_unreadable(&directory)?),
@@ -46,13 +53,99 @@ impl PinnedTrustMetadata {
             if let Some(name) = entry.file_name().to_string_lossy().strip_suffix(EXTENSION) {
                 let content = input::read_required(&entry.path(), limits::MAX_TRUST_METADATA_BYTES)?;
                 files.insert(name.to_owned(), content.into());
+            } else if entry.file_name() == EXPECTED_FILE {
+                let content = input::read_required(&entry.path(), limits::MAX_JOIN_TOKEN_BYTES)?;
+                let corrupt = || {
+                    let help = "delete the file, and log in with a new token";
+                    ClientError::new(
+                        Code::Unreadable,
+                        entry.path().display().to_string(),
+                        "the file is corrupt",
+                        help,
+                    )
+                };
+                expected = Some(JoinTrustPin::decode(&content).ok_or_else(corrupt)?);
             }
         }
         Ok(Self {
             directory: Some(directory),
             cluster,
             files,
+            expected,
         })
+    }
+
+    /// Requires the metadata to descend from the root that a login token pins, if it pins one.
+    pub fn expect_pin_of(&mut self, token: &JoinToken) -> Result<(), ClientError> {
+        token.trust_pin().map_or(Ok(()), |pin| self.set_expected(pin))
+    }
+
+    /// Takes the root of `other`, and what `other` expects, unless this pin has a root.
+    pub fn inherit(&mut self, other: &Self) -> Result<(), ClientError> {
+        if self.root().is_some() {
+            return Ok(());
+        }
+        match (other.expected, other.root()) {
+            (Some(pin), _) => self.set_expected(pin),
+            (None, Some(root)) => self.store(role::ROOT, root),
+            (None, None) => Ok(()),
+        }
+    }
+
+    fn set_expected(&mut self, pin: JoinTrustPin) -> Result<(), ClientError> {
+        self.write(EXPECTED_FILE, &pin.encode())?;
+        self.expected = Some(pin);
+        Ok(())
+    }
+
+    /// Fails unless the root in `files` descends from the expected one, and the policy is no older than expected.
+    pub(super) fn check_expected(&self, files: &MetadataFiles) -> Result<(), ClientError> {
+        let Some(expected) = self.expected else {
+            return Ok(());
+        };
+        let other_root = || {
+            let reason = "the managers' trust root does not descend from the one that your login token pins";
+            let help = "after a restore from a backup, a key holder must run 'bulkhead trust renew'; after a 'trust reset', \
+                delete ~/.config/bulkhead/trust/CLUSTER_ID; otherwise a manager may be compromised";
+            ClientError::new(Code::UnverifiedMetadata, "trust metadata", reason, help)
+        };
+        let is_expected = |file: &&Bytes| RootDocument::digest_of(file) == Ok(expected.root_digest);
+        let root = files.0.values().find(is_expected).ok_or_else(other_root)?;
+        // A manager can put the expected root among the older roots of its own, so the later ones are verified again.
+        let mut repository = TrustedRepository::from_root(root.clone(), RollbackCheck::EveryRole)?;
+        repository.refresh(files, ExpiryCheck::Skip)?;
+        let digest_in =
+            |files: &BTreeMap<String, Bytes>| RootDocument::digest_of(files.get(role::ROOT)?).ok();
+        if digest_in(repository.accepted_files()) != digest_in(&files.0) {
+            return Err(other_root());
+        }
+        if repository.policy_version() < expected.policy_version {
+            return Err(TrustError::Rollback {
+                role: role::TARGETS.to_owned(),
+                trusted: expected.policy_version,
+                offered: repository.policy_version(),
+            }
+            .into());
+        }
+        Ok(())
+    }
+
+    /// Deletes the expectation. Call this after the files that meet it are stored.
+    pub(super) fn forget_expected(&mut self) -> Result<(), ClientError> {
+        let (Some(_), Some(directory)) = (self.expected.take(), &self.directory) else {
+            return Ok(());
+        };
+        match std::fs::remove_file(directory.join(EXPECTED_FILE)) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(unwritable(directory, error)),
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Returns what an exported credential must carry if the managers' metadata is unavailable: the pin of the login
+    /// token, or else the pinned root.
+    pub fn for_credential(&self) -> Option<Bytes> {
+        let expected = self.expected.map(|pin| Bytes::from(pin.encode()));
+        expected.or_else(|| self.root().cloned())
     }
 
     /// Returns the pinned TUF metadata for a credential's cluster. For a credential from
@@ -61,13 +154,18 @@ impl PinnedTrustMetadata {
         if credential.context_name().is_some() {
             return Self::load(config, &credential.cluster_id().to_string());
         }
+        let expected = credential
+            .trust_root()
+            .and_then(|bytes| JoinTrustPin::decode(bytes));
         let root = credential
             .trust_root()
+            .filter(|_| expected.is_none())
             .map(|root| (role::ROOT.to_owned(), root.clone()));
         Ok(Self {
             directory: None,
             cluster: credential.cluster_id(),
             files: root.into_iter().collect(),
+            expected,
         })
     }
 
@@ -89,6 +187,11 @@ impl PinnedTrustMetadata {
         }
     }
 
+    /// Returns whether this machine has neither a root nor the pin of a login token, and so accepts any root.
+    pub fn is_empty(&self) -> bool {
+        self.root().is_none() && self.expected.is_none()
+    }
+
     /// Returns the pinned root file.
     pub fn root(&self) -> Option<&Bytes> {
         self.files.get(role::ROOT)
@@ -106,12 +209,60 @@ impl PinnedTrustMetadata {
         if self.files.get(name) == Some(content) {
             return Ok(());
         }
-        if let Some(directory) = &self.directory {
-            let created = DirBuilder::new().mode(0o700).recursive(true).create(directory);
-            created.map_err(|error| unwritable(directory, error))?;
-            replace(directory, &format!("{name}{EXTENSION}"), content)?;
-        }
+        self.write(&format!("{name}{EXTENSION}"), content)?;
         self.files.insert(name.to_owned(), content.clone());
         Ok(())
+    }
+
+    fn write(&self, file_name: &str, content: &[u8]) -> Result<(), ClientError> {
+        let Some(directory) = &self.directory else {
+            return Ok(());
+        };
+        let created = DirBuilder::new().mode(0o700).recursive(true).create(directory);
+        created.map_err(|error| unwritable(directory, error))?;
+        replace(directory, file_name, content)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_trust::{Ed25519Signer, create_repository};
+
+    use super::*;
+
+    #[test]
+    fn machine_accepts_only_the_root_and_the_policy_that_its_login_token_pins() {
+        let config = tempfile::tempdir().expect("a directory");
+        let cluster = ClusterId::from_bytes([1; 16]).to_string();
+        let load = || PinnedTrustMetadata::load(config.path(), &cluster).expect("readable");
+        let [real, forged] = [1, 2].map(|seed| {
+            let mut files =
+                create_repository(&Ed25519Signer::from_seed(&[seed; 32]), 7).expect("a repository");
+            let root = files.0["1.root"].clone();
+            files.0.insert(role::ROOT.to_owned(), root);
+            files
+        });
+        let mut with_real_ancestor = real.clone();
+        with_real_ancestor
+            .0
+            .insert(role::ROOT.to_owned(), forged.0[role::ROOT].clone());
+        let root_digest = RootDocument::digest_of(&real.0[role::ROOT]).expect("a root");
+        for (files, policy_version, is_accepted) in [
+            (&forged, 7, false),
+            (&with_real_ancestor, 7, false),
+            (&real, 8, false),
+            (&real, 7, true),
+        ] {
+            let pin = JoinTrustPin {
+                root_digest,
+                policy_version,
+            };
+            load().set_expected(pin).expect("writable");
+            assert_eq!(load().check_expected(files).is_ok(), is_accepted);
+            assert_eq!(load().for_credential(), Some(Bytes::from(pin.encode())));
+        }
+        let mut stored = load();
+        stored.forget_expected().expect("writable");
+        assert_eq!(load().expected, None);
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use bulkhead_identity::enrollment::join_token::JoinTrustPin;
 use bulkhead_proto::ClusterId;
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{
@@ -13,9 +14,9 @@ use bulkhead_trust::{
 };
 use bytes::Bytes;
 
-use super::is_key_holders_root;
 use super::pin::PinnedTrustMetadata;
 use super::review::version_of;
+use super::{is_key_holders_root, trust_pin_of};
 use crate::Client;
 use crate::connection::{ApiConnection, Control};
 use crate::environment::CREDENTIAL_VARIABLE;
@@ -68,7 +69,9 @@ impl RemoteTufRepository {
         mut connection: ApiConnection,
         pin: PinnedTrustMetadata,
     ) -> Result<Self, ClientError> {
-        let pinned_version = pin.root().map_or(0, |root| version_of(root));
+        // The expected root may be older than the pinned one.
+        let known_root = pin.root().filter(|_| pin.expected.is_none());
+        let pinned_version = known_root.map_or(0, |root| version_of(root));
         let (files, managers) = fetch(&mut connection, pinned_version, Vec::new()).await?;
         let mut accepted = pin.roles();
         if pin.root().is_none() {
@@ -91,6 +94,7 @@ impl RemoteTufRepository {
             remote.repository.limit_versions(text::now_ms());
         }
         remote.repository.refresh(&remote.files, ExpiryCheck::Skip)?;
+        remote.pin.check_expected(&remote.verified_files())?;
         remote.update_pin()?;
         Ok(remote)
     }
@@ -213,36 +217,61 @@ impl RemoteTufRepository {
                 self.pin.store(name, content)?;
             }
         }
-        Ok(())
+        self.pin.forget_expected()
     }
 }
 
-/// Returns the newest metadata that this machine can verify, for the pin of a join token. If the managers' metadata
-/// fails verification, as it does after a restore, that is the metadata which this machine has verified before.
-pub async fn newest_verified_files(client: &Client) -> Result<MetadataFiles, ClientError> {
-    let error = match Box::pin(RemoteTufRepository::open(client)).await {
-        Ok(remote) => return Ok(remote.verified_files()),
-        Err(error) => error,
-    };
+/// Returns the pin for a new join token or login token, from the newest metadata that this machine can verify. If the
+/// managers' metadata fails verification, as it does after a restore, that is what this machine has pinned before.
+pub async fn newest_trust_pin(client: &Client) -> Result<Option<JoinTrustPin>, ClientError> {
     let mut connection = client.connection.clone();
-    let pinned = load_pin(client, &mut connection).await?.roles();
-    if !can_use_pin(error.code(), &pinned) {
-        return Err(error);
+    let mut pinned = load_pin(client, &mut connection).await?;
+    if connection.credential().is_none() {
+        // Root on a manager must get a token even if its configuration directory is read-only.
+        pinned = pinned.read_only();
     }
-    if let Some(credential) = connection.credential() {
-        credential.warn(format!(
-            "the token pins the trust metadata that this machine verified earlier, because that of the managers is \
-             rejected: {}; a new worker starts no tasks until that is resolved; after a restore, run 'bulkhead trust renew'",
-            error.reason()
-        ));
+    let is_first_contact = pinned.is_empty();
+    let earlier = match pinned.expected {
+        Some(expected) => Some(expected),
+        None => trust_pin_of(&MetadataFiles(pinned.roles()))?,
+    };
+    let offered = Box::pin(RemoteTufRepository::open_with(connection, pinned))
+        .await
+        .and_then(|remote| trust_pin_of(&remote.verified_files()));
+    let (pin, warning) = choose_pin(offered, earlier, is_first_contact)?;
+    if let Some((credential, warning)) = client.connection.credential().zip(warning) {
+        credential.warn(warning);
     }
-    Ok(MetadataFiles(pinned))
+    Ok(pin)
 }
 
-/// Returns whether the `pinned` files can replace metadata that failed with `code`. Without a root and a policy they
-/// cannot, because a manager could then get a token without a pin by sending invalid metadata.
-fn can_use_pin(code: Code, pinned: &BTreeMap<String, Bytes>) -> bool {
-    code == Code::UnverifiedMetadata && pinned.contains_key(role::ROOT) && pinned.contains_key(role::TARGETS)
+/// Returns the pin for a new token, and a warning for its issuer. `offered` is the pin of the managers' metadata, and
+/// `earlier` is that of the metadata which this machine has verified before.
+fn choose_pin(
+    offered: Result<Option<JoinTrustPin>, ClientError>,
+    earlier: Option<JoinTrustPin>,
+    is_first_contact: bool,
+) -> Result<(Option<JoinTrustPin>, Option<String>), ClientError> {
+    match offered {
+        Ok(Some(pin)) if is_first_contact => {
+            let warning = "the token pins a trust root that this machine has only just taken from the managers; compare the \
+                output of 'bulkhead trust pin' with that of a key holder";
+            Ok((Some(pin), Some(warning.to_owned())))
+        }
+        // A manager must not get a token without a pin by sending a policy that names no cluster.
+        Ok(pin) => Ok((pin.or(earlier), None)),
+        // A manager gains nothing from this fallback, because it could also send the earlier metadata again.
+        Err(error) if error.code() == Code::UnverifiedMetadata && !is_first_contact => {
+            let warning = format!(
+                "the token pins the trust metadata that this machine verified earlier, because that of the managers is \
+                 rejected: {}; its holder can run or sign nothing until that is resolved; after a restore, run \
+                 'bulkhead trust renew'",
+                error.reason()
+            );
+            Ok((earlier, Some(warning)))
+        }
+        Err(error) => Err(error),
+    }
 }
 
 pub(super) async fn load_pin(
@@ -324,29 +353,62 @@ pub(super) async fn send(
 
 #[cfg(test)]
 mod tests {
+    use bulkhead_proto::Digest;
     use bulkhead_trust::{Ed25519Signer, create_repository};
 
     use super::*;
 
-    #[test]
-    fn pin_replaces_the_older_metadata_of_a_restored_cluster_only_if_it_has_a_policy() {
-        let signer = Ed25519Signer::from_seed(&[0; 32]);
-        let backup = create_repository(&signer, text::now_ms() - 60_000).expect("a repository");
-        let later = create_repository(&signer, text::now_ms()).expect("a repository");
-        let root = later.0["1.root"].clone();
-        let mut repository = TrustedRepository::from_root(root, RollbackCheck::EveryRole).expect("a root");
-        repository
-            .refresh(&later, ExpiryCheck::Skip)
-            .expect("valid metadata");
-        let mut pinned = repository.accepted_files().clone();
-        let error = repository
-            .refresh(&backup, ExpiryCheck::Skip)
-            .expect_err("a rollback");
-        let code = ClientError::from(error).code();
+    fn pin(policy_version: u64) -> Option<JoinTrustPin> {
+        let root_digest = Digest::of(b"root");
+        (policy_version > 0).then_some(JoinTrustPin {
+            root_digest,
+            policy_version,
+        })
+    }
 
-        assert!(can_use_pin(code, &pinned));
-        assert!(!can_use_pin(Code::NotReady, &pinned));
-        pinned.remove(role::TARGETS);
-        assert!(!can_use_pin(code, &pinned));
+    /// Returns the chosen pin and whether it comes with a warning.
+    fn choose(
+        offered: Result<Option<JoinTrustPin>, ClientError>,
+        earlier: Option<JoinTrustPin>,
+        is_first_contact: bool,
+    ) -> Result<(Option<JoinTrustPin>, bool), Code> {
+        let chosen = choose_pin(offered, earlier, is_first_contact).map_err(|error| error.code())?;
+        Ok((chosen.0, chosen.1.is_some()))
+    }
+
+    #[test]
+    fn token_gets_the_earlier_pin_if_the_cluster_was_restored() {
+        let signer = Ed25519Signer::from_seed(&[0; 32]);
+        let later = create_repository(&signer, 9).expect("a repository");
+        // The backup is older, and may also be from before a change of the managers' key.
+        for seed in [0, 1] {
+            let backup = create_repository(&Ed25519Signer::from_seed(&[seed; 32]), 7).expect("a repository");
+            let root = later.0["1.root"].clone();
+            let mut repository =
+                TrustedRepository::from_root(root, RollbackCheck::EveryRole).expect("a root");
+            repository
+                .refresh(&later, ExpiryCheck::Skip)
+                .expect("valid metadata");
+            let error = ClientError::from(
+                repository
+                    .refresh(&backup, ExpiryCheck::Skip)
+                    .expect_err("rejected"),
+            );
+
+            assert_eq!(choose(Err(error.clone()), pin(9), false), Ok((pin(9), true)));
+            // The policy of an upgraded cluster may not name it yet.
+            assert_eq!(choose(Err(error.clone()), None, false), Ok((None, true)));
+            assert_eq!(choose(Err(error), None, true), Err(Code::UnverifiedMetadata));
+        }
+        let not_ready = ClientError::new(Code::NotReady, "trust metadata", "no leader", "try again");
+        assert_eq!(choose(Err(not_ready), pin(9), false), Err(Code::NotReady));
+    }
+
+    #[test]
+    fn token_gets_the_newest_pin_and_never_loses_the_earlier_one() {
+        assert_eq!(choose(Ok(pin(9)), pin(7), false), Ok((pin(9), false)));
+        assert_eq!(choose(Ok(None), pin(7), false), Ok((pin(7), false)));
+        assert_eq!(choose(Ok(pin(9)), None, true), Ok((pin(9), true)));
+        assert_eq!(choose(Ok(None), None, true), Ok((None, false)));
     }
 }

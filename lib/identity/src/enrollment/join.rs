@@ -352,6 +352,7 @@ impl JoinClient<'_> {
             name: self.request.name.clone(),
             require_name: self.request.require_name,
             role: self.request.role.to_wire().into(),
+            has_trust_pin: self.request.join_token.trust_pin().is_some(),
         };
         let late = |_| Status::deadline_exceeded(format!("timed out after {} s", ENROLL_TIMEOUT.as_secs()));
         match timeout(ENROLL_TIMEOUT, client.enroll(message))

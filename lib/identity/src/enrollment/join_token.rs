@@ -71,8 +71,8 @@ impl fmt::Debug for JoinTokenSecret {
     }
 }
 
-/// The trust metadata from which a new worker starts. The client that requests a join token adds it from the metadata
-/// that it has verified, so the managers do not choose it.
+/// The trust metadata from which a new worker or a user's machine starts. The client that requests a token adds it from
+/// the metadata that it has verified, so the managers do not choose it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct JoinTrustPin {
     /// The digest of a TUF root. The worker accepts only this root and its successors.
@@ -82,7 +82,8 @@ pub struct JoinTrustPin {
 }
 
 impl JoinTrustPin {
-    fn encode(self) -> Vec<u8> {
+    /// Returns the pin as 40 bytes.
+    pub fn encode(self) -> Vec<u8> {
         [
             &self.root_digest.as_bytes()[..],
             &self.policy_version.to_be_bytes()[..],
@@ -90,7 +91,8 @@ impl JoinTrustPin {
         .concat()
     }
 
-    fn decode(bytes: &[u8]) -> Option<Self> {
+    /// Parses the output of [`Self::encode`]. Returns `None` for any other length.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (digest, version) = bytes.split_first_chunk::<32>()?;
         Some(Self {
             root_digest: Digest::from_bytes(*digest),

@@ -24,7 +24,7 @@ use bulkhead_client::context::Context;
 use bulkhead_client::credential::ClientCredential;
 use bulkhead_client::error::{ClientError, Code, ResultExt as _};
 use bulkhead_client::text;
-use bulkhead_client::trust::pin_join_token;
+use bulkhead_client::trust::{pin_token, trust_pin_of};
 
 /// A provider's driver, credential and images.
 #[derive(Debug)]
@@ -197,11 +197,7 @@ impl OrderExecutor {
         let claimed = connection
             .change(name.as_str(), request, Control::claim_instance)
             .await?;
-        let token = Zeroizing::new(claimed.join_token);
-        let token = match role {
-            MachineRole::Worker => pin_join_token(&token, verified)?,
-            MachineRole::Manager => token,
-        };
+        let token = pin_token(&Zeroizing::new(claimed.join_token), trust_pin_of(verified)?)?;
         Ok(InstanceConfig {
             name: name.to_string(),
             role,

@@ -62,11 +62,7 @@ impl ProviderTrustStore {
     /// Pins the root that the user with the configuration directory `config` has pinned, unless the provider has a root.
     pub fn inherit_root(&self, config: &Path) -> Result<(), ClientError> {
         let user = PinnedTrustMetadata::load(config, &self.cluster.to_string())?;
-        let mut pin = self.pin()?;
-        match (pin.root(), user.root()) {
-            (None, Some(root)) => pin.store(role::ROOT, root),
-            (Some(_), _) | (None, None) => Ok(()),
-        }
+        self.pin()?.inherit(&user)
     }
 
     /// Fetches, verifies and stores the current metadata, with all roles that decide on `images`.
@@ -112,8 +108,8 @@ impl ProviderTrustStore {
         let root = match (pin.root().or(files.0.get(role::ROOT)), self.host.minimum_level) {
             (Some(root), _) if !files.0.is_empty() => root,
             // Only the first manager of a new cluster exists before the provider has seen any metadata.
-            (None, None) => return Ok(()),
-            (Some(_), _) | (None, Some(_)) => {
+            (None, None) if pin.is_empty() => return Ok(()),
+            (Some(_) | None, _) => {
                 let reason = "the provider has not verified any trust metadata yet";
                 let help = "start the provider while the managers are running";
                 return Err(ClientError::new(Code::OsImageDenied, "OS image", reason, help));
@@ -205,8 +201,10 @@ fn read_trust_file(path: &Path) -> Result<HostTrustPin, ClientError> {
 
 #[cfg(test)]
 mod tests {
+    use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTokenSecret, JoinTrustPin};
     use bulkhead_trust::{Ed25519Signer, create_repository};
     use serde_json::json;
+    use zeroize::Zeroizing;
 
     use super::*;
 
@@ -263,6 +261,20 @@ mod tests {
         pin.store(role::ROOT, &rotated.0[role::ROOT]).expect("store");
         let store = open_with_file(scratch.path(), &pin_of(&first)).expect("open");
         assert!(!allows(&store, &first) && allows(&store, &rotated));
+    }
+
+    #[test]
+    fn provider_whose_login_token_pins_a_root_allows_nothing_without_metadata() {
+        let scratch = tempfile::tempdir().expect("create a directory");
+        let store = ProviderTrustStore::open(scratch.path(), CLUSTER, None).expect("open");
+        assert!(allows(&store, &MetadataFiles::default()));
+        let token = JoinToken::new(b"root CA", JoinTokenSecret::new(Zeroizing::new([1; 16])));
+        let token = token.with_trust_pin(JoinTrustPin {
+            root_digest: Digest::of(b"root"),
+            policy_version: 1,
+        });
+        store.pin().expect("read").expect_pin_of(&token).expect("store");
+        assert!(!allows(&store, &MetadataFiles::default()));
     }
 
     #[test]

@@ -1,8 +1,11 @@
 //! Tests of the changes to the TUF repository that users submit.
 
-use bulkhead_proto::wire::PendingTrustChange;
+use bulkhead_identity::PrivateKey;
+use bulkhead_identity::enrollment::join_token::JoinTokenSecret;
+use bulkhead_proto::wire::{EnrollRequest, JoinToken, NodeDescription, PendingTrustChange, Role};
 
 use super::*;
+use crate::ca::admission::{self, AdmissionError, AdmissionRequest};
 
 const SHOP_PATH: &str = "stacks/shop/services/web/@1";
 
@@ -18,6 +21,37 @@ fn cluster_of_key_holders() -> TestCluster {
 
 fn add_shop_path(editor: &mut RepositoryEditor<'_>) -> Result<(), TrustError> {
     editor.add_target("stack-shop", SHOP_PATH, Target::of(b"content"))
+}
+
+#[test]
+fn join_token_without_a_pin_stops_working_at_trust_init() {
+    let mut cluster = TestCluster::new();
+    let secret = JoinTokenSecret::new(zeroize::Zeroizing::new([1; 16]));
+    cluster.commit_changes(vec![bulkhead_raft::state::create(JoinToken {
+        id: vec![3; 16],
+        role: Role::Worker.into(),
+        secret_hash: secret.hash().to_vec(),
+        expires_at: START + DAY,
+        uses_left: 1,
+        ..Default::default()
+    })]);
+    let join = |cluster: &TestCluster, has_trust_pin: bool| {
+        let request = EnrollRequest {
+            join_token_secret: secret.expose().to_vec(),
+            csr: PrivateKey::generate().expect("random").csr().expect("signed"),
+            role: Role::Worker.into(),
+            name: "new".into(),
+            description: Some(NodeDescription::of_this_release()),
+            has_trust_pin,
+            ..Default::default()
+        };
+        let request = AdmissionRequest::from_wire(request, None).expect("well formed");
+        admission::plan(&cluster.state, &request, START).map(drop)
+    };
+    assert_eq!(join(&cluster, false), Ok(()));
+    cluster.move_to_key_holders();
+    assert_eq!(join(&cluster, false), Err(AdmissionError::NoTrustPin));
+    assert_eq!(join(&cluster, true), Ok(()));
 }
 
 #[test]
