@@ -171,6 +171,23 @@ pub(crate) fn may_read_role(access: &UserAccess, role: &str) -> bool {
     access.allows(Permission::Read, role::stack_of(role).unwrap_or(""))
 }
 
+/// Returns the role `cluster` for a deployer of single stacks, if it lists only the images of the whole cluster and the
+/// content of the user's own stacks. A pipeline needs it to verify which digest a key holder has signed under a tag.
+pub(crate) fn shared_cluster_role<'a>(state: &'a State, access: &UserAccess) -> Option<&'a TrustFile> {
+    let stored = file(state, role::CLUSTER).filter(|_| access.allows_anywhere(Permission::Deploy))?;
+    let document = TargetsDocument::parse(role::CLUSTER, &stored.content).ok()?;
+    let is_visible = |listed: &str| match listed
+        .strip_prefix("stacks/")
+        .and_then(|rest| rest.split_once('/'))
+    {
+        Some((stack, _)) => access.allows(Permission::Read, stack),
+        None => listed.starts_with("images/"),
+    };
+    let is_shared =
+        document.delegations().is_empty() && document.targets().all(|(listed, _)| is_visible(listed));
+    is_shared.then_some(stored)
+}
+
 /// Checks that a user has permission to submit new metadata for a TUF role. The metadata must also be signed
 /// with the role's keys, which is checked separately.
 pub(crate) fn check_may_change_role(access: &UserAccess, role: &str) -> Result<(), Status> {

@@ -154,6 +154,25 @@ fn pipeline_fills_a_volume_and_signs_its_own_image_but_not_that_of_another_deplo
     deploy().assert_error(8, "BH-E0330").assert_contains("stack pin");
     run_on("job", &credential, "trust sign -y --stack shop web:1").assert_error(8, "BH-E0330");
     assert_eq!(cluster.pids("shop_web"), pids);
+
+    // The pipeline signs a key holder's image only if it can verify the tag, or has signed the same image before.
+    cluster.pack("shared:1");
+    sign(&cluster, "trust sign -y shared:1");
+    let deploy_shared = |service: &str, release: u8| {
+        let stack =
+            format!("services: {{{service}: {{image: 'shared:1', environment: {{RELEASE: '{release}'}}}}}}");
+        fs::write(cluster.directory().join("shop/compose.yml"), stack).expect("write the stack file");
+        run_on("job", &credential, "stack deploy -d -c shop/compose.yml shop")
+    };
+    deploy_shared("web", 1).success();
+    sign(
+        &cluster,
+        "service create -y -d --name hidden --replicas 0 shared:1",
+    );
+    deploy_shared("web", 2).success();
+    deploy_shared("other", 2)
+        .assert_error(8, "BH-E0330")
+        .assert_contains("stack pin");
 }
 
 #[test]

@@ -88,7 +88,7 @@ impl ServiceDefinitionSigner {
         current: Option<&ServiceSpec>,
         known: &LocallyComputedDigests,
     ) -> Result<(), ClientError> {
-        let image = Box::pin(self.prepare_image(spec, known.image)).await?;
+        let image = Box::pin(self.prepare_image(spec, current, known.image)).await?;
         if !self.signs_definitions() {
             return Ok(());
         }
@@ -99,6 +99,7 @@ impl ServiceDefinitionSigner {
     async fn prepare_image(
         &mut self,
         spec: &mut ServiceSpec,
+        current: Option<&ServiceSpec>,
         known: Option<Digest>,
     ) -> Result<ReviewedImage, ClientError> {
         let (mut image, is_known) = pin_image(&mut self.session.remote.connection, spec, known).await?;
@@ -128,10 +129,11 @@ impl ServiceDefinitionSigner {
             };
             self.targets.extend(image_targets(&image, &origin)?);
         }
-        // With a publisher rule, a manager could make that signature itself.
+        // A valid signature does not say that the image is the one with this name. That needs a signature of its own.
         let is_signed_by_others = is_signed_unseen
-            && self.session.policy().publishers.is_empty()
-            && !Box::pin(self.has_own_tag(spec)).await?;
+            && self.signs_definitions()
+            && !Box::pin(self.has_own_tag(spec)).await?
+            && Box::pin(self.is_signed_under_name(spec, current, &image)).await?;
         Ok(ReviewedImage {
             image,
             is_verified: is_verified || is_signed_by_others,
@@ -245,18 +247,45 @@ impl ServiceDefinitionSigner {
         }))
     }
 
+    /// Returns whether the signed definition of `current` has `image` under the name in `spec`, or a key holder has signed
+    /// it under that name in the role `cluster`.
+    async fn is_signed_under_name(
+        &mut self,
+        spec: &ServiceSpec,
+        current: Option<&ServiceSpec>,
+        image: &Image,
+    ) -> Result<bool, ClientError> {
+        let Some(tag_path) = requested_tag_path(spec, image) else {
+            return Ok(false);
+        };
+        let signed = Box::pin(self.signed_definition(current)).await?;
+        if signed.is_some_and(|signed| has_same_image(signed.spec(), spec)) {
+            return Ok(true);
+        }
+        let (_, target, _) = image_targets(image, &DigestOrigin::Reported)?.swap_remove(0);
+        Ok(Box::pin(self.session.remote.find_shared(&tag_path)).await? == Some(target))
+    }
+
+    /// Returns the definition of `current`, if it is signed.
+    async fn signed_definition(
+        &mut self,
+        current: Option<&ServiceSpec>,
+    ) -> Result<Option<ServiceDefinition>, ClientError> {
+        let Some(definition) = current.and_then(|current| ServiceDefinition::of_spec(current).ok()) else {
+            return Ok(None);
+        };
+        let is_signed = self.session.find(&definition.path()).await? == Some(definition.target());
+        Ok(is_signed.then_some(definition))
+    }
+
     /// Returns the digests of the configs in the definition of `current`, if that definition is signed.
     async fn signed_configs(
         &mut self,
         current: Option<&ServiceSpec>,
     ) -> Result<Vec<(String, Digest)>, ClientError> {
-        let definition = current.and_then(|current| ServiceDefinition::of_spec(current).ok());
-        let Some(definition) = definition else {
+        let Some(definition) = Box::pin(self.signed_definition(current)).await? else {
             return Ok(Vec::new());
         };
-        if self.session.find(&definition.path()).await? != Some(definition.target()) {
-            return Ok(Vec::new());
-        }
         let names = definition.spec().configs.iter().map(|config| config.name.clone());
         Ok(names.zip(definition.content().configs.iter().copied()).collect())
     }
@@ -367,7 +396,7 @@ impl ServiceDefinitionSigner {
         };
         let image = match keeps_image {
             true => Box::pin(self.keep_image(spec, image)).await?,
-            false => Box::pin(self.prepare_image(spec, None)).await?,
+            false => Box::pin(self.prepare_image(spec, Some(current), None)).await?,
         };
         Box::pin(self.prepare_definition(spec, Some(current), &known, image)).await
     }
@@ -426,6 +455,13 @@ fn check_not_revoked(policy: &TrustPolicy, base: &ServiceDefinition) -> Result<(
 /// enforce it.
 fn has_signed_sandbox(current: &ServiceSpec, spec: &ServiceSpec) -> bool {
     ServiceDefinition::parse(&current.definition).is_ok_and(|signed| signed.spec().sandbox == spec.sandbox)
+}
+
+/// Returns whether two specs are of the same service, and have the same digest under the same image name.
+fn has_same_image(signed: &ServiceSpec, spec: &ServiceSpec) -> bool {
+    signed.name == spec.name
+        && signed.image_name == spec.image_name
+        && signed.image_digest == spec.image_digest
 }
 
 /// Returns whether a publisher rule covers the image `name`.

@@ -9,8 +9,8 @@ use bulkhead_proto::wire::{
     ChangeTrustRequest, ChangedTrustFile, GetTrustMetadataRequest, PendingTrustChange,
 };
 use bulkhead_trust::{
-    ChangedMetadataFile, ExpiryCheck, MetadataChange, MetadataFiles, PublicKey, RollbackCheck, TrustError,
-    TrustedRepository, role,
+    ChangedMetadataFile, ExpiryCheck, MetadataChange, MetadataFiles, PublicKey, RollbackCheck, Target,
+    TrustError, TrustedRepository, VerifiedTarget, role,
 };
 use bytes::Bytes;
 
@@ -44,6 +44,8 @@ pub(super) struct ManagerReport {
     /// The public key with which they sign.
     pub(super) key: Vec<u8>,
     feature_version: u32,
+    /// The role `cluster`, if they withhold it from this user but it lists nothing that is hidden.
+    shared_cluster_role: Bytes,
 }
 
 impl RemoteTufRepository {
@@ -136,6 +138,26 @@ impl RemoteTufRepository {
                 return Err(ClientError::new(Code::NotFound, "trust metadata", reason, help));
             }
         }
+    }
+
+    /// Returns the target that the role `cluster` lists at `path`, for a user who may read that role only while it lists
+    /// nothing of other stacks. Returns `None` if the target cannot be verified.
+    pub(crate) async fn find_shared(&mut self, path: &str) -> Result<Option<Target>, ClientError> {
+        self.refresh(vec![role::CLUSTER.to_owned()]).await?;
+        let shared = MetadataFiles(
+            [(
+                role::CLUSTER.to_owned(),
+                self.managers.shared_cluster_role.clone(),
+            )]
+            .into(),
+        );
+        // The role stays out of this session, in which the user still cannot sign or search it.
+        let mut repository = self.repository.clone();
+        let found = repository.find(path, &(&shared, &self.files), ExpiryCheck::Skip);
+        let is_valid =
+            |entry: &VerifiedTarget| entry.role == role::CLUSTER && entry.expires_at_ms > text::now_ms();
+        let entry = found.ok().flatten().filter(is_valid);
+        Ok(entry.and_then(|entry| entry.target()))
     }
 
     /// Returns whether the credential comes from `BULKHEAD_CREDENTIAL` and pins no TUF root, so that each
@@ -303,6 +325,7 @@ pub(super) async fn fetch(
     let managers = ManagerReport {
         key: response.manager_key,
         feature_version: response.feature_version,
+        shared_cluster_role: response.shared_cluster_role.into(),
     };
     Ok((MetadataFiles(files.collect()), managers))
 }

@@ -55,6 +55,21 @@ fn join_token_without_a_pin_stops_working_at_trust_init() {
 }
 
 #[test]
+fn deployer_gets_the_role_cluster_only_while_it_lists_nothing_that_is_hidden_from_it() {
+    for (listed, is_shared) in [
+        ("images/docker.io/library+web/1", true),
+        (SHOP_PATH, true),
+        ("stacks/billing/services/web/@1", false),
+        (PATH, false),
+    ] {
+        let mut cluster = TestCluster::new();
+        cluster.sign_as_managers(|editor| editor.add_target(role::CLUSTER, listed, Target::of(b"content")));
+        let shared = shared_cluster_role(&cluster.state, &deployer("shop"));
+        assert_eq!(shared.is_some(), is_shared, "{listed}");
+    }
+}
+
+#[test]
 fn tuf_change_is_pending_until_a_second_key_holder_signs_it() {
     let mut cluster = cluster_of_key_holders();
     let [first, second] = [1, 3].map(|number| cluster.request(&[number], add_path));

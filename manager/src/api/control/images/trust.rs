@@ -57,7 +57,12 @@ pub(crate) fn metadata(
             files.push(TrustMetadataFile { name, content });
         }
     }
+    let shared = match withheld_roles.iter().any(|name| name == role::CLUSTER) {
+        true => trust::shared_cluster_role(state, access),
+        false => None,
+    };
     Ok(GetTrustMetadataResponse {
+        shared_cluster_role: shared.map(|file| file.content.clone()).unwrap_or_default(),
         index: state.index(),
         files,
         manager_key: open_keys(state, ring)?.newest().public_key_bytes().to_vec(),
