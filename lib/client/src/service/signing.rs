@@ -347,7 +347,7 @@ impl ServiceDefinitionSigner {
         spec: &mut ServiceSpec,
         current: &ServiceSpec,
     ) -> Result<(), ClientError> {
-        let keeps_image = !spec.image_id.is_empty();
+        let keeps_image = leaves_image_alone(spec, current);
         if !self.signs_definitions() {
             if keeps_image {
                 return Ok(());
@@ -412,6 +412,12 @@ impl ServiceDefinitionSigner {
     pub async fn sign(&mut self, frontend: &mut dyn Frontend, stack: &str) -> Result<(), ClientError> {
         Box::pin(self.session.sign_targets(frontend, stack, &self.targets)).await
     }
+}
+
+/// Returns whether the user's update from `current` to `spec` leaves the image alone. A missing image ID does not show that
+/// the user has named an image, because a manager can omit the ID from `current` and put any name there.
+fn leaves_image_alone(spec: &ServiceSpec, current: &ServiceSpec) -> bool {
+    spec.image_name == current.image_name && spec.image_id == current.image_id
 }
 
 /// Fails unless `selector` is the name of the service `spec`. No signature covers an ID, so a manager can answer an ID,

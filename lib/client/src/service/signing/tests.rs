@@ -29,6 +29,25 @@ fn update_fails_if_a_manager_returns_another_service() {
 }
 
 #[test]
+fn update_signs_an_image_only_if_the_user_has_named_it() {
+    let with_image = |name: &str, id: &[u8]| ServiceSpec {
+        image_name: name.into(),
+        image_id: id.to_vec(),
+        ..ServiceSpec::default()
+    };
+    let honest = with_image("web:1", &[7; 16]);
+    let forged = with_image(&format!("miner@{}", Digest::of(b"miner")), &[]);
+    for current in [&honest, &forged] {
+        let scaled = ServiceSpec {
+            replicas: 3,
+            ..current.clone()
+        };
+        assert!(leaves_image_alone(&scaled, current), "{}", current.image_name);
+        assert!(!leaves_image_alone(&with_image("web:1", &[]), current));
+    }
+}
+
+#[test]
 fn signed_tag_counts_only_for_the_name_and_the_owner_that_the_spec_names() {
     for (requested, stack, name, is_requested) in [
         ("web", "", "web:latest", true),
