@@ -5,9 +5,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::document::{MetadataScope, SignedEnvelope};
+use crate::document::{MetadataHeader, MetadataScope, SignedEnvelope, parse_document};
 use crate::repository::signers_in;
 use crate::{MetadataSource, PublicKey, RoleSigners, Signer, TrustError, TrustedRepository, role};
+
+/// Maximum amount by which the clock of a change's author may be ahead of the clock of another signer: five minutes.
+const MAX_AUTHOR_CLOCK_LEAD_MS: i64 = 300_000;
 
 /// A change to the TUF repository: new metadata files for some roles. It never includes the TUF snapshot and
 /// timestamp, because [`publish`](crate::publish()) writes those.
@@ -95,6 +98,40 @@ impl MetadataChange {
             }
         }
         Ok(requirements)
+    }
+
+    /// Checks that no file has a higher version than a change that is prepared at `now_ms`. Call this before you sign
+    /// another author's change.
+    ///
+    /// A manager could otherwise hold the signed file back, and later use it to replace everything that was signed since.
+    ///
+    /// # Errors
+    /// Fails if a version is ahead of both the time and the role's next version, or if a root skips a version.
+    pub fn check_versions(
+        &self,
+        repository: &mut TrustedRepository,
+        source: &dyn MetadataSource,
+        now_ms: i64,
+    ) -> Result<(), TrustError> {
+        let by_time = u64::try_from(now_ms.saturating_add(MAX_AUTHOR_CLOCK_LEAD_MS)).unwrap_or(0);
+        for (name, file) in &self.files {
+            // The version in the snapshot does not count, because the managers sign it.
+            let successor = match repository.role_status(name, source) {
+                Err(TrustError::NotDelegated { .. }) => 1, // the role is new
+                status => status?.version.saturating_add(1),
+            };
+            let (highest, reason) = match name.as_str() {
+                role::ROOT => (successor, "the change skips a version"),
+                _ => (
+                    successor.max(by_time),
+                    "the version in the change is a time in the future; check this machine's clock and the author's",
+                ),
+            };
+            if parse_document::<MetadataHeader>(name, &file.content)?.version > highest {
+                return Err(TrustError::malformed(name, reason));
+            }
+        }
+        Ok(())
     }
 
     /// Signs each changed TUF metadata file that `signer` may sign according to `requirements`, and returns

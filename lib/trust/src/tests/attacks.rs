@@ -632,6 +632,41 @@ fn key_holder_does_not_sign_a_pending_change_that_hides_fields_from_the_review()
 }
 
 #[test]
+fn key_holder_does_not_sign_a_pending_change_that_would_replace_later_changes() {
+    let repository = signed_repository();
+    let check = |name: &str, version: i64| {
+        let mut change = repository.prepare(&[], |editor| match name {
+            "stack-shop" => editor.delegate(name, &signers(&[1], 1), path::stack_patterns("shop")),
+            _ => editor.renew(name),
+        });
+        let file = change.files.get_mut(name).expect("the edited role");
+        let mut envelope: Value = serde_json::from_slice(&file.content).expect("JSON");
+        envelope["signed"]["version"] = json!(version);
+        file.content = envelope.to_string().into();
+        change.check_versions(&mut repository.client(), &repository.files, NOW)
+    };
+    for (name, allowed, too_high) in [
+        (role::ROOT, 3, 4),
+        (role::TARGETS, NOW + 60_000, NOW + DAY),
+        (role::CLUSTER, NOW + 60_000, i64::MAX),
+        ("stack-shop", NOW + 60_000, NOW + DAY),
+    ] {
+        assert_eq!(check(name, allowed), Ok(()), "{name}");
+        let checked = check(name, too_high);
+        assert!(
+            matches!(checked, Err(TrustError::Malformed { .. })),
+            "{name}: {checked:?}"
+        );
+    }
+    // The next version is allowed even if the current one is ahead of this signer's clock.
+    let next = repository.prepare(&[], |editor| editor.renew(role::TARGETS));
+    assert_eq!(
+        next.check_versions(&mut repository.client(), &repository.files, NOW - DAY),
+        Ok(())
+    );
+}
+
+#[test]
 fn delegated_tuf_role_may_delegate_only_to_its_hash_bins() {
     let publish_with = |field: &str, value: Value| {
         let mut repository = TestRepository::new();
