@@ -11,7 +11,10 @@ use bulkhead_client::trust::{
 use bulkhead_proto::Digest;
 use bulkhead_proto::wire::{Image, Service, ServiceSpec, Task};
 use bulkhead_providers::trust::os_image::{self, image_of, readable_groups};
-use bulkhead_trust::{RepositoryEditor, ServiceDefinition, Target, TrustLevel, role};
+use bulkhead_trust::{
+    ExpiryCheck, MetadataFiles, RepositoryEditor, ServiceDefinition, Target, TrustError, TrustLevel,
+    TrustedRepository, path, role,
+};
 use clap::Args;
 use serde::Serialize;
 
@@ -19,7 +22,7 @@ use crate::app::{CliInvocation, ObjectName};
 use crate::args::parsers::{self, image_name};
 use crate::commands::image;
 use crate::commands::owner::OwnerStackArgs;
-use crate::commands::service::signing::sign_running_services;
+use crate::commands::service::signing::{requested_tag_path, sign_running_services};
 use crate::commands::service::{self, newest};
 use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text, to_value};
@@ -91,6 +94,7 @@ pub(super) async fn sign(app: &mut CliInvocation<'_>, args: TrustSignArgs) -> Re
     for name in &args.images {
         Box::pin(image::resolve(app, connection, &stack, name, None)).await?;
         let image = image::find(connection, &stack, name).await?;
+        check_image_name(&stack, name, &image)?;
         check_image_not_revoked(&policy, &image)?;
         targets.extend(image_targets(&image, &digest_origin(name, &image)?)?);
     }
@@ -98,6 +102,19 @@ pub(super) async fn sign(app: &mut CliInvocation<'_>, args: TrustSignArgs) -> Re
     args.images
         .iter()
         .try_for_each(|name| app.show_item_name(&ObjectName::local(name)))
+}
+
+/// Returns the TUF target path of the tag `name`. Fails unless `image` has that name in `stack`. A manager could otherwise
+/// choose the name for which a digest is signed, or the image that is revoked.
+fn check_image_name(stack: &str, name: &str, image: &Image) -> Result<String, CliError> {
+    requested_tag_path(stack, name, image).ok_or_else(|| {
+        CliError::new(
+            Code::UnexpectedResponse,
+            format!("image {name}"),
+            format!("a manager returned the image {}", image.name),
+            "specify the name instead of an ID; if you did, that manager may be compromised",
+        )
+    })
 }
 
 /// Returns where the digest of the image `name` came from. Fails if `name`
@@ -155,7 +172,7 @@ pub(super) async fn running_targets(
 
 pub(super) async fn revoke(app: &mut CliInvocation<'_>, args: TrustRevokeArgs) -> Result<(), CliError> {
     let mut session = SigningSession::open(&app.client()?).await?;
-    let digest = digest_of(&mut session.remote.connection, &args).await?;
+    let digest = Box::pin(digest_of(&mut session, &args)).await?;
     let platforms = platform_digests(&session.remote.connection.all::<Image>().await?, digest);
     let edit = |editor: &mut RepositoryEditor<'_>| {
         let mut policy = editor.document(role::TARGETS)?.policy()?;
@@ -275,13 +292,52 @@ fn revoked_spec<'a>(
     })
 }
 
-/// Returns the digest that the argument of `trust revoke` stands for.
-async fn digest_of(connection: &mut ApiConnection, args: &TrustRevokeArgs) -> Result<Digest, CliError> {
+/// Returns the digest that the argument of `trust revoke` stands for. A manager resolves a name, so after `trust init`
+/// the signed metadata must confirm its answer.
+async fn digest_of(session: &mut SigningSession, args: &TrustRevokeArgs) -> Result<Digest, CliError> {
     let name = args.name.as_str();
     if let Ok(digest) = name.rsplit('@').next().unwrap_or(name).parse() {
         return Ok(digest);
     }
-    let image = match image::find(connection, args.stack.as_deref().unwrap_or_default(), name).await {
+    let (digest, paths) = resolve_name(&mut session.remote.connection, args).await?;
+    if session.remote.key_holders_root().is_none() {
+        return Ok(digest);
+    }
+    let confirmed = session
+        .remote
+        .read(|repository, files| is_signed_at(repository, files, &paths, digest));
+    if Box::pin(confirmed).await? {
+        return Ok(digest);
+    }
+    let reason =
+        format!("a manager reports the digest {digest}, which is not what is signed under this name");
+    let help = "specify sha256:DIGEST; 'bulkhead trust export' writes the signed digests";
+    Err(CliError::new(Code::NotSigned, name, reason, help))
+}
+
+/// Returns whether the first of `paths` that the metadata lists has `digest`. Expired metadata counts, so that it never
+/// delays a revocation.
+fn is_signed_at(
+    repository: &mut TrustedRepository,
+    files: &MetadataFiles,
+    paths: &[String],
+    digest: Digest,
+) -> Result<bool, TrustError> {
+    for listed in paths {
+        if let Some(entry) = repository.find(listed, files, ExpiryCheck::Skip)? {
+            return Ok(entry.target().is_some_and(|target| target.digest == digest));
+        }
+    }
+    Ok(false)
+}
+
+/// Returns the digest that the managers report for the name in `args`, and the TUF target paths that can confirm it.
+async fn resolve_name(
+    connection: &mut ApiConnection,
+    args: &TrustRevokeArgs,
+) -> Result<(Digest, Vec<String>), CliError> {
+    let (name, stack) = (args.name.as_str(), args.stack.as_deref().unwrap_or_default());
+    let image = match image::find(connection, stack, name).await {
         Err(error) if error.code() == Code::NotFound => None,
         image => Some(image?),
     };
@@ -291,8 +347,15 @@ async fn digest_of(connection: &mut ApiConnection, args: &TrustRevokeArgs) -> Re
         .map(newest)
         .find(|spec| spec.name == name && !spec.definition.is_empty());
     let (reason, help) = match (image, spec) {
-        (Some(image), None) => return Ok(image_targets(&image, &DigestOrigin::Reported)?[0].1.digest),
-        (None, Some(spec)) => return Ok(Digest::of(&spec.definition)),
+        (Some(image), None) => {
+            let tag_path = check_image_name(stack, name, &image)?;
+            let (digest_path, target, _) = image_targets(&image, &DigestOrigin::Reported)?.swap_remove(0);
+            return Ok((target.digest, vec![tag_path, digest_path]));
+        }
+        (None, Some(spec)) => {
+            let digest = Digest::of(&spec.definition);
+            return Ok((digest, vec![path::service_definition(&spec.stack, name, digest)]));
+        }
         (Some(_), Some(spec)) => (
             "both an image and a service have this name",
             format!(
@@ -377,6 +440,8 @@ pub(super) async fn check(app: &mut CliInvocation<'_>, level: TrustLevel) -> Res
 
 #[cfg(test)]
 mod tests {
+    use bulkhead_trust::{Ed25519Signer, RollbackCheck, create_repository, publish};
+
     use super::*;
 
     #[test]
@@ -439,5 +504,60 @@ mod tests {
             Ok(DigestOrigin::Verified("from your command line"))
         );
         assert_eq!(origin(other), Err(Code::UnexpectedResponse));
+    }
+
+    #[test]
+    fn cli_refuses_to_sign_or_revoke_if_the_manager_returns_an_image_with_another_name() {
+        let name = format!("debug@{}", Digest::of(b"debug"));
+        let check = |stack: &str, stored: &str| {
+            let image = Image {
+                stack: stack.into(),
+                name: stored.into(),
+                ..Image::default()
+            };
+            check_image_name("", &name, &image)
+                .map(drop)
+                .map_err(|error| error.code())
+        };
+        assert_eq!(check("", &name), Ok(()));
+        assert_eq!(check("", "web:1"), Err(Code::UnexpectedResponse));
+        assert_eq!(check("shop", &name), Err(Code::UnexpectedResponse));
+    }
+
+    #[test]
+    fn revocation_by_name_accepts_only_the_digest_that_is_signed_under_that_name() {
+        let (key, now_ms) = (Ed25519Signer::from_seed(&[0; 32]), 1_800_000_000_000);
+        let mut files = create_repository(&key, now_ms).expect("a repository");
+        let mut repository =
+            TrustedRepository::from_root(files.0["1.root"].clone(), RollbackCheck::EveryRole)
+                .expect("a root");
+        repository.refresh(&files, ExpiryCheck::Skip).expect("valid");
+        let (new, old) = (Target::of(b"new"), Target::of(b"old"));
+        let mut editor = RepositoryEditor::new(&mut repository, &files);
+        for (listed, target) in [("images/a/web/1", new), ("images/a/web/@old", old)] {
+            editor
+                .add_target(role::CLUSTER, listed, target)
+                .expect("a valid edit");
+        }
+        let mut change = editor.finish(now_ms);
+        let requirements = change.requirements(&mut repository, &files).expect("known roles");
+        change.sign(&requirements, &key).expect("signed");
+        let published = publish(&repository, &files, &change, &key, now_ms).expect("published");
+        files.0.extend(published.0);
+        let mut repository =
+            TrustedRepository::from_root(files.0["1.root"].clone(), RollbackCheck::EveryRole)
+                .expect("a root");
+        repository.refresh(&files, ExpiryCheck::Skip).expect("valid");
+
+        for (paths, target, expected) in [
+            (["images/a/web/1", "images/a/web/@new"], new, true),
+            (["images/a/web/1", "images/a/web/@old"], old, false), // the tag has moved
+            (["images/a/web/2", "images/a/web/@old"], old, true),
+            (["images/a/db/1", "images/a/db/@old"], old, false),
+        ] {
+            let paths = paths.map(str::to_owned);
+            let is_signed = is_signed_at(&mut repository, &files, &paths, target.digest);
+            assert_eq!(is_signed, Ok(expected), "{paths:?}");
+        }
     }
 }

@@ -123,7 +123,7 @@ impl ServiceDefinitionSigner {
         let is_signed_unseen =
             is_confined && !has_publisher && !is_listed && !is_verified && denial.is_none();
         if !has_publisher && !is_signed_unseen {
-            let origin = match requested_tag_path(spec, &image) {
+            let origin = match requested_tag_path(&spec.stack, &spec.image_name, &image) {
                 Some(_) => origin,
                 None => DigestOrigin::Reported,
             };
@@ -170,7 +170,7 @@ impl ServiceDefinitionSigner {
         if is_signed_by_publisher(self.session.policy(), &spec.image_name, image) {
             return Ok(DigestOrigin::Verified("signed by its publisher"));
         }
-        let Some(tag_path) = requested_tag_path(spec, image) else {
+        let Some(tag_path) = requested_tag_path(&spec.stack, &spec.image_name, image) else {
             return Ok(DigestOrigin::Reported);
         };
         let (_, target, _) = image_targets(image, &DigestOrigin::Reported)?.swap_remove(0);
@@ -255,7 +255,7 @@ impl ServiceDefinitionSigner {
         current: Option<&ServiceSpec>,
         image: &Image,
     ) -> Result<bool, ClientError> {
-        let Some(tag_path) = requested_tag_path(spec, image) else {
+        let Some(tag_path) = requested_tag_path(&spec.stack, &spec.image_name, image) else {
             return Ok(false);
         };
         let signed = Box::pin(self.signed_definition(current)).await?;
@@ -476,9 +476,9 @@ fn has_publisher(policy: &TrustPolicy, name: &str) -> bool {
     reference.is_ok_and(|reference| !cosign::rules_for(policy, &reference).is_empty())
 }
 
-/// Returns the TUF target path of the tag that `spec` names, or `None` if a manager has returned an image with another
-/// name or owner.
-fn requested_tag_path(spec: &ServiceSpec, image: &Image) -> Option<String> {
+/// Returns the TUF target path of the tag that `image_name` stands for in `stack`, or `None` if a manager has returned an
+/// image with another name or owner.
+pub fn requested_tag_path(stack: &str, image_name: &str, image: &Image) -> Option<String> {
     let tag_path = |name: &str| {
         let reference = stack_name::split_image_name(name)
             .1
@@ -486,11 +486,11 @@ fn requested_tag_path(spec: &ServiceSpec, image: &Image) -> Option<String> {
             .ok()?;
         Some(path::image_tag(&image.stack, &reference))
     };
-    let has_owner = match stack_name::split_image_name(&spec.image_name).0 {
-        "" => image.stack.is_empty() || image.stack == spec.stack,
+    let has_owner = match stack_name::split_image_name(image_name).0 {
+        "" => image.stack.is_empty() || image.stack == stack,
         owner => image.stack == owner,
     };
-    let requested = tag_path(&spec.image_name)?;
+    let requested = tag_path(image_name)?;
     (has_owner && tag_path(&image.name)? == requested).then_some(requested)
 }
 

@@ -58,18 +58,13 @@ fn signed_tag_counts_only_for_the_name_and_the_owner_that_the_spec_names() {
         ("web:1", "", "web:2", false),
         ("web:1", "", "shell:1", false),
     ] {
-        let spec = ServiceSpec {
-            stack: "shop".into(),
-            image_name: requested.into(),
-            ..ServiceSpec::default()
-        };
         let image = Image {
             stack: stack.into(),
             name: name.into(),
             ..Image::default()
         };
         assert_eq!(
-            requested_tag_path(&spec, &image).is_some(),
+            requested_tag_path("shop", requested, &image).is_some(),
             is_requested,
             "{requested} {name}"
         );
