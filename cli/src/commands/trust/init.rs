@@ -147,15 +147,23 @@ async fn image_paths_in_use(connection: &mut ApiConnection) -> Result<BTreeSet<S
 
 /// Gives the role `cluster` to `signers`. Of the entries of stacks it keeps only those `in_use`, because any deployer can
 /// make the managers add entries.
+///
+/// Honest managers sign only images and OS images, and only in that role. Any other entry is removed, because it could
+/// allow a service definition or a volume's archive that the review cannot show.
 fn take_over_cluster_role(
     editor: &mut RepositoryEditor<'_>,
     signers: &RoleSigners,
     in_use: &BTreeSet<String>,
 ) -> Result<(), TrustError> {
+    let top_level = editor.document(role::TARGETS)?;
+    for (listed, _) in top_level.targets().filter(|(listed, _)| *listed != path::POLICY) {
+        editor.remove_target(role::TARGETS, listed)?;
+    }
     let mut kept = Vec::new();
     for name in editor.role_tree(role::CLUSTER)? {
         for (listed, target) in editor.document(&name)?.targets() {
-            if !listed.starts_with("stacks/") || in_use.contains(listed) {
+            if listed.starts_with("images/") || listed.starts_with(path::OS_PREFIX) || in_use.contains(listed)
+            {
                 kept.push((listed.to_owned(), target));
             }
         }
@@ -266,13 +274,16 @@ mod tests {
     }
 
     #[test]
-    fn trust_init_does_not_sign_the_unused_images_of_a_stack() {
+    fn trust_init_does_not_sign_the_unused_images_of_a_stack_or_what_a_manager_has_planted() {
         let managers = Ed25519Signer::from_seed(&[0; 32]);
         let mut files = create_repository(&managers, NOW).expect("a repository");
         let mut repository = verify(&files);
         let mut editor = RepositoryEditor::new(&mut repository, &files);
         let of_stack = |number: u32| format!("stacks/shop/images/a/web/{number}");
-        for listed in (0..300).map(of_stack).chain(["images/a/db/1".to_owned()]) {
+        let planted = editor.add_target(role::TARGETS, "services/web/@a", Target::of(b"definition"));
+        planted.expect("a valid edit");
+        let others = ["images/a/db/1", "os/base/@a", "services/db/@a", "volumes/data/@a"];
+        for listed in (0..300).map(of_stack).chain(others.map(str::to_owned)) {
             let added = editor.add_target(role::CLUSTER, &listed, Target::of(b"image"));
             added.expect("a valid edit");
         }
@@ -291,6 +302,15 @@ mod tests {
         let document =
             TargetsDocument::parse(role::CLUSTER, &change.files[role::CLUSTER].content).expect("valid");
         let listed = Vec::from_iter(document.targets().map(|(listed, _)| listed));
-        assert_eq!(listed, ["images/a/db/1", "stacks/shop/images/a/web/7"]);
+        assert_eq!(
+            listed,
+            ["images/a/db/1", "os/base/@a", "stacks/shop/images/a/web/7"]
+        );
+        let top_level =
+            TargetsDocument::parse(role::TARGETS, &change.files[role::TARGETS].content).expect("valid");
+        assert_eq!(
+            Vec::from_iter(top_level.targets().map(|(listed, _)| listed)),
+            [path::POLICY]
+        );
     }
 }
