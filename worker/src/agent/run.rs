@@ -429,7 +429,10 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         }
         let is_gone = |task: &TaskId| world.assignments.task(*task).is_none();
         world.health.retain(|task, _| !is_gone(task));
-        self.health_checks.retain(|task, _| !is_gone(task));
+        // A manager could give the ID to a task of another service, in which a waiting check would then run its command.
+        for (_, checks) in self.health_checks.extract_if(.., |task, _| is_gone(task)) {
+            checks.cancel();
+        }
         let mut gone = world.observed.extract_if(.., |task, _| is_gone(task));
         gone.try_for_each(|(task, _)| self.records.remove(task))
     }

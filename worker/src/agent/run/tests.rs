@@ -353,6 +353,46 @@ async fn stored_task_statuses_are_reported_after_the_worker_restarts() {
 }
 
 #[tokio::test]
+async fn waiting_health_check_does_not_outlive_the_assignment_of_its_task() {
+    let directory = tempfile::tempdir().expect("directory");
+    let (runtime, _launcher, _events, _driver) = connected();
+    let mut agent = WorkerAgent::new(
+        runtime,
+        BlobStore::open(&directory.path().join("image"), 1 << 20).expect("blobs"),
+        TaskRecords::open(&directory.path().join("records")).expect("records"),
+        WorkerTrustStore::open(directory.path(), None),
+        FakeFetcher,
+        no_ports(),
+        || 100,
+    )
+    .expect("agent");
+    let (id, mut task) = (
+        TaskId::from_bytes([1; 16]),
+        wire_task(1, wire::DesiredState::Running),
+    );
+    task.spec.as_mut().expect("a spec").health = Some(wire::HealthCheck {
+        command: vec!["/check".into()],
+        ..Default::default()
+    });
+    agent
+        .world
+        .assignments
+        .apply(complete(1, vec![task]))
+        .expect("a valid update");
+    let check = agent.next_health_check(id).expect("the task has a health check");
+
+    let gone = wire::Assignments {
+        sequence: 2,
+        index: 2,
+        remove: vec![vec![1; 16]],
+        ..Default::default()
+    };
+    agent.world.assignments.apply(gone).expect("a valid update");
+    agent.prune_state().expect("pruned");
+    assert!(matches!(check.now_or_never(), Some(Ok(AgentActionOutcome::Done))));
+}
+
+#[tokio::test]
 async fn unused_blobs_and_layers_are_deleted_after_grace_period() {
     let directory = tempfile::tempdir().expect("directory");
     let (runtime, launcher, events, _driver) = connected();
