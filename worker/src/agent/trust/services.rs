@@ -60,6 +60,11 @@ impl WorkerTrustStore {
             return Ok(());
         }
         let definition = definition_of(task)?;
+        // The layers of the files are unpacked even while a config is missing.
+        let files = task.files.and_then(|id| assignments.image(id));
+        if files.is_some_and(|files| Some(files.digest) != definition.content().files) {
+            return Err(DefinitionError::Differs { field: "files_id" }.into());
+        }
         // A task does not start before all of its content has arrived, and is checked again then.
         if let Some(content) = content_of(task, assignments) {
             definition.check_content(&content)?;

@@ -142,6 +142,27 @@ fn task_is_denied_if_its_spec_or_config_differs_from_what_was_signed() {
 }
 
 #[test]
+fn unsigned_files_are_denied_even_while_a_config_is_missing() {
+    let (_directory, trust) = node(TrustLevel::Services);
+    let task = edited(database(), |spec| {
+        let content = ContentDigests {
+            files: Some(Digest::of(b"signed files")),
+            configs: vec![Digest::of(CONFIG)],
+        };
+        spec.files_id = spec.image_id.clone();
+        spec.definition = ServiceDefinition::new(spec, content, [1; 16]).as_bytes().to_vec();
+    });
+    let mut assignments = NodeAssignments::default();
+    assignments
+        .apply(complete(1, vec![task.clone()]))
+        .expect("a valid update");
+    assert_eq!(
+        trust.check_definition(&parsed(task), &assignments, NOW),
+        Err(DefinitionError::Differs { field: "files_id" }.into())
+    );
+}
+
+#[test]
 fn trust_level_below_services_allows_unsigned_specs_and_exec() {
     let (_directory, trust) = node(TrustLevel::Images);
     let other = edited(database(), |spec| spec.definition.clear());
