@@ -11,13 +11,13 @@ use bulkhead_client::error::from_status;
 use bulkhead_client::{copy, volume};
 use bulkhead_identity::backup::read_header;
 use bulkhead_identity::keys::recovery_key::BackupAuthenticationKey;
-use bulkhead_proto::limits;
 use bulkhead_proto::permission::Permission;
 use bulkhead_proto::wire::{BackupHeader, CreateBackupRequest, Kind, ListItem, ListRequest, Volume};
+use bulkhead_proto::{ClusterId, limits};
 use clap::Args;
 use tokio::time::timeout;
 
-use super::directory::BackupDirectory;
+use super::directory::{BackupDirectory, not_in_future};
 use super::{inspect_header, parts};
 use crate::app::CliInvocation;
 use crate::commands::copy::copy_volume_archive;
@@ -96,6 +96,7 @@ async fn write_to_directory(
     let directory = BackupDirectory::lock(&args.output).map_err(failed)?;
     let draft = directory.create_draft().map_err(failed)?;
     let header = write_backup(args, app, draft.as_file()).await?;
+    let header = not_in_future(header, text::now_ms());
     let name = directory.publish(draft, &header).map_err(failed)?;
     if let Some(keep) = args.keep {
         for deleted in directory.delete_oldest(&header, keep).map_err(failed)? {
@@ -178,6 +179,7 @@ async fn write_state(
     path: &Path,
 ) -> Result<(BackupHeader, Option<BackupAuthenticationKey>), CliError> {
     let request = CreateBackupRequest { volumes };
+    let cluster = connection.credential().map(|credential| credential.cluster_id());
     let mut chunks = connection
         .query("backup", request, Control::create_backup)
         .await?;
@@ -204,7 +206,7 @@ async fn write_state(
             .map_err(|error| unwritable(path, &error))?;
     }
     let header = read_header(&start).ok().flatten();
-    let header = header.filter(|header| header.volumes == volumes);
+    let header = header.filter(|header| is_requested(header, cluster, volumes));
     header.map(|header| (header, volume_key)).ok_or_else(|| {
         let help = "use a client of the same version as the cluster";
         CliError::new(
@@ -214,4 +216,26 @@ async fn write_state(
             help,
         )
     })
+}
+
+/// Returns whether `header` belongs to the requested backup. Its cluster decides which files `--keep` deletes, so it must
+/// be the `cluster` of the user's credential. A manager's own socket needs no credential.
+fn is_requested(header: &BackupHeader, cluster: Option<ClusterId>, volumes: u32) -> bool {
+    header.volumes == volumes && cluster.is_none_or(|cluster| header.cluster_id == cluster.as_bytes())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn manager_cannot_pass_off_its_backup_as_that_of_another_cluster() {
+        let header = BackupHeader {
+            cluster_id: vec![1; 16],
+            ..BackupHeader::default()
+        };
+        let cluster = |number: u8| Some(ClusterId::from_bytes([number; 16]));
+        assert!(is_requested(&header, cluster(1), 0) && is_requested(&header, None, 0));
+        assert!(!is_requested(&header, cluster(2), 0) && !is_requested(&header, cluster(1), 1));
+    }
 }

@@ -75,6 +75,15 @@ impl BackupDirectory {
     }
 }
 
+/// Returns the header that names a new backup's file. A file with a time in the future would never be the oldest, and so
+/// would make `--keep` delete later backups instead.
+pub(super) fn not_in_future(header: BackupHeader, now_ms: i64) -> BackupHeader {
+    BackupHeader {
+        at: header.at.min(now_ms),
+        ..header
+    }
+}
+
 fn name_prefix(header: &BackupHeader) -> String {
     format!("bulkhead-{}-", text::short(&text::id(&header.cluster_id)))
 }
@@ -142,5 +151,13 @@ mod tests {
         assert!(BackupDirectory::lock(path.path()).is_err());
         drop(directory.create_draft().expect("the old draft is replaced"));
         assert_eq!(fs::read_dir(path.path()).expect("list the directory").count(), 0);
+    }
+
+    #[test]
+    fn backup_that_a_manager_dates_in_the_future_does_not_displace_later_backups() {
+        let forged = file_name(&not_in_future(header(1, 9_000), 1_000));
+        let names = vec![forged.clone(), file_name(&header(1, 2_000))];
+        let keep = NonZeroUsize::new(2).expect("not zero");
+        assert_eq!(expired(names, &header(1, 3_000), keep), [forged]);
     }
 }
