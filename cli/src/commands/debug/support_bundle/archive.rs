@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-use bulkhead_proto::text::{printable, printable_lines};
+use bulkhead_proto::text::{is_printable, printable, printable_lines};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 
@@ -52,6 +52,7 @@ impl<W: Write> BundleArchive<W> {
     /// the reader views it in a terminal.
     pub(super) fn add(&mut self, file: BundleFile) -> io::Result<()> {
         let reason = match file.content.map(|content| printable_lines(&content)) {
+            Ok(_) if !is_safe_path(&file.path) => "a manager has sent an invalid name".to_owned(),
             Ok(content) if content.len() <= self.remaining_bytes => {
                 self.remaining_bytes -= content.len();
                 return self.append(&file.path, &content);
@@ -82,6 +83,12 @@ impl<W: Write> BundleArchive<W> {
         let path = format!("{}/{path}", self.directory);
         self.builder.append_data(&mut header, path, content.as_bytes())
     }
+}
+
+/// Returns whether `path`, which may have the name of a node, stays in the bundle's directory and has no control characters.
+/// The tar library checks only the first 100 bytes of a longer path.
+fn is_safe_path(path: &str) -> bool {
+    is_printable(path) && path.split(['/', '\\']).all(|part| part != "..")
 }
 
 #[cfg(test)]
@@ -127,5 +134,16 @@ mod tests {
             failures[0].starts_with("failed: down") && failures[1].starts_with("large: "),
             "{failures:?}"
         );
+    }
+
+    #[test]
+    fn name_from_a_manager_cannot_put_a_file_outside_the_bundle() {
+        let mut archive = BundleArchive::new(Vec::new(), "b".to_owned());
+        let long = "a".repeat(100);
+        for name in [format!("{long}/../../../.profile"), "\x1b[2J".to_owned()] {
+            let file = BundleFile::new(format!("workers/{name}"), Ok(String::new()));
+            archive.add(file).expect("memory is writable");
+        }
+        assert_eq!(archive.finish().expect("memory is writable").len(), 2);
     }
 }
