@@ -67,14 +67,15 @@ pub(crate) fn of_client(client: IpAddr) -> Option<IpAddr> {
         IpAddr::V4(client) => {
             ![Ipv4Addr::LOCALHOST, DNS_SERVER].contains(&client)
                 && !TASKS_AND_SERVICES.matches_address(client)
+                && !client.is_broadcast()
         }
         // A link-local address is meaningless on another link.
         IpAddr::V6(address) => {
             !address.is_loopback() && !address.is_unicast_link_local() && ipv6::to_ipv4(client).is_none()
         }
     };
-    // A socket bound to the unspecified address would connect from localhost.
-    (is_shown && !client.is_unspecified()).then_some(client)
+    // A socket bound to the unspecified, the broadcast or a multicast address would connect from localhost.
+    (is_shown && !client.is_unspecified() && !client.is_multicast()).then_some(client)
 }
 
 /// Returns the IPv4 destination of a task's connection. An IPv6 address is mapped to its IPv4 counterpart.
@@ -118,6 +119,9 @@ mod tests {
             "127.0.0.1",
             "::ffff:127.0.0.1",
             "0.0.0.0",
+            "224.0.0.1",
+            "::ffff:239.1.2.3",
+            "255.255.255.255",
         ] {
             assert_eq!(source_for(hidden), None, "{hidden}");
         }
