@@ -171,6 +171,8 @@ pub struct LayerReader<'a> {
     limits: &'a LayerLimits,
     tree: LayerFileTree,
     summary: LayerSummary,
+    /// The number of parent directories that the whiteouts need. They are separate from the layer's own directories.
+    mask_directories: u64,
 }
 
 impl<'a> LayerReader<'a> {
@@ -194,6 +196,7 @@ impl<'a> LayerReader<'a> {
             limits,
             tree: LayerFileTree::new(limits.name_bytes),
             summary: LayerSummary::default(),
+            mask_directories: 0,
         })
     }
 
@@ -234,6 +237,7 @@ impl<'a> LayerReader<'a> {
         }
         if let Some(hidden) = whiteout(&path)? {
             self.tree.charge_name(hidden.len())?;
+            self.count_mask_directories(&hidden)?;
             self.summary.masked.insert(hidden);
             return Ok(None);
         }
@@ -269,6 +273,24 @@ impl<'a> LayerReader<'a> {
             owner: entry.owner,
             modified: entry.modified,
         }))
+    }
+
+    /// Counts the parents of the path `hidden` that no earlier whiteout has. They have the same limit as the entries.
+    fn count_mask_directories(&mut self, hidden: &[u8]) -> Result<(), LayerError> {
+        for end in (0..hidden.len()).rev().filter(|end| hidden[*end] == b'/') {
+            let parent = &hidden[..=end];
+            let next = self.summary.masked.range(parent.to_vec()..).next();
+            if next.is_some_and(|path| path.starts_with(parent)) {
+                break;
+            }
+            self.mask_directories += 1;
+        }
+        if self.mask_directories > self.limits.entries {
+            return Err(LayerError::Malformed(
+                "the layer's whiteouts are in more directories than the limit allows",
+            ));
+        }
+        Ok(())
     }
 
     fn count(&mut self, entries: u64) -> Result<(), LayerError> {

@@ -151,6 +151,29 @@ fn image_layer_with_too_many_entries_or_too_many_bytes_of_file_names_is_rejected
 }
 
 #[test]
+fn parent_directories_of_whiteouts_have_the_limit_of_the_entries() {
+    let limits = LayerLimits {
+        entries: 3,
+        ..LayerLimits::default()
+    };
+    for (second, is_accepted) in [
+        ("f a/b/c/.wh.y", true),
+        ("f a/.wh.y", true),
+        ("f a/b/d/.wh.y", false),
+    ] {
+        let archive = archive(&["f a/b/c/.wh.x", second]);
+        let mut layer = LayerReader::open(
+            &archive[..],
+            LayerCompression::None,
+            DigestComputationMode::Skip,
+            &limits,
+        )
+        .expect("the archive is uncompressed");
+        assert_eq!(layer.next_step().is_ok(), is_accepted, "{second}");
+    }
+}
+
+#[test]
 fn layer_digest_covers_whole_tar_archive() {
     use sha2::Digest as _;
     let archive = [&archive(&["f a"])[..], b"something after its end"].concat();

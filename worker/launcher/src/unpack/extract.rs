@@ -135,6 +135,7 @@ fn write_masks(mask: BorrowedFd<'_>, masked: &BTreeSet<Vec<u8>>) -> io::Result<(
         if path.iter().enumerate().any(above) {
             continue;
         }
+        check_space(mask)?;
         let (parent, name) = split(path);
         let mut directory = open_directory(mask, b"")?;
         for part in parent.split(|byte| *byte == b'/').filter(|part| !part.is_empty()) {
