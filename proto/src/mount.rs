@@ -21,6 +21,14 @@ pub fn may_use(mount: &VolumeMount, name: &str) -> bool {
     slot.is_some_and(|digits| !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit()))
 }
 
+/// Returns the names of the volumes that the replica in `slot` mounts, in the order of the spec.
+pub fn volume_names(spec: &ServiceSpec, slot: u32) -> Vec<String> {
+    let named = spec.volumes.iter().filter(|mount| !mount.source.is_empty());
+    named
+        .map(|mount| mount.source.replace(SLOT_PLACEHOLDER, &slot.to_string()))
+        .collect()
+}
+
 /// Returns whether a bind mount only gives the task the host's time zone. The task gets a read-only copy of the file,
 /// so the mount needs neither a grant nor an allowlist entry.
 pub fn is_time_zone(mount: &BindMount) -> bool {

@@ -1,13 +1,13 @@
 //! The attack catalog: what each attack does, what the attacker has, and the expected rejection.
 
+mod case;
+
 use bulkhead_proto::Code;
 use futures::FutureExt as _;
-use futures::future::LocalBoxFuture;
 
-use super::AttackResult;
+pub(crate) use self::case::AttackCase;
 use super::consensus::{self, current_manager, forged, old_copy};
 use super::denial::AttackBlockReason::{self, Code as Coded, Status};
-use super::fixture::AttackFixture;
 use super::{
     administrators, audit_log, call_floods, cli_responses, credentials, demoted_manager, floods, host,
     impostor, other_stacks, unauthenticated, workers,
@@ -15,30 +15,13 @@ use super::{
 use super::{false_addresses, other_ports, revoked_tasks};
 use super::{lying_manager, stack_files, stored_data};
 
-/// An attack that the test suite runs against a cluster. All attacks run in order on one cluster, so each
-/// attack sees the state that the previous one left.
-#[derive(Debug)]
-pub(crate) struct AttackCase {
-    /// The name that `--only` selects.
-    pub(crate) name: &'static str,
-    /// A description of the attack.
-    pub(crate) attack: &'static str,
-    /// A description of the keys or access that the attacker has.
-    pub(crate) capabilities: &'static str,
-    /// The rejection that the cluster must respond with. Any other rejection does not count, because the
-    /// attack may have failed by accident.
-    pub(crate) expected: AttackBlockReason,
-    /// Whether the attack takes many seconds even when it is blocked.
-    pub(crate) slow: bool,
-    pub(super) run: fn(&mut AttackFixture) -> LocalBoxFuture<'_, AttackResult>,
-}
-
 const SEIZE_LEADERSHIP: &str = "requests votes, becomes leader and commits a join token";
 const LAST_TERM: &str = "votes in the highest possible term to prevent further elections";
 const FORGE_WATERMARKS: &str =
     "forges log watermarks so that each member believes it was restored from a copy";
 const RETIRED_ROOT_KEY: &str = "the key of a retired root";
 const ALL_MANAGER_KEYS: &str = "all keys of the managers, at the trust level 'services'";
+const STACK_KEY: &str = "all keys of the managers, and the signing key of one stack";
 const JOIN_TOKEN: &str = "a worker join token";
 const NETWORK_ACCESS: &str = "network access only";
 const CURRENT_MANAGER_KEY: &str = "the key of a current manager";
@@ -692,6 +675,22 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         expected: AttackBlockReason::NotSigned,
         slow: true,
         run: |fixture| lying_manager::import_volume(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "foreign-volume-mount",
+        attack: "signs a service that mounts the volume of another stack",
+        capabilities: STACK_KEY,
+        expected: AttackBlockReason::NotSigned,
+        slow: true,
+        run: |fixture| lying_manager::volumes::mount_foreign(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "foreign-volume-archive",
+        attack: "signs an archive for the volume of another stack",
+        capabilities: STACK_KEY,
+        expected: AttackBlockReason::NotSigned,
+        slow: true,
+        run: |fixture| lying_manager::volumes::fill_foreign(fixture).boxed_local(),
     },
     AttackCase {
         name: "false-image-description",

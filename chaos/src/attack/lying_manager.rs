@@ -6,6 +6,7 @@
 mod content;
 mod server;
 mod target;
+pub(super) mod volumes;
 
 use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::{CopyFiles, ExecCommand, ExecRequest, HealthCheck, ServiceSpec, TaskState};

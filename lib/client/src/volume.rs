@@ -1,6 +1,7 @@
 //! Creates volumes, and replaces their content.
 
 mod seed;
+pub mod signing;
 
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::copy_files::Way;

@@ -8,6 +8,7 @@
 //! - [`publish()`] checks a signed change, and adds a new snapshot and timestamp.
 //! - [`check_image`] decides whether an image may run, and [`check_os_image`] whether a machine may boot an OS image.
 //! - [`ServiceDefinition`] is the part of a service spec that is signed.
+//! - [`check_volume_access`] decides which volumes the key of a stack may sign for.
 //! - [`cosign`] verifies the signatures of publishers.
 //! - [`path`] and [`role`] define the names of targets and roles.
 //!
@@ -32,6 +33,7 @@ pub mod role;
 mod source;
 #[cfg(test)]
 mod tests;
+mod volume_access;
 mod volume_archive;
 
 pub use admission::{AdmissionDenial, MetadataFreshness, SignedContent, check_image};
@@ -49,4 +51,5 @@ pub use repository::{
     ExpiryCheck, RoleStatus, RollbackCheck, TrustedRepository, UnverifiedDelegations, VerifiedTarget,
 };
 pub use source::{MetadataFiles, MetadataRequest, MetadataSource};
+pub use volume_access::{check_volume_access, is_foreign_volume};
 pub use volume_archive::TargetHasher;

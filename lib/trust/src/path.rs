@@ -6,6 +6,7 @@
 //! | `images/REGISTRY/REPOSITORY/@DIGEST` | the image may run |
 //! | `services/NAME/@DIGEST` | the service definition may run |
 //! | `volumes/NAME/@DIGEST` | the tar archive may fill a new volume of this name |
+//! | `volumes/NAME/stack-STACK` | the key of this stack may sign uses of the volume |
 //! | `os/NAME/@DIGEST` | machines may boot the OS image |
 //! | `os/NAME/@DIGEST/disk.img` | the digest of that image's bootable disk |
 //! | `policy.json` | the [`TrustPolicy`](crate::TrustPolicy), which is never delegated |
@@ -14,7 +15,7 @@
 //! belongs to no stack. A `*` in a TUF pattern does not match `/`, so the slashes of a repository are written as `+`.
 
 use bulkhead_oci::{ImageReference, ImageReferenceError};
-use bulkhead_proto::Digest;
+use bulkhead_proto::{Digest, stack_name};
 
 /// The TUF target path of the trust policy.
 pub const POLICY: &str = "policy.json";
@@ -46,6 +47,13 @@ pub fn service_definition(stack: &str, service: &str, digest: Digest) -> String 
 /// Returns the TUF target path that must be signed before the tar archive with this digest may fill `volume`.
 pub fn volume_archive(stack: &str, volume: &str, digest: Digest) -> String {
     format!("{}volumes/{volume}/@{digest}", prefix(stack))
+}
+
+/// Returns the TUF target path that lets the key of `stack` sign uses of `volume`. It belongs to the stack in the prefix
+/// of the volume's name.
+pub fn volume_access(stack: &str, volume: &str) -> String {
+    let owner = stack_name::prefix(volume).unwrap_or_default();
+    format!("{}volumes/{volume}/stack-{stack}", prefix(owner))
 }
 
 /// Returns the TUF target path that must be signed before a machine may boot the OS image with this name and digest.

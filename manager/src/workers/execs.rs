@@ -13,7 +13,7 @@ use bulkhead_proto::wire::{
 };
 use bulkhead_proto::{Code, Digest, NodeId, limits};
 use bulkhead_raft::state::{ObjectKey, State};
-use bulkhead_trust::path;
+use bulkhead_trust::{is_foreign_volume, path};
 use futures::stream::{BoxStream, pending};
 use futures::{Stream, StreamExt as _};
 use tokio::sync::oneshot;
@@ -126,10 +126,11 @@ fn files_for_archive(state: &State, name: &str, command: &ExecCommand) -> Option
         return None;
     }
     let digest = Digest::from_bytes(archive.digest[..].try_into().ok()?);
-    Some(files_for(
-        state,
-        &path::volume_archive(&archive.stack, name, digest),
-    ))
+    let mut paths = vec![path::volume_archive(&archive.stack, name, digest)];
+    if is_foreign_volume(&archive.stack, name) {
+        paths.push(path::volume_access(&archive.stack, name));
+    }
+    Some(files_for(state, &paths))
 }
 
 /// Returns the signed definition of a service that writes to the volume `name` and allows exec. A worker

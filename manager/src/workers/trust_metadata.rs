@@ -7,10 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use bulkhead_platform::sync::lock;
+use bulkhead_proto::mount::volume_names;
 use bulkhead_proto::object::current_spec;
-use bulkhead_proto::wire::{Image, TrustFile, TrustMetadataFile};
+use bulkhead_proto::wire::{Image, ServiceSpec, TrustFile, TrustMetadataFile};
 use bulkhead_raft::state::{State, StateObject as _};
-use bulkhead_trust::{MetadataFiles, ServiceDefinition, SignedContent, UnverifiedDelegations, role};
+use bulkhead_trust::{
+    MetadataFiles, ServiceDefinition, SignedContent, UnverifiedDelegations, is_foreign_volume, path, role,
+};
 
 use super::assignments::may_still_run;
 use super::node_tasks::NodeTasks;
@@ -78,7 +81,7 @@ impl SentTrustMetadata {
     }
 }
 
-/// Returns the TUF target paths of the images and service definitions that a node's tasks use.
+/// Returns the TUF target paths of the images, service definitions and volumes that a node's tasks use.
 fn signed_paths(node_tasks: &NodeTasks<'_>) -> BTreeSet<String> {
     let state = node_tasks.state;
     let specs = node_tasks.groups_with(may_still_run).map(|group| group.spec);
@@ -93,14 +96,39 @@ fn signed_paths(node_tasks: &NodeTasks<'_>) -> BTreeSet<String> {
     });
     // The worker checks a write to a volume against a service's definition, even if it runs no task of that service.
     let current = state.services().filter_map(current_spec);
-    let writers = current.filter(|spec| spec.allow_exec && has_volumes(spec));
-    let writers = writers.map(|spec| Some(ServiceDefinition::parse(&spec.definition).ok()?.path()));
-    paths.chain(writers).flatten().collect()
+    let mut paths: BTreeSet<String> = paths.flatten().collect();
+    for spec in current.filter(|spec| spec.allow_exec && has_volumes(spec)) {
+        paths.extend(
+            ServiceDefinition::parse(&spec.definition)
+                .ok()
+                .map(|definition| definition.path()),
+        );
+        paths.extend(volume_access_paths(spec, 1));
+    }
+    for group in node_tasks.groups_with(may_still_run) {
+        paths.extend(
+            group
+                .tasks
+                .iter()
+                .flat_map(|task| volume_access_paths(group.spec, task.slot)),
+        );
+    }
+    paths
 }
 
-/// Returns the files with which a worker that has the newest root can look up the target `path`.
-pub(crate) fn files_for(state: &State, path: &str) -> Vec<TrustMetadataFile> {
-    let mut names = delegated_roles(state, path, &DelegationCache::default());
+/// Returns the TUF target paths that may let the signed replica in `slot` use volumes outside of its stack.
+fn volume_access_paths(spec: &ServiceSpec, slot: u32) -> Vec<String> {
+    let volumes = volume_names(spec, slot).into_iter();
+    volumes
+        .filter(|volume| !spec.definition.is_empty() && is_foreign_volume(&spec.stack, volume))
+        .map(|volume| path::volume_access(&spec.stack, &volume))
+        .collect()
+}
+
+/// Returns the files with which a worker that has the newest root can look up the targets `paths`.
+pub(crate) fn files_for(state: &State, paths: &[String]) -> Vec<TrustMetadataFile> {
+    let cache = DelegationCache::default();
+    let mut names = BTreeSet::from_iter(paths.iter().flat_map(|path| delegated_roles(state, path, &cache)));
     names.extend([role::TIMESTAMP, role::SNAPSHOT, role::TARGETS].map(str::to_owned));
     let files = names.iter().filter_map(|name| trust::file(state, name));
     files.map(to_message).collect()

@@ -12,6 +12,7 @@ mod record;
 mod services;
 #[cfg(test)]
 pub(super) mod tests;
+mod volumes;
 
 use bindings::TaskAndVolumeIdBindings;
 use bulkhead_identity::enrollment::join_token::JoinTrustPin;
@@ -19,7 +20,8 @@ use bulkhead_platform::sync::lock;
 use bulkhead_proto::{ClusterId, limits, wire};
 use bulkhead_trust::{
     AdmissionDenial, DefinitionError, ExpiryCheck, HostTrustPin, MetadataFiles, MetadataFreshness,
-    RollbackCheck, RootDocument, SignedContent, TrustError, TrustLevel, TrustedRepository, role,
+    RollbackCheck, RootDocument, ServiceDefinition, SignedContent, TrustError, TrustLevel, TrustedRepository,
+    check_volume_access, role,
 };
 use bytes::Bytes;
 use record::PersistedTrustState;
@@ -256,11 +258,25 @@ impl WorkerTrustStore {
         }
     }
 
-    /// Like [`Self::check`], for content whose metadata comes with a request. That metadata may be older or newer
-    /// than the session's, so the worker keeps none of it.
-    fn check_with(
+    /// Like [`Self::check`], for a definition with which a task or a request uses the volumes `used`.
+    fn check_service(
+        &self,
+        definition: &ServiceDefinition,
+        used: &[String],
+        now_ms: i64,
+    ) -> Result<(), TrustDenial> {
+        match &mut *lock(&self.state) {
+            Ok(state) => state.check_service(definition, used, now_ms),
+            Err(reason) => Err(TrustDenial::Unusable(reason.clone())),
+        }
+    }
+
+    /// Like [`Self::check`], for an import into `volume` that is signed for `stack`. Its metadata comes with the request,
+    /// and may be older or newer than the session's, so the worker keeps none of it.
+    fn check_import(
         &self,
         content: &SignedContent,
+        (stack, volume): (&str, &str),
         files: &[wire::TrustMetadataFile],
         now_ms: i64,
     ) -> Result<(), TrustDenial> {
@@ -284,7 +300,9 @@ impl WorkerTrustStore {
         if repository.refresh(&source, ExpiryCheck::Skip).is_err() {
             repository = current.clone();
         }
-        content.check(&mut repository, &source, MetadataFreshness::WithinGrace(now_ms))?;
+        let freshness = MetadataFreshness::WithinGrace(now_ms);
+        let signed = content.check(&mut repository, &source, freshness)?;
+        check_volume_access(&mut repository, &source, &signed, (stack, volume), freshness)?;
         Ok(())
     }
 }

@@ -22,6 +22,8 @@ const MANAGER_SEED: [u8; 32] = [1; 32];
 const KEY_HOLDER_SEED: [u8; 32] = [2; 32];
 /// The seed of a second owner's key, which is added and later removed. The attacker does not have it either.
 const FORMER_HOLDER_SEED: [u8; 32] = [4; 32];
+/// The seed of the signing key of one stack, which some attackers have.
+const STACK_SEED: [u8; 32] = [5; 32];
 
 /// An image with its blobs.
 #[derive(Clone)]
@@ -164,6 +166,16 @@ impl AttackTufRepository {
             editor.add_target(role::CLUSTER, &definition.path(), definition.target())
         };
         self.change(&[KEY_HOLDER_SEED], add)
+    }
+
+    /// Has the owners delegate `stack` to a key of its own, and signs a target with that key.
+    pub(super) fn sign_as_stack(&mut self, stack: &str, listed: &str, target: Target) -> anyhow::Result<()> {
+        let name = role::for_stack(stack);
+        let signers = RoleSigners::any_of([Ed25519Signer::from_seed(&STACK_SEED).public_key().clone()]);
+        self.change(&[KEY_HOLDER_SEED, STACK_SEED], |editor| {
+            editor.delegate(&name, &signers, path::stack_patterns(stack))
+        })?;
+        self.change(&[STACK_SEED], |editor| editor.add_target(&name, listed, target))
     }
 
     /// Revokes a service definition with the legitimate key of the cluster's owners.

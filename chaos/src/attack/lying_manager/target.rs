@@ -8,7 +8,8 @@ use bulkhead_harness::{TestCluster, TestClusterConfig};
 use bulkhead_identity::Identity;
 use bulkhead_proto::wire::session_down::Message as Down;
 use bulkhead_proto::wire::{
-    AssignedTask, Assignments, DesiredState, ExecRequest, ServiceSpec, Task, TaskState, Welcome,
+    AssignedTask, AssignedVolume, Assignments, DesiredState, ExecRequest, ServiceSpec, Task, TaskState,
+    Welcome,
 };
 use bytes::Bytes;
 use tokio_util::task::AbortOnDropHandle;
@@ -124,6 +125,7 @@ impl TargetWorker {
     /// Assigns one more task to the worker, in a new session.
     pub(super) fn assign(&mut self, spec: ServiceSpec) -> AssignedTask {
         let number = u8::try_from(self.assignments.put.len() + 1).unwrap_or(u8::MAX);
+        let volume_count = spec.volumes.len();
         let task = AssignedTask {
             task: Some(Task {
                 id: vec![number; 16],
@@ -132,11 +134,12 @@ impl TargetWorker {
                 slot: 1,
                 fence: number.into(),
                 desired: DesiredState::Running.into(),
+                volumes: vec![vec![number; 16]; volume_count],
                 ..Task::default()
             }),
             service_name: spec.name.clone(),
             spec: Some(spec),
-            volumes: Vec::new(),
+            volumes: vec![AssignedVolume::default(); volume_count],
         };
         self.assignments.put.push(task.clone());
         self.manager.replace_session(self.session(None));

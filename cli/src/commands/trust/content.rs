@@ -8,6 +8,7 @@ use bulkhead_client::trust::settings::VariableValues;
 use bulkhead_client::trust::{
     DigestOrigin, SigningSession, TrustChangeOutcome, check_image_not_revoked, image_targets,
 };
+use bulkhead_client::volume::signing::sign_access;
 use bulkhead_proto::Digest;
 use bulkhead_proto::wire::{Image, Service, ServiceSpec, Task};
 use bulkhead_providers::trust::os_image::{self, image_of, readable_groups};
@@ -31,7 +32,7 @@ use crate::output::{FilterArgs, OutputTable, OutputTableRow, text, to_value};
 #[derive(Debug, Args)]
 pub(super) struct TrustSignArgs {
     /// Images, which are pulled if necessary. With NAME:TAG@sha256:DIGEST, you do not rely on the managers for the digest
-    #[arg(required_unless_present_any = ["running", "os"], value_name = "IMAGE", value_parser = image_name)]
+    #[arg(required_unless_present_any = ["running", "os", "volume"], value_name = "IMAGE", value_parser = image_name)]
     images: Vec<String>,
     #[command(flatten)]
     owner: OwnerStackArgs,
@@ -41,6 +42,9 @@ pub(super) struct TrustSignArgs {
     /// Sign the images and definitions of all services, and the OS images of all groups, exactly as the managers report them
     #[arg(long, conflicts_with_all = ["images", "stack"])]
     running: bool,
+    /// Let the key of --stack sign services and archives for this volume, whose name lacks that stack's prefix
+    #[arg(long, value_name = "NAME", value_parser = parsers::file_name, requires = "stack", conflicts_with_all = ["images", "os", "running"])]
+    volume: Option<String>,
 }
 
 /// Flags of `trust revoke`.
@@ -90,6 +94,12 @@ pub(super) async fn sign(app: &mut CliInvocation<'_>, args: TrustSignArgs) -> Re
     let policy = session.policy().clone();
     let connection = &mut session.remote.connection;
     let stack = args.owner.image_stack(connection).await?;
+    if let Some(volume) = &args.volume {
+        let digest = Box::pin(sign_access(&mut session, app, &stack, volume))
+            .await?
+            .to_string();
+        return app.show_item(|| format!("{digest}\n"), || SignedContent { digest: &digest });
+    }
     let mut targets = Vec::new();
     for name in &args.images {
         Box::pin(image::resolve(app, connection, &stack, name, None)).await?;

@@ -10,7 +10,7 @@ use super::bindings::TaskAndVolumeIdBindings;
 use super::{TrustDenial, WorkerTrustStore};
 use crate::agent::{NodeAssignments, TaskAssignment};
 use bulkhead_platform::sync::lock;
-use bulkhead_proto::mount::{SLOT_PLACEHOLDER, may_use};
+use bulkhead_proto::mount::{may_use, volume_names};
 use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::exec_input::Message as Input;
 use bulkhead_proto::{Digest, SecretId, TaskId, VolumeId, wire};
@@ -69,16 +69,14 @@ impl WorkerTrustStore {
         if let Some(content) = content_of(task, assignments) {
             definition.check_content(&content)?;
         }
-        self.check(&SignedContent::of_definition(&definition), now_ms)
+        self.check_service(&definition, &volume_names(&task.spec, task.slot), now_ms)
     }
 
     /// Records the spec and the volume names with which a task starts. This happens even if signed specs are
     /// not required, because they may become required while the task runs.
     pub(crate) fn record_start(&self, task: &TaskAssignment) -> Result<(), TrustDenial> {
-        let mounts = task.spec.volumes.iter().filter(|mount| !mount.source.is_empty());
-        for (mount, volume) in mounts.zip(&task.volumes) {
-            let name = mount.source.replace(SLOT_PLACEHOLDER, &task.slot.to_string());
-            self.bind_volume(volume.id, &name)?;
+        for (name, volume) in volume_names(&task.spec, task.slot).iter().zip(&task.volumes) {
+            self.bind_volume(volume.id, name)?;
         }
         self.with_bindings(|bindings| bindings.set_task(task.task, fingerprint(task)))
     }
@@ -129,7 +127,12 @@ impl WorkerTrustStore {
         };
         let (name, digest) = (request.volume_name.clone(), Digest::from_bytes(digest));
         let content = SignedContent::of_volume_archive(&archive.stack, &name, digest);
-        self.check_with(&content, &request.trust_files, now_ms)?;
+        self.check_import(
+            &content,
+            (archive.stack.as_str(), name.as_str()),
+            &request.trust_files,
+            now_ms,
+        )?;
         // The files are extracted before their digest is known, so nothing may use the volume meanwhile.
         self.with_bindings(|bindings| match bindings.volume_name(volume) {
             Some(_) => Err(TrustDenial::VolumeNotNew),
@@ -175,7 +178,7 @@ impl WorkerTrustStore {
         if !definition.spec().allow_exec {
             return Err(TrustDenial::ExecNotAllowed);
         }
-        self.check(&SignedContent::of_definition(&definition), now_ms)
+        self.check_service(&definition, &volume_names(&task.spec, task.slot), now_ms)
     }
 
     /// Checks a request to write to a volume. It is allowed only if a signed service mounts the volume for
@@ -192,7 +195,7 @@ impl WorkerTrustStore {
         let (Some(definition), Ok(volume)) = (definition, VolumeId::try_from(&request.volume_id[..])) else {
             return Err(TrustDenial::VolumeWriteNotAllowed);
         };
-        self.check(&SignedContent::of_definition(&definition), now_ms)?;
+        self.check_service(&definition, std::slice::from_ref(&request.volume_name), now_ms)?;
         self.bind_volume(volume, &request.volume_name)
     }
 

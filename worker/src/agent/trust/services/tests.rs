@@ -1,6 +1,7 @@
 use super::*;
 use crate::agent::assignments::tests::{complete, wire_task};
 use crate::agent::trust::tests::{NOW, TestRepository};
+use bulkhead_trust::{AdmissionDenial, Ed25519Signer, RoleSigners, Signer as _, Target, path, role};
 use tempfile::{TempDir, tempdir};
 
 const CONFIG: &[u8] = b"port = 80";
@@ -74,13 +75,7 @@ fn node(level: TrustLevel) -> (TempDir, WorkerTrustStore) {
     repository.set_policy(level, &[]);
     for task in [database(), shell()].map(parsed) {
         let definition = definition_of(&task).expect("a definition");
-        repository.change(|editor| {
-            editor.add_target(
-                bulkhead_trust::role::CLUSTER,
-                &definition.path(),
-                definition.target(),
-            )
-        });
+        repository.change(|editor| editor.add_target(role::CLUSTER, &definition.path(), definition.target()));
         trust.record_start(&task).expect("recorded");
     }
     trust.update(repository.wire(), 1);
@@ -224,9 +219,9 @@ fn signed_archive_fills_only_a_new_volume_which_no_task_mounts_unless_the_digest
     let mut repository = TestRepository::new(0);
     repository.set_policy(TrustLevel::Services, &[]);
     trust.update(repository.wire(), 1);
-    let target = bulkhead_trust::Target::of(b"rows");
+    let target = Target::of(b"rows");
     let path = SignedContent::of_volume_archive("", "database-data", target.digest).path;
-    repository.change(|editor| editor.add_target(bulkhead_trust::role::CLUSTER, &path, target));
+    repository.change(|editor| editor.add_target(role::CLUSTER, &path, target));
     let begin = |volume: u8, name: &str, claimed: &[u8]| {
         let mut request = import(volume, name, database());
         request.trust_files = repository.wire();
@@ -263,6 +258,153 @@ fn signed_archive_fills_only_a_new_volume_which_no_task_mounts_unless_the_digest
         let again = begin(volume, "database-data", b"rows");
         assert!(matches!(again, Err(TrustDenial::VolumeNotNew)));
     }
+}
+
+/// Returns a task of `stack` that mounts the volume `source` and allows exec.
+fn stack_task(stack: &str, source: &str, slot: u32) -> wire::AssignedTask {
+    let mut task = edited(shell(), |spec| {
+        (spec.stack, spec.volumes[0].source) = (stack.into(), source.into());
+        let content = ContentDigests {
+            files: None,
+            configs: vec![Digest::of(CONFIG)],
+        };
+        spec.definition = ServiceDefinition::new(spec, content, [1; 16]).as_bytes().to_vec();
+    });
+    task.task.as_mut().expect("a task").slot = slot;
+    task
+}
+
+/// A worker at the level `services`, in a cluster in which the stacks `blog` and `shop` have their own roles.
+struct StackNode {
+    directory: TempDir,
+    trust: WorkerTrustStore,
+    repository: TestRepository,
+}
+
+impl StackNode {
+    fn new() -> Self {
+        let directory = tempdir().expect("a directory");
+        let trust = WorkerTrustStore::open(directory.path(), None);
+        let mut repository = TestRepository::new(0);
+        repository.set_policy(TrustLevel::Services, &[]);
+        let signers = RoleSigners::any_of([Ed25519Signer::from_seed(&[0; 32]).public_key().clone()]);
+        for stack in ["blog", "shop"] {
+            repository.change(|editor| {
+                editor.delegate(&role::for_stack(stack), &signers, path::stack_patterns(stack))
+            });
+        }
+        trust.update(repository.wire(), 1);
+        Self {
+            directory,
+            trust,
+            repository,
+        }
+    }
+
+    fn sign(&mut self, role: &str, content: &SignedContent) {
+        let target = Target {
+            digest: content.digest,
+            size: 1,
+        };
+        self.repository
+            .change(|editor| editor.add_target(role, &content.path, target));
+        self.trust.update(self.repository.wire(), 1);
+    }
+
+    fn sign_task(&mut self, role: &str, task: &wire::AssignedTask) -> SignedContent {
+        let definition = definition_of(&parsed(task.clone())).expect("a definition");
+        let content = SignedContent::of_definition(&definition);
+        self.sign(role, &content);
+        content
+    }
+
+    fn begin_import(
+        &self,
+        volume: u8,
+        name: &str,
+        archive: wire::SignedArchive,
+        now_ms: i64,
+    ) -> Result<SignedImport, TrustDenial> {
+        let mut request = import(volume, name, database());
+        let copy = request.command.as_mut().and_then(|command| command.copy.as_mut());
+        copy.expect("a copy").signed_archive = Some(archive);
+        Ok(self.trust.authorize(&request, now_ms)?.expect("a signed import"))
+    }
+}
+
+fn lacks_access<T>(result: &Result<T, TrustDenial>) -> bool {
+    matches!(result, Err(denial) if denial.message().contains("trust sign --volume"))
+}
+
+#[test]
+fn key_of_a_stack_can_neither_mount_nor_fill_a_volume_without_its_prefix() {
+    let mut node = StackNode::new();
+    for (number, (role, stack, volume, is_allowed)) in (10..).zip([
+        ("stack-blog", "blog", "blog_data", true),
+        ("stack-blog", "blog", "shop_data", false),
+        ("stack-blog", "blog", "data", false),
+        ("stack-blog", "blog/x", "shop_data", false),
+        (role::CLUSTER, "blog", "shop_logs", true),
+        (role::CLUSTER, "", "shop_data", true),
+    ]) {
+        let (task, digest) = (stack_task(stack, volume, 1), Digest::of(b"rows"));
+        node.sign_task(role, &task);
+        node.sign(role, &SignedContent::of_volume_archive(stack, volume, digest));
+        let archive = wire::SignedArchive {
+            stack: stack.into(),
+            digest: digest.as_bytes().to_vec(),
+        };
+        for result in [
+            admit(&node.trust, task.clone(), CONFIG),
+            node.trust.check_exec(&import(number, volume, task), NOW),
+            node.begin_import(number + 100, volume, archive, NOW).map(drop),
+        ] {
+            assert_eq!(
+                (result.is_ok(), lacks_access(&result)),
+                (is_allowed, !is_allowed),
+                "{stack} {volume}: {result:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn stack_uses_a_volume_of_another_stack_only_while_the_owner_has_signed_its_access() {
+    let mut node = StackNode::new();
+    let task = |slot| stack_task("blog", "shop_data-{{.Task.Slot}}", slot);
+    node.sign_task("stack-blog", &task(1));
+    let access = SignedContent::of_volume_access("blog", "shop_data-1");
+    node.sign("stack-blog", &access);
+    assert!(lacks_access(&admit(&node.trust, task(1), CONFIG)));
+
+    node.sign("stack-shop", &access);
+    assert_eq!(admit(&node.trust, task(1), CONFIG), Ok(()));
+    assert!(lacks_access(&admit(&node.trust, task(2), CONFIG)));
+
+    node.repository
+        .set_policy(TrustLevel::Services, &[access.path.as_bytes()]);
+    node.trust.update(node.repository.wire(), 1);
+    let revoked = admit(&node.trust, task(1), CONFIG);
+    assert!(
+        matches!(
+            revoked,
+            Err(TrustDenial::Admission(AdmissionDenial::Revoked { .. }))
+        ),
+        "{revoked:?}"
+    );
+}
+
+#[test]
+fn definition_that_an_earlier_release_has_run_restarts_with_its_volume() {
+    let mut node = StackNode::new();
+    let task = stack_task("blog", "data", 1);
+    let content = node.sign_task("stack-blog", &task);
+    assert!(lacks_access(&admit(&node.trust, task.clone(), CONFIG)));
+    // Release 0.1 checks only this.
+    node.trust.check(&content, NOW).expect("signed");
+    let upgraded = WorkerTrustStore::open(node.directory.path(), None);
+    upgraded.update(node.repository.wire(), 1);
+    assert_eq!(admit(&upgraded, task, CONFIG), Ok(()));
 }
 
 #[test]
