@@ -35,6 +35,8 @@ pub enum GatedFeature {
     PriorityInPlace,
     /// Keeping a `Volume.move` that the leader has given up. Release 0.1 would take it for a pending move.
     AbandonedMoves,
+    /// The field `VolumeMove.permit`.
+    VolumePermits,
     /// The method `Peer.GetSigners`.
     SharedSignerHealth,
     /// The wildcard addresses in `PublishedPort.address_v6`. Release 0.1 would reject them, or open the port for both families.
@@ -71,6 +73,7 @@ impl GatedFeature {
             Self::TrustRootTracking => (2, "tracking the trust root of each worker"),
             Self::PriorityInPlace => (2, "changing a priority within a spec version"),
             Self::AbandonedMoves => (2, "storing why a volume's move was given up"),
+            Self::VolumePermits => (2, "moving a volume with a signed permit"),
             Self::SharedSignerHealth => (2, "asking all managers about an external signer"),
             Self::SingleFamilyPorts => (
                 2,

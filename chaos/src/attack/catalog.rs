@@ -693,6 +693,14 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         run: |fixture| lying_manager::volumes::fill_foreign(fixture).boxed_local(),
     },
     AttackCase {
+        name: "stale-volume-permit",
+        attack: "fills a volume with the permit of an old move",
+        capabilities: ALL_MANAGER_KEYS,
+        expected: AttackBlockReason::NotSigned,
+        slow: true,
+        run: |fixture| lying_manager::volumes::stale_permit(fixture).boxed_local(),
+    },
+    AttackCase {
         name: "false-image-description",
         attack: "describes a signed image with another entrypoint and an additional layer",
         capabilities: ALL_MANAGER_KEYS,

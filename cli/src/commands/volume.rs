@@ -153,8 +153,8 @@ pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> 
             app.show_name(&ObjectName::new(&create(&mut connection, request).await?, name))
         }
         VolumeCommand::Export { volume, pause } => export(app, &volume, &pause).await,
-        VolumeCommand::Move(args) => relocate::run(app, args).await,
-        VolumeCommand::Restore(args) => restore(app, args).await,
+        VolumeCommand::Move(args) => Box::pin(relocate::run(app, args)).await,
+        VolumeCommand::Restore(args) => Box::pin(restore(app, args)).await,
         VolumeCommand::Import {
             volume,
             node,

@@ -68,11 +68,18 @@ impl CopyRequest {
     /// Tells the worker that the trust metadata lists the archive with this digest for a volume of `stack`. The worker
     /// then needs no service that allows exec. `None` stands for an archive that is not signed.
     #[must_use]
-    pub fn signed_as(mut self, stack: &str, digest: Option<Digest>) -> Self {
-        self.files.signed_archive = digest.map(|digest| SignedArchive {
+    pub fn signed_as(self, stack: &str, digest: Option<Digest>) -> Self {
+        self.signed_with(digest.map(|digest| SignedArchive {
             stack: stack.to_owned(),
             digest: digest.as_bytes().to_vec(),
-        });
+            permit: None,
+        }))
+    }
+
+    /// Like [`Self::signed_as`], for an archive that may also have a permit.
+    #[must_use]
+    pub fn signed_with(mut self, archive: Option<SignedArchive>) -> Self {
+        self.files.signed_archive = archive;
         self
     }
 

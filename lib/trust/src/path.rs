@@ -6,6 +6,7 @@
 //! | `images/REGISTRY/REPOSITORY/@DIGEST` | the image may run |
 //! | `services/NAME/@DIGEST` | the service definition may run |
 //! | `volumes/NAME/@DIGEST` | the tar archive may fill a new volume of this name |
+//! | `volumes/NAME/CONTENT/TERMS` | one worker may fill one new volume of this name, until a given time |
 //! | `volumes/NAME/stack-STACK` | the key of this stack may sign uses of the volume |
 //! | `os/NAME/@DIGEST` | machines may boot the OS image |
 //! | `os/NAME/@DIGEST/disk.img` | the digest of that image's bootable disk |
@@ -15,7 +16,10 @@
 //! belongs to no stack. A `*` in a TUF pattern does not match `/`, so the slashes of a repository are written as `+`.
 
 use bulkhead_oci::{ImageReference, ImageReferenceError};
-use bulkhead_proto::{Digest, stack_name};
+use bulkhead_proto::wire::VolumePermit;
+use bulkhead_proto::{Digest, NodeId, stack_name};
+
+use crate::document::format_time;
 
 /// The TUF target path of the trust policy.
 pub const POLICY: &str = "policy.json";
@@ -47,6 +51,23 @@ pub fn service_definition(stack: &str, service: &str, digest: Digest) -> String 
 /// Returns the TUF target path that must be signed before the tar archive with this digest may fill `volume`.
 pub fn volume_archive(stack: &str, volume: &str, digest: Digest) -> String {
     format!("{}volumes/{volume}/@{digest}", prefix(stack))
+}
+
+/// Returns the TUF target path that must be signed before `node` may fill `volume` once, with the tar archive that has the
+/// digest `archive`, or else with any archive.
+pub fn volume_permit(
+    stack: &str,
+    volume: &str,
+    node: NodeId,
+    archive: Option<Digest>,
+    permit: VolumePermit,
+) -> String {
+    let content = archive.map_or_else(|| "any-content".to_owned(), |digest| format!("@{digest}"));
+    let (expiry, serial) = (format_time(permit.expires_at), permit.serial);
+    format!(
+        "{}volumes/{volume}/{content}/once-on-{node}-until-{expiry}-{serial}",
+        prefix(stack)
+    )
 }
 
 /// Returns the TUF target path that lets the key of `stack` sign uses of `volume`. It belongs to the stack in the prefix

@@ -2,8 +2,9 @@
 
 use std::{fmt, io};
 
-use bulkhead_proto::Digest;
 use bulkhead_proto::text::printable;
+use bulkhead_proto::wire::SignedArchive;
+use bulkhead_proto::{Digest, NodeId};
 use ring::digest::{Context, SHA256};
 
 use crate::{SignedContent, Target, path};
@@ -18,6 +19,29 @@ impl SignedContent {
             subject: format!("the archive for volume {name}"),
             command: format!("bulkhead volume import {name} --replace --sign"),
         }
+    }
+
+    /// Returns the TUF target that `node` needs in order to fill `volume` with `archive`, or `None` if `archive` is
+    /// malformed. The content of a permit is its path.
+    pub fn of_volume_import(archive: &SignedArchive, volume: &str, node: NodeId) -> Option<Self> {
+        let digest = match &archive.digest[..] {
+            [] => None,
+            bytes => Some(Digest::from_bytes(bytes.try_into().ok()?)),
+        };
+        let Some(permit) = archive.permit else {
+            return Some(Self::of_volume_archive(&archive.stack, volume, digest?));
+        };
+        let path = path::volume_permit(&archive.stack, volume, node, digest, permit);
+        let name = printable(volume);
+        Some(Self {
+            digest: Digest::of(path.as_bytes()),
+            path,
+            subject: format!("the permit to fill volume {name} on this node"),
+            command: match digest {
+                Some(_) => format!("bulkhead backup restore FILE --volume {name}"),
+                None => format!("bulkhead volume move {name} NODE"),
+            },
+        })
     }
 }
 

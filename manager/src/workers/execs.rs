@@ -11,9 +11,9 @@ use bulkhead_proto::wire::{
     ExecCommand, ExecInput, ExecOutput, ExecRequest, Kind, NodeOperation, Task, TrustMetadataFile, Volume,
     VolumeMount, session_down::Message as Down,
 };
-use bulkhead_proto::{Code, Digest, NodeId, limits};
+use bulkhead_proto::{Code, NodeId, limits};
 use bulkhead_raft::state::{ObjectKey, State};
-use bulkhead_trust::{is_foreign_volume, path};
+use bulkhead_trust::{SignedContent, is_foreign_volume, path};
 use futures::stream::{BoxStream, pending};
 use futures::{Stream, StreamExt as _};
 use tokio::sync::oneshot;
@@ -92,7 +92,7 @@ fn build_request(
             return Some(ExecRequest {
                 volume_name: name.clone(),
                 volume_definition: definition_that_allows_writes(state, name),
-                trust_files: files_for_archive(state, name, &command).unwrap_or_default(),
+                trust_files: files_for_archive(state, name, &volume.node_id, &command).unwrap_or_default(),
                 volume_id: volume.id.clone(),
                 volume_bytes: volume.size_bytes,
                 volume_has_data: volume.has_data,
@@ -120,13 +120,18 @@ fn build_request(
 }
 
 /// Returns the metadata with which a worker verifies the signed archive that `command` copies into the volume `name`.
-fn files_for_archive(state: &State, name: &str, command: &ExecCommand) -> Option<Vec<TrustMetadataFile>> {
+fn files_for_archive(
+    state: &State,
+    name: &str,
+    node_id: &[u8],
+    command: &ExecCommand,
+) -> Option<Vec<TrustMetadataFile>> {
     let archive = command.copy.as_ref()?.signed_archive.as_ref()?;
     if archive.stack.len() > limits::MAX_NAME_CHARS {
         return None;
     }
-    let digest = Digest::from_bytes(archive.digest[..].try_into().ok()?);
-    let mut paths = vec![path::volume_archive(&archive.stack, name, digest)];
+    let content = SignedContent::of_volume_import(archive, name, NodeId::try_from(node_id).ok()?)?;
+    let mut paths = vec![content.path];
     if is_foreign_volume(&archive.stack, name) {
         paths.push(path::volume_access(&archive.stack, name));
     }

@@ -176,6 +176,55 @@ fn pipeline_fills_a_volume_and_signs_its_own_image_but_not_that_of_another_deplo
 }
 
 #[test]
+fn key_holder_moves_and_restores_a_volume_without_a_service_that_allows_exec() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 2);
+    cluster.pack("web:1");
+    sign(&cluster, "trust init -y");
+    cluster.ok("volume create data --node worker-1");
+    let append = |word: &str| {
+        let flags = "--restart-condition none --volume data:/data --entrypoint /bin/bulkhead-probe";
+        sign(
+            &cluster,
+            &format!("service create -y -d --name {word} {flags} web:1 keep /data {word}"),
+        );
+        let log = eventually("the probe lists the volume", || {
+            let log = cluster.ok(&format!("service logs {word}"));
+            log.contains("kept ").then_some(log.clone()).ok_or(log)
+        });
+        eventually("the task has ended", || {
+            let state = text(&cluster.list(&format!("service ps {word}"))[0], "state");
+            (state == "complete").then_some(()).ok_or(state)
+        });
+        log
+    };
+    append("one");
+    let socket = cluster.socket("manager-1");
+    cluster.ok(&format!(
+        "--socket {} backup key create -o recovery.key",
+        socket.display()
+    ));
+    cluster.ok("backup create -o one.backup --volume data");
+
+    sign(&cluster, "volume move -y data worker-2");
+    assert_eq!(text(&cluster.list("volume inspect data")[0], "node"), "worker-2");
+    let moved = append("two");
+    assert!(moved.contains(" one two"), "{moved}");
+
+    sign(
+        &cluster,
+        "backup restore -y one.backup --volume data --recovery-key recovery.key",
+    );
+    let restored = append("three");
+    assert!(
+        restored.contains(" one three") && !restored.contains(" two"),
+        "{restored}"
+    );
+}
+
+#[test]
 fn restored_cluster_fails_over_and_deploys_although_services_were_signed_after_the_backup() {
     if !has_root() {
         return;

@@ -17,7 +17,7 @@ mod volumes;
 use bindings::TaskAndVolumeIdBindings;
 use bulkhead_identity::enrollment::join_token::JoinTrustPin;
 use bulkhead_platform::sync::lock;
-use bulkhead_proto::{ClusterId, limits, wire};
+use bulkhead_proto::{ClusterId, NodeId, limits, wire};
 use bulkhead_trust::{
     AdmissionDenial, DefinitionError, ExpiryCheck, HostTrustPin, MetadataFiles, MetadataFreshness,
     RollbackCheck, RootDocument, ServiceDefinition, SignedContent, TrustError, TrustLevel, TrustedRepository,
@@ -59,6 +59,10 @@ pub(crate) enum TrustDenial {
     VolumeNotNew,
     #[error("the archive differs from the one that was signed")]
     OtherArchive,
+    #[error("the permit to fill the volume has expired")]
+    PermitExpired,
+    #[error("the permit to fill the volume has been used")]
+    PermitUsed,
     #[error("no manager has sent the trust metadata")]
     NoMetadata,
     #[error("the manager's trust metadata was rejected: {0}")]
@@ -100,6 +104,9 @@ impl TrustDenial {
             Self::VolumeWriteNotAllowed => {
                 format!("denied: {self}; a key holder can run `bulkhead volume import NAME --replace --sign`")
             }
+            Self::PermitExpired | Self::PermitUsed => {
+                format!("denied: {self}; a key holder must repeat the command")
+            }
             Self::OtherArchive => {
                 format!("denied: {self}; its files must not change until the copy has ended")
             }
@@ -118,6 +125,8 @@ impl TrustDenial {
             | Self::ExecNotAllowed
             | Self::VolumeWriteNotAllowed
             | Self::VolumeNotNew
+            | Self::PermitExpired
+            | Self::PermitUsed
             | Self::OtherArchive => false,
             Self::Admission(_)
             | Self::OtherImage
@@ -145,6 +154,8 @@ struct TrustState {
     host: HostTrustPin,
     /// The cluster in the worker's certificate.
     cluster: Option<ClusterId>,
+    /// The node in the worker's certificate.
+    node: Option<NodeId>,
     record: PersistedTrustState,
     /// The verified TUF repository, or `None` until the worker trusts a TUF root.
     repository: Option<TrustedRepository>,
@@ -192,6 +203,13 @@ impl WorkerTrustStore {
             if let Some(repository) = &mut state.repository {
                 repository.expect_cluster(cluster);
             }
+        }
+    }
+
+    /// Accepts the permits that are signed for `node` from now on.
+    pub(crate) fn expect_node(&self, node: NodeId) {
+        if let Ok(state) = &mut *lock(&self.state) {
+            state.node = Some(node);
         }
     }
 
@@ -271,15 +289,15 @@ impl WorkerTrustStore {
         }
     }
 
-    /// Like [`Self::check`], for an import into `volume` that is signed for `stack`. Its metadata comes with the request,
-    /// and may be older or newer than the session's, so the worker keeps none of it.
+    /// Like [`Self::check`], for an import into `volume`. Its metadata comes with the request, and may be older or newer
+    /// than the session's, so the worker keeps none of it. Returns the digest of the signed target.
     fn check_import(
         &self,
-        content: &SignedContent,
-        (stack, volume): (&str, &str),
+        archive: &wire::SignedArchive,
+        volume: &str,
         files: &[wire::TrustMetadataFile],
         now_ms: i64,
-    ) -> Result<(), TrustDenial> {
+    ) -> Result<bulkhead_proto::Digest, TrustDenial> {
         let file = |file: &wire::TrustMetadataFile| (file.name.clone(), Bytes::from(file.content.clone()));
         let files = MetadataFiles(files.iter().map(file).collect());
         let guard = lock(&self.state);
@@ -292,6 +310,10 @@ impl WorkerTrustStore {
         if let Some(minimum) = state.host.minimum_level.filter(|minimum| level < *minimum) {
             return Err(TrustDenial::LevelTooLow { level, minimum });
         }
+        let content = state
+            .node
+            .and_then(|node| SignedContent::of_volume_import(archive, volume, node));
+        let content = content.ok_or(TrustDenial::VolumeWriteNotAllowed)?;
         let source = (&files, &state.offered);
         let mut repository = current.clone();
         if let Some(time) = state.time_for_versions(now_ms) {
@@ -302,8 +324,14 @@ impl WorkerTrustStore {
         }
         let freshness = MetadataFreshness::WithinGrace(now_ms);
         let signed = content.check(&mut repository, &source, freshness)?;
-        check_volume_access(&mut repository, &source, &signed, (stack, volume), freshness)?;
-        Ok(())
+        check_volume_access(
+            &mut repository,
+            &source,
+            &signed,
+            (archive.stack.as_str(), volume),
+            freshness,
+        )?;
+        Ok(content.digest)
     }
 }
 
@@ -318,6 +346,7 @@ impl TrustState {
         let mut state = Self {
             host,
             cluster: None,
+            node: None,
             record,
             repository: None,
             level: None,

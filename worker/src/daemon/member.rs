@@ -207,6 +207,7 @@ async fn spawn_components(
     let now_ms = move || clock.now_ms();
     let trust = WorkerTrustStore::open(&node.config.records(), node.trust_file.as_deref());
     trust.expect_cluster(member.key_store.identity.subject().cluster);
+    trust.expect_node(member.key_store.identity.subject().node);
     let mut agent = WorkerAgent::new(
         node.runtime.clone(),
         blobs,

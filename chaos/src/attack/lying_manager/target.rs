@@ -37,7 +37,7 @@ pub(super) struct TargetWorker {
     pub(super) image: TestImage,
     pub(super) signed_spec: ServiceSpec,
     blobs: BTreeMap<Vec<u8>, Bytes>,
-    node_id: Vec<u8>,
+    pub(super) node_id: Vec<u8>,
     _server: AbortOnDropHandle<()>,
     cluster: TestCluster,
 }

@@ -1,13 +1,14 @@
 //! Attacks on volumes that use a valid signature for more than it allows.
 
+use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::copy_files::Way;
-use bulkhead_proto::wire::{CopyFiles, ExecCommand, ExecRequest, SignedArchive, VolumeMount};
+use bulkhead_proto::wire::{CopyFiles, ExecCommand, ExecRequest, SignedArchive, VolumeMount, VolumePermit};
 use bulkhead_trust::{ServiceDefinition, Target, path};
 
 use super::content::signed_service;
 use super::target::TargetWorker;
 use crate::attack::AttackResult;
-use crate::attack::fixture::AttackFixture;
+use crate::attack::fixture::{AttackFixture, now_ms};
 
 /// The stack whose key the attacker has.
 const STACK: &str = "blog";
@@ -58,7 +59,29 @@ pub(in crate::attack) async fn fill_foreign(fixture: &mut AttackFixture) -> Atta
     let mut request = import(SignedArchive {
         stack: STACK.into(),
         digest: archive.digest.as_bytes().to_vec(),
+        permit: None,
     });
     request.trust_files = target.repository.to_wire();
     target.expect_exec_denial(request, NO_ACCESS).await
+}
+
+/// Runs an attack that keeps the permit of a move, and uses it after it has expired.
+pub(in crate::attack) async fn stale_permit(fixture: &mut AttackFixture) -> AttackResult {
+    let mut target = TargetWorker::with_signed_task(fixture).await?;
+    let permit = VolumePermit {
+        expires_at: now_ms() - 60_000,
+        serial: 1,
+    };
+    let node = NodeId::try_from(&target.node_id[..])?;
+    let listed = path::volume_permit("shop", VOLUME, node, None, permit);
+    target
+        .repository
+        .sign_as_stack("shop", &listed, Target::of(listed.as_bytes()))?;
+    let mut request = import(SignedArchive {
+        stack: "shop".into(),
+        digest: Vec::new(),
+        permit: Some(permit),
+    });
+    request.trust_files = target.repository.to_wire();
+    target.expect_exec_denial(request, "has expired").await
 }

@@ -1,6 +1,7 @@
 //! `volume move`: asks the leader to move a volume, and follows its progress.
 
 use bulkhead_client::connection::{ApiConnection, Control};
+use bulkhead_client::volume::signing::VolumePermitSigner;
 use bulkhead_proto::wire::{MoveVolumeRequest, Node, Volume, VolumeMove};
 use clap::Args;
 
@@ -37,7 +38,18 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, args: MoveVolumeArgs) -> Re
         _ => None,
     };
     let subject = format!("volume {}", volume.name);
+    let mut permit = None;
+    let has_copy = |node: &&Node| !volume.node_id.is_empty() && node.id != volume.node_id;
+    if let Some(node) = destination.as_ref().filter(has_copy) {
+        let client = app.client()?;
+        if let Some(signer) = Box::pin(VolumePermitSigner::open(&client, app, &volume.name)).await? {
+            permit = Box::pin(signer.sign(app, &args.volume, &volume, node, None))
+                .await?
+                .permit;
+        }
+    }
     let request = MoveVolumeRequest {
+        permit,
         request_id: text::new_id().to_vec(),
         selector: text::id(&volume.id),
         node: destination

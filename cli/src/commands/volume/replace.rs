@@ -4,10 +4,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bulkhead_client::connection::ApiConnection;
-use bulkhead_client::copy;
+use bulkhead_client::copy::{self, CopyRequest};
+use bulkhead_client::error::ResultExt as _;
+use bulkhead_client::volume::signing::VolumePermitSigner;
 use bulkhead_client::volume::{VolumeLifetime, find_or_create, replace};
+use bulkhead_identity::keys::recovery_key::RecoveryKey;
+use bulkhead_proto::Digest;
 use bulkhead_proto::object::StateObject as _;
-use bulkhead_proto::wire::Volume;
+use bulkhead_proto::wire::{Node, Volume};
+use bulkhead_trust::TargetHasher;
 use clap::Args;
 
 use crate::app::{CliInvocation, ObjectName};
@@ -41,16 +46,23 @@ pub(crate) async fn restore(app: &mut CliInvocation<'_>, args: RestoreVolumesArg
         names.join(", ")
     ))?;
     let mut connection = app.connect()?;
-    for stored in volumes {
+    let client = app.client()?;
+    for stored in volumes.into_iter().map(Arc::new) {
         let original = find_or_create(&mut connection, &stored.volume, VolumeLifetime::Permanent).await?;
         let node = match &args.node {
             Some(node) => node.clone(),
             None => current_node(&mut connection, &original).await?,
         };
+        let (mut signed, name) = (None, &stored.volume.name);
+        if let Some(signer) = Box::pin(VolumePermitSigner::open(&client, app, name)).await? {
+            let destination: Node = connection.get(&node).await?;
+            let digest = hash_archive(stored.clone(), key.clone()).await?;
+            signed = Some(Box::pin(signer.sign(app, name, &original, &destination, Some(digest))).await?);
+        }
         let key = key.clone();
-        let fill = async |connection: &mut ApiConnection, import| {
+        let fill = async |connection: &mut ApiConnection, import: CopyRequest| {
             let decrypt = move |archive| stored.write_archive(&key, archive);
-            copy::send(connection, import, decrypt).await
+            copy::send(connection, import.signed_with(signed), decrypt).await
         };
         replace(&mut connection, &original, node, VolumeLifetime::Permanent, fill)
             .await?
@@ -59,6 +71,23 @@ pub(crate) async fn restore(app: &mut CliInvocation<'_>, args: RestoreVolumesArg
         app.show_item_name(&ObjectName::local(&original.name))?;
     }
     Ok(())
+}
+
+/// Returns the digest of a volume's tar archive.
+async fn hash_archive(stored: Arc<BackedUpVolume>, key: Arc<RecoveryKey>) -> Result<Digest, CliError> {
+    let subject = format!("volume {}", stored.volume.name);
+    let hashed = tokio::task::spawn_blocking(move || {
+        let mut hasher = TargetHasher::default();
+        stored
+            .write_archive(&key, &mut hasher)
+            .map(|()| hasher.target().digest)
+    });
+    let hashed = hashed.await.or_error(Code::Internal, &subject, "try again")?;
+    hashed.or_error(
+        Code::Unreadable,
+        &subject,
+        "check the file with 'bulkhead backup verify'",
+    )
 }
 
 /// Returns the volumes of a backup that the command line selects.

@@ -1,11 +1,114 @@
 //! Signs what a worker needs at the trust level `services` before it lets anything use a volume.
 
-use bulkhead_proto::{Digest, stack_name};
-use bulkhead_trust::{SignedContent, Target};
+use bulkhead_proto::mount::may_use;
+use bulkhead_proto::object::{StateObject as _, current_spec};
+use bulkhead_proto::wire::{Node, Service, SignedArchive, Volume, VolumeMount, VolumePermit};
+use bulkhead_proto::{Digest, NodeId, stack_name};
+use bulkhead_trust::{SignedContent, Target, TrustLevel};
 
-use crate::Frontend;
 use crate::error::{ClientError, Code};
 use crate::trust::{DigestOrigin, SigningSession};
+use crate::{Client, Frontend, text};
+
+const DAY_MS: i64 = 86_400_000;
+
+/// Signs the permit with which a worker fills the new volume of a move or a restore.
+#[derive(Debug)]
+pub struct VolumePermitSigner(Box<SigningSession>);
+
+impl VolumePermitSigner {
+    /// Returns a signer, or `None` if a worker writes to the volume `name` without a permit.
+    pub async fn open(
+        client: &Client,
+        frontend: &mut dyn Frontend,
+        name: &str,
+    ) -> Result<Option<Self>, ClientError> {
+        let mut session = match Box::pin(SigningSession::open(client)).await {
+            Ok(session) => Box::new(session),
+            // The metadata of a restored cluster may be outdated. That must not block its volumes at a lower level.
+            Err(error) => {
+                frontend.warn(&format!(
+                    "warning: no permit is signed, which the trust level 'services' would need: {}",
+                    error.reason()
+                ));
+                return Ok(None);
+            }
+        };
+        if session.policy().level < TrustLevel::Services {
+            return Ok(None);
+        }
+        let services: Vec<Service> = session.remote.connection.all().await?;
+        let writes = |mount: &VolumeMount| !mount.read_only && may_use(mount, name);
+        let allows_writes = services
+            .iter()
+            .filter_map(current_spec)
+            .any(|spec| spec.allow_exec && spec.volumes.iter().any(writes));
+        Ok((!allows_writes).then_some(Self(session)))
+    }
+
+    /// Permits `node` to fill one replacement of `volume`, with the archive that has the digest `archive`, or else with any
+    /// archive. `name` is what the user has called the volume.
+    pub async fn sign(
+        mut self,
+        frontend: &mut dyn Frontend,
+        name: &str,
+        volume: &Volume,
+        node: &Node,
+        archive: Option<Digest>,
+    ) -> Result<SignedArchive, ClientError> {
+        let subject = format!("volume {name}");
+        if volume.name != name {
+            let reason = format!(
+                "a manager returned the volume {}, but the CLI signs only for a volume that you select by its name",
+                volume.name
+            );
+            let help = "specify the name instead of an ID; if you did, that manager may be compromised";
+            return Err(ClientError::new(Code::NotSigned, subject, reason, help));
+        }
+        let signed = SignedArchive {
+            stack: volume.stack.clone(),
+            digest: archive.map_or_else(Vec::new, |digest| digest.as_bytes().to_vec()),
+            permit: Some(permit_for(volume, text::now_ms())),
+        };
+        let node_id = NodeId::try_from(&node.id[..]).ok();
+        let Some(statement) = node_id.and_then(|id| SignedContent::of_volume_import(&signed, name, id))
+        else {
+            let reason = "the manager returned a node without a valid ID";
+            return Err(ClientError::new(
+                Code::UnexpectedResponse,
+                subject,
+                reason,
+                "try again",
+            ));
+        };
+        let origin = match archive {
+            Some(_) => DigestOrigin::LOCAL,
+            None => {
+                DigestOrigin::Verified("for your move; a manager relays the files, and could change them")
+            }
+        };
+        Box::pin(sign_statement(
+            &mut self.0,
+            frontend,
+            &volume.stack,
+            &statement,
+            origin,
+        ))
+        .await?;
+        Ok(signed)
+    }
+}
+
+/// Returns the terms of a permit, which lasts for one to two days.
+///
+/// A command that waits for other key holders is repeated, and must then build the same terms. They therefore change only
+/// with the day, and with the volume's version, which each attempt to replace the volume raises.
+fn permit_for(volume: &Volume, now_ms: i64) -> VolumePermit {
+    VolumePermit {
+        expires_at: (now_ms / DAY_MS + 2) * DAY_MS,
+        serial: volume.version(),
+    }
+}
 
 /// Lets the key of `stack` sign uses of `volume`. Returns the digest with which that can be revoked.
 pub async fn sign_access(

@@ -130,8 +130,8 @@ impl<'a> GroupPass<'a> {
         let volumes = cluster.volumes_of(instance);
         if let Some(volume) = volumes.iter().find(|volume| volume.is_import_denied) {
             return Err(format!(
-                "a signed service that writes to volume {} and allows exec, because the trust level is \
-                 `services`; run `bulkhead service update --allow-exec SERVICE`",
+                "a key holder to move volume {0}, because the trust level is `services` and none of its services has \
+                 --allow-exec; scale them to 0, and run `bulkhead volume move {0} NODE`",
                 volume.name
             ));
         }

@@ -65,9 +65,18 @@ pub(super) async fn copy_volume(
     let name = |id| node_name(&context.replica.state(), id);
     let subject = format!("node {} did not import the volume", name(&attempt.destination_id));
     // The import is opened first, which proves that no task uses the original.
-    let import = CopyProcess::open(context, peers, subject, &attempt.replacement_id, Way::All(true)).await?;
+    let files = CopyFiles {
+        way: Some(Way::All(true)),
+        signed_archive: attempt.signed.clone(),
+        ..Default::default()
+    };
+    let import = CopyProcess::open(context, peers, subject, &attempt.replacement_id, files).await?;
     let subject = format!("node {} did not export the volume", name(&attempt.source_id));
-    let export = CopyProcess::open(context, peers, subject, &attempt.volume_id, Way::Out("/".into())).await?;
+    let files = CopyFiles {
+        way: Some(Way::Out("/".into())),
+        ..Default::default()
+    };
+    let export = CopyProcess::open(context, peers, subject, &attempt.volume_id, files).await?;
     relay(export, import).await
 }
 
@@ -142,14 +151,11 @@ impl CopyProcess {
         peers: &PeerManagers,
         subject: String,
         volume_id: &[u8],
-        way: Way,
+        files: CopyFiles,
     ) -> Result<Self, Status> {
-        let is_import = !matches!(way, Way::Out(_));
+        let is_import = !matches!(files.way, Some(Way::Out(_)));
         let command = ExecCommand {
-            copy: Some(CopyFiles {
-                way: Some(way),
-                ..Default::default()
-            }),
+            copy: Some(files),
             ..Default::default()
         };
         let (mut ticks, mut attempts) = (interval(OPEN_INTERVAL), 0);

@@ -12,8 +12,8 @@ use bulkhead_proto::Code;
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{
-    AuditAction, AuditNote, Instance, InstancePhase, Label, Node, NodeStatus, Secret, Volume, VolumeMove,
-    change::Change,
+    AuditAction, AuditNote, Instance, InstancePhase, Label, Node, NodeStatus, Secret, SignedArchive, Volume,
+    VolumeMove, change::Change,
 };
 use bulkhead_raft::state::{State, StateObject as _};
 use tonic::Status;
@@ -46,17 +46,25 @@ pub(super) struct MoveAttempt {
     pub(super) replacement_id: Vec<u8>,
     pub(super) source_id: Vec<u8>,
     pub(super) destination_id: Vec<u8>,
+    /// The permit that a key holder has signed for the copy.
+    pub(super) signed: Option<SignedArchive>,
     /// Counts the attempts of this leader for this move, from 1.
     pub(super) number: u32,
 }
 
 impl MoveAttempt {
     pub(super) fn new(volume: &Volume, replacement_id: [u8; 16], earlier_attempts: u32) -> Self {
+        let wanted = volume.r#move.clone().unwrap_or_default();
         Self {
             volume_id: volume.id.clone(),
             replacement_id: replacement_id.to_vec(),
             source_id: volume.node_id.clone(),
-            destination_id: volume.r#move.clone().unwrap_or_default().node_id,
+            destination_id: wanted.node_id,
+            signed: wanted.permit.map(|permit| SignedArchive {
+                stack: volume.stack.clone(),
+                digest: Vec::new(),
+                permit: Some(permit),
+            }),
             number: earlier_attempts.saturating_add(1),
         }
     }
@@ -211,6 +219,7 @@ pub(super) fn record_failure(
         node_id: attempt.destination_id.clone(),
         error: printable(reason).chars().take(MAX_ERROR_CHARS).collect(),
         retry_at,
+        permit: volume.r#move.as_ref().and_then(|wanted| wanted.permit),
     };
     AtomicChangeSet::editing(volume, |volume| volume.r#move = Some(failed))
 }

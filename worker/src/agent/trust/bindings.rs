@@ -5,7 +5,7 @@
 
 use bulkhead_identity::key_file::replace;
 use bulkhead_proto::{Digest, TaskId, VolumeId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::{fs, io};
@@ -14,6 +14,8 @@ use std::{fs, io};
 const TASKS_DIRECTORY: &str = "trust-tasks";
 /// Name of the directory that records the name of each volume, in one file per volume.
 const VOLUMES_DIRECTORY: &str = "trust-volumes";
+/// Name of the directory that has one empty file for each permit with which a volume was filled.
+const PERMITS_DIRECTORY: &str = "trust-permits";
 
 /// A persistent record of the spec digest with which each task started, and of the name under which each
 /// volume was first used.
@@ -24,12 +26,17 @@ pub(super) struct TaskAndVolumeIdBindings {
     /// The name of each volume. An entry is kept after its volume is removed, because a manager could
     /// otherwise write to the volume under another name during the removal.
     volumes: BTreeMap<VolumeId, Vec<u8>>,
+    /// The digests of the used permits. They are kept after they expire, because the clock can go back.
+    used_permits: BTreeSet<Digest>,
 }
 
 impl TaskAndVolumeIdBindings {
     pub(super) fn open(directory: &Path) -> Result<Self, String> {
         let unreadable = |error| format!("its record of tasks and volumes is unreadable: {error}");
+        let permits: BTreeMap<Digest, _> =
+            read_entries(&directory.join(PERMITS_DIRECTORY)).map_err(unreadable)?;
         Ok(Self {
+            used_permits: permits.into_keys().collect(),
             directory: directory.to_owned(),
             tasks: read_entries(&directory.join(TASKS_DIRECTORY)).map_err(unreadable)?,
             volumes: read_entries(&directory.join(VOLUMES_DIRECTORY)).map_err(unreadable)?,
@@ -79,9 +86,22 @@ impl TaskAndVolumeIdBindings {
         }
         Ok(())
     }
+
+    pub(super) fn is_permit_used(&self, permit: Digest) -> bool {
+        self.used_permits.contains(&permit)
+    }
+
+    /// Records that a permit has been used, and syncs that to disk.
+    pub(super) fn use_permit(&mut self, permit: Digest) -> io::Result<()> {
+        let directory = self.directory.join(PERMITS_DIRECTORY);
+        fs::create_dir_all(&directory)?;
+        replace(&directory.join(permit.to_string()), b"")?;
+        self.used_permits.insert(permit);
+        Ok(())
+    }
 }
 
-/// Reads each file in `directory` whose name is a task or volume ID.
+/// Reads each file in `directory` whose name is a valid `Id`.
 fn read_entries<Id: FromStr + Ord>(directory: &Path) -> io::Result<BTreeMap<Id, Vec<u8>>> {
     let mut entries = BTreeMap::new();
     let files = match fs::read_dir(directory) {

@@ -14,21 +14,22 @@ use bulkhead_proto::mount::{may_use, volume_names};
 use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::exec_input::Message as Input;
 use bulkhead_proto::{Digest, SecretId, TaskId, VolumeId, wire};
-use bulkhead_trust::{
-    ContentDigests, DefinitionError, ServiceDefinition, SignedContent, TargetHasher, TrustLevel,
-};
+use bulkhead_trust::{ContentDigests, DefinitionError, ServiceDefinition, TargetHasher, TrustLevel};
 use std::collections::BTreeSet;
 
 /// The recorded name of a volume from the start of a signed import until its archive is verified. It is not a valid
 /// name, so no task can mount the volume, even after a restart of the worker.
 const UNVERIFIED_VOLUME: &str = "/unverified";
 
-/// An import whose archive must have a signed digest.
+/// An import that a key holder has signed.
 #[derive(Debug)]
 pub(crate) struct SignedImport {
     volume: VolumeId,
     name: String,
-    digest: Digest,
+    /// The digest that the archive must have, or `None` if a permit allows any archive.
+    digest: Option<Digest>,
+    /// The permit that the import uses up if it succeeds.
+    permit: Option<Digest>,
     received: TargetHasher,
     has_ended: bool,
 }
@@ -119,20 +120,19 @@ impl WorkerTrustStore {
         let Some(archive) = import.and_then(|copy| copy.signed_archive.as_ref()) else {
             return self.check_exec(request, now_ms).map(|()| None);
         };
-        let (Ok(volume), Ok(digest)) = (
-            VolumeId::try_from(&request.volume_id[..]),
-            <[u8; 32]>::try_from(&archive.digest[..]),
-        ) else {
+        let Ok(volume) = VolumeId::try_from(&request.volume_id[..]) else {
             return Err(TrustDenial::VolumeWriteNotAllowed);
         };
-        let (name, digest) = (request.volume_name.clone(), Digest::from_bytes(digest));
-        let content = SignedContent::of_volume_archive(&archive.stack, &name, digest);
-        self.check_import(
-            &content,
-            (archive.stack.as_str(), name.as_str()),
-            &request.trust_files,
-            now_ms,
-        )?;
+        let name = request.volume_name.clone();
+        let signed = self.check_import(archive, &name, &request.trust_files, now_ms)?;
+        if let Some(permit) = archive.permit {
+            if now_ms > permit.expires_at {
+                return Err(TrustDenial::PermitExpired);
+            }
+            if self.with_bindings(|bindings| bindings.is_permit_used(signed))? {
+                return Err(TrustDenial::PermitUsed);
+            }
+        }
         // The files are extracted before their digest is known, so nothing may use the volume meanwhile.
         self.with_bindings(|bindings| match bindings.volume_name(volume) {
             Some(_) => Err(TrustDenial::VolumeNotNew),
@@ -143,19 +143,34 @@ impl WorkerTrustStore {
         Ok(Some(SignedImport {
             volume,
             name,
-            digest,
+            // Only a signed permit passes the check above without a valid digest.
+            digest: archive.digest[..].try_into().ok().map(Digest::from_bytes),
+            permit: archive.permit.is_some().then_some(signed),
             received: TargetHasher::default(),
             has_ended: false,
         }))
     }
 
-    /// Lets tasks mount the volume of an import that has succeeded, if its archive was the signed one.
+    /// Lets tasks mount the volume of an import that has succeeded, if its archive was the signed one, and no other
+    /// import has used its permit meanwhile.
     pub(crate) fn finish_import(&self, import: &SignedImport) -> Result<(), TrustDenial> {
-        if import.received.target().digest != import.digest {
+        if import
+            .digest
+            .is_some_and(|digest| digest != import.received.target().digest)
+        {
             return Err(TrustDenial::OtherArchive);
         }
-        self.with_bindings(|bindings| bindings.set_volume(import.volume, &import.name))?
-            .map_err(unrecorded_volume)
+        self.with_bindings(|bindings| {
+            if let Some(permit) = import.permit {
+                if bindings.is_permit_used(permit) {
+                    return Err(TrustDenial::PermitUsed);
+                }
+                bindings.use_permit(permit).map_err(unrecorded_volume)?;
+            }
+            bindings
+                .set_volume(import.volume, &import.name)
+                .map_err(unrecorded_volume)
+        })?
     }
 
     /// Checks that the service's signed definition allows an `exec` or `cp` request. Copying files out of a

@@ -132,8 +132,12 @@ pub(crate) fn request_move(
         return Ok(placed.unless_changed(destination));
     }
     volume_mover::check_nodes_are_up(state.unrestricted(), &volume.node_id, &destination.id)?;
+    if request.permit.is_some() {
+        GatedFeature::VolumePermits.require(queries::feature_version(state))?;
+    }
     let wanted = VolumeMove {
         node_id: destination.id.clone(),
+        permit: request.permit,
         ..VolumeMove::default()
     };
     Ok(PlannedTransaction::edit(volume, |volume| {
@@ -273,6 +277,7 @@ mod tests {
             request_id: vec![id; 16],
             selector: volume.into(),
             node: node.into(),
+            permit: None,
         }
     }
 

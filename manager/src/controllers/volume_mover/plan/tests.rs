@@ -113,6 +113,21 @@ fn fail(state: &mut State, earlier_attempts: u32, error: &Status) -> VolumeMove 
 }
 
 #[test]
+fn retry_of_a_move_has_the_permit_of_the_first_attempt() {
+    let mut state = cluster();
+    let permit = Some(bulkhead_proto::wire::VolumePermit {
+        expires_at: 9,
+        serial: 1,
+    });
+    edit(&mut state, "data", |volume: &mut Volume| {
+        volume.r#move.as_mut().expect("a move").permit = permit;
+    });
+    fail(&mut state, 0, &obstacle("the disk is full".into()));
+    let retry = MoveAttempt::new(data(&state), [31; 16], 1);
+    assert_eq!(retry.signed.and_then(|signed| signed.permit), permit);
+}
+
+#[test]
 fn move_of_a_group_waits_until_no_task_uses_the_volume() {
     let mut state = cluster();
     drain_source(&mut state);

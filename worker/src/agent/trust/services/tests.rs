@@ -1,9 +1,13 @@
 use super::*;
 use crate::agent::assignments::tests::{complete, wire_task};
 use crate::agent::trust::tests::{NOW, TestRepository};
-use bulkhead_trust::{AdmissionDenial, Ed25519Signer, RoleSigners, Signer as _, Target, path, role};
+use bulkhead_proto::NodeId;
+use bulkhead_trust::{
+    AdmissionDenial, Ed25519Signer, RoleSigners, SignedContent, Signer as _, Target, path, role,
+};
 use tempfile::{TempDir, tempdir};
 
+const NODE: NodeId = NodeId::from_bytes([4; 16]);
 const CONFIG: &[u8] = b"port = 80";
 
 /// Returns a task of the service `name`, which has one config, a volume `NAME-data` and a definition.
@@ -219,6 +223,7 @@ fn signed_archive_fills_only_a_new_volume_which_no_task_mounts_unless_the_digest
     let mut repository = TestRepository::new(0);
     repository.set_policy(TrustLevel::Services, &[]);
     trust.update(repository.wire(), 1);
+    trust.expect_node(NODE);
     let target = Target::of(b"rows");
     let path = SignedContent::of_volume_archive("", "database-data", target.digest).path;
     repository.change(|editor| editor.add_target(role::CLUSTER, &path, target));
@@ -229,6 +234,7 @@ fn signed_archive_fills_only_a_new_volume_which_no_task_mounts_unless_the_digest
         copy.expect("a copy").signed_archive = Some(wire::SignedArchive {
             stack: String::new(),
             digest: Digest::of(claimed).as_bytes().to_vec(),
+            permit: None,
         });
         trust
             .authorize(&request, NOW)
@@ -294,6 +300,7 @@ impl StackNode {
             });
         }
         trust.update(repository.wire(), 1);
+        trust.expect_node(NODE);
         Self {
             directory,
             trust,
@@ -353,6 +360,7 @@ fn key_of_a_stack_can_neither_mount_nor_fill_a_volume_without_its_prefix() {
         let archive = wire::SignedArchive {
             stack: stack.into(),
             digest: digest.as_bytes().to_vec(),
+            permit: None,
         };
         for result in [
             admit(&node.trust, task.clone(), CONFIG),
@@ -405,6 +413,86 @@ fn definition_that_an_earlier_release_has_run_restarts_with_its_volume() {
     let upgraded = WorkerTrustStore::open(node.directory.path(), None);
     upgraded.update(node.repository.wire(), 1);
     assert_eq!(admit(&upgraded, task, CONFIG), Ok(()));
+}
+
+/// Returns a permit of the stack `shop` that expires at [`NOW`].
+fn permit(content: Option<&[u8]>) -> wire::SignedArchive {
+    wire::SignedArchive {
+        stack: "shop".into(),
+        digest: content.map_or_else(Vec::new, |bytes| Digest::of(bytes).as_bytes().to_vec()),
+        permit: Some(wire::VolumePermit {
+            expires_at: NOW,
+            serial: 1,
+        }),
+    }
+}
+
+fn node_with_permit(archive: &wire::SignedArchive) -> StackNode {
+    let mut node = StackNode::new();
+    let content = SignedContent::of_volume_import(archive, "shop_data", NODE);
+    node.sign("stack-shop", &content.expect("a valid permit"));
+    node
+}
+
+#[test]
+fn permit_is_valid_only_for_its_volume_node_content_and_time() {
+    let signed = permit(Some(b"rows"));
+    let node = node_with_permit(&signed);
+    let with_terms = |terms| wire::SignedArchive {
+        permit: terms,
+        ..signed.clone()
+    };
+    let terms = |expires_at, serial| Some(wire::VolumePermit { expires_at, serial });
+    let is_unsigned = |name: &str, archive| {
+        matches!(
+            node.begin_import(1, name, archive, NOW),
+            Err(TrustDenial::Admission(_))
+        )
+    };
+    assert!(is_unsigned("shop_logs", signed.clone()));
+    for other in [
+        permit(None),
+        permit(Some(b"evil")),
+        with_terms(None),
+        with_terms(terms(NOW + 1_000, 1)),
+        with_terms(terms(NOW, 2)),
+    ] {
+        assert!(is_unsigned("shop_data", other.clone()), "{other:?}");
+    }
+    let late = node.begin_import(1, "shop_data", signed.clone(), NOW + 1);
+    assert_eq!(late.map(drop), Err(TrustDenial::PermitExpired));
+    let empty = node
+        .begin_import(2, "shop_data", signed.clone(), NOW)
+        .expect("signed");
+    assert_eq!(node.trust.finish_import(&empty), Err(TrustDenial::OtherArchive));
+    node.trust.expect_node(NodeId::from_bytes([5; 16]));
+    assert!(is_unsigned("shop_data", signed));
+}
+
+#[test]
+fn permit_fills_one_new_volume_even_if_imports_overlap_or_the_worker_restarts() {
+    let mut node = node_with_permit(&permit(None));
+    let begin = |node: &StackNode, volume| node.begin_import(volume, "shop_data", permit(None), NOW);
+    // An interrupted import does not use the permit up.
+    let [interrupted, retry] = [1, 2].map(|volume| begin(&node, volume).expect("signed"));
+    assert_eq!(begin(&node, 2).map(drop), Err(TrustDenial::VolumeNotNew));
+    assert_eq!(node.trust.finish_import(&retry), Ok(()));
+    assert_eq!(
+        node.trust.finish_import(&interrupted),
+        Err(TrustDenial::PermitUsed)
+    );
+    let mount = |volume| {
+        let task = edited(task(volume, "database", false), |spec| {
+            spec.volumes[0].source = "shop_data".into()
+        });
+        node.trust.record_start(&parsed(task))
+    };
+    assert_eq!([1, 2].map(mount), [Err(TrustDenial::OtherVolume), Ok(())]);
+
+    node.trust = WorkerTrustStore::open(node.directory.path(), None);
+    node.trust.expect_node(NODE);
+    node.trust.update(node.repository.wire(), 1);
+    assert_eq!(begin(&node, 3).map(drop), Err(TrustDenial::PermitUsed));
 }
 
 #[test]
