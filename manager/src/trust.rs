@@ -171,8 +171,9 @@ pub(crate) fn may_read_role(access: &UserAccess, role: &str) -> bool {
     access.allows(Permission::Read, role::stack_of(role).unwrap_or(""))
 }
 
-/// Returns the role `cluster` for a deployer of single stacks, if it lists only the images of the whole cluster and the
-/// content of the user's own stacks. A pipeline needs it to verify which digest a key holder has signed under a tag.
+/// Returns the role `cluster` for a deployer of single stacks, if it lists only the images of the whole cluster, the
+/// content of the user's own stacks, and their access to volumes. A pipeline needs it to verify which digest a key holder has
+/// signed under a tag.
 pub(crate) fn shared_cluster_role<'a>(state: &'a State, access: &UserAccess) -> Option<&'a TrustFile> {
     let stored = file(state, role::CLUSTER).filter(|_| access.allows_anywhere(Permission::Deploy))?;
     let document = TargetsDocument::parse(role::CLUSTER, &stored.content).ok()?;
@@ -183,8 +184,13 @@ pub(crate) fn shared_cluster_role<'a>(state: &'a State, access: &UserAccess) -> 
         Some((stack, _)) => access.allows(Permission::Read, stack),
         None => listed.starts_with("images/"),
     };
-    let is_shared =
-        document.delegations().is_empty() && document.targets().all(|(listed, _)| is_visible(listed));
+    let is_own_access = |listed: &str| {
+        path::stack_with_volume_access(listed).is_some_and(|stack| access.allows(Permission::Read, stack))
+    };
+    let is_shared = document.delegations().is_empty()
+        && document
+            .targets()
+            .all(|(listed, _)| is_visible(listed) || is_own_access(listed));
     is_shared.then_some(stored)
 }
 

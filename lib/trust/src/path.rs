@@ -77,6 +77,15 @@ pub fn volume_access(stack: &str, volume: &str) -> String {
     format!("{}volumes/{volume}/stack-{stack}", prefix(owner))
 }
 
+/// Returns the stack that `path` gives access to a volume, or `None` if `path` is not the result of [`volume_access`].
+pub fn stack_with_volume_access(path: &str) -> Option<&str> {
+    let segments = Vec::from_iter(path.split('/'));
+    let (["volumes", _, access] | ["stacks", _, "volumes", _, access]) = segments[..] else {
+        return None;
+    };
+    access.strip_prefix("stack-")
+}
+
 /// Returns the TUF target path that must be signed before a machine may boot the OS image with this name and digest.
 /// OS images belong to no stack, so neither a stack's role nor a publisher rule covers the path.
 pub fn os_image(name: &str, digest: Digest) -> String {

@@ -150,6 +150,19 @@ fn pipeline_fills_a_volume_and_signs_its_own_image_but_not_that_of_another_deplo
             .contains("signed rows")
     );
 
+    cluster.ok("volume create --stack blog uploads");
+    cluster.ok("stack share volume blog_uploads --with shop");
+    let mount_shared = || {
+        let line = "service create -y --name shop_reader --volume blog_uploads:/data web:1";
+        run_on("job", &credential, line)
+    };
+    mount_shared()
+        .assert_error(8, "BH-E0330")
+        .assert_contains("trust sign --volume blog_uploads --stack shop");
+    sign(&cluster, "trust sign -y --volume blog_uploads --stack shop");
+    mount_shared().success();
+    cluster.until_running("shop_reader", 1);
+
     pack("thief", "sleep");
     deploy().assert_error(8, "BH-E0330").assert_contains("stack pin");
     run_on("job", &credential, "trust sign -y --stack shop web:1").assert_error(8, "BH-E0330");

@@ -59,6 +59,11 @@ fn deployer_gets_the_role_cluster_only_while_it_lists_nothing_that_is_hidden_fro
     for (listed, is_shared) in [
         ("images/docker.io/library+web/1", true),
         (SHOP_PATH, true),
+        ("stacks/blog/volumes/blog_uploads/stack-shop", true),
+        ("volumes/uploads/stack-shop", true),
+        ("stacks/blog/volumes/blog_uploads/stack-billing", false),
+        ("stacks/blog/volumes/blog_uploads/@1", false),
+        ("stacks/blog/images/docker.io/library+web/stack-shop", false),
         ("stacks/billing/services/web/@1", false),
         (PATH, false),
     ] {

@@ -2,6 +2,7 @@
 //! these checks. The checks exist so that an update is denied before it stops a running task for a
 //! replacement that no worker would start.
 
+use bulkhead_proto::mount::SLOT_PLACEHOLDER;
 use bulkhead_proto::spec::task_template;
 use bulkhead_proto::wire::change::Change as Step;
 use bulkhead_proto::wire::{Change, Config, Image, Service, ServiceSpec};
@@ -9,7 +10,7 @@ use bulkhead_proto::{Code, Digest};
 use bulkhead_raft::state::State;
 use bulkhead_trust::{
     AdmissionDenial, ContentDigests, DefinitionError, MetadataFreshness, ServiceDefinition, SignedContent,
-    TrustLevel,
+    TrustLevel, TrustedRepository, VerifiedTarget, check_volume_access,
 };
 use tonic::Status;
 
@@ -84,7 +85,8 @@ pub(crate) fn check_signed(state: &State, changes: &[Change], now_ms: i64) -> Re
             .iter()
             .flat_map(|old| &old.versions)
             .flat_map(|version| &version.spec);
-        let freshness = match retained.any(|retained| retained.definition == spec.definition) {
+        let is_retained = retained.any(|retained| retained.definition == spec.definition);
+        let freshness = match is_retained {
             true => MetadataFreshness::Any,
             false => MetadataFreshness::Current(now_ms),
         };
@@ -96,7 +98,7 @@ pub(crate) fn check_signed(state: &State, changes: &[Change], now_ms: i64) -> Re
         let is_current = old
             .and_then(current_spec)
             .is_some_and(|current| current.definition == spec.definition);
-        checked.map_err(|denial| match denial {
+        let signed = checked.map_err(|denial| match denial {
             // The usual hint, `trust sign --running`, signs only the definitions that services already have.
             AdmissionDenial::Unsigned { .. } if !is_current => Code::NotSigned.to_status(
                 denial.to_string(),
@@ -104,6 +106,33 @@ pub(crate) fn check_signed(state: &State, changes: &[Change], now_ms: i64) -> Re
             ),
             denial => denial_status(&denial),
         })?;
+        check_volumes(state, &mut repository, spec, &signed, freshness, is_retained)
+            .map_err(|denial| denial_status(&denial))?;
+    }
+    Ok(())
+}
+
+/// Checks that the key that has signed the definition of `spec` may use the volumes of all replicas.
+fn check_volumes(
+    state: &State,
+    repository: &mut TrustedRepository,
+    spec: &ServiceSpec,
+    signed: &VerifiedTarget,
+    freshness: MetadataFreshness,
+    is_retained: bool,
+) -> Result<(), AdmissionDenial> {
+    for mount in spec.volumes.iter().filter(|mount| !mount.source.is_empty()) {
+        let is_per_slot = mount.source.contains(SLOT_PLACEHOLDER);
+        let slots = if is_per_slot { spec.replicas } else { 1 };
+        for slot in 1..=slots {
+            let volume = mount.source.replace(SLOT_PLACEHOLDER, &slot.to_string());
+            let names = (spec.stack.as_str(), volume.as_str());
+            match check_volume_access(repository, &StoredTufMetadata(state), signed, names, freshness) {
+                // A worker that has run this definition before restarts it without that signature.
+                Err(AdmissionDenial::Unsigned { .. }) if is_retained && !is_per_slot => {}
+                checked => checked?,
+            }
+        }
     }
     Ok(())
 }
@@ -130,9 +159,9 @@ fn unsigned_error(spec: &ServiceSpec, error: &DefinitionError) -> Status {
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::ServiceId;
-    use bulkhead_proto::wire::ConfigReference;
+    use bulkhead_proto::wire::{ConfigReference, VolumeMount};
     use bulkhead_raft::state::{create, replace};
-    use bulkhead_trust::{RepositoryEditor, TrustError, TrustPolicy, role};
+    use bulkhead_trust::{RepositoryEditor, Target, TrustError, TrustPolicy, path, role};
 
     use super::*;
     use crate::api::control::testing::assert_error;
@@ -211,6 +240,66 @@ mod tests {
                 "stack deploy",
             );
         }
+    }
+
+    #[test]
+    fn definition_that_a_stack_has_signed_is_denied_without_access_to_each_foreign_volume() {
+        const PER_SLOT: &str = "shop_data-{{.Task.Slot}}";
+        let mounting = |source: &str, replicas| {
+            let mut spec = ServiceSpec {
+                name: "blog_web".into(),
+                stack: "blog".into(),
+                replicas,
+                volumes: vec![VolumeMount {
+                    source: source.into(),
+                    path: "/data".into(),
+                    read_only: false,
+                }],
+                ..spec("serve")
+            };
+            let definition = ServiceDefinition::new(&spec, ContentDigests::default(), [7; 16]);
+            spec.definition = definition.as_bytes().to_vec();
+            spec
+        };
+        let InitialCluster { mut state, ring, .. } = InitialCluster::new(NOW);
+        let keys = ManagerSigningKeys::open(&state, &ring).expect("the keys can be decrypted");
+        let mut repository = trust::open(&state)
+            .expect("valid metadata")
+            .expect("a repository");
+        let edit = |editor: &mut RepositoryEditor<'_>| -> Result<(), TrustError> {
+            let signers = editor.signers(role::CLUSTER)?.expect("the role exists");
+            editor.delegate("stack-blog", &signers, path::stack_patterns("blog"))?;
+            for source in ["blog_data", "data", PER_SLOT] {
+                let definition = ServiceDefinition::of_spec(&mounting(source, 1)).expect("a definition");
+                editor.add_target("stack-blog", &definition.path(), definition.target())?;
+            }
+            let access = path::volume_access("blog", "shop_data-1");
+            editor.add_target(role::CLUSTER, &access, Target::of(access.as_bytes()))?;
+            editor.set_policy(&TrustPolicy {
+                level: TrustLevel::Services,
+                ..TrustPolicy::default()
+            })
+        };
+        let signed = keys
+            .sign_edit(&state, &mut repository, NOW, edit)
+            .expect("the managers hold all keys");
+        testing::commit(&mut state, signed.changes);
+        let service = |spec| revision::create(ServiceId::from_bytes([5; 16]), spec, 0);
+        let check =
+            |source, replicas| check_signed(&state, &[create(service(mounting(source, replicas)))], NOW);
+        check("blog_data", 1).expect("its own volume");
+        check(PER_SLOT, 1).expect("the access is signed");
+        for (source, volume) in [("data", "data"), (PER_SLOT, "shop_data-2")] {
+            let status = check(source, 2).expect_err(volume);
+            let command = format!("trust sign --volume {volume} --stack blog");
+            assert_error(&status, Code::NotSigned, "is not signed", &command);
+        }
+
+        // Release 0.1 has accepted such a service.
+        let existing = service(mounting("data", 1));
+        testing::commit(&mut state, vec![create(existing.clone())]);
+        let scaled = revision::revise(&existing, mounting("data", 2), 0).expect("revised");
+        check_signed(&state, &[replace(scaled)], NOW).expect("the definition is unchanged");
     }
 
     #[test]
