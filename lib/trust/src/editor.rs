@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::document::{MetadataHeader, SignedEnvelope};
 use crate::{
     ChangedMetadataFile, Delegation, MetadataChange, MetadataSource, RoleSigners, RootDocument, Target,
-    TargetsDocument, TrustError, TrustPolicy, TrustedRepository, role,
+    TargetsDocument, TrustError, TrustPolicy, TrustedRepository, path, role,
 };
 
 /// The number of targets above which a TUF role is split into hash bins (smaller delegated roles). This keeps
@@ -120,6 +120,14 @@ impl<'a> RepositoryEditor<'a> {
             self.document(&bin)?.targets.contains_key(path)
                 && self.edit(&bin)?.targets.remove(path).is_some(),
         )
+    }
+
+    /// Removes the expired volume permits from the roles that have been edited, which needs no further signature.
+    pub fn remove_expired_permits(&mut self, now_ms: i64) {
+        let is_current = |listed: &str| path::permit_expiry_ms(listed).is_none_or(|expiry| now_ms <= expiry);
+        for document in self.roles.values_mut() {
+            document.targets.retain(|listed, _| is_current(listed));
+        }
     }
 
     /// Replaces the trust policy.

@@ -70,6 +70,17 @@ pub fn volume_permit(
     )
 }
 
+/// Returns when the permit at `path` expires, or `None` if `path` is not the result of [`volume_permit`].
+pub(crate) fn permit_expiry_ms(path: &str) -> Option<i64> {
+    let segments = Vec::from_iter(path.split('/'));
+    let (["volumes", _, _, terms] | ["stacks", _, "volumes", _, _, terms]) = segments[..] else {
+        return None;
+    };
+    let (_node, rest) = terms.strip_prefix("once-on-")?.split_once("-until-")?;
+    let (expiry, _serial) = rest.rsplit_once('-')?;
+    Some(expiry.parse::<tuf_jiff::Timestamp>().ok()?.as_millisecond())
+}
+
 /// Returns the TUF target path that lets the key of `stack` sign uses of `volume`. It belongs to the stack in the prefix
 /// of the volume's name.
 pub fn volume_access(stack: &str, volume: &str) -> String {

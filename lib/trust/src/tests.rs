@@ -269,3 +269,35 @@ fn expired_metadata_is_published_only_if_it_expires_after_the_metadata_that_it_r
     ));
     assert_eq!(repository.publish(&newer_than_the_backup), Ok(()));
 }
+
+#[test]
+fn edited_role_loses_only_its_expired_permits() {
+    use bulkhead_proto::{NodeId, wire::VolumePermit};
+
+    let target = Target::of(b"rows");
+    let permit = |stack, archive, expires_at| {
+        let terms = VolumePermit {
+            expires_at,
+            serial: 7,
+        };
+        path::volume_permit(stack, "shop_data", NodeId::from_bytes([4; 16]), archive, terms)
+    };
+    let entries = [
+        (permit("", None, NOW - DAY), false),
+        (permit("shop", Some(target.digest), NOW - DAY), false),
+        (permit("shop", None, NOW), true),
+        (path::volume_archive("shop", "shop_data", target.digest), true),
+        (path::volume_access("blog", "shop_data"), true),
+    ];
+    let repository = TestRepository::new();
+    let mut client = repository.client();
+    let mut editor = RepositoryEditor::new(&mut client, &repository.files);
+    for (listed, _) in &entries {
+        editor.add_target(role::CLUSTER, listed, target).expect("added");
+    }
+    editor.remove_expired_permits(NOW);
+    for (listed, is_kept) in &entries {
+        let found = editor.target(role::CLUSTER, listed).expect("a valid role");
+        assert_eq!(found.is_some(), *is_kept, "{listed}");
+    }
+}

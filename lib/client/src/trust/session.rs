@@ -293,6 +293,7 @@ impl SigningSession {
         let prepared = self.remote.read(|repository, files| {
             let mut editor = RepositoryEditor::new(repository, files);
             edit(&mut editor)?;
+            editor.remove_expired_permits(text::now_ms());
             if let Some(cluster) = cluster {
                 editor.name_cluster(cluster)?;
             }
