@@ -79,10 +79,7 @@ pub(super) async fn longer_credential(fixture: &mut AttackFixture) -> AttackResu
         admin_for("heir", THIRTY_DAYS_MS)?,
         first_admin_token(fixture).await?,
     );
-    let (worker, manager) = (
-        join_token(Role::Worker, THIRTY_DAYS_MS)?,
-        join_token(Role::Manager, 0)?,
-    );
+    let (worker, manager) = (join_token(Role::Worker, 60_000)?, join_token(Role::Manager, 0)?);
     Ok(outcome([
         (
             "extended its own expiry",
@@ -97,7 +94,7 @@ pub(super) async fn longer_credential(fixture: &mut AttackFixture) -> AttackResu
             attacker.create_login_token(token).await.err(),
         ),
         (
-            "created a join token for 30 days",
+            "created a join token for a worker",
             attacker.create_join_token(worker).await.err(),
         ),
         (

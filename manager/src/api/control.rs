@@ -527,6 +527,7 @@ impl Service for ControlService {
         &self,
         request: Request<wire::CreateGrantRequest>,
     ) -> ControlResult<ChangeResponse> {
+        self.require_permanent(&Principal::of(&request)?, LastingAccess::Grant)?;
         let plan_new = |state: &_, request: &_| grants::create(state, request, self.now());
         self.create(request, Kind::Grant, grants::id, plan_new).await
     }

@@ -131,18 +131,21 @@ pub(super) async fn change(
         )),
     }?;
     let is_addition = matches!(request.change(), NodeChange::Approve | NodeChange::Promote);
-    if is_addition && plan.changes.iter().any(writes_manager) {
-        IssuingUser::of(&state, caller, now_ms)?.check_permanent(LastingAccess::Manager)?;
+    if is_addition && let Some(access) = plan.changes.iter().find_map(node_access) {
+        IssuingUser::of(&state, caller, now_ms)?.check_permanent(access)?;
     }
     Ok(plan)
 }
 
-/// Returns whether a change creates or replaces the node object of a manager or a standby.
-fn writes_manager(change: &Change) -> bool {
+/// Returns the access of the node object that a change creates or replaces, if it writes one.
+fn node_access(change: &Change) -> Option<LastingAccess> {
     let Some(Step::Create(object) | Step::Replace(object)) = &change.change else {
-        return false;
+        return None;
     };
-    Node::of(object).is_some_and(|node| matches!(node.role(), Role::Manager | Role::Standby))
+    Node::of(object).map(|node| match node.role() {
+        Role::Manager | Role::Standby => LastingAccess::Manager,
+        Role::Worker | Role::User | Role::Unspecified => LastingAccess::Worker,
+    })
 }
 
 /// Plans the promotion of a standby node to a manager. The promotion takes effect when the standby learns of

@@ -48,7 +48,7 @@ pub(crate) fn create(
     }
     let role = Role::try_from(request.role).unwrap_or_default();
     match role {
-        Role::Worker => {}
+        Role::Worker => issuer.check_permanent(LastingAccess::Worker)?,
         Role::Manager | Role::Standby => issuer.check_permanent(LastingAccess::Manager)?,
         Role::User | Role::Unspecified => {
             let why = "the role must be manager, standby or worker; `bulkhead user create` adds a user";
@@ -57,7 +57,7 @@ pub(crate) fn create(
     }
     let longest = millis(limits::JOIN_TOKEN_VALIDITY_MAX);
     let ttl = match request.ttl_ms {
-        0 => millis(limits::JOIN_TOKEN_VALIDITY).min(issuer.expiry().saturating_sub(now_ms)),
+        0 => millis(limits::JOIN_TOKEN_VALIDITY),
         requested => i64::try_from(requested).unwrap_or(i64::MAX),
     };
     if ttl > longest {
@@ -68,7 +68,6 @@ pub(crate) fn create(
         ));
     }
     let expires_at = now_ms.saturating_add(ttl);
-    issuer.check_expiry("the join token would expire later", expires_at)?;
     let uses = match request.uses {
         0 => limits::JOIN_TOKEN_USES,
         requested => requested,

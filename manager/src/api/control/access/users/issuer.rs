@@ -2,7 +2,7 @@
 //! what cannot end ([`LastingAccess`]).
 
 use bulkhead_proto::permission::Permission;
-use bulkhead_proto::wire::{User, UserCredential};
+use bulkhead_proto::wire::{RoleBinding, User, UserCredential, UserRole};
 use bulkhead_proto::{CallerClass, Code, limits};
 use bulkhead_raft::state::State;
 use tonic::Status;
@@ -17,6 +17,12 @@ use crate::auth::users;
 pub(crate) enum LastingAccess {
     /// Adding a manager or a standby.
     Manager,
+    /// Adding a worker, or choosing what the machines of a node group run.
+    Worker,
+    /// Granting access to a host.
+    Grant,
+    /// Giving an existing user a role or a later expiry. Its credentials may have come from someone else.
+    Promotion,
     /// Choosing the key of a root CA, or the signer that holds it.
     RootCa,
     /// Reading or changing the key that unlocks the managers' disks.
@@ -31,6 +37,9 @@ impl LastingAccess {
     fn reason(self) -> &'static str {
         match self {
             Self::Manager => "root on a manager is an administrator that never expires",
+            Self::Worker => "whoever controls a worker keeps receiving the secrets of its tasks",
+            Self::Grant => "a grant lets a service keep its access to a host",
+            Self::Promotion => "an existing user would keep the role or the later expiry",
             Self::RootCa => "whoever holds the key of the root CA can pose as a manager",
             Self::UnlockKey => "the unlock key decrypts the disks of the managers",
             Self::TrustRoot => "whoever holds the top-level signing keys decides what may run",
@@ -166,6 +175,15 @@ impl<'a> IssuingUser<'a> {
             limit.name
         );
         Err(self.outlives_error(access.reason(), hint))
+    }
+
+    /// Checks that the caller may get a login token of `user`, which adds workers if it is a provider.
+    pub(crate) fn check_login_as(&self, user: &User) -> Result<(), Status> {
+        let is_provisioner = |binding: &RoleBinding| binding.role() == UserRole::Provisioner;
+        if user.bindings.iter().any(is_provisioner) {
+            self.check_permanent(LastingAccess::Worker)?;
+        }
+        Ok(())
     }
 
     fn outlives_error(&self, what: &str, hint: String) -> Status {

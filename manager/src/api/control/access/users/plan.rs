@@ -11,7 +11,7 @@ use bulkhead_raft::state::State;
 use data_encoding::HEXLOWER;
 use tonic::Status;
 
-use super::IssuingUser;
+use super::{IssuingUser, LastingAccess};
 use crate::api::control::change::{PlannedTransaction, new_id};
 use crate::api::control::check;
 use crate::api::control::nodes::providers;
@@ -59,6 +59,7 @@ pub(super) fn create(
         ..Default::default()
     };
     add_bindings(&mut user, &request.bindings)?;
+    issuer.check_login_as(&user)?;
     let user = with_login_token(&user, token, now_ms)?;
     let plan = PlannedTransaction::about(&id).create(user);
     Ok(issuer.guard(plan.with_all(providers::suspend_groups_of(state, &request.name))))
@@ -78,7 +79,7 @@ pub(super) fn create_login_token(
 }
 
 /// Plans a change of a user's role bindings, expiry or credentials. Any admin may reduce the user's access.
-/// Only an admin that does not expire before the user may increase it.
+/// Only an admin that never expires may increase it.
 pub(super) fn update(
     state: &State,
     issuer: &IssuingUser<'_>,
@@ -124,7 +125,7 @@ pub(super) fn update(
         Some(ttl_ms) => stored_expiry(now_ms.saturating_add_unsigned(ttl_ms)),
     };
     if expiry(&new) > expiry(old) || !users::access(old).includes(&new.bindings) {
-        issuer.check_expiry(&format!("user {} would expire later", new.name), expiry(&new))?;
+        issuer.check_permanent(LastingAccess::Promotion)?;
     }
     if old.expires_at == 0 && new.expires_at != 0 {
         check_has_issued_nothing(state, old)?;
@@ -216,6 +217,7 @@ fn add_login_token(
     now_ms: i64,
 ) -> Result<PlannedTransaction, Status> {
     issuer.check_expiry(&format!("user {} expires later", user.name), expiry(user))?;
+    issuer.check_login_as(user)?;
     users::check_not_expired(user, now_ms).map_err(|error| error.status())?;
     Ok(issuer.guard(PlannedTransaction::change(
         user,

@@ -527,6 +527,7 @@ async fn admin_that_expires_can_neither_install_nor_learn_a_lasting_key() {
             autolock: Some(true)
         }
     );
+    assert_denied!(create_grant, CreateGrantRequest { request_id: id() });
     assert_denied!(get_unlock_key, GetUnlockKeyRequest {});
     assert_denied!(rotate_unlock_key, RotateUnlockKeyRequest {});
     assert_denied!(confirm_unlock_key, ConfirmUnlockKeyRequest {});

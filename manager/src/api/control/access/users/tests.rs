@@ -172,10 +172,10 @@ fn expiring_admin_cannot_grant_access_that_lasts_longer_than_its_own() {
         denied
     );
     assert_eq!(update("permanent", promote), denied);
-    assert_eq!(update("brief", promote), None);
+    assert_eq!(update("brief", promote), denied);
     assert_eq!(
         update("brief", |request| request.ttl_ms = Some(10 * MINUTE_MS)),
-        None
+        denied
     );
     assert_eq!(
         update("permanent", |request| request.ttl_ms = Some(99 * MINUTE_MS)),
@@ -243,39 +243,39 @@ fn unused_login_tokens_count_toward_the_limit_on_credentials_until_they_expire()
 }
 
 #[test]
-fn admin_with_an_expiry_can_create_only_short_lived_worker_join_tokens() {
-    let mut state = fixture();
-    let create = |role: WireRole, ttl_ms| {
+fn admin_with_an_expiry_can_create_no_join_token() {
+    let state = fixture();
+    for role in [WireRole::Worker, WireRole::Manager, WireRole::Standby] {
         let request = CreateJoinTokenRequest {
             join_token_id: vec![5; 16],
             role: role.into(),
-            ttl_ms,
+            ttl_ms: 1,
             ..Default::default()
         };
-        join_tokens::create(
-            &state,
-            &request,
-            &secret(1),
-            "user/visitor",
-            &issuer(&state, "visitor"),
-            NOW,
-        )
-    };
-    for (role, ttl_ms) in [
-        (WireRole::Worker, 11 * MINUTE_MS),
-        (WireRole::Manager, 1),
-        (WireRole::Standby, 1),
-    ] {
-        assert_eq!(
-            error_code(create(role, ttl_ms)),
-            Some(Code::OutlivesIssuer),
-            "{role:?}"
-        );
+        let visitor = issuer(&state, "visitor");
+        let planned = join_tokens::create(&state, &request, &secret(1), "user/visitor", &visitor, NOW);
+        assert_eq!(error_code(planned), Some(Code::OutlivesIssuer), "{role:?}");
     }
-    let planned = create(WireRole::Worker, 0).expect("allowed");
-    apply_plan(&mut state, &[5; 16], planned);
-    let token = state.join_tokens().next().expect("created");
-    assert_eq!((token.expires_at, &token.issued_by), (VISITOR_EXPIRY, &ids(&[1])));
+}
+
+#[test]
+fn admin_with_an_expiry_cannot_log_in_as_a_provider() {
+    let users = [
+        user(1, "visitor", UserRole::Admin, VISITOR_EXPIRY),
+        user(2, "cloud", UserRole::Provisioner, NOW + 1_000),
+    ];
+    let state = state(users.map(User::into_object));
+    let visitor = issuer(&state, "visitor");
+    let new = CreateUserRequest {
+        bindings: vec![binding(UserRole::Provisioner)],
+        ..creation(0)
+    };
+    for planned in [
+        plan::create(&state, &visitor, &new, &secret(1), NOW),
+        plan::create_login_token(&state, &visitor, &token_request("cloud", 7), &secret(1), NOW),
+    ] {
+        assert_eq!(error_code(planned), Some(Code::OutlivesIssuer));
+    }
 }
 
 #[test]

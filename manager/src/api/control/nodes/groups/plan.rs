@@ -206,7 +206,7 @@ fn check_provider(state: &State, issuer: &IssuingUser<'_>, group: &Group) -> Res
             ));
         }
     }
-    Ok(())
+    issuer.check_permanent(LastingAccess::Worker)
 }
 
 /// Returns a ready instance of `group` for a node that exists already.

@@ -230,10 +230,13 @@ async fn user_that_expires_can_neither_create_nor_serve_a_group_of_managers() {
             name,
             "",
         );
-        cluster
+        let workers = cluster
             .commit(vec![definition(name, Role::Worker, 1, |_| {})])
-            .await
-            .expect("workers are allowed");
+            .await;
+        match name {
+            "cloud" => assert!(workers.is_ok(), "a provider that expires may serve workers"),
+            _ => assert_error(&workers.expect_err(name), Code::OutlivesIssuer, "worker", ""),
+        }
         cluster.edit_user(name, |user| user.expires_at = 0).await;
     }
 }

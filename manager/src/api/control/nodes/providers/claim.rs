@@ -5,13 +5,15 @@ use std::time::Duration;
 use bulkhead_identity::enrollment::join_token::JoinTokenSecret;
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::Code;
-use bulkhead_proto::wire::{Instance, InstancePhase, JoinToken};
+use bulkhead_proto::permission::Permission;
+use bulkhead_proto::wire::{Instance, InstancePhase, JoinToken, User};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
 use super::{active_group, is_served_by};
 use crate::api::control::access::users::{IssuingUser, LastingAccess};
 use crate::api::control::change::new_id;
+use crate::auth::users;
 use crate::plan::AtomicChangeSet;
 use crate::status_error::failed_precondition;
 
@@ -50,6 +52,11 @@ pub(super) fn find_claimable<'a>(
     }
     if instance.role().is_raft_member() {
         provider.check_permanent(LastingAccess::Manager)?;
+    }
+    // An admin could have given itself the name of a removed provider.
+    let is_admin = |user: &User| users::access(user).allows(Permission::Admin, "");
+    if provider.user().is_some_and(is_admin) {
+        provider.check_permanent(LastingAccess::Worker)?;
     }
     Ok(instance)
 }

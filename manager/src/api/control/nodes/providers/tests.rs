@@ -283,6 +283,17 @@ async fn instance_token_is_invalid_once_its_provider_loses_its_role_or_is_remove
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn admin_that_expires_cannot_claim_a_worker_under_the_name_of_a_provider() {
+    let cluster = ProviderTestCluster::start().await;
+    cluster.edit_provider(|user| user.expires_at = i64::MAX - 1).await;
+    claim(&cluster.cloud).await.expect("only a provider");
+    cluster
+        .edit_provider(|user| user.bindings.push(RoleBinding::new(UserRole::Admin, "")))
+        .await;
+    assert_eq!(claim(&cluster.cloud).await, Err(Some(Code::OutlivesIssuer)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn provider_that_expires_cannot_claim_a_manager() {
     let cluster = ProviderTestCluster::start().await;
     cluster
