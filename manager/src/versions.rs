@@ -7,14 +7,15 @@ use std::fmt;
 
 use bulkhead_proto::Code;
 use bulkhead_proto::feature::FEATURE_VERSION;
-use bulkhead_proto::wire::{Cluster, Node, NodeDescription};
+use bulkhead_proto::wire::{Cluster, NodeDescription};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
+use crate::auth::users;
 use crate::queries;
 
-/// Maximum number of nodes that an error names.
-const MAX_LISTED_NODES: usize = 5;
+/// Maximum number of nodes or users that an error names.
+const MAX_LISTED_NAMES: usize = 5;
 
 /// A minor release, such as 0.1. Its patch releases are interchangeable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -128,6 +129,10 @@ pub(crate) enum RaiseError {
     OldNodes { version: u32, nodes: String },
     #[error("these managers do not respond, so their release is unknown: {0}")]
     SilentManagers(String),
+    #[error(
+        "these users have credentials that would stop working, because the users that issued them expire earlier: {0}"
+    )]
+    Credentials(String),
 }
 
 impl RaiseError {
@@ -139,6 +144,10 @@ impl RaiseError {
             Self::Unknown(_) => "upgrade every node to a release that supports it",
             Self::OldNodes { .. } => "upgrade and start them, or remove them with `bulkhead node rm`",
             Self::SilentManagers(_) => "start them, or remove them with `bulkhead node rm --force`",
+            Self::Credentials(_) => {
+                "`bulkhead status` names the issuers; give the users new login tokens as root on a manager, and revoke \
+                 the old credentials with `bulkhead user update NAME --credential-rm ID`"
+            }
         }
     }
 
@@ -146,7 +155,7 @@ impl RaiseError {
         let code = match self {
             Self::Lower(_) => Code::BadField,
             Self::Unknown(_) => Code::Unsupported,
-            Self::OldNodes { .. } | Self::SilentManagers(_) => Code::Unsafe,
+            Self::OldNodes { .. } | Self::SilentManagers(_) | Self::Credentials(_) => Code::Unsafe,
         };
         code.to_status(self.to_string(), self.hint())
     }
@@ -155,7 +164,8 @@ impl RaiseError {
 /// Checks that the cluster's feature version may be set to `version`.
 ///
 /// Every node must support it, including learners, standbys and nodes that are down. Every manager must also respond:
-/// one that is stopped for a rollback would never start again, and could take the quorum with it.
+/// one that is stopped for a rollback would never start again, and could take the quorum with it. No credential may stop
+/// working earlier than it does now.
 pub(crate) fn check_raise(state: &State, cluster: &Cluster, version: u32) -> Result<(), RaiseError> {
     if version < cluster.feature_version {
         return Err(RaiseError::Lower(cluster.feature_version));
@@ -166,19 +176,25 @@ pub(crate) fn check_raise(state: &State, cluster: &Cluster, version: u32) -> Res
     if version > FEATURE_VERSION {
         return Err(RaiseError::Unknown(version));
     }
-    if let Some(nodes) = list_names(state.nodes().filter(|node| node.lacks_feature_version(version))) {
+    let old = state.nodes().filter(|node| node.lacks_feature_version(version));
+    if let Some(nodes) = list_names(old.map(|node| node.name.as_str())) {
         return Err(RaiseError::OldNodes { version, nodes });
     }
+    let outliving = users::outliving_their_issuers(state);
+    if let Some(names) = list_names(outliving.into_iter().map(|(user, _)| user.name.as_str())) {
+        return Err(RaiseError::Credentials(names));
+    }
     let silent = queries::managers(state).filter(|node| node.quarantined_at == 0 && node.is_silent());
-    list_names(silent).map_or(Ok(()), |names| Err(RaiseError::SilentManagers(names)))
+    list_names(silent.map(|node| node.name.as_str()))
+        .map_or(Ok(()), |names| Err(RaiseError::SilentManagers(names)))
 }
 
-/// Lists the machines of `nodes` for an error message, or returns `None` if there are none.
-fn list_names<'a>(nodes: impl Iterator<Item = &'a Node>) -> Option<String> {
-    let mut names: Vec<&str> = nodes.map(|node| node.name.as_str()).collect();
+/// Lists names for an error message, or returns `None` if there are none.
+fn list_names<'a>(names: impl Iterator<Item = &'a str>) -> Option<String> {
+    let mut names: Vec<&str> = names.collect();
     names.sort_unstable();
     names.dedup();
-    match names.split_at(names.len().min(MAX_LISTED_NODES)) {
+    match names.split_at(names.len().min(MAX_LISTED_NAMES)) {
         ([], _) => None,
         (listed, []) => Some(listed.join(", ")),
         (listed, others) => Some(format!("{} and {} more", listed.join(", "), others.len())),
@@ -187,7 +203,7 @@ fn list_names<'a>(nodes: impl Iterator<Item = &'a Node>) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{NodeStatus, Role};
+    use bulkhead_proto::wire::{Node, NodeStatus, Role};
     use bulkhead_raft::state::create;
 
     use super::*;

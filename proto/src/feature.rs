@@ -53,6 +53,8 @@ pub enum GatedFeature {
     SharedForwardingHealth,
     /// The field `Cluster.backup_authentication_key`.
     AuthenticatedBackups,
+    /// A credential ends when one of its issuers expires. In release 0.1 it does not, and users may rely on that.
+    IssuerExpiry,
     /// The field `Node.has_host_key`, and `Autolock.only_with_host_key`, which only a new cluster sets.
     HostKeyReports,
     /// Deleting an object that only the services of stacks refer to with which it is no longer shared.
@@ -85,6 +87,7 @@ impl GatedFeature {
             Self::UserAuditQuota => (2, "changing a user's audit quota"),
             Self::SharedForwardingHealth => (2, "asking all managers about audit log forwarding"),
             Self::AuthenticatedBackups => (2, "authenticating backups"),
+            Self::IssuerExpiry => (2, "ending credentials with their issuers"),
             Self::HostKeyReports => (2, "storing which managers unlock themselves"),
             Self::WithdrawnReferences => (2, "removing an object that was withdrawn from another stack"),
         }

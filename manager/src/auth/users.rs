@@ -1,9 +1,10 @@
 //! Authenticates users against the replicated state.
 //!
 //! A user is identified by a public key among its credentials. The certificate only names the user. A credential
-//! works only until its user, or any of the users that issued it, expires.
+//! works only until its user expires or, from feature version 2, any of the users that issued it.
 
 use bulkhead_identity::Certificate;
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::{User, UserCredential};
 use bulkhead_proto::{Code, KeyId, NodeId};
@@ -82,6 +83,34 @@ pub(crate) fn authenticate(
 /// Returns the user that expires first among `user` and those in `issued_by`. Removed issuers do not count, because
 /// removing a user that expires also revokes the credentials that came from it.
 pub(crate) fn first_to_expire<'a>(state: &'a State, user: &'a User, issued_by: &[Vec<u8>]) -> &'a User {
+    if ignores_issuer_expiry(state) {
+        return user;
+    }
+    first_in_chain(state, user, issued_by)
+}
+
+fn ignores_issuer_expiry(state: &State) -> bool {
+    let cluster = state.cluster();
+    cluster.is_some_and(|cluster| !GatedFeature::IssuerExpiry.is_enabled(cluster.feature_version))
+}
+
+/// Returns each user that has a credential whose lifetime a higher feature version would shorten, with the issuer at
+/// whose expiry the credential would end.
+pub(crate) fn outliving_their_issuers(state: &State) -> Vec<(&User, &User)> {
+    let mut found = Vec::new();
+    if ignores_issuer_expiry(state) {
+        for user in state.all::<User>() {
+            let credentials = user.credentials.iter();
+            let mut limits = credentials.map(|held| first_in_chain(state, user, &held.issued_by));
+            if let Some(issuer) = limits.find(|first| expiry(first) < expiry(user)) {
+                found.push((user, issuer));
+            }
+        }
+    }
+    found
+}
+
+fn first_in_chain<'a>(state: &'a State, user: &'a User, issued_by: &[Vec<u8>]) -> &'a User {
     let issuers = issued_by.iter().filter_map(|id| state.by_id::<User>(id));
     let first = std::iter::once(user)
         .chain(issuers)
@@ -151,10 +180,12 @@ pub(crate) fn is_issuer_still_allowed(
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::wire::{RoleBinding, UserRole};
-    use bulkhead_raft::state::create;
+    use bulkhead_raft::state::{IntoObject as _, create};
 
     use super::*;
+    use crate::testing::objects::state_at_version;
     use crate::testing::state;
+    use crate::versions::{RaiseError, check_raise};
 
     fn user(id: u8, role: UserRole) -> User {
         User {
@@ -213,5 +244,30 @@ mod tests {
         let chain = [vec![2; 16], vec![1; 16]];
         let is_valid = |now_ms| is_issuer_still_allowed(&state, &chain, Permission::Admin, now_ms);
         assert!(is_valid(999) && !is_valid(1_000));
+    }
+
+    #[test]
+    fn credential_from_an_expired_admin_survives_the_upgrade_and_prevents_raising_the_feature_version() {
+        let upgraded = |version, issuer_expiry| {
+            let issuer = User {
+                expires_at: issuer_expiry,
+                ..user(1, UserRole::Admin)
+            };
+            let mut heir = User {
+                expires_at: 0,
+                ..user(2, UserRole::Admin)
+            };
+            heir.credentials[0].issued_by = vec![issuer.id.clone()];
+            state_at_version(version, [issuer, heir].map(User::into_object))
+        };
+        let (id, key) = (NodeId::from_bytes([2; 16]), KeyId::from_bytes([2; 32]));
+        let raise = |state: &State| check_raise(state, state.cluster().expect("a cluster"), 2);
+        assert!(authenticate(&upgraded(1, 1_000), id, key, 5_000).is_ok());
+        assert!(authenticate(&upgraded(2, 1_000), id, key, 5_000).is_err());
+        assert_eq!(
+            raise(&upgraded(1, 1_000)),
+            Err(RaiseError::Credentials("user-2".into()))
+        );
+        assert_eq!(raise(&upgraded(1, 0)), Ok(()));
     }
 }

@@ -90,4 +90,5 @@ conditions! {
     TrustRootOutdated: Node, Operators;
     TrustChangePending: PendingTrustChange, Operators;
     UserExpiring: User, Administrators;
+    CredentialOutlivesIssuer: User, Administrators;
 }

@@ -72,6 +72,22 @@ pub(super) fn conditions(observed: &Observation, access: &UserAccess) -> Vec<Con
             .all::<User>()
             .filter_map(|user| user_expiry(observed, user)),
     );
+    for (user, issuer) in users::outliving_their_issuers(&observed.state) {
+        let summary = format!(
+            "user {} has a credential from user {}, who {}",
+            user.name,
+            issuer.name,
+            expiry(observed, issuer.expires_at)
+        );
+        conditions.push(
+            Condition::new(Code::CredentialOutlivesIssuer, Warning, summary)
+                .about(&user.name)
+                .because(
+                    "the feature version cannot be raised, because the credential would end with its issuer",
+                )
+                .suggest(&format!("user inspect {}", user.name)),
+        );
+    }
     conditions
 }
 

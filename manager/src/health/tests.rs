@@ -792,7 +792,29 @@ fn manager_without_a_tpm_is_named_if_only_the_others_are_locked() {
     cluster.expect(&[]);
 }
 
-/// Returns clusters that have every condition between them.
+/// Returns a cluster at feature version 1 with a credential from an expired admin.
+fn upgraded_cluster() -> Observation {
+    let mut cluster = Observation::at_feature_version(1);
+    cluster.add(User {
+        id: id("guest"),
+        name: "guest".into(),
+        expires_at: 1,
+        ..Default::default()
+    });
+    cluster.add(User {
+        id: id("heir"),
+        name: "heir".into(),
+        credentials: vec![wire::UserCredential {
+            key_id: vec![1; 32],
+            issued_by: vec![id("guest")],
+            ..Default::default()
+        }],
+        ..Default::default()
+    });
+    cluster
+}
+
+/// Returns clusters that, with [`upgraded_cluster`], have every condition between them.
 fn troubled_clusters() -> [Observation; 2] {
     let mut first = Observation::at_feature_version(1);
     first.has_quorum = false;
@@ -1007,7 +1029,7 @@ fn service_that_keeps_a_port_which_it_could_not_get_is_reported() {
 #[test]
 fn every_code_is_raised_and_reaches_prometheus_without_the_names_of_users() {
     let (mut raised, mut text) = (BTreeSet::new(), String::new());
-    for cluster in troubled_clusters() {
+    for cluster in troubled_clusters().into_iter().chain([upgraded_cluster()]) {
         raised.extend(cluster.conditions().into_iter().map(|found| found.code));
         let mut scrape = Scrape::default();
         crate::metrics::collect_conditions(&mut scrape, &cluster);
