@@ -57,6 +57,8 @@ pub enum GatedFeature {
     IssuerExpiry,
     /// The field `Node.has_host_key`, and `Autolock.only_with_host_key`, which only a new cluster sets.
     HostKeyReports,
+    /// A worker encrypts its key file with its host key. Release 0.1 could not read that file after a rollback.
+    SealedWorkerKeys,
     /// Deleting an object that only the services of stacks refer to with which it is no longer shared.
     WithdrawnReferences,
 }
@@ -89,6 +91,7 @@ impl GatedFeature {
             Self::AuthenticatedBackups => (2, "authenticating backups"),
             Self::IssuerExpiry => (2, "ending credentials with their issuers"),
             Self::HostKeyReports => (2, "storing which managers unlock themselves"),
+            Self::SealedWorkerKeys => (2, "sealing a worker's key"),
             Self::WithdrawnReferences => (2, "removing an object that was withdrawn from another stack"),
         }
     }

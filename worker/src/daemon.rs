@@ -19,10 +19,12 @@ pub use error::{CleanupError, WorkerError};
 
 use crate::agent::trust::WorkerTrustStore;
 use crate::daemon::config::WorkerConfig;
-use crate::daemon::key_store::KeyStore;
+use crate::daemon::key_store::{KeyStore, KeyStoreError};
 use crate::daemon::node_description::describe_node;
+use bulkhead_identity::UnlockKey;
 use bulkhead_identity::enrollment::join::{self, JoinAttemptStore, JoinOptions};
 use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTokenFile};
+use bulkhead_identity::keys::host_key;
 use bulkhead_launcher_client::{LauncherClient, LauncherConnection};
 use bulkhead_launcher_protocol::message::{LauncherEvent, Request, TaskSignal};
 use bulkhead_platform::backoff::BackoffPolicy;
@@ -155,17 +157,36 @@ async fn run_node(
     node.description.os = node.init.as_ref().map(InitClient::boot_report);
     node.trust_file = host.trust_file;
     node.description.mesh_port = config.mesh_port.into();
-    let (key_store, joined) = match KeyStore::open(&config.key_file())? {
-        Some(key_store) => {
+    let host_keys = config.host_key_file.as_deref().map(host_key::read);
+    let host_keys = host_keys.unwrap_or_default();
+    let membership = match KeyStore::open(&config.key_file(), &host_keys) {
+        Ok(Some(key_store)) => {
             // The worker may have exited after writing the key file but before clearing the pending join.
             JoinAttemptStore::persistent(&config.joining_file(), Role::Worker).forget();
-            (key_store, None)
+            Some((key_store, None))
         }
-        None => {
+        Ok(None) => {
             let cleared = clear_previous_membership(config, &node.runtime).await;
             cleared.map_err(WorkerError::ClearMembership)?;
-            Box::pin(wait_for_join(&node, phase, &mut commands)).await?
+            Box::pin(wait_for_join(&node, &host_keys, None, phase, &mut commands)).await?
         }
+        // The TPM may return, so the key file and the tasks stay until an administrator joins the node again.
+        Err(KeyStoreError::Sealed(name)) => {
+            tracing::error!("{}", KeyStoreError::Sealed(name.clone()));
+            Box::pin(wait_for_join(
+                &node,
+                &host_keys,
+                Some(name.as_str()),
+                phase,
+                &mut commands,
+            ))
+            .await?
+        }
+        Err(error) => return Err(error.into()),
+    };
+    // The launcher starts the worker again.
+    let Some((key_store, joined)) = membership else {
+        return Ok(());
     };
     let advertised = advertise::load(config).map_err(WorkerError::AdvertiseFile)?;
     node.description.advertise = advertised.map(|address| address.to_string()).unwrap_or_default();
@@ -214,11 +235,15 @@ async fn remove_all_tasks(runtime: &LauncherClient) -> Result<(), CleanupError> 
 
 /// Waits until the node has joined a cluster. If an administrator requested the join, also returns the sender of
 /// progress updates, so that the caller can report when the first manager session is established.
+///
+/// `sealed_name` is the name in a key file that the worker cannot open. Returns `None` if that node has left instead.
 async fn wait_for_join(
     node: &NodeContext,
+    host_keys: &[UnlockKey],
+    sealed_name: Option<&str>,
     phase: &watch::Sender<ClusterMembershipState>,
     commands: &mut mpsc::Receiver<LocalApiCommand>,
-) -> Result<(KeyStore, Option<ProgressSender>), WorkerError> {
+) -> Result<Option<(KeyStore, Option<ProgressSender>)>, WorkerError> {
     let config = &node.config;
     tracing::info!(socket = %config.socket().display(), "not in a cluster; waiting for `bulkhead join` on the local socket");
     if config.token_file.is_none() && !config.join.is_empty() {
@@ -228,16 +253,40 @@ async fn wait_for_join(
     }
     let joiner = ClusterJoiner {
         node,
+        host_keys,
+        sealed_name,
         attempts: JoinAttemptStore::persistent(&config.joining_file(), Role::Worker),
         phase,
     };
     let mut automatic_join = std::pin::pin!(joiner.join_automatically());
     loop {
-        phase.send_replace(ClusterMembershipState::Uninitialized);
+        joiner.report_waiting();
         let command = tokio::select! {
             biased;
             command = commands.recv() => command.ok_or(WorkerError::ComponentExited(None))?,
-            key_store = &mut automatic_join => return Ok((key_store?, None)),
+            key_store = &mut automatic_join => return Ok(Some((key_store?, None))),
+        };
+        let command = match (command, sealed_name) {
+            (LocalApiCommand::Leave { force: true, reply }, Some(name)) => {
+                std::fs::remove_file(config.key_file()).map_err(WorkerError::RemoveKeyFile)?;
+                joiner.attempts.forget();
+                tracing::info!(target: "audit", deregistered = false, "this node has left its cluster");
+                let cleared = clear_previous_membership(config, &node.runtime).await;
+                cleared.map_err(WorkerError::ClearMembership)?;
+                let name = name.to_owned();
+                drop(reply.send(Ok(wire::LeaveResponse {
+                    deregistered: false,
+                    name,
+                })));
+                return Ok(None);
+            }
+            (command @ LocalApiCommand::Leave { .. }, Some(_)) => {
+                let message = "this worker cannot open its sealed key, so it cannot notify the cluster";
+                let hint = "repeat with --force, and then run `bulkhead node rm` on a manager";
+                command.reject(Code::NotReady, message, hint).await;
+                continue;
+            }
+            (command, _) => command,
         };
         let LocalApiCommand::Join { request, steps } = command else {
             let message = "this worker is not in a cluster";
@@ -252,7 +301,7 @@ async fn wait_for_join(
             () = reject_commands(commands) => return Err(WorkerError::ComponentExited(None)),
         };
         if let Some(key_store) = joined {
-            return Ok((key_store, Some(steps)));
+            return Ok(Some((key_store, Some(steps))));
         }
     }
 }
@@ -270,11 +319,22 @@ async fn reject_commands(commands: &mut mpsc::Receiver<LocalApiCommand>) {
 /// The state needed to join a cluster.
 struct ClusterJoiner<'a> {
     node: &'a NodeContext,
+    host_keys: &'a [UnlockKey],
+    /// The node's name, if it has a sealed key file that it cannot open.
+    sealed_name: Option<&'a str>,
     attempts: JoinAttemptStore,
     phase: &'a watch::Sender<ClusterMembershipState>,
 }
 
 impl ClusterJoiner<'_> {
+    /// Reports on the local socket that the worker waits for a join.
+    fn report_waiting(&self) {
+        self.phase.send_replace(match self.sealed_name {
+            Some(name) => ClusterMembershipState::Sealed(name.to_owned()),
+            None => ClusterMembershipState::Uninitialized,
+        });
+    }
+
     /// Makes one attempt to join a cluster. On failure, reports the error through `steps` and returns `None`.
     async fn enroll(
         &self,
@@ -321,12 +381,18 @@ impl ClusterJoiner<'_> {
                 );
                 match enrolled {
                     Ok(enrolled) => {
-                        advertise::save(config, advertised).map_err(WorkerError::AdvertiseFile)?;
+                        if self.sealed_name.is_some() {
+                            let cleared = clear_previous_membership(config, &self.node.runtime).await;
+                            cleared.map_err(WorkerError::ClearMembership)?;
+                        }
+                        if advertised.is_some() || self.sealed_name.is_none() {
+                            advertise::save(config, advertised).map_err(WorkerError::AdvertiseFile)?;
+                        }
                         if let Some(pin) = trust_pin {
                             WorkerTrustStore::pin_at_join(&config.records(), pin)
                                 .map_err(WorkerError::TrustRecord)?;
                         }
-                        let key_store = KeyStore::create(&config.key_file(), enrolled)?;
+                        let key_store = KeyStore::create(&config.key_file(), enrolled, self.host_keys)?;
                         self.attempts.forget();
                         return Ok(Some(key_store));
                     }
@@ -334,7 +400,7 @@ impl ClusterJoiner<'_> {
                 }
             }
         };
-        self.phase.send_replace(ClusterMembershipState::Uninitialized);
+        self.report_waiting();
         if let Some(steps) = steps {
             drop(steps.send(Err(failed)).await); // the client may have disconnected
         }
@@ -349,8 +415,10 @@ impl ClusterJoiner<'_> {
         let mut backoff = JOIN_BACKOFF.start();
         let mut wait = backoff.next_delay();
         let mut token_file = JoinTokenFile::default();
+        // A token that was left on the host would make this a new node, without its volumes.
+        let token_path = config.token_file.as_ref().filter(|_| self.sealed_name.is_none());
         loop {
-            let request = match (self.attempts.pending(), &config.token_file) {
+            let request = match (self.attempts.pending(), token_path) {
                 (Some(pending), _) => Some(pending),
                 (None, None) => return std::future::pending().await,
                 (None, Some(file)) => token_file.poll(file).map(|join_token| wire::JoinRequest {

@@ -340,6 +340,7 @@ async fn worker_reconnects_using_the_updated_list_of_managers() {
         roots: vec![],
         issuer: vec![],
         key_ring: 1,
+        seal_key: false,
     };
     session.send(Down::Managers(list)).await;
     with_timeout(

@@ -171,6 +171,7 @@ impl SimDaemonMachine {
             join: managers.to_vec(),
             token_file: Some(self.directory.join(JOIN_TOKEN)),
             name: Some(self.name.clone()),
+            host_key_file: None,
             send_logs: None,
             send_logs_ca: None,
             health_address: None,

@@ -3,7 +3,7 @@
 //! Key, certificate and roots change together, so they are stored together: after a crash, a node has either
 //! its old or its new identity. Only the owner may read the file, because anyone who reads it can impersonate
 //! the node. With autolock, the secret part of a manager's file is encrypted with an unlock key that is never
-//! stored on disk; the rest stays in plaintext and is authenticated.
+//! stored on disk; the rest stays in plaintext and is authenticated. A worker uses its host key in the same way.
 //!
 //! ```text
 //! offset  bytes  what

@@ -9,12 +9,10 @@ use std::path::Path;
 
 use bulkhead_identity::UnlockKey;
 use bulkhead_identity::key_file;
+use bulkhead_identity::keys::host_key;
 use bulkhead_identity::keys::unlock_key::UNLOCK_KEY_BYTES;
 use bulkhead_platform::environment::Entropy;
-use data_encoding::HEXLOWER_PERMISSIVE;
 use zeroize::Zeroizing;
-
-use super::read_text;
 
 /// The associated data of an encrypted unlock key.
 const CONTEXT: &[u8] = b"unlock key of a manager 1";
@@ -27,23 +25,9 @@ const ENTRY_BYTES: usize = 24 + 4 + UNLOCK_KEY_BYTES + 16;
 pub struct HostKeys(Vec<UnlockKey>);
 
 impl HostKeys {
-    /// Reads keys of 64 hexadecimal digits, separated by whitespace. A host without a TPM provides no file. Other
-    /// errors are only logged, because an administrator can still unlock the manager.
+    /// Reads the keys in the file at `path`, if there is one.
     pub(super) fn read(path: &Path) -> Self {
-        let parse = |text: &str| {
-            let bytes = Zeroizing::new(HEXLOWER_PERMISSIVE.decode(text.as_bytes()).ok()?);
-            UnlockKey::from_bytes(1, &bytes)
-        };
-        let keys = read_text(path).and_then(|text| {
-            let keys: Option<Vec<UnlockKey>> = text.split_whitespace().map(parse).collect();
-            keys.ok_or_else(|| io::Error::other("a key does not have 64 hexadecimal digits"))
-        });
-        if let Err(error) = &keys
-            && error.kind() != io::ErrorKind::NotFound
-        {
-            tracing::error!(file = %path.display(), %error, "cannot read the host keys");
-        }
-        Self(keys.unwrap_or_default())
+        Self(host_key::read(path))
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bulkhead_platform::fair_share::{BudgetLease, SharedBudget};
 use bulkhead_platform::sync::lock;
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{
     Cluster, HasSessionRequest, Kind, LogRequest, LogUp, Managers, Node, Published, Task, TrustFile, Volume,
     session_down::Message as Down,
@@ -362,6 +363,7 @@ fn managers(state: &State) -> Option<Managers> {
         roots: trust::roots(cluster),
         issuer: issuer.map_or_else(|_| Vec::new(), KeyId::to_wire),
         key_ring: cluster.key_ring.last().map_or(0, |entry| entry.epoch),
+        seal_key: GatedFeature::SealedWorkerKeys.is_enabled(cluster.feature_version),
     })
 }
 

@@ -65,6 +65,10 @@ pub struct LauncherArgs {
     /// File that pins the root of the trust metadata and a minimum trust level; 'bulkhead trust pin' prints it
     #[arg(long, value_name = "FILE", default_value = "/etc/bulkhead/trust")]
     trust_file: PathBuf,
+    /// File with host keys, which is handed to the worker if it exists. The worker encrypts its key with them, so keep the file
+    /// off the disk
+    #[arg(long, value_name = "FILE")]
+    host_key_file: Option<PathBuf>,
     #[command(flatten)]
     allocatable: AllocatableResourcesArgs,
     /// Run tasks, their supervisors and the proxy in the cgroup that --hold-cgroup wrote to this file [default: the launcher's cgroup]
@@ -135,6 +139,11 @@ fn configure_children(
     };
     let mut arguments = vec![options.worker_uid.to_string().into(), worker.into()];
     arguments.extend([DATA_FLAG.into(), data.join("worker").into()]);
+    if let Some(file) = options.host_key_file.as_ref().filter(|file| file.exists()) {
+        std::os::unix::fs::lchown(file, Some(options.worker_uid), None)
+            .context("could not give the file of --host-key-file to the worker's user")?;
+        arguments.extend(["--host-key-file".into(), file.into()]);
+    }
     arguments.extend(options.worker_arguments.iter().map(Into::into));
     let mut proxy_child = ChildDaemon::new(
         ChildDaemonKind::Proxy,

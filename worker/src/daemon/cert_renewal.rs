@@ -77,7 +77,7 @@ async fn renew(member: &JoinedWorker) {
 }
 
 /// Waits until the node's certificate is due for renewal. That happens when most of its lifetime has passed,
-/// or when the cluster switches to a root CA that did not issue the certificate.
+/// when the cluster switches to a root CA that did not issue the certificate, or when the key file has been sealed.
 async fn wait_until_due(member: &JoinedWorker) {
     // Jitter spreads renewals. Without entropy they merely coincide.
     let jitter = random(&*member.node.entropy).map_or(0, u64::from_le_bytes);
@@ -89,9 +89,16 @@ async fn wait_until_due(member: &JoinedWorker) {
         let certificate = &current.certificate;
         let at = renewal::due_at(certificate.not_before_ms(), certificate.not_after_ms(), jitter);
         let left = u64::try_from(at.saturating_sub(member.node.clock.now_ms())).unwrap_or(0);
+        let announced = updates.borrow_and_update().clone();
+        if announced.seal_key
+            && let Err(error) = member.key_store.seal()
+        {
+            tracing::error!(error = %error_chain(&error), "could not seal the key of this node; will retry");
+        }
         // Renew only after this node trusts the new root.
         if left == 0
-            || next_rotation_step(identity, &updates.borrow_and_update()) == Some(RootRotationAction::Renew)
+            || member.key_store.has_exposed_key()
+            || next_rotation_step(identity, &announced) == Some(RootRotationAction::Renew)
         {
             return;
         }
@@ -194,6 +201,7 @@ mod tests {
     use bulkhead_identity::x509::csr;
     use bulkhead_identity::{
         Certificate, CertificateAuthority, CertificateSubject, Credentials, PrivateKey, TrustBundle,
+        UnlockKey,
     };
     use bulkhead_platform::environment::{Clock as _, SystemClock};
     use bulkhead_proto::{ClusterId, NodeId, Role};
@@ -230,6 +238,44 @@ mod tests {
         }
     }
 
+    fn key_file(authority: &CertificateAuthority) -> KeyFile {
+        KeyFile {
+            credentials: credentials(authority).into(),
+            name: "worker".into(),
+            managers: Vec::new(),
+            manager: None,
+            lock: None,
+            standby: None,
+        }
+    }
+
+    #[test]
+    fn sealed_key_opens_only_with_its_host_key_and_the_plaintext_key_is_retired() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let (path, authority) = (directory.path().join("node.key"), authority());
+        key_file(&authority).save(&path).expect("written");
+        let open = |bytes: &[u8]| {
+            let host_keys = bytes
+                .iter()
+                .filter_map(|&byte| UnlockKey::from_bytes(1, &[byte; 32]));
+            KeyStore::open(&path, &Vec::from_iter(host_keys)).map(|store| store.expect("there"))
+        };
+        let renew = |store: KeyStore| store.renew(credentials(&authority)).expect("renewed");
+
+        open(&[]).expect("plaintext").seal().expect("no host key");
+        renew(open(&[1]).expect("plaintext"));
+        assert!(KeyFile::load(&path).is_ok(), "release 0.1 can still read it");
+
+        open(&[1]).expect("plaintext").seal().expect("sealed");
+        let restarted = open(&[2, 1]).expect("its host key");
+        assert!(restarted.has_exposed_key());
+        renew(restarted);
+        assert!(!open(&[1]).expect("its host key").has_exposed_key());
+        for error in [open(&[]), open(&[2])].map(|opened| opened.expect_err("another host")) {
+            assert!(error.to_string().contains("--for-node worker"), "{error}");
+        }
+    }
+
     /// Checks that a failed write of the trusted root CAs is retried. Otherwise, a full disk would stall a
     /// root CA rotation until its deadline.
     #[tokio::test]
@@ -239,16 +285,8 @@ mod tests {
         std::fs::create_dir(&there).expect("a directory");
         let (old, new) = (authority(), authority());
         let path = there.join("node.key");
-        let file = KeyFile {
-            credentials: credentials(&old).into(),
-            name: "worker".into(),
-            managers: Vec::new(),
-            manager: None,
-            lock: None,
-            standby: None,
-        };
-        file.save(&path).expect("written");
-        let key_store = KeyStore::open(&path).expect("ours").expect("there");
+        key_file(&old).save(&path).expect("written");
+        let key_store = KeyStore::open(&path, &[]).expect("ours").expect("there");
         let (sender, updates) = watch::channel(Managers::default());
         let roots = vec![old.root_der().to_vec(), new.root_der().to_vec()];
         let mut changed = key_store.identity.changed();

@@ -34,6 +34,9 @@ pub struct WorkerConfig {
     /// contacts the managers that the token lists. A member of a cluster ignores the file
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
+    /// File with the host keys, with which the worker encrypts its key file; set by the launcher
+    #[arg(long, value_name = "FILE")]
+    pub host_key_file: Option<PathBuf>,
     /// Forward the logs of this node's tasks to syslog+tls://HOST:6514, otlp+https://HOST:4318 or file:/PATH.
     /// On this host, syslog+tcp://127.0.0.1:514 and otlp+http://127.0.0.1:4318 are also allowed
     #[arg(long, value_name = "URL")]

@@ -1,11 +1,15 @@
 //! The worker's key file. Renewal writes new credentials to it, and the session writes the managers' addresses and the
 //! trusted root CAs.
+//!
+//! If the host provides a host key, the file is sealed: encrypted with that key, as soon as the cluster allows it. The
+//! node key that was on the disk in plaintext until then is replaced, because it can remain in free blocks.
 
 use crate::daemon::cert_renewal::next_rotation_step;
 use bulkhead_identity::enrollment::join::JoinOutcome;
-use bulkhead_identity::key_file::{KeyFile, KeyFileError};
+use bulkhead_identity::key_file::{self, KeyFile, KeyFileError};
 use bulkhead_identity::root_rotation::RootRotationAction;
-use bulkhead_identity::{Credentials, CredentialsError, Identity, TrustBundle, TrustBundleError};
+use bulkhead_identity::{Credentials, CredentialsError, Identity, TrustBundle, TrustBundleError, UnlockKey};
+use bulkhead_platform::fs::remove_if_exists;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::Role;
 use bulkhead_proto::wire::{ManagerAddress, Managers};
@@ -17,6 +21,14 @@ use std::sync::{Arc, Mutex};
 pub enum KeyStoreError {
     #[error(transparent)]
     File(#[from] KeyFileError),
+    #[error(
+        "the key of node {0} is sealed to a TPM that is missing, has failed or was replaced. If the TPM works again, \
+         restart bulkhead-worker.service. Otherwise, rejoin with the same name, labels and volumes: \
+         sudo bulkhead join \"$(ssh MANAGER sudo bulkhead cluster join-token create --role worker --for-node {0})\""
+    )]
+    Sealed(String),
+    #[error("could not write or remove the file 'node.exposed' in the worker's data directory")]
+    ExposedKeyFile(#[source] std::io::Error),
     #[error("the key file in this data directory belongs to a {0}, not to a worker")]
     WrongRole(Role),
     #[error("the worker's key or certificate is invalid")]
@@ -31,6 +43,8 @@ pub enum KeyStoreError {
 pub(crate) struct KeyStore {
     path: PathBuf,
     file: Mutex<KeyFile>,
+    /// The key with which [`KeyStore::seal`] encrypts the key file, if the host provides one.
+    host_key: Option<UnlockKey>,
     /// The node's live identity.
     pub(crate) identity: Identity,
     /// The node's name.
@@ -42,23 +56,41 @@ pub(crate) struct KeyStore {
 }
 
 impl KeyStore {
-    /// Opens the key file. Returns `None` if it does not exist.
-    pub(crate) fn open(path: &Path) -> Result<Option<KeyStore>, KeyStoreError> {
-        match KeyFile::load(path) {
-            Ok(file) => KeyStore::new(path, file).map(Some),
-            Err(KeyFileError::Missing(_)) => Ok(None),
-            Err(error) => Err(error.into()),
-        }
+    /// Opens the key file, with one of `host_keys` if it is sealed. Returns `None` if it does not exist.
+    pub(crate) fn open(path: &Path, host_keys: &[UnlockKey]) -> Result<Option<KeyStore>, KeyStoreError> {
+        let file = match KeyFile::load(path) {
+            Ok(file) => file,
+            Err(KeyFileError::Missing(_)) => return Ok(None),
+            Err(KeyFileError::Locked(locked)) => {
+                let opened = host_keys
+                    .iter()
+                    .find_map(|key| KeyFile::open(path, Some(key)).ok());
+                opened.ok_or(KeyStoreError::Sealed(locked.name))?
+            }
+            Err(error) => return Err(error.into()),
+        };
+        KeyStore::new(path, file, host_keys).map(Some)
     }
 
     /// Writes the first key file of a newly enrolled node.
-    pub(crate) fn create(path: &Path, enrolled: JoinOutcome) -> Result<KeyStore, KeyStoreError> {
-        let file = worker_key_file(enrolled.credentials.into(), enrolled.name, enrolled.managers);
+    pub(crate) fn create(
+        path: &Path,
+        enrolled: JoinOutcome,
+        host_keys: &[UnlockKey],
+    ) -> Result<KeyStore, KeyStoreError> {
+        let file = KeyFile {
+            credentials: enrolled.credentials.into(),
+            name: enrolled.name,
+            managers: enrolled.managers,
+            manager: None,
+            lock: None,
+            standby: None,
+        };
         file.save(path)?;
-        KeyStore::new(path, file)
+        KeyStore::new(path, file, host_keys)
     }
 
-    fn new(path: &Path, file: KeyFile) -> Result<KeyStore, KeyStoreError> {
+    fn new(path: &Path, file: KeyFile, host_keys: &[UnlockKey]) -> Result<KeyStore, KeyStoreError> {
         let role = file.subject().role;
         if !role.runs_tasks() {
             return Err(KeyStoreError::WrongRole(role));
@@ -68,6 +100,7 @@ impl KeyStore {
             identity: Identity::new(file.credentials.clone())?,
             name: file.name.clone(),
             file: Mutex::new(file),
+            host_key: host_keys.first().cloned(),
             renewal_lock: tokio::sync::Mutex::default(),
         })
     }
@@ -95,10 +128,43 @@ impl KeyStore {
         Ok(())
     }
 
+    /// Encrypts a plaintext key file with the host key, if there is one.
+    pub(crate) fn seal(&self) -> Result<(), KeyStoreError> {
+        let file = &mut *lock(&self.file);
+        if file.lock.is_some() || self.host_key.is_none() {
+            return Ok(());
+        }
+        key_file::replace(&self.exposed_key_path(), &[]).map_err(KeyStoreError::ExposedKeyFile)?;
+        let sealed = KeyFile {
+            lock: self.host_key.clone(),
+            ..file.clone()
+        };
+        sealed.save(&self.path)?;
+        *file = sealed;
+        tracing::info!(target: "audit", "sealed the key of this node with the host key");
+        Ok(())
+    }
+
+    /// Returns whether the key file is sealed, but still has the key that it had in plaintext.
+    pub(crate) fn has_exposed_key(&self) -> bool {
+        lock(&self.file).lock.is_some() && self.exposed_key_path().exists()
+    }
+
+    /// Returns the path of the empty file that exists until the exposed key has been replaced.
+    fn exposed_key_path(&self) -> PathBuf {
+        self.path.with_extension("exposed")
+    }
+
     /// Replaces this node's key and certificate with renewed ones.
     pub(crate) fn renew(&self, credentials: Credentials) -> Result<(), KeyStoreError> {
         let file = &mut *lock(&self.file);
-        self.install(file, credentials.into(), file.managers.clone())
+        let is_new_key = credentials.key.key_id() != file.credentials.key.key_id();
+        self.install(file, credentials.into(), file.managers.clone())?;
+        // The cluster rejects the previous key once the session has reconnected with the new one.
+        if is_new_key {
+            remove_if_exists(&self.exposed_key_path()).map_err(KeyStoreError::ExposedKeyFile)?;
+        }
+        Ok(())
     }
 
     /// Persists the credentials and then activates them. On failure the previous ones stay in use.
@@ -113,24 +179,16 @@ impl KeyStore {
         if subject != self.identity.subject() {
             return Err(CredentialsError::Subject.into());
         }
-        let new = worker_key_file(credentials.clone(), file.name.clone(), managers);
+        let new = KeyFile {
+            credentials: credentials.clone(),
+            managers,
+            ..file.clone()
+        };
         new.save(&self.path)?;
         let old = std::mem::replace(file, new);
         if !Arc::ptr_eq(&old.credentials, &credentials) {
             self.identity.replace(credentials)?;
         }
         Ok(())
-    }
-}
-
-/// Builds the contents of a worker's key file.
-fn worker_key_file(credentials: Arc<Credentials>, name: String, managers: Vec<ManagerAddress>) -> KeyFile {
-    KeyFile {
-        credentials,
-        name,
-        managers,
-        manager: None,
-        lock: None,
-        standby: None,
     }
 }

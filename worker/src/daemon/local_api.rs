@@ -1,6 +1,7 @@
 //! The worker's local API, on a Unix socket. An administrator on this host uses it to query the worker's status
 //! and to join or leave a cluster.
 
+use crate::daemon::key_store::KeyStoreError;
 use crate::daemon::member::JoinedWorker;
 use bulkhead_platform::grpc::{UnaryRequestCheckLayer, traced_server};
 use bulkhead_platform::hardening::DaemonKind;
@@ -24,6 +25,8 @@ const PROGRESS_QUEUE_CAPACITY: usize = 16;
 pub(crate) enum ClusterMembershipState {
     /// Not in a cluster.
     Uninitialized,
+    /// The worker cannot open the sealed key of the node with this name, and waits for a join.
+    Sealed(String),
     /// Joining a cluster, with a description of the progress.
     Joining(String),
     /// The worker has joined a cluster.
@@ -235,6 +238,13 @@ fn local_status(node_phase: &ClusterMembershipState) -> wire::LocalStatus {
             wire::Phase::Uninitialized,
             "waiting for `bulkhead join --socket PATH --token-file FILE`",
         ),
+        ClusterMembershipState::Sealed(name) => wire::LocalStatus {
+            name: name.clone(),
+            ..not_member(
+                wire::Phase::Uninitialized,
+                &KeyStoreError::Sealed(name.clone()).to_string(),
+            )
+        },
         ClusterMembershipState::Joining(detail) => not_member(wire::Phase::Joining, detail),
         ClusterMembershipState::Member(member) => {
             let identity = &member.key_store.identity;
