@@ -211,8 +211,14 @@ impl EnrollmentService {
 
     /// Returns the generation and bytes of the current unlock key, or 0 and no bytes if autolock is off.
     fn unlock_key(&self, state: &State) -> Result<(u32, Vec<u8>), Status> {
-        let key = autolock::active_key(require_found(state.cluster())?, &self.context.key_ring);
+        let cluster = require_found(state.cluster())?;
+        let key = autolock::active_key(cluster, &self.context.key_ring);
         let key = key.map_err(|error| internal("cannot decrypt the unlock key", &error))?;
+        // Without the key, the new manager would write its own keys in plaintext.
+        if key.is_none() && autolock::is_withheld(cluster, autolock::generation(cluster)) {
+            let why = "this manager does not have the new unlock key";
+            return Err(Code::NotReady.to_status(why, autolock::MISSING_KEY_HINT));
+        }
         Ok(key.map_or_else(Default::default, |key| (key.generation(), key.expose().to_vec())))
     }
 

@@ -59,6 +59,8 @@ pub enum GatedFeature {
     HostKeyReports,
     /// A worker encrypts its key file with its host key. Release 0.1 could not read that file after a rollback.
     SealedWorkerKeys,
+    /// The field `SealedUnlockKey.digest`, and the method `Peer.GetWithheldUnlockKey`.
+    WithheldUnlockKeys,
     /// Deleting an object that only the services of stacks refer to with which it is no longer shared.
     WithdrawnReferences,
 }
@@ -92,6 +94,7 @@ impl GatedFeature {
             Self::IssuerExpiry => (2, "ending credentials with their issuers"),
             Self::HostKeyReports => (2, "storing which managers unlock themselves"),
             Self::SealedWorkerKeys => (2, "sealing a worker's key"),
+            Self::WithheldUnlockKeys => (2, "keeping a new unlock key out of the Raft log"),
             Self::WithdrawnReferences => (2, "removing an object that was withdrawn from another stack"),
         }
     }

@@ -684,6 +684,7 @@ mod tests {
                 keys: vec![SealedUnlockKey {
                     generation: 1,
                     key: sealed(),
+                    digest: Vec::new(),
                 }],
                 ..Default::default()
             }),

@@ -156,6 +156,7 @@ impl BackupContents {
             self.manifest
                 .keys
                 .iter_mut()
+                .chain(&mut self.manifest.unlock_key)
                 .for_each(|entry| entry.key.zeroize());
         }
         // The second chunk is the state's header, which only a restore reads. The objects follow, and then

@@ -243,6 +243,10 @@ impl KeyFile {
             (None, Some(_)) => open(path, true).ok().flatten().filter(is_plaintext),
             (None, None) => None,
         };
+        if self.lock.is_some() {
+            // A crash may have left a plaintext key file under the temporary name.
+            erase(&temporary_path(path)).map_err(io_error)?;
+        }
         replace(path, &bytes).map_err(io_error)?;
         if let Some(Err(error)) = previous.as_ref().map(overwrite) {
             tracing::warn!(%error, "could not erase the contents of the old key file after replacing it");
@@ -442,10 +446,9 @@ pub fn ensure_private_dir(path: &Path) -> io::Result<()> {
 /// Returns the operating system's error.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let directory = parent_dir(path).ok_or(io::ErrorKind::InvalidInput)?;
-    let mut temp_path = path.as_os_str().to_owned();
-    temp_path.push(".new");
+    let temp_path = temporary_path(path);
     // A temporary file left by a crash may have any mode or be a symlink, so remove it first.
-    remove_if_exists(temp_path.as_ref())?;
+    remove_if_exists(&temp_path)?;
     let mut file = OpenOptions::new()
         .write(true)
         .create_new(true)
@@ -460,6 +463,12 @@ pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
         return Err(error);
     }
     File::open(directory)?.sync_all()
+}
+
+fn temporary_path(path: &Path) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(".new");
+    name.into()
 }
 
 /// Overwrites and then removes a plaintext file.

@@ -33,6 +33,7 @@ pub(crate) mod workloads;
 
 use std::sync::Arc;
 
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::limits;
 use bulkhead_proto::permission::Permission;
 use bulkhead_proto::wire::control_server::{Control as Service, ControlServer};
@@ -120,7 +121,12 @@ impl ControlService {
     }
 
     fn renewed_lock(&self, cluster: &Cluster) -> Result<wire::Autolock, AutolockError> {
-        autolock::with_new_key(cluster, &self.context.key_ring, &*self.context.entropy)
+        let ring = &self.context.key_ring;
+        if GatedFeature::WithheldUnlockKeys.is_enabled(cluster.feature_version) {
+            autolock::with_withheld_key(cluster, ring)
+        } else {
+            autolock::with_new_key(cluster, ring, &*self.context.entropy)
+        }
     }
 }
 
@@ -240,7 +246,11 @@ impl Service for ControlService {
         request: Request<wire::ConfirmUnlockKeyRequest>,
     ) -> ControlResult<ChangeResponse> {
         self.require_permanent(&Principal::of(&request)?, LastingAccess::UnlockKey)?;
-        self.change_cluster(request, |_, old, request| {
+        self.change_cluster(request, |state, old, request| {
+            // A restart may have lost the key since it was shown.
+            if autolock::is_withheld(old, request.generation) {
+                cluster::unlock_key(state, &self.context.key_ring, request.generation)?;
+            }
             cluster::confirm_unlock_key(old, request.generation)
         })
         .await

@@ -28,6 +28,7 @@ use crate::context::ManagerContext;
 use crate::controllers::raft_membership;
 use crate::enrollment::request_id;
 use crate::images::ImageRegistry;
+use crate::keys::autolock;
 use crate::keys::key_ring::KeyRing;
 use crate::plan::AtomicChangeSet;
 use crate::queries;
@@ -167,6 +168,25 @@ impl Peer for PeerService {
             tracing::info!(target: "audit", node = %subject.node, "sent the cluster's encryption keys to another manager");
         }
         Ok(Response::new(wire::RegisterEnvelopeKeyResponse {}))
+    }
+
+    async fn get_withheld_unlock_key(
+        &self,
+        request: Request<wire::GetUnlockKeyRequest>,
+    ) -> RpcResult<wire::GetUnlockKeyResponse> {
+        let (caller, generation) = (self.caller(&request)?, request.get_ref().generation);
+        let state = self.context.replica.state();
+        let cluster = state.cluster().ok_or_else(stale_replica_error)?;
+        let Some(key) = autolock::withheld_key(cluster, &self.context.key_ring, generation) else {
+            let why = format!("this manager does not withhold unlock key {generation}");
+            return Err(failed_precondition(Code::NotReady, why, RETRY_HINT));
+        };
+        tracing::info!(target: "audit", node = caller.name, generation, "sent an unlock key to another manager");
+        Ok(Response::new(wire::GetUnlockKeyResponse {
+            index: state.index(),
+            generation,
+            unlock_key: key.to_text().to_string(),
+        }))
     }
 
     /// Adds the calling manager as a learner, and waits up to 10 s for it to catch up. The joining manager

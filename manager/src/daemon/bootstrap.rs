@@ -115,6 +115,9 @@ impl FoundingManager {
     ) -> Result<RestoreResponse, StartClusterError> {
         self.initial_members.ring = self.initial_members.ring.with_keys(backup.keys);
         let ring = &self.initial_members.ring;
+        if let Some(key) = backup.unlock_key {
+            ring.hold_unlock_key(key);
+        }
         let now_ms = self.daemon.environment.clock.now_ms();
         let before = backup.state.cluster();
         let before = before.ok_or(StartClusterError::EmptyBackup)?;

@@ -15,17 +15,19 @@ use bulkhead_identity::key_file::ManagerKeyFileState;
 use bulkhead_identity::root_rotation::{RootRotationAction, next_action};
 use bulkhead_platform::error::error_chain;
 use bulkhead_proto::feature::GatedFeature;
-use bulkhead_proto::wire::{Cluster, Node};
+use bulkhead_proto::wire::{Cluster, GetUnlockKeyRequest, Node};
 use bulkhead_raft::state::StateObject;
 use tokio::time::{Instant, timeout};
+use zeroize::Zeroizing;
 
-use super::client::{self, ISOLATION_TIMEOUT, RENEWAL_TIMEOUT, try_each};
+use super::client::{self, ISOLATION_TIMEOUT, RENEWAL_TIMEOUT, channels, try_each};
 use super::environment::describe_host;
 use super::error::{DaemonError, MaintenanceError};
 use super::member::ActiveManager;
 use crate::ca::{self, trust};
 use crate::keys::autolock;
 use crate::ownership::ports::stored_listen_ports;
+use crate::replication::peers;
 use crate::ticker::Ticker;
 
 /// Interval for checking certificate expiry and retrying a failed renewal. Polled because the clock may jump.
@@ -33,6 +35,8 @@ const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between attempts to apply the cluster's root CAs and autolock settings on this manager. They are
 /// also applied whenever the cluster object changes.
 const TRUST_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Timeout for requesting an unlock key from one manager.
+const UNLOCK_KEY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between checks for a request to re-encrypt the Raft store with a new data key. Failed attempts
 /// are retried at the same interval.
 const RESEAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -155,8 +159,20 @@ async fn sync_trust(member: &ActiveManager, cluster: &Cluster) -> Result<bool, M
     }
     let before = locked_with(member);
     let wanted = wanted_lock(member, cluster);
-    if before != wanted {
-        change_lock(member, autolock::key(cluster, &member.key_ring, wanted)?).await?;
+    for generation in autolock::missing_keys(cluster, &member.key_ring) {
+        match request_unlock_key(member, generation).await {
+            Ok(key) => member.key_ring.hold_unlock_key(key),
+            Err(error) => tracing::debug!(
+                error = error_chain(&error),
+                generation,
+                "no manager has sent the unlock key"
+            ),
+        }
+    }
+    let lock = autolock::key(cluster, &member.key_ring, wanted)?;
+    // Without the wanted key, the current one stays.
+    if before != wanted && (wanted == 0 || lock.is_some()) {
+        change_lock(member, lock).await?;
         tracing::info!(target: "audit", unlock_key = wanted, "this manager's key file was re-encrypted");
         if before == 0 {
             // Report immediately, because the administrator who enabled autolock is waiting.
@@ -169,6 +185,20 @@ async fn sync_trust(member: &ActiveManager, cluster: &Cluster) -> Result<bool, M
     let behind = due()? == Some(RootRotationAction::Renew) && !renew(member).await;
     report(member, cluster).await;
     Ok(behind)
+}
+
+/// Requests a withheld unlock key from each other manager in turn.
+async fn request_unlock_key(member: &ActiveManager, generation: u32) -> Result<UnlockKey, MaintenanceError> {
+    let send = |manager| async move {
+        let mut client = peers::client(manager);
+        client
+            .get_withheld_unlock_key(GetUnlockKeyRequest { generation })
+            .await
+    };
+    let others = channels(&member.key_store.identity, member.others());
+    let response = try_each(others, UNLOCK_KEY_TIMEOUT, send).await?;
+    let text = Zeroizing::new(response.into_inner().unlock_key);
+    Ok(text.parse::<UnlockKey>().map_err(io::Error::other)?)
 }
 
 /// Encrypts the key file with another unlock key, or with none. The manager can unlock itself after a crash at any step.

@@ -203,6 +203,10 @@ impl ActiveManager {
         let registry = registry.map_err(|error| DaemonError::ImageStore(environment.images_path(), error))?;
 
         let key_ring = environment.key_ring(identity.subject().node, &part);
+        let unlock_key = key_store.file().lock.clone();
+        if let Some(key) = unlock_key {
+            key_ring.hold_unlock_key(key);
+        }
         let stop = CancellationToken::new();
         let mut tasks = BackgroundTaskSet::new(stop.clone());
         let common = ManagerComponents::start(&identity, peers, registry, key_ring, &environment, &mut tasks);

@@ -170,8 +170,20 @@ fn disabled_autolock(observed: &Observation, cluster: &Cluster) -> Option<Condit
 }
 
 fn incomplete_autolock(observed: &Observation, cluster: &Cluster) -> Option<Condition> {
-    if autolock::generation(cluster) != 0 {
-        return None;
+    if let key @ 1.. = autolock::generation(cluster) {
+        if !autolock::is_withheld(cluster, key) {
+            return None;
+        }
+        let lagging = member_names(observed, |member| {
+            let is_exempt = member.unlock_key_generation == 0 && autolock::is_only_with_host_key(cluster);
+            member.unlock_key_generation != key && !is_exempt
+        })?;
+        let summary = format!("unlock key {key} is not in use on {lagging}");
+        return Some(
+            Condition::new(Code::AutolockIncomplete, Warning, summary)
+                .because("start the managers that are down; if all are running, a restart has lost the key")
+                .suggest("cluster unlock-key rotate"),
+        );
     }
     if let key @ 1.. = autolock::pending(cluster) {
         let summary = format!("autolock is off, because unlock key {key} has not been shown yet");

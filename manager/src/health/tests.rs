@@ -792,6 +792,24 @@ fn manager_without_a_tpm_is_named_if_only_the_others_are_locked() {
     cluster.expect(&[]);
 }
 
+#[test]
+fn manager_that_does_not_use_a_withheld_unlock_key_is_named() {
+    let mut cluster = Observation::healthy();
+    cluster.edit_cluster(|cluster| {
+        cluster.autolock.get_or_insert_default().keys = vec![wire::SealedUnlockKey {
+            generation: 1,
+            ..Default::default()
+        }];
+    });
+    for member in &mut cluster.members[1..] {
+        member.unlock_key_generation = 1;
+    }
+    cluster.expect(&[("AutolockIncomplete", Warning)]);
+    assert!(cluster.conditions()[0].summary.ends_with("on m1"));
+    cluster.members[0].unlock_key_generation = 1;
+    cluster.expect(&[]);
+}
+
 /// Returns a cluster at feature version 1 with a credential from an expired admin.
 fn upgraded_cluster() -> Observation {
     let mut cluster = Observation::at_feature_version(1);

@@ -213,6 +213,12 @@ impl Peer for FakeBlobPeerService {
     async fn get_signers(&self, _: Request<wire::GetSignersRequest>) -> RpcResult<wire::GetSignersResponse> {
         unsupported()
     }
+    async fn get_withheld_unlock_key(
+        &self,
+        _: Request<wire::GetUnlockKeyRequest>,
+    ) -> RpcResult<wire::GetUnlockKeyResponse> {
+        unsupported()
+    }
     async fn get_audit_forwarding(
         &self,
         _: Request<wire::GetAuditForwardingRequest>,

@@ -7,13 +7,19 @@
 //! lock the managers out permanently. A manager that was down during a key change still needs the previous
 //! key, so that key is kept until the manager reports a newer one.
 //!
+//! A new key is *withheld* at first: the state has only its digest, and the managers pass it to each other in memory. The
+//! Raft log is still encrypted with data keys that were on disk in plaintext, or under an older unlock key. Deleted key
+//! files and log segments would therefore reveal the new key, and with it everything that follows. The leader stores the
+//! key once every manager uses it and has replaced its data key.
+//!
 //! If `init` enabled autolock because its host has a host key, nobody has agreed to unlock managers after each restart.
 //! A manager without a host key is then not locked, until an administrator turns autolock on.
 
 use bulkhead_identity::UnlockKey;
 use bulkhead_platform::environment::Entropy;
-use bulkhead_proto::wire::{Autolock, Cluster, SealedUnlockKey};
+use bulkhead_proto::wire::{Autolock, Cluster, Node, SealedUnlockKey};
 use bulkhead_raft::state::State;
+use sha2::{Digest as _, Sha256};
 
 use crate::keys::key_ring::{KeyRing, KeyRingError, cluster_object_key};
 use crate::plan::AtomicChangeSet;
@@ -22,6 +28,10 @@ use crate::queries;
 /// Maximum number of autolock unlock keys that the cluster keeps. A key is kept while a manager still uses
 /// it. At the limit, the unlock key cannot be rotated until the manager that uses the oldest key is removed.
 pub(crate) const KEYS: usize = 16;
+
+/// What to do if a manager lacks a withheld key.
+pub(crate) const MISSING_KEY_HINT: &str =
+    "try again; if no manager has the key, replace it with `bulkhead cluster unlock-key rotate`";
 
 /// An error from changing the autolock state.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -51,6 +61,30 @@ pub(crate) fn with_new_key(
     ring: &KeyRing,
     entropy: &dyn Entropy,
 ) -> Result<Autolock, AutolockError> {
+    with_entry(cluster, entropy, |key| stored_entry(cluster, ring, &key))
+}
+
+/// Like [`with_new_key`], but only `ring` has the key, in memory.
+///
+/// # Errors
+/// Returns [`AutolockError`] if too many keys are kept.
+pub(crate) fn with_withheld_key(cluster: &Cluster, ring: &KeyRing) -> Result<Autolock, AutolockError> {
+    with_entry(cluster, ring.entropy(), |key| {
+        let entry = SealedUnlockKey {
+            generation: key.generation(),
+            key: None,
+            digest: digest(&key),
+        };
+        ring.hold_unlock_key(key);
+        Ok(entry)
+    })
+}
+
+fn with_entry(
+    cluster: &Cluster,
+    entropy: &dyn Entropy,
+    to_entry: impl FnOnce(UnlockKey) -> Result<SealedUnlockKey, KeyRingError>,
+) -> Result<Autolock, AutolockError> {
     let mut lock = cluster.autolock.clone().unwrap_or_default();
     if let (true, Some(oldest)) = (lock.keys.len() >= KEYS, lock.keys.first()) {
         return Err(AutolockError::Behind(oldest.generation));
@@ -58,11 +92,67 @@ pub(crate) fn with_new_key(
     lock.on = true;
     lock.generation += 1;
     let key = UnlockKey::generate(lock.generation, entropy).map_err(KeyRingError::from)?;
-    lock.keys.push(SealedUnlockKey {
-        generation: lock.generation,
-        key: Some(ring.seal_in_cluster(cluster, key.expose())?),
-    });
+    lock.keys.push(to_entry(key)?);
     Ok(lock)
+}
+
+fn stored_entry(cluster: &Cluster, ring: &KeyRing, key: &UnlockKey) -> Result<SealedUnlockKey, KeyRingError> {
+    Ok(SealedUnlockKey {
+        generation: key.generation(),
+        key: Some(ring.seal_in_cluster(cluster, key.expose())?),
+        digest: Vec::new(),
+    })
+}
+
+fn digest(key: &UnlockKey) -> Vec<u8> {
+    Sha256::digest(key.expose()).to_vec()
+}
+
+fn withheld(cluster: &Cluster) -> impl Iterator<Item = &SealedUnlockKey> {
+    let kept = cluster.autolock.iter().flat_map(|lock| &lock.keys);
+    kept.filter(|entry| entry.key.is_none())
+}
+
+/// Returns whether the unlock key of a generation is only in the managers' memory.
+pub(crate) fn is_withheld(cluster: &Cluster, generation: u32) -> bool {
+    withheld(cluster).any(|entry| entry.generation == generation)
+}
+
+/// Returns the unlock key of a generation, if it is withheld and this manager has it.
+pub(crate) fn withheld_key(cluster: &Cluster, ring: &KeyRing, generation: u32) -> Option<UnlockKey> {
+    let entry = withheld(cluster).find(|entry| entry.generation == generation)?;
+    ring.held_unlock_key(|key| digest(key) == entry.digest)
+}
+
+/// Returns the generations of the withheld keys that this manager should request from the others.
+pub(crate) fn missing_keys(cluster: &Cluster, ring: &KeyRing) -> Vec<u32> {
+    let is_on = cluster.autolock.as_ref().is_some_and(|lock| lock.on);
+    let generations = withheld(cluster).map(|entry| entry.generation);
+    generations
+        .filter(|&generation| is_on && withheld_key(cluster, ring, generation).is_none())
+        .collect()
+}
+
+/// Plans to store the active key if it is withheld, once no manager would write it under a data key that an older key file has.
+pub(crate) fn plan_storage(state: &State, ring: &KeyRing) -> Option<(AtomicChangeSet, &'static str)> {
+    let cluster = state.cluster()?;
+    let active = generation(cluster);
+    if !is_withheld(cluster, active) || pending(cluster) != 0 {
+        return None;
+    }
+    let is_ready = |node: &Node| {
+        let is_exempt = node.unlock_key_generation == 0 && is_only_with_host_key(cluster);
+        let has_switched = node.unlock_key_generation == active && node.resealed >= cluster.reseal;
+        has_switched || is_exempt || node.quarantined_at != 0
+    };
+    if !queries::managers(state).all(is_ready) {
+        return None;
+    }
+    let key = withheld_key(cluster, ring, active)?;
+    let mut new = cluster.clone();
+    let entry = new.autolock.as_mut()?.keys.last_mut()?;
+    *entry = stored_entry(cluster, ring, &key).ok()?;
+    Some((AtomicChangeSet::replacing(cluster, new), "storing the unlock key"))
 }
 
 /// Returns the autolock state after an administrator confirms having saved the unlock key `generation`. Returns
@@ -126,7 +216,7 @@ pub(crate) fn generation_without_host_key(cluster: &Cluster) -> u32 {
     }
 }
 
-/// Returns the unlock key of a generation, if it is still kept.
+/// Returns the unlock key of a generation, if it is still kept. A withheld key is returned only if this manager has it.
 ///
 /// # Errors
 /// Returns [`KeyRingError`] if this manager cannot decrypt the key.
@@ -137,7 +227,9 @@ pub(crate) fn key(
 ) -> Result<Option<UnlockKey>, KeyRingError> {
     let mut kept = cluster.autolock.iter().flat_map(|lock| &lock.keys);
     let sealed = kept.find_map(|entry| entry.key.as_ref().filter(|_| entry.generation == generation));
-    let Some(sealed) = sealed else { return Ok(None) };
+    let Some(sealed) = sealed else {
+        return Ok(withheld_key(cluster, ring, generation));
+    };
     let opened = ring.open(cluster, cluster_object_key(cluster)?, sealed)?;
     Ok(UnlockKey::from_bytes(generation, &opened))
 }
@@ -172,7 +264,7 @@ mod tests {
     use bulkhead_raft::state::create;
 
     use bulkhead_platform::environment::SystemEntropy;
-    use bulkhead_proto::wire::{Node, Role};
+    use bulkhead_proto::wire::Role;
 
     use super::*;
     use crate::testing;
@@ -290,5 +382,39 @@ mod tests {
             with_new_key(&cluster, &ring(), &SystemEntropy),
             Err(AutolockError::Behind(1))
         );
+    }
+
+    #[test]
+    fn new_unlock_key_enters_the_log_only_after_every_manager_has_replaced_its_data_key() {
+        let (mut cluster, holder) = (cluster(), ring());
+        cluster.autolock = Some(with_withheld_key(&cluster, &holder).expect("random"));
+        assert!(plan_storage(&state(&cluster, &[0, 0]), &holder).is_none());
+        cluster.autolock = confirm(&cluster, 1);
+        let secret = active_key(&cluster, &holder)
+            .expect("no decryption")
+            .expect("held");
+
+        // This is what old key files and log segments give: the state, and the key ring.
+        let other = ring();
+        other.hold_unlock_key(UnlockKey::generate(1, &SystemEntropy).expect("random"));
+        assert!(active_key(&cluster, &other).expect("no decryption").is_none());
+        assert_eq!(missing_keys(&cluster, &other), [1]);
+        assert!(missing_keys(&cluster, &holder).is_empty());
+
+        assert!(plan_storage(&state(&cluster, &[1, 0]), &holder).is_none());
+        let resealing = Cluster {
+            reseal: 1,
+            ..cluster.clone()
+        };
+        assert!(plan_storage(&state(&resealing, &[1, 1]), &holder).is_none());
+        let (mut step, _) = plan_storage(&state(&cluster, &[1, 1]), &holder).expect("all have switched");
+        let Some(Change::Replace(object)) = step.changes.remove(0).change else {
+            panic!("it replaces")
+        };
+        let Some(Any::Cluster(new)) = object.object else {
+            panic!("the cluster")
+        };
+        let stored = active_key(&new, &other).expect("decrypts").expect("stored");
+        assert_eq!(stored.expose(), secret.expose());
     }
 }

@@ -8,6 +8,7 @@
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::{Arc, Mutex};
 
+use bulkhead_identity::UnlockKey;
 use bulkhead_identity::x509::workload::WorkloadCertIssuer;
 use bulkhead_platform::environment::{Entropy, EntropyError, random};
 use bulkhead_platform::locked_memory::LockedMemory;
@@ -32,6 +33,8 @@ type Encapsulated = <X25519HkdfSha256 as Kem>::EncappedKey;
 /// Size in bytes of a key ring encryption key and of an X25519 key.
 const KEY_BYTES: usize = 32;
 const NONCE_BYTES: usize = 24;
+/// Maximum number of unlock keys in memory. Besides those of the cluster, there are those of requests that have failed.
+const MAX_HELD_UNLOCK_KEYS: usize = 64;
 
 /// The encryption key of one key ring epoch (key generation), in locked memory.
 pub type EpochKey = LockedMemory<[u8; KEY_BYTES]>;
@@ -72,6 +75,8 @@ pub struct KeyRing {
     key: Arc<EnvelopeKey>,
     entropy: Arc<dyn Entropy>,
     epoch_keys: Arc<Mutex<BTreeMap<u32, EpochKey>>>,
+    /// The unlock keys that the replicated state may lack, oldest first.
+    unlock_keys: Arc<Mutex<Vec<UnlockKey>>>,
 }
 
 impl KeyRing {
@@ -82,7 +87,25 @@ impl KeyRing {
             key: Arc::new(key),
             entropy,
             epoch_keys: Arc::default(),
+            unlock_keys: Arc::default(),
         }
+    }
+
+    /// Keeps an unlock key in memory.
+    pub(crate) fn hold_unlock_key(&self, key: UnlockKey) {
+        let mut held = lock(&self.unlock_keys);
+        if held.len() == MAX_HELD_UNLOCK_KEYS {
+            held.remove(0);
+        }
+        held.push(key);
+    }
+
+    /// Returns an unlock key from memory that `is_wanted` accepts.
+    pub(crate) fn held_unlock_key(&self, is_wanted: impl Fn(&UnlockKey) -> bool) -> Option<UnlockKey> {
+        lock(&self.unlock_keys)
+            .iter()
+            .find(|&key| is_wanted(key))
+            .cloned()
     }
 
     /// Returns the node id of the manager that this key ring belongs to.

@@ -5,6 +5,7 @@
 //! blocks no writers. The first encrypted chunk is the manifest with the key ring's keys; the state follows
 //! in the snapshot format.
 
+use bulkhead_identity::UnlockKey;
 use bulkhead_identity::backup::{BackupDecryptor, BackupEncryptionError, BackupEncryptor, BackupError};
 use bulkhead_identity::keys::recovery_key::{BackupAuthenticationKey, RecoveryKey};
 use bulkhead_platform::environment::{Entropy, random};
@@ -13,6 +14,7 @@ use bulkhead_raft::state::{self, SnapshotDecoder, SnapshotError, State};
 use prost::Message as _;
 use zeroize::{Zeroize as _, Zeroizing};
 
+use crate::keys::autolock;
 use crate::keys::key_ring::{EpochKey, KeyRing, KeyRingError, cluster_object_key};
 
 /// An error from creating a backup.
@@ -24,6 +26,9 @@ pub(crate) enum CreateBackupError {
     /// This manager cannot decrypt the cluster's encryption keys.
     #[error("this manager cannot decrypt the cluster's encryption keys")]
     KeyRing(#[from] KeyRingError),
+    /// The active unlock key is withheld and this manager lacks it, so a restored manager would not be locked.
+    #[error("this manager does not have unlock key {0}")]
+    NoUnlockKey(u32),
     /// Encryption failed.
     #[error("the backup cannot be encrypted")]
     Seal(#[from] BackupEncryptionError),
@@ -47,6 +52,11 @@ pub(crate) fn create_backup(
         .as_ref()
         .ok_or(CreateBackupError::NoRecoveryKey)?;
     let keys = ring.keys(cluster)?;
+    let generation = autolock::generation(cluster);
+    let unlock_key = autolock::withheld_key(cluster, ring, generation);
+    if unlock_key.is_none() && autolock::is_withheld(cluster, generation) {
+        return Err(CreateBackupError::NoUnlockKey(generation));
+    }
     let authentication = authentication_key(cluster, ring)?;
     let id = match authentication {
         Some(_) => random::<16>(entropy)
@@ -74,7 +84,7 @@ pub(crate) fn create_backup(
             .filter(|_| volumes > 0)
             .map_or_else(Vec::new, |key| key.for_volumes(&header.id).expose().to_vec()),
     };
-    let manifest = encode(state, &keys);
+    let manifest = encode(state, &keys, unlock_key.as_ref());
     let mut chunks = std::iter::once(manifest)
         .chain(state::chunks(state).map(Zeroizing::new))
         .peekable();
@@ -101,7 +111,7 @@ fn authentication_key(
     key.map(Some).ok_or(KeyRingError::Decrypt(sealed.epoch))
 }
 
-fn encode(state: &State, keys: &[(u32, EpochKey)]) -> Zeroizing<Vec<u8>> {
+fn encode(state: &State, keys: &[(u32, EpochKey)], unlock_key: Option<&UnlockKey>) -> Zeroizing<Vec<u8>> {
     let keys = keys.iter().map(|(epoch, key)| BackupKey {
         epoch: *epoch,
         key: key.to_vec(),
@@ -110,9 +120,15 @@ fn encode(state: &State, keys: &[(u32, EpochKey)]) -> Zeroizing<Vec<u8>> {
         objects: state.count(),
         digest: state.objects_digest().to_vec(),
         keys: keys.collect(),
+        unlock_key: unlock_key.map(|key| BackupKey {
+            epoch: key.generation(),
+            key: key.expose().to_vec(),
+        }),
     };
     let encoded = Zeroizing::new(manifest.encode_to_vec());
-    manifest.keys.iter_mut().for_each(|entry| entry.key.zeroize());
+    for entry in manifest.keys.iter_mut().chain(&mut manifest.unlock_key) {
+        entry.key.zeroize();
+    }
     encoded
 }
 
@@ -125,6 +141,8 @@ pub(crate) struct ClusterBackup {
     pub(crate) state: State,
     /// The cluster's encryption keys, with their version numbers.
     pub(crate) keys: Vec<(u32, EpochKey)>,
+    /// The active unlock key, if it was withheld from the state.
+    pub(crate) unlock_key: Option<UnlockKey>,
 }
 
 /// An error from reading a backup.
@@ -150,6 +168,7 @@ pub(crate) enum ReadBackupError {
 pub(crate) struct BackupReader<'k> {
     opener: BackupDecryptor<'k>,
     keys: Option<Vec<(u32, EpochKey)>>,
+    unlock_key: Option<UnlockKey>,
     decoder: Option<SnapshotDecoder>,
 }
 
@@ -159,6 +178,7 @@ impl<'k> BackupReader<'k> {
         Self {
             opener: BackupDecryptor::new(key),
             keys: None,
+            unlock_key: None,
             decoder: None,
         }
     }
@@ -170,7 +190,15 @@ impl<'k> BackupReader<'k> {
     pub(crate) fn push(&mut self, bytes: &[u8]) -> Result<(), ReadBackupError> {
         for chunk in self.opener.push(bytes)? {
             match (&self.keys, &mut self.decoder) {
-                (None, _) => self.keys = Some(keys(&chunk)?),
+                (None, _) => {
+                    let mut manifest =
+                        BackupManifest::decode(&chunk[..]).map_err(|_| ReadBackupError::Manifest)?;
+                    if let Some(entry) = manifest.unlock_key.take() {
+                        let key = UnlockKey::from_bytes(entry.epoch, &Zeroizing::new(entry.key));
+                        self.unlock_key = Some(key.ok_or(ReadBackupError::Manifest)?);
+                    }
+                    self.keys = Some(keys(&mut manifest)?);
+                }
                 (Some(_), None) => self.decoder = Some(SnapshotDecoder::new(&chunk)?),
                 (Some(_), Some(decoder)) => decoder.push(&chunk)?,
             }
@@ -192,12 +220,16 @@ impl<'k> BackupReader<'k> {
         if (&cluster.id, cluster.epoch, state.index()) != (&header.cluster_id, header.epoch, header.index) {
             return Err(ReadBackupError::Header);
         }
-        Ok(ClusterBackup { header, state, keys })
+        Ok(ClusterBackup {
+            header,
+            state,
+            keys,
+            unlock_key: self.unlock_key,
+        })
     }
 }
 
-fn keys(manifest: &[u8]) -> Result<Vec<(u32, EpochKey)>, ReadBackupError> {
-    let mut manifest = BackupManifest::decode(manifest).map_err(|_| ReadBackupError::Manifest)?;
+fn keys(manifest: &mut BackupManifest) -> Result<Vec<(u32, EpochKey)>, ReadBackupError> {
     let keys = manifest.keys.iter_mut().map(|entry| {
         let key = EpochKey::from_slice(&entry.key);
         entry.key.zeroize();
@@ -292,6 +324,27 @@ mod tests {
             other.open(cluster, object_key, sealed).expect("opens").as_slice(),
             vec![3; 400 << 10]
         );
+    }
+
+    #[test]
+    fn backup_has_the_active_unlock_key_while_it_is_withheld() {
+        let key = RecoveryKey::generate(&SystemEntropy).expect("random");
+        let (state, ring) = cluster_with_secrets(Some(&key));
+        let mut cluster = state.cluster().expect("the cluster is initialized").clone();
+        let mut lost = cluster.clone();
+        for (cluster, holder) in [(&mut cluster, &ring), (&mut lost, &testing::ring(9))] {
+            cluster.autolock = Some(autolock::with_withheld_key(cluster, holder).expect("random"));
+            cluster.autolock = autolock::confirm(cluster, 1);
+        }
+        let pieces = create_backup(&state, &cluster, &ring, &SystemEntropy, 5, 0).expect("created");
+        let file = Vec::from_iter(pieces.flat_map(|piece| piece.data));
+        let backup = read(&file, &key).expect("the backup is complete");
+        let restored = testing::ring(9);
+        restored.hold_unlock_key(backup.unlock_key.expect("included"));
+        assert!(autolock::withheld_key(&cluster, &restored, 1).is_some());
+
+        let result = create_backup(&state, &lost, &ring, &SystemEntropy, 5, 0).map(drop);
+        assert!(matches!(result, Err(CreateBackupError::NoUnlockKey(1))));
     }
 
     #[test]

@@ -205,7 +205,7 @@ impl Method {
                 ..only(&[Manager], B::SCAN)
             },
             M::PeerReportLiveness | M::PeerReplicateBlob | M::PeerPullBlob => only(&[Manager], B::BULK),
-            M::PeerRegisterEnvelopeKey | M::PeerJoinRaft | M::PeerLeaveRaft
+            M::PeerRegisterEnvelopeKey | M::PeerGetWithheldUnlockKey | M::PeerJoinRaft | M::PeerLeaveRaft
             | M::PeerPrepareRemoval | M::PeerReadmit => only(&[Manager], B::NODE),
 
             M::LocalGetStatus | M::LocalInit | M::LocalJoin | M::LocalLeave | M::LocalSetAddresses

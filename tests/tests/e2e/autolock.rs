@@ -76,7 +76,10 @@ fn locked_managers_wait_for_the_unlock_key_and_then_catch_up_with_the_cluster() 
     cluster.until_running("web", 1);
     let pids = cluster.pids("web");
     cluster.run("cluster unlock-key show").assert_error(2, "BH-E0066");
-    let first = parse(&cluster.ok("cluster update --autolock on"));
+    let enabled = cluster.run("cluster update --autolock on");
+    assert_eq!(enabled.code, 0, "{}", enabled.describe());
+    let first = parse(&enabled.out);
+    enabled.assert_contains("'bulkhead ca rotate', and replace the secrets");
     assert_eq!(
         parse(&cluster.ok("cluster unlock-key show")).expose(),
         first.expose()

@@ -8,6 +8,7 @@ use bulkhead_client::connection::{ApiConnection, Control, READ_LOG_HINT, call_on
 use bulkhead_client::error::{CHECK_PATH_HINT, ResultExt as _};
 use bulkhead_client::input;
 use bulkhead_identity::UnlockKey;
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
     ConfirmUnlockKeyRequest, GetUnlockKeyRequest, GetUnlockKeyResponse, MemberStatus, RotateUnlockKeyRequest,
@@ -134,7 +135,18 @@ pub(crate) async fn show_new(
 ) -> Result<(), CliError> {
     let key = fetch_key(connection, 0).await?;
     show_with_key(app, cluster, Some(&key.unlock_key))?;
-    confirm(connection, key.generation, app).await
+    confirm(connection, key.generation, app).await?;
+    if !GatedFeature::WithheldUnlockKeys.is_enabled(connection.status().await?.feature_version) {
+        app.info(
+            "free blocks of the managers' disks can reveal this unlock key; raise the feature version, and then run \
+             'bulkhead cluster unlock-key rotate'",
+        );
+    }
+    app.info(
+        "free blocks and snapshots of the managers' disks can keep what was stored before; once every manager is locked, \
+         run 'bulkhead cluster key-ring rotate' and 'bulkhead ca rotate', and replace the secrets",
+    );
+    Ok(())
 }
 
 /// Tells the cluster that the user has seen the unlock key of this generation, so that the managers start using it.
@@ -144,6 +156,9 @@ async fn confirm(
     app: &mut CliInvocation<'_>,
 ) -> Result<(), CliError> {
     app.info(STORE_KEY_NOTICE);
+    if generation > 1 {
+        app.info("keep the previous unlock key until no manager requires it");
+    }
     let request_id = text::new_id().to_vec();
     let request = ConfirmUnlockKeyRequest {
         request_id,
@@ -156,7 +171,8 @@ async fn confirm(
 }
 
 /// Waits briefly until every manager uses the given generation of the unlock key, and reports the managers
-/// that do not. Generation 0 means that autolock is off.
+/// that do not. Generation 0 means that autolock is off. Fails unless the others are a majority, because the
+/// cluster would not return from a power cut with that key alone.
 pub(crate) async fn wait_for_adoption(
     connection: &mut ApiConnection,
     generation: u32,
@@ -185,6 +201,7 @@ pub(crate) async fn wait_for_adoption(
             return Ok(());
         }
         if Instant::now() >= until {
+            check_majority(&status.members, &lagging)?;
             for MemberStatus {
                 name,
                 unlock_key_generation: locked_with,
@@ -193,14 +210,28 @@ pub(crate) async fn wait_for_adoption(
             {
                 app.info(&match locked_with {
                     0 => format!("{name} is not locked yet; it may be down"),
-                    key => format!("{name} is down and still requires unlock key {key}; it catches up automatically once \
-                     it is unlocked"),
+                    key => format!(
+                        "{name} is down and still requires unlock key {key}; keep that key until it has been \
+                     unlocked and has caught up"
+                    ),
                 });
             }
             return Ok(());
         }
         sleep(wait::POLL_INTERVAL).await;
     }
+}
+
+/// Checks that the managers that are not `lagging` are a majority of the voters.
+fn check_majority(members: &[MemberStatus], lagging: &[MemberStatus]) -> Result<(), CliError> {
+    let voters = |members: &[MemberStatus]| members.iter().filter(|member| member.voter).count();
+    if 2 * voters(lagging) < voters(members) {
+        return Ok(());
+    }
+    let names = Vec::from_iter(lagging.iter().map(|member| member.name.as_str())).join(", ");
+    let reason = format!("the change has not taken effect on {names}");
+    let help = "keep both the previous and the new unlock key; 'bulkhead status' shows which one each manager requires";
+    Err(CliError::new(Code::NotConverged, "autolock", reason, help))
 }
 
 pub(super) async fn unlock(options: UnlockArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
@@ -279,6 +310,19 @@ fn prompt_for_key(app: &CliInvocation<'_>, generation: u32) -> Result<UnlockKey,
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn change_of_the_unlock_key_succeeds_only_on_a_majority_of_the_managers() {
+        let voter = MemberStatus {
+            voter: true,
+            ..Default::default()
+        };
+        for (total, lagging, succeeds) in [(1, 1, false), (2, 1, false), (3, 1, true), (3, 2, false)] {
+            let members = vec![voter.clone(); total];
+            let checked = check_majority(&members, &members[..lagging]);
+            assert_eq!(checked.is_ok(), succeeds, "{lagging} of {total}");
+        }
+    }
 
     #[test]
     fn invalid_unlock_key_is_rejected_without_being_echoed() {

@@ -201,6 +201,12 @@ pub(super) fn unlock_key(
     }
     let key = autolock::key(cluster, ring, requested)
         .map_err(|error| internal("cannot decrypt the unlock key", &error))?;
+    if key.is_none() && autolock::is_withheld(cluster, requested) {
+        return Err(Code::NotFound.to_status(
+            format!("unlock key {requested} is not stored yet, and this manager has not received it or has restarted since"),
+            autolock::MISSING_KEY_HINT,
+        ));
+    }
     let key = key.ok_or_else(|| {
         Code::NotFound.to_status(
             format!(

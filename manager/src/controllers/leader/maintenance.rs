@@ -38,7 +38,9 @@ pub(crate) async fn run_maintenance(context: Arc<ManagerContext>, ca: ClusterCa,
 async fn step(context: &ManagerContext, ca: &ClusterCa, term: u64) -> bool {
     let (state, now) = (context.replica.state(), context.now_ms());
     let signer = NewRootSigningReadiness::of(&state, ca.signers());
-    let planned = rotation::plan(&state, signer, now).or_else(|| autolock::plan(&state));
+    let planned = rotation::plan(&state, signer, now)
+        .or_else(|| autolock::plan(&state))
+        .or_else(|| autolock::plan_storage(&state, &context.key_ring));
     let planned = match planned {
         Some(planned) => Ok(Some(planned)),
         None => key_ring_renewal::next_step(&context.key_ring, &state, now),

@@ -14,6 +14,7 @@ use tonic::Status;
 use crate::api::control::check;
 use crate::api::control::cluster;
 use crate::context::ManagerContext;
+use crate::keys::autolock;
 use crate::keys::key_ring::KeyRing;
 use crate::plan::AtomicChangeSet;
 use crate::recovery::backup::{CreateBackupError, create_backup};
@@ -92,6 +93,11 @@ pub(crate) fn create(
              key exists yet",
             "on a manager's machine, run `bulkhead --socket DIR/manager.sock backup key create \
              -o FILE`; store that file elsewhere",
+        ),
+        error @ CreateBackupError::NoUnlockKey(_) => failed_precondition(
+            Code::NotReady,
+            format!("cannot create a backup: {error}"),
+            autolock::MISSING_KEY_HINT,
         ),
         error => internal("cannot create a backup", &error),
     })?;
