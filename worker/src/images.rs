@@ -77,11 +77,7 @@ impl BlobStore {
 
     /// Returns the size and the free space of the file system that holds the store.
     pub(crate) fn disk_space(&self) -> io::Result<eviction::DiskSpace> {
-        let disk = rustix::fs::statvfs(&self.blobs)?;
-        Ok(eviction::DiskSpace {
-            total_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
-            free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
-        })
+        Ok(eviction::DiskSpace::of(&rustix::fs::statvfs(&self.blobs)?))
     }
 
     /// Opens a blob for reading.
@@ -148,6 +144,9 @@ impl BlobWriter {
         let written = self.written.saturating_add(bytes.len() as u64);
         if written > self.size {
             return Err(self.size_mismatch("more"));
+        }
+        if !eviction::DiskSpace::of(&rustix::fs::fstatvfs(&self.file)?).has_room_for_blobs() {
+            return Err(io::Error::new(io::ErrorKind::StorageFull, DISK_FULL));
         }
         self.file.write_all(bytes).map_err(disk_error)?;
         self.hash.update(bytes);

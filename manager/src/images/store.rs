@@ -51,11 +51,8 @@ pub enum BlobError {
     /// The read offset is past the end of the blob.
     #[error("the requested offset is past the end of the blob {0}")]
     Offset(Digest),
-    /// Storing the blob would use disk space that is reserved for the Raft log.
-    #[error(
-        "this manager cannot store {size} more bytes of images and still keep its disk space reserve of {}",
-        limits::DISK_RESERVE_BYTES
-    )]
+    /// Storing the blob would use disk space that is reserved for the Raft log and for the tasks of a local worker.
+    #[error("this manager cannot store {size} more bytes of images and still keep its disk space reserve")]
     Full {
         /// The declared size in bytes.
         size: u64,
@@ -182,7 +179,8 @@ impl BlobStore {
 
     fn check_free_space(&self, size: u64) -> Result<(), BlobError> {
         let (free, headroom) = self.free_space().map_err(disk_error("read the free space"))?;
-        let fits = free >= size.saturating_add(limits::DISK_RESERVE_BYTES);
+        // A worker on the same disk shares the other half among its stacks.
+        let fits = free >= size.saturating_add(headroom / 2);
         if !fits {
             self.rejected_bytes.fetch_max(size, Ordering::Relaxed);
         }

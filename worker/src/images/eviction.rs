@@ -17,6 +17,24 @@ pub(crate) struct DiskSpace {
     pub(crate) free_bytes: u64,
 }
 
+impl DiskSpace {
+    pub(crate) fn of(disk: &rustix::fs::StatVfs) -> DiskSpace {
+        DiskSpace {
+            total_bytes: disk.f_blocks.saturating_mul(disk.f_frsize),
+            free_bytes: disk.f_bavail.saturating_mul(disk.f_frsize),
+        }
+    }
+
+    /// Returns whether a download may continue. It stops where the launcher stops unpacking, so that tasks can still write.
+    pub(crate) fn has_room_for_blobs(self) -> bool {
+        self.free_bytes >= self.reserve_bytes() * 5 / 32
+    }
+
+    fn reserve_bytes(self) -> u64 {
+        (self.total_bytes / RESERVE_DIVISOR).min(MAX_RESERVE_BYTES)
+    }
+}
+
 /// The free and the required disk space, which determine how much unused image content is deleted.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DiskPressure {
@@ -51,7 +69,7 @@ pub(crate) fn choose(
     pressure: DiskPressure,
     now_ms: i64,
 ) -> Vec<StoredBlobOrLayer> {
-    let reserve = (pressure.disk.total_bytes / RESERVE_DIVISOR).min(MAX_RESERVE_BYTES);
+    let reserve = pressure.disk.reserve_bytes();
     let wanted = reserve.saturating_add(pressure.incoming_bytes);
     let mut missing = wanted.saturating_sub(pressure.disk.free_bytes);
     if pressure.ran_out_of_space {
@@ -79,6 +97,15 @@ mod tests {
 
     fn layer(n: u8) -> StoredBlobOrLayer {
         StoredBlobOrLayer::Layer(Digest::from_bytes([n; 32]))
+    }
+
+    #[test]
+    fn download_stops_before_the_disk_is_full() {
+        let disk = |free_bytes| DiskSpace {
+            total_bytes: 3_200,
+            free_bytes,
+        };
+        assert!(disk(50).has_room_for_blobs() && !disk(49).has_room_for_blobs());
     }
 
     #[test]
