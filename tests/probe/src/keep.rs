@@ -124,18 +124,29 @@ pub fn fill(path: &Path) {
     eprintln!("{error}");
 }
 
-/// Allocates all free space to a file in `directory`, and keeps taking whatever becomes free.
+/// Preallocates as much as possible to a file in `directory`, and prints the size and the error. Then appends to the file
+/// forever, slowly enough for a busy host and a small disk.
 pub fn hog_disk(directory: &Path) {
     use std::os::fd::AsRawFd;
     let file = File::create(directory.join("hog")).expect("create a file");
     let mut length = 0;
-    loop {
-        for step in [16 << 20, 1 << 20, 4_096] {
-            // SAFETY: the call reads no memory.
-            while unsafe { libc::fallocate(file.as_raw_fd(), 0, length, step) } == 0 {
-                length += step;
-            }
+    for step in [16 << 20, 1 << 20, 4_096] {
+        // SAFETY: the call reads no memory.
+        while unsafe { libc::fallocate(file.as_raw_fd(), 0, length, step) } == 0 {
+            length += step;
         }
-        std::thread::sleep(Duration::from_millis(1));
+    }
+    let error = io::Error::last_os_error();
+    println!("{length} {error}");
+    grow(&directory.join("hog"), 256);
+}
+
+/// Appends `kibibytes` KiB to a file every few milliseconds. Panics if a write fails.
+pub fn grow(path: &Path, kibibytes: u64) {
+    let file = File::options().append(true).create(true).open(path);
+    let mut file = file.expect("open the file");
+    loop {
+        io::copy(&mut io::repeat(1).take(kibibytes << 10), &mut file).expect("the disk has room");
+        std::thread::sleep(Duration::from_millis(4));
     }
 }

@@ -26,7 +26,8 @@ use std::time::Duration;
 
 const USAGE: &str = "usage: bulkhead-probe serve [--port N | --dual-stack] | accept | download | call NAME:PORT[/PATH]... | inspect | syscalls | env | copy | show PATH... | fail PATH | exit CODE | crash |
        keep DIR [WORD] | deep DIR LEVELS | dial ABSTRACT-SOCKET | sleep [SECONDS] | hog-memory | fork-bomb [SECONDS] | log LINES | lines LENGTH COUNT | reopen | ignore-term |
-       threads COUNT | replace-directory PATH | hold-memory MIB | load MIB | leak PATH | tamper PATH... | chown ID PATH | setuid DIR | hog-disk DIR";
+       threads COUNT | replace-directory PATH | hold-memory MIB | load MIB | leak PATH | tamper PATH... | chown ID PATH | setuid DIR | hog-disk DIR
+       grow PATH KIB";
 
 fn main() {
     // Record the inherited descriptors before opening anything else.
@@ -105,6 +106,7 @@ fn main() {
         }
         Some("setuid") => setuid::attempt_all(Path::new(&text(2))),
         Some("hog-disk") => keep::hog_disk(Path::new(&text(2))),
+        Some("grow") => keep::grow(Path::new(&text(2)), number(3, 1)),
         Some("hog-memory") => hog_memory(),
         Some("hold-memory") => hold_memory(number(2, 1)),
         Some("load") => generate_load(number(2, 1)),

@@ -15,6 +15,7 @@ use crate::sandbox::confine::{self, SandboxedCommand};
 use crate::sandbox::disk::EncryptedDisk;
 use crate::sandbox::landlock::LandlockIpcScope;
 use crate::sandbox::namespaces::{TASK_NAMESPACES, map_ids};
+use crate::sandbox::preallocation::PreallocationBroker;
 use crate::sandbox::process::PidfdProcess;
 use crate::sandbox::seccomp::SeccompFilters;
 use crate::sandbox::setuid::ChmodBroker;
@@ -56,6 +57,8 @@ pub(crate) enum ExecRequest {
         groups: CgroupSet,
         /// Whether the task has a writable bind mount.
         writes_to_host: bool,
+        /// Whether the task can write to a volume without a size.
+        can_fill_disk: bool,
     },
     /// Copies files to or from a volume.
     Volume {
@@ -99,10 +102,22 @@ fn start(request: &ExecRequest, mut descriptors: impl Iterator<Item = OwnedFd>) 
             spec,
             groups,
             writes_to_host,
+            can_fill_disk,
         } => {
             let broker = writes_to_host.then(ChmodBroker::start).transpose();
             let broker = broker.step("start the broker for chmod")?;
-            start_in_task(spec, groups, &target, &task_filters, broker.as_ref())?
+            // A process can have only one seccomp listener.
+            let preallocation =
+                (*can_fill_disk && !*writes_to_host).then(|| PreallocationBroker::start(groups));
+            let preallocation = preallocation.transpose().step("start the broker for fallocate")?;
+            start_in_task(
+                spec,
+                groups,
+                &target,
+                &task_filters,
+                broker.as_ref(),
+                preallocation.as_ref(),
+            )?
         }
         ExecRequest::Volume { copy, pauses_tasks } => {
             let launcher = pauses_tasks
@@ -129,6 +144,7 @@ fn start_in_task(
     task: &OwnedFd,
     filters: &SeccompFilters,
     broker: Option<&ChmodBroker>,
+    preallocation: Option<&PreallocationBroker>,
 ) -> StartResult {
     raise_oom_score()?;
     let enter_groups = groups.open_for_attach()?;
@@ -154,6 +170,7 @@ fn start_in_task(
             spec: &spec.process,
             filters,
             broker,
+            preallocation,
             streams: theirs.each_ref().map(AsFd::as_fd),
             terminal: spec.terminal.is_some(),
             scope: ipc_scope,

@@ -15,6 +15,7 @@ pub(crate) mod mounts;
 pub(crate) mod namespaces;
 pub(crate) mod network;
 pub(crate) mod options;
+pub(crate) mod preallocation;
 pub(crate) mod process;
 pub(crate) mod resolver_files;
 pub(crate) mod seccomp;

@@ -18,6 +18,7 @@ use crate::sandbox::disk::EncryptedDisk;
 use crate::sandbox::mounts::{StagedMounts, TaskMounts};
 use crate::sandbox::namespaces;
 use crate::sandbox::network::{self, TaskNetwork};
+use crate::sandbox::preallocation::PreallocationBroker;
 use crate::sandbox::process::PidfdProcess;
 use crate::sandbox::seccomp::SeccompFilters;
 use crate::sandbox::setuid::ChmodBroker;
@@ -25,7 +26,7 @@ use crate::sandbox::{capabilities, child};
 use crate::tasks::socket_path;
 use bulkhead_launcher_protocol::connection::{SeqpacketConnection, listen};
 use bulkhead_launcher_protocol::log_file::LogWriter;
-use bulkhead_launcher_protocol::message::{LauncherError, TaskSpec};
+use bulkhead_launcher_protocol::message::{LauncherError, TaskSpec, TaskVolumeMount};
 use diagnosis::TaskOutputTail;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
@@ -51,7 +52,7 @@ const SECRETS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The system calls that a supervisor may make once its task is running, for its sockets, its log and its
 /// child.
-pub(crate) const SYSTEM_CALLS: &str = "accept4 brk clock_gettime close exit exit_group fcntl fstat ftruncate futex getpid
+pub(crate) const SYSTEM_CALLS: &str = "accept4 brk clock_gettime close exit exit_group fcntl fstat fstatfs ftruncate futex getpid
     getrandom getsockopt gettid ioctl lseek madvise mmap mprotect mremap munmap newfstatat openat pidfd_send_signal
     poll ppoll pread64 read recvmsg renameat renameat2 restart_syscall rt_sigaction rt_sigprocmask rt_sigreturn
     sendmsg sigaltstack socket statx tgkill unlinkat waitid write writev";
@@ -146,6 +147,13 @@ fn start(
     raise_oom_score()?;
     let broker = spec.writes_to_host().then(ChmodBroker::start).transpose();
     let broker = broker.step("start the broker for chmod")?;
+    let is_unlimited = |mount: &TaskVolumeMount| !mount.read_only && mount.bytes == 0;
+    // A volume beyond those of the spec holds the writable layer.
+    let can_fill_disk = spec.volumes.iter().any(is_unlimited) || record.volumes.len() > spec.volumes.len();
+    // A process can have only one seccomp listener.
+    let preallocation =
+        (can_fill_disk && !spec.writes_to_host()).then(|| PreallocationBroker::start(&record.groups));
+    let preallocation = preallocation.transpose().step("start the broker for fallocate")?;
     let log = directory.try_clone();
     let log = log.and_then(|directory| LogWriter::create(directory, spec.limits.log_bytes));
     let log = log.step("create the task's log")?;
@@ -201,7 +209,15 @@ fn start(
     let flags = namespaces::clone_flags(spec);
     let (process, calls) = child::start_in_cgroups(&cgroups, flags, None, prepare, |report| {
         let output = [output_end.as_fd(), error_end.as_fd()];
-        run_task(spec, &stage, &task_filters, broker.as_ref(), output, report)
+        run_task(
+            spec,
+            &stage,
+            &task_filters,
+            broker.as_ref(),
+            preallocation.as_ref(),
+            output,
+            report,
+        )
     })?;
     drop((stage, output_end, error_end, cgroups));
 

@@ -379,7 +379,7 @@ fn task_that_fills_the_disk_is_stopped_and_other_stacks_keep_writing() {
         return;
     }
     // The volumes and the reserve are on a small disk that only the launcher sees. Its argument 3 is the data directory.
-    let script = r#"mkdir -m 700 "$3/launcher" && mke2fs -q -t ext4 -b 4096 -m 0 "$3/disk" 400M >/dev/null &&
+    let script = r#"mkdir -m 700 "$3/launcher" && mke2fs -q -t ext4 -b 4096 -m 0 "$3/disk" 1G >/dev/null &&
         mount -o loop "$3/disk" "$3/launcher" && exec "$@""#;
     let mut node = TestLauncher::start_with(&["unshare", "--mount", "sh", "-c", script, "sh"]);
     let spec = |node: &mut TestLauncher, name: &str, owner: &str, arguments: &[&str]| TaskSpec {
@@ -387,25 +387,26 @@ fn task_that_fills_the_disk_is_stopped_and_other_stacks_keep_writing() {
         volumes: vec![at(Some(owner), "/data")],
         ..node.spec(name, vec![LayerArchiveBuilder::scratch()], arguments)
     };
-    let idle = spec(&mut node, "idle", "shop", &["sleep"]);
-    node.start_task(&idle).unwrap();
+    // It exits if a write fails.
+    let database = spec(&mut node, "database", "shop", &["grow", "/data/table", "1"]);
+    node.start_task(&database).unwrap();
     let hog = spec(&mut node, "hog", "blog", &["hog-disk", "/data"]);
     node.start_task(&hog).unwrap();
     let exit = node.wait_exit(&hog.task);
     assert!(exit.message.contains("have filled the disk"), "{exit:?}");
+    let output = node.log(&hog.task).0;
+    let (preallocated, error) = output.split_once(' ').unwrap();
+    assert!(preallocated.parse::<u64>().unwrap() > 512 << 20, "{output}");
+    assert!(error.contains("os error 95"), "{output}");
 
-    // The launcher releases a part of its reserve shortly after the exit.
     let launcher_view = format!(
         "/proc/{}/root{}/launcher",
         node.launcher_pid(),
         node.data().display()
     );
-    let free_bytes = || rustix::fs::statvfs(&launcher_view).map(|disk| disk.f_bavail * disk.f_frsize);
-    let is_released = (0..1_000_000).any(|_| {
-        node.tasks();
-        free_bytes().unwrap() >= 4 << 20
-    });
-    assert!(is_released, "only {:?} bytes are free", free_bytes());
+    let disk = rustix::fs::statvfs(&launcher_view).unwrap();
+    let free_bytes = disk.f_bavail * disk.f_frsize;
+    assert!(free_bytes >= 4 << 20, "only {free_bytes} bytes are free");
     let again = spec(&mut node, "again", "blog", &["hog-disk", "/data"]);
     assert_eq!(
         node.start_task(&again).unwrap_err().code,
@@ -415,7 +416,7 @@ fn task_that_fills_the_disk_is_stopped_and_other_stacks_keep_writing() {
     let output = node.run(&writer).1;
     assert!(output.contains("644 order"), "{output}");
     let mut tasks = node.tasks().into_iter();
-    assert!(tasks.any(|status| status.task == idle.task && status.state == TaskState::Running));
+    assert!(tasks.any(|status| status.task == database.task && status.state == TaskState::Running));
 
     let remove = Request::RemoveVolume {
         volume: volume("blog"),

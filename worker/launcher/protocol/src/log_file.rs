@@ -19,6 +19,8 @@ pub const HEADER_BYTES: usize = 16;
 /// ends with a newline.
 pub const MAX_RECORD_BYTES: usize = 32 * 1024;
 const RECORD_HEADER_BYTES: usize = 16;
+/// The smallest limit on the size of a log file.
+const MIN_FILE_BYTES: u64 = 4 * MAX_RECORD_BYTES as u64;
 
 /// The type of a record in a task's log file: an output stream or a marker. The discriminants are the on-disk values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -130,6 +132,7 @@ pub struct LogWriter {
     number: u64,
     written: u64,
     max_file_bytes: u64,
+    is_minimal: bool,
     lost_bytes: u64,
 }
 
@@ -138,15 +141,21 @@ impl LogWriter {
     /// `total` bytes.
     pub fn create(directory: OwnedFd, total: u64) -> io::Result<LogWriter> {
         let file = new_file(&directory, 0)?;
-        let bound = (total / 2).max(4 * MAX_RECORD_BYTES as u64);
+        let bound = (total / 2).max(MIN_FILE_BYTES);
         Ok(LogWriter {
             directory,
             file,
             number: 0,
             written: HEADER_BYTES as u64,
             max_file_bytes: bound,
+            is_minimal: false,
             lost_bytes: 0,
         })
+    }
+
+    /// Sets whether the log rotates at the smallest size, so that it frees disk space instead of taking more.
+    pub fn set_minimal(&mut self, is_minimal: bool) {
+        self.is_minimal = is_minimal;
     }
 
     /// Appends task output.
@@ -171,8 +180,13 @@ impl LogWriter {
 
     fn write(&mut self, stream: LogRecordKind, time_ns: u64, content: &[u8]) -> io::Result<()> {
         let bytes = TaskLogRecord::encode(stream, time_ns, content);
+        let limit = if self.is_minimal {
+            MIN_FILE_BYTES
+        } else {
+            self.max_file_bytes
+        };
         // Reserve space for the closing record.
-        if self.written + bytes.len() as u64 + RECORD_HEADER_BYTES as u64 > self.max_file_bytes {
+        if self.written + bytes.len() as u64 + RECORD_HEADER_BYTES as u64 > limit {
             self.rotate(time_ns)?;
         }
         if let Err(error) = self.file.write_all(&bytes) {
@@ -263,6 +277,19 @@ mod tests {
             before.last().expect("closing record").stream,
             LogRecordKind::Continued
         );
+    }
+
+    #[test]
+    fn minimal_log_frees_its_space_and_keeps_the_latest_output() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        let mut log =
+            LogWriter::create(File::open(dir.path()).expect("directory").into(), 16 << 20).expect("log");
+        log.append(LogRecordKind::Output, 1, &vec![b'x'; 1 << 20]);
+        log.set_minimal(true);
+        log.append(LogRecordKind::Output, 2, &vec![b'x'; 1 << 20]);
+        let size = |name: &str| fs::metadata(dir.path().join(name)).expect("file").len();
+        assert!(size("current") + size("previous") <= 2 * MIN_FILE_BYTES);
+        assert_eq!(records(&dir.path().join("current")).1[0].time_ns, 2);
     }
 
     #[test]

@@ -7,6 +7,7 @@
 
 use super::landlock::{self, LandlockIpcScope};
 use super::mounts::StagedMounts;
+use super::preallocation::PreallocationBroker;
 use super::seccomp::SeccompFilters;
 use super::setuid::ChmodBroker;
 use super::user::{MAX_ACCOUNTS_BYTES, ResolvedUser, UserSpec};
@@ -41,6 +42,7 @@ pub(crate) fn run_task(
     stage: &StagedMounts,
     filters: &SeccompFilters,
     broker: Option<&ChmodBroker>,
+    preallocation: Option<&PreallocationBroker>,
     [output, error]: [BorrowedFd<'_>; 2],
     report: BorrowedFd<'_>,
 ) -> Result<Infallible, LauncherError> {
@@ -82,6 +84,7 @@ pub(crate) fn run_task(
         spec,
         filters,
         broker,
+        preallocation,
         streams: [null.as_fd(), output, error],
         terminal: false,
         copy: None,
@@ -100,6 +103,8 @@ pub(crate) struct SandboxedCommand<'a> {
     pub filters: &'a SeccompFilters,
     /// The broker for `chmod`, if the task can write to the host.
     pub broker: Option<&'a ChmodBroker>,
+    /// The broker for `fallocate`, if the task needs one.
+    pub preallocation: Option<&'a PreallocationBroker>,
     /// The descriptors for stdin, stdout and stderr.
     pub streams: [BorrowedFd<'a>; 3],
     /// Whether stdin, stdout and stderr all refer to one terminal. If so, that terminal becomes the command's
@@ -149,6 +154,9 @@ impl SandboxedCommand<'_> {
             (spec.sandbox == SandboxMode::Baseline).then(|| options::capabilities(&spec.options));
         if let Some(broker) = self.broker {
             broker.attach().step("deny setuid files in bind mounts")?;
+        }
+        if let Some(broker) = self.preallocation {
+            broker.attach().step("limit the preallocation of disk space")?;
         }
         capabilities::become_task_user(user, root_capabilities).step("drop privileges")?;
         rustix::process::set_parent_process_death_signal(Some(Signal::KILL))

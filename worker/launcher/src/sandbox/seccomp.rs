@@ -8,6 +8,8 @@
 //!
 //! A task that can write to the host gets a third filter, for [`super::setuid`].
 //!
+//! Any other task that can write to a volume without a size gets one for [`super::preallocation`].
+//!
 //! Compiling takes milliseconds, so the launcher does it once and passes the result to supervisors.
 
 use super::sys;
@@ -209,6 +211,37 @@ pub(super) fn load_set_id_filter() -> io::Result<OwnedFd> {
     sys::load_filter_with_listener(&compile_arguments(SET_ID_RULES))
 }
 
+/// The rules for each system call that can allocate disk space faster than a task could write it.
+const PREALLOCATION_RULES: &[SyscallArgumentRule] = &[
+    // Punching a hole, and collapsing or inserting a range, allocate nothing.
+    SyscallArgumentRule {
+        call: libc::SYS_fallocate,
+        when: None,
+        argument: 1,
+        check: SyscallArgumentCondition::OneOf(&[0x03, 0x08, 0x20]),
+        otherwise: NOTIFY,
+    },
+    // FS_IOC_RESVSP, FS_IOC_RESVSP64 and FS_IOC_ZERO_RANGE, and FS_IOC_FSSETXATTR, which sets the extent size on XFS.
+    SyscallArgumentRule {
+        call: libc::SYS_ioctl,
+        when: None,
+        argument: 1,
+        check: SyscallArgumentCondition::NoneOf(&[0x4030_5828, 0x4030_582a, 0x4030_5839, 0x401c_5820]),
+        otherwise: NOT_SUPPORTED,
+    },
+    // If the broker died, the task's own listener could let the calls through.
+    rule(
+        libc::SYS_seccomp,
+        1,
+        SyscallArgumentCondition::NoBits(NEW_LISTENER),
+    ),
+];
+
+/// Installs the filter for preallocation on the current thread, and returns the listener for its notifications.
+pub(super) fn load_preallocation_filter() -> io::Result<OwnedFd> {
+    sys::load_filter_with_interruptible_listener(&compile_arguments(PREALLOCATION_RULES))
+}
+
 /// The two compiled seccomp filters: the allowlist of system calls, and the rules on their arguments. Each instruction
 /// is a `struct sock_filter`.
 #[derive(Debug, PartialEq)]
@@ -315,6 +348,7 @@ const RETURN: u16 = 0x06; // BPF_RET | BPF_K
 const ALLOW: u32 = 0x7fff_0000;
 const DENY: u32 = 0x0005_0000 | libc::EPERM as u32;
 const NOT_IMPLEMENTED: u32 = 0x0005_0000 | libc::ENOSYS as u32;
+const NOT_SUPPORTED: u32 = 0x0005_0000 | libc::EOPNOTSUPP as u32;
 const NOTIFY: u32 = libc::SECCOMP_RET_USER_NOTIF;
 #[cfg(target_arch = "x86_64")]
 const NATIVE: u32 = 0xc000_003e;
@@ -461,6 +495,18 @@ mod tests {
         // These calls would need rules too.
         let mut allowed = TASK_SYSTEM_CALLS.iter().flat_map(|list| list.split_whitespace());
         assert!(!allowed.any(|name| name == "fchmodat2" || name.starts_with("io_uring")));
+    }
+
+    #[test]
+    fn no_system_call_can_preallocate_disk_space_without_the_broker() {
+        let program = compile_arguments(PREALLOCATION_RULES);
+        for mode in [0, 1, 0x10, 0x40, 0x80, 3 << 32] {
+            assert_eq!(run(&program, libc::SYS_fallocate, [3, mode]), NOTIFY);
+        }
+        assert_eq!(run(&program, libc::SYS_fallocate, [3, 3]), ALLOW);
+        assert_eq!(run(&program, libc::SYS_ioctl, [3, 0x4030_582a]), NOT_SUPPORTED);
+        assert_eq!(run(&program, libc::SYS_ioctl, [3, 0x5401]), ALLOW);
+        assert_eq!(run(&program, libc::SYS_seccomp, [1, NEW_LISTENER.into()]), DENY);
     }
 
     #[test]

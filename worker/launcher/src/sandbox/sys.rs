@@ -94,6 +94,15 @@ pub(crate) fn load_filter_with_listener(program: &[u64]) -> io::Result<OwnedFd> 
     Ok(unsafe { OwnedFd::from_raw_fd(listener) })
 }
 
+/// Like [`load_filter`], but returns a listener for the filter's notifications. Any signal interrupts a call that waits for
+/// its answer, and so does the cgroup freezer.
+pub(crate) fn load_filter_with_interruptible_listener(program: &[u64]) -> io::Result<OwnedFd> {
+    let listener = set_filter(program, libc::SECCOMP_FILTER_FLAG_NEW_LISTENER)?;
+    let listener = libc::c_int::try_from(listener).expect("descriptors fit");
+    // SAFETY: with this flag, the call returns a new descriptor that has no other owner.
+    Ok(unsafe { OwnedFd::from_raw_fd(listener) })
+}
+
 fn set_filter(program: &[u64], flags: libc::c_ulong) -> io::Result<libc::c_long> {
     let program = libc::sock_fprog {
         len: u16::try_from(program.len()).map_err(|_| io::ErrorKind::InvalidInput)?,

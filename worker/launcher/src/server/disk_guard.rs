@@ -1,71 +1,62 @@
 //! Keeps the node's disk usable when a volume without a size fills it.
 //!
-//! The kernel limits only volumes with a size. The others share the free space, of which the launcher holds back a
-//! [`DiskReserve`]. When the disk is nearly full, the launcher measures these volumes, stops the tasks that the
-//! [`VolumeGrowthTracker`] blames, and then releases half of the reserve for everybody else. Their owner starts no task with
-//! such a volume until there is room again, or its volumes no longer hold half of the used space.
+//! The kernel limits only volumes with a size. When the disk runs short of space, the launcher pauses the tasks that can
+//! write to other volumes, and lets their owners take the turns that the [`HeadroomLedger`] chooses. It kills the tasks of an
+//! owner that has used up its share. Half of the headroom is the [`DiskReserve`], in case a task is faster than the launcher.
 
 use super::{LauncherServer, TrackedTask};
 use crate::clock;
-use crate::jobs::StorageJobTarget;
-use crate::safe_fs::tree::DiskUse;
-use crate::storage::growth::{DiskShortage, VolumeGrowthTracker, VolumeSample, VolumeWriter};
-use crate::storage::reserve::{DiskReserve, SLICES};
+use crate::storage::headroom::{DiskObservation, DiskTurn, HeadroomLedger};
+use crate::storage::reserve::{DiskReserve, FreeSpace};
 use crate::tasks::TaskRecord;
-use crate::unpack::ImageLayerJob;
-use bulkhead_launcher_protocol::message::{LauncherError, LauncherErrorCode, TaskSpec};
+use bulkhead_launcher_protocol::message::{LauncherError, LauncherErrorCode, TaskId, TaskSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 /// The reason why a task is killed, or does not start.
 pub(super) const FILLED_DISK: &str = "the volumes of its stack have filled the disk of its node; free some space \
     there, for example by removing or moving a volume, and the task can start again";
-/// The assumed maximum rate at which tasks write. The next check is due before they could fill the disk at this rate.
+/// The assumed maximum rates at which tasks write. The next check is due before they could reach the headroom.
 const MAX_BYTES_PER_MS: u64 = 4 << 20;
-const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum number of a task's descriptors that are searched for deleted files.
-const MAX_DESCRIPTORS: usize = 16_384;
-/// The unit of `st_blocks`.
-const BLOCK_BYTES: u64 = 512;
+const MAX_INODES_PER_MS: u64 = 500;
+/// How long the end of a turn waits for system calls to return, and how often it checks.
+const FREEZE_TIMEOUT: Duration = Duration::from_millis(20);
+const FREEZE_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// Some file systems count released space as free only after a moment.
+const RELEASE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The reserve, and what the launcher knows about who uses the rest of the disk.
+/// The reserve, and what the launcher knows about who takes the last free space.
 #[derive(Debug)]
 pub(crate) struct DiskGuard {
     reserve: DiskReserve,
-    growth: VolumeGrowthTracker,
-    phase: DiskGuardPhase,
-    /// The owners that have filled the disk, and the volumes with which they did.
-    offenders: BTreeMap<String, Vec<String>>,
+    ledger: HeadroomLedger,
+    /// The tasks that take turns.
+    writers: BTreeMap<TaskId, DiskWriter>,
+    next_release_at: Duration,
 }
 
-#[derive(Debug)]
-enum DiskGuardPhase {
-    Watching,
-    /// The disk was nearly full. The volumes in `pending` have not been measured since.
-    Measuring {
-        shortage: DiskShortage,
-        pending: BTreeSet<String>,
-    },
-    /// The offender's tasks, if any, are exiting. They would take whatever is released before that.
-    Stopping,
+#[derive(Debug, Default)]
+struct DiskWriter {
+    /// Whether all of the task's processes were frozen when the current turn began.
+    is_frozen: bool,
+    written_bytes: u64,
 }
 
 impl DiskGuard {
     pub(crate) fn new(reserve: DiskReserve) -> DiskGuard {
         DiskGuard {
             reserve,
-            growth: VolumeGrowthTracker::default(),
-            phase: DiskGuardPhase::Watching,
-            offenders: BTreeMap::new(),
+            ledger: HeadroomLedger::default(),
+            writers: BTreeMap::new(),
+            next_release_at: Duration::ZERO,
         }
     }
 
     /// Returns whether the disk must be checked even while no task runs.
     pub(super) fn is_active(&self) -> bool {
-        self.reserve.held() > 0
+        self.reserve.held() > 0 || !self.ledger.is_idle()
     }
 
     /// Fails if a task would write to a volume without a size, and its owner has filled the disk. Otherwise allocates
@@ -78,7 +69,7 @@ impl DiskGuard {
         {
             return Ok(());
         }
-        if self.offenders.contains_key(&spec.owner) {
+        if self.ledger.is_stopped(&spec.owner) {
             return Err(LauncherError::new(LauncherErrorCode::NoSpace, FILLED_DISK));
         }
         if let Err(error) = self.reserve.refill() {
@@ -87,165 +78,180 @@ impl DiskGuard {
         Ok(())
     }
 
-    /// Records the space of a volume, whoever has requested the measurement. `None` means that it has failed.
-    pub(super) fn record_measurement(&mut self, volume: &str, used: Option<DiskUse>) {
-        match used.zip(self.reserve.free_space().ok()) {
-            Some((used, free)) => {
-                let (at, available) = (clock::monotonic(), self.reserve.available(free));
-                self.growth.record(volume, VolumeSample { at, used, available });
-            }
-            None => self.growth.retain(|other| other != volume),
+    /// Releases half of the reserve if the disk is nearly full.
+    fn release_if_needed(&mut self, free: FreeSpace) -> io::Result<()> {
+        if free.slices() >= self.reserve.held().div_ceil(4) || clock::monotonic() < self.next_release_at {
+            return Ok(());
         }
-        if let DiskGuardPhase::Measuring { pending, .. } = &mut self.phase {
-            pending.remove(volume);
-        }
+        tracing::warn!("the disk is nearly full; releasing half of its reserve");
+        self.next_release_at = clock::monotonic() + RELEASE_INTERVAL;
+        self.reserve.release_half()?;
+        let available = self.reserve.available(self.reserve.free_space()?);
+        self.ledger.begin_turn(available);
+        Ok(())
     }
 }
 
 impl LauncherServer {
-    /// Records the volumes that a starting task creates as empty, because it may fill one before the first measurement.
-    pub(super) fn track_new_volumes(&mut self, names: &[String]) {
-        let volumes = &self.volumes;
-        let new: Vec<&String> = names.iter().filter(|name| !volumes.path(name).exists()).collect();
-        if !new.is_empty() {
-            self.disk.growth.retain(|name| volumes.path(name).exists());
-        }
-        for name in new {
-            self.disk.record_measurement(name, Some(DiskUse::default()));
-        }
-    }
-
-    /// Takes the next step, and returns the time until the following one is due.
+    /// Checks the disk, and returns the time until the next check is due.
     pub(super) fn guard_disk(&mut self) -> Duration {
-        self.advance_disk_guard().unwrap_or_else(|error| {
+        let interval = self.check_disk().unwrap_or_else(|error| {
             tracing::debug!(%error, "could not check or change the reserve of the disk");
             Duration::MAX
-        })
+        });
+        self.resume_writers();
+        interval
     }
 
-    fn advance_disk_guard(&mut self) -> io::Result<Duration> {
-        match &self.disk.phase {
-            DiskGuardPhase::Watching => return self.watch_disk(),
-            DiskGuardPhase::Measuring { shortage, pending } => {
-                if pending.is_empty() {
-                    let shortage = *shortage;
-                    self.disk.phase = DiskGuardPhase::Stopping;
-                    self.stop_offenders(shortage);
-                }
-            }
-            DiskGuardPhase::Stopping => {
-                if !self
-                    .tasks
-                    .values()
-                    .any(|task| task.filled_disk && task.is_alive())
-                {
-                    tracing::warn!("the disk is nearly full; releasing half of its reserve");
-                    self.disk.phase = DiskGuardPhase::Watching;
-                    self.disk.reserve.release_half()?;
-                    // Some file systems count the space as free only after a moment.
-                    return Ok(Duration::MAX);
-                }
-            }
-        }
-        Ok(Duration::ZERO)
-    }
-
-    /// Checks the free space, and starts to measure the volumes if it is nearly gone.
-    fn watch_disk(&mut self) -> io::Result<Duration> {
-        let is_writing = |task: &TrackedTask| task.is_alive() && !self.unlimited_volumes(task).is_empty();
-        if !self.disk.is_active() && self.disk.offenders.is_empty() && !self.tasks.values().any(is_writing) {
+    /// Ends the current turn, if the disk is short of space, and chooses the next one.
+    fn check_disk(&mut self) -> io::Result<Duration> {
+        let has_writers = self.tasks.values().any(|task| self.can_fill_disk(task));
+        if !has_writers && !self.disk.is_active() {
             return Ok(Duration::MAX);
         }
-        self.disk.reserve.refill()?;
-        let free = self.disk.reserve.free_space()?;
+        let mut free = self.disk.reserve.free_space()?;
+        let had_turns = *self.disk.ledger.turn() != DiskTurn::Everybody;
         let available = self.disk.reserve.available(free);
-        self.disk.growth.observe(available);
-        let (growth, store) = (&self.disk.growth, &self.volumes);
-        self.disk.offenders.retain(|_, names| {
-            let remaining = names.iter().filter(|name| store.path(name).exists());
-            free.slices() < SLICES && growth.holds_half(free, remaining, 0)
-        });
-        if free.slices() >= self.disk.reserve.held().div_ceil(4) {
-            return Ok(Duration::from_millis(free.bytes / MAX_BYTES_PER_MS).max(MIN_CHECK_INTERVAL));
+        let needs_turns = had_turns || self.disk.ledger.needs_turns(available, free.headroom);
+        let mut writers: Vec<TaskId> = Vec::new();
+        if needs_turns || !self.disk.ledger.is_idle() {
+            let tasks = self.tasks.values().filter(|task| self.can_fill_disk(task));
+            writers.extend(tasks.map(|task| task.record.task.clone()));
         }
-        // The task that has filled the disk may have exited since.
-        let volumes = self.tasks.values().flat_map(|task| self.unlimited_volumes(task));
-        let pending: BTreeSet<String> = volumes.collect();
-        for name in &pending {
-            let volume = StorageJobTarget::Volume(name.clone());
-            self.submit_job(volume, ImageLayerJob::Measure, None, None)
-                .map_err(io::Error::other)?;
+        let mut ran = BTreeMap::new();
+        if needs_turns {
+            ran = self.pause_writers(&writers);
+            free = self.disk.reserve.free_space()?;
         }
-        let shortage = DiskShortage { free, available };
-        self.disk.phase = DiskGuardPhase::Measuring { shortage, pending };
-        Ok(Duration::ZERO)
+        let owners = writers.iter().map(|id| self.tasks[id].record.owner().to_owned());
+        let seen = DiskObservation {
+            available: self.disk.reserve.available(free),
+            headroom: free.headroom,
+            owners: owners.collect(),
+            ran,
+        };
+        if let Some(owner) = self.disk.ledger.observe(&seen) {
+            tracing::warn!(?owner, "stopping an owner that has used up its share of the disk");
+            self.disk.next_release_at = Duration::ZERO;
+        }
+        self.kill_stopped(&writers);
+        self.disk.release_if_needed(free)?;
+        if *self.disk.ledger.turn() != DiskTurn::Everybody {
+            if !had_turns {
+                tracing::warn!("the disk is short of space; stacks with volumes without a size take turns");
+            }
+            return Ok(Duration::ZERO);
+        }
+        self.disk.reserve.refill()?;
+        if !has_writers {
+            return Ok(Duration::MAX);
+        }
+        let bytes_ms = seen.available.bytes.saturating_sub(seen.headroom.bytes) / MAX_BYTES_PER_MS;
+        let inodes_ms = seen.available.inodes.saturating_sub(seen.headroom.inodes) / MAX_INODES_PER_MS;
+        Ok(Duration::from_millis(bytes_ms.min(inodes_ms)))
     }
 
-    /// Returns the volumes without a size that a task can write to.
-    fn unlimited_volumes(&self, task: &TrackedTask) -> Vec<String> {
-        let is_unlimited = |name: &&String| task.record.can_write_to(name) && self.volumes.is_unlimited(name);
-        task.record.volumes.iter().filter(is_unlimited).cloned().collect()
+    /// Returns whether a task can write to a volume without a size.
+    pub(super) fn can_fill_disk(&self, task: &TrackedTask) -> bool {
+        let is_unlimited = |name: &String| task.record.can_write_to(name) && self.volumes.is_unlimited(name);
+        task.is_alive() && task.record.volumes.iter().any(is_unlimited)
     }
 
-    /// Returns the tasks that can write to a volume without a size, including those that have exited.
-    fn writers_by_owner(&self) -> BTreeMap<String, Vec<VolumeWriter>> {
-        let mut owners: BTreeMap<String, Vec<VolumeWriter>> = BTreeMap::new();
-        for task in self.tasks.values() {
-            let volumes = self.unlimited_volumes(task);
-            let Some(Ok(directory)) = volumes.first().map(|name| fs::metadata(self.volumes.path(name)))
-            else {
+    /// Freezes `writers`. Returns the owners of those that could run during the turn, and the bytes that they wrote.
+    fn pause_writers(&mut self, writers: &[TaskId]) -> BTreeMap<String, u64> {
+        let (mut running, mut freezing) = (Vec::new(), Vec::new());
+        for id in writers {
+            let Some(task) = self.tasks.get_mut(id) else {
                 continue;
             };
-            let writer = VolumeWriter {
-                task: task.record.task.clone(),
-                volumes,
-                deleted: deleted_files(&task.record, directory.dev()),
-            };
-            owners
-                .entry(task.record.owner().to_owned())
-                .or_default()
-                .push(writer);
+            let writer = self.disk.writers.entry(id.clone()).or_default();
+            let freezer = task.record.groups.freezer();
+            // A supervisor thaws its task to deliver a signal.
+            if writer.is_frozen && freezer.as_ref().is_some_and(|freezer| freezer.is_still_frozen()) {
+                continue;
+            }
+            running.push(id);
+            // In cgroup v1, a frozen process does not die.
+            if let Some(freezer) = freezer.filter(|_| !task.filled_disk) {
+                task.paused.start(clock::monotonic());
+                freezing.push((id, freezer));
+            }
         }
-        owners
+        let deadline = clock::monotonic() + FREEZE_TIMEOUT;
+        let mut frozen = BTreeSet::new();
+        loop {
+            for (id, freezer) in &freezing {
+                if freezer.freeze().unwrap_or(false) {
+                    frozen.insert(*id);
+                }
+            }
+            if frozen.len() == freezing.len() || clock::monotonic() >= deadline {
+                break;
+            }
+            let _ = clock::wait(&mut [], Some(clock::monotonic() + FREEZE_POLL_INTERVAL)); // only a delay
+        }
+        let mut ran: BTreeMap<String, u64> = BTreeMap::new();
+        for id in running {
+            let record = &self.tasks[id].record;
+            let writer = self.disk.writers.entry(id.clone()).or_default();
+            let written = written_bytes(record);
+            let total = ran.entry(record.owner().to_owned()).or_default();
+            *total = total.saturating_add(written.saturating_sub(writer.written_bytes));
+            writer.written_bytes = written;
+            writer.is_frozen = frozen.contains(id);
+        }
+        ran
     }
 
-    /// Kills the tasks whose volumes have filled the disk, and records their owners.
-    fn stop_offenders(&mut self, shortage: DiskShortage) {
-        for (owner, writers) in self.writers_by_owner() {
-            for id in self.disk.growth.blame(shortage, &writers) {
-                let volumes = writers.iter().flat_map(|writer| &writer.volumes);
-                self.disk
-                    .offenders
-                    .insert(owner.clone(), volumes.cloned().collect());
-                let Some(task) = self.tasks.get_mut(id).filter(|task| task.is_alive()) else {
-                    continue;
-                };
-                tracing::warn!(task.id = %id, ?owner, "killing a task whose volumes have filled the disk");
-                match task.record.kill() {
-                    Ok(is_gone) => task.filled_disk = !is_gone,
-                    Err(error) => tracing::error!(task.id = %id, %error, "could not kill a task"),
+    /// Thaws the tasks whose turn it is, and those that were killed. A task whose volume is being copied stays frozen.
+    fn resume_writers(&mut self) {
+        let turn = self.disk.ledger.turn();
+        self.disk.writers.retain(|id, writer| {
+            let Some(task) = self.tasks.get_mut(id) else {
+                return false;
+            };
+            let is_ending = task.filled_disk || task.killed_for.is_some() || !task.is_alive();
+            let is_copied = self.pauses.iter().any(|pause| pause.has_frozen(id));
+            if is_ending || (turn.includes(task.record.owner()) && !is_copied) {
+                writer.is_frozen = false;
+                task.paused.stop(clock::monotonic());
+                if let Some(Err(error)) = task.record.groups.freezer().map(|freezer| freezer.thaw()) {
+                    tracing::error!(task.id = %id, %error, "could not resume a paused task");
                 }
+            }
+            task.is_alive() && *turn != DiskTurn::Everybody
+        });
+    }
+
+    /// Kills those of `writers` whose owner has used up its share.
+    fn kill_stopped(&mut self, writers: &[TaskId]) {
+        for id in writers {
+            let task = self.tasks.get_mut(id);
+            let Some(task) = task.filter(|task| self.disk.ledger.is_stopped(task.record.owner())) else {
+                continue;
+            };
+            match task.record.kill() {
+                Ok(is_gone) => task.filled_disk |= !is_gone,
+                Err(error) => tracing::error!(task.id = %id, %error, "could not kill a task"),
             }
         }
     }
 }
 
-/// Returns the space of the files on `device` that a task has deleted, but keeps open. No directory shows them.
-fn deleted_files(record: &TaskRecord, device: u64) -> DiskUse {
+/// Returns the bytes that a task's processes have written to files. Unlike `wchar`, this counter rises during a system call.
+fn written_bytes(record: &TaskRecord) -> u64 {
     let cgroup = record.groups.directories().next();
     let members = cgroup.and_then(|cgroup| fs::read_to_string(cgroup.join("cgroup.procs")).ok());
     let members = members.unwrap_or_default();
-    let tables = members
+    let of_process = |pid: &str| -> Option<u64> {
+        let counters = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
+        let value = counters
+            .lines()
+            .find_map(|line| line.strip_prefix("write_bytes: "))?;
+        value.parse().ok()
+    };
+    members
         .lines()
-        .filter_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).ok());
-    let descriptors = tables.flatten().take(MAX_DESCRIPTORS);
-    let blocks_by_inode: BTreeMap<u64, u64> = descriptors
-        .filter_map(|descriptor| fs::metadata(descriptor.ok()?.path()).ok())
-        .filter(|file| file.nlink() == 0 && file.dev() == device)
-        .map(|file| (file.ino(), file.blocks()))
-        .collect();
-    DiskUse {
-        bytes: blocks_by_inode.values().sum::<u64>().saturating_mul(BLOCK_BYTES),
-        inodes: blocks_by_inode.len() as u64,
-    }
+        .filter_map(of_process)
+        .fold(0, u64::saturating_add)
 }

@@ -40,6 +40,11 @@ impl VolumeWritePause {
         volumes::names(&start.spec).contains(&self.volume)
     }
 
+    /// Returns whether this volume copy needs a task to stay frozen.
+    pub(super) fn has_frozen(&self, task: &TaskId) -> bool {
+        self.tasks.contains_key(task)
+    }
+
     /// Returns the time at which the launcher must next check this volume copy and its paused tasks, even
     /// without an event.
     pub(super) fn next_check(&self) -> Option<Duration> {
@@ -176,7 +181,7 @@ impl LauncherServer {
     /// still needs frozen.
     fn resume_tasks(&mut self, ended: &VolumeWritePause) {
         for (id, freezer) in &ended.tasks {
-            if self.pauses.iter().any(|pause| pause.tasks.contains_key(id)) {
+            if self.pauses.iter().any(|pause| pause.has_frozen(id)) {
                 continue;
             }
             if let Err(error) = crate::safe_fs::ignore_not_found(freezer.thaw()) {
@@ -206,12 +211,12 @@ pub(super) struct TaskPauseDuration {
 }
 
 impl TaskPauseDuration {
-    fn start(&mut self, now: Duration) {
+    pub(super) fn start(&mut self, now: Duration) {
         self.since.get_or_insert(now);
     }
 
     /// Records that the task has resumed, and returns how long it was paused.
-    fn stop(&mut self, now: Duration) -> Duration {
+    pub(super) fn stop(&mut self, now: Duration) -> Duration {
         let duration = now.saturating_sub(self.since.take().unwrap_or(now));
         self.ended += duration;
         duration

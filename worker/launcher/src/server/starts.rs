@@ -119,7 +119,6 @@ impl LauncherServer {
             supervisor: None,
             process: None,
         };
-        self.track_new_volumes(&record.volumes);
         self.apply_default_limits(&mut start.spec);
         let mut task = TrackedTask::new(record, TaskState::Starting, None);
         task.requesters.push_back(start.requester);

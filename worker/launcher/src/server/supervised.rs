@@ -168,6 +168,7 @@ impl LauncherServer {
         let exec_request = ExecRequest::Command {
             // The record of a task that an earlier release has started does not say it.
             writes_to_host: record.writes_to_host || spec.process.writes_to_host(),
+            can_fill_disk: self.can_fill_disk(&self.tasks[&id]),
             spec: Box::new(spec),
             groups: record.groups.clone(),
         };

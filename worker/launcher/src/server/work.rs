@@ -1,7 +1,6 @@
 //! Requests about layers and volumes, and the results of the jobs that work on them.
 
 use super::*;
-use crate::safe_fs::tree::DiskUse;
 
 impl LauncherServer {
     pub(super) fn unpack_layer(
@@ -164,12 +163,7 @@ impl LauncherServer {
         let result = match &job_request.target {
             StorageJobTarget::Layer(diff_id) => self.layers.finish_job(diff_id, &job_request.job, outcome),
             // The worker logs a failed measurement.
-            StorageJobTarget::Volume(name) if job_request.job == ImageLayerJob::Measure => {
-                let used = outcome.as_ref().ok().map(|totals| DiskUse {
-                    bytes: totals.bytes,
-                    inodes: totals.entries,
-                });
-                self.disk.record_measurement(name, used);
+            StorageJobTarget::Volume(_) if job_request.job == ImageLayerJob::Measure => {
                 let space = outcome.map(|totals| VolumeSpace {
                     used_bytes: totals.bytes,
                     size_bytes: 0,

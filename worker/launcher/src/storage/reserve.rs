@@ -1,6 +1,6 @@
 //! The part of the node's disk that no volume and no image can take.
 //!
-//! A volume without a size is a directory, and one `fallocate` in it can take all free space. The reserve is therefore
+//! A volume without a size is a directory, and a task may fill it before the launcher reacts. The reserve is therefore
 //! allocated in advance, as a number of *slices*. Each is an empty file that holds one inode and an equal share of the bytes.
 
 use crate::safe_fs::{self, tree::DiskUse};
@@ -17,11 +17,15 @@ const MAX_RESERVED_BYTES: u64 = 1 << 30;
 /// A new volume or an import leaves the same part of the inodes free, up to this number.
 const MAX_RESERVED_INODES: u64 = 1 << 16;
 /// The number of slices of a complete reserve.
-pub(crate) const SLICES: u64 = 256;
+const SLICES: u64 = 256;
 const MIN_SLICE_BYTES: u64 = 4_096;
 
 fn reserve_bytes(disk: &StatVfs) -> u64 {
     (disk.f_blocks.saturating_mul(disk.f_frsize) / RESERVE_DIVISOR).min(MAX_RESERVED_BYTES)
+}
+
+fn reserve_inodes(disk: &StatVfs) -> u64 {
+    (disk.f_files / RESERVE_DIVISOR).min(MAX_RESERVED_INODES)
 }
 
 /// Fails unless as much as a whole reserve stays free after `bytes` are added to a volume.
@@ -29,7 +33,7 @@ pub(crate) fn check_reserve(disk: &StatVfs, bytes: u64) -> io::Result<()> {
     let (free, reserve) = (FreeSpace::of(disk).bytes, reserve_bytes(disk));
     let problem = if bytes.saturating_add(reserve) > free {
         format!("a file needs {bytes} bytes, but {free} are free, and {reserve} must stay free")
-    } else if disk.f_favail < (disk.f_files / RESERVE_DIVISOR).min(MAX_RESERVED_INODES) {
+    } else if disk.f_favail < reserve_inodes(disk) {
         format!("only {} inodes are free", disk.f_favail)
     } else {
         return Ok(());
@@ -45,8 +49,8 @@ pub(crate) struct FreeSpace {
     pub inodes: u64,
     /// The size of one slice on this disk.
     pub slice_bytes: u64,
-    /// Everything that is allocated on this disk, including the reserves.
-    pub used: DiskUse,
+    /// The last part of the disk, which the owners share: twice the reserve, and the inodes that must stay free.
+    pub headroom: DiskUse,
 }
 
 impl FreeSpace {
@@ -65,12 +69,9 @@ impl FreeSpace {
                 disk.f_favail
             },
             slice_bytes: (reserve_bytes(disk) / SLICES).max(MIN_SLICE_BYTES),
-            used: DiskUse {
-                bytes: disk
-                    .f_blocks
-                    .saturating_sub(disk.f_bfree)
-                    .saturating_mul(disk.f_frsize),
-                inodes: disk.f_files.saturating_sub(disk.f_ffree),
+            headroom: DiskUse {
+                bytes: 2 * reserve_bytes(disk),
+                inodes: reserve_inodes(disk),
             },
         }
     }
@@ -80,19 +81,15 @@ impl FreeSpace {
         (self.bytes / self.slice_bytes).min(self.inodes)
     }
 
-    /// Returns the bytes or the inodes of `amount`, whichever the disk runs out of first.
-    pub(crate) fn scarce_part(self, amount: DiskUse) -> u64 {
-        if self.inodes < self.bytes / self.slice_bytes {
-            amount.inodes
-        } else {
-            amount.bytes
-        }
+    /// Returns whether an image layer may still grow. Layers stop before they would cause a release of the reserve, but
+    /// can use a part of what has been released, so that other stacks can be deployed.
+    pub(crate) fn has_room_for_layers(self) -> bool {
+        self.slices() >= SLICES * 5 / 16
     }
 
-    /// Returns whether an image layer may still grow. Layers can use most of a reserve that has been released, so that
-    /// other stacks can be deployed.
-    pub(crate) fn has_room_for_layers(self) -> bool {
-        self.slices() >= SLICES / 8
+    /// Returns whether a task's log may still grow.
+    pub(crate) fn has_room_for_logs(self) -> bool {
+        self.bytes / self.slice_bytes >= SLICES / 8
     }
 }
 

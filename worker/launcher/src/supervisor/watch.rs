@@ -8,6 +8,7 @@ use crate::clock;
 use crate::error::LauncherErrorContext;
 use crate::sandbox::network::TaskNetwork;
 use crate::sandbox::sys;
+use crate::storage::reserve::FreeSpace;
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::log_file::LogRecordKind;
 use bulkhead_launcher_protocol::message::{
@@ -101,6 +102,9 @@ impl TaskSupervisor {
             Ok(0) | Err(_) => self.streams[stream] = None,
             Ok(read) => {
                 let kind = [LogRecordKind::Output, LogRecordKind::Error][stream];
+                let disk = rustix::fs::fstatvfs(&self.directory);
+                let is_full = disk.is_ok_and(|disk| !FreeSpace::of(&disk).has_room_for_logs());
+                self.log.set_minimal(is_full);
                 self.log.append(kind, now_ns(), &buffer[..read]);
                 self.output_tail.push(&buffer[..read]);
             }
@@ -207,7 +211,7 @@ impl TaskSupervisor {
         self.thaw_task();
     }
 
-    /// Resumes the task if the launcher has paused it to copy a volume. That copy then fails.
+    /// Resumes the task if the launcher has paused it. A copy of its volume then fails.
     fn thaw_task(&self) {
         if let Some(freezer) = &self.freezer {
             let _ = freezer.thaw(); // fails only if the cgroup no longer exists

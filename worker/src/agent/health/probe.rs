@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 const MAX_OUTPUT_BYTES: usize = 4_096;
 /// Maximum length of an HTTP status line, in bytes.
 const MAX_STATUS_LINE_BYTES: u64 = 1_024;
-/// The delay before a health check is repeated if it failed while the task was paused for a volume copy.
+/// The delay before a health check is repeated if it failed while the task was paused.
 const PAUSED_RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// Runs one health check against a task. A paused task cannot respond, so a failed check is repeated if the task was
@@ -38,7 +38,7 @@ pub(in crate::agent) async fn run_probe(
             return Ok(());
         };
         // Only a task with a volume is ever paused.
-        if assignment.spec.volumes.is_empty() {
+        if assignment.spec.volumes.is_empty() && image.config.volumes.is_empty() {
             return Err(failure);
         }
         let tasks = runtime.tasks().await.map_err(|error| error.to_string())?;

@@ -1,0 +1,296 @@
+//! Shares the last free space of the disk, its *headroom*, among the owners that can write to it.
+//!
+//! No file is measured, because a task can hide files. Instead the owners run one at a time while the disk is short of
+//! space, and each is charged what the file system loses during its turn. An owner may take half as much as it leaves.
+//! What it held before does not count. Each round has a turn in which nobody runs, and the loss of that turn is the host's.
+
+use crate::safe_fs::tree::DiskUse;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// No owner is stopped for taking less than one part in this many of the headroom.
+const MIN_SHARE_DIVISOR: u64 = 64;
+
+/// What has happened on the disk since the previous observation.
+#[derive(Debug)]
+pub(crate) struct DiskObservation {
+    /// The free space and the launcher's reserve together.
+    pub available: DiskUse,
+    /// The disk is short of space if less than this is available.
+    pub headroom: DiskUse,
+    /// The owners with a task that can write to a volume without a size.
+    pub owners: BTreeSet<String>,
+    /// The owners that were not paused throughout, and the bytes that each has written, including overwritten ones.
+    pub ran: BTreeMap<String, u64>,
+}
+
+/// The owners that may run until the next observation.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) enum DiskTurn {
+    #[default]
+    Everybody,
+    Owner(String),
+    Nobody,
+}
+
+impl DiskTurn {
+    pub(crate) fn includes(&self, owner: &str) -> bool {
+        match self {
+            DiskTurn::Everybody => true,
+            DiskTurn::Owner(name) => name == owner,
+            DiskTurn::Nobody => false,
+        }
+    }
+}
+
+/// The part of the headroom that each owner has taken.
+#[derive(Debug, Default)]
+pub(crate) struct HeadroomLedger {
+    turn: DiskTurn,
+    /// The space that was available when the turn began.
+    available: DiskUse,
+    taken: BTreeMap<String, DiskUse>,
+    stopped: BTreeSet<String>,
+    /// Once an owner is stopped, the others run together again until less than this is available.
+    lowered_headroom: Option<DiskUse>,
+}
+
+impl HeadroomLedger {
+    pub(crate) fn turn(&self) -> &DiskTurn {
+        &self.turn
+    }
+
+    /// Returns whether `owner` has used up its share. That lasts until the whole headroom is available again.
+    pub(crate) fn is_stopped(&self, owner: &str) -> bool {
+        self.stopped.contains(owner)
+    }
+
+    /// Returns whether no owner is paused or stopped.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.turn == DiskTurn::Everybody && self.stopped.is_empty()
+    }
+
+    /// Returns whether the owners must take turns if this much is `available`.
+    pub(crate) fn needs_turns(&self, available: DiskUse, headroom: DiskUse) -> bool {
+        let limit = combine(self.lowered_headroom.unwrap_or(headroom), headroom, u64::min);
+        is_below(available, limit)
+    }
+
+    /// Charges the turn that has ended, and chooses the next one. Returns the owner that is stopped now, if any.
+    pub(crate) fn observe(&mut self, seen: &DiskObservation) -> Option<String> {
+        if !is_below(seen.available, seen.headroom) {
+            *self = HeadroomLedger::default();
+            return None;
+        }
+        if self.turn != DiskTurn::Everybody {
+            self.charge(seen);
+        }
+        self.available = seen.available;
+        let offender = self.find_offender(seen);
+        if let Some(owner) = &offender {
+            self.stopped.insert(owner.clone());
+            // The others get new shares of what is left.
+            self.taken.clear();
+            let lowered = combine(seen.available, seen.headroom, |left, _| left - left / 4);
+            self.lowered_headroom = Some(lowered);
+        }
+        self.turn = self.next_turn(seen);
+        offender
+    }
+
+    /// Sets the space at the start of the turn, so that nobody is charged for a change that the launcher has made.
+    pub(crate) fn begin_turn(&mut self, available: DiskUse) {
+        self.available = available;
+    }
+
+    fn charge(&mut self, seen: &DiskObservation) {
+        let lost = combine(self.available, seen.available, u64::saturating_sub);
+        let gained = combine(seen.available, self.available, u64::saturating_sub);
+        for (owner, written) in &seen.ran {
+            let taken = self.taken.entry(owner.clone()).or_default();
+            if seen.ran.len() == 1 {
+                let with_loss = combine(*taken, lost, u64::saturating_add);
+                *taken = combine(with_loss, gained, u64::saturating_sub);
+            } else {
+                // A system call has outlasted its turn, or a task has started. Nobody pays for more than it wrote.
+                taken.bytes = taken.bytes.saturating_add(lost.bytes.min(*written));
+            }
+        }
+        let missing = combine(seen.headroom, seen.available, u64::saturating_sub);
+        for taken in self.taken.values_mut() {
+            if seen.ran.is_empty() {
+                // The host has presumably taken as much during each of the other turns.
+                *taken = combine(*taken, lost, u64::saturating_sub);
+            }
+            *taken = combine(*taken, missing, u64::min);
+        }
+    }
+
+    /// Returns the owner that has taken the most among those that exceed their share.
+    fn find_offender(&self, seen: &DiskObservation) -> Option<String> {
+        let share = combine(seen.available, seen.headroom, |left, headroom| {
+            (left / 2).max(headroom / MIN_SHARE_DIVISOR)
+        });
+        let offenders = self
+            .taken
+            .iter()
+            .filter(|(owner, taken)| !self.is_stopped(owner) && is_below(share, **taken));
+        let largest = offenders.max_by_key(|(_, taken)| (taken.inodes > share.inodes, taken.bytes));
+        largest.map(|(owner, _)| owner.clone())
+    }
+
+    fn next_turn(&self, seen: &DiskObservation) -> DiskTurn {
+        let mut owners = seen.owners.iter().filter(|owner| !self.is_stopped(owner));
+        if !self.needs_turns(seen.available, seen.headroom) || owners.clone().next().is_none() {
+            return DiskTurn::Everybody;
+        }
+        let next = match &self.turn {
+            DiskTurn::Owner(last) => owners.find(|owner| owner.as_str() > last.as_str()),
+            DiskTurn::Everybody | DiskTurn::Nobody => owners.next(),
+        };
+        next.cloned().map_or(DiskTurn::Nobody, DiskTurn::Owner)
+    }
+}
+
+/// Applies `operation` to the bytes and to the inodes.
+fn combine(left: DiskUse, right: DiskUse, operation: impl Fn(u64, u64) -> u64) -> DiskUse {
+    DiskUse {
+        bytes: operation(left.bytes, right.bytes),
+        inodes: operation(left.inodes, right.inodes),
+    }
+}
+
+/// Returns whether the bytes or the inodes of `amount` are below `limit`.
+fn is_below(amount: DiskUse, limit: DiskUse) -> bool {
+    amount.bytes < limit.bytes || amount.inodes < limit.inodes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HEADROOM: u64 = 64_000;
+    /// The most that an owner can write in one turn.
+    const BANDWIDTH: u64 = HEADROOM / 50;
+
+    /// A disk that runs out of bytes or of inodes. The ledger never learns where the space is, so deleted files and trees
+    /// that cannot be measured are no separate strategies.
+    struct Disk {
+        ledger: HeadroomLedger,
+        available: u64,
+        lacks_inodes: bool,
+    }
+
+    impl Disk {
+        fn new(available: u64, lacks_inodes: bool) -> Disk {
+            Disk {
+                ledger: HeadroomLedger::default(),
+                available,
+                lacks_inodes,
+            }
+        }
+
+        fn may_run(&self, owner: &str) -> bool {
+            self.ledger.turn().includes(owner) && !self.ledger.is_stopped(owner)
+        }
+
+        /// Runs one turn, in which each owner that may run takes its amount. `overrun` takes its amount although it is
+        /// paused. Every owner also overwrites data at full speed.
+        fn step(&mut self, wishes: &[(&str, u64)], overrun: Option<&str>) {
+            let mut ran = BTreeMap::new();
+            for &(owner, wish) in wishes {
+                if self.may_run(owner) || (overrun == Some(owner) && !self.ledger.is_stopped(owner)) {
+                    self.available = self.available.checked_sub(wish).expect("no write fails");
+                    ran.insert(owner.to_owned(), BANDWIDTH);
+                }
+            }
+            let amount = |scarce: u64, other: u64| DiskUse {
+                bytes: if self.lacks_inodes { other } else { scarce },
+                inodes: if self.lacks_inodes { scarce } else { other },
+            };
+            let seen = DiskObservation {
+                available: amount(self.available, u64::MAX),
+                headroom: amount(HEADROOM, HEADROOM),
+                owners: wishes.iter().map(|(owner, _)| (*owner).to_owned()).collect(),
+                ran,
+            };
+            self.ledger.observe(&seen);
+        }
+    }
+
+    /// Returns what an attacker takes in the next turn.
+    fn attack(strategy: u64, disk: &Disk, random: u64) -> u64 {
+        let is_unobserved = *disk.ledger.turn() == DiskTurn::Everybody;
+        match strategy {
+            0 => BANDWIDTH,
+            // It creeps.
+            1 => 50,
+            // It nearly fills the disk, and waits.
+            2 => disk.available.saturating_sub(HEADROOM).min(BANDWIDTH),
+            // It writes only while everybody runs.
+            3 => BANDWIDTH * u64::from(is_unobserved),
+            // It has no broker, and preallocates everything but the reserve.
+            4 => disk.available.saturating_sub(HEADROOM / 2),
+            _ => random % BANDWIDTH,
+        }
+    }
+
+    #[test]
+    fn no_two_attackers_can_fill_the_disk_or_get_an_idle_or_slowly_growing_stack_stopped() {
+        for case in 0..6 * 6 * 4_u64 {
+            let (first, second, growth) = (case % 6, case / 6 % 6, case / 36 % 2);
+            let mut disk = Disk::new(2 * HEADROOM + case, case >= 72);
+            let (mut random, mut database_turns) = (case, 0);
+            for _ in 0..1_000 {
+                random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+                let wishes = [
+                    ("a", attack(first, &disk, random >> 33)),
+                    ("database", growth),
+                    // Only one of them can preallocate the same space.
+                    ("z", attack(second, &disk, random >> 40).min(HEADROOM / 16)),
+                ];
+                database_turns += u64::from(disk.may_run("database"));
+                disk.step(&wishes, None);
+                assert!(!disk.ledger.is_stopped("database"), "case {case}");
+                assert!(disk.available > HEADROOM / 16, "case {case}: {}", disk.available);
+            }
+            assert!(database_turns >= 200, "case {case}: {database_turns}");
+        }
+    }
+
+    #[test]
+    fn only_stack_can_use_a_third_of_the_headroom_and_runs_again_once_the_space_is_freed() {
+        for lacks_inodes in [false, true] {
+            let mut disk = Disk::new(3 * HEADROOM, lacks_inodes);
+            for _ in 0..5_000 {
+                disk.step(&[("shop", 100)], None);
+            }
+            assert!(disk.ledger.is_stopped("shop"));
+            assert!(disk.available.abs_diff(HEADROOM * 2 / 3) < 300);
+            disk.available = HEADROOM;
+            disk.step(&[], None);
+            assert!(disk.ledger.is_idle());
+        }
+    }
+
+    #[test]
+    fn writes_that_outlast_their_turn_are_charged_to_their_owner_and_the_others_then_run_together() {
+        let mut disk = Disk::new(HEADROOM, false);
+        for _ in 0..100 {
+            disk.step(&[("a", BANDWIDTH), ("database", 1)], Some("a"));
+        }
+        assert!(disk.ledger.is_stopped("a") && !disk.ledger.is_stopped("database"));
+        assert_eq!(*disk.ledger.turn(), DiskTurn::Everybody);
+    }
+
+    #[test]
+    fn no_stack_is_stopped_when_the_host_fills_the_disk_slowly_or_at_once() {
+        for step in [100, 2 * HEADROOM] {
+            let mut disk = Disk::new(2 * HEADROOM, false);
+            for _ in 0..2_000 {
+                disk.available = disk.available.saturating_sub(step);
+                disk.step(&[("blog", 0), ("shop", 0)], None);
+            }
+            assert!(disk.ledger.stopped.is_empty());
+        }
+    }
+}
