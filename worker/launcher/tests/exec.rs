@@ -10,6 +10,7 @@ use bulkhead_launcher_protocol::message::{
     TaskSpec, WindowSize,
 };
 use bulkhead_test_requirements::has_root;
+use libseccomp::{ScmpAction, ScmpFilterContext, ScmpSyscall};
 use rustix::event::{PollFd, PollFlags, poll};
 use serde_json::Value;
 use std::fs::{self, File, Permissions};
@@ -263,9 +264,31 @@ fn invalid_exec_fails_with_error_code() {
 
 #[test]
 fn task_and_exec_leave_no_setuid_file_in_a_bind_mount_but_can_make_a_setgid_directory() {
+    if has_root() {
+        check_setuid_attempts(0, [0o755, 0o3775]);
+    }
+}
+
+#[test]
+fn task_under_the_seccomp_listener_of_a_container_manager_starts_and_leaves_no_setuid_file() {
     if !has_root() {
         return;
     }
+    // The filter applies to this thread and its children. libseccomp keeps the listener open.
+    let contained = std::thread::spawn(|| {
+        let mut filter = ScmpFilterContext::new(ScmpAction::Allow).unwrap();
+        filter.set_ctl_nnp(false).unwrap();
+        let unused_call = ScmpSyscall::from_name("acct").unwrap();
+        filter.add_rule(ScmpAction::Notify, unused_call).unwrap();
+        filter.load().unwrap();
+        check_setuid_attempts(libc::EPERM, [0o644, 0o755]);
+    });
+    contained.join().unwrap();
+}
+
+/// Makes a task and an exec command set setuid and setgid bits in a bind mount. Checks the result of each `chmod`, and the
+/// modes that it leaves on a file and on a directory.
+fn check_setuid_attempts(chmod_errno: i32, [file_mode, directory_mode]: [u32; 2]) {
     let mut node = TestLauncher::start();
     let shared = node.dir.path().canonicalize().unwrap().join("shared");
     // The directories `foreign` belong to the task's root.
@@ -312,11 +335,11 @@ fn task_and_exec_leave_no_setuid_file_in_a_bind_mount_but_can_make_a_setgid_dire
     let mode = |name: &str| fs::metadata(shared.join(name)).unwrap().mode() & 0o7777;
     for (directory, output) in [("task", of_task), ("exec", of_exec)] {
         let mut expected = String::new();
-        for (kind, expected_mode) in [("file", 0o755), ("directory", 0o3775)] {
+        for (kind, expected_mode) in [("file", file_mode), ("directory", directory_mode)] {
             for way in ["absolute", "relative", "descriptor", "procfs"] {
                 let name = format!("{directory}/{kind}-{way}");
                 assert_eq!(mode(&name), expected_mode, "{name}: {output}");
-                expected += &format!("{kind}-{way} 0\n");
+                expected += &format!("{kind}-{way} {chmod_errno}\n");
             }
         }
         let denied = libc::EPERM;

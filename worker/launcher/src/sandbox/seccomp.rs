@@ -83,6 +83,7 @@ pub const TASK_SYSTEM_CALLS: [&str; 8] = [
 const NAMESPACE_FLAGS: u32 = 0x7e02_0080;
 const AF_NETLINK: u32 = 16;
 
+#[derive(Clone, Copy)]
 struct SyscallArgumentRule {
     call: libc::c_long,
     /// An optional precondition, as (argument index, jump, value). The rule applies only if that jump, which compares
@@ -95,6 +96,7 @@ struct SyscallArgumentRule {
 }
 
 /// A condition on the low 32 bits of an argument.
+#[derive(Clone, Copy)]
 enum SyscallArgumentCondition {
     OneOf(&'static [u32]),
     NoneOf(&'static [u32]),
@@ -207,8 +209,25 @@ const fn open_rule(call: libc::c_long, flags: u32) -> SyscallArgumentRule {
 }
 
 /// Installs the filter for setuid and setgid bits on the current thread, and returns the listener for its notifications.
-pub(super) fn load_set_id_filter() -> io::Result<OwnedFd> {
-    sys::load_filter_with_listener(&compile_arguments(SET_ID_RULES))
+///
+/// A thread can have only one listener, and a container manager such as LXD may have taken it. The filter then denies the
+/// calls that it would have passed on, and this returns `None`.
+pub(super) fn load_set_id_filter() -> io::Result<Option<OwnedFd>> {
+    match sys::load_filter_with_listener(&compile_arguments(SET_ID_RULES)) {
+        Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {
+            sys::load_filter(&compile_without_notifications(SET_ID_RULES)).map(|()| None)
+        }
+        loaded => loaded.map(Some),
+    }
+}
+
+/// Compiles `rules` so that they deny each call that would need a listener.
+fn compile_without_notifications(rules: &[SyscallArgumentRule]) -> Vec<u64> {
+    let mut rules = rules.to_vec();
+    for rule in rules.iter_mut().filter(|rule| rule.otherwise == NOTIFY) {
+        rule.otherwise = DENY;
+    }
+    compile_arguments(&rules)
 }
 
 /// The rules for each system call that can allocate disk space faster than a task could write it.
@@ -474,6 +493,7 @@ mod tests {
     #[test]
     fn no_system_call_can_set_a_setuid_or_setgid_bit_without_the_broker() {
         let program = compile_arguments(SET_ID_RULES);
+        let fallback = compile_without_notifications(SET_ID_RULES);
         let [create, temporary] =
             [libc::O_CREAT, libc::O_TMPFILE].map(|flag| u64::from(flag.cast_unsigned()));
         for (mode, is_plain) in [(0o1777, true), (0o4700, false), (0o2600 | 1 << 32, false)] {
@@ -487,6 +507,8 @@ mod tests {
             ] {
                 let expected = if is_plain { ALLOW } else { otherwise };
                 assert_eq!(run(&program, call, arguments), expected, "call {call} {mode:o}");
+                let expected = if expected == NOTIFY { DENY } else { expected };
+                assert_eq!(run(&fallback, call, arguments), expected, "call {call} {mode:o}");
             }
         }
         assert_eq!(run(&program, libc::SYS_openat2, [3, 0]), NOT_IMPLEMENTED);

@@ -6,6 +6,7 @@
 //! - **`chmod`.** Applications set these bits on directories, but a filter cannot tell a directory from a file. It passes
 //!   such a call to the *broker*, a process outside the task that makes the call with the caller's credentials. For anything
 //!   but a directory, the broker drops the bits. The task's own call never continues, so it cannot swap the file after a check.
+//!   If the launcher itself runs under a seccomp listener, there can be no broker, and the filter denies these calls.
 //! - **Existing files.** A write through a shared mapping keeps a file's privileges, so [`clear_privileges`] removes them
 //!   before the task starts.
 //!
@@ -73,8 +74,11 @@ impl ChmodBroker {
     /// serve it and its descendants. If the broker fails, the calls that need it fail.
     pub(crate) fn attach(&self) -> io::Result<()> {
         let namespace = File::open("/proc/self/ns/user")?;
-        let listener = seccomp::load_set_id_filter()?;
-        self.0.send(&(), &[listener.as_fd(), namespace.as_fd()])
+        match seccomp::load_set_id_filter()? {
+            Some(listener) => self.0.send(&(), &[listener.as_fd(), namespace.as_fd()]),
+            // The broker exits when its connection is closed.
+            None => Ok(()),
+        }
     }
 }
 
