@@ -349,4 +349,9 @@ fn check_setuid_attempts(chmod_errno: i32, [file_mode, directory_mode]: [u32; 2]
     let host_flags = rustix::fs::statvfs(&shared).unwrap().f_flag;
     let is_harmless = host_flags.contains(rustix::fs::StatVfsMountFlags::NOSUID);
     assert_eq!(mode("task/existing"), if is_harmless { 0o6755 } else { 0o755 });
+    // The task's process has recorded that the scan was complete, although it has no privileges on the host.
+    let records = fs::read_dir(node.data().join("launcher/scanned-paths"));
+    let records = records.into_iter().flatten();
+    let lengths = Vec::from_iter(records.map(|record| record.unwrap().metadata().unwrap().len()));
+    assert_eq!(lengths, Vec::from_iter((!is_harmless).then_some(1_u64)));
 }

@@ -8,7 +8,7 @@
 //! image's root, so nothing in an image can redirect a mount outside it.
 
 use super::resolver_files;
-use super::setuid;
+use super::setuid::{self, PrivilegeScan};
 use super::sys::mount_setattr;
 use super::user::ResolvedUser;
 use crate::error::LauncherErrorContext;
@@ -131,7 +131,7 @@ struct PendingMount {
     kind: MountKind,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 enum MountKind {
     /// A mount that the launcher adds to every sandbox. Its mount point is in a generated overlayfs layer
     /// above the image, which hides whatever the image has at that path.
@@ -142,8 +142,8 @@ enum MountKind {
     Host {
         /// The mode of its [`MountPoint`].
         mode: u32,
-        /// Whether the task can write to it, and the host honors the setuid bits of its files.
-        clears_privileges: bool,
+        /// Set if the task can write to it, and the host honors the setuid bits of its files.
+        scan: Option<PrivilegeScan>,
     },
     /// A path of the image that is bind-mounted on itself, so that no volume or tmpfs hides it.
     Image,
@@ -168,7 +168,7 @@ impl StagedMounts {
         let spec = task.spec;
         let base = task.range.base();
         let mapping = mapping.as_ref().map(AsFd::as_fd);
-        let host = HostMounts::open(task.allowed_paths, spec, base)?;
+        let host = HostMounts::open(task.allowed_paths, spec, base, &state)?;
         // Use the working directory, because unlike a descriptor it carries over into a new mount namespace.
         rustix::process::fchdir(&state).step("enter the launcher's state directory")?;
         unshare_mounts()?;
@@ -380,19 +380,19 @@ impl PendingMount {
                 attached.step("attach a bind mount, secret or config")?;
                 let MountKind::Host {
                     mode,
-                    clears_privileges: true,
-                } = *kind
+                    scan: Some(scan),
+                } = kind
                 else {
                     return Ok(());
                 };
                 // No other mount hides a part of this one yet.
-                let top = if mode == FILE_MOUNT_MODE {
+                let top = if *mode == FILE_MOUNT_MODE {
                     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
                     openat2(root, path.as_str(), setuid::READ_ANY_FILE, Mode::empty(), resolve)
                 } else {
                     open_directory(mount, ".")
                 };
-                setuid::clear_privileges(top).step("remove the setuid bits in a bind mount")
+                scan.run(top).step("remove the setuid bits in a bind mount")
             }
             MountKind::Image => image::attach(mount, root, path).step("attach an uploaded file"),
             MountKind::Volume { .. } => {

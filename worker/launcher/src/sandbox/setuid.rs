@@ -7,10 +7,14 @@
 //!   such a call to the *broker*, a process outside the task that makes the call with the caller's credentials. For anything
 //!   but a directory, the broker drops the bits. The task's own call never continues, so it cannot swap the file after a check.
 //!   If the launcher itself runs under a seccomp listener, there can be no broker, and the filter denies these calls.
-//! - **Existing files.** A write through a shared mapping keeps a file's privileges, so [`clear_privileges`] removes them
+//! - **Existing files.** A write through a shared mapping keeps a file's privileges, so a [`PrivilegeScan`] removes them
 //!   before the task starts.
 //!
 //! Volumes and layers need none of this, because only root can reach them on the host.
+
+mod scan;
+
+pub(super) use scan::PrivilegeScan;
 
 use super::confine::become_namespace_root;
 use super::seccomp::{self, SET_ID_BITS, SeccompFilters};
@@ -19,9 +23,7 @@ use crate::clock;
 use crate::safe_fs::open_directory;
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use rustix::event::{PollFd, PollFlags};
-use rustix::fs::{
-    AtFlags, CWD, Dir, FileType, Mode, OFlags, chmodat, fchmod, fremovexattr, fstat, openat, statat,
-};
+use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, chmodat, fstat, openat};
 use rustix::io::Errno;
 use rustix::thread::{CapabilitySet, CapabilitySets, Gid, LinkNameSpaceType, set_capabilities};
 use std::ffi::CStr;
@@ -45,8 +47,6 @@ const CAPABILITIES: CapabilitySet = CapabilitySet::SYS_PTRACE
     .union(CapabilitySet::FSETID);
 /// Maximum length of a path, with its NUL byte.
 const MAX_PATH_BYTES: usize = 4_096;
-/// The execute permissions of a file mode.
-const EXECUTE_BITS: u32 = 0o111;
 const PATH_ONLY: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 /// The flags for opening a file that may have been replaced by a pipe or a terminal.
 pub(super) const READ_ANY_FILE: OFlags = OFlags::RDONLY
@@ -224,67 +224,6 @@ impl Credentials {
             groups: ids("Groups:")?,
             capabilities: u64::from_str_radix(field("CapEff:")?.trim(), 16).ok()?,
         })
-    }
-}
-
-/// Removes the setuid and setgid bits and the capabilities of the file `top`, or of all files below it.
-///
-/// The caller must be root of the task's user namespace. It can then change each file that the task could write to.
-pub(super) fn clear_privileges(top: Result<OwnedFd, Errno>) -> io::Result<()> {
-    let mut ancestors = Vec::new();
-    skip_unreachable(top.and_then(|top| visit(top, &mut ancestors)))?;
-    while let Some(directory) = ancestors.last_mut() {
-        let Some(entry) = directory.read().transpose()? else {
-            ancestors.pop();
-            continue;
-        };
-        let (parent, name) = (directory.fd()?, entry.file_name());
-        if matches!(name.to_bytes(), b"." | b"..") {
-            continue;
-        }
-        let opened = match statat(parent, name, AtFlags::SYMLINK_NOFOLLOW) {
-            Ok(stat) if !may_hold_privileges(stat.st_mode) => continue,
-            found => {
-                found.and_then(|_| openat(parent, name, READ_ANY_FILE | OFlags::NOFOLLOW, Mode::empty()))
-            }
-        };
-        skip_unreachable(opened.and_then(|file| visit(file, &mut ancestors)))?;
-    }
-    Ok(())
-}
-
-/// Returns whether a file with this `st_mode` may be, or may contain, a privileged executable. A task can make a
-/// setuid file executable through an ACL.
-fn may_hold_privileges(mode: u32) -> bool {
-    match FileType::from_raw_mode(mode) {
-        FileType::Directory => true,
-        FileType::RegularFile => mode & (SET_ID_BITS | EXECUTE_BITS) != 0,
-        _ => false,
-    }
-}
-
-/// Removes the privileges of a file, or adds a directory to `ancestors`.
-fn visit(file: OwnedFd, ancestors: &mut Vec<Dir>) -> Result<(), Errno> {
-    let mode = fstat(&file)?.st_mode;
-    if FileType::from_raw_mode(mode) == FileType::Directory {
-        ancestors.push(Dir::new(file)?);
-        return Ok(());
-    }
-    if mode & SET_ID_BITS != 0 {
-        fchmod(&file, Mode::from_raw_mode(mode & !SET_ID_BITS))?;
-    }
-    match fremovexattr(&file, "security.capability") {
-        Err(Errno::NODATA | Errno::NOTSUP) => Ok(()),
-        removed => removed,
-    }
-}
-
-/// Ignores the errors for a file that the task cannot change either, or that was replaced meanwhile.
-fn skip_unreachable(result: Result<(), Errno>) -> Result<(), Errno> {
-    match result {
-        Err(Errno::ACCESS | Errno::PERM | Errno::OVERFLOW | Errno::ROFS) => Ok(()),
-        Err(Errno::NOENT | Errno::LOOP | Errno::NXIO) => Ok(()),
-        result => result,
     }
 }
 

@@ -30,18 +30,20 @@ pub(super) struct TaskDevice {
 
 impl HostMounts {
     /// Opens the host paths that the task requests as bind mounts or devices, if the host's allowlist permits
-    /// them. `base` is the host uid that the task's uid 0 maps to.
+    /// them. `base` is the host uid that the task's uid 0 maps to, and `state` is the launcher's state directory.
     pub(crate) fn open(
         allowlist: &[AllowedPath],
         spec: &TaskSpec,
         base: u32,
+        state: &OwnedFd,
     ) -> Result<HostMounts, LauncherError> {
         let mut host = HostMounts::default();
         for requested in &spec.bind_mounts {
             if requested.is_device() {
                 host.devices.extend(find_devices(allowlist, requested)?);
             } else if !requested.is_time_zone() {
-                host.mounts.push(open_bind_mount(allowlist, requested, base)?);
+                host.mounts
+                    .push(open_bind_mount(allowlist, requested, base, state)?);
             }
         }
         Ok(host)
@@ -128,6 +130,7 @@ fn open_bind_mount(
     allowlist: &[AllowedPath],
     requested: &BindMount,
     base: u32,
+    state: &OwnedFd,
 ) -> Result<PendingMount, LauncherError> {
     let (opened, current_owner, mode) = resolve_host_path(allowlist, requested)?;
     let allowed_path = &find_allowlist_entry(allowlist, requested)?.path;
@@ -154,10 +157,9 @@ fn open_bind_mount(
         "id-map a bind mount, which its file system may not support",
     )?;
     let host_flags = fstatvfs(&opened).step("inspect a host path")?.f_flag;
-    let kind = MountKind::Host {
-        mode,
-        clears_privileges: !requested.read_only && !host_flags.contains(StatVfsMountFlags::NOSUID),
-    };
+    let needs_scan = !requested.read_only && !host_flags.contains(StatVfsMountFlags::NOSUID);
+    let scan = needs_scan.then(|| PrivilegeScan::prepare(state, &requested.source, &opened, owner.0));
+    let kind = MountKind::Host { mode, scan };
     Ok(PendingMount::new(&requested.path, mount, kind))
 }
 
