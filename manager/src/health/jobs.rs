@@ -31,7 +31,9 @@ pub(super) fn scheduled_runs(job: &ObservedService<'_>, schedule: &Schedule) -> 
         .because(&job.describe(failed));
         conditions.push(condition.suggest(&format!("service logs {name}")));
     }
-    if waiting.is_empty() {
+    if let Some(condition) = job.job_without_addresses() {
+        conditions.push(condition);
+    } else if waiting.is_empty() {
         let late = late_run(job, schedule).or_else(|| replaced_runs(job, schedule));
         conditions.extend(late.map(|condition| condition.suggest(&format!("service ps {name}"))));
     }

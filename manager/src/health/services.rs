@@ -24,6 +24,8 @@ use crate::queries;
 const START_GRACE_MS: i64 = 10 * MINUTE_MS;
 /// Time for which a replica may have no usable node, such as while an update frees the resources that it needs.
 const PLACEMENT_GRACE_MS: i64 = 30_000;
+const NO_ADDRESSES: &str =
+    "it waits for virtual addresses; if this lasts, its stack or the cluster has none left";
 
 /// Returns the conditions of the services in `view`, which is the part of the state that the caller may read.
 pub(super) fn conditions(observed: &Observation, view: &State) -> Vec<Condition> {
@@ -130,12 +132,7 @@ impl<'a> ObservedService<'a> {
             let is_overdue = self.observed.has_lasted(first.since_ms, first.grace_ms);
             let cause = match first.task {
                 Some(task) => self.describe(task),
-                None if queries::slot_key(&self.observed.state, &self.service.id, self.spec.replicas)
-                    .is_none() =>
-                {
-                    "it waits for virtual addresses; if this lasts, its stack or the cluster has none left"
-                        .to_owned()
-                }
+                None if self.waits_for_addresses() => NO_ADDRESSES.to_owned(),
                 None if self.spec.depends_on.is_empty() => String::new(),
                 None => "it waits for the services that it depends on".to_owned(),
             };
@@ -191,7 +188,7 @@ impl<'a> ObservedService<'a> {
                     .extend(self.missing_replica(replica, start_grace_ms));
             }
         }
-        if !spec.global && self.replicas.len() < spec.replicas as usize {
+        if self.replicas.len() < spec.replicas as usize && (!spec.global || self.waits_for_addresses()) {
             let dependency_ms = if spec.depends_on.is_empty() {
                 0
             } else {
@@ -226,6 +223,25 @@ impl<'a> ObservedService<'a> {
             task,
             since_ms,
             grace_ms,
+        })
+    }
+
+    /// Returns whether a replica has no task, and cannot get one because its slot has no virtual address.
+    fn waits_for_addresses(&self) -> bool {
+        let last_slot = self.spec.replicas;
+        self.replicas.len() < last_slot as usize
+            && queries::slot_key(&self.observed.state, &self.service.id, last_slot).is_none()
+    }
+
+    /// Returns a condition for a scheduled job whose next run cannot start all replicas, because it lacks addresses.
+    pub(super) fn job_without_addresses(&self) -> Option<Condition> {
+        let (name, since_ms) = (&self.spec.name, updated_at(self.service));
+        (self.waits_for_addresses() && self.observed.has_lasted(since_ms, PLACEMENT_GRACE_MS)).then(|| {
+            let summary = format!("job {name} cannot start all of its replicas");
+            let condition = Condition::new(Code::ServiceBelowReplicas, Warning, summary)
+                .since(since_ms)
+                .because(NO_ADDRESSES);
+            condition.suggest(&format!("service ps {name}"))
         })
     }
 

@@ -403,16 +403,26 @@ fn starting_replica_is_a_problem_only_after_its_grace_period() {
 
 #[test]
 fn service_without_addresses_for_its_replicas_names_that_cause() {
-    let mut cluster = Observation::healthy();
-    cluster.service("web", 2, |_| {});
-    assert!(cluster.conditions()[0].cause.contains("virtual addresses"));
-    cluster.add(wire::AddressLease {
-        id: id("web"),
-        service: "web".into(),
-        offsets: vec![4, 5, 6],
-        ..Default::default()
-    });
-    assert_eq!(cluster.conditions()[0].cause, "");
+    let [mut replicated, mut global, mut job] = [(); 3].map(|()| Observation::healthy());
+    replicated.service("web", 2, |_| {});
+    global.service("web", 2, |spec| spec.global = true);
+    job.service("web", 2, scheduled("0 0 * * *", Overlap::Unspecified));
+    for (mut cluster, severity, remaining) in
+        [(replicated, Notice, 1), (global, Notice, 0), (job, Warning, 0)]
+    {
+        cluster
+            .wait(MINUTE_MS)
+            .expect(&[("ServiceBelowReplicas", severity)]);
+        assert!(cluster.conditions()[0].cause.contains("virtual addresses"));
+        cluster.add(wire::AddressLease {
+            id: id("web"),
+            service: "web".into(),
+            offsets: vec![4, 5, 6],
+            ..Default::default()
+        });
+        let causes = Vec::from_iter(cluster.conditions().into_iter().map(|found| found.cause));
+        assert_eq!(causes, vec![String::new(); remaining]);
+    }
 }
 
 #[test]
