@@ -1,6 +1,9 @@
 //! The attack catalog: what each attack does, what the attacker has, and the expected rejection.
 
 mod case;
+mod signing;
+
+use std::sync::LazyLock;
 
 use bulkhead_proto::Code;
 use futures::FutureExt as _;
@@ -13,21 +16,22 @@ use super::{
     impostor, other_stacks, unauthenticated, workers,
 };
 use super::{false_addresses, other_ports, revoked_tasks};
-use super::{lying_manager, stack_files, stored_data};
+use super::{stack_files, stored_data};
 
 const SEIZE_LEADERSHIP: &str = "requests votes, becomes leader and commits a join token";
 const LAST_TERM: &str = "votes in the highest possible term to prevent further elections";
 const FORGE_WATERMARKS: &str =
     "forges log watermarks so that each member believes it was restored from a copy";
 const RETIRED_ROOT_KEY: &str = "the key of a retired root";
-const ALL_MANAGER_KEYS: &str = "all keys of the managers, at the trust level 'services'";
-const STACK_KEY: &str = "all keys of the managers, and the signing key of one stack";
 const JOIN_TOKEN: &str = "a worker join token";
 const NETWORK_ACCESS: &str = "network access only";
 const CURRENT_MANAGER_KEY: &str = "the key of a current manager";
 
 /// All attacks, in the order in which they run.
-pub(crate) const ATTACKS: &[AttackCase] = &[
+pub(crate) static ATTACKS: LazyLock<Vec<AttackCase>> =
+    LazyLock::new(|| [CLUSTER_ATTACKS, signing::SIGNING_ATTACKS].concat());
+
+const CLUSTER_ATTACKS: &[AttackCase] = &[
     AttackCase {
         name: "demoted-manager-takeover",
         attack: SEIZE_LEADERSHIP,
@@ -611,189 +615,5 @@ pub(crate) const ATTACKS: &[AttackCase] = &[
         expected: AttackBlockReason::Closed,
         slow: true,
         run: |fixture| floods::tunnel_streams(fixture).boxed_local(),
-    },
-    AttackCase {
-        name: "unsigned-command",
-        attack: "replaces the command of a signed service",
-        capabilities: ALL_MANAGER_KEYS,
-        expected: AttackBlockReason::NotSigned,
-        slow: false,
-        run: |fixture| lying_manager::other_command(fixture).boxed_local(),
-    },
-    AttackCase {
-        name: "unsigned-variable",
-        attack: "adds a variable to a signed service",
-        capabilities: ALL_MANAGER_KEYS,
-        expected: AttackBlockReason::NotSigned,
-        slow: true,
-        run: |fixture| lying_manager::other_variable(fixture).boxed_local(),
-    },
-    AttackCase {
-        name: "unsigned-config",
-        attack: "sends other content for a signed service's config",
-        capabilities: ALL_MANAGER_KEYS,
-        expected: AttackBlockReason::NotSigned,
-        slow: true,
-        run: |fixture| lying_manager::other_config(fixture).boxed_local(),
-    },
-    AttackCase {
-        name: "unsigned-health-check",
-        attack: "adds a health check command to a signed service",
-        capabilities: ALL_MANAGER_KEYS,
-        expected: AttackBlockReason::NotSigned,
-        slow: true,
-        run: |fixture| lying_manager::other_health_check(fixture).boxed_local(),
-    },
-    AttackCase {
-        name: "unsigned-files",
-        attack: "overlays a signed image with uploaded files",
-        capabilities: ALL_MANAGER_KEYS,
-        expected: AttackBlockReason::NotSigned,
-        slow: true,
-        run: |fixture| lying_manager::uploaded_files(fixture).boxed_local(),
-    },
-    AttackCase {
-        name: "unsigned-exec",
-        attack: "runs a command in a signed task",
-        capabilities: ALL_MANAGER_KEYS,
-        expected: AttackBlockReason::NotSigned,
-        slow: false,
-        run: |fixture| lying_manager::exec(fixture).boxed_local(),
-    },
-    AttackCase {
-        name: "unsigned-copy",
-        attack: "copies files into a signed task",
-        capabilities: ALL_MANAGER_KEYS,
-        expected: AttackBlockReason::NotSigned,
-        slow: true,
-        run: |fixture| lying_manager::copy_into_task(fixture).boxed_local(),
-    },
-    AttackCase {
-        name: "unsigned-volume-import",
-        attack: "fills a volume of a signed service",
-        capabilities: ALL_MANAGER_KEYS,
-        expected: AttackBlockReason::NotSigned,
-        slow: true,
-        run: |fixture| lying_manager::import_volume(fixture).boxed_local(),
-    },
-    AttackCase {
-        name: "foreign-volume-mount",
-        attack: "signs a service that mounts the volume of another stack",
-        capabilities: STACK_KEY,
-        expected: AttackBlockReason::NotSigned,
-        slow: true,
-        run: |fixture| lying_manager::volumes::mount_foreign(fixture).boxed_local(),
-    },
-    AttackCase {
-        name: "foreign-volume-archive",
-        attack: "signs an archive for the volume of another stack",
-        capabilities: STACK_KEY,
-        expected: AttackBlockReason::NotSigned,
-        slow: true,
-        run: |fixture| lying_manager::volumes::fill_foreign(fixture).boxed_local(),
-    },
-    AttackCase {
-        name: "stale-volume-permit",
-        attack: "fills a volume with the permit of an old move",
-        capabilities: ALL_MANAGER_KEYS,
-        expected: AttackBlockReason::NotSigned,
-        slow: true,
-        run: |fixture| lying_manager::volumes::stale_permit(fixture).boxed_local(),
-    },
-    AttackCase {
-        name: "false-image-description",
-        attack: "describes a signed image with another entrypoint and an additional layer",
-        capabilities: ALL_MANAGER_KEYS,
-        expected: AttackBlockReason::Ignored,
-        slow: false,
-        run: |fixture| lying_manager::false_image_description(fixture).boxed_local(),
-    },
-    AttackCase {
-        name: "renamed-image",
-        attack: "runs a signed digest under the name of another image",
-        capabilities: ALL_MANAGER_KEYS,
-        expected: AttackBlockReason::NotSigned,
-        slow: true,
-        run: |fixture| lying_manager::other_image_name(fixture).boxed_local(),
-    },
-    AttackCase {
-        name: "lowered-trust-level",
-        attack: "signs a lower trust level and an image with the managers' key",
-        capabilities: ALL_MANAGER_KEYS,
-        expected: AttackBlockReason::NotSigned,
-        slow: false,
-        run: |fixture| lying_manager::lower_level(fixture).boxed_local(),
-    },
-    AttackCase {
-        name: "false-restore",
-        attack: "claims a restore from a backup, to make a worker forget the key holders' metadata",
-        capabilities: ALL_MANAGER_KEYS,
-        expected: AttackBlockReason::NotSigned,
-        slow: true,
-        run: |fixture| lying_manager::false_restore(fixture).boxed_local(),
-    },
-    AttackCase {
-        name: "withheld-metadata",
-        attack: "assigns an unsigned image without any metadata",
-        capabilities: ALL_MANAGER_KEYS,
-        expected: AttackBlockReason::NotSigned,
-        slow: true,
-        run: |fixture| lying_manager::no_metadata(fixture).boxed_local(),
-    },
-    AttackCase {
-        name: "other-trust-root",
-        attack: "shows another root to a worker whose host pins one",
-        capabilities: ALL_MANAGER_KEYS,
-        expected: AttackBlockReason::NotSigned,
-        slow: true,
-        run: |fixture| lying_manager::other_root(fixture).boxed_local(),
-    },
-    AttackCase {
-        name: "metadata-rollback",
-        attack: "sends the metadata from before a revocation to a restarted worker",
-        capabilities: ALL_MANAGER_KEYS,
-        expected: AttackBlockReason::NotSigned,
-        slow: true,
-        run: |fixture| lying_manager::rollback(fixture).boxed_local(),
-    },
-    AttackCase {
-        name: "rollback-after-key-change",
-        attack: "sends the policy from before a revocation whose signer was removed since",
-        capabilities: ALL_MANAGER_KEYS,
-        expected: AttackBlockReason::NotSigned,
-        slow: true,
-        run: |fixture| lying_manager::rollback_after_key_change(fixture).boxed_local(),
-    },
-    AttackCase {
-        name: "metadata-of-other-cluster",
-        attack: "presents what the same keys have signed for another cluster",
-        capabilities: ALL_MANAGER_KEYS,
-        expected: AttackBlockReason::NotSigned,
-        slow: true,
-        run: |fixture| lying_manager::other_cluster(fixture).boxed_local(),
-    },
-    AttackCase {
-        name: "metadata-mix-and-match",
-        attack: "combines a new snapshot with the policy from before a revocation",
-        capabilities: ALL_MANAGER_KEYS,
-        expected: AttackBlockReason::NotSigned,
-        slow: true,
-        run: |fixture| lying_manager::mix_and_match(fixture).boxed_local(),
-    },
-    AttackCase {
-        name: "metadata-freeze",
-        attack: "shows a new worker metadata that expired long ago",
-        capabilities: ALL_MANAGER_KEYS,
-        expected: AttackBlockReason::NotSigned,
-        slow: true,
-        run: |fixture| lying_manager::freeze(fixture).boxed_local(),
-    },
-    AttackCase {
-        name: "malicious-mirror",
-        attack: "holds a worker in a session with invalid metadata, so that a signed task never starts",
-        capabilities: ALL_MANAGER_KEYS,
-        expected: AttackBlockReason::Ignored,
-        slow: true,
-        run: |fixture| lying_manager::malicious_mirror(fixture).boxed_local(),
     },
 ];

@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn attack_command_selects_attacks_by_exact_name() {
-        for case in ATTACKS {
+        for case in ATTACKS.iter() {
             let found = select_attacks(&[case.name.to_owned()]).expect("the attack exists");
             assert_eq!(found.len(), 1, "{} is unique", case.name);
         }

@@ -8,7 +8,7 @@ use crate::attack::fixture::AttackFixture;
 
 /// An attack that the test suite runs against a cluster. All attacks run in order on one cluster, so each
 /// attack sees the state that the previous one left.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct AttackCase {
     /// The name that `--only` selects.
     pub(crate) name: &'static str,
