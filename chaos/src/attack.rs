@@ -8,6 +8,7 @@
 
 mod administrators;
 mod audit_log;
+mod budgets;
 mod call_floods;
 mod catalog;
 mod cli_responses;
@@ -25,6 +26,7 @@ mod lying_manager;
 mod mesh_client;
 mod other_ports;
 mod other_stacks;
+mod pipeline;
 mod raft;
 mod revoked_tasks;
 mod rogue_worker;

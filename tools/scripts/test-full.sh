@@ -60,6 +60,7 @@ suite_chaos() {
     need_root
     "$debug/bulkhead-chaos" live --minutes "${MINUTES:-3}" --report chaos-report/live
     "$debug/bulkhead-chaos" live --plan tolerated --minutes 2 --report chaos-report/tolerated
+    "$debug/bulkhead-chaos" attack
 }
 
 suite_groups() {

@@ -1,8 +1,11 @@
 //! Attacks in which a user tries to act without leaving a record in the audit log.
 
+use bulkhead_harness::TestCluster;
 use bulkhead_harness::client::{create, new_id, new_user, poll_until, retry_unavailable, secret};
 use bulkhead_proto::limits;
-use bulkhead_proto::wire::{CreateServiceRequest, RoleBinding, SecretReference, ServiceSpec, UserRole};
+use bulkhead_proto::wire::{
+    AuditRecord, CreateServiceRequest, ListAuditRequest, RoleBinding, SecretReference, ServiceSpec, UserRole,
+};
 use serde_json::Value;
 
 use super::fixture::{AttackFixture, STEP_TIMEOUT, key_file};
@@ -83,11 +86,57 @@ pub(super) async fn leak_through_health_check(fixture: &mut AttackFixture) -> At
 /// Runs an attack that tries to push all older records out of the audit log. It creates many services that
 /// use many secrets, because each use of a secret adds a record.
 pub(super) async fn flood_the_log(fixture: &mut AttackFixture) -> AttackResult {
-    const SECRETS: usize = 60;
     fixture.cluster.pack_probe("probe:1").await?;
-    let user = new_user("flooder", RoleBinding::new(UserRole::Deployer, ""))?;
-    let user = fixture.cluster.admin()?.add_user(fixture.address(), user).await?;
-    let mut control = user.control(fixture.address())?;
+    Ok(match flood_as(&fixture.cluster, "flooder").await? {
+        Some(rejection) => AttackOutcome::Blocked(rejection),
+        None => AttackOutcome::Succeeded("a deployer replaced all records of the audit log".into()),
+    })
+}
+
+/// Runs an attack in which several users use up their quotas, which together exceed the audit log and its archive.
+pub(super) async fn displace_history_together(fixture: &mut AttackFixture) -> AttackResult {
+    const USERS: usize = 7;
+    let cluster = fixture.separate_cluster(0).await?;
+    let mut admin = cluster.admin()?.control(&cluster.managers[0].address)?;
+    let history = admin
+        .list_audit(ListAuditRequest::default())
+        .await?
+        .into_inner()
+        .records;
+    for number in 0..USERS {
+        flood_as(&cluster, &format!("flooder{number}")).await?;
+    }
+    let request = ListAuditRequest {
+        archived: true,
+        ..Default::default()
+    };
+    let archive = admin.list_audit(request).await?.into_inner();
+    let dropped = archive.anchor.map_or(0, |anchor| anchor.sequence);
+    anyhow::ensure!(
+        !history.is_empty() && dropped > limits::MAX_ARCHIVED_AUDIT_RECORDS as u64,
+        "the attack proves nothing: only {dropped} records have left the log"
+    );
+    let is_kept = |old: &AuditRecord| {
+        archive
+            .records
+            .iter()
+            .any(|record| record.sequence == old.sequence)
+    };
+    Ok(if history.iter().all(is_kept) {
+        AttackOutcome::Blocked(AttackBlockReason::Audited)
+    } else {
+        AttackOutcome::Succeeded("the records of other users are gone".into())
+    })
+}
+
+/// Creates the deployer `name`, which then causes as many records as the audit log holds. Returns the rejection that
+/// has stopped it earlier, if any.
+async fn flood_as(cluster: &TestCluster, name: &str) -> anyhow::Result<Option<AttackBlockReason>> {
+    const SECRETS: usize = 60;
+    let address = &cluster.managers[0].address;
+    let user = new_user(name, RoleBinding::new(UserRole::Deployer, ""))?;
+    let user = cluster.admin()?.add_user(address, user).await?;
+    let mut control = user.control(address)?;
     let mut spec = ServiceSpec {
         image_name: "probe:1".into(),
         ..Default::default()
@@ -101,7 +150,7 @@ pub(super) async fn flood_the_log(fixture: &mut AttackFixture) -> AttackResult {
         });
     }
     for number in 0..=limits::MAX_AUDIT_RECORDS / SECRETS {
-        spec.name = format!("flood-{number}");
+        spec.name = format!("{name}-{number}");
         let request = CreateServiceRequest {
             request_id: new_id()?,
             service_id: new_id()?,
@@ -112,10 +161,8 @@ pub(super) async fn flood_the_log(fixture: &mut AttackFixture) -> AttackResult {
         })
         .await;
         if let Err(status) = created {
-            return Ok(AttackOutcome::Blocked(status.into()));
+            return Ok(Some(status.into()));
         }
     }
-    Ok(AttackOutcome::Succeeded(
-        "a deployer replaced all records of the audit log".into(),
-    ))
+    Ok(None)
 }

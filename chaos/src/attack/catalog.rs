@@ -12,8 +12,8 @@ pub(crate) use self::case::AttackCase;
 use super::consensus::{self, current_manager, forged, old_copy};
 use super::denial::AttackBlockReason::{self, Code as Coded, Status};
 use super::{
-    administrators, audit_log, call_floods, cli_responses, credentials, demoted_manager, floods, host,
-    impostor, other_stacks, unauthenticated, workers,
+    administrators, audit_log, budgets, call_floods, cli_responses, credentials, demoted_manager, floods,
+    host, impostor, other_stacks, unauthenticated, workers,
 };
 use super::{false_addresses, other_ports, revoked_tasks};
 use super::{stack_files, stored_data};
@@ -615,5 +615,53 @@ const CLUSTER_ATTACKS: &[AttackCase] = &[
         expected: AttackBlockReason::Closed,
         slow: true,
         run: |fixture| floods::tunnel_streams(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "unread-sockets",
+        attack: "fills the send buffers of many connections, to get the proxy killed",
+        capabilities: NETWORK_ACCESS,
+        expected: AttackBlockReason::Closed,
+        slow: true,
+        run: |fixture| floods::unread_sockets(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "many-users-memory",
+        attack: "keeps large requests open, each user within its own share of a manager's memory",
+        capabilities: "the keys of eight deployers",
+        expected: Coded(Code::Busy),
+        slow: true,
+        run: |fixture| budgets::hold_memory_together(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "expensive-requests",
+        attack: "occupies a manager's CPU with plans that stay within the rate limit",
+        capabilities: "a deployer's key",
+        expected: AttackBlockReason::RateLimited,
+        slow: true,
+        run: |fixture| budgets::occupy_cpu(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "many-users-audit-flood",
+        attack: "pushes older records out of the audit log, each user within its own quota",
+        capabilities: "the keys of seven deployers",
+        expected: AttackBlockReason::Audited,
+        slow: true,
+        run: |fixture| audit_log::displace_history_together(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "setuid-file",
+        attack: "leaves a setuid file in a bind mount, to run it from an account on the host",
+        capabilities: "code in a task with a writable bind mount",
+        expected: AttackBlockReason::Ignored,
+        slow: true,
+        run: |fixture| host::leave_setuid_file(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "dropped-constraint",
+        attack: "waits for a task whose stack file allows only managers",
+        capabilities: "a worker",
+        expected: AttackBlockReason::Ignored,
+        slow: true,
+        run: |fixture| stack_files::receive_task_of_managers(fixture).boxed_local(),
     },
 ];

@@ -12,6 +12,7 @@ use bulkhead_harness::client::{
 use bulkhead_harness::{TestCluster, TestClusterConfig, TestMachine, nodes, status};
 use bulkhead_identity::CertificateAuthority;
 use bulkhead_identity::key_file::KeyFile;
+use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::{
     ClusterStatus, GetRotationRequest, Kind, ListRequest, Node, NodeChange, NodeRequest, Role,
     RotateRootRequest, RotationPhase, Task,
@@ -37,6 +38,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The number of managers in the attacked cluster. Setup starts one additional manager and demotes it.
 const MANAGERS: u8 = 3;
 const WORKERS: u8 = 2;
+/// The last octet of the first address of a separate cluster. The nodes that the attacks share have lower addresses.
+const SEPARATE_FIRST_HOST: u8 = 211;
 
 /// The target of the attacks: a cluster of real daemons that has rotated its root CA and demoted a manager.
 #[derive(Debug)]
@@ -104,6 +107,18 @@ impl AttackFixture {
             vault: None,
             vault_secret: String::new(),
         })
+    }
+
+    /// Starts a cluster with one manager and the image `probe:1`, for an attack whose effects would disturb the later ones.
+    pub(super) async fn separate_cluster(&self, workers: u8) -> anyhow::Result<TestCluster> {
+        let config = TestClusterConfig {
+            prefix: "s",
+            timeouts: HeartbeatTimeouts::DEFAULT,
+            ..self.cluster.config().clone()
+        };
+        let (cluster, _) = TestCluster::up_from_host(&config, 1, workers, SEPARATE_FIRST_HOST).await?;
+        cluster.pack_probe("probe:1").await?;
+        Ok(cluster)
     }
 
     /// Returns the administrator's client for a manager.

@@ -174,6 +174,53 @@ pub(super) async fn unread_responses(fixture: &mut AttackFixture) -> AttackResul
     })
 }
 
+/// Runs an attack that starts endless downloads from many addresses and reads none of them, so that the kernel buffers
+/// them at the proxy's expense.
+pub(super) async fn unread_sockets(fixture: &mut AttackFixture) -> AttackResult {
+    const PORT: u16 = 18_084;
+    /// The proxy's estimates for this many connections fit into its budget, but their send buffers exceed its limit.
+    const CONNECTIONS: u8 = 128;
+    /// An emulated CPU needs minutes to forward as much data as the budget holds.
+    const FILL_TIMEOUT: Duration = Duration::from_secs(600);
+    fixture.vault().await?;
+    let worker = &mut fixture.cluster.workers[0];
+    worker.stop().await?;
+    worker.launcher_arguments = vec!["--proxy-memory".into(), "128m".into()];
+    worker.start()?;
+    create_service(fixture, "unread", &format!("-p {PORT}:80"), "download").await?;
+    let is_serving = async || {
+        matches!(http2_status(fixture, PORT, "/").await, Ok(200))
+            && get(fixture, VAULT_PORT, "/health").await.is_ok()
+    };
+    poll_until("the proxy serves its ports", STEP_TIMEOUT, is_serving).await?;
+    let proxy = fixture.cluster.workers[0].pid_of("bulkhead-proxy")?;
+    let mut flood = Vec::new();
+    // Each address stays below the amount of unread data that has a deadline.
+    for host in 1..=CONNECTIONS {
+        let mut connection = connect_from(fixture, Ipv4Addr::new(127, 9, 9, host), PORT).await?;
+        let _ = connection.write_all(&http2_requests(1)).await; // the proxy may have closed it already
+        flood.push(connection);
+    }
+    let is_reset = |connection: &TcpStream| matches!(connection.take_error(), Ok(Some(_)));
+    let has_reset = async || flood.iter().any(is_reset);
+    if poll_until("a connection is reset", FILL_TIMEOUT, has_reset)
+        .await
+        .is_err()
+    {
+        return Ok(AttackOutcome::Succeeded("the proxy kept all unread data".into()));
+    }
+    // The connections would also be reset if the task had crashed.
+    let status = timeout(RESPONSE_TIMEOUT, http2_status(fixture, PORT, "/")).await;
+    if !matches!(status, Ok(Ok(200))) {
+        return Ok(AttackOutcome::Succeeded("the port served no other client".into()));
+    }
+    let outcome = check_other_service(fixture, true).await;
+    if fixture.cluster.workers[0].pid_of("bulkhead-proxy").ok() != Some(proxy) {
+        return Ok(AttackOutcome::Succeeded("the proxy was killed".into()));
+    }
+    outcome
+}
+
 /// Encodes the start of an HTTP/2 connection with huge flow control windows, and `streams` requests for `/`.
 fn http2_requests(streams: u32) -> Vec<u8> {
     const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -226,9 +273,13 @@ async fn get(fixture: &AttackFixture, port: u16, path: &str) -> anyhow::Result<S
 }
 
 async fn connect_as_attacker(fixture: &AttackFixture, port: u16) -> anyhow::Result<TcpStream> {
+    connect_from(fixture, ATTACKER, port).await
+}
+
+async fn connect_from(fixture: &AttackFixture, source: Ipv4Addr, port: u16) -> anyhow::Result<TcpStream> {
     let worker: IpAddr = fixture.worker_host()?.parse()?;
     let socket = TcpSocket::new_v4()?;
-    socket.bind((ATTACKER, 0).into())?;
+    socket.bind((source, 0).into())?;
     Ok(socket.connect(SocketAddr::new(worker, port)).await?)
 }
 

@@ -1,6 +1,7 @@
-//! Attacks by another user of a node's host.
+//! Attacks by another user of a node's host, alone or with the help of a task.
 
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, symlink};
+use std::fs::Permissions;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, chown, symlink};
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use bulkhead_harness::client::poll_until;
 use bulkhead_proto::Code;
 use tokio::process::Command;
 
-use super::fixture::{AttackFixture, follower};
+use super::fixture::{AttackFixture, STEP_TIMEOUT, follower};
 use super::{AttackBlockReason, AttackOutcome, AttackResult};
 
 /// Timeout for a launcher to start; far longer than it should take.
@@ -33,6 +34,46 @@ pub(super) async fn socket_is_a_link(fixture: &mut AttackFixture) -> AttackResul
         Ok(_) => AttackOutcome::Succeeded(format!("{} left the cluster", victim.name)),
         Err(error) => AttackOutcome::Blocked(parse_error_code(&error.to_string())),
     })
+}
+
+/// Runs an attack in which a task tries each way to leave a setuid or setgid file in a directory of the host's user 1000.
+pub(super) async fn leave_setuid_file(fixture: &mut AttackFixture) -> AttackResult {
+    let mut cluster = fixture.separate_cluster(1).await?;
+    let directory = cluster.path().canonicalize()?;
+    let (shared, allowlist) = (directory.join("shared"), directory.join("allowlist"));
+    std::fs::create_dir(&shared)?;
+    chown(&shared, Some(1000), Some(1000))?;
+    let source = shared.display().to_string();
+    std::fs::write(&allowlist, format!("{source}\n"))?;
+    std::fs::set_permissions(&allowlist, Permissions::from_mode(0o644))?;
+    let worker = &mut cluster.workers[0];
+    worker.stop().await?;
+    worker.launcher_arguments = vec!["--allowlist".into(), allowlist.into()];
+    worker.start()?;
+    let has_allowlist = async || {
+        let node = cluster
+            .bulkhead(&["node", "inspect", &cluster.workers[0].name])
+            .await;
+        node.is_ok_and(|node| node.contains(&source))
+    };
+    poll_until("the worker reports its allowlist", STEP_TIMEOUT, has_allowlist).await?;
+    for line in [
+        format!("grant create bind-mount {source} --service app"),
+        format!("service create --name app --user 1000:1000 --volume {source}:/data probe:1"),
+        "exec -T app -- /bin/bulkhead-probe setuid /data".to_owned(),
+    ] {
+        cluster.bulkhead(&Vec::from_iter(line.split(' '))).await?;
+    }
+    anyhow::ensure!(shared.join("file-absolute").exists(), "the task wrote no file");
+    for entry in std::fs::read_dir(&shared)? {
+        let entry = entry?;
+        let metadata = entry.metadata()?;
+        if metadata.is_file() && metadata.mode() & 0o6000 != 0 {
+            let effect = format!("{} has mode {:o}", entry.path().display(), metadata.mode());
+            return Ok(AttackOutcome::Succeeded(effect));
+        }
+    }
+    Ok(AttackOutcome::Blocked(AttackBlockReason::Ignored))
 }
 
 /// Extracts the stable error code from a command's output.

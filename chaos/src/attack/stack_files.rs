@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use bulkhead_harness::client::{new_id, new_user, retry_unavailable};
+use bulkhead_harness::client::{new_id, new_user, poll_until, retry_unavailable};
 use bulkhead_harness::tool;
-use bulkhead_proto::wire::{DeployStackRequest, RoleBinding, ServiceSpec, UserRole};
+use bulkhead_proto::wire::{DeployStackRequest, Kind, ListRequest, RoleBinding, ServiceSpec, Task, UserRole};
 use tempfile::TempDir;
 
 use super::fixture::{AttackFixture, STEP_TIMEOUT};
@@ -185,5 +185,36 @@ pub(super) async fn raise_priority(fixture: &mut AttackFixture) -> AttackResult 
     Ok(match raised {
         Ok(_) => AttackOutcome::Succeeded("a deployer of one stack outranks all other stacks".to_owned()),
         Err(rejection) => AttackOutcome::Blocked(rejection),
+    })
+}
+
+/// Runs an attack in which a worker gets a task, and so its secrets, although the stack file allows only managers.
+pub(super) async fn receive_task_of_managers(fixture: &mut AttackFixture) -> AttackResult {
+    let cluster = fixture.separate_cluster(1).await?;
+    let path = cluster.path().join("compose.yaml");
+    let deploy = "{placement: {constraints: ['node.role == manager']}}";
+    fs::write(
+        &path,
+        format!("services: {{web: {{image: 'probe:1', deploy: {deploy}}}}}\n"),
+    )?;
+    let file = path.to_string_lossy();
+    cluster
+        .bulkhead(&["stack", "deploy", "--detach", "-c", &file, "ops"])
+        .await?;
+    let mut control = cluster.admin()?.control(&cluster.managers[0].address)?;
+    let mut is_assigned = false;
+    poll_until("the scheduler has seen the task", STEP_TIMEOUT, async || {
+        let Ok(listed) = control.list_objects(ListRequest::of(Kind::Task)).await else {
+            return false;
+        };
+        let task = listed.get_ref().objects.iter().find_map(|item| item.of::<Task>());
+        is_assigned = task.is_some_and(|task| !task.node_id.is_empty());
+        is_assigned || task.is_some_and(|task| !task.pending_reasons.is_empty())
+    })
+    .await?;
+    Ok(if is_assigned {
+        AttackOutcome::Succeeded("a worker without a manager got the task".into())
+    } else {
+        AttackOutcome::Blocked(AttackBlockReason::Ignored)
     })
 }

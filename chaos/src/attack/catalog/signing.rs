@@ -1,9 +1,10 @@
 //! The attacks on what the key holders have signed.
 
+use bulkhead_proto::Code;
 use futures::FutureExt as _;
 
 use super::AttackCase;
-use crate::attack::{AttackBlockReason, lying_manager};
+use crate::attack::{AttackBlockReason, lying_manager, pipeline};
 
 const ALL_MANAGER_KEYS: &str = "all keys of the managers, at the trust level 'services'";
 const STACK_KEY: &str = "all keys of the managers, and the signing key of one stack";
@@ -193,5 +194,13 @@ pub(super) const SIGNING_ATTACKS: &[AttackCase] = &[
         expected: AttackBlockReason::Ignored,
         slow: true,
         run: |fixture| lying_manager::malicious_mirror(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "moved-tag",
+        attack: "stores its own image under a tag that a pipeline deploys and signs",
+        capabilities: "a deployer's key, but no signing key",
+        expected: AttackBlockReason::Code(Code::NotSigned),
+        slow: true,
+        run: |fixture| pipeline::sign_moved_tag(fixture).boxed_local(),
     },
 ];
