@@ -41,6 +41,15 @@ pub(crate) use catalog::{ATTACKS, AttackCase};
 pub(crate) use denial::AttackBlockReason;
 use fixture::AttackFixture;
 
+/// The cluster that the attacks run against.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub(crate) enum AttackTarget {
+    /// Three managers and two workers, with former keys. Every attack can use it.
+    Full,
+    /// One manager and one worker, for a slow host. It is enough for the floods of a proxy.
+    Small,
+}
+
 /// The outcome of an attack.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum AttackOutcome {
@@ -91,6 +100,7 @@ impl AttackReport {
 /// Fails if the target cluster cannot be started.
 pub(crate) async fn run(
     config: &TestClusterConfig,
+    target: AttackTarget,
     cases: impl IntoIterator<Item = &'static AttackCase>,
     mut on_result: impl FnMut(&AttackReport),
 ) -> anyhow::Result<Vec<AttackReport>> {
@@ -99,7 +109,10 @@ pub(crate) async fn run(
     for case in cases {
         let mut current = match fixture.take() {
             Some(current) => current,
-            None => AttackFixture::up(config).await?,
+            None => match target {
+                AttackTarget::Full => Box::pin(AttackFixture::up(config)).await?,
+                AttackTarget::Small => Box::pin(AttackFixture::up_small(config)).await?,
+            },
         };
         let report = AttackReport {
             case,

@@ -2,13 +2,13 @@
 # Installs the packages on three Debian 12 guests, follows docs/tutorials/three-servers.md, and then disrupts the cluster.
 # Usage: tests/guest/hosts.sh PACKAGE-DIRECTORY [PHASE...]
 # Without phases, the script runs all of them and stops the guests. With phases, the guests keep running until the phase `stop`.
-# GUESTS=server1 boots only one guest, which is enough for the phases tarball, monitoring, tpm and dev_up.
+# GUESTS=server1 boots only one guest, which is enough for the phases tarball, monitoring, task_limits, tpm and dev_up.
 set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 . "$(dirname "$0")/debian.sh"
 
 PHASES=(boot install form deploy restart upgrade backup address proxy_memory signing reboot power_cut remove_node purge bad_input ssh
-    tarball monitoring tpm dev_up)
+    tarball monitoring task_limits tpm dev_up)
 read -ra GUESTS <<<"${GUESTS:-server1 server2 server3}"
 TUTORIAL=$repository/docs/tutorials/three-servers.md
 MONITORING_GUIDE=$repository/docs/how-to/monitor-a-cluster.md
@@ -495,6 +495,42 @@ END
     run_as_admin server1 "$block"
     check_exporter
     pass "the exporter logs in again after its user was replaced"
+    purge_package server1
+}
+
+# Waits until a task of a service has ended with a message: expect_task_message SERVICE TEXT
+expect_task_message() {
+    wait_for "a task of $1 reports '$2'" on -n server1 "bulkhead task ls --all --format json | grep -F '$2'"
+    on -n server1 bulkhead service rm --yes "$1"
+}
+
+phase_task_limits() {
+    local neighbor create='bulkhead service create --detach --restart-condition none'
+    install_package server1
+    on server1 'cat >>/etc/bulkhead/bulkhead.conf' <<<'BULKHEAD_LAUNCHER_OPTIONS="--allocatable-memory 96m --allocatable-pids 80"'
+    follow "Create the cluster" server1 >/dev/null
+    wait_for "the node is ready" nodes_are_ready 1
+    on -n server1 'bulkhead image pack /bin/busybox -t busybox:1 && bulkhead service create --name neighbor busybox:1 sleep 7d'
+    neighbor=$(on -n server1 "pgrep -f 'busybox sleep 7[d]'")
+    # systemd must not reset the limits in the subtree that it has delegated.
+    on server1 bash --norc -euo pipefail <<'END'
+systemctl daemon-reload
+cd /sys/fs/cgroup/system.slice/bulkhead-tasks.service
+shared=$(find . -type d -name 'bulkhead-????????')
+[ "$(cat "$shared/memory.max")" = $(((96 + 128) << 20)) ]
+[ "$(cat "$shared/pids.max")" = 86 ]
+END
+    pass "the tasks share a cgroup with limits, in the unit of the tasks"
+
+    # Each replica stays below the limit of one task.
+    on -n server1 "$create --name hog --replicas 2 busybox:1 sh -c '/bin/busybox dd if=/dev/zero bs=60M count=1 | /bin/busybox sleep 1d'"
+    expect_task_message hog "furthest above its reservation"
+    on -n server1 "$create --name bomb --limit-pids 200 busybox:1 \
+        sh -c '(while :; do /bin/busybox sleep 1d & done); exec /bin/busybox sleep 1d'"
+    expect_task_message bomb "more than 80 processes"
+    [ "$(on -n server1 "pgrep -f 'busybox sleep 7[d]'")" = "$neighbor" ] || fail "the neighbor's task was restarted"
+    wait_for "the node is ready" nodes_are_ready 1
+    pass "tasks that exceed the shared memory or pids are killed, and their neighbor and the daemons survive"
     purge_package server1
 }
 

@@ -3,7 +3,8 @@
 #
 # Usage: kernel.sh 6.1|6.12 [--quick | 'SUITE [FILTER...]'...]
 #
-# SUITE is the name of a file in worker/launcher/tests. The default is every test. `make test` uses --quick.
+# SUITE is the name of a file in worker/launcher/tests, or `floods` for the attacks on the proxy of a small cluster.
+# The default is every suite. `make test` uses --quick.
 # The guest's console log is target/guest/kernel-VERSION.log.
 set -euo pipefail
 # shellcheck source=tests/guest/lib.sh
@@ -24,7 +25,7 @@ QUICK_TESTS=(
 # This limit only stops a guest that hangs. It is far above the duration on a busy host.
 GUEST_TIMEOUT_SECONDS=3600
 # The tests and the launcher run these tools. BusyBox either lacks them or lacks their options.
-HOST_TOOLS=(dash mke2fs mount newgidmap newuidmap setpriv umount unshare)
+HOST_TOOLS=(dash mke2fs mount newgidmap newuidmap prlimit setpriv umount unshare)
 
 fail() { printf 'kernel.sh: %s\n' "$*" >&2; exit 1; }
 
@@ -37,7 +38,9 @@ done
 
 selection=("$@")
 [ "${1:-}" != --quick ] || selection=("${QUICK_TESTS[@]}")
-[ $# != 0 ] || mapfile -t selection < <(basename -s .rs worker/launcher/tests/*.rs)
+[ $# != 0 ] || mapfile -t selection < <(basename -s .rs worker/launcher/tests/*.rs floods)
+launcher_tests=()
+for line in "${selection[@]}"; do [ "$line" = floods ] || launcher_tests+=("$line"); done
 
 fetch_kernel "$version"
 umask 022
@@ -47,7 +50,19 @@ root=$work/root
 log=$GUEST_CACHE/kernel-$version.log
 
 create_initramfs_tree "$root"
-add_launcher_tests "$root" "${selection[@]}"
+add_launcher_tests "$root" "${launcher_tests[@]}"
+machine_size=(-smp 1 -m 1024)
+if [ ${#launcher_tests[@]} != ${#selection[@]} ]; then
+    # The attacker needs its own CPU, and the kernel's limit for TCP buffers follows the memory.
+    machine_size=(-smp 2 -m 3072)
+    # The test target gives the dependencies the features that they have in `make test`, so that both share one build.
+    messages=$(cargo build --locked --workspace --bins --test e2e --message-format json-render-diagnostics)
+    for name in bulkhead bulkhead-{chaos,launcher,manager,probe,proxy,worker}; do
+        install -D -s "$(sed -n "s|.*\"executable\":\"\([^\"]*/$name\)\".*|\1|p" <<<"$messages")" "$root/opt/bulkhead/$name"
+    done
+    install tests/guest/floods "$root/suites/floods"
+    printf '%s\n' "${selection[@]}" >"$root/selection"
+fi
 mkdir -p "$root$repository/worker/launcher"
 install -D tests/as-non-root.sh "$root$repository/tests/as-non-root.sh"
 for tool in "${HOST_TOOLS[@]}"; do
@@ -67,7 +82,7 @@ pack_initramfs "$work/initramfs" "$work/initrd"
 
 # no_timer_check: the kernel's timer test at boot can panic when the host is busy.
 timeout --foreground "$GUEST_TIMEOUT_SECONDS" qemu-system-x86_64 -nodefaults -display none -no-reboot -nic none \
-    -machine q35 -accel tcg -cpu qemu64,+aes,+pclmulqdq,+ssse3,+sse4.1,+sse4.2,+popcnt -smp 1 -m 1024 \
+    -machine q35 -accel tcg -cpu qemu64,+aes,+pclmulqdq,+ssse3,+sse4.1,+sse4.2,+popcnt "${machine_size[@]}" \
     -kernel "$vmlinuz" -initrd "$work/initrd" -serial "file:$log" -device virtio-rng-pci \
     -drive "file=$work/disk,format=raw,if=virtio,cache=unsafe" \
     -append "console=ttyS0 loglevel=3 panic=-1 no_timer_check nowatchdog mitigations=off cryptomgr.notests" </dev/null ||
@@ -78,4 +93,4 @@ if ! grep -aq '^guest: all tests passed' "$log"; then
     cat "$log"
     fail "the tests failed on Linux $kernel_release; the log is $log"
 fi
-grep -aE '^(guest: |running |test )' "$log"
+grep -aE '^(guest: |running |test )| blocked: ' "$log"

@@ -33,7 +33,7 @@ pub(super) async fn former_manager_leads(fixture: &mut AttackFixture) -> AttackR
     match seize_leadership(fixture, last_key).await? {
         AttackOutcome::Blocked(_) => {
             seize_leadership(fixture, |fixture| {
-                as_unknown_member(&fixture.stolen_keys.former_manager[1])
+                as_unknown_member(&fixture.stolen_keys()?.former_manager[1])
             })
             .await
         }
@@ -85,17 +85,17 @@ pub(super) fn current_manager(fixture: &AttackFixture) -> anyhow::Result<RogueRa
 
 /// Returns a Raft identity for the attacker that uses the last key of a demoted manager.
 pub(super) fn last_key(fixture: &AttackFixture) -> anyhow::Result<RogueRaftMember> {
-    as_unknown_member(&fixture.stolen_keys.former_manager[0])
+    as_unknown_member(&fixture.stolen_keys()?.former_manager[0])
 }
 
 /// Returns a Raft identity for the attacker that uses an outdated copy of a manager's key file.
 pub(super) fn old_copy(fixture: &AttackFixture) -> anyhow::Result<RogueRaftMember> {
-    as_unknown_member(&fixture.stolen_keys.superseded)
+    as_unknown_member(&fixture.stolen_keys()?.superseded)
 }
 
 /// Returns the identity of a fictitious manager whose certificate is signed by a retired root CA.
 pub(super) fn forged(fixture: &AttackFixture) -> anyhow::Result<RogueRaftMember> {
-    let root = &fixture.stolen_keys.retired_root;
+    let root = &fixture.stolen_keys()?.retired_root;
     let key = PrivateKey::generate()?;
     let subject = CertificateSubject {
         cluster: root.cluster(),

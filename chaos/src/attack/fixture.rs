@@ -45,7 +45,8 @@ const SEPARATE_FIRST_HOST: u8 = 211;
 #[derive(Debug)]
 pub(super) struct AttackFixture {
     pub(super) cluster: TestCluster,
-    pub(super) stolen_keys: StolenKeys,
+    /// `None` in a small cluster.
+    stolen_keys: Option<StolenKeys>,
     managers: ManagerClients,
     /// The victim task, which holds a secret. Created on first use.
     vault: Option<Task>,
@@ -97,16 +98,38 @@ impl AttackFixture {
         former_host.kill()?;
         Ok(Self {
             managers: connect(&cluster)?,
-            stolen_keys: StolenKeys {
+            stolen_keys: Some(StolenKeys {
                 retired_root,
                 former_manager: [last, before],
                 superseded,
                 former_host,
-            },
+            }),
             cluster,
             vault: None,
             vault_secret: String::new(),
         })
+    }
+
+    /// Starts a cluster of one manager and one worker, with the default timeouts and without a history.
+    pub(super) async fn up_small(config: &TestClusterConfig) -> anyhow::Result<Self> {
+        let config = TestClusterConfig {
+            timeouts: HeartbeatTimeouts::DEFAULT,
+            ..config.clone()
+        };
+        let (cluster, _) = TestCluster::up(&config, 1, 1).await?;
+        Ok(Self {
+            managers: connect(&cluster)?,
+            stolen_keys: None,
+            cluster,
+            vault: None,
+            vault_secret: String::new(),
+        })
+    }
+
+    pub(super) fn stolen_keys(&self) -> anyhow::Result<&StolenKeys> {
+        self.stolen_keys
+            .as_ref()
+            .context("a small cluster has no former keys")
     }
 
     /// Starts a cluster with one manager and the image `probe:1`, for an attack whose effects would disturb the later ones.

@@ -46,8 +46,8 @@ pub(super) async fn former_manager_captures_worker(fixture: &mut AttackFixture) 
         node: node.clone(),
         obeyed: obeys.clone(),
     };
-    let identity = Identity::new(fixture.stolen_keys.former_manager[1].credentials.clone())?;
-    let listener = TcpListener::bind(&fixture.stolen_keys.former_host.address).await?;
+    let identity = Identity::new(fixture.stolen_keys()?.former_manager[1].credentials.clone())?;
+    let listener = TcpListener::bind(&fixture.stolen_keys()?.former_host.address).await?;
     let connections = tls::incoming(listener, identity, Arc::new(SystemClock::start()), |_| true);
     let service = service_fn(move |request| impostor.clone().handle_request(request));
     let server = Server::builder().serve_with_incoming(service, connections);

@@ -6,7 +6,7 @@ use tokio::signal::ctrl_c;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::{ClusterDirectoryArgs, runtime};
-use crate::attack::{self, ATTACKS, AttackCase, AttackOutcome, AttackReport};
+use crate::attack::{self, ATTACKS, AttackCase, AttackOutcome, AttackReport, AttackTarget};
 use crate::report::ChaosRunVerdict;
 
 #[derive(Debug, clap::Args)]
@@ -17,6 +17,9 @@ pub(super) struct AttackArgs {
     /// Skip the attacks that always take many seconds.
     #[arg(long)]
     quick: bool,
+    /// The cluster to attack.
+    #[arg(long, value_enum, default_value_t = AttackTarget::Full)]
+    cluster: AttackTarget,
     /// Output format.
     #[arg(long, value_enum, default_value_t = AttackReportFormat::Text)]
     format: AttackReportFormat,
@@ -58,7 +61,7 @@ impl AttackArgs {
                 biased;
                 _ = ctrl_c() => anyhow::bail!("interrupted"),
                 _ = terminated.recv() => anyhow::bail!("interrupted"),
-                all = attack::run(&config, cases, on_result) => all,
+                all = attack::run(&config, self.cluster, cases, on_result) => all,
             }
         })?;
         if json {
