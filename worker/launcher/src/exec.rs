@@ -10,15 +10,14 @@ use crate::descriptors::next_descriptor;
 use crate::error::LauncherErrorContext;
 use crate::id_range::IMAGE_RANGE;
 use crate::sandbox::archive;
+use crate::sandbox::broker::{BrokeredCalls, SyscallBroker};
 use crate::sandbox::cgroup::CgroupSet;
 use crate::sandbox::confine::{self, SandboxedCommand};
 use crate::sandbox::disk::EncryptedDisk;
 use crate::sandbox::landlock::LandlockIpcScope;
 use crate::sandbox::namespaces::{TASK_NAMESPACES, map_ids};
-use crate::sandbox::preallocation::PreallocationBroker;
 use crate::sandbox::process::PidfdProcess;
 use crate::sandbox::seccomp::SeccompFilters;
-use crate::sandbox::setuid::ChmodBroker;
 use crate::sandbox::{capabilities, child, mounts, snapshot, sys};
 use crate::supervisor::raise_oom_score;
 use crate::unpack;
@@ -104,20 +103,12 @@ fn start(request: &ExecRequest, mut descriptors: impl Iterator<Item = OwnedFd>) 
             writes_to_host,
             can_fill_disk,
         } => {
-            let broker = writes_to_host.then(ChmodBroker::start).transpose();
-            let broker = broker.step("start the broker for chmod")?;
-            // A process can have only one seccomp listener.
-            let preallocation =
-                (*can_fill_disk && !*writes_to_host).then(|| PreallocationBroker::start(groups));
-            let preallocation = preallocation.transpose().step("start the broker for fallocate")?;
-            start_in_task(
-                spec,
-                groups,
-                &target,
-                &task_filters,
-                broker.as_ref(),
-                preallocation.as_ref(),
-            )?
+            let calls = BrokeredCalls {
+                chmod: *writes_to_host,
+                fallocate: *can_fill_disk,
+            };
+            let broker = SyscallBroker::start(calls, groups).step("start the broker for system calls")?;
+            start_in_task(spec, groups, &target, &task_filters, broker.as_ref())?
         }
         ExecRequest::Volume { copy, pauses_tasks } => {
             let launcher = pauses_tasks
@@ -143,8 +134,7 @@ fn start_in_task(
     groups: &CgroupSet,
     task: &OwnedFd,
     filters: &SeccompFilters,
-    broker: Option<&ChmodBroker>,
-    preallocation: Option<&PreallocationBroker>,
+    broker: Option<&SyscallBroker>,
 ) -> StartResult {
     raise_oom_score()?;
     let enter_groups = groups.open_for_attach()?;
@@ -170,7 +160,6 @@ fn start_in_task(
             spec: &spec.process,
             filters,
             broker,
-            preallocation,
             streams: theirs.each_ref().map(AsFd::as_fd),
             terminal: spec.terminal.is_some(),
             scope: ipc_scope,

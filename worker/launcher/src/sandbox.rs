@@ -4,6 +4,7 @@
 //! sequence in which that process drops its privileges until it executes the image's command.
 
 pub(crate) mod archive;
+pub(crate) mod broker;
 pub(crate) mod capabilities;
 pub(crate) mod cgroup;
 pub(crate) mod child;
@@ -15,7 +16,7 @@ pub(crate) mod mounts;
 pub(crate) mod namespaces;
 pub(crate) mod network;
 pub(crate) mod options;
-pub(crate) mod preallocation;
+mod preallocation;
 pub(crate) mod process;
 pub(crate) mod resolver_files;
 pub(crate) mod seccomp;

@@ -12,16 +12,15 @@ mod watch;
 use crate::descriptors::next_descriptor;
 use crate::error::LauncherErrorContext;
 use crate::safe_fs::FilesystemUidGuard;
+use crate::sandbox::broker::{BrokeredCalls, SyscallBroker};
 use crate::sandbox::cgroup::{CgroupEntry, CgroupSet, CgroupThawHandle, counter, move_process};
 use crate::sandbox::confine::run_task;
 use crate::sandbox::disk::EncryptedDisk;
 use crate::sandbox::mounts::{StagedMounts, TaskMounts};
 use crate::sandbox::namespaces;
 use crate::sandbox::network::{self, TaskNetwork};
-use crate::sandbox::preallocation::PreallocationBroker;
 use crate::sandbox::process::PidfdProcess;
 use crate::sandbox::seccomp::SeccompFilters;
-use crate::sandbox::setuid::ChmodBroker;
 use crate::sandbox::{capabilities, child};
 use crate::tasks::socket_path;
 use bulkhead_launcher_protocol::connection::{SeqpacketConnection, listen};
@@ -145,15 +144,14 @@ fn start(
     rustix::process::umask(Mode::empty());
     rustix::process::setsid().step("create a process session with setsid")?;
     raise_oom_score()?;
-    let broker = spec.writes_to_host().then(ChmodBroker::start).transpose();
-    let broker = broker.step("start the broker for chmod")?;
     let is_unlimited = |mount: &TaskVolumeMount| !mount.read_only && mount.bytes == 0;
     // A volume beyond those of the spec holds the writable layer.
     let can_fill_disk = spec.volumes.iter().any(is_unlimited) || record.volumes.len() > spec.volumes.len();
-    // A process can have only one seccomp listener.
-    let preallocation =
-        (can_fill_disk && !spec.writes_to_host()).then(|| PreallocationBroker::start(&record.groups));
-    let preallocation = preallocation.transpose().step("start the broker for fallocate")?;
+    let brokered = BrokeredCalls {
+        chmod: spec.writes_to_host(),
+        fallocate: can_fill_disk,
+    };
+    let broker = SyscallBroker::start(brokered, &record.groups).step("start the broker for system calls")?;
     let log = directory.try_clone();
     let log = log.and_then(|directory| LogWriter::create(directory, spec.limits.log_bytes));
     let log = log.step("create the task's log")?;
@@ -209,15 +207,7 @@ fn start(
     let flags = namespaces::clone_flags(spec);
     let (process, calls) = child::start_in_cgroups(&cgroups, flags, None, prepare, |report| {
         let output = [output_end.as_fd(), error_end.as_fd()];
-        run_task(
-            spec,
-            &stage,
-            &task_filters,
-            broker.as_ref(),
-            preallocation.as_ref(),
-            output,
-            report,
-        )
+        run_task(spec, &stage, &task_filters, broker.as_ref(), output, report)
     })?;
     drop((stage, output_end, error_end, cgroups));
 

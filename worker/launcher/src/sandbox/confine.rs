@@ -5,11 +5,10 @@
 //! step needs a privilege that a later step drops. A failure is reported to the supervisor, and the command
 //! does not run.
 
+use super::broker::SyscallBroker;
 use super::landlock::{self, LandlockIpcScope};
 use super::mounts::StagedMounts;
-use super::preallocation::PreallocationBroker;
 use super::seccomp::SeccompFilters;
-use super::setuid::ChmodBroker;
 use super::user::{MAX_ACCOUNTS_BYTES, ResolvedUser, UserSpec};
 use super::{capabilities, exec_error, options, sys};
 use crate::error::LauncherErrorContext;
@@ -41,8 +40,7 @@ pub(crate) fn run_task(
     spec: &TaskSpec,
     stage: &StagedMounts,
     filters: &SeccompFilters,
-    broker: Option<&ChmodBroker>,
-    preallocation: Option<&PreallocationBroker>,
+    broker: Option<&SyscallBroker>,
     [output, error]: [BorrowedFd<'_>; 2],
     report: BorrowedFd<'_>,
 ) -> Result<Infallible, LauncherError> {
@@ -84,7 +82,6 @@ pub(crate) fn run_task(
         spec,
         filters,
         broker,
-        preallocation,
         streams: [null.as_fd(), output, error],
         terminal: false,
         copy: None,
@@ -101,10 +98,8 @@ pub(crate) struct SandboxedCommand<'a> {
     pub spec: &'a TaskSpec,
     /// The seccomp filters.
     pub filters: &'a SeccompFilters,
-    /// The broker for `chmod`, if the task can write to the host.
-    pub broker: Option<&'a ChmodBroker>,
-    /// The broker for `fallocate`, if the task needs one.
-    pub preallocation: Option<&'a PreallocationBroker>,
+    /// The broker, if the task needs one.
+    pub broker: Option<&'a SyscallBroker>,
     /// The descriptors for stdin, stdout and stderr.
     pub streams: [BorrowedFd<'a>; 3],
     /// Whether stdin, stdout and stderr all refer to one terminal. If so, that terminal becomes the command's
@@ -153,10 +148,9 @@ impl SandboxedCommand<'_> {
         let root_capabilities =
             (spec.sandbox == SandboxMode::Baseline).then(|| options::capabilities(&spec.options));
         if let Some(broker) = self.broker {
-            broker.attach().step("deny setuid files in bind mounts")?;
-        }
-        if let Some(broker) = self.preallocation {
-            broker.attach().step("limit the preallocation of disk space")?;
+            broker
+                .attach()
+                .step("install the seccomp filter for the broker")?;
         }
         capabilities::become_task_user(user, root_capabilities).step("drop privileges")?;
         rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
@@ -280,7 +274,7 @@ fn open_in_root(path: impl Arg, flags: OFlags) -> Result<OwnedFd, Errno> {
 pub(super) fn read_prefix(path: impl Arg + Copy, max_bytes: u64) -> io::Result<Option<Vec<u8>>> {
     let flags = OFlags::RDONLY | OFlags::NONBLOCK;
     let opened = match open_in_root(path, flags) {
-        // The seccomp filter of a task with a `ChmodBroker` denies `openat2`. By then, the sandbox is complete.
+        // The seccomp filter of a task that can write to the host denies `openat2`. By then, the sandbox is complete.
         Err(Errno::NOSYS) => openat(CWD, path, flags | OFlags::CLOEXEC, Mode::empty()),
         opened => opened,
     };

@@ -6,12 +6,11 @@
 //! process. The *arguments* filter is hand-assembled, because libseccomp compares 64 bits where the kernel
 //! reads 32: `TIOCSTI | 1 << 32` is TIOCSTI.
 //!
-//! A task that can write to the host gets a third filter, for [`super::setuid`].
-//!
-//! Any other task that can write to a volume without a size gets one for [`super::preallocation`].
+//! A task with a [broker](super::broker) gets a third filter.
 //!
 //! Compiling takes milliseconds, so the launcher does it once and passes the result to supervisors.
 
+use super::broker::BrokeredCalls;
 use super::sys;
 use crate::error::LauncherErrorContext;
 use bulkhead_launcher_protocol::message::LauncherError;
@@ -179,12 +178,6 @@ const SET_ID_RULES: &[SyscallArgumentRule] = &[
         check: SyscallArgumentCondition::OneOf(&[]),
         otherwise: NOT_IMPLEMENTED,
     },
-    // If the broker died, the task's own listener would receive the notifications, and could let the calls through.
-    rule(
-        libc::SYS_seccomp,
-        1,
-        SyscallArgumentCondition::NoBits(NEW_LISTENER),
-    ),
 ];
 
 const fn mode_rule(call: libc::c_long, argument: u32, otherwise: u32) -> SyscallArgumentRule {
@@ -208,17 +201,42 @@ const fn open_rule(call: libc::c_long, flags: u32) -> SyscallArgumentRule {
     }
 }
 
-/// Installs the filter for setuid and setgid bits on the current thread, and returns the listener for its notifications.
+/// Installs the filter for a broker's `calls` on the current thread, and returns the listener for its notifications.
 ///
-/// A thread can have only one listener, and a container manager such as LXD may have taken it. The filter then denies the
-/// calls that it would have passed on, and this returns `None`.
-pub(super) fn load_set_id_filter() -> io::Result<Option<OwnedFd>> {
-    match sys::load_filter_with_listener(&compile_arguments(SET_ID_RULES)) {
+/// A thread can have only one listener, and a container manager such as LXD may have taken it. This then returns `None`.
+/// A `chmod` that needs the broker is denied in that case, and `fallocate` is not limited.
+pub(super) fn load_broker_filter(calls: BrokeredCalls) -> io::Result<Option<OwnedFd>> {
+    // A broker for `fallocate` is frozen with its task, so the freezer must be able to interrupt a caller that waits for it.
+    let wait_flags = if calls.fallocate {
+        0
+    } else {
+        libc::SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV
+    };
+    match sys::load_filter_with_listener(&compile_for_broker(calls), wait_flags) {
         Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {
-            sys::load_filter(&compile_without_notifications(SET_ID_RULES)).map(|()| None)
+            if calls.chmod {
+                sys::load_filter(&compile_without_notifications(SET_ID_RULES))?;
+            }
+            Ok(None)
         }
         loaded => loaded.map(Some),
     }
+}
+
+fn compile_for_broker(calls: BrokeredCalls) -> Vec<u64> {
+    // If the broker died, the task's own listener would receive the notifications, and could let the calls through.
+    let mut rules = vec![rule(
+        libc::SYS_seccomp,
+        1,
+        SyscallArgumentCondition::NoBits(NEW_LISTENER),
+    )];
+    if calls.chmod {
+        rules.extend_from_slice(SET_ID_RULES);
+    }
+    if calls.fallocate {
+        rules.extend_from_slice(PREALLOCATION_RULES);
+    }
+    compile_arguments(&rules)
 }
 
 /// Compiles `rules` so that they deny each call that would need a listener.
@@ -248,18 +266,7 @@ const PREALLOCATION_RULES: &[SyscallArgumentRule] = &[
         check: SyscallArgumentCondition::NoneOf(&[0x4030_5828, 0x4030_582a, 0x4030_5839, 0x401c_5820]),
         otherwise: NOT_SUPPORTED,
     },
-    // If the broker died, the task's own listener could let the calls through.
-    rule(
-        libc::SYS_seccomp,
-        1,
-        SyscallArgumentCondition::NoBits(NEW_LISTENER),
-    ),
 ];
-
-/// Installs the filter for preallocation on the current thread, and returns the listener for its notifications.
-pub(super) fn load_preallocation_filter() -> io::Result<OwnedFd> {
-    sys::load_filter_with_interruptible_listener(&compile_arguments(PREALLOCATION_RULES))
-}
 
 /// The two compiled seccomp filters: the allowlist of system calls, and the rules on their arguments. Each instruction
 /// is a `struct sock_filter`.
@@ -429,6 +436,11 @@ fn compile_arguments(rules: &[SyscallArgumentRule]) -> Vec<u64> {
 mod tests {
     use super::*;
 
+    const ALL_CALLS: BrokeredCalls = BrokeredCalls {
+        chmod: true,
+        fallocate: true,
+    };
+
     /// Interprets a filter as the kernel would. Supports only the instructions that `compile_arguments`
     /// emits.
     fn run<const N: usize>(program: &[u64], call: libc::c_long, arguments: [u64; N]) -> u32 {
@@ -492,7 +504,7 @@ mod tests {
 
     #[test]
     fn no_system_call_can_set_a_setuid_or_setgid_bit_without_the_broker() {
-        let program = compile_arguments(SET_ID_RULES);
+        let program = compile_for_broker(ALL_CALLS);
         let fallback = compile_without_notifications(SET_ID_RULES);
         let [create, temporary] =
             [libc::O_CREAT, libc::O_TMPFILE].map(|flag| u64::from(flag.cast_unsigned()));
@@ -521,7 +533,7 @@ mod tests {
 
     #[test]
     fn no_system_call_can_preallocate_disk_space_without_the_broker() {
-        let program = compile_arguments(PREALLOCATION_RULES);
+        let program = compile_for_broker(ALL_CALLS);
         for mode in [0, 1, 0x10, 0x40, 0x80, 3 << 32] {
             assert_eq!(run(&program, libc::SYS_fallocate, [3, mode]), NOTIFY);
         }

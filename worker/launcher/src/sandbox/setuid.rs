@@ -4,7 +4,7 @@
 //! - **New files.** A seccomp filter denies creating a file with a setuid or setgid bit. No task has the capability to
 //!   set file capabilities.
 //! - **`chmod`.** Applications set these bits on directories, but a filter cannot tell a directory from a file. It passes
-//!   such a call to the *broker*, a process outside the task that makes the call with the caller's credentials. For anything
+//!   such a call to the [broker](super::broker), which makes the call with the caller's credentials. For anything
 //!   but a directory, the broker drops the bits. The task's own call never continues, so it cannot swap the file after a check.
 //!   If the launcher itself runs under a seccomp listener, there can be no broker, and the filter denies these calls.
 //! - **Existing files.** A write through a shared mapping keeps a file's privileges, so a [`PrivilegeScan`] removes them
@@ -16,29 +16,21 @@ mod scan;
 
 pub(super) use scan::PrivilegeScan;
 
-use super::confine::become_namespace_root;
-use super::seccomp::{self, SET_ID_BITS, SeccompFilters};
+use super::seccomp::SET_ID_BITS;
 use super::sys;
-use crate::clock;
 use crate::safe_fs::open_directory;
-use bulkhead_launcher_protocol::connection::SeqpacketConnection;
-use rustix::event::{PollFd, PollFlags};
-use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, chmodat, fstat, openat};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, chmodat, fstat, openat};
 use rustix::io::Errno;
-use rustix::thread::{CapabilitySet, CapabilitySets, Gid, LinkNameSpaceType, set_capabilities};
+use rustix::thread::{CapabilitySet, CapabilitySets, Gid, set_capabilities};
 use std::ffi::CStr;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::fs::FileExt;
 
-/// The system calls that the broker may make once it has joined the task's user namespace.
-const SYSTEM_CALLS: &str = "brk capset chroot clock_gettime close exit exit_group fchdir fchmodat fcntl fstat futex ioctl
-    lseek madvise mmap mremap munmap newfstatat openat poll ppoll pread64 read restart_syscall setfsgid setfsuid setgroups
-    statx";
 /// The capabilities of the broker, which apply only within the task's user namespace. It needs them to inspect a caller,
 /// and to act like it.
-const CAPABILITIES: CapabilitySet = CapabilitySet::SYS_PTRACE
+pub(super) const CAPABILITIES: CapabilitySet = CapabilitySet::SYS_PTRACE
     .union(CapabilitySet::SYS_CHROOT)
     .union(CapabilitySet::SETUID)
     .union(CapabilitySet::SETGID)
@@ -54,68 +46,8 @@ pub(super) const READ_ANY_FILE: OFlags = OFlags::RDONLY
     .union(OFlags::NOCTTY)
     .union(OFlags::CLOEXEC);
 
-/// The connection to a broker that waits for the process that it is to serve.
-#[derive(Debug)]
-pub(crate) struct ChmodBroker(SeqpacketConnection);
-
-impl ChmodBroker {
-    /// Forks a broker. The caller must be root, and must still see the host's `/proc`. The broker exits with the last
-    /// process that it serves.
-    pub(crate) fn start() -> io::Result<ChmodBroker> {
-        let (ours, theirs) = SeqpacketConnection::pair()?;
-        if sys::fork(0, None)?.is_none() {
-            let served = sys::close_all_but(theirs.as_fd()).and_then(|()| serve(&theirs));
-            sys::exit_now(i32::from(served.is_err()));
-        }
-        Ok(ChmodBroker(ours))
-    }
-
-    /// Installs the filter on the current process, which must be privileged in the task's namespaces, and has the broker
-    /// serve it and its descendants. If the broker fails, the calls that need it fail.
-    pub(crate) fn attach(&self) -> io::Result<()> {
-        let namespace = File::open("/proc/self/ns/user")?;
-        match seccomp::load_set_id_filter()? {
-            Some(listener) => self.0.send(&(), &[listener.as_fd(), namespace.as_fd()]),
-            // The broker exits when its connection is closed.
-            None => Ok(()),
-        }
-    }
-}
-
-/// Runs the broker.
-fn serve(connection: &SeqpacketConnection) -> io::Result<()> {
-    let Some(((), descriptors)) = connection.wait::<()>()? else {
-        return Ok(());
-    };
-    let [listener, namespace] = <[OwnedFd; 2]>::try_from(descriptors).map_err(|_| Errno::INVAL)?;
-    let proc = open_directory(CWD, "/proc")?;
-    let filters = SeccompFilters::from_list(SYSTEM_CALLS)?;
-    rustix::thread::move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::User))?;
-    become_namespace_root().map_err(io::Error::other)?;
-    super::capabilities::drop_all_except(CAPABILITIES)?;
-    filters.load()?;
-    loop {
-        let mut sources = [PollFd::new(&listener, PollFlags::IN)];
-        clock::wait(&mut sources, None)?;
-        if sources[0].revents().contains(PollFlags::HUP) {
-            return Ok(());
-        }
-        let call = match sys::receive_notification(listener.as_fd()) {
-            // A signal has interrupted the call.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            received => received?,
-        };
-        let errno = match change_mode(&proc, &listener, &call) {
-            Ok(()) => 0,
-            Err(error) => error.raw_os_error().unwrap_or(libc::EPERM),
-        };
-        let _ = sys::answer_notification(listener.as_fd(), call.id, errno); // fails if the caller was killed
-    }
-}
-
 /// Makes a `chmod`, `fchmod` or `fchmodat` call for its caller. `proc` is the host's procfs.
-fn change_mode(proc: &OwnedFd, listener: &OwnedFd, call: &libc::seccomp_notif) -> io::Result<()> {
-    set_effective_capabilities(CAPABILITIES)?;
+pub(super) fn change_mode(proc: &OwnedFd, listener: &OwnedFd, call: &libc::seccomp_notif) -> io::Result<()> {
     let caller = open_directory(proc, call.pid.to_string())?;
     sys::check_notification(listener.as_fd(), call.id)?;
     let [first, second, third, ..] = call.data.args;
@@ -127,6 +59,8 @@ fn change_mode(proc: &OwnedFd, listener: &OwnedFd, call: &libc::seccomp_notif) -
     };
     let (base, path) = locate(base, path.as_deref());
     let base = openat(&caller, base, PATH_ONLY, Mode::empty())?;
+    // A caller that a signal has interrupted may have reused the memory or the descriptor.
+    sys::check_notification(listener.as_fd(), call.id)?;
     imitate(&caller)?;
     let file = match path {
         Some(path) => openat(&base, path, PATH_ONLY, Mode::empty())?,

@@ -85,21 +85,12 @@ pub(crate) fn load_filter(program: &[u64]) -> io::Result<()> {
     set_filter(program, 0).map(drop)
 }
 
-/// Like [`load_filter`], but returns a listener for the filter's notifications (seccomp_unotify(2)). Once a
-/// notification has been received, only a fatal signal interrupts its system call.
-pub(crate) fn load_filter_with_listener(program: &[u64]) -> io::Result<OwnedFd> {
-    let flags = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER | libc::SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV;
+/// Like [`load_filter`], but returns a listener for the filter's notifications (seccomp_unotify(2)). Any signal
+/// interrupts a call that waits for its answer, unless `wait_flags` is `SECCOMP_FILTER_FLAG_WAIT_KILLABLE_RECV`.
+pub(crate) fn load_filter_with_listener(program: &[u64], wait_flags: libc::c_ulong) -> io::Result<OwnedFd> {
+    let flags = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER | wait_flags;
     let listener = libc::c_int::try_from(set_filter(program, flags)?).expect("descriptors fit");
     // SAFETY: with these flags, the call returns a new descriptor that has no other owner.
-    Ok(unsafe { OwnedFd::from_raw_fd(listener) })
-}
-
-/// Like [`load_filter`], but returns a listener for the filter's notifications. Any signal interrupts a call that waits for
-/// its answer, and so does the cgroup freezer.
-pub(crate) fn load_filter_with_interruptible_listener(program: &[u64]) -> io::Result<OwnedFd> {
-    let listener = set_filter(program, libc::SECCOMP_FILTER_FLAG_NEW_LISTENER)?;
-    let listener = libc::c_int::try_from(listener).expect("descriptors fit");
-    // SAFETY: with this flag, the call returns a new descriptor that has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(listener) })
 }
 
