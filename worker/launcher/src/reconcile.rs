@@ -30,6 +30,11 @@ pub(crate) fn reconcile(server: &mut LauncherServer, records: Vec<TaskRecord>) -
         if is_still_running(&record, &server.boot_id, recorded_exit.is_some(), peer) {
             tracing::info!(task.id = %id, "took over a running task from the previous launcher process");
             record.supervisor = peer;
+            // The previous launcher may have exited while the task was paused. A supervisor that is still starting its task,
+            // or is from an earlier release, may not resume it.
+            if let Some(Err(error)) = record.groups.freezer().map(|freezer| freezer.thaw()) {
+                tracing::error!(task.id = %id, %error, "could not resume a paused task");
+            }
             let control = socket.map(SeqpacketConnection::from_descriptor).transpose()?;
             let task = TrackedTask::new(record, TaskState::Running, control);
             server.tasks.insert(id, task);

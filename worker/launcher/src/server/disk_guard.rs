@@ -97,6 +97,8 @@ impl LauncherServer {
     pub(super) fn guard_disk(&mut self) -> Duration {
         let interval = self.check_disk().unwrap_or_else(|error| {
             tracing::debug!(%error, "could not check or change the reserve of the disk");
+            // Otherwise the tasks would stay frozen for as long as the error lasts.
+            self.disk.ledger.end_turns();
             Duration::MAX
         });
         self.resume_writers();

@@ -3,12 +3,19 @@
 //! No file is measured, because a task can hide files. Instead the owners run one at a time while the disk is short of
 //! space, and each is charged what the file system loses during its turn. An owner may take half as much as it leaves.
 //! What it held before does not count. Each round has a turn in which nobody runs, and the loss of that turn is the host's.
+//!
+//! Turns slow every owner down, so they last only while the disk keeps losing space. An owner that writes only between them
+//! is not charged, and therefore they do not end in the last quarter of the headroom.
 
 use crate::safe_fs::tree::DiskUse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// No owner is stopped for taking less than one part in this many of the headroom.
 const MIN_SHARE_DIVISOR: u64 = 64;
+/// The disk is stable if it has lost less than the minimum share in this many turns, and in at least one round.
+const STABLE_TURNS: u32 = 64;
+/// The turns do not end while less than one part in this many of the headroom is available.
+const FLOOR_DIVISOR: u64 = 4;
 
 /// What has happened on the disk since the previous observation.
 #[derive(Debug)]
@@ -50,7 +57,12 @@ pub(crate) struct HeadroomLedger {
     available: DiskUse,
     taken: BTreeMap<String, DiskUse>,
     stopped: BTreeSet<String>,
-    /// Once an owner is stopped, the others run together again until less than this is available.
+    /// The space that was available when the owners began to take turns.
+    available_at_first_turn: DiskUse,
+    /// The space that was available at the last check for a stable disk, and the number of turns since then.
+    available_at_check: DiskUse,
+    turns_since_check: u32,
+    /// Once an owner is stopped or the disk is stable, the owners run together again until less than this is available.
     lowered_headroom: Option<DiskUse>,
 }
 
@@ -81,17 +93,26 @@ impl HeadroomLedger {
             *self = HeadroomLedger::default();
             return None;
         }
-        if self.turn != DiskTurn::Everybody {
+        if self.turn == DiskTurn::Everybody {
+            self.taken.clear();
+            self.available_at_first_turn = seen.available;
+            self.available_at_check = seen.available;
+            self.turns_since_check = 0;
+        } else {
             self.charge(seen);
+            self.turns_since_check = self.turns_since_check.saturating_add(1);
         }
         self.available = seen.available;
         let offender = self.find_offender(seen);
+        let lowered = combine(seen.available, seen.headroom, |left, _| left - left / 4);
         if let Some(owner) = &offender {
             self.stopped.insert(owner.clone());
             // The others get new shares of what is left.
             self.taken.clear();
-            let lowered = combine(seen.available, seen.headroom, |left, _| left - left / 4);
             self.lowered_headroom = Some(lowered);
+        } else if self.check_stable(seen) {
+            let with_floor = |lowered: u64, headroom: u64| lowered.max(headroom / FLOOR_DIVISOR);
+            self.lowered_headroom = Some(combine(lowered, seen.headroom, with_floor));
         }
         self.turn = self.next_turn(seen);
         offender
@@ -100,6 +121,23 @@ impl HeadroomLedger {
     /// Sets the space at the start of the turn, so that nobody is charged for a change that the launcher has made.
     pub(crate) fn begin_turn(&mut self, available: DiskUse) {
         self.available = available;
+    }
+
+    /// Lets everybody run until the next observation.
+    pub(crate) fn end_turns(&mut self) {
+        self.turn = DiskTurn::Everybody;
+    }
+
+    /// Returns whether a check is due at the end of this round, and finds that the disk has hardly lost any space.
+    fn check_stable(&mut self, seen: &DiskObservation) -> bool {
+        if self.turn != DiskTurn::Nobody || self.turns_since_check < STABLE_TURNS {
+            return false;
+        }
+        let lost = combine(self.available_at_check, seen.available, u64::saturating_sub);
+        self.available_at_check = seen.available;
+        self.turns_since_check = 0;
+        let tolerated = combine(seen.headroom, lost, |headroom, _| headroom / MIN_SHARE_DIVISOR);
+        !is_below(tolerated, lost)
     }
 
     fn charge(&mut self, seen: &DiskObservation) {
@@ -115,7 +153,8 @@ impl HeadroomLedger {
                 taken.bytes = taken.bytes.saturating_add(lost.bytes.min(*written));
             }
         }
-        let missing = combine(seen.headroom, seen.available, u64::saturating_sub);
+        // A file system may report freed space in a later turn. The charges of an owner that replaces its files must not add up.
+        let missing = combine(self.available_at_first_turn, seen.available, u64::saturating_sub);
         for taken in self.taken.values_mut() {
             if seen.ran.is_empty() {
                 // The host has presumably taken as much during each of the other turns.
@@ -269,6 +308,23 @@ mod tests {
             disk.available = HEADROOM;
             disk.step(&[], None);
             assert!(disk.ledger.is_idle());
+        }
+    }
+
+    #[test]
+    fn databases_that_replace_their_files_run_together_on_a_stable_disk_and_are_never_stopped() {
+        const SEGMENT: u64 = HEADROOM / 100;
+        for percent in [90, 50, 30, 10] {
+            let mut disk = Disk::new(HEADROOM * percent / 100, false);
+            let mut freed = 0;
+            for _ in 0..2_000 {
+                // The file system reports the space of the deleted segment a turn late.
+                disk.available += freed;
+                freed = SEGMENT * u64::from(disk.may_run("shop"));
+                disk.step(&[("blog", 0), ("shop", SEGMENT)], None);
+                assert!(disk.ledger.stopped.is_empty(), "{percent}%");
+            }
+            assert_eq!(disk.ledger.is_idle(), percent > 25, "{percent}%");
         }
     }
 
