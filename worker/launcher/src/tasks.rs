@@ -150,6 +150,9 @@ pub(crate) fn boot_id() -> io::Result<String> {
         .to_owned())
 }
 
+/// The file in a task's directory that holds its writable layer before Linux 6.6.
+pub(crate) const LAYER_FILE: &str = "layer";
+
 /// The store of per-task directories.
 #[derive(Debug)]
 pub(crate) struct TaskStore {

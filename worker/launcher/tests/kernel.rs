@@ -128,6 +128,30 @@ fn writable_root_file_system_is_limited_to_half_of_the_memory_limit() {
 }
 
 #[test]
+fn task_that_fills_the_disk_with_its_writable_layer_is_stopped() {
+    if !has_root() {
+        return;
+    }
+    // Since Linux 6.6, the layer is in memory.
+    let host_info = TestLauncher::start().host_info();
+    if host_info.tmpfs_xattrs || !has("loop devices", host_info.volume_sizes) {
+        return;
+    }
+    // $3 is the value of --data.
+    let script = r#"mkdir -m 700 "$3/launcher" && mke2fs -q -t ext4 -b 4096 -m 0 "$3/disk" 400M >/dev/null &&
+        mount -o loop "$3/disk" "$3/launcher" && exec "$@""#;
+    let mut node = TestLauncher::start_with(&["unshare", "--mount", "sh", "-c", script, "sh"]);
+    let mut spec = writable_spec(&mut node, &["grow", "/large", "256"]);
+    spec.limits.memory_bytes = 2 << 30;
+    node.start_task(&spec).unwrap();
+    let exit = node.wait_exit(&spec.task);
+    assert!(exit.message.contains("have filled the disk"), "{exit:?}");
+    node.remove(&spec.task).unwrap();
+    // Dropping the node lists this directory, which is otherwise visible only to the launcher.
+    fs::create_dir_all(node.data().join("launcher/tasks")).unwrap();
+}
+
+#[test]
 fn task_supervisor_sets_its_own_process_name() {
     if !has_root() {
         return;

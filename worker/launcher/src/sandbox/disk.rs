@@ -112,13 +112,13 @@ pub(crate) fn create(file: &Path, bytes: u64) -> io::Result<()> {
     Ok(rustix::fs::syncfs(&root)?)
 }
 
-/// Creates and mounts a file system in a sparse, unlinked file in the current directory. The user `owner` owns its root.
+/// Creates and mounts a file system in the new, sparse file `path`. The user `owner` owns its root.
 ///
-/// The kernel frees the file and the loop device at the last unmount, so nothing remains after a crash.
-pub(crate) fn mount_temporary(size_bytes: u64, owner: u32) -> io::Result<OwnedFd> {
+/// The kernel frees the loop device at the last unmount. The launcher measures the file, and deletes it afterward.
+pub(crate) fn mount_temporary(path: &str, size_bytes: u64, owner: u32) -> io::Result<OwnedFd> {
     let size_bytes = size_bytes.min(MAX_TEMPORARY_BYTES);
-    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
-    let file = File::from(openat(CWD, ".", flags, Mode::RUSR | Mode::WUSR)?);
+    let flags = OFlags::CREATE | OFlags::EXCL | OFlags::RDWR | OFlags::CLOEXEC;
+    let file = File::from(openat(CWD, path, flags, Mode::RUSR | Mode::WUSR)?);
     file.set_len(size_bytes)?;
     let inodes = (size_bytes / BYTES_PER_INODE).min(MAX_TEMPORARY_INODES);
     let mut command = mke2fs_command()?;
@@ -142,6 +142,23 @@ pub(crate) fn mount_temporary(size_bytes: u64, owner: u32) -> io::Result<OwnedFd
         ];
         new_mount("ext4", &options, NOSUID_NODEV)
     })
+}
+
+/// Deletes a file of [`mount_temporary`] that may still be mounted. Its space is free at once, and the kernel drops the data
+/// that it has not written yet. The last unmount would otherwise write all of it.
+pub(crate) fn discard_temporary(file: &Path) -> io::Result<()> {
+    let task_store = file.ancestors().nth(2).unwrap_or(file);
+    let path_end = file.strip_prefix(task_store).unwrap_or(file);
+    open(file)?.set_len(0)?;
+    // The kernel shows only the end of the path, because the file was opened in another mount namespace.
+    for (number, _) in loop_devices()?
+        .iter()
+        .filter(|(_, path)| path.ends_with(path_end))
+    {
+        // This fails if the device has been detached meanwhile, and has no effect on the device of another file.
+        let _ = open(format!("/dev/loop{number}")).and_then(|disk| sys::resize_loop_device(disk.as_fd()));
+    }
+    fs::remove_file(file)
 }
 
 fn mke2fs_command() -> io::Result<Command> {
@@ -197,16 +214,23 @@ fn open(path: impl AsRef<Path>) -> io::Result<File> {
 /// Returns the loop device that `file` is already attached to. Two devices for one file would overwrite each
 /// other's writes.
 fn find_loop_device(file: &Path) -> io::Result<Option<u32>> {
+    let attached = loop_devices()?.into_iter().find(|(_, path)| path == file);
+    Ok(attached.map(|(number, _)| number))
+}
+
+/// Returns the number and the file of each attached loop device.
+fn loop_devices() -> io::Result<Vec<(u32, PathBuf)>> {
+    let mut devices = Vec::new();
     for entry in fs::read_dir("/sys/block")? {
         let entry = entry?;
         let name = entry.file_name();
         let number = name
             .to_str()
-            .and_then(|text| text.strip_prefix("loop")?.parse().ok());
+            .and_then(|text| text.strip_prefix("loop")?.parse::<u32>().ok());
         let backing_file = fs::read_to_string(entry.path().join("loop/backing_file"));
-        if backing_file.is_ok_and(|path| Path::new(path.trim_end_matches('\n')) == file) {
-            return Ok(number);
+        if let (Some(number), Ok(path)) = (number, backing_file) {
+            devices.push((number, PathBuf::from(path.trim_end_matches('\n'))));
         }
     }
-    Ok(None)
+    Ok(devices)
 }

@@ -295,6 +295,14 @@ pub(crate) fn attach_loop_device(disk: BorrowedFd<'_>, file: BorrowedFd<'_>) -> 
 
 const _: () = assert!(size_of::<LoopDeviceConfig>() == 304);
 
+/// Makes a loop device adopt the current size of its file (`LOOP_SET_CAPACITY`, loop(4)).
+pub(crate) fn resize_loop_device(disk: BorrowedFd<'_>) -> io::Result<()> {
+    const LOOP_SET_CAPACITY: libc::Ioctl = 0x4C07;
+    // SAFETY: the request has no argument, and touches no memory.
+    let result = unsafe { libc::ioctl(disk.as_raw_fd(), LOOP_SET_CAPACITY, 0) };
+    Ok(Errno::result(result).map(drop)?)
+}
+
 /// `struct fscrypt_add_key_arg` of the kernel's `linux/fscrypt.h`, with a key after it.
 #[repr(C)]
 struct FscryptAddKeyArg {

@@ -3,24 +3,30 @@
 //! The kernel limits only volumes with a size. When the disk runs short of space, the launcher pauses the tasks that can
 //! write to other volumes, and lets their owners take the turns that the [`HeadroomLedger`] chooses. It kills the tasks of an
 //! owner that has used up its share. Half of the headroom is the [`DiskReserve`], in case a task is faster than the launcher.
+//!
+//! Before Linux 6.6, a writable layer is a sparse file. The launcher measures that file instead of pausing its task.
 
 use super::{LauncherServer, TrackedTask};
 use crate::clock;
+use crate::sandbox::disk;
 use crate::storage::headroom::{DiskObservation, DiskTurn, HeadroomLedger};
 use crate::storage::reserve::{DiskReserve, FreeSpace};
-use crate::tasks::TaskRecord;
+use crate::tasks::{LAYER_FILE, TaskRecord};
 use bulkhead_launcher_protocol::message::{LauncherError, LauncherErrorCode, TaskId, TaskSpec};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 /// The reason why a task is killed, or does not start.
-pub(super) const FILLED_DISK: &str = "the volumes of its stack have filled the disk of its node; free some space \
+pub(super) const FILLED_DISK: &str = "the volumes or writable layers of its stack have filled the disk of its node; free some space \
     there, for example by removing or moving a volume, and the task can start again";
 /// The assumed maximum rates at which tasks write. The next check is due before they could reach the headroom.
 const MAX_BYTES_PER_MS: u64 = 4 << 20;
 const MAX_INODES_PER_MS: u64 = 500;
+/// The unit of `st_blocks`.
+const BLOCK_BYTES: u64 = 512;
 /// How long the end of a turn waits for system calls to return, and how often it checks.
 const FREEZE_TIMEOUT: Duration = Duration::from_millis(20);
 const FREEZE_POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -34,6 +40,8 @@ pub(crate) struct DiskGuard {
     ledger: HeadroomLedger,
     /// The tasks that take turns.
     writers: BTreeMap<TaskId, DiskWriter>,
+    /// The allocated bytes of each writable layer that is stored in a file.
+    layer_bytes: BTreeMap<TaskId, u64>,
     next_release_at: Duration,
 }
 
@@ -50,23 +58,21 @@ impl DiskGuard {
             reserve,
             ledger: HeadroomLedger::default(),
             writers: BTreeMap::new(),
+            layer_bytes: BTreeMap::new(),
             next_release_at: Duration::ZERO,
         }
     }
 
     /// Returns whether the disk must be checked even while no task runs.
     pub(super) fn is_active(&self) -> bool {
-        self.reserve.held() > 0 || !self.ledger.is_idle()
+        self.reserve.held() > 0 || !self.layer_bytes.is_empty() || !self.ledger.is_idle()
     }
 
-    /// Fails if a task would write to a volume without a size, and its owner has filled the disk. Otherwise allocates
-    /// the reserve before such a task can.
-    pub(super) fn admit(&mut self, spec: &TaskSpec) -> Result<(), LauncherError> {
-        if spec
-            .volumes
-            .iter()
-            .all(|mount| mount.read_only || mount.bytes > 0)
-        {
+    /// Fails if a task would write to a volume without a size or to a layer on the disk, and its owner has filled the
+    /// disk. Otherwise allocates the reserve before such a task can.
+    pub(super) fn admit(&mut self, spec: &TaskSpec, has_layer_on_disk: bool) -> Result<(), LauncherError> {
+        let mut mounts = spec.volumes.iter();
+        if !has_layer_on_disk && mounts.all(|mount| mount.read_only || mount.bytes > 0) {
             return Ok(());
         }
         if self.ledger.is_stopped(&spec.owner) {
@@ -107,7 +113,8 @@ impl LauncherServer {
 
     /// Ends the current turn, if the disk is short of space, and chooses the next one.
     fn check_disk(&mut self) -> io::Result<Duration> {
-        let has_writers = self.tasks.values().any(|task| self.can_fill_disk(task));
+        let has_writers = self.tasks_with_layer_files().next().is_some()
+            || self.tasks.values().any(|task| self.can_fill_disk(task));
         if !has_writers && !self.disk.is_active() {
             return Ok(Duration::MAX);
         }
@@ -125,17 +132,20 @@ impl LauncherServer {
             ran = self.pause_writers(&writers);
             free = self.disk.reserve.free_space()?;
         }
+        let layer_growth = self.measure_layers();
         let owners = writers.iter().map(|id| self.tasks[id].record.owner().to_owned());
         let seen = DiskObservation {
             available: self.disk.reserve.available(free),
             headroom: free.headroom,
             owners: owners.collect(),
             ran,
+            layer_growth,
         };
         if let Some(owner) = self.disk.ledger.observe(&seen) {
             tracing::warn!(?owner, "stopping an owner that has used up its share of the disk");
             self.disk.next_release_at = Duration::ZERO;
         }
+        writers.extend(self.disk.layer_bytes.keys().cloned());
         self.kill_stopped(&writers);
         self.disk.release_if_needed(free)?;
         if *self.disk.ledger.turn() != DiskTurn::Everybody {
@@ -157,6 +167,35 @@ impl LauncherServer {
     pub(super) fn can_fill_disk(&self, task: &TrackedTask) -> bool {
         let is_unlimited = |name: &String| task.record.can_write_to(name) && self.volumes.is_unlimited(name);
         task.is_alive() && task.record.volumes.iter().any(is_unlimited)
+    }
+
+    /// Returns the tasks that may have a writable layer in a file.
+    fn tasks_with_layer_files(&self) -> impl Iterator<Item = &TrackedTask> {
+        let uses_files = !self.host_info.tmpfs_xattrs && self.host_info.volume_sizes;
+        self.tasks.values().filter(move |_| uses_files)
+    }
+
+    /// Returns by how much the writable layers of each owner have grown, and deletes those that are no longer mounted.
+    fn measure_layers(&mut self) -> BTreeMap<String, u64> {
+        let mut growth: BTreeMap<String, u64> = BTreeMap::new();
+        let mut sizes = BTreeMap::new();
+        for task in self.tasks_with_layer_files() {
+            let id = &task.record.task;
+            let file = self.directories.path(id).join(LAYER_FILE);
+            let Ok(metadata) = fs::metadata(&file) else {
+                continue;
+            };
+            // A layer grows until its last unmount, which may follow the exit of its task.
+            if !task.is_alive() && task.record.live_supervisor().is_none() && fs::remove_file(&file).is_ok() {
+                continue;
+            }
+            let bytes = metadata.blocks().saturating_mul(BLOCK_BYTES);
+            let before = self.disk.layer_bytes.get(id).copied().unwrap_or(0);
+            *growth.entry(task.record.owner().to_owned()).or_default() += bytes.saturating_sub(before);
+            sizes.insert(id.clone(), bytes);
+        }
+        self.disk.layer_bytes = sizes;
+        growth
     }
 
     /// Freezes `writers`. Returns the owners of those that could run during the turn, and the bytes that they wrote.
@@ -225,7 +264,7 @@ impl LauncherServer {
         });
     }
 
-    /// Kills those of `writers` whose owner has used up its share.
+    /// Kills those of `writers` whose owner has used up its share, and discards their writable layers.
     fn kill_stopped(&mut self, writers: &[TaskId]) {
         for id in writers {
             let task = self.tasks.get_mut(id);
@@ -235,6 +274,11 @@ impl LauncherServer {
             match task.record.kill() {
                 Ok(is_gone) => task.filled_disk |= !is_gone,
                 Err(error) => tracing::error!(task.id = %id, %error, "could not kill a task"),
+            }
+            if self.disk.layer_bytes.remove(id).is_some()
+                && let Err(error) = disk::discard_temporary(&self.directories.path(id).join(LAYER_FILE))
+            {
+                tracing::error!(task.id = %id, %error, "could not discard a writable layer");
             }
         }
     }

@@ -58,7 +58,8 @@ impl LauncherServer {
                 self.volumes.check_exists(volume, &subject)?;
             }
         }
-        self.disk.admit(&spec)?;
+        self.disk
+            .admit(&spec, spec.writable && !self.host_info.tmpfs_xattrs)?;
         for diff_id in &spec.layers {
             if !self.layers.contains(diff_id) {
                 let message = format!("layer {diff_id} not found; unpack it first");

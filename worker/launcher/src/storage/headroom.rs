@@ -28,6 +28,9 @@ pub(crate) struct DiskObservation {
     pub owners: BTreeSet<String>,
     /// The owners that were not paused throughout, and the bytes that each has written, including overwritten ones.
     pub ran: BTreeMap<String, u64>,
+    /// The owners with a writable layer in a file, and the bytes by which these files have grown. The kernel writes them in
+    /// the background, so their growth belongs to no turn.
+    pub layer_growth: BTreeMap<String, u64>,
 }
 
 /// The owners that may run until the next observation.
@@ -141,8 +144,14 @@ impl HeadroomLedger {
     }
 
     fn charge(&mut self, seen: &DiskObservation) {
-        let lost = combine(self.available, seen.available, u64::saturating_sub);
-        let gained = combine(seen.available, self.available, u64::saturating_sub);
+        let mut expected = self.available;
+        for (owner, bytes) in &seen.layer_growth {
+            let taken = self.taken.entry(owner.clone()).or_default();
+            taken.bytes = taken.bytes.saturating_add(*bytes);
+            expected.bytes = expected.bytes.saturating_sub(*bytes);
+        }
+        let lost = combine(expected, seen.available, u64::saturating_sub);
+        let gained = combine(seen.available, expected, u64::saturating_sub);
         for (owner, written) in &seen.ran {
             let taken = self.taken.entry(owner.clone()).or_default();
             if seen.ran.len() == 1 {
@@ -179,7 +188,8 @@ impl HeadroomLedger {
 
     fn next_turn(&self, seen: &DiskObservation) -> DiskTurn {
         let mut owners = seen.owners.iter().filter(|owner| !self.is_stopped(owner));
-        if !self.needs_turns(seen.available, seen.headroom) || owners.clone().next().is_none() {
+        let has_writers = owners.clone().next().is_some() || !seen.layer_growth.is_empty();
+        if !has_writers || !self.needs_turns(seen.available, seen.headroom) {
             return DiskTurn::Everybody;
         }
         let next = match &self.turn {
@@ -217,6 +227,8 @@ mod tests {
         ledger: HeadroomLedger,
         available: u64,
         lacks_inodes: bool,
+        /// The growth of writable layers in each turn.
+        layer_growth: BTreeMap<String, u64>,
     }
 
     impl Disk {
@@ -225,6 +237,7 @@ mod tests {
                 ledger: HeadroomLedger::default(),
                 available,
                 lacks_inodes,
+                layer_growth: BTreeMap::new(),
             }
         }
 
@@ -242,6 +255,9 @@ mod tests {
                     ran.insert(owner.to_owned(), BANDWIDTH);
                 }
             }
+            self.layer_growth
+                .retain(|owner, _| !self.ledger.is_stopped(owner));
+            self.available -= self.layer_growth.values().sum::<u64>();
             let amount = |scarce: u64, other: u64| DiskUse {
                 bytes: if self.lacks_inodes { other } else { scarce },
                 inodes: if self.lacks_inodes { scarce } else { other },
@@ -251,6 +267,7 @@ mod tests {
                 headroom: amount(HEADROOM, HEADROOM),
                 owners: wishes.iter().map(|(owner, _)| (*owner).to_owned()).collect(),
                 ran,
+                layer_growth: self.layer_growth.clone(),
             };
             self.ledger.observe(&seen);
         }
@@ -325,6 +342,20 @@ mod tests {
                 assert!(disk.ledger.stopped.is_empty(), "{percent}%");
             }
             assert_eq!(disk.ledger.is_idle(), percent > 25, "{percent}%");
+        }
+    }
+
+    #[test]
+    fn writable_layer_is_charged_to_its_owner_in_whichever_turn_it_grows() {
+        let database = [("database", 1)];
+        for wishes in [&database[..], &[]] {
+            let mut disk = Disk::new(2 * HEADROOM, false);
+            disk.layer_growth = BTreeMap::from([("hog".to_owned(), BANDWIDTH), ("web".to_owned(), 0)]);
+            for _ in 0..500 {
+                disk.step(wishes, None);
+            }
+            assert_eq!(disk.ledger.stopped, BTreeSet::from(["hog".to_owned()]));
+            assert!(disk.available > HEADROOM / 2);
         }
     }
 

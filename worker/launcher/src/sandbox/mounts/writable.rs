@@ -5,6 +5,7 @@
 
 use super::*;
 use crate::sandbox::disk;
+use crate::tasks::LAYER_FILE;
 use bulkhead_launcher_protocol::message::HostInfo;
 use rustix::fs::{XattrFlags, fsetxattr};
 use serde::{Deserialize, Serialize};
@@ -14,7 +15,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) enum WritableLayer {
     /// A tmpfs of half the task's memory limit.
     Tmpfs,
-    /// An ext4 file system of half the task's memory limit, stored in an unlinked file in the data directory.
+    /// An ext4 file system of half the task's memory limit, stored in a sparse file in the task's directory.
     LoopDevice,
     /// The task's changes to its root file system are stored in the anonymous volume with this name, without
     /// a size limit.
@@ -47,7 +48,9 @@ impl WritableLayer {
         let size_bytes = spec.limits.memory_bytes / 2;
         match self {
             WritableLayer::Tmpfs => tmpfs(base, size_bytes, "0755", NOSUID_NODEV),
-            WritableLayer::LoopDevice => disk::mount_temporary(size_bytes, base),
+            WritableLayer::LoopDevice => {
+                disk::mount_temporary(&format!("tasks/{}/{LAYER_FILE}", spec.task), size_bytes, base)
+            }
             WritableLayer::Volume(name) => {
                 let mount = clone_tree(&format!("volumes/{name}/root"))?;
                 mount_setattr(mount.as_fd(), NOSUID_NODEV, mapping)?;
