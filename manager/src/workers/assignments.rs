@@ -18,6 +18,7 @@ use super::endpoints;
 use super::node_tasks::NodeTasks;
 use super::secrets::assigned_id;
 use crate::queries;
+use crate::stack_limits::disk;
 
 /// Size at which a task assignment update for a worker is split into another message. The gRPC size limit
 /// leaves room for one more item above this size. An item is at most as large as a transaction.
@@ -305,6 +306,7 @@ pub(crate) fn to_assigned_task(state: &State, task: &Task) -> Option<AssignedTas
         })
     };
     Some(AssignedTask {
+        has_disk_limit: disk::limit_of(state, &spec.stack).is_some(),
         volumes: volumes(state, task).map(volume).collect(),
         task: Some(strip_manager_fields(task, task_intent(task))),
         spec: Some(spec),

@@ -279,7 +279,7 @@ pub(crate) fn layer(bytes: &[u8]) {
         )
         .expect("no decompressor")
     };
-    let written = extract(layer(), dirs[0].as_fd(), dirs[1].as_fd());
+    let written = extract(layer(), dirs[0].as_fd(), dirs[1].as_fd(), None);
     let mut checked = layer();
     let rejected = loop {
         match checked.next_step() {

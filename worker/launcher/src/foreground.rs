@@ -204,6 +204,7 @@ fn unpack(
         ImageLayerJob::Unpack(UnpackLayerRequest {
             diff_id: diff_id.clone(),
             archive_digest: None,
+            limits_expansion: false,
             compression: match layer.compression {
                 ArchiveCompression::None => LayerCompression::None,
                 ArchiveCompression::Gzip => LayerCompression::Gzip,

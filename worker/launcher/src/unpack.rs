@@ -198,7 +198,8 @@ fn unpack(
     };
     let layer = LayerReader::open(blob, request.compression, DigestComputationMode::Sha256, limits)
         .map_err(convert_error)?;
-    let summary = extract::extract(layer, root, mask).map_err(convert_error)?;
+    let limiting_size = request.limits_expansion.then_some(request.size);
+    let summary = extract::extract(layer, root, mask, limiting_size).map_err(convert_error)?;
     let found = summary.digest.unwrap_or_default();
     if found != diff_id.hex() {
         let message = format!("the layer's digest is sha256:{found}, but the image expects {diff_id}");

@@ -281,6 +281,42 @@ fn decompression_bomb_is_rejected() {
 }
 
 #[test]
+fn layer_of_a_stack_with_a_disk_limit_may_take_only_a_multiple_of_its_blob() {
+    if !has_root() {
+        return;
+    }
+    use bulkhead_launcher_protocol::message::UnpackLayerRequest;
+    use std::io::Seek;
+    let mut node = TestLauncher::start();
+    let zeros = LayerArchiveBuilder::new()
+        .file("zeros", &vec![0; 9 << 20], 0o644)
+        .bytes();
+    // The archive lists none of these 4,100 directories.
+    let mut whiteouts = LayerArchiveBuilder::new();
+    for number in 0..100 {
+        whiteouts = whiteouts.file(&format!("{number}/{}.wh.a", "d/".repeat(40)), b"", 0o644);
+    }
+    for tar in [zeros, whiteouts.bytes()] {
+        let compressed = zstd::encode_all(&tar[..], 1).unwrap();
+        let mut file = tempfile::tempfile().unwrap();
+        file.write_all(&compressed).unwrap();
+        file.rewind().unwrap();
+        let layer = UnpackLayerRequest {
+            diff_id: diff_id(&tar),
+            archive_digest: None,
+            compression: LayerCompression::Zstd,
+            size: compressed.len() as u64,
+            limits_expansion: true,
+        };
+        let request_id = node.send(Request::UnpackLayer(layer), &[&file.into()]);
+        let error = node.reply(request_id).unwrap_err();
+        assert!(error.message.contains("20 times its size"), "{error}");
+        node.unpack_as(&compressed, diff_id(&tar), LayerCompression::Zstd)
+            .unwrap();
+    }
+}
+
+#[test]
 fn layer_digest_is_verified_for_every_compression() {
     if !has_root() {
         return;
@@ -394,6 +430,7 @@ fn blob_with_wrong_size_is_rejected() {
     let layer = UnpackLayerRequest {
         diff_id: id,
         archive_digest: None,
+        limits_expansion: false,
         compression: LayerCompression::None,
         size: 5,
     };

@@ -36,6 +36,8 @@ pub struct TaskAssignment {
     pub image: ImageId,
     /// An image with additional files that is layered on top of the task's image.
     pub files: Option<ImageId>,
+    /// Whether the task's stack has a disk limit.
+    pub has_disk_limit: bool,
     /// The secrets and configs that are mounted as files.
     pub file_mounts: Vec<FileMount>,
     /// The secrets that the proxy uses to terminate TLS, each with its published port. The task itself does
@@ -222,6 +224,7 @@ impl TryFrom<wire::AssignedTask> for TaskAssignment {
             spec,
             service_name,
             volumes: assigned_volumes,
+            has_disk_limit,
         } = assigned;
         let task = task.ok_or_else(|| malformed("no task"))?;
         let spec = spec.ok_or_else(|| malformed("no spec"))?;
@@ -308,6 +311,7 @@ impl TryFrom<wire::AssignedTask> for TaskAssignment {
                 [] => None,
                 files => Some(id(files)?),
             },
+            has_disk_limit,
             file_mounts: secrets.chain(configs).collect::<Result<_, _>>()?,
             tls_secrets: sites.collect::<Result<_, MalformedAssignmentError>>()?,
             volumes: volumes.collect::<Result<_, MalformedAssignmentError>>()?,

@@ -1,7 +1,7 @@
 //! This node's assignments. A session sends the full set first and then incremental updates. An update that
 //! is older than the last one seen is rejected.
 
-use super::assignment::{AssignedImage, MalformedAssignmentError, TaskAssignment, id};
+use super::assignment::{AssignedImage, AssignedImageLayer, MalformedAssignmentError, TaskAssignment, id};
 use crate::agent::secrets::TaskSecretStore;
 use bulkhead_launcher_protocol::message::TaskId as LaunchId;
 use bulkhead_proto::{Digest, ImageId, SecretId, TaskId, VolumeId, limits, wire};
@@ -207,6 +207,12 @@ impl NodeAssignments {
         Some(image)
     }
 
+    /// Returns whether only stacks with a disk limit need `layer`.
+    pub(super) fn is_layer_limited(&self, layer: &AssignedImageLayer) -> bool {
+        let mut unlimited = self.tasks().filter(|task| !task.has_disk_limit);
+        !unlimited.any(|task| self.images_of(task).any(|image| image.layers.contains(layer)))
+    }
+
     /// Returns a task's image, and the image that holds its uploaded files. Omits an image that the manager
     /// has not sent yet.
     pub(super) fn images_of(
@@ -335,6 +341,7 @@ pub(crate) mod tests {
             }),
             service_name: "web".into(),
             volumes: Vec::new(),
+            has_disk_limit: false,
         }
     }
 

@@ -510,7 +510,10 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                 derive_image(self.fetch.clone(), blobs.documents, digest).boxed()
             }
             AgentAction::Fetch(layer) => fetch_blob(blobs, self.fetch.clone(), layer).boxed(),
-            AgentAction::Unpack(layer) => unpack(runtime, blobs, layer).boxed(),
+            AgentAction::Unpack(layer) => {
+                let is_limited = self.world.assignments.is_layer_limited(&layer);
+                unpack(runtime, blobs, layer, is_limited).boxed()
+            }
             AgentAction::Start(task) => match self.start_request(task) {
                 Ok((spec, values)) => {
                     self.altered.remove(&task);

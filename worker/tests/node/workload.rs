@@ -103,6 +103,7 @@ pub(crate) fn assignments(image: &wire::Image, port: u16, desired: wire::Desired
             spec: Some(spec),
             service_name: "web".into(),
             volumes: Vec::new(),
+            has_disk_limit: false,
         }],
         secrets: vec![wire::AssignedSecret {
             id: PASSWORD.into(),

@@ -140,6 +140,7 @@ impl TargetWorker {
             service_name: spec.name.clone(),
             spec: Some(spec),
             volumes: vec![AssignedVolume::default(); volume_count],
+            has_disk_limit: false,
         };
         self.assignments.put.push(task.clone());
         self.manager.replace_session(self.session(None));

@@ -32,18 +32,39 @@ const DIRECTORY_MODE: Mode = Mode::from_raw_mode(0o755);
 /// The size of the buffer for copying file content.
 const BUFFER_BYTES: usize = 256 << 10;
 
-/// Extracts a whole layer.
+/// A layer of a stack with a disk limit may take this many times the size of its blob, and [`EXTRA_BYTES`] more.
+const MAX_EXPANSION: u64 = 20;
+const EXTRA_BYTES: u64 = 8 << 20;
+/// The disk space of a directory, and the unit in which a file takes space.
+const BLOCK_BYTES: u64 = 4_096;
+/// The disk space of an inode and its directory entry.
+const ENTRY_BYTES: u64 = 512;
+/// ext4 stores a longer target of a symlink in a block.
+const MAX_INLINE_LINK_BYTES: usize = 59;
+
+/// Extracts a whole layer. If `blob_bytes` is set, the layer may take only a multiple of it.
 pub fn extract(
     mut layer: LayerReader<'_>,
     root: BorrowedFd<'_>,
     mask: BorrowedFd<'_>,
+    blob_bytes: Option<u64>,
 ) -> Result<LayerSummary, LayerError> {
+    let allowed = |bytes: u64| bytes.saturating_mul(MAX_EXPANSION).saturating_add(EXTRA_BYTES);
+    let mut budget = SpaceBudget {
+        root,
+        left_bytes: blob_bytes.map_or(u64::MAX, allowed),
+    };
     // Cache the last parent, because the entries of one directory are usually consecutive.
     let mut last: (Vec<u8>, OwnedFd) = (Vec::new(), open_directory(root, b"")?);
     let mut buffer = vec![0; BUFFER_BYTES];
     while let Some(step) = layer.next_step()? {
-        check_space(root)?;
+        budget.take(match &step.kind {
+            EntryKind::Directory => ENTRY_BYTES + BLOCK_BYTES,
+            EntryKind::Symlink(target) if target.len() > MAX_INLINE_LINK_BYTES => ENTRY_BYTES + BLOCK_BYTES,
+            EntryKind::File | EntryKind::Symlink(_) | EntryKind::Hardlink(_) => ENTRY_BYTES,
+        })?;
         for directory in &step.implied {
+            budget.take(ENTRY_BYTES + BLOCK_BYTES)?;
             let (parent, name) = split(directory);
             mkdirat(open_directory(root, parent)?, name, DIRECTORY_MODE).map_err(io::Error::from)?;
         }
@@ -51,19 +72,33 @@ pub fn extract(
         if last.0 != parent {
             last = (parent.to_vec(), open_directory(root, parent)?);
         }
-        create_entry(&step, root, &last.1, &mut layer, &mut buffer)?;
+        create_entry(&step, root, &last.1, &mut layer, &mut buffer, &mut budget)?;
     }
     let summary = layer.finish();
-    write_masks(mask, &summary.masked)?;
+    write_masks(mask, &summary.masked, &mut budget)?;
     Ok(summary)
 }
 
-/// Fails before the disk is full, because a small archive can expand to any size.
-fn check_space(root: BorrowedFd<'_>) -> io::Result<()> {
-    if FreeSpace::of(&rustix::fs::fstatvfs(root)?).has_room_for_layers() {
-        Ok(())
-    } else {
-        Err(io::ErrorKind::StorageFull.into())
+/// The disk space that a layer may still take. A small archive can expand to any size.
+struct SpaceBudget<'a> {
+    root: BorrowedFd<'a>,
+    left_bytes: u64,
+}
+
+impl SpaceBudget<'_> {
+    /// Fails if the layer may not take `bytes` more, or if the disk is nearly full.
+    fn take(&mut self, bytes: u64) -> io::Result<()> {
+        self.left_bytes = self.left_bytes.checked_sub(bytes).ok_or_else(|| {
+            io::Error::other(format!(
+                "the layer unpacks to more than {MAX_EXPANSION} times its size, which the disk limit of its stack does not \
+                 allow; store the layer uncompressed, so that it counts in full"
+            ))
+        })?;
+        if FreeSpace::of(&rustix::fs::fstatvfs(self.root)?).has_room_for_layers() {
+            Ok(())
+        } else {
+            Err(io::ErrorKind::StorageFull.into())
+        }
     }
 }
 
@@ -74,6 +109,7 @@ fn create_entry(
     directory: &OwnedFd,
     layer: &mut LayerReader<'_>,
     buffer: &mut [u8],
+    budget: &mut SpaceBudget<'_>,
 ) -> io::Result<()> {
     let (_, name) = split(&step.path);
     if step.existing == ExistingFileKind::Other {
@@ -98,9 +134,12 @@ fn create_entry(
         }
         EntryKind::File => {
             let mut file = create_file(directory, name, 0o600)?;
+            let mut length: u64 = 0;
             while let read @ 1.. = layer.read_content(buffer)? {
+                let allocated = length.next_multiple_of(BLOCK_BYTES);
+                length += read as u64;
+                budget.take(length.next_multiple_of(BLOCK_BYTES) - allocated)?;
                 file.write_all(&buffer[..read])?;
-                check_space(root)?;
             }
             change_owner(&file, "", uid, gid)?;
             // Drop setuid and setgid bits. no_new_privs ignores them, so nothing can rely on them.
@@ -129,21 +168,27 @@ fn create_entry(
 
 /// Creates the whiteouts and their parent directories. Paths below another whiteout are already hidden, and
 /// are skipped.
-fn write_masks(mask: BorrowedFd<'_>, masked: &BTreeSet<Vec<u8>>) -> io::Result<()> {
+fn write_masks(
+    mask: BorrowedFd<'_>,
+    masked: &BTreeSet<Vec<u8>>,
+    budget: &mut SpaceBudget<'_>,
+) -> io::Result<()> {
     for path in masked {
         let above = |(end, byte): (usize, &u8)| *byte == b'/' && masked.contains(&path[..end]);
         if path.iter().enumerate().any(above) {
             continue;
         }
-        check_space(mask)?;
         let (parent, name) = split(path);
         let mut directory = open_directory(mask, b"")?;
         for part in parent.split(|byte| *byte == b'/').filter(|part| !part.is_empty()) {
             match mkdirat(&directory, part, DIRECTORY_MODE) {
-                Ok(()) | Err(Errno::EXIST) => directory = open_directory(directory.as_fd(), part)?,
+                Ok(()) => budget.take(ENTRY_BYTES + BLOCK_BYTES)?,
+                Err(Errno::EXIST) => {}
                 Err(error) => return Err(error.into()),
             }
+            directory = open_directory(directory.as_fd(), part)?;
         }
+        budget.take(ENTRY_BYTES)?;
         mknodat(&directory, name, FileType::CharacterDevice, Mode::empty(), 0)?;
     }
     Ok(())

@@ -307,6 +307,7 @@ impl TestLauncher {
         let layer = UnpackLayerRequest {
             diff_id,
             archive_digest: None,
+            limits_expansion: false,
             compression,
             size: blob.len() as u64,
         };

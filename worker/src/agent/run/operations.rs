@@ -184,6 +184,7 @@ pub(super) async fn unpack(
     runtime: LauncherClient,
     blobs: BlobStore,
     layer: AssignedImageLayer,
+    limits_expansion: bool,
 ) -> Result<AgentActionOutcome, AgentActionError> {
     let blob = blobs.read(layer.blob)?;
     let request = Request::UnpackLayer(UnpackLayerRequest {
@@ -191,6 +192,7 @@ pub(super) async fn unpack(
         archive_digest: layer.claimed_diff.map(diff_id),
         compression: layer.compression,
         size: layer.size,
+        limits_expansion,
     });
     runtime.execute_with_fds(request, vec![blob.into()]).await?;
     Ok(AgentActionOutcome::Done)

@@ -17,6 +17,9 @@ pub struct UnpackLayerRequest {
     pub compression: LayerCompression,
     /// The blob's size in bytes. The launcher rejects the request if the attached file has a different size.
     pub size: u64,
+    /// Whether the unpacked layer may take only a multiple of `size`, which is what the disk limit of a stack counts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub limits_expansion: bool,
 }
 
 /// The metadata of an unpacked layer.
