@@ -31,6 +31,8 @@ pub enum GatedFeature {
     NamedTrustMetadata,
     /// The field `Node.trust_root_outdated_since`.
     TrustRootTracking,
+    /// The field `Node.disk_low_since`.
+    LowDiskReports,
     /// Changing the priority of a spec version. The scheduler of release 0.1 relies on it being constant.
     PriorityInPlace,
     /// Keeping a `Volume.move` that the leader has given up. Release 0.1 would take it for a pending move.
@@ -77,6 +79,7 @@ impl GatedFeature {
             Self::AggregatedClaims => (2, "aggregating a provider's audit records"),
             Self::NamedTrustMetadata => (2, "naming the cluster in its trust metadata"),
             Self::TrustRootTracking => (2, "tracking the trust root of each worker"),
+            Self::LowDiskReports => (2, "storing which workers have a nearly full disk"),
             Self::PriorityInPlace => (2, "changing a priority within a spec version"),
             Self::AbandonedMoves => (2, "storing why a volume's move was given up"),
             Self::VolumePermits => (2, "moving a volume with a signed permit"),

@@ -80,6 +80,21 @@ impl BlobStore {
         Ok(eviction::DiskSpace::of(&rustix::fs::statvfs(&self.blobs)?))
     }
 
+    /// Returns whether the file system that holds the store is nearly out of bytes or inodes. `was_low` is the previous result.
+    pub(crate) fn is_disk_low(&self, was_low: bool) -> io::Result<bool> {
+        let disk = rustix::fs::statvfs(&self.blobs)?;
+        let lacks_inodes =
+            eviction::is_low(disk.f_files, disk.f_favail, eviction::MAX_RESERVE_INODES, was_low);
+        let space = eviction::DiskSpace::of(&disk);
+        Ok(lacks_inodes
+            || eviction::is_low(
+                space.total_bytes,
+                space.free_bytes,
+                eviction::MAX_RESERVE_BYTES,
+                was_low,
+            ))
+    }
+
     /// Opens a blob for reading.
     pub fn read(&self, digest: Digest) -> io::Result<File> {
         File::open(self.path(digest)).map_err(disk_error)

@@ -366,6 +366,7 @@ impl ManagerSession {
                     let root = self.agent_summary.borrow().trust_root_digest;
                     let beat = wire::Heartbeat {
                         now: self.clock.now_ms(),
+                        is_disk_low: self.agent_summary.borrow().is_disk_low,
                         trust_root_digest: root.map_or_else(Vec::new, |digest| digest.as_bytes().to_vec()),
                     };
                     // If the queue is full, the stream has stalled and the heartbeat timeout will close the

@@ -4,7 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_identity::x509::bundle::MAX_ROOTS;
-use bulkhead_proto::wire::{Cluster, Node, NodeDescription, Secret, SessionHello, Volume, WorkerSession};
+use bulkhead_proto::feature::GatedFeature;
+use bulkhead_proto::wire::{
+    Cluster, Heartbeat, Node, NodeDescription, Secret, SessionHello, Volume, WorkerSession,
+};
 use bulkhead_proto::{Code, KeyId, NodeId, limits};
 use bulkhead_raft::state::State;
 use prost::Message as _;
@@ -153,11 +156,21 @@ impl ConnectedWorker {
         }
     }
 
-    /// Plans the update of the worker's node object, if the TUF root with this digest has become outdated or current.
-    pub(super) fn plan_trust_root(&self, digest: &[u8]) -> Option<AtomicChangeSet> {
-        let state = self.context.replica.state();
+    /// Plans the update of the worker's node object, if its TUF root has become outdated or current, or its disk has become
+    /// nearly full or has room again.
+    pub(super) fn plan_heartbeat(&self, heartbeat: &Heartbeat) -> Option<AtomicChangeSet> {
+        let (state, now_ms) = (self.context.replica.state(), self.context.now_ms());
         let record = state.node(self.node)?;
-        let new = crate::trust::with_reported_root(&state, record, digest, self.context.now_ms())?;
+        let with_disk = || {
+            let is_stored = GatedFeature::LowDiskReports.is_enabled(state.cluster()?.feature_version);
+            (is_stored && heartbeat.is_disk_low != (record.disk_low_since != 0)).then(|| Node {
+                disk_low_since: if heartbeat.is_disk_low { now_ms } else { 0 },
+                ..record.clone()
+            })
+        };
+        let with_root =
+            crate::trust::with_reported_root(&state, record, &heartbeat.trust_root_digest, now_ms);
+        let new = with_root.or_else(with_disk)?;
         self.spend(new.encoded_len());
         Some(AtomicChangeSet::replacing(record, new))
     }

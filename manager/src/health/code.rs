@@ -54,6 +54,7 @@ conditions! {
     NodeDown: Node, Operators;
     NodeNotReady: Node, Operators;
     NodeBootCheckFailed: Node, Operators;
+    NodeDiskLow: Node, Operators;
     NodeAddressRejected: Node, Operators;
     NodeCertificateExpiring: Node, Operators;
     JoinPending: Node, Administrators;

@@ -25,6 +25,7 @@ pub(super) fn conditions(observed: &Observation) -> Vec<Condition> {
             clone_alarm(node),
             availability(observed, node),
             failed_boot_checks(node),
+            low_disk(node),
             rejected_address(node),
             overdue_certificate(observed, node),
         ];
@@ -118,6 +119,16 @@ fn failed_boot_checks(node: &Node) -> Option<Condition> {
         )
         .because(&format!("these checks failed: {}", names.join(", ")))
         .suggest(&format!("doctor {}", node.name))
+    })
+}
+
+fn low_disk(node: &Node) -> Option<Condition> {
+    (node.disk_low_since != 0 && node.status() != NodeStatus::Down).then(|| {
+        let summary = format!("the disk of worker {} is nearly full", node.name);
+        Condition::new(Code::NodeDiskLow, Warning, summary)
+            .since(node.disk_low_since)
+            .because("stacks that take more space are paused, and then stopped; free some space or enlarge the disk")
+            .suggest("volume ls")
     })
 }
 

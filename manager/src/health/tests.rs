@@ -945,6 +945,7 @@ fn add_troubled_nodes(cluster: &mut Observation) {
         ..node("manager of w2", Role::Manager, NodeStatus::Ready)
     });
     cluster.edit(&id("w4"), |node: &mut Node| {
+        node.disk_low_since = START_MS;
         node.clone_alarm = Some(CloneAlarm::default());
         node.keys.push(NodeKey {
             key_id: id("key").repeat(2),

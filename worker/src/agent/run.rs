@@ -100,6 +100,8 @@ pub struct AgentStateSummary {
     pub trust_root_version: u64,
     /// The digest of that root.
     pub trust_root_digest: Option<bulkhead_proto::Digest>,
+    /// Whether the disk is nearly full.
+    pub is_disk_low: bool,
 }
 
 /// The progress of notifying the managers that the host is shutting down.
@@ -348,6 +350,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         self.publish_proxy_config();
         self.publish_log_sources();
         self.publish_inventory();
+        self.publish_disk_state();
         let now_ms = (self.now_ms)();
         self.world.now_ms = now_ms;
         self.admit_tasks()?;

@@ -5,7 +5,9 @@ use bulkhead_proto::Digest;
 /// The worker keeps its disk size divided by this number free, for volumes, logs and its own records.
 const RESERVE_DIVISOR: u64 = 10;
 /// Upper limit of the space that the worker keeps free.
-const MAX_RESERVE_BYTES: u64 = 2 << 30;
+pub(super) const MAX_RESERVE_BYTES: u64 = 2 << 30;
+/// Upper limit of the number of inodes that should stay free.
+pub(super) const MAX_RESERVE_INODES: u64 = 1 << 17;
 /// Time for which an unused blob or layer is kept, unless another image needs its space. The replacement of a
 /// crashed task would otherwise download the same image again.
 const MIN_UNUSED_MS: i64 = 60_000;
@@ -33,6 +35,13 @@ impl DiskSpace {
     fn reserve_bytes(self) -> u64 {
         (self.total_bytes / RESERVE_DIVISOR).min(MAX_RESERVE_BYTES)
     }
+}
+
+/// Returns whether few of a disk's `total` bytes or inodes are `free`. That begins before the launcher pauses any task, and
+/// lasts until the whole reserve is free, so that the result does not flap.
+pub(super) fn is_low(total: u64, free: u64, max_reserve: u64, was_low: bool) -> bool {
+    let reserve = (total / RESERVE_DIVISOR).min(max_reserve);
+    free < if was_low { reserve } else { reserve * 3 / 4 }
 }
 
 /// The free and the required disk space, which determine how much unused image content is deleted.
@@ -97,6 +106,23 @@ mod tests {
 
     fn layer(n: u8) -> StoredBlobOrLayer {
         StoredBlobOrLayer::Layer(Digest::from_bytes([n; 32]))
+    }
+
+    #[test]
+    fn disk_is_low_from_three_quarters_of_the_reserve_until_the_whole_reserve_is_free() {
+        for (free, was_low, expected) in [
+            (75, false, false),
+            (74, false, true),
+            (99, true, true),
+            (100, true, false),
+        ] {
+            assert_eq!(
+                is_low(1_000, free, MAX_RESERVE_BYTES, was_low),
+                expected,
+                "{free}"
+            );
+        }
+        assert!(!is_low(0, 0, MAX_RESERVE_INODES, false));
     }
 
     #[test]

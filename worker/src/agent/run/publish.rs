@@ -22,8 +22,21 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             host_shutting_down: self.world.host_shutting_down,
             trust_root_version: self.trust.root_version(),
             trust_root_digest: self.trust.root_digest(),
+            is_disk_low: self.summary.borrow().is_disk_low,
         };
         send_if_changed(&self.summary, known);
+    }
+
+    /// Publishes whether the disk is nearly full. If that cannot be read, the previous value stays.
+    pub(super) fn publish_disk_state(&self) {
+        let was_low = self.summary.borrow().is_disk_low;
+        if self
+            .blobs
+            .is_disk_low(was_low)
+            .is_ok_and(|is_low| is_low != was_low)
+        {
+            self.summary.send_modify(|summary| summary.is_disk_low = !was_low);
+        }
     }
 
     /// Publishes the proxy's configuration. A task may open connections as soon as it starts, and receive

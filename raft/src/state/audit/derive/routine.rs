@@ -44,6 +44,7 @@ pub(super) fn routine_fields(object: &Any) -> impl Iterator<Item = FieldNames> {
             "clock_measured_at",
             "trusts",
             "trust_root_outdated_since",
+            "disk_low_since",
             "issuer",
             "superseded",
             "verified_address",
