@@ -174,13 +174,22 @@ impl WorkerTrustStore {
     }
 
     /// Checks that the service's signed definition allows an `exec` or `cp` request. Copying files out of a
-    /// task runs no code, and is always allowed.
+    /// task runs no code, and is always allowed. Also records the name of a volume that the request fills.
     pub(crate) fn check_exec(&self, request: &wire::ExecRequest, now_ms: i64) -> Result<(), TrustDenial> {
         let copy = request.command.as_ref().and_then(|command| command.copy.as_ref());
+        let level = self.level();
+        // Any copy can create its volume, and signed specs may become required before a task mounts it.
+        if level.is_some_and(|level| level < TrustLevel::Services)
+            && !request.volume_name.is_empty()
+            && let Ok(volume) = VolumeId::try_from(&request.volume_id[..])
+            && let Err(denial) = self.bind_volume(volume, &request.volume_name)
+        {
+            tracing::warn!(%volume, %denial, "could not record a volume's name");
+        }
         if copy.is_some_and(|copy| matches!(copy.way, Some(Way::Out(_)))) {
             return Ok(());
         }
-        if self.level().ok_or(TrustDenial::NoMetadata)? < TrustLevel::Services {
+        if level.ok_or(TrustDenial::NoMetadata)? < TrustLevel::Services {
             return Ok(());
         }
         if !request.volume_id.is_empty() {

@@ -217,6 +217,31 @@ fn volume_import_requires_a_signed_service_that_mounts_the_volume_and_allows_exe
 }
 
 #[test]
+fn volume_that_a_copy_creates_below_the_level_services_keeps_its_name_at_that_level() {
+    for level in [TrustLevel::Pinned, TrustLevel::Images] {
+        for way in [Way::All(true), Way::In("/".into()), Way::Out("/".into())] {
+            let directory = tempdir().expect("a directory");
+            let trust = WorkerTrustStore::open(directory.path(), None);
+            let mut repository = TestRepository::new(0);
+            repository.set_policy(level, &[]);
+            trust.update(repository.wire(), 1);
+            let request = wire::ExecRequest {
+                command: exec(database(), Some(way)).command,
+                ..import(3, "database-data", database())
+            };
+            assert!(matches!(trust.authorize(&request, NOW), Ok(None)));
+
+            let restarted = WorkerTrustStore::open(directory.path(), None);
+            repository.set_policy(TrustLevel::Services, &[]);
+            restarted.update(repository.wire(), 1);
+            let mount = |service| restarted.record_start(&parsed(task(3, service, false)));
+            assert_eq!(mount("shell"), Err(TrustDenial::OtherVolume));
+            assert_eq!(mount("database"), Ok(()));
+        }
+    }
+}
+
+#[test]
 fn signed_archive_fills_only_a_new_volume_which_no_task_mounts_unless_the_digest_matches() {
     let directory = tempdir().expect("a directory");
     let trust = WorkerTrustStore::open(directory.path(), None);
