@@ -11,7 +11,7 @@ use crate::sandbox::capabilities;
 use crate::sandbox::cgroup::{CgroupSet, move_process};
 use crate::sandbox::process::PidfdProcess;
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
-use bulkhead_launcher_protocol::message::{LauncherMessage, Request, RequestEnvelope};
+use bulkhead_launcher_protocol::message::{LauncherError, LauncherMessage, Request, RequestEnvelope};
 use bulkhead_os_protocol::control::SOCKET_VARIABLE;
 use detached_proxy::DetachedProxy;
 use rustix::event::{PollFd, PollFlags};
@@ -34,6 +34,7 @@ const STABLE_UPTIME: Duration = Duration::from_secs(10);
 /// Maximum number of queued messages for the worker or the proxy. If the queue is full because the process is
 /// not reading, the launcher restarts the process.
 const MAX_OUTGOING: usize = 4_096;
+const REPLY_TOO_LARGE: &str = "the launcher's response exceeds its size limit; shorten the task's paths";
 
 /// The environment variables that both the worker and the proxy inherit. Variables such as `HTTPS_PROXY`
 /// configure the forward proxy for egress.
@@ -347,6 +348,17 @@ impl ChildDaemon {
             match connection.send(message, &Vec::from_iter(descriptors.iter().map(AsFd::as_fd))) {
                 Ok(()) => drop(self.outgoing.pop_front()),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock && may_wait => return,
+                // The message is too large, and nothing was sent. A task can cause that, for example with the paths in
+                // its sandbox profile, so only this request may fail.
+                Err(error)
+                    if error.kind() == io::ErrorKind::InvalidInput && error.raw_os_error().is_none() =>
+                {
+                    if let Some((LauncherMessage::Reply { id, .. }, _)) = self.outgoing.pop_front() {
+                        let result = Err(LauncherError::invalid(REPLY_TOO_LARGE));
+                        self.outgoing
+                            .push_front((LauncherMessage::Reply { id, result }, Vec::new()));
+                    }
+                }
                 Err(error) => {
                     tracing::warn!(kind = %self.name(), %error, "a child process is not reading the launcher's messages; restarting it");
                     self.disconnect();
@@ -390,5 +402,27 @@ mod tests {
         assert_eq!(waits, [100, 200, 400, 800, 1600, 3200, 5000, 5000]);
         let (_, at) = next_start(wait, STABLE_UPTIME, Duration::ZERO);
         assert_eq!(at, RESTART_BACKOFF.0);
+    }
+
+    #[test]
+    fn oversized_reply_fails_only_its_request_and_keeps_the_worker_connected() {
+        use bulkhead_launcher_protocol::message::{LauncherReply, MAX_MESSAGE_BYTES};
+
+        let (near, far) = SeqpacketConnection::pair().expect("a socket pair");
+        let mut worker = ChildDaemon::new(ChildDaemonKind::Worker, Vec::new());
+        worker.connection = Some(near);
+        let reply = |id, result| LauncherMessage::Reply { id, result };
+        let oversized = LauncherError::busy("x".repeat(MAX_MESSAGE_BYTES));
+        worker.enqueue(reply(1, Err(oversized)), Vec::new());
+        worker.enqueue(reply(2, Ok(LauncherReply::Done)), Vec::new());
+        worker.flush();
+        assert!(worker.connection.is_some());
+        for expected in [
+            reply(1, Err(LauncherError::invalid(REPLY_TOO_LARGE))),
+            reply(2, Ok(LauncherReply::Done)),
+        ] {
+            let received = far.receive::<LauncherMessage>().expect("a valid message");
+            assert_eq!(received.map(|(message, _)| message), Some(expected));
+        }
     }
 }
