@@ -5,11 +5,15 @@
 //! unacknowledged batches, which is harmless because task states are monotonic.
 
 use crate::agent::task_state::Observed;
-use bulkhead_proto::{TaskId, wire};
+use bulkhead_proto::{TaskId, limits, wire};
+use prost::Message as _;
 use std::collections::BTreeMap;
 
 /// Maximum number of reports in one batch.
 const MAX_BATCH_SIZE: usize = 256;
+/// Size at which a batch gets no further report. A task influences the size of its status, and a batch above the gRPC
+/// limit would close every session. One status is at most as large as two of the launcher's messages.
+const MAX_BATCH_BYTES: usize = limits::MAX_MESSAGE_BYTES / 2;
 /// Maximum number of task status batches that the manager has not acknowledged yet. Two batches keep the
 /// stream busy. Further batches would become outdated while they wait.
 const MAX_UNACKED_BATCHES: usize = 2;
@@ -48,8 +52,14 @@ impl TaskStatusReporter {
         if self.pending.is_empty() || self.sent.len() >= MAX_UNACKED_BATCHES {
             return None;
         }
-        let reports = std::iter::from_fn(|| self.pending.pop_first());
-        let reports: Vec<_> = reports.take(MAX_BATCH_SIZE).collect();
+        let (mut reports, mut bytes) = (Vec::new(), 0);
+        while reports.len() < MAX_BATCH_SIZE
+            && bytes < MAX_BATCH_BYTES
+            && let Some((task, status)) = self.pending.pop_first()
+        {
+            bytes += status.encoded_len();
+            reports.push((task, status));
+        }
         self.sequence += 1;
         let batch = wire::StatusBatch {
             reports: reports.iter().map(to_task_report).collect(),
@@ -160,6 +170,25 @@ mod tests {
                 .len(),
             2
         );
+    }
+
+    #[test]
+    fn large_statuses_are_split_into_batches_that_fit_in_a_message() {
+        let mut reporter = TaskStatusReporter::default();
+        for n in 0..50 {
+            let status = Observed {
+                profile: vec![0; 150 << 10],
+                ..observed(State::Running)
+            };
+            reporter.enqueue(task(n), status);
+        }
+        let mut reported = 0;
+        while let Some(batch) = reporter.next_batch() {
+            assert!(batch.encoded_len() < limits::MAX_MESSAGE_BYTES);
+            reported += batch.reports.len();
+            reporter.acknowledge(batch.sequence);
+        }
+        assert_eq!(reported, 50);
     }
 
     #[derive(Debug, Clone)]
