@@ -16,6 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 pub(crate) use documents::DocumentCache;
 pub(crate) use index::ImageIndex;
@@ -42,6 +44,8 @@ fn ignore_not_found(removed: io::Result<()>) -> io::Result<()> {
 pub struct BlobStore {
     blobs: PathBuf,
     ingest: PathBuf,
+    /// The number of the next download, which makes the name of its temporary file unique.
+    next_download: Arc<AtomicU64>,
     pub(crate) documents: DocumentCache,
     capacity: u64,
 }
@@ -53,6 +57,7 @@ impl BlobStore {
         let store = BlobStore {
             blobs: directory.join(layout::BLOB_DIRECTORY),
             ingest: directory.join("ingest"),
+            next_download: Arc::default(),
             documents: DocumentCache(directory.join("documents")),
             capacity,
         };
@@ -117,8 +122,9 @@ impl BlobStore {
                  remove unused images"
             )));
         }
-        let temporary = self.ingest.join(digest.hex());
-        // Truncating is safe, because a blob has at most one download at a time.
+        // The images of two stacks can describe one blob as different layers, which are downloaded independently.
+        let number = self.next_download.fetch_add(1, Ordering::Relaxed);
+        let temporary = self.ingest.join(format!("{}.{number}", digest.hex()));
         let file = File::create(&temporary).map_err(disk_error)?;
         Ok(BlobWriter {
             file,
@@ -295,6 +301,20 @@ mod tests {
             assert!(store.list().expect("list").is_empty());
             assert_eq!(files(&directory.path().join("ingest")), 0);
         }
+    }
+
+    #[test]
+    fn second_download_of_a_blob_does_not_damage_the_first() {
+        let (_directory, store) = store(100);
+        let digest = Digest::of(b"hello");
+        let mut first = store.receive(digest, 5).expect("enough space");
+        first.write(b"he").expect("part");
+        let second = store.receive(digest, 5).expect("enough space");
+        first.write(b"llo").expect("part");
+        first.finish().expect("whole");
+        drop(second);
+        let content = io::read_to_string(store.read(digest).expect("open"));
+        assert_eq!(content.expect("text"), "hello");
     }
 
     #[test]
