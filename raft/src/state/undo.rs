@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bulkhead_proto::wire::{Cluster, Object};
+use bulkhead_proto::feature::GatedFeature;
+use bulkhead_proto::wire::{Cluster, Object, Service};
 
-use super::{ObjectKey, State, StateObject};
+use super::{ObjectKey, State, StateObject, current_spec, object};
 
 /// The version that each changed object had before the current transaction. `None` stands for an object that did
 /// not exist.
@@ -63,6 +64,25 @@ impl<'a> PreviousObjects<'a> {
 
     pub(super) fn cluster(self) -> Option<&'a Cluster> {
         self.one(self.state.cluster?)
+    }
+
+    /// Returns whether `service` referred to `target` although that was withdrawn from its stack, or already deleted.
+    ///
+    /// The leader can write a service twice in one transaction, each time based on this version. The first write may drop
+    /// such a reference, and a rejection of the second would repeat in every plan. Release 0.1 rejects it, so this
+    /// depends on the feature version.
+    pub(super) fn was_withdrawn_from(self, target: ObjectKey, service: ObjectKey) -> bool {
+        let version = self.cluster().map_or(0, |cluster| cluster.feature_version);
+        let is_enabled = GatedFeature::WithdrawnReferences.is_enabled(version);
+        let Some(stored) = self.get(service).filter(|_| is_enabled) else {
+            return false;
+        };
+        let stack = Service::of(stored)
+            .and_then(current_spec)
+            .map_or("", |spec| &spec.stack);
+        let referenced = self.get(target).and_then(|found| found.object.as_ref());
+        object::references(stored).contains(&target)
+            && referenced.is_none_or(|found| found.is_withheld_from(stack))
     }
 }
 

@@ -307,4 +307,67 @@ mod tests {
         replace_references(&mut spec, ObjectKey::new(Kind::Config, [1; 16]), &[2; 16]);
         assert_eq!(spec.secrets[0].secret_id, [1; 16]);
     }
+
+    #[test]
+    fn replacing_two_withdrawn_secrets_at_once_does_not_block_the_leader() {
+        use bulkhead_raft::state::IntoObject as _;
+
+        let of_blog = |n: u8, successor: u8| {
+            let owned = Secret {
+                name: format!("blog_{n}"),
+                stack: "blog".into(),
+                ..secret(n, successor)
+            };
+            owned.into_object()
+        };
+        let user = testing::objects::service(9, "shop_web", 1, |spec| {
+            spec.stack = "shop".into();
+            spec.secrets = Vec::from([1, 3].map(|n| SecretReference {
+                secret_id: vec![n; 16],
+                ..Default::default()
+            }));
+        });
+        let objects = [of_blog(2, 0), of_blog(4, 0), of_blog(1, 2), of_blog(3, 4), user];
+        let mut state = testing::objects::state(objects);
+        let keys: Vec<ObjectKey> = state.secrets().filter_map(|secret| secret.key()).collect();
+        for transaction in crate::controllers::leader::pack(plan(&state, keys, 2_000).steps) {
+            testing::objects::apply_changes(&mut state, &[1; 16], transaction);
+        }
+        assert_eq!(Vec::from_iter(state.secrets().map(|secret| secret.id[0])), [2, 4]);
+    }
+
+    #[test]
+    fn restoring_a_withdrawn_reference_is_rejected_at_feature_version_1_as_in_release_0_1() {
+        use bulkhead_raft::state::IntoObject as _;
+        use prost::Message as _;
+
+        for version in [1, 2] {
+            let withdrawn = Secret {
+                stack: "blog".into(),
+                ..secret(1, 0)
+            };
+            let user = testing::objects::service(9, "shop_web", 1, |spec| {
+                spec.stack = "shop".into();
+                spec.secrets = vec![SecretReference {
+                    secret_id: vec![1; 16],
+                    ..Default::default()
+                }];
+            });
+            let mut state = testing::objects::state_at_version(version, [withdrawn.into_object(), user]);
+            let service = state.services().next().expect("a service").clone();
+            let mut without = service.clone();
+            without.versions[0].spec.as_mut().expect("a spec").secrets.clear();
+            let mut changes = vec![bulkhead_raft::state::replace(without)];
+            changes.extend(AtomicChangeSet::deleting(state.secrets().next().expect("a secret")).changes);
+            changes.push(bulkhead_raft::state::replace(service));
+            let transaction = bulkhead_proto::wire::Transaction {
+                feature_version: version,
+                changes,
+                ..Default::default()
+            };
+            let applied = state.apply(state.index() + 1, 1, &transaction.encode_to_vec());
+            let rejection = applied.expect("a supported feature version").outcome.rejection;
+            assert_eq!(rejection.is_some(), version == 1, "{rejection:?}");
+        }
+    }
 }
