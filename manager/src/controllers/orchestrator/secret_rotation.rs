@@ -1,7 +1,7 @@
 //! Handles replaced secrets and configs. Services move to the new value under their own update policies, and
 //! the old value is deleted when nothing uses it anymore.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::object::{current_spec, rollback_target};
 use bulkhead_proto::wire::{Config, Kind, Secret, Service, ServiceSpec, Task};
@@ -41,9 +41,23 @@ impl<'a> ReplacedSecretOrConfig<'a> {
 
     /// Follows the chain of replacements that starts at this secret or config, and returns the last value
     /// that was replaced. The value that replaced it is the current one.
-    fn last(self, state: &'a State) -> Self {
-        let next = ObjectKey::parse(self.key.kind(), self.successor).and_then(|key| Self::of(state, key));
-        next.map_or(self, |next| next.last(state))
+    ///
+    /// A deployer can make a chain arbitrarily long, so `known` keeps the result for each value that was visited.
+    fn last(self, state: &'a State, known: &mut BTreeMap<ObjectKey, Self>) -> Self {
+        let (mut visited, mut current) = (Vec::new(), self);
+        let last = loop {
+            if let Some(last) = known.get(&current.key) {
+                break *last;
+            }
+            visited.push(current.key);
+            match ObjectKey::parse(current.key.kind(), current.successor).and_then(|key| Self::of(state, key))
+            {
+                Some(next) => current = next,
+                None => break current,
+            }
+        };
+        known.extend(visited.into_iter().map(|key| (key, last)));
+        last
     }
 }
 
@@ -56,6 +70,7 @@ pub(crate) fn is_replaced(state: &State, key: ObjectKey) -> bool {
 /// delete each replaced secret or config that is no longer used.
 pub(crate) fn plan(state: &State, old: impl IntoIterator<Item = ObjectKey>, now_ms: i64) -> ControllerPlan {
     let mut plan = ControllerPlan::default();
+    let mut chain_ends = BTreeMap::new();
     for old in old
         .into_iter()
         .filter_map(|key| ReplacedSecretOrConfig::of(state, key))
@@ -72,7 +87,7 @@ pub(crate) fn plan(state: &State, old: impl IntoIterator<Item = ObjectKey>, now_
             plan.steps
                 .extend(state.one::<Secret>(old.key).map(AtomicChangeSet::deleting));
         }
-        let last = old.last(state);
+        let last = old.last(state, &mut chain_ends);
         for service in users {
             let updated = with_new_value(state, service, old, last, now_ms);
             plan.steps
@@ -369,5 +384,23 @@ mod tests {
             let rejection = applied.expect("a supported feature version").outcome.rejection;
             assert_eq!(rejection.is_some(), version == 1, "{rejection:?}");
         }
+    }
+
+    #[test]
+    fn long_chain_of_replacements_does_not_overflow_the_stack() {
+        const LENGTH: u128 = 2_000;
+        let link = |n: u128| Config {
+            id: n.to_be_bytes().into(),
+            name: "settings".into(),
+            successor: (n + 1).to_be_bytes().into(),
+            ..Default::default()
+        };
+        let mut state = State::default();
+        commit(&mut state, (0..LENGTH).map(|n| create(link(n))).collect());
+        let keys = (0..LENGTH).map(|n| ObjectKey::new(Kind::Config, n.to_be_bytes()));
+        let small_stack = std::thread::Builder::new().stack_size(256 << 10);
+        let planning = small_stack.spawn(move || plan(&state, keys, 2_000).steps.len());
+        let steps = planning.expect("a thread").join().expect("no panic");
+        assert_eq!(steps, 1, "only the oldest value is deleted");
     }
 }
