@@ -1,6 +1,9 @@
 //! Expands per-task placeholders in a text. The syntax is Docker's: `{{.Task.Slot}}`, optionally with spaces
 //! inside, and `{{env "NAME"}}`.
 
+use std::cell::LazyCell;
+use std::collections::BTreeMap;
+
 use crate::{NodeId, ServiceId, TaskId, limits};
 
 /// The supported placeholders, other than environment variables.
@@ -30,6 +33,11 @@ pub struct TemplateValues<'a> {
 impl TemplateValues<'_> {
     /// Replaces the placeholders in `text`.
     pub fn expand(&self, text: &str) -> String {
+        // A config can have a hundred thousand placeholders, so they must not each search the environment.
+        let variables = LazyCell::new(|| {
+            let entries = self.environment.iter().rev();
+            BTreeMap::from_iter(entries.filter_map(|entry| entry.split_once('=')))
+        });
         expand(text, |placeholder| match placeholder {
             TemplatePlaceholder::Name("Service.ID") => self.service_id.map(|id| id.to_string()),
             TemplatePlaceholder::Name("Service.Name") => Some(self.service_name.to_owned()),
@@ -40,9 +48,7 @@ impl TemplateValues<'_> {
             TemplatePlaceholder::Name("Task.Slot") => Some(self.slot.to_string()),
             TemplatePlaceholder::Name(_) => None,
             TemplatePlaceholder::Variable(name) => {
-                let mut entries = self.environment.iter();
-                let value = entries.find_map(|entry| entry.strip_prefix(name)?.strip_prefix('='));
-                Some(value.unwrap_or_default().to_owned())
+                Some(variables.get(name).copied().unwrap_or_default().to_owned())
             }
         })
     }

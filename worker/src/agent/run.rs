@@ -6,6 +6,7 @@
 mod image_gc;
 mod operations;
 mod publish;
+mod shares;
 
 use super::admission::{ManagerSwitchBackoff, denied_tasks};
 use super::assignment::{diff_id, volume};
@@ -13,7 +14,7 @@ use super::assignments::{AssignmentError, EpochAndCommitIndex, NodeAssignments};
 use super::health::probe::run_probe;
 use super::plan::{AgentAction, AgentState, plan};
 use super::reporter::TaskStatusReporter;
-use super::start::{MeshSupport, expand_template, task_spec};
+use super::start::{MeshSupport, file_contents, task_spec};
 use super::trust::{TrustDenial, WorkerTrustStore};
 use super::{AssignedImageLayer, TaskAssignment, TaskInventory};
 use crate::agent::records::TaskRecords;
@@ -38,6 +39,7 @@ use operations::{
     AgentActionError, AgentActionOutcome, derive_image, fetch_blob, send_request, start_task, stop_task,
     unpack,
 };
+use shares::StackShares;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
@@ -145,6 +147,7 @@ pub struct WorkerAgent<F, N> {
     pub(crate) mesh: MeshSupport,
     reporter: TaskStatusReporter,
     operations: JoinSet<(AgentAction, Result<AgentActionOutcome, AgentActionError>)>,
+    shares: StackShares,
     images: ImageGarbageCollector,
     /// State for the first message of a session.
     pub(crate) summary: watch::Sender<AgentStateSummary>,
@@ -195,6 +198,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             mesh: MeshSupport::Available,
             reporter: TaskStatusReporter::default(),
             operations: JoinSet::new(),
+            shares: StackShares::default(),
             images,
             summary: watch::Sender::default(),
             proxy_config: watch::Sender::default(),
@@ -361,7 +365,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         for (task, event) in &plan.events {
             self.observe(*task, event)?;
         }
-        for action in plan.actions {
+        for action in self.shares.admit(&self.world.assignments, plan.actions) {
             self.spawn_action(action)?;
         }
         self.report_port_errors()?;
@@ -523,7 +527,10 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                     self.observe(task, &TaskLifecycleEvent::Starting)?;
                     start_task(runtime, spec, values).boxed()
                 }
-                Err(reason) => return self.observe(task, &TaskLifecycleEvent::Rejected { reason }),
+                Err(reason) => {
+                    self.shares.release(&action);
+                    return self.observe(task, &TaskLifecycleEvent::Rejected { reason });
+                }
             },
             AgentAction::Check(task) => match self.next_health_check(task) {
                 Some(check) => check,
@@ -561,16 +568,12 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         let mut values: Vec<_> = keys
             .map(|key| key.map(Zeroizing::new))
             .collect::<Result<_, _>>()?;
-        for (mount, file) in assignment.file_mounts.iter().zip(&mut spec.secrets) {
-            let value = value(mount.id)?;
-            let text = std::str::from_utf8(value).ok().filter(|_| mount.template);
-            let value = Zeroizing::new(match text {
-                Some(text) => expand_template(text, assignment).into_bytes(),
-                None => value.to_vec(),
-            });
-            file.size = u32::try_from(value.len()).unwrap_or(u32::MAX);
-            values.push(value);
+        let stored = assignment.file_mounts.iter().map(|mount| value(mount.id));
+        let contents = file_contents(assignment, &stored.collect::<Result<Vec<_>, _>>()?)?;
+        for (file, content) in spec.secrets.iter_mut().zip(&contents) {
+            file.size = u32::try_from(content.len()).unwrap_or(u32::MAX);
         }
+        values.extend(contents);
         self.trust
             .record_start(assignment)
             .map_err(|denial| denial.message())?;
@@ -655,6 +658,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         action: &AgentAction,
         result: Result<AgentActionOutcome, AgentActionError>,
     ) -> io::Result<()> {
+        self.shares.release(action);
         match (result, action) {
             (Err(AgentActionError::Transient(reason)), _) => return self.schedule_retry(action, &reason),
             (Ok(AgentActionOutcome::Done), AgentAction::Stop(_) | AgentAction::Kill(_)) => return Ok(()), // in flight until the task exits

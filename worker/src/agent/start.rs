@@ -4,14 +4,15 @@ use super::assignment::{self, AssignedImage, TaskAssignment};
 use super::names;
 use bulkhead_launcher_client::launcher_task_id;
 use bulkhead_launcher_protocol::message::{
-    BindMount, ImageMount, MAX_DESTINATIONS, ProcessOptions, SandboxMode, TaskNetworkConfig,
-    TaskResourceLimits, TaskSpec, TaskVolumeMount, Tmpfs, Ulimit, WORKLOAD_API_PATH,
+    BindMount, ImageMount, MAX_DESTINATIONS, MAX_MESSAGE_BYTES, ProcessOptions, SandboxMode,
+    TaskNetworkConfig, TaskResourceLimits, TaskSpec, TaskVolumeMount, Tmpfs, Ulimit, WORKLOAD_API_PATH,
 };
 use bulkhead_proto::mount::{normalize_path, unmounted_image_volumes};
 use bulkhead_proto::spec::SandboxSpec;
 use bulkhead_proto::template::TemplateValues;
 use bulkhead_proto::{limits, wire};
 use bulkhead_proxy::{DISCOVERY_API, DNS_SERVER, Services, TaskRoutes, task_address};
+use zeroize::Zeroizing;
 
 /// Default time between SIGTERM and SIGKILL.
 const STOP_GRACE_MS: u64 = limits::STOP_GRACE.as_secs() * 1_000;
@@ -203,6 +204,7 @@ fn environment(assignment: &TaskAssignment, image: &AssignedImage) -> Result<Vec
         .iter()
         .map(|entry| expand_template(entry, assignment));
     let mut variables: Vec<(String, String)> = Vec::new();
+    let mut bytes = 0;
     for entry in image
         .config
         .environment
@@ -216,12 +218,45 @@ fn environment(assignment: &TaskAssignment, image: &AssignedImage) -> Result<Vec
             let entry: String = entry.chars().take(80).collect();
             return Err(format!("the environment entry '{entry}' has no '='"));
         };
+        // Placeholders can multiply the size of a spec by a thousand. The launcher has the exact limit.
+        bytes += entry.len();
+        if bytes > 2 * MAX_MESSAGE_BYTES {
+            return Err("the environment exceeds the launcher's size limit; shorten it".to_owned());
+        }
         match variables.iter_mut().find(|(known, _)| known == name) {
             Some((_, old)) => value.clone_into(old),
             None => variables.push((name.to_owned(), value.to_owned())),
         }
     }
     Ok(variables)
+}
+
+/// Returns the contents of a task's secret and config files. `stored` has the value of each of its file mounts.
+///
+/// # Errors
+/// Returns the reason why the task is rejected. One value can be mounted many times, and a template can grow.
+pub(super) fn file_contents(
+    assignment: &TaskAssignment,
+    stored: &[&[u8]],
+) -> Result<Vec<Zeroizing<Vec<u8>>>, String> {
+    let (mut contents, mut bytes) = (Vec::new(), 0);
+    for (mount, &value) in assignment.file_mounts.iter().zip(stored) {
+        let text = std::str::from_utf8(value).ok().filter(|_| mount.template);
+        let content = Zeroizing::new(match text {
+            Some(text) => expand_template(text, assignment).into_bytes(),
+            None => value.to_vec(),
+        });
+        // A template that shrinks has still taken time to expand.
+        bytes += content.len().max(value.len());
+        if bytes > limits::MAX_STACK_BYTES_PER_NODE {
+            return Err(format!(
+                "the task's secrets and configs exceed {} MiB; put large files in the image or on a volume",
+                limits::MAX_STACK_BYTES_PER_NODE >> 20
+            ));
+        }
+        contents.push(content);
+    }
+    Ok(contents)
 }
 
 /// Expands Docker's service template placeholders, such as `{{.Task.Slot}}`, in `text`.
@@ -461,6 +496,30 @@ mod tests {
                 Err(format!("the environment entry '{bad}' has no '='"))
             );
         }
+    }
+
+    #[test]
+    fn placeholders_cannot_multiply_the_environment_or_the_files_beyond_their_limits() {
+        let template = r#"{{env "A"}}"#.repeat(30);
+        let service = wire::ServiceSpec {
+            command: words("/x"),
+            environment: vec![format!("A={}", "x".repeat(30_000)), format!("B={template}")],
+            ..Default::default()
+        };
+        let error = spec_of(service.clone(), wire::ImageConfig::default()).expect_err("900 kB");
+        assert!(error.contains("the environment exceeds"), "{error}");
+
+        let mut assignment =
+            TaskAssignment::try_from(wire_task(1, wire::DesiredState::Running)).expect("assignment");
+        assignment.spec = service;
+        assignment.file_mounts[0].template = true;
+        assignment.file_mounts = vec![assignment.file_mounts[0].clone(); 64];
+        let sizes = |count: usize| {
+            let contents = file_contents(&assignment, &vec![template.as_bytes(); count]);
+            contents.map(|contents| Vec::from_iter(contents.iter().map(|content| content.len())))
+        };
+        assert_eq!(sizes(2), Ok(vec![900_000; 2]));
+        assert!(sizes(64).is_err());
     }
 
     #[test]
