@@ -4,6 +4,7 @@
 //!
 //! The requests go to a real manager. Its controllers and assignments lead to a real routing table of the proxy.
 
+mod assignments;
 mod attacker;
 mod cluster;
 mod worker;

@@ -21,6 +21,7 @@ pub(crate) mod routing;
 pub(crate) mod secrets;
 pub(crate) mod session_fencing;
 mod sessions;
+mod stack_shares;
 pub(crate) mod trust_metadata;
 
 pub use heartbeats::WorkerHeartbeats;

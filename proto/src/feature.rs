@@ -65,6 +65,8 @@ pub enum GatedFeature {
     WithheldUnlockKeys,
     /// Deleting an object that only the services of stacks refer to with which it is no longer shared.
     WithdrawnReferences,
+    /// `Assignments.upstreams` in several messages of one update. Release 0.1 would keep only the last.
+    SplitRoutes,
 }
 
 impl GatedFeature {
@@ -99,6 +101,7 @@ impl GatedFeature {
             Self::SealedWorkerKeys => (2, "sealing a worker's key"),
             Self::WithheldUnlockKeys => (2, "keeping a new unlock key out of the Raft log"),
             Self::WithdrawnReferences => (2, "removing an object that was withdrawn from another stack"),
+            Self::SplitRoutes => (2, "splitting the routes of a node into several messages"),
         }
     }
 

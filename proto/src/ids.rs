@@ -137,6 +137,12 @@ object_ids! {
     RequestId = "request";
 }
 
+impl ImageId {
+    /// The image of an assigned task whose spec is withheld, because its stack has exceeded its share of the node. No such
+    /// image is ever sent, so a worker of any release rejects the task.
+    pub const WITHHELD: Self = Self::from_bytes([0; ID_BYTES]);
+}
+
 /// A Raft member id. Ids are never reused, so a voter that lost its store cannot rejoin as the same member.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct MemberId(pub u64);

@@ -6,9 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{
     AssignedSecret, AssignedTask, AssignedVolume, Assignments, DesiredState, Image, Kind, Node,
-    RestartPolicy, ServiceSpec, Task, TaskStatus, TrustMetadataFile, UpstreamServices, Volume,
+    RestartPolicy, ServiceSpec, Task, TaskState, TaskStatus, TrustMetadataFile, UpstreamServices, Volume,
 };
 use bulkhead_proto::{Digest, ImageId, NodeId, TaskId, VolumeId};
 use bulkhead_raft::state::{ObjectKey, State};
@@ -29,13 +30,20 @@ const ID_BYTES: usize = 20;
 /// The tasks and related objects that a manager has already sent to a worker in the current session.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct SentAssignments {
-    tasks: BTreeMap<TaskId, (DesiredTaskState, Option<RestartPolicy>)>,
+    tasks: BTreeMap<TaskId, SentTask>,
     secrets: BTreeSet<ObjectKey>,
     /// The manifest digest of each image that was sent. A digest changes if the node is replaced by a machine
     /// with another architecture.
     images: BTreeMap<ImageId, Vec<u8>>,
     dropped_volumes: BTreeSet<VolumeId>,
     upstreams: UpstreamServices,
+}
+
+/// The form in which a task was sent.
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum SentTask {
+    WithSpec(DesiredTaskState, Option<RestartPolicy>),
+    Withheld(DesiredTaskState),
 }
 
 /// The task fields that the worker acts on. The other fields change with the worker's own reports.
@@ -69,6 +77,8 @@ pub struct AssignmentUpdate {
     pub trust_files: Vec<TrustMetadataFile>,
     /// The record of everything that the worker will have received once this assignment update is delivered.
     pub sent: SentAssignments,
+    /// Whether the worker can receive `upstreams` in several messages.
+    splits_upstreams: bool,
 }
 
 impl AssignmentUpdate {
@@ -128,11 +138,17 @@ impl AssignmentUpdate {
         for volume in self.drop {
             parts.message_for(ID_BYTES).drop.push(volume.to_wire());
         }
-        if let Some(upstreams) = self.upstreams {
-            parts
-                .message_for(upstreams.encoded_len())
-                .upstreams
-                .replace(upstreams);
+        if let Some(mut upstreams) = self.upstreams {
+            let mut separate = Vec::new();
+            if self.splits_upstreams {
+                separate = std::mem::take(&mut upstreams.services);
+            }
+            let message = parts.message_for(upstreams.encoded_len());
+            message.upstreams = Some(upstreams);
+            for service in separate {
+                let message = parts.message_for(service.encoded_len());
+                message.upstreams.get_or_insert_default().services.push(service);
+            }
         }
         let end = sequence + parts.all.len() as u64;
         for (sequence, part) in (sequence..).zip(&mut parts.all) {
@@ -166,13 +182,16 @@ impl AssignmentMessageSplitter {
 /// already sent.
 pub fn plan(node_tasks: &NodeTasks<'_>, sent: &SentAssignments) -> AssignmentUpdate {
     let NodeTasks { state, node, .. } = *node_tasks;
-    let mut update = AssignmentUpdate::default();
+    let mut update = AssignmentUpdate {
+        splits_upstreams: GatedFeature::SplitRoutes.is_enabled(queries::feature_version(state)),
+        ..AssignmentUpdate::default()
+    };
     for group in &node_tasks.groups {
         for task in &group.tasks {
             let Ok(id) = TaskId::try_from(task.id.as_slice()) else {
                 continue;
             };
-            let entry = (task_intent(task), group.newest_spec.restart);
+            let entry = SentTask::WithSpec(task_intent(task), group.newest_spec.restart);
             update.sent.tasks.insert(id, entry);
             if may_still_run(task) {
                 update.sent.secrets.extend(secrets(state, task, group.spec));
@@ -180,6 +199,21 @@ pub fn plan(node_tasks: &NodeTasks<'_>, sent: &SentAssignments) -> AssignmentUpd
             if sent.tasks.get(&id) != Some(&entry) {
                 update.put.extend(to_assigned_task(state, task));
             }
+        }
+    }
+    for task in &node_tasks.withheld {
+        let Ok(id) = TaskId::try_from(task.id.as_slice()) else {
+            continue;
+        };
+        let mut intent = task_intent(task);
+        if task.state() >= TaskState::Starting {
+            // It must not keep running without its spec and its inbound rules.
+            intent.desired = intent.desired.max(DesiredState::Shutdown.into());
+        }
+        let entry = SentTask::Withheld(intent);
+        update.sent.tasks.insert(id, entry);
+        if sent.tasks.get(&id) != Some(&entry) {
+            update.put.extend(to_withheld_task(state, task, intent));
         }
     }
     let images: BTreeMap<ImageId, &Image> = node_tasks
@@ -245,7 +279,10 @@ fn images_of<'a>(
 ) -> impl Iterator<Item = (ImageId, &'a Image)> {
     let images = [
         image_for_node(state, node.as_bytes(), spec),
-        state.by_id::<Image>(&spec.files_id),
+        // An index has no layers of its own, and a worker would reject all assignments that come with it.
+        state
+            .by_id::<Image>(&spec.files_id)
+            .filter(|files| files.manifests.is_empty()),
     ];
     images
         .into_iter()
@@ -311,6 +348,28 @@ pub(crate) fn to_assigned_task(state: &State, task: &Task) -> Option<AssignedTas
         task: Some(strip_manager_fields(task, task_intent(task))),
         spec: Some(spec),
         service_name: newest.map_or_else(String::new, |spec| spec.name.clone()),
+    })
+}
+
+/// Returns a task that exceeds the share of its stack, as it is sent to its worker. The worker still has to reject or stop
+/// it, and to keep its log.
+fn to_withheld_task(state: &State, task: &Task, intent: DesiredTaskState) -> Option<AssignedTask> {
+    let newest = queries::newest_spec_of(state, task)?;
+    Some(AssignedTask {
+        task: Some(Task {
+            volumes: Vec::new(),
+            ..strip_manager_fields(task, intent)
+        }),
+        spec: Some(ServiceSpec {
+            name: newest.name.clone(),
+            stack: newest.stack.clone(),
+            image_id: ImageId::WITHHELD.to_wire(),
+            restart: newest.restart,
+            ..Default::default()
+        }),
+        service_name: newest.name.clone(),
+        volumes: Vec::new(),
+        has_disk_limit: false, // it has no image
     })
 }
 

@@ -20,6 +20,7 @@ use bulkhead_proto::{NodeId, TaskId, limits, policy};
 use bulkhead_raft::state::{ChangedObject, ObjectKey, State, StateObject as _, current_spec};
 
 use super::node_tasks::NodeTasks;
+use super::stack_shares::RouteShares;
 use super::{declared_ports, dns_names, host_ports, ownership};
 use crate::queries;
 
@@ -33,15 +34,23 @@ pub(crate) fn services_for_node(node_tasks: &NodeTasks<'_>) -> UpstreamServices 
     let NodeTasks { state, node, .. } = *node_tasks;
     // Include stopping tasks, whose connections are still draining, and lost tasks, which may still be
     // running and need their service's inbound policy.
-    let groups = || node_tasks.groups_with(|task| task.is_live() || task.state() == TaskState::Lost);
+    let needs_routes: fn(&Task) -> bool = |task| task.is_live() || task.state() == TaskState::Lost;
+    let groups = || node_tasks.groups_with(needs_routes);
     let host_ports = host_ports::for_node(state, node, groups().map(|group| group.spec));
     let mut services: BTreeMap<&str, ServiceEndpoints> = BTreeMap::new();
+    let mut shares = RouteShares::default();
     for group in groups() {
         let (spec, local) = (group.spec, group.newest_spec);
+        let task_count = group.tasks.iter().filter(|task| needs_routes(task)).count();
+        let mut members: Vec<(&Service, &ServiceSpec)> = Vec::new();
+        if !shares.is_exhausted(local) {
+            let all = network_members(state, local);
+            members.extend(all.filter(|&(_, member)| shares.try_add(local, task_count, member)));
+        }
         if has_inbound_rules(local) {
             let entry = services.entry(&local.name).or_insert_with(|| empty_entry(local));
-            let members = network_members(state, local).map(|(_, spec)| &*spec.name);
-            entry.allow_from = policy::allowed_clients(local, members);
+            let names = members.iter().map(|(_, spec)| &*spec.name);
+            entry.allow_from = policy::allowed_clients(local, names);
             entry.declared_ports = declared_ports::of_clients(state, local);
             entry.policy.clone_from(&local.policy);
         }
@@ -51,7 +60,6 @@ pub(crate) fn services_for_node(node_tasks: &NodeTasks<'_>) -> UpstreamServices 
             .filter_map(|upstream| service_by_name(state, &upstream.service));
         let declared = declared.filter(|(_, upstream_spec)| may_connect(local, upstream_spec));
         let declared = declared.map(|(upstream, upstream_spec)| (upstream, upstream_spec, Vec::new()));
-        let members: Vec<_> = network_members(state, local).collect();
         let aliases = dns_names::aliases(state, local, &members)
             .into_iter()
             .zip(members);

@@ -9,6 +9,7 @@ use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::{ServiceSpec, Task};
 use bulkhead_raft::state::State;
 
+use super::stack_shares;
 use crate::queries;
 
 /// The tasks that are assigned to one node in one state. Tasks whose spec no longer exists are omitted.
@@ -18,6 +19,8 @@ pub struct NodeTasks<'a> {
     pub(super) node: NodeId,
     /// The groups, ordered by service id and spec version.
     pub(super) groups: Vec<TaskGroup<'a>>,
+    /// The tasks that exceed the share of their stack. They are in no group.
+    pub(super) withheld: Vec<&'a Task>,
 }
 
 /// The tasks of a node that were created from the same spec version.
@@ -44,8 +47,14 @@ impl<'a> NodeTasks<'a> {
                 tasks,
             })
         };
-        let groups = by_spec.into_values().filter_map(to_group).collect();
-        Self { state, node, groups }
+        let mut groups: Vec<_> = by_spec.into_values().filter_map(to_group).collect();
+        let withheld = stack_shares::withhold_tasks(state, &mut groups);
+        Self {
+            state,
+            node,
+            groups,
+            withheld,
+        }
     }
 
     /// Returns the groups in which at least one task satisfies `predicate`.

@@ -292,7 +292,11 @@ fn merge_parts(mut first: wire::Assignments, next: wire::Assignments) -> wire::A
     first.images.extend(images);
     first.drop.extend(drop);
     first.trust_files.extend(trust_files);
-    first.upstreams = upstreams.or(first.upstreams);
+    if let Some(wire::UpstreamServices { services, host_ports }) = upstreams {
+        let all = first.upstreams.get_or_insert_default();
+        all.services.extend(services);
+        all.host_ports.extend(host_ports);
+    }
     first.sequence = sequence;
     first.index = index;
     first.more = more;
@@ -412,7 +416,14 @@ pub(crate) mod tests {
             .start_session(EpochAndCommitIndex { epoch: 1, index: 7 })
             .expect("newer");
         let mut first = complete(8, vec![wire_task(2, wire::DesiredState::Running)]);
-        first.more = true;
+        let route_to = |name: &str| wire::UpstreamServices {
+            services: vec![wire::ServiceEndpoints {
+                name: name.into(),
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        (first.more, first.upstreams) = (true, Some(route_to("cache")));
         assignments.apply(first).expect("a first part");
         let ids = |current: &NodeAssignments| current.tasks().map(|task| task.fence).collect::<Vec<_>>();
         assert_eq!(ids(&assignments), [1]);
@@ -420,10 +431,12 @@ pub(crate) mod tests {
             sequence: 2,
             index: 8,
             put: vec![wire_task(3, wire::DesiredState::Running)],
+            upstreams: Some(route_to("db")),
             ..Default::default()
         };
         assignments.apply(last).expect("the last part");
         assert_eq!(ids(&assignments), [2, 3]);
+        assert_eq!(Vec::from_iter(assignments.services.keys()), ["cache", "db"]);
     }
 
     #[test]

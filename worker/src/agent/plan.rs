@@ -12,7 +12,7 @@ use super::restart;
 use crate::agent::task_state::{self, Observed, State, TaskLifecycleEvent};
 use bulkhead_launcher_protocol::message::{TaskId as LaunchId, TaskState, TaskStatus};
 use bulkhead_proto::wire::DesiredState;
-use bulkhead_proto::{Digest, TaskId, VolumeId};
+use bulkhead_proto::{Digest, ImageId, TaskId, VolumeId, limits};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -313,7 +313,15 @@ fn derive_images(agent_state: &AgentState, assignment: &TaskAssignment, plan: &m
 /// Plans the fetching and unpacking of missing layers. Returns whether all layers are unpacked.
 fn prepare_layers(agent_state: &AgentState, assignment: &TaskAssignment, plan: &mut AgentActionPlan) -> bool {
     let Some(image) = agent_state.assignments.merged_image(assignment) else {
-        let reason = "the image was not sent with the assignment; the managers no longer have it".into();
+        let reason = if assignment.image == ImageId::WITHHELD {
+            format!(
+                "the specs, secrets and configs of the stack's tasks on this node would exceed {} MiB; make them smaller, \
+                 or spread the tasks over more nodes",
+                limits::MAX_STACK_BYTES_PER_NODE >> 20
+            )
+        } else {
+            "the image was not sent with the assignment; the managers no longer have it".into()
+        };
         plan.events
             .push((assignment.task, TaskLifecycleEvent::Rejected { reason }));
         return false;
