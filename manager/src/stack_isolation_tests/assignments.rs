@@ -2,7 +2,7 @@
 //! tasks and routes of `shop`.
 
 use bulkhead_proto::wire::{
-    Assignments, DeployStackRequest, DesiredState, Image, NetworkMember, ServiceSpec, UserRole,
+    Assignments, Constraint, DeployStackRequest, DesiredState, Image, NetworkMember, ServiceSpec, UserRole,
 };
 use bulkhead_proto::{ImageId, limits};
 use bulkhead_raft::state::create;
@@ -115,4 +115,23 @@ async fn index_that_a_spec_names_as_its_files_is_not_sent_as_an_image_without_la
     let messages = Box::pin(first_update(&mut cluster, vec![spec])).await;
     let mut images = messages.iter().flat_map(|message| &message.images);
     assert!(images.all(|image| image.id != files_id));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pending_task_does_not_store_a_copy_of_all_its_constraints() {
+    let mut cluster = Box::pin(TwoStackCluster::start()).await;
+    let unmet = |number: usize| Constraint {
+        key: format!("node.labels.l{number}"),
+        equal: true,
+        value: "x".repeat(200),
+        ..Default::default()
+    };
+    let spec = ServiceSpec {
+        constraints: (0..64).map(unmet).collect(),
+        ..service(ATTACKER, "blog_web")
+    };
+    Box::pin(first_update(&mut cluster, vec![spec])).await;
+    let state = cluster.manager.replica.state();
+    let pending = state.tasks().find(|task| !task.pending_reasons.is_empty());
+    assert!(pending.expect("a pending task").encoded_len() < 4_096);
 }

@@ -15,6 +15,8 @@ use super::{PlacementRequest, SchedulerCache};
 /// Maximum number of lines, stored in a pending task, that explain why no node fits. Even large clusters have
 /// few distinct reasons, and [`explain`] lists all of them.
 const MAX_SUMMARY_LINES: usize = 8;
+/// Maximum size of such a line. It quotes the spec's constraints, and tasks do not count toward the size of their stack.
+const MAX_SUMMARY_LINE_BYTES: usize = 2_000;
 
 /// Suffix for a message about insufficient resources that covers several nodes with different free amounts.
 /// The message shows the largest amount, followed by this suffix.
@@ -132,7 +134,12 @@ pub(super) fn summary(infos: &[&NodeInfo], request: &PlacementRequest<'_>) -> Ve
     groups.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
     let lines = groups.iter().map(|(all, count)| {
         let at_best = if all.len() > 1 { AT_BEST } else { "" };
-        line(*count, at_best, all.last().map_or(&[], Vec::as_slice))
+        let mut text = line(*count, at_best, all.last().map_or(&[], Vec::as_slice));
+        if text.len() > MAX_SUMMARY_LINE_BYTES {
+            text.truncate(text.floor_char_boundary(MAX_SUMMARY_LINE_BYTES));
+            text.push_str("...");
+        }
+        text
     });
     lines.take(MAX_SUMMARY_LINES).collect()
 }
