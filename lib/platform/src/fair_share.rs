@@ -1,7 +1,8 @@
 //! Divides a resource with one total between owners, such as users, stacks or workers.
 //!
-//! [`SharedBudget`] is for a resource that cannot be taken back from its holder, and [`interleave`] is for a table whose
-//! entries can be dropped. Connections can be closed, and have [their own limiter](crate::net::limiter).
+//! [`SharedBudget`] is for a resource that cannot be taken back from its holder, and [`interleave`] and [`fair_limit`] are
+//! for a table whose entries can be dropped.
+//! Connections can be closed, and have [their own limiter](crate::net::limiter).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -174,6 +175,33 @@ impl Drop for BudgetLease {
     }
 }
 
+/// Returns whether an owner that holds `held` of the `used` units of `total` may take another. This is for callers that count
+/// the units themselves.
+///
+/// The rule is that of [`SharedBudget`], but an owner may hold four times as much as it leaves free. One owner alone then gets
+/// three fifths of the total, for a resource of which an ordinary owner may need half.
+pub fn may_take_another(total: usize, used: usize, held: usize) -> bool {
+    let (ledger, free) = (ShareLedger::new(total), total.saturating_sub(used));
+    let limit = free.saturating_sub(ledger.reserve()).saturating_mul(4);
+    free > 0 && held < limit.max(ledger.guaranteed())
+}
+
+/// Returns the highest limit for each owner under which their `demands` together fit in `total`, or `usize::MAX` if they fit
+/// anyway. An owner that demands at most an equal share is never cut (max-min fairness).
+pub fn fair_limit(total: usize, demands: impl IntoIterator<Item = usize>) -> usize {
+    let mut demands = Vec::from_iter(demands);
+    demands.sort_unstable();
+    let mut free = total;
+    for (served, &demand) in demands.iter().enumerate() {
+        let equal_share = free / (demands.len() - served);
+        if demand > equal_share {
+            return equal_share;
+        }
+        free -= demand;
+    }
+    usize::MAX
+}
+
 /// Reorders `items` so that their owners take turns: first each owner's first item, then each owner's second, and so on.
 ///
 /// Truncating the result drops the last items of the owners that have the most. To divide between groups of owners first,
@@ -196,6 +224,27 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn counted_units_stay_within_the_total_and_leave_some_for_each_further_owner() {
+        let (mut used, mut shares) = (0, Vec::new());
+        for _ in 0..50 {
+            let held = (0..)
+                .take_while(|&held| may_take_another(2_000, used + held, held))
+                .count();
+            used += held;
+            shares.push(held);
+        }
+        assert_eq!((shares[0], used), (1_200, 2_000));
+        assert!(shares[..32].iter().all(|&held| held >= 15), "{shares:?}");
+    }
+
+    #[test]
+    fn fair_limit_cuts_only_the_largest_demands_and_only_if_the_total_is_exceeded() {
+        assert_eq!(fair_limit(100, [90, 10]), usize::MAX);
+        assert_eq!(fair_limit(100, [500, 10]), 90);
+        assert_eq!(fair_limit(100, [500, 10, 60]), 45);
+    }
 
     #[test]
     fn owner_that_has_used_up_its_share_waits_for_a_release_and_does_not_delay_another() {
