@@ -64,9 +64,11 @@ pub const MAX_STACK_SERVICES: usize = 256;
 /// Number of replicas up to which a stack's deployers can grow it, unless its limits give another number. Each replica is a
 /// task in the replicated state, even if no node can run it.
 pub const DEFAULT_STACK_REPLICAS: u64 = 1_000;
-/// Maximum size of the specs, secrets, configs and image descriptions of one stack's tasks on one node. The routes between
-/// these tasks and the stack's services have a second limit of this size.
-pub const MAX_STACK_BYTES_PER_NODE: usize = 16 << 20;
+/// Maximum size of the specs, secrets, configs and image descriptions of the tasks on one node. Together with the node's
+/// routes, they must fit in the 64 MiB that a worker accepts.
+pub const MAX_NODE_TASK_BYTES: usize = 44 << 20;
+/// Maximum size of the secret and config files of one task.
+pub const MAX_TASK_FILE_BYTES: usize = 16 << 20;
 /// Maximum length of each of a service's lists of secrets, published ports, constraints and tmpfs paths.
 pub const MAX_SPEC_LIST_ENTRIES: usize = 64;
 /// Maximum number of permissions in a service's access policy.

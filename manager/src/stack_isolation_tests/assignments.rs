@@ -14,6 +14,8 @@ use crate::workers::assignments::{self, SentAssignments};
 use crate::workers::node_tasks::NodeTasks;
 use crate::workers::secrets;
 
+/// The total for the node's tasks, lowered to keep the tests fast.
+const TASK_BYTES: usize = 16 << 20;
 /// Room for the victim, and for the records of withheld tasks.
 const SLACK_BYTES: usize = 256 << 10;
 
@@ -35,7 +37,7 @@ async fn first_update(cluster: &mut TwoStackCluster, services: Vec<ServiceSpec>)
 
     let (state, ring) = (cluster.manager.replica.state(), &cluster.manager.key_ring);
     let update = assignments::plan(
-        &NodeTasks::read(&state, cluster.worker),
+        &NodeTasks::read_within(&state, cluster.worker, TASK_BYTES),
         &SentAssignments::default(),
     );
     let wanted = update.secrets.iter();
@@ -46,7 +48,7 @@ async fn first_update(cluster: &mut TwoStackCluster, services: Vec<ServiceSpec>)
 
     let sizes = || messages.iter().map(|message| message.encoded_len());
     assert!(sizes().all(|bytes| bytes < limits::MAX_MESSAGE_BYTES));
-    assert!(sizes().sum::<usize>() < limits::MAX_STACK_BYTES_PER_NODE + SLACK_BYTES);
+    assert!(sizes().sum::<usize>() < TASK_BYTES + SLACK_BYTES);
     let mut specs = messages
         .iter()
         .flat_map(|message| &message.put)
@@ -81,6 +83,15 @@ async fn tasks_beyond_the_share_of_their_stack_reach_the_worker_without_their_sp
         }
     }
     assert!((1..50).contains(&withheld_count), "{withheld_count}");
+
+    // Within the real total, the same stack loses nothing.
+    let state = cluster.manager.replica.state();
+    let update = assignments::plan(
+        &NodeTasks::read(&state, cluster.worker),
+        &SentAssignments::default(),
+    );
+    let mut specs = update.put.iter().flat_map(|task| &task.spec);
+    assert!(specs.all(|spec| spec.image_id != ImageId::WITHHELD.as_bytes()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

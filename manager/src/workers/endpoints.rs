@@ -20,7 +20,7 @@ use bulkhead_proto::{NodeId, TaskId, limits, policy};
 use bulkhead_raft::state::{ChangedObject, ObjectKey, State, StateObject as _, current_spec};
 
 use super::node_tasks::NodeTasks;
-use super::stack_shares::RouteShares;
+use super::stack_shares::routed_members;
 use super::{declared_ports, dns_names, host_ports, ownership};
 use crate::queries;
 
@@ -38,15 +38,13 @@ pub(crate) fn services_for_node(node_tasks: &NodeTasks<'_>) -> UpstreamServices 
     let groups = || node_tasks.groups_with(needs_routes);
     let host_ports = host_ports::for_node(state, node, groups().map(|group| group.spec));
     let mut services: BTreeMap<&str, ServiceEndpoints> = BTreeMap::new();
-    let mut shares = RouteShares::default();
-    for group in groups() {
-        let (spec, local) = (group.spec, group.newest_spec);
+    let clients = Vec::from_iter(groups().map(|group| {
         let task_count = group.tasks.iter().filter(|task| needs_routes(task)).count();
-        let mut members: Vec<(&Service, &ServiceSpec)> = Vec::new();
-        if !shares.is_exhausted(local) {
-            let all = network_members(state, local);
-            members.extend(all.filter(|&(_, member)| shares.try_add(local, task_count, member)));
-        }
+        (group.newest_spec, task_count)
+    }));
+    let routed = routed_members(&clients, |client| network_members(state, client).collect());
+    for (group, members) in groups().zip(routed) {
+        let (spec, local) = (group.spec, group.newest_spec);
         if has_inbound_rules(local) {
             let entry = services.entry(&local.name).or_insert_with(|| empty_entry(local));
             let names = members.iter().map(|(_, spec)| &*spec.name);

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::{ServiceSpec, Task};
+use bulkhead_proto::{NodeId, limits};
 use bulkhead_raft::state::State;
 
 use super::stack_shares;
@@ -35,6 +35,11 @@ pub(super) struct TaskGroup<'a> {
 impl<'a> NodeTasks<'a> {
     /// Reads the tasks of `node`.
     pub fn read(state: &'a State, node: NodeId) -> Self {
+        Self::read_within(state, node, limits::MAX_NODE_TASK_BYTES)
+    }
+
+    /// Like [`Self::read`], for a node whose tasks may have `total_bytes`.
+    pub(crate) fn read_within(state: &'a State, node: NodeId, total_bytes: usize) -> Self {
         let mut by_spec: BTreeMap<_, Vec<&Task>> = BTreeMap::new();
         for task in queries::tasks_of(state, node) {
             let key = (&task.service_id, task.spec_version);
@@ -48,7 +53,7 @@ impl<'a> NodeTasks<'a> {
             })
         };
         let mut groups: Vec<_> = by_spec.into_values().filter_map(to_group).collect();
-        let withheld = stack_shares::withhold_tasks(state, &mut groups);
+        let withheld = stack_shares::withhold_tasks(state, &mut groups, total_bytes);
         Self {
             state,
             node,

@@ -1,13 +1,14 @@
-//! Limits what one stack makes a worker receive.
+//! Divides what a worker receives between the stacks.
 //!
 //! A worker rejects assignments above a fixed size as a whole, and a manager builds them in memory for each session. A
-//! deployer chooses the sizes of its specs and values, and how many tasks and network members multiply them. Whatever
-//! exceeds a stack's share is therefore left out, which affects only that stack. Services outside a stack have no limit.
+//! deployer chooses the sizes of its specs and values, and how many tasks and network members multiply them. The tasks and
+//! the routes of a node therefore each have a total. Nothing is left out below it. Above it, the largest stacks are cut to
+//! an equal share. Running services outside a stack have no limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bulkhead_proto::limits;
-use bulkhead_proto::wire::{Kind, Secret, ServiceSpec, Task, TaskState};
+use bulkhead_platform::fair_share::fair_limit;
+use bulkhead_proto::wire::{Kind, Secret, Service, ServiceSpec, Task, TaskState};
 use bulkhead_raft::state::{ObjectKey, State};
 use prost::Message as _;
 
@@ -18,25 +19,58 @@ use super::node_tasks::TaskGroup;
 const TASK_OVERHEAD_BYTES: usize = 256;
 /// The size of the protobuf framing of one route.
 const ROUTE_OVERHEAD_BYTES: usize = 32;
-/// Maximum size of the routes from the tasks of one stack on a node to the services of one other stack.
-const MAX_FOREIGN_ROUTE_BYTES: usize = limits::MAX_STACK_BYTES_PER_NODE / 4;
+/// Maximum size of a node's routes in its proxy, which keeps those of each task separately.
+const MAX_ROUTE_BYTES: usize = 64 << 20;
+/// A route counts at least this often, so the assignments, which have it once, hold at most 16 MiB of routes.
+const MIN_ROUTE_COPIES: usize = 4;
 
-/// Removes from `groups` the tasks that exceed the share of their stack, and returns them. Tasks that have started are
-/// served first, then the other live tasks, each oldest first.
-pub(super) fn withhold_tasks<'a>(state: &State, groups: &mut Vec<TaskGroup<'a>>) -> Vec<&'a Task> {
-    let mut queue: Vec<(&'a Task, &TaskGroup<'a>, usize)> = Vec::new();
-    for group in groups.iter().filter(|group| !group.spec.stack.is_empty()) {
+/// The order in which a node's total is given to its tasks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum TaskClass {
+    LiveOutsideStack,
+    Live,
+    Terminated,
+}
+
+/// Removes from `groups` the tasks that do not fit in `total_bytes`, and returns them. Within a stack, the tasks that have
+/// started are served first, and then the oldest.
+pub(super) fn withhold_tasks<'a>(
+    state: &State,
+    groups: &mut Vec<TaskGroup<'a>>,
+    total_bytes: usize,
+) -> Vec<&'a Task> {
+    let mut classes: BTreeMap<TaskClass, Vec<_>> = BTreeMap::new();
+    for group in groups.iter() {
         let spec_bytes = group.spec.encoded_len();
-        queue.extend(group.tasks.iter().map(|&task| (task, group, spec_bytes)));
-    }
-    queue.sort_by_key(|(task, ..)| (!task.is_live(), task.state() < TaskState::Starting, task.fence));
-    let mut shares: BTreeMap<&str, TaskShare> = BTreeMap::new();
-    let mut withheld = Vec::new();
-    for (task, group, spec_bytes) in queue {
-        let share = shares.entry(&group.spec.stack).or_default();
-        if !share.try_add(state, task, group, spec_bytes) {
-            withheld.push(task);
+        for &task in &group.tasks {
+            let class = match (task.is_live(), group.spec.stack.is_empty()) {
+                (true, true) => TaskClass::LiveOutsideStack,
+                (true, false) => TaskClass::Live,
+                (false, _) => TaskClass::Terminated,
+            };
+            classes.entry(class).or_default().push((task, group, spec_bytes));
         }
+    }
+    let mut withheld: Vec<&'a Task> = Vec::new();
+    let mut free = total_bytes;
+    for (class, mut queue) in classes {
+        queue.sort_by_key(|(task, ..)| (task.state() < TaskState::Starting, task.fence));
+        let mut shares: BTreeMap<&str, TaskShare> = BTreeMap::new();
+        let mut running_totals = Vec::new();
+        for (task, group, spec_bytes) in queue {
+            let share = shares.entry(&group.spec.stack).or_default();
+            share.add_task(state, task, group, spec_bytes);
+            running_totals.push((task, share.bytes));
+        }
+        let limit = match class {
+            TaskClass::LiveOutsideStack => usize::MAX,
+            TaskClass::Live | TaskClass::Terminated => {
+                fair_limit(free, shares.values().map(|share| share.bytes))
+            }
+        };
+        free = free.saturating_sub(shares.values().map(|share| share.bytes.min(limit)).sum());
+        let beyond = running_totals.into_iter().filter(|&(_, bytes)| bytes > limit);
+        withheld.extend(beyond.map(|(task, _)| task));
     }
     if !withheld.is_empty() {
         let ids: BTreeSet<&[u8]> = withheld.iter().map(|task| &task.id[..]).collect();
@@ -57,8 +91,8 @@ struct TaskShare {
 }
 
 impl TaskShare {
-    /// Adds a task of `group` and the objects that it needs. Returns `false`, and adds nothing, if they do not fit.
-    fn try_add(&mut self, state: &State, task: &Task, group: &TaskGroup<'_>, spec_bytes: usize) -> bool {
+    /// Adds a task of `group` and the objects that it needs.
+    fn add_task(&mut self, state: &State, task: &Task, group: &TaskGroup<'_>, spec_bytes: usize) {
         let mut bytes = spec_bytes + TASK_OVERHEAD_BYTES * (1 + task.volumes.len());
         let mut objects = BTreeSet::from_iter(ObjectKey::parse(Kind::Service, &task.service_id));
         if may_still_run(task) {
@@ -77,12 +111,8 @@ impl TaskShare {
                 state.get(*key).map_or(0, |object| object.encoded_len())
             };
         }
-        let fits = self.bytes + bytes <= limits::MAX_STACK_BYTES_PER_NODE;
-        if fits {
-            self.bytes += bytes;
-            self.objects.extend(objects);
-        }
-        fits
+        self.bytes += bytes;
+        self.objects.extend(objects);
     }
 }
 
@@ -101,48 +131,52 @@ fn sent_objects(spec: &ServiceSpec) -> impl Iterator<Item = ObjectKey> {
     all.filter_map(|(kind, id)| ObjectKey::parse(kind, id))
 }
 
-/// The estimated size of a node's routes within networks, by the stacks of their client and of their destination. Each
-/// pair has its own limit, so a stack that shares a network cannot displace the routes between other stacks.
-#[derive(Debug, Default)]
-pub(super) struct RouteShares<'a>(BTreeMap<(&'a str, &'a str), usize>);
+/// A service in a network, with its newest spec.
+pub(super) type Member<'a> = (&'a Service, &'a ServiceSpec);
 
-impl<'a> RouteShares<'a> {
-    /// Returns whether the routes within the stack of `client` have exceeded their limit.
-    pub(super) fn is_exhausted(&self, client: &'a ServiceSpec) -> bool {
-        let pair = (client.stack.as_str(), client.stack.as_str());
-        self.0.get(&pair).is_some_and(|bytes| *bytes > route_limit(pair))
-    }
-
-    /// Counts the routes to `member` from `task_count` local tasks of `client`, and returns whether they are within the
-    /// limit. The proxy keeps the routes of each task separately.
-    pub(super) fn try_add(
-        &mut self,
-        client: &'a ServiceSpec,
-        task_count: usize,
-        member: &'a ServiceSpec,
-    ) -> bool {
-        let aliases: usize = member.networks.iter().map(|network| network.encoded_len()).sum();
-        let route = ROUTE_OVERHEAD_BYTES + 2 * client.name.len() + 3 * member.name.len() + aliases;
-        let pair = (client.stack.as_str(), member.stack.as_str());
-        let bytes = self.0.entry(pair).or_default();
-        let had_room = *bytes <= route_limit(pair);
-        *bytes = bytes.saturating_add(route.saturating_mul(task_count));
-        let fits = *bytes <= route_limit(pair);
-        if had_room && !fits {
-            tracing::warn!(
-                client.stack = pair.0,
-                destination.stack = pair.1,
-                "a node gets only some of the routes between these stacks; use smaller networks or fewer aliases"
-            );
+/// Returns, for each of the `clients`, those of its network `members` to which it gets routes. A client is the newest spec
+/// of a group of local tasks, and their number.
+///
+/// Each pair of a client's stack and a member's stack is one owner, so a stack that shares a network cannot displace the
+/// routes between other stacks.
+pub(super) fn routed_members<'a>(
+    clients: &[(&'a ServiceSpec, usize)],
+    members: impl Fn(&'a ServiceSpec) -> Vec<Member<'a>>,
+) -> Vec<Vec<Member<'a>>> {
+    let mut demands: BTreeMap<(&str, &str), usize> = BTreeMap::new();
+    // Each route, with the demand of its pair up to that route.
+    let mut routes: Vec<Vec<(Member<'a>, usize)>> = Vec::new();
+    for &(client, task_count) in clients {
+        let mut of_client = Vec::new();
+        // This bounds the time that a stack with thousands of large services takes.
+        let own = demands.get(&(client.stack.as_str(), client.stack.as_str()));
+        if own.is_none_or(|bytes| *bytes <= MAX_ROUTE_BYTES) {
+            for (service, member) in members(client) {
+                let aliases: usize = member.networks.iter().map(|network| network.encoded_len()).sum();
+                let route = ROUTE_OVERHEAD_BYTES + 2 * client.name.len() + 3 * member.name.len() + aliases;
+                let pair = (client.stack.as_str(), member.stack.as_str());
+                let bytes = demands.entry(pair).or_default();
+                if pair != ("", "") {
+                    *bytes = bytes.saturating_add(route.saturating_mul(task_count.max(MIN_ROUTE_COPIES)));
+                }
+                if *bytes <= MAX_ROUTE_BYTES {
+                    of_client.push(((service, member), *bytes));
+                }
+            }
         }
-        fits
+        routes.push(of_client);
     }
-}
-
-fn route_limit(stacks: (&str, &str)) -> usize {
-    match stacks {
-        ("", "") => usize::MAX,
-        (client, destination) if client == destination => limits::MAX_STACK_BYTES_PER_NODE,
-        _ => MAX_FOREIGN_ROUTE_BYTES,
+    let limit = fair_limit(MAX_ROUTE_BYTES, demands.values().copied());
+    for (pair, _) in demands.iter().filter(|(_, bytes)| **bytes > limit) {
+        tracing::warn!(
+            client.stack = pair.0,
+            destination.stack = pair.1,
+            "a node gets only some of the routes between these stacks; use smaller networks or fewer aliases"
+        );
     }
+    let within_limit = |of_client: Vec<(Member<'a>, usize)>| {
+        let kept = of_client.into_iter().filter(|&(_, bytes)| bytes <= limit);
+        Vec::from_iter(kept.map(|(member, _)| member))
+    };
+    routes.into_iter().map(within_limit).collect()
 }

@@ -315,9 +315,9 @@ fn prepare_layers(agent_state: &AgentState, assignment: &TaskAssignment, plan: &
     let Some(image) = agent_state.assignments.merged_image(assignment) else {
         let reason = if assignment.image == ImageId::WITHHELD {
             format!(
-                "the specs, secrets and configs of the stack's tasks on this node would exceed {} MiB; make them smaller, \
-                 or spread the tasks over more nodes",
-                limits::MAX_STACK_BYTES_PER_NODE >> 20
+                "the specs, secrets and configs of this node's tasks would exceed {} MiB, and this stack has more than its \
+                 share; make them smaller, or spread the tasks over more nodes",
+                limits::MAX_NODE_TASK_BYTES >> 20
             )
         } else {
             "the image was not sent with the assignment; the managers no longer have it".into()

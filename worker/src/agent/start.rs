@@ -248,10 +248,10 @@ pub(super) fn file_contents(
         });
         // A template that shrinks has still taken time to expand.
         bytes += content.len().max(value.len());
-        if bytes > limits::MAX_STACK_BYTES_PER_NODE {
+        if bytes > limits::MAX_TASK_FILE_BYTES {
             return Err(format!(
                 "the task's secrets and configs exceed {} MiB; put large files in the image or on a volume",
-                limits::MAX_STACK_BYTES_PER_NODE >> 20
+                limits::MAX_TASK_FILE_BYTES >> 20
             ));
         }
         contents.push(content);
