@@ -1,41 +1,70 @@
-//! Gives each stack a share of the node's downloads, unpackers and launcher requests.
+//! Divides the node's downloads, unpackers and launcher requests between the stacks.
 //!
 //! The fetcher and the launcher serve their requests in order, and the agent's own requests wait in the same queue. Without
-//! shares, the slow layers of one stack would stop the agent for all stacks. Services outside a stack have no limit,
-//! because only a user who may deploy to the whole cluster creates them.
+//! a total, slow layers would stop the agent for all stacks. The services outside a stack count as one stack.
 
 use crate::agent::assignments::NodeAssignments;
 use crate::agent::plan::AgentAction;
+use bulkhead_platform::fair_share::{interleave, may_take_another};
 use bulkhead_proto::wire::DesiredState;
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem::{self, Discriminant};
+use std::mem;
 
-/// Returns how many actions of this kind one stack may run at once, or `None` if they finish quickly or only wait.
-fn limit(action: &AgentAction) -> Option<usize> {
-    match action {
-        // The launcher has two unpackers, and the fetcher has four downloads.
-        AgentAction::Unpack(_) => Some(1),
-        AgentAction::Fetch(_) => Some(3),
-        AgentAction::Derive(_) | AgentAction::DropVolume(_) => Some(8),
-        // A start holds a copy of the task's secrets and configs, and one of 64 requests to the launcher.
-        AgentAction::Start(_) => Some(16),
-        AgentAction::Kill(_)
-        | AgentAction::Stop(_)
-        | AgentAction::Remove(_)
-        | AgentAction::RemoveLayer(_)
-        | AgentAction::Check(_) => None,
+/// A kind of action of which only a limited number may run at once.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum ActionPool {
+    Derive,
+    Fetch,
+    Unpack,
+    Start,
+    DropVolume,
+}
+
+impl ActionPool {
+    /// Returns the pool of an action, or `None` if it finishes quickly or only waits.
+    fn of(action: &AgentAction) -> Option<Self> {
+        match action {
+            AgentAction::Derive(_) => Some(Self::Derive),
+            AgentAction::Fetch(_) => Some(Self::Fetch),
+            AgentAction::Unpack(_) => Some(Self::Unpack),
+            AgentAction::Start(_) => Some(Self::Start),
+            AgentAction::DropVolume(_) => Some(Self::DropVolume),
+            AgentAction::Kill(_)
+            | AgentAction::Stop(_)
+            | AgentAction::Remove(_)
+            | AgentAction::RemoveLayer(_)
+            | AgentAction::Check(_) => None,
+        }
+    }
+
+    /// Returns how many of these actions all stacks together may run. Those that use the launcher stay below its 64 requests.
+    fn total(self) -> usize {
+        match self {
+            Self::Derive => 16,
+            // One stack alone gets all four of the fetcher's downloads, and both of the launcher's unpackers.
+            Self::Fetch => 5,
+            Self::Unpack => 2,
+            // A start holds a copy of the task's secrets and configs.
+            Self::Start => 48,
+            Self::DropVolume => 8,
+        }
     }
 }
+
+/// A pool, and the name of a stack that uses it.
+type Share = (ActionPool, String);
 
 /// The running actions that count toward a share, and those that wait for one.
 #[derive(Debug, Default)]
 pub(super) struct StackShares {
-    /// The stack that each running action counts against. The managers name no stack for a volume, so all removals of
+    /// The share that each running action counts against. The managers name no stack for a volume, so all removals of
     /// volumes count against the empty name.
-    running: BTreeMap<AgentAction, String>,
-    /// The pass in which each waiting action was first deferred. The oldest runs first, so that actions which keep
-    /// failing do not hold up the other images of their stack.
+    running: BTreeMap<AgentAction, Share>,
+    /// The pass in which each waiting action was first deferred. The oldest of a stack runs first, so that actions which
+    /// keep failing do not hold up its other images.
     deferred: BTreeMap<AgentAction, u64>,
+    /// The pass in which each share was last used. The stack that has waited longest has the next turn.
+    served: BTreeMap<Share, u64>,
     pass: u64,
 }
 
@@ -44,33 +73,40 @@ impl StackShares {
     pub(super) fn admit(
         &mut self,
         assignments: &NodeAssignments,
-        mut actions: Vec<AgentAction>,
+        actions: Vec<AgentAction>,
     ) -> Vec<AgentAction> {
         self.pass += 1;
         let (deferred, pass) = (mem::take(&mut self.deferred), self.pass);
-        if actions.iter().all(|action| limit(action).is_none()) {
+        if actions.iter().all(|action| ActionPool::of(action).is_none()) {
+            self.served.clear();
             return actions;
         }
-        let since = |action: &AgentAction| deferred.get(action).copied().unwrap_or(pass);
-        actions.sort_by_cached_key(since);
         let stacks = stacks_by_action(assignments);
-        let no_stack = BTreeSet::from([""]);
-        actions.retain(|action| {
-            let needed_by = stacks.get(action);
-            let is_exempt = needed_by.is_some_and(|stacks| stacks.contains(""));
-            let Some(limit) = limit(action).filter(|_| !is_exempt) else {
-                return true;
+        let (mut admitted, mut queue) = (Vec::new(), Vec::new());
+        for action in actions {
+            let Some(pool) = ActionPool::of(&action) else {
+                admitted.push(action);
+                continue;
             };
-            let mut candidates = needed_by.unwrap_or(&no_stack).iter().copied();
-            let payer = candidates.find(|stack| self.count(mem::discriminant(action), stack) < limit);
-            if let Some(stack) = payer {
-                self.running.insert(action.clone(), stack.to_owned());
+            // Of several stacks that need a layer, the one that holds the least pays.
+            let needed_by = stacks.get(&action).into_iter().flatten();
+            let shares = needed_by.map(|&stack| (pool, stack.to_owned()));
+            let payer = shares.min_by_key(|share| (self.held(share), self.served.get(share).copied()));
+            let since = deferred.get(&action).copied().unwrap_or(pass);
+            queue.push((action, payer.unwrap_or((pool, String::new())), since));
+        }
+        queue.sort_by_cached_key(|(_, share, since)| (self.served.get(share).copied(), *since));
+        for (action, share, since) in interleave(queue, |(_, share, _)| share.clone()) {
+            let used = self.running.values().filter(|(pool, _)| *pool == share.0).count();
+            if may_take_another(share.0.total(), used, self.held(&share)) {
+                self.served.insert(share.clone(), pass);
+                self.running.insert(action.clone(), share);
+                admitted.push(action);
             } else {
-                self.deferred.insert(action.clone(), since(action));
+                self.deferred.insert(action, since);
             }
-            payer.is_some()
-        });
-        actions
+        }
+        admitted
     }
 
     /// Frees the share of an action that has finished or failed.
@@ -78,11 +114,8 @@ impl StackShares {
         self.running.remove(action);
     }
 
-    fn count(&self, kind: Discriminant<AgentAction>, stack: &str) -> usize {
-        let running = self.running.iter();
-        running
-            .filter(|&(action, payer)| mem::discriminant(action) == kind && payer == stack)
-            .count()
+    fn held(&self, share: &Share) -> usize {
+        self.running.values().filter(|payer| *payer == share).count()
     }
 }
 
@@ -121,49 +154,65 @@ mod tests {
         AgentAction::Start(TaskId::from_bytes([n; 16]))
     }
 
-    /// Returns 20 tasks of the stack `blog`, one of `shop`, and 20 of no stack.
+    /// Returns the tasks 1 to 40 of the stack `blog`, 41 of `shop`, and 42 to 80 of a stack each.
     fn assignments() -> NodeAssignments {
         let task = |n: u8| {
             let mut task = wire_task(n, DesiredState::Running);
             task.spec.as_mut().expect("a spec").stack = match n {
-                1..=20 => "blog".into(),
-                21 => "shop".into(),
-                _ => String::new(),
+                1..=40 => "blog".into(),
+                41 => "shop".into(),
+                _ => format!("s{n}"),
             };
             task
         };
         let mut assignments = NodeAssignments::default();
-        let tasks = (1..=41).map(task).collect();
+        let tasks = (1..=80).map(task).collect();
         assignments.apply(complete(1, tasks)).expect("valid assignments");
         assignments
     }
 
     #[test]
     fn stack_that_has_used_its_share_delays_only_its_own_actions() {
-        let admitted = StackShares::default().admit(&assignments(), (1..=41).map(start).collect());
-        assert_eq!(admitted, Vec::from_iter((1..=16).chain(21..=41).map(start)));
+        let (mut shares, assignments) = (StackShares::default(), assignments());
+        let admitted = shares.admit(&assignments, (1..=40).map(start).collect());
+        assert_eq!(admitted, Vec::from_iter((1..=29).map(start)));
+        assert_eq!(
+            shares.admit(&assignments, (30..=41).map(start).collect()),
+            [start(41)]
+        );
+    }
+
+    #[test]
+    fn all_stacks_together_stay_within_the_total_and_take_turns() {
+        let (mut shares, assignments) = (StackShares::default(), assignments());
+        shares.admit(&assignments, (1..=40).map(start).collect());
+        let waiting = || Vec::from_iter((30..=80).map(start));
+        assert_eq!(
+            shares.admit(&assignments, waiting()),
+            Vec::from_iter((41..=59).map(start))
+        );
+        shares.release(&start(1));
+        assert_eq!(
+            shares.admit(&assignments, vec![start(30), start(60)]),
+            [start(60)]
+        );
     }
 
     #[test]
     fn released_share_goes_to_the_action_that_has_waited_longest() {
         let (mut shares, assignments) = (StackShares::default(), assignments());
-        shares.admit(&assignments, (1..=17).map(start).collect());
-        assert_eq!(shares.admit(&assignments, vec![start(17)]), []);
+        shares.admit(&assignments, (1..=30).map(start).collect());
+        assert_eq!(shares.admit(&assignments, vec![start(30)]), []);
         shares.release(&start(1));
-        assert_eq!(shares.admit(&assignments, vec![start(1), start(17)]), [start(17)]);
+        assert_eq!(shares.admit(&assignments, vec![start(1), start(30)]), [start(30)]);
     }
 
     #[test]
-    fn layer_that_two_stacks_need_is_unpacked_if_one_of_them_has_a_free_share() {
+    fn single_stack_uses_all_unpackers_and_downloads() {
         let mut assignments = NodeAssignments::default();
-        let of_stack = |n: u8, stack: &str| {
-            let mut task = wire_task(n, DesiredState::Running);
-            task.spec.as_mut().expect("a spec").stack = stack.into();
-            task
-        };
-        let mut update = complete(1, vec![of_stack(1, "blog"), of_stack(2, "shop")]);
+        let mut update = complete(1, vec![wire_task(1, DesiredState::Running)]);
         let base = update.images[0].layers[0].clone();
-        for n in [3, 4] {
+        for n in 3..9 {
             let mut layer = base.clone();
             layer.diff_id = vec![n; 32];
             update.images[0].layers.push(layer);
@@ -171,10 +220,10 @@ mod tests {
         assignments.apply(update).expect("valid assignments");
         let task = assignments.tasks().next().expect("a task");
         let layers = assignments.merged_image(task).expect("an image").layers;
-        let unpacks = Vec::from_iter(layers.into_iter().map(AgentAction::Unpack));
-        assert_eq!(
-            StackShares::default().admit(&assignments, unpacks.clone()),
-            unpacks[..2]
-        );
+        let mut shares = StackShares::default();
+        let unpacks = layers.iter().copied().map(AgentAction::Unpack).collect();
+        assert_eq!(shares.admit(&assignments, unpacks).len(), 2);
+        let fetches = layers.into_iter().map(AgentAction::Fetch).collect();
+        assert_eq!(shares.admit(&assignments, fetches).len(), 4);
     }
 }
