@@ -64,6 +64,8 @@ pub const MAX_STACK_SERVICES: usize = 256;
 /// Number of replicas up to which a stack's deployers can grow it, unless its limits give another number. Each replica is a
 /// task in the replicated state, even if no node can run it.
 pub const DEFAULT_STACK_REPLICAS: u64 = 1_000;
+/// Maximum number of tasks on one node, which is what its launcher accepts.
+pub const MAX_NODE_TASKS: usize = 2_000;
 /// Maximum size of the specs, secrets, configs and image descriptions of the tasks on one node. Together with the node's
 /// routes, they must fit in the 64 MiB that a worker accepts.
 pub const MAX_NODE_TASK_BYTES: usize = 44 << 20;

@@ -39,9 +39,6 @@ use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Maximum number of tasks on one node. It is limited by the number of host uid ranges and by the size of the
-/// worker's task lists.
-const MAX_TASKS: usize = 2_000;
 /// Maximum number of requests that the launcher handles from the worker or the proxy in one loop iteration.
 /// It also limits the pending requests to one supervisor.
 const REQUEST_BATCH_SIZE: usize = 64;

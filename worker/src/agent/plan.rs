@@ -10,11 +10,20 @@ use super::assignments::NodeAssignments;
 use super::health::{HealthCheckConfig, TaskHealthState};
 use super::restart;
 use crate::agent::task_state::{self, Observed, State, TaskLifecycleEvent};
-use bulkhead_launcher_protocol::message::{TaskId as LaunchId, TaskState, TaskStatus};
+use bulkhead_launcher_protocol::message::{MAX_TASKS, TaskId as LaunchId, TaskState, TaskStatus};
+use bulkhead_platform::fair_share::interleave;
 use bulkhead_proto::wire::DesiredState;
 use bulkhead_proto::{Digest, ImageId, TaskId, VolumeId, limits};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+
+/// The number of the launcher's tasks above which terminated tasks are removed early. The rest is room for the starts that
+/// are in flight.
+const MAX_KEPT_TASKS: usize = MAX_TASKS - 100;
+const _: () = assert!(
+    MAX_TASKS == limits::MAX_NODE_TASKS,
+    "the scheduler must know the launcher's limit"
+);
 
 /// An action for the agent to perform. An action that is in flight is not planned again.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -157,6 +166,7 @@ pub fn plan(agent_state: &AgentState) -> AgentActionPlan {
             None => plan_absent_task(agent_state, assignment, has_orphans, &mut plan),
         }
     }
+    plan_early_removals(agent_state, MAX_KEPT_TASKS, &mut plan);
     let dropped = agent_state.assignments.dropped.iter().copied();
     plan.actions.extend(dropped.map(AgentAction::DropVolume));
     plan.actions.sort();
@@ -166,6 +176,29 @@ pub fn plan(agent_state: &AgentState) -> AgentActionPlan {
     plan.events
         .retain(|(task, event)| task_state::next_state(agent_state.state_of(*task), event).is_some());
     plan
+}
+
+/// Plans to remove terminated tasks, and with them their logs, while the launcher has more than `max_tasks`. The stacks that
+/// have the most of them lose their oldest.
+fn plan_early_removals(agent_state: &AgentState, max_tasks: usize, plan: &mut AgentActionPlan) {
+    let excess = agent_state.launched.len().saturating_sub(max_tasks);
+    if excess == 0 {
+        return;
+    }
+    let exited = agent_state.launched.iter().filter(|status| !status.is_alive());
+    let mut terminated = Vec::from_iter(exited.filter_map(|status| {
+        let assignment = find_assignment(&agent_state.assignments, status)?;
+        let is_recorded = agent_state.state_of(assignment.task) >= State::Complete;
+        (is_recorded && assignment.desired >= DesiredState::Shutdown)
+            .then_some((status, assignment.spec.stack.as_str()))
+    }));
+    terminated.sort_by_key(|(status, _)| std::cmp::Reverse(status.started_at_ms));
+    let last = interleave(terminated, |&(_, stack)| stack)
+        .into_iter()
+        .rev()
+        .take(excess);
+    plan.actions
+        .extend(last.map(|(status, _)| AgentAction::Remove(status.task.clone())));
 }
 
 /// Returns the assignment for a task that the launcher reports. Returns `None` if the task's fencing token

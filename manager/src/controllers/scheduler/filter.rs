@@ -208,10 +208,11 @@ pub(super) fn dynamic_reasons<'r>(
     };
     let replica_limit = (max_replicas > 0 && info.replicas(request.service) >= u64::from(max_replicas))
         .then_some(NodeRejectionReason::ReplicaLimit { max_replicas });
+    let task_share = (!info.has_room_for(&spec.stack)).then_some(NodeRejectionReason::TaskShare);
     let ports = spec.ports.iter().map(wire::PublishedPort::on_host);
     let taken = ports.filter(|port| info.port_taken(*port, request.service));
     let volumes = request.volumes.iter();
-    [unready, unavailable, cpu, memory, replica_limit]
+    [unready, unavailable, cpu, memory, replica_limit, task_share]
         .into_iter()
         .flatten()
         .chain(generic_resources)

@@ -112,6 +112,11 @@ filter_reasons! {
         advice: "add a node, or raise the limit of replicas per node",
         fix: change_spec(format!("the limit of replicas per node is raised above {max_replicas}")),
     }
+    TaskShare in "tasks" {
+        reason: "the stack has used its share of the node's tasks",
+        advice: format!("add a node, or run fewer tasks on {node}"),
+        fix: node_action(7, format!("other tasks on {node} stop")),
+    }
     HostPort { port: HostPort } in "port" {
         reason: format!("host port {port} is in use by another service"),
         advice: "publish another host port",
@@ -190,7 +195,7 @@ impl NodeRejectionReason {
     pub(super) fn is_capacity_shortage(&self) -> bool {
         matches!(
             self,
-            Self::Cpu { .. } | Self::Memory { .. } | Self::Resource { .. }
+            Self::Cpu { .. } | Self::Memory { .. } | Self::Resource { .. } | Self::TaskShare
         )
     }
 
@@ -199,7 +204,7 @@ impl NodeRejectionReason {
     pub(super) fn is_transient(&self) -> bool {
         match self {
             Self::NotReady | Self::Paused | Self::Draining | Self::VolumeRemoving { .. } => true,
-            Self::Cpu { .. } | Self::Memory { .. } | Self::Resource { .. } => false,
+            Self::Cpu { .. } | Self::Memory { .. } | Self::Resource { .. } | Self::TaskShare => false,
             Self::Constraint { .. } | Self::SelfReported { .. } | Self::ReplicaLimit { .. } => false,
             Self::HostPort { .. } | Self::LowPort { .. } | Self::NoLimit { .. } | Self::NoMesh => false,
             Self::VolumeElsewhere { .. } | Self::NoVolumeSize { .. } | Self::VolumeLost { .. } => false,

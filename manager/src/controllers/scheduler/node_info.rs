@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use bulkhead_platform::fair_share::may_take_another;
+use bulkhead_proto::limits;
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::{self, Object, ServiceSpec};
@@ -90,6 +92,8 @@ pub(super) struct NodeInfo {
     memory_bytes: u64,
     /// The number of tasks on the node, by service.
     replicas: BTreeMap<Id, u64>,
+    /// The number of tasks on the node, by stack. Tasks outside a stack are not listed.
+    stacks: BTreeMap<String, u64>,
     /// The number of tasks that publish a host port, by port and service.
     ports: BTreeMap<(HostPort, Id), u64>,
     /// The reserved amount of each generic resource.
@@ -119,6 +123,9 @@ impl NodeInfo {
             self.memory_bytes = sum(self.memory_bytes, reserved.memory_bytes);
         }
         change(&mut self.replicas, service, |now| sum(now, 1));
+        if !spec.stack.is_empty() {
+            change(&mut self.stacks, spec.stack.clone(), |now| sum(now, 1));
+        }
         for port in &spec.ports {
             change(&mut self.ports, (port.on_host(), service), |now| sum(now, 1));
         }
@@ -186,6 +193,13 @@ impl NodeInfo {
     /// Returns the number of tasks of `service` on the node.
     pub(super) fn replicas(&self, service: Id) -> u64 {
         self.replicas.get(&service).copied().unwrap_or(0)
+    }
+
+    /// Returns whether `stack` is below its share of the node's tasks. Services outside a stack have no limit.
+    pub(super) fn has_room_for(&self, stack: &str) -> bool {
+        let held = self.stacks.get(stack).copied().unwrap_or(0);
+        let [used, held] = [self.tasks, held].map(|count| usize::try_from(count).unwrap_or(usize::MAX));
+        stack.is_empty() || may_take_another(limits::MAX_NODE_TASKS, used, held)
     }
 
     /// Returns whether a service other than `service` uses the host port.

@@ -268,6 +268,33 @@ fn task_stays_pending_with_a_reason_if_no_node_has_enough_free_memory() {
 }
 
 #[test]
+fn task_stays_pending_with_a_reason_if_its_stack_has_used_its_share_of_the_node() {
+    let of_stack = |id: u8, stack: &str| {
+        let mut service = service(id, 0, &[]);
+        service.versions[0].spec.as_mut().expect("a spec").stack = stack.into();
+        service
+    };
+    let of_blog = (1..=5).flat_map(|id| (1..=241).map(move |slot| pending(id, slot)));
+    let mut cluster = ClusterFixture {
+        nodes: vec![node(1, 1_000)],
+        services: (1..=6)
+            .map(|id| of_stack(id, if id == 6 { "shop" } else { "blog" }))
+            .collect(),
+        tasks: of_blog.chain([pending(6, 1)]).collect(),
+    };
+    cluster.run_pass();
+    let waiting = Vec::from_iter(cluster.tasks.iter().filter(|task| task.node_id.is_empty()));
+    assert_eq!(waiting.len(), 5);
+    for task in waiting {
+        assert_eq!(task.service_id, [5; 16]);
+        assert_eq!(
+            task.pending_reasons,
+            ["1 node: the stack has used its share of the node's tasks"]
+        );
+    }
+}
+
+#[test]
 fn stopping_task_keeps_its_reservation_until_it_exits() {
     let mut stopping = pending(9, 1);
     stopping.node_id = vec![1; 16];

@@ -56,6 +56,9 @@ pub const MAX_ALLOWLIST_PATH_BYTES: usize = 255;
 pub const MAX_PAUSE_TIMEOUT_MS: u64 = 3_600_000;
 /// Maximum number of tasks in one `List` reply. Use `after` to request the next page.
 pub const LIST_PAGE_SIZE: usize = 200;
+/// Maximum number of tasks on one node, including those that have exited. It is limited by the number of host uid ranges
+/// and by the size of the worker's task lists.
+pub const MAX_TASKS: usize = 2_000;
 
 /// The error message for every operation that fails because the node's disk is full.
 pub const DISK_FULL: &str = "the disk of this node is full: free up space in the file system of its data directory, and the node will \

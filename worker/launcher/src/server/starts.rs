@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::sandbox::mounts::WritableLayer;
-use bulkhead_launcher_protocol::message::Ulimit;
+use bulkhead_launcher_protocol::message::{MAX_TASKS, Ulimit};
 
 /// A request to start a task, which waits until the task's image layers are verified and no copy of its volumes
 /// is in progress.

@@ -86,6 +86,30 @@ fn task_that_is_waiting_to_start_is_reported_as_ready_once_its_image_is_unpacked
 }
 
 #[test]
+fn full_launcher_loses_the_oldest_terminated_tasks_of_the_stack_that_has_the_most() {
+    let mut agent_state = AgentState::default();
+    let task = |n: u8| {
+        let mut task = wire_task(n, Wanted::Shutdown);
+        task.spec.as_mut().expect("a spec").stack = if n == 1 { "shop" } else { "blog" }.into();
+        task
+    };
+    let update = complete(1, (1..=4).map(task).collect());
+    agent_state.assignments.apply(update).expect("assignments");
+    for n in 1..=4 {
+        agent_state = agent_state
+            .launched(n, n.into(), exited())
+            .with_observed(n, State::Failed);
+        agent_state.launched.last_mut().expect("a task").started_at_ms = n.into();
+    }
+    for (max_tasks, removed) in [(4, vec![]), (2, vec![2, 3])] {
+        let mut plan = AgentActionPlan::default();
+        plan_early_removals(&agent_state, max_tasks, &mut plan);
+        let expected = removed.into_iter().map(|n| AgentAction::Remove(launch(n)));
+        assert_eq!(plan.actions, Vec::from_iter(expected));
+    }
+}
+
+#[test]
 fn task_image_is_fetched_and_unpacked_and_then_the_task_is_started() {
     let mut agent_state = AgentState::with(&[(1, Wanted::Running), (2, Wanted::Running)]);
     let first = agent_state.plan();
