@@ -5,15 +5,16 @@
 //! unacknowledged batches, which is harmless because task states are monotonic.
 
 use crate::agent::task_state::Observed;
-use bulkhead_proto::{TaskId, limits, wire};
+use bulkhead_platform::fair_share::interleave;
+use bulkhead_proto::{TaskId, wire};
 use prost::Message as _;
 use std::collections::BTreeMap;
 
 /// Maximum number of reports in one batch.
 const MAX_BATCH_SIZE: usize = 256;
 /// Size at which a batch gets no further report. A task influences the size of its status, and a batch above the gRPC
-/// limit would close every session. One status is at most as large as two of the launcher's messages.
-const MAX_BATCH_BYTES: usize = limits::MAX_MESSAGE_BYTES / 2;
+/// limit would close every session. At the managers' rate limit, this size delays the next batch by about two seconds.
+const MAX_BATCH_BYTES: usize = 256 << 10;
 /// Maximum number of task status batches that the manager has not acknowledged yet. Two batches keep the
 /// stream busy. Further batches would become outdated while they wait.
 const MAX_UNACKED_BATCHES: usize = 2;
@@ -47,19 +48,27 @@ impl TaskStatusReporter {
     }
 
     /// Returns the next batch to send, or `None` if nothing is pending or too many batches are
-    /// unacknowledged.
-    pub fn next_batch(&mut self) -> Option<wire::StatusBatch> {
+    /// unacknowledged. The stacks take turns, because they share the node's rate limit.
+    pub fn next_batch<'a>(&mut self, stack_of: impl Fn(TaskId) -> &'a str) -> Option<wire::StatusBatch> {
         if self.pending.is_empty() || self.sent.len() >= MAX_UNACKED_BATCHES {
             return None;
         }
+        let mut queue = Vec::from_iter(
+            self.pending
+                .iter()
+                .map(|(task, status)| (status.encoded_len(), *task)),
+        );
+        // The smallest go first, so that a few large statuses cannot fill every batch.
+        queue.sort_unstable();
         let (mut reports, mut bytes) = (Vec::new(), 0);
-        while reports.len() < MAX_BATCH_SIZE
-            && bytes < MAX_BATCH_BYTES
-            && let Some((task, status)) = self.pending.pop_first()
-        {
-            bytes += status.encoded_len();
-            reports.push((task, status));
+        for (size, task) in interleave(queue, |&(_, task)| stack_of(task)) {
+            if reports.len() >= MAX_BATCH_SIZE || bytes >= MAX_BATCH_BYTES {
+                break;
+            }
+            bytes += size;
+            reports.extend(self.pending.remove_entry(&task));
         }
+        reports.sort_by_key(|(task, _)| *task);
         self.sequence += 1;
         let batch = wire::StatusBatch {
             reports: reports.iter().map(to_task_report).collect(),
@@ -125,13 +134,13 @@ mod tests {
         for state in STATES {
             reporter.enqueue(task(1), observed(state));
         }
-        let batch = reporter.next_batch().expect("a batch");
+        let batch = reporter.next_batch(|_| "").expect("a batch");
         assert_eq!(batch.reports.len(), 1);
         assert_eq!(
             batch.reports[0].status.as_ref().expect("status").state(),
             wire::TaskState::Complete
         );
-        assert_eq!(reporter.next_batch(), None);
+        assert_eq!(reporter.next_batch(|_| ""), None);
         reporter.acknowledge(batch.sequence);
         assert!(reporter.is_idle());
     }
@@ -141,10 +150,10 @@ mod tests {
         let mut reporter = TaskStatusReporter::default();
         reporter.enqueue(task(1), observed(State::Starting));
         reporter.enqueue(task(2), observed(State::Starting));
-        reporter.next_batch().expect("a batch");
+        reporter.next_batch(|_| "").expect("a batch");
         reporter.enqueue(task(1), observed(State::Running));
         reporter.restart();
-        let again = reporter.next_batch().expect("both again");
+        let again = reporter.next_batch(|_| "").expect("both again");
         let states: Vec<_> = again
             .reports
             .iter()
@@ -158,13 +167,13 @@ mod tests {
         let mut reporter = TaskStatusReporter::default();
         for n in 0..4 {
             reporter.enqueue(task(n), observed(State::Running));
-            let sent = reporter.next_batch().is_some();
+            let sent = reporter.next_batch(|_| "").is_some();
             assert_eq!(sent, usize::from(n) < MAX_UNACKED_BATCHES);
         }
         reporter.acknowledge(1);
         assert_eq!(
             reporter
-                .next_batch()
+                .next_batch(|_| "")
                 .expect("the window has capacity again")
                 .reports
                 .len(),
@@ -183,12 +192,28 @@ mod tests {
             reporter.enqueue(task(n), status);
         }
         let mut reported = 0;
-        while let Some(batch) = reporter.next_batch() {
-            assert!(batch.encoded_len() < limits::MAX_MESSAGE_BYTES);
+        while let Some(batch) = reporter.next_batch(|_| "") {
+            assert!(batch.encoded_len() < bulkhead_proto::limits::MAX_MESSAGE_BYTES);
             reported += batch.reports.len();
             reporter.acknowledge(batch.sequence);
         }
         assert_eq!(reported, 50);
+    }
+
+    #[test]
+    fn backlog_of_one_stack_does_not_keep_the_report_of_another_out_of_the_next_batch() {
+        let mut reporter = TaskStatusReporter::default();
+        for n in 0..=100 {
+            let status = Observed {
+                profile: vec![0; 16 << 10],
+                ..observed(State::Running)
+            };
+            reporter.enqueue(task(n), status);
+        }
+        let batch = reporter.next_batch(|id| if id == task(100) { "shop" } else { "blog" });
+        let reports = batch.expect("a batch").reports;
+        assert!(reports.len() < 100);
+        assert!(reports.iter().any(|report| report.task_id == task(100).to_wire()));
     }
 
     #[derive(Debug, Clone)]
@@ -236,7 +261,7 @@ mod tests {
                             reporter.enqueue(task(n), observed(state));
                         }
                     }
-                    StatusReporterTestStep::Send => wire.extend(reporter.next_batch()),
+                    StatusReporterTestStep::Send => wire.extend(reporter.next_batch(|_| "")),
                     StatusReporterTestStep::Arrive => if let Some(batch) = wire.pop_front() {
                         let sequence = arrive(batch, &mut manager);
                         reporter.acknowledge(sequence);
@@ -249,7 +274,7 @@ mod tests {
             }
             wire.clear();
             reporter.restart();
-            while let Some(batch) = reporter.next_batch() {
+            while let Some(batch) = reporter.next_batch(|_| "") {
                 let sequence = arrive(batch, &mut manager);
                 reporter.acknowledge(sequence);
             }

@@ -229,7 +229,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             let wait = self.reconcile().map_err(AgentError::Disk)?;
             // If the channel is full, reports stay in the reporter until the session accepts them again.
             if let Ok(permit) = outputs.try_reserve()
-                && let Some(batch) = self.reporter.next_batch()
+                && let Some(batch) = self.next_status_batch()
             {
                 permit.send(Ok(Up::Status(batch)));
             }
@@ -274,6 +274,12 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                 () = sleep(wait) => {}
             }
         }
+    }
+
+    fn next_status_batch(&mut self) -> Option<bulkhead_proto::wire::StatusBatch> {
+        let assignments = &self.world.assignments;
+        let stack_of = |task: TaskId| assignments.task(task).map_or("", |task| task.spec.stack.as_str());
+        self.reporter.next_batch(stack_of)
     }
 
     /// Returns whether the host is shutting down, all tasks have stopped, and the managers have committed the
