@@ -3,11 +3,13 @@
 
 use std::collections::BTreeMap;
 
+use bulkhead_proto::mount::SLOT_PLACEHOLDER;
 use bulkhead_proto::wire::change::Change as Step;
-use bulkhead_proto::wire::{Change, Object};
-use bulkhead_raft::state::State;
+use bulkhead_proto::wire::{Change, Object, Service};
+use bulkhead_raft::state::{State, StateObject as _, current_spec};
 use prost::Message as _;
 
+use super::replica_count;
 use crate::ownership::{OWNED_KINDS, owner_stack};
 
 /// Maximum encoded size of all objects of a stack, except for its tasks.
@@ -15,6 +17,8 @@ pub(crate) const MAX_STACK_BYTES: usize = 64 << 20;
 /// The number of bytes by which a stack may always grow, even at its size limit. This is needed because
 /// marking a service or a volume for removal adds a few bytes to it.
 const FREE_GROWTH_BYTES: usize = 256;
+/// The size that counts for a volume that the scheduler has yet to create.
+const VOLUME_BYTES: usize = 320;
 
 /// Returns a stack whose objects would exceed [`MAX_STACK_BYTES`] because of `changes`, if there is one.
 /// `state` must be the unfiltered cluster state.
@@ -27,7 +31,12 @@ pub(crate) fn oversized_stack<'a>(state: &'a State, changes: &'a [Change]) -> Op
         {
             let old = new.object.as_ref().and_then(|new| state.get(new.key()?));
             let old_bytes = old.map_or(0, |old| old.encoded_len());
-            *growth.entry(stack).or_default() += new.encoded_len().saturating_sub(old_bytes);
+            let known = old.map(|old| volume_counts(state, old)).unwrap_or_default();
+            let added = volume_counts(state, new)
+                .into_iter()
+                .map(|(source, count)| count.saturating_sub(known.get(source).copied().unwrap_or(0)));
+            let volume_bytes = VOLUME_BYTES * added.sum::<usize>();
+            *growth.entry(stack).or_default() += new.encoded_len().saturating_sub(old_bytes) + volume_bytes;
         }
     }
     let stored_bytes = |stack: &str| -> usize {
@@ -42,4 +51,24 @@ pub(crate) fn oversized_stack<'a>(state: &'a State, changes: &'a [Change]) -> Op
         bytes > FREE_GROWTH_BYTES && stored_bytes(stack) + bytes > MAX_STACK_BYTES
     };
     growth.into_iter().find(is_oversized).map(|(stack, _)| stack)
+}
+
+/// Returns how many volumes the scheduler may create for each named mount of a service. No request contains these volumes,
+/// so they count when the service is changed.
+fn volume_counts<'a>(state: &State, object: &'a Object) -> BTreeMap<&'a str, usize> {
+    let spec = Service::of(object).and_then(current_spec);
+    let Some(spec) = spec.filter(|spec| !spec.volumes.is_empty()) else {
+        return BTreeMap::new();
+    };
+    let slots = usize::try_from(replica_count(state, spec)).unwrap_or(usize::MAX);
+    let sources = spec.volumes.iter().map(|mount| mount.source.as_str());
+    let count = |source: &str| {
+        if source.contains(SLOT_PLACEHOLDER) {
+            slots
+        } else {
+            1
+        }
+    };
+    let named = sources.filter(|source| !source.is_empty());
+    named.map(|source| (source, count(source))).collect()
 }

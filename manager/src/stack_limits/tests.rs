@@ -71,6 +71,33 @@ fn violated(state: &State, specs: &[ServiceSpec]) -> Vec<StackLimitRule> {
 }
 
 #[test]
+fn volumes_that_the_scheduler_would_create_count_toward_the_size_of_the_stack() {
+    let with_volumes = |prefix: &str| {
+        let mount = |number: usize| bulkhead_proto::wire::VolumeMount {
+            source: format!(
+                "shop_{prefix}{number}-{}",
+                bulkhead_proto::mount::SLOT_PLACEHOLDER
+            ),
+            path: format!("/{number}"),
+            read_only: false,
+        };
+        let volumes = (0..32).map(mount).collect();
+        service(
+            1,
+            ServiceSpec {
+                volumes,
+                ..spec("db", 10_000, 1)
+            },
+        )
+    };
+    let state = state(StackLimits::default(), [create(with_volumes("a"))]);
+    for (prefix, expected) in [("a", None), ("b", Some("shop"))] {
+        let changes = [bulkhead_raft::state::replace(with_volumes(prefix))];
+        assert_eq!(oversized_stack(&state, &changes), expected);
+    }
+}
+
+#[test]
 fn stack_may_reach_each_resource_limit_but_not_exceed_it() {
     let limits = limits(|limits| {
         (limits.memory_bytes, limits.cpu_millis, limits.replicas) = (Some(400 * MIB), Some(4_000), Some(4));
