@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
 use std::sync::OnceLock;
 
-use regex::bytes::{Regex, RegexBuilder};
+use regex::bytes::{RegexSet, RegexSetBuilder};
 
 use crate::limits;
 use crate::wire::{self, AccessPolicy, ServiceSpec};
@@ -21,6 +21,12 @@ pub const EXTERNAL_CLIENT: &str = "@outside";
 pub const CONNECT: &str = "CONNECT";
 /// Maximum size of a compiled regular expression.
 const MAX_COMPILED_REGEX_BYTES: usize = 64 << 10;
+/// The size that the compiled expressions of one policy share. That for ports is smaller, because a proxy matches them
+/// on the thread that accepts a connection.
+const PATH_EXPRESSIONS_BYTES: usize = 4 << 20;
+const PORT_EXPRESSIONS_BYTES: usize = 512 << 10;
+/// The approximate size of one state of a compiled expression.
+const REGEX_STATE_BYTES: usize = 32;
 /// Headers with which some frameworks let a client override the method or path of a request.
 const OVERRIDE_HEADERS: [&str; 5] = [
     "x-http-method-override",
@@ -61,9 +67,11 @@ struct HttpAccessRule {
     /// The port to which an HTTP permission applies, in the form `tcp/80` (see [`port_resource`]).
     port: Option<String>,
     allow: BTreeSet<String>,
+    /// Maximum size of the compiled expression.
+    max_compiled_bytes: usize,
     /// The compiled regular expression of a permission, or `None` if the expression is malformed, in which
     /// case it matches nothing.
-    compiled: OnceLock<Option<Regex>>,
+    compiled: OnceLock<Option<RegexSet>>,
 }
 
 impl Eq for HttpAccessRule {}
@@ -80,14 +88,29 @@ impl HttpAccessRule {
         self.method != CONNECT && self.port.as_deref() == Some(port)
     }
 
-    fn allows(&self, caller: &str, port: &str, method: &str, resource: &[u8]) -> bool {
+    fn applies_to(&self, caller: &str, port: &str, method: &str) -> bool {
         let applies = match method {
             CONNECT => self.method == CONNECT,
             method => self.is_http_on(port) && (self.method == "*" || self.method == method),
         };
-        applies && self.allow.contains(caller) && {
-            let compiled = self.compiled.get_or_init(|| compile(&self.resource).ok());
+        applies && self.allow.contains(caller)
+    }
+
+    fn allows(&self, caller: &str, port: &str, method: &str, resource: &[u8]) -> bool {
+        self.applies_to(caller, port, method) && {
+            let compiled = self
+                .compiled
+                .get_or_init(|| compile(&self.resource, self.max_compiled_bytes).ok());
             compiled.as_ref().is_some_and(|regex| regex.is_match(resource))
+        }
+    }
+
+    /// Estimates the number of states of the expression. Only a counted repetition makes it larger than its text.
+    fn estimated_states(&self) -> usize {
+        if self.resource.contains('{') {
+            self.max_compiled_bytes / REGEX_STATE_BYTES
+        } else {
+            self.resource.len()
         }
     }
 }
@@ -100,6 +123,7 @@ impl InboundPolicy {
             Some(AccessPolicy { permissions, audit }) => (permissions.as_slice(), *audit),
             None => (&[][..], false),
         };
+        let permission_count = permissions.len();
         let permissions = permissions.iter().map(|permission| {
             let wire::Permission {
                 method,
@@ -113,6 +137,7 @@ impl InboundPolicy {
                 resource: resource.clone(),
                 port: port.map(|port| port_resource(port, false)),
                 allow: allow.iter().cloned().collect(),
+                max_compiled_bytes: max_compiled_bytes(method, permission_count),
                 compiled: OnceLock::new(),
             }
         });
@@ -218,6 +243,15 @@ impl InboundPolicy {
     pub fn would_allow(&self, caller: &str, port: &str, method: &str, resource: &[u8]) -> bool {
         self.enforced_access(caller, port) == PortAccess::Any
             || self.find_permission(caller, port, method, resource).is_some()
+    }
+
+    /// Estimates the steps that [`Self::would_allow`] takes in the worst case, in which each byte of the path visits
+    /// each state of each expression.
+    pub fn matching_steps(&self, caller: &str, port: &str, method: &str, resource: &[u8]) -> usize {
+        let rules = self.permissions.iter();
+        let rules = rules.filter(|rule| rule.applies_to(caller, port, method));
+        let states: usize = rules.map(HttpAccessRule::estimated_states).sum();
+        states.saturating_mul(resource.len())
     }
 
     /// Returns the index of the policy's permission that allows an HTTP request. Some servers ignore path
@@ -396,8 +430,17 @@ pub fn check_port(method: &str, port: u32) -> Result<(), PermissionError> {
 /// # Errors
 /// Returns the first problem found.
 pub fn check(method: &str, resource: &str) -> Result<(), PermissionError> {
+    check_in_policy(method, resource, 1)
+}
+
+/// Like [`check`], for one of the `permission_count` permissions of a policy, which share a size limit.
+pub(crate) fn check_in_policy(
+    method: &str,
+    resource: &str,
+    permission_count: usize,
+) -> Result<(), PermissionError> {
     check_method(method)?;
-    if let Err(why) = compile(resource) {
+    if let Err(why) = compile(resource, max_compiled_bytes(method, permission_count)) {
         return Err(PermissionError::Resource(resource.to_owned(), why));
     }
     if resource.split('/').skip(1).any(|name| name == "*") {
@@ -430,12 +473,25 @@ pub fn check(method: &str, resource: &str) -> Result<(), PermissionError> {
     }
 }
 
+/// Returns the maximum size of a compiled expression in a policy that has `permission_count` permissions.
+fn max_compiled_bytes(method: &str, permission_count: usize) -> usize {
+    let total = match method {
+        CONNECT => PORT_EXPRESSIONS_BYTES,
+        _ => PATH_EXPRESSIONS_BYTES,
+    };
+    MAX_COMPILED_REGEX_BYTES.min(total / permission_count.clamp(1, limits::MAX_PERMISSIONS))
+}
+
 /// Compiles a regular expression, anchored so that it must match a whole request path.
-fn compile(resource: &str) -> Result<Regex, String> {
+///
+/// It becomes a set of one, because a set has no capture groups. A search would need memory for each group in each state,
+/// which no size limit covers.
+fn compile(resource: &str, max_bytes: usize) -> Result<RegexSet, String> {
     let build = |text: &str| {
-        RegexBuilder::new(text)
+        RegexSetBuilder::new([text])
             .unicode(false)
-            .size_limit(MAX_COMPILED_REGEX_BYTES)
+            .size_limit(max_bytes)
+            .dfa_size_limit(max_bytes)
             .build()
     };
     let why = |error: regex::Error| match error {

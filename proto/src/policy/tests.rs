@@ -143,7 +143,7 @@ fn client_service_allowed_on_one_port_cannot_connect_to_other_ports() {
 #[test]
 fn policy_path_regex_must_match_the_whole_path_and_cannot_break_out_of_its_anchors() {
     assert!(check("GET", "/user|/group").is_ok());
-    let either = compile("/user|/group").expect("an expression");
+    let either = compile("/user|/group", MAX_COMPILED_REGEX_BYTES).expect("an expression");
     assert!(either.is_match(b"/group") && !either.is_match(b"/user/7") && !either.is_match(b"/x/group"));
     for bad in ["/a)|(/b", "/a(", "/(?x)#", "/((a{100}){100}){100}"] {
         assert!(
@@ -205,11 +205,11 @@ fn ids_in_an_http_path_are_replaced_by_placeholders_to_form_a_route() {
     ] {
         let like_this = route_template(resource.as_bytes());
         assert_eq!(like_this, like);
-        let pattern = compile(&pattern(&like_this)).expect("an expression");
+        let pattern = compile(&pattern(&like_this), MAX_COMPILED_REGEX_BYTES).expect("an expression");
         assert!(pattern.is_match(resource.as_bytes()), "{resource}");
     }
     assert!(
-        !compile(&pattern("/photo.png"))
+        !compile(&pattern("/photo.png"), MAX_COMPILED_REGEX_BYTES)
             .expect("an expression")
             .is_match(b"/photoXpng")
     );
@@ -225,4 +225,26 @@ fn http_method_and_url_overrides_are_detected_in_any_spelling() {
     assert!(!has_method_override("method=a&b=_method") && !has_method_override(""));
     assert!(is_override_header("X-HTTP-Method-Override") && is_override_header("x_original_url"));
     assert!(!is_override_header("x-request-id"));
+}
+
+#[test]
+fn capture_groups_take_no_memory_in_a_compiled_expression() {
+    let small = compile(&format!("/{}", "(a)".repeat(100)), 6 << 10).expect("only the letters have states");
+    assert!(small.is_match(format!("/{}", "a".repeat(100)).as_bytes()));
+}
+
+#[test]
+fn expressions_of_a_policy_share_one_size_limit() {
+    let uuid = "[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}";
+    let ordinary = format!("/tenants/{uuid}/users/{uuid}/.*");
+    for (method, resource, fits) in [
+        ("GET", &*ordinary, true),
+        ("GET", "/a{1000}", false),
+        (CONNECT, "tcp/(5432|6379)", true),
+        (CONNECT, "tcp/5{200}", false),
+    ] {
+        assert!(check(method, resource).is_ok(), "{resource}");
+        let checked = check_in_policy(method, resource, limits::MAX_PERMISSIONS);
+        assert_eq!(checked.is_ok(), fits, "{resource}");
+    }
 }

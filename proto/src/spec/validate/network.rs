@@ -123,7 +123,8 @@ impl FieldValidator {
         for (field, permission) in
             self.checked_entries("policy.permissions", permissions, limits::MAX_PERMISSIONS)
         {
-            let checked = policy::check(&permission.method, &permission.resource);
+            let checked =
+                policy::check_in_policy(&permission.method, &permission.resource, permissions.len());
             if let Err(error) = checked.and(policy::check_port(&permission.method, permission.port)) {
                 self.add(&field, error.to_string(), error.hint());
             }

@@ -10,17 +10,23 @@ use crate::routing_table::RoutingTable;
 use crate::stats::{ServiceGraphEdge, TrafficCounters};
 use crate::udp;
 use bulkhead_identity::tls::ingress_cert::IngressCertificate;
+use bulkhead_platform::environment::blocking;
 use bulkhead_platform::net::limiter::{ConnectionPermit, WatchedStream};
-use bulkhead_proto::TaskId;
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::limits::HANDSHAKE_TIMEOUT;
 use bulkhead_proto::policy::{self, PortAccess};
+use bulkhead_proto::{TaskId, stack_name};
 use futures::FutureExt as _;
+use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, Weak};
 use tokio::net::UdpSocket;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 use tokio_rustls::LazyConfigAcceptor;
+
+/// Maximum work for matching a request on a thread that forwards the traffic of other stacks. It takes about a millisecond.
+const MAX_INLINE_MATCHING_STEPS: usize = 128 << 10;
 
 /// Authorizes traffic from one source to one port of a local task, against the service's current policy.
 #[derive(Debug, Clone)]
@@ -60,6 +66,26 @@ impl InboundAuthorizer {
         }
     }
 
+    /// Like [`Self::would_allow_in`], but on another thread if that may be slow. A deployer can choose both the
+    /// expressions and the path, and so make one request take a minute.
+    async fn would_allow_request(&self, table: Arc<RoutingTable>, method: &str, resource: &[u8]) -> bool {
+        let steps = table.inbound_policy(self.destination).map_or(0, |rules| {
+            rules.matching_steps(&self.source, &self.port_resource, method, resource)
+        });
+        if steps <= MAX_INLINE_MATCHING_STEPS {
+            return self.would_allow_in(&table, method, resource);
+        }
+        let Ok(turn) = slow_matching_turns(&self.edge.destination).acquire_owned().await else {
+            return false;
+        };
+        let (authorizer, method, resource) = (self.clone(), method.to_owned(), resource.to_vec());
+        let matching = blocking(move || {
+            let _turn = turn; // the thread continues if the client cancels its request
+            authorizer.would_allow_in(&table, &method, &resource)
+        });
+        matching.await.unwrap_or(false)
+    }
+
     /// Returns whether the destination's inbound policy allows all traffic on the port, ignoring audit mode
     /// (which allows everything).
     pub(crate) fn would_allow_all(&self) -> bool {
@@ -79,14 +105,11 @@ impl InboundAuthorizer {
     }
 
     /// Evaluates the destination's current inbound policy for an HTTP request.
-    pub(crate) fn check_request(&self, method: &str, resource: &[u8]) -> RequestCheck {
+    pub(crate) async fn check_request(&self, method: &str, resource: &[u8]) -> RequestCheck {
         let mut updates = self.table.clone();
-        let table = updates.borrow_and_update();
-        let (access, is_listed) = (
-            self.access_in(&table),
-            self.would_allow_in(&table, method, resource),
-        );
-        drop(table);
+        let table = Arc::clone(&updates.borrow_and_update());
+        let access = self.access_in(&table);
+        let is_listed = self.would_allow_request(table, method, resource).await;
         RequestCheck {
             access,
             is_listed,
@@ -97,15 +120,33 @@ impl InboundAuthorizer {
     /// Waits until a change of the destination's inbound policy denies an HTTP request that `check` allowed.
     pub(crate) async fn request_revoked(&self, mut check: RequestCheck, method: &str, resource: &[u8]) {
         while check.updates.changed().await.is_ok() {
-            let table = check.updates.borrow_and_update();
-            match self.access_in(&table) {
-                PortAccess::Any | PortAccess::Audited => {}
-                PortAccess::Requests if self.would_allow_in(&table, method, resource) => {}
-                PortAccess::Requests | PortAccess::Denied => return,
+            let table = Arc::clone(&check.updates.borrow_and_update());
+            let access = self.access_in(&table);
+            let is_allowed = match access {
+                PortAccess::Any | PortAccess::Audited => true,
+                PortAccess::Requests => self.would_allow_request(table, method, resource).await,
+                PortAccess::Denied => false,
+            };
+            if !is_allowed {
+                return;
             }
         }
         std::future::pending().await
     }
+}
+
+/// Returns the semaphore that gives the stack of `service` one thread of this process for slow matching.
+pub(super) fn slow_matching_turns(service: &str) -> Arc<Semaphore> {
+    static TURNS: Mutex<BTreeMap<String, Weak<Semaphore>>> = Mutex::new(BTreeMap::new());
+    let owner = stack_name::prefix(service).unwrap_or(service);
+    let mut by_owner = lock(&TURNS);
+    if let Some(turns) = by_owner.get(owner).and_then(Weak::upgrade) {
+        return turns;
+    }
+    by_owner.retain(|_, turns| turns.strong_count() > 0);
+    let turns = Arc::new(Semaphore::new(1));
+    by_owner.insert(owner.to_owned(), Arc::downgrade(&turns));
+    turns
 }
 
 /// The result of checking an HTTP request against one version of the routing table.

@@ -309,7 +309,7 @@ impl HttpProxy {
             .authorizer
             .edge
             .with_request(stats::request_pattern(method.as_str(), &resource));
-        let check = self.authorizer.check_request(method.as_str(), &resource);
+        let check = self.authorizer.check_request(method.as_str(), &resource).await;
         let listed = ambiguity.is_none() && check.is_listed;
         match (check.access, ambiguity) {
             (PortAccess::Any | PortAccess::Audited, _) => {}

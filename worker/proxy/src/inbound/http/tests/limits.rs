@@ -159,3 +159,29 @@ async fn read_buffer_of_a_large_response_is_counted_while_the_connection_is_idle
     let read_buffers = fixture.budget.limiter.used().bytes - budget::CONNECTION.bytes - budget::HTTP1_BYTES;
     assert!(read_buffers >= 64 << 10, "{read_buffers}");
 }
+
+#[tokio::test]
+async fn slow_matching_of_a_path_delays_only_the_slow_requests_of_its_stack() {
+    let (_table, receiver) = watch::channel(Arc::new(table(false)));
+    let authorizer = |service: &str| InboundAuthorizer {
+        table: receiver.clone(),
+        stats: TrafficCounters::default(),
+        source: "web".into(),
+        destination: DESTINATION,
+        port_resource: "tcp/80".into(),
+        edge: ServiceGraphEdge::new("web", service, 80),
+    };
+    let (busy, idle) = (authorizer("busy_api"), authorizer("idle_api"));
+    let long = format!("/public/{}", "a".repeat(20_000)).into_bytes();
+    let turns = crate::inbound::authorize::slow_matching_turns("busy_other");
+    let turn = turns.acquire().await.expect("the semaphore is open");
+
+    let mut waiting = Box::pin(busy.check_request("GET", &long));
+    assert!(waiting.as_mut().now_or_never().is_none());
+    assert!(busy.check_request("GET", b"/user").await.is_listed);
+    assert!(idle.check_request("GET", &long).await.is_listed);
+    assert!(!idle.check_request("GET", &long[1..]).await.is_listed);
+    assert!(waiting.as_mut().now_or_never().is_none());
+    drop(turn);
+    assert!(waiting.await.is_listed);
+}
