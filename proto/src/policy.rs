@@ -592,7 +592,18 @@ pub fn has_method_override(query: &str) -> bool {
         .filter_map(|pair| pair.split(['=', '[']).next());
     names
         .into_iter()
-        .any(|name| unescape(name).is_none_or(|decoded| decoded.eq_ignore_ascii_case(b"_method")))
+        .any(|name| unescape(name).is_none_or(|decoded| is_method_parameter(&decoded)))
+}
+
+/// Returns whether PHP reads a parameter's name as `_method`. It skips leading spaces, ends the name at a NUL byte or a
+/// bracket, and turns a dot into `_`.
+fn is_method_parameter(name: &[u8]) -> bool {
+    let name = name
+        .split(|byte| matches!(byte, 0 | b'['))
+        .next()
+        .unwrap_or_default();
+    let start = name.iter().take_while(|byte| matches!(byte, b' ' | b'+')).count();
+    matches!(&name[start..], [b'_' | b'.', rest @ ..] if rest.eq_ignore_ascii_case(b"method"))
 }
 
 /// Percent-decodes `text` once. Returns `None` if a `%` is not followed by two hexadecimal digits.
@@ -609,11 +620,11 @@ pub fn unescape(text: &str) -> Option<Vec<u8>> {
     Some(decoded)
 }
 
-/// Returns whether a header can override the method or path that was authorized. Some servers treat `_` as
-/// `-`.
+/// Returns whether a header can override the method or path that was authorized. Some servers treat `_` and
+/// `.` as `-`.
 pub fn is_override_header(header: &str) -> bool {
     OVERRIDE_HEADERS.iter().any(|known| {
-        let same = |(a, b): (u8, u8)| a == b || (a == b'-' && b == b'_');
+        let same = |(a, b): (u8, u8)| a == b || (a == b'-' && matches!(b, b'_' | b'.'));
         known.len() == header.len()
             && known
                 .bytes()

@@ -225,6 +225,15 @@ fn http_method_and_url_overrides_are_detected_in_any_spelling() {
     assert!(!has_method_override("method=a&b=_method") && !has_method_override(""));
     assert!(is_override_header("X-HTTP-Method-Override") && is_override_header("x_original_url"));
     assert!(!is_override_header("x-request-id"));
+    for query in [
+        ".method=PUT",
+        "+_method=PUT",
+        "%20%2emethod=PUT",
+        "_method%00x=PUT",
+    ] {
+        assert!(has_method_override(query), "{query}");
+    }
+    assert!(!has_method_override("payment.method=card") && is_override_header("x.original.url"));
 }
 
 #[test]
