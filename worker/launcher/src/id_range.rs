@@ -57,6 +57,11 @@ impl IdRange {
         FIRST_HOST_ID + self.0 * RANGE_SIZE
     }
 
+    /// Returns the host uid that owns the task's user namespace. It is the last id of the range, which the task cannot use.
+    pub(crate) fn namespace_owner(self) -> u32 {
+        self.base() + IDS_PER_TASK
+    }
+
     fn block(self) -> u32 {
         self.0 / RANGES_PER_BLOCK
     }

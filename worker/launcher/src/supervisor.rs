@@ -200,6 +200,7 @@ fn start(
             .map(|config| TaskNetwork::prepare(config, workload_api))
             .transpose()
     };
+    namespaces::become_namespace_owner(record.range).step("become the owner of the task's user namespace")?;
     // Changing the fsuid has made this process and its children non-dumpable, so only a process with host
     // capabilities could inspect them. The child's namespaces must be opened before it makes itself
     // non-dumpable again.

@@ -211,3 +211,28 @@ fn running_tasks_have_distinct_host_uid_ranges() {
     }
     assert_ne!(bases[0], bases[1]);
 }
+
+#[test]
+fn kernel_charges_the_per_user_resources_of_a_task_to_an_owner_of_its_own() {
+    if !has_root() || rootless::is_rootless() {
+        return;
+    }
+    let mut node = TestLauncher::start();
+    let spec = node.spec("a", vec![LayerArchiveBuilder::scratch()], &["sleep"]);
+    let pid = node.start_task(&spec).unwrap().pid;
+    let map = std::fs::read_to_string(format!("/proc/{pid}/uid_map")).unwrap();
+    let map: Vec<u32> = map.split_whitespace().map(|id| id.parse().unwrap()).collect();
+    assert_eq!(user_namespace_owner(pid), map[1] + map[2]);
+}
+
+#[expect(unsafe_code, reason = "only an ioctl returns the owner")]
+fn user_namespace_owner(pid: u32) -> u32 {
+    use std::os::fd::AsRawFd as _;
+    let request = 0xb704; // NS_GET_OWNER_UID
+    let namespace = std::fs::File::open(format!("/proc/{pid}/ns/user")).unwrap();
+    let mut owner: libc::uid_t = 0;
+    // SAFETY: the descriptor is open, and this request writes one `uid_t`.
+    let result = unsafe { libc::ioctl(namespace.as_raw_fd(), request, &raw mut owner) };
+    assert_eq!(result, 0);
+    owner
+}

@@ -78,7 +78,7 @@ pub(crate) fn become_user(id: u32, keep: CapabilitySet) -> io::Result<()> {
 }
 
 /// Drops all capabilities in the current user namespace except `capabilities`. The dropped capabilities do
-/// not return after `execve`. Root still has full control of each task, because root owns the task's user
+/// not return after `execve`. A supervisor still has full control of its task, because it owns the task's user
 /// namespace.
 pub(crate) fn drop_all_except(capabilities: CapabilitySet) -> io::Result<()> {
     clear_ambient_capability_set()?;

@@ -8,6 +8,8 @@ use super::{child, sys};
 use crate::error::LauncherErrorContext;
 use crate::id_range::{IDS_PER_TASK, IMAGE_RANGE, IdRange};
 use bulkhead_launcher_protocol::message::{LauncherError, TaskSpec};
+use nix::unistd::{Uid, getuid, setfsuid, setresuid};
+use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
 use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -30,6 +32,30 @@ pub(crate) fn clone_flags(spec: &TaskSpec) -> libc::c_int {
     } else {
         TASK_NAMESPACES
     }
+}
+
+/// The capabilities that the launcher needs to signal, enter and set up a task whose user namespace it does not own.
+const CONTROL_CAPABILITIES: CapabilitySet = CapabilitySet::KILL
+    .union(CapabilitySet::SYS_PTRACE)
+    .union(CapabilitySet::DAC_OVERRIDE);
+
+/// Changes the effective uid of a supervisor, so that the user namespace that it creates next has an owner of its own.
+///
+/// The kernel charges a namespace's inotify instances and watches, queued signals and message queues to its owner. If that
+/// were root, one task could take them from all others and from the host's init system. The supervisor keeps its
+/// capabilities and its access to root's files. It also keeps the new uid, which lets it control the task without them.
+///
+/// The owner stays the same under a rootless launcher, which has no uid to spare, and under one that lacks
+/// [`CONTROL_CAPABILITIES`].
+pub(crate) fn become_namespace_owner(range: IdRange) -> io::Result<()> {
+    let sets = capabilities(None)?;
+    if range == IMAGE_RANGE || !sets.effective.contains(CONTROL_CAPABILITIES) {
+        return Ok(());
+    }
+    let root = getuid();
+    setresuid(root, Uid::from_raw(range.namespace_owner()), root)?;
+    setfsuid(root);
+    Ok(set_capabilities(None, sets)?)
 }
 
 /// The id of the user `nobody` in every distribution.
