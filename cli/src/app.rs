@@ -252,8 +252,8 @@ impl Frontend for CliInvocation<'_> {
         }
     }
 
-    fn builder_output(&self) -> std::process::Stdio {
-        std::io::stderr().into() // stdout is reserved for the result
+    fn builder_output(&self, line: &str) {
+        let _ = writeln!(std::io::stderr(), "{line}"); // stdout is reserved for the result
     }
 
     fn confirm(&mut self, question: &str) -> Result<(), CliError> {

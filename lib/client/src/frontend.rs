@@ -1,7 +1,5 @@
 //! How the library reaches its user. It never prints or prompts by itself.
 
-use std::process::Stdio;
-
 use bulkhead_proto::wire::ExplainResponse;
 use serde::{Serialize, Serializer};
 
@@ -43,10 +41,9 @@ pub trait Frontend {
     /// Receives an event.
     fn report(&mut self, event: Event);
 
-    /// Returns the destination for the output of `docker build` or `buildah build`. By default, it is discarded.
-    fn builder_output(&self) -> Stdio {
-        Stdio::null()
-    }
+    /// Receives a line of the output of `docker`, `buildah` or `git`, with its control characters escaped. By default, it is
+    /// discarded.
+    fn builder_output(&self, _line: &str) {}
 
     /// Asks whether to go on, after an [`Event::SigningReview`]. An error ends the operation.
     fn confirm(&mut self, question: &str) -> Result<(), ClientError> {

@@ -12,10 +12,15 @@ use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::io;
 use std::path::Path;
+use std::pin::pin;
 use std::process::Stdio;
+use std::time::Duration;
 
 use bulkhead_compose::BuildDefinition;
+use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::Image;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
+use tokio::net::unix::pipe;
 use tokio::process::Command;
 
 use self::files::BuildFiles;
@@ -30,6 +35,10 @@ use crate::text;
 
 const TEMPORARY_FILE_HINT: &str = "free disk space in $TMPDIR";
 const BUILDER_HINT: &str = "see the builder's output above; nothing was changed";
+/// The length at which a line of a tool's output is split.
+const MAX_LINE_BYTES: u64 = 16 << 10;
+/// Time limit for the rest of a tool's output after its exit, because a helper that it has left behind may keep the pipe open.
+const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A tool that builds images.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -241,14 +250,39 @@ fn temporary_directory() -> Result<tempfile::TempDir, ClientError> {
 
 /// Runs a command of the tool `binary`, shows its output, and fails unless it succeeds.
 async fn run(mut command: Command, binary: &str, frontend: &dyn Frontend) -> io::Result<()> {
-    command
-        .stdout(frontend.builder_output())
-        .stderr(frontend.builder_output());
+    let (reader, writer) = io::pipe()?;
+    let reader = pipe::Receiver::from_owned_fd(reader.into())?;
+    command.stdout(writer.try_clone()?).stderr(writer);
     let program = command.as_std().get_program().to_string_lossy().into_owned();
-    match command.status().await {
-        Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(io::Error::other(format!("{binary} failed ({status})"))),
-        Err(error) => Err(io::Error::other(format!("cannot run {program}: {error}"))),
+    let child = command.spawn();
+    drop(command); // closes this process's ends of the pipe
+    let mut child = child.map_err(|error| io::Error::other(format!("cannot run {program}: {error}")))?;
+    let mut showing = pin!(show_output(reader, frontend));
+    let status = tokio::select! {
+        () = &mut showing => child.wait().await?,
+        status = child.wait() => {
+            let _ = tokio::time::timeout(OUTPUT_DRAIN_TIMEOUT, &mut showing).await;
+            status?
+        }
+    };
+    if status.success() {
+        Ok(())
+    } else {
+        Err(io::Error::other(format!("{binary} failed ({status})")))
+    }
+}
+
+/// Passes a tool's output to the frontend. A Dockerfile or a Git server writes it, so it must not control the terminal on
+/// which the user then reviews what to sign.
+async fn show_output(output: pipe::Receiver, frontend: &dyn Frontend) {
+    let mut output = BufReader::new(output);
+    loop {
+        let mut line = Vec::new();
+        let mut limited = (&mut output).take(MAX_LINE_BYTES);
+        let Ok(1..) = limited.read_until(b'\n', &mut line).await else {
+            return;
+        };
+        frontend.builder_output(&printable(String::from_utf8_lossy(&line).trim_end()));
     }
 }
 
@@ -258,6 +292,26 @@ mod tests {
 
     use super::*;
     use crate::Unattended;
+
+    #[tokio::test]
+    async fn output_of_a_builder_cannot_control_the_terminal() {
+        struct Recorder(std::cell::RefCell<Vec<String>>);
+        impl Frontend for Recorder {
+            fn report(&mut self, _: crate::Event) {}
+
+            fn builder_output(&self, line: &str) {
+                self.0.borrow_mut().push(line.to_owned());
+            }
+        }
+        let recorder = Recorder(Vec::new().into());
+        let mut command = tool("sh");
+        command.args(["-c", r"printf 'a\033[8m\r\n'; printf 'b\rc' >&2; exit 3"]);
+        let error = run(command, "sh", &recorder)
+            .await
+            .expect_err("the command fails");
+        assert!(error.to_string().starts_with("sh failed"), "{error}");
+        assert_eq!(recorder.0.into_inner(), [r"a\u{1b}[8m", r"b\rc"]);
+    }
 
     #[tokio::test]
     async fn build_arguments_that_start_with_a_dash_are_not_parsed_as_builder_options() {
