@@ -27,6 +27,10 @@ const PATH_EXPRESSIONS_BYTES: usize = 4 << 20;
 const PORT_EXPRESSIONS_BYTES: usize = 512 << 10;
 /// The approximate size of one state of a compiled expression.
 const REGEX_STATE_BYTES: usize = 32;
+/// The memory of a compiled expression, apart from its states.
+const REGEX_OVERHEAD_BYTES: usize = 8 << 10;
+/// The size of the cache that a search may fill, for each state of an expression.
+const REGEX_CACHE_BYTES_PER_STATE: usize = 512;
 /// Headers with which some frameworks let a client override the method or path of a request.
 const OVERRIDE_HEADERS: [&str; 5] = [
     "x-http-method-override",
@@ -69,6 +73,10 @@ struct HttpAccessRule {
     allow: BTreeSet<String>,
     /// Maximum size of the compiled expression.
     max_compiled_bytes: usize,
+    /// Whether the resource has no special characters, and so needs no compilation.
+    is_literal: bool,
+    /// Whether the compiled expression may stay in memory. See [`InboundPolicy::limit_compiled_bytes`].
+    is_retained: bool,
     /// The compiled regular expression of a permission, or `None` if the expression is malformed, in which
     /// case it matches nothing.
     compiled: OnceLock<Option<RegexSet>>,
@@ -97,21 +105,39 @@ impl HttpAccessRule {
     }
 
     fn allows(&self, caller: &str, port: &str, method: &str, resource: &[u8]) -> bool {
-        self.applies_to(caller, port, method) && {
-            let compiled = self
-                .compiled
-                .get_or_init(|| compile(&self.resource, self.max_compiled_bytes).ok());
+        self.applies_to(caller, port, method) && self.matches(resource)
+    }
+
+    fn matches(&self, resource: &[u8]) -> bool {
+        let build = || compile(&self.resource, self.max_compiled_bytes).ok();
+        if self.is_literal {
+            self.resource.as_bytes() == resource
+        } else if self.is_retained {
+            let compiled = self.compiled.get_or_init(build);
             compiled.as_ref().is_some_and(|regex| regex.is_match(resource))
+        } else {
+            // A proxy matches ports on the threads that forward the traffic of all stacks.
+            self.method != CONNECT && build().is_some_and(|regex| regex.is_match(resource))
         }
     }
 
-    /// Estimates the number of states of the expression. Only a counted repetition makes it larger than its text.
-    fn estimated_states(&self) -> usize {
-        if self.resource.contains('{') {
-            self.max_compiled_bytes / REGEX_STATE_BYTES
-        } else {
+    /// Estimates the steps that [`Self::matches`] takes in the worst case.
+    fn matching_steps(&self, resource: &[u8]) -> usize {
+        if self.is_literal {
             self.resource.len()
+        } else if self.is_retained {
+            estimated_states(&self.resource, self.max_compiled_bytes).saturating_mul(resource.len())
+        } else {
+            usize::MAX
         }
+    }
+
+    /// Estimates the memory that the expression keeps: an automaton and a cache for each of the two directions.
+    fn compiled_bytes(&self) -> usize {
+        if self.is_literal || !self.is_retained {
+            return 0;
+        }
+        REGEX_OVERHEAD_BYTES + 4 * max_cache_bytes(&self.resource, self.max_compiled_bytes)
     }
 }
 
@@ -138,6 +164,10 @@ impl InboundPolicy {
                 port: port.map(|port| port_resource(port, false)),
                 allow: allow.iter().cloned().collect(),
                 max_compiled_bytes: max_compiled_bytes(method, permission_count),
+                is_literal: resource
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || b"/-_".contains(&byte)),
+                is_retained: true,
                 compiled: OnceLock::new(),
             }
         });
@@ -250,8 +280,26 @@ impl InboundPolicy {
     pub fn matching_steps(&self, caller: &str, port: &str, method: &str, resource: &[u8]) -> usize {
         let rules = self.permissions.iter();
         let rules = rules.filter(|rule| rule.applies_to(caller, port, method));
-        let states: usize = rules.map(HttpAccessRule::estimated_states).sum();
-        states.saturating_mul(resource.len())
+        rules
+            .map(|rule| rule.matching_steps(resource))
+            .fold(0, usize::saturating_add)
+    }
+
+    /// Estimates the memory that the expressions keep once they have all been used.
+    pub fn compiled_bytes(&self) -> usize {
+        self.permissions.iter().map(HttpAccessRule::compiled_bytes).sum()
+    }
+
+    /// Limits the total [`Self::compiled_bytes`] of unused policies. Beyond `max_bytes`, the expression for a path is
+    /// compiled for each request, and that for a port matches nothing. The ports are therefore served first.
+    pub fn limit_compiled_bytes(policies: Vec<&mut Self>, max_bytes: usize) {
+        let mut rules = Vec::from_iter(policies.into_iter().flat_map(|policy| &mut policy.permissions));
+        rules.sort_by_key(|rule| rule.method != CONNECT);
+        let mut bytes = 0;
+        for rule in rules {
+            bytes += rule.compiled_bytes();
+            rule.is_retained &= bytes <= max_bytes;
+        }
     }
 
     /// Returns the index of the policy's permission that allows an HTTP request. Some servers ignore path
@@ -482,6 +530,23 @@ fn max_compiled_bytes(method: &str, permission_count: usize) -> usize {
     MAX_COMPILED_REGEX_BYTES.min(total / permission_count.clamp(1, limits::MAX_PERMISSIONS))
 }
 
+/// Estimates the number of states of an expression. Only a counted repetition, or the flag for Unicode, makes it
+/// larger than its text.
+fn estimated_states(resource: &str, max_bytes: usize) -> usize {
+    let groups = resource.split("(?").skip(1);
+    let mut flags = groups.filter_map(|group| group.split([':', ')', '<']).next());
+    if flags.any(|letters| letters.contains('u')) || resource.contains('{') {
+        max_bytes / REGEX_STATE_BYTES
+    } else {
+        resource.len()
+    }
+}
+
+/// Returns the maximum size of the cache that a search with an expression fills.
+fn max_cache_bytes(resource: &str, max_bytes: usize) -> usize {
+    max_bytes.min(estimated_states(resource, max_bytes) * REGEX_CACHE_BYTES_PER_STATE)
+}
+
 /// Compiles a regular expression, anchored so that it must match a whole request path.
 ///
 /// It becomes a set of one, because a set has no capture groups. A search would need memory for each group in each state,
@@ -491,7 +556,7 @@ fn compile(resource: &str, max_bytes: usize) -> Result<RegexSet, String> {
         RegexSetBuilder::new([text])
             .unicode(false)
             .size_limit(max_bytes)
-            .dfa_size_limit(max_bytes)
+            .dfa_size_limit(max_cache_bytes(resource, max_bytes))
             .build()
     };
     let why = |error: regex::Error| match error {

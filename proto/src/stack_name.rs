@@ -16,6 +16,12 @@ pub fn prefix(name: &str) -> Option<&str> {
     validate_name(stack).is_ok().then_some(stack)
 }
 
+/// Returns the key under which `service` is charged for a shared resource: `shop_` for `shop_db`, or its own name if it has
+/// no prefix. A deployer that is limited to one stack cannot create a service with another key.
+pub fn owner(service: &str) -> &str {
+    prefix(service).map_or(service, |stack| &service[..=stack.len()])
+}
+
 /// Adds the prefix of `stack` to `name`, unless the name already has it or `stack` is empty.
 pub fn with_prefix(stack: &str, name: &str) -> String {
     if stack.is_empty() || prefix(name) == Some(stack) {
@@ -68,6 +74,14 @@ mod tests {
     fn suggested_stack_share_command_quotes_names_with_shell_metacharacters() {
         let command = share_command(Kind::Secret, "a; reboot", "shop");
         assert_eq!(command, "bulkhead stack share secret 'a; reboot' --with shop");
+    }
+
+    #[test]
+    fn services_of_a_stack_have_one_owner_that_no_other_service_has() {
+        assert_eq!(
+            ["shop_db", "shop_a_b", "shop"].map(owner),
+            ["shop_", "shop_", "shop"]
+        );
     }
 
     #[test]

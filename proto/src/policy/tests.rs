@@ -257,3 +257,21 @@ fn expressions_of_a_policy_share_one_size_limit() {
         assert_eq!(checked.is_ok(), fits, "{resource}");
     }
 }
+
+#[test]
+fn policy_without_memory_for_its_expressions_decides_the_same_and_keeps_none() {
+    let mut policy = example_policy(&[], false);
+    assert!(policy.compiled_bytes() > 0);
+    InboundPolicy::limit_compiled_bytes(vec![&mut policy], 0);
+    assert_eq!(policy.compiled_bytes(), 0);
+    assert!(policy.would_allow("web", "tcp/80", "DELETE", b"/user/7"));
+    assert!(!policy.would_allow("web", "tcp/80", "DELETE", b"/group/7"));
+    assert_eq!(policy.access("backup", "tcp/5432"), PortAccess::Any);
+    assert!(
+        policy
+            .permissions
+            .iter()
+            .all(|rule| rule.compiled.get().is_none())
+    );
+    assert_eq!(policy.matching_steps("web", "tcp/80", "DELETE", b"/"), usize::MAX);
+}

@@ -1,13 +1,18 @@
 //! The proxy's budget of file descriptors and memory, and what each kind of connection costs.
 //!
-//! All listeners share one [`ConnectionLimiter`]. Its top-level accounts are published ports, tasks and the nodes that
-//! forward external clients. Below a port are the clients' addresses, and below a task are its kinds of traffic.
+//! All listeners share one [`ConnectionLimiter`]. Its top-level accounts are the stacks. Below a stack are its published
+//! ports, its tasks and the nodes that forward its external clients. Below a port are the clients' addresses, and below a
+//! task are its kinds of traffic.
 
+use crate::routing_table::{RoutingTable, Services};
 use bulkhead_identity::x509::workload::SpiffeIdPath;
+use bulkhead_platform::fair_share::fair_limit;
 use bulkhead_platform::net::limiter::{Account, Client, ConnectionLimiter, Resources};
-use bulkhead_proto::TaskId;
+use bulkhead_proto::policy::InboundPolicy;
 use bulkhead_proto::port::HostPort;
+use bulkhead_proto::{TaskId, stack_name};
 use socket2::SockRef;
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::net::IpAddr;
@@ -38,6 +43,9 @@ pub(crate) const DISCOVERY_API_BYTES: usize = 1 << 20;
 /// An estimate of the data that accumulates in socket buffers or in a tunnel's flow control window while a
 /// write is blocked.
 pub(crate) const BLOCKED_WRITE_BYTES: usize = 256 << 10;
+
+/// The estimated memory that the compiled expressions of all policies may keep.
+const COMPILED_POLICY_BYTES: usize = 64 << 20;
 
 /// Maximum amount of data that the kernel queues for a socket before it can send it. The default is up to 4 MiB. Data
 /// in flight is not limited, so neither is the throughput.
@@ -111,15 +119,21 @@ impl ProxyBudget {
     }
 }
 
-/// Returns the key under which the connection limiter accounts an external client of a published port.
-pub(crate) fn external_client(port: HostPort, address: IpAddr) -> Client {
-    Client::new(&[Account::Port(port)]).replaceable().at(address)
+/// Returns the account of the stack of `service`.
+fn stack_account(service: &str) -> Account {
+    Account::Stack(stack_name::owner(service).into())
 }
 
-/// Returns the key under which the connection limiter accounts one kind of a task's traffic. The task may run
-/// on another node.
-pub(crate) fn task_client(task: TaskId, traffic: &'static str) -> Client {
-    Client::new(&[Account::Task(task), Account::Traffic(traffic)])
+/// Returns the key under which the connection limiter accounts an external client of a published port.
+pub(crate) fn external_client(table: &RoutingTable, port: HostPort, address: IpAddr) -> Client {
+    let accounts = [stack_account(table.publisher(port)), Account::Port(port)];
+    Client::new(&accounts).replaceable().at(address)
+}
+
+/// Returns the key under which the connection limiter accounts one kind of a local task's traffic.
+pub(crate) fn task_client(table: &RoutingTable, task: TaskId, traffic: &'static str) -> Client {
+    let stack = stack_account(table.service_of(task));
+    Client::new(&[stack, Account::Task(task), Account::Traffic(traffic)])
 }
 
 /// Returns the key under which the connection limiter accounts a connection from another node until its TLS
@@ -129,30 +143,55 @@ pub(crate) fn handshake_client(address: IpAddr) -> Client {
     handshakes.replaceable().at(address)
 }
 
-/// Returns the key under which the connection limiter accounts the mTLS tunnels from the peer `source`.
-pub(crate) fn tunnel_client(source: &SpiffeIdPath) -> Client {
-    Client::new(&[identity_account(source), Account::Traffic("tunnels")])
+/// Returns the key under which the connection limiter accounts the mTLS tunnels from the peer `source` to a task of the
+/// service `destination`.
+pub(crate) fn tunnel_client(source: &SpiffeIdPath, destination: &str) -> Client {
+    peer_client(source, destination).with(Account::Traffic("tunnels"))
 }
 
-/// Returns the key under which the connection limiter accounts a stream in a tunnel from the peer `source`. A
-/// forwarding node could lie about the `external` client's address, so all such addresses together get only
-/// that node's share.
-pub(crate) fn stream_client(source: &SpiffeIdPath, destination: TaskId, external: Option<IpAddr>) -> Client {
-    let source_account = identity_account(source);
+/// Returns the key under which the connection limiter accounts a stream in a tunnel from the peer `source` to a local
+/// task. A forwarding node could lie about the `external` client's address, so all such addresses together get only
+/// that node's part of the stack's share.
+pub(crate) fn stream_client(
+    table: &RoutingTable,
+    source: &SpiffeIdPath,
+    destination: TaskId,
+    external: Option<IpAddr>,
+) -> Client {
+    let peer = peer_client(source, table.service_of(destination));
     match (source, external) {
         (SpiffeIdPath::Ingress(_), Some(address)) => {
-            let forwarded = Client::new(&[source_account, Account::Task(destination)]);
-            forwarded.replaceable().at(address)
+            peer.with(Account::Task(destination)).replaceable().at(address)
         }
-        _ => Client::new(&[source_account, Account::Traffic("connections")]),
+        _ => peer.with(Account::Traffic("connections")),
     }
 }
 
-fn identity_account(identity: &SpiffeIdPath) -> Account {
-    match identity {
-        SpiffeIdPath::Task { task, .. } => Account::Task(*task),
-        SpiffeIdPath::Ingress(node) => Account::Node(*node),
-        SpiffeIdPath::Application { .. } => Account::Traffic("applications"),
+/// Charges a task's traffic to its own stack, and that of external clients to the stack of the service `destination`.
+fn peer_client(source: &SpiffeIdPath, destination: &str) -> Client {
+    Client::new(&match source {
+        SpiffeIdPath::Task { service, task } => [stack_account(service), Account::Task(*task)],
+        SpiffeIdPath::Ingress(node) => [stack_account(destination), Account::Node(*node)],
+        SpiffeIdPath::Application { service } => [stack_account(service), Account::Traffic("applications")],
+    })
+}
+
+/// Divides the memory for the compiled expressions of the services' policies between their stacks.
+pub(crate) fn share_compiled_policies(services: &mut Services) {
+    let mut by_stack = BTreeMap::<&str, Vec<&mut InboundPolicy>>::new();
+    for (name, service) in services {
+        let policies = by_stack.entry(stack_name::owner(name)).or_default();
+        policies.push(&mut service.inbound_policy);
+    }
+    let demands = by_stack.values().map(|policies| {
+        policies
+            .iter()
+            .map(|policy| policy.compiled_bytes())
+            .sum::<usize>()
+    });
+    let limit = fair_limit(COMPILED_POLICY_BYTES, demands);
+    for policies in by_stack.into_values() {
+        InboundPolicy::limit_compiled_bytes(policies, limit);
     }
 }
 
@@ -188,8 +227,97 @@ pub(crate) mod testing {
 #[cfg(test)]
 mod tests {
     use super::testing::{large_budget, permit};
-    use std::time::Duration;
+    use super::*;
+    use bulkhead_proto::wire::{
+        AccessPolicy, Permission, ProxyConfig, ProxyTask, PublishedPort, ServiceEndpoints, ServiceSpec,
+        UpstreamServices,
+    };
     use tokio::time::timeout;
+
+    #[test]
+    fn stack_with_many_tasks_ports_and_peers_gets_one_share() {
+        let id = |number: u8| TaskId::from_bytes([number; 16]);
+        let name = |number: u8| format!("{}_{number}", if number == 0 { "shop" } else { "flood" });
+        let local_task = |number: u8| ProxyTask {
+            task_id: vec![number; 16],
+            service: name(number),
+            spec: Some(ServiceSpec {
+                ports: vec![PublishedPort {
+                    host: 8_000 + u32::from(number),
+                    target: 80,
+                    ..Default::default()
+                }],
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let table = RoutingTable::default().updated(&ProxyConfig {
+            tasks: (0..=20).map(local_task).collect(),
+            ..Default::default()
+        });
+        let limiter = ConnectionLimiter::new("test", Resources::connections(20));
+        let admit = |client: Client| limiter.admit(client, Resources::connections(1));
+        let victim = Vec::from_iter((0..10).filter_map(|_| admit(task_client(&table, id(0), "connections"))));
+        let address = IpAddr::from([192, 0, 2, 1]);
+        let mut flood = Vec::new();
+        for number in 1..=20_u8 {
+            let remote = SpiffeIdPath::Task {
+                service: name(number),
+                task: id(100 + number),
+            };
+            let node = SpiffeIdPath::Ingress(bulkhead_proto::NodeId::from_bytes([number; 16]));
+            let clients = [
+                task_client(&table, id(number), "connections"),
+                external_client(&table, HostPort::new(8_000 + u16::from(number), false), address),
+                tunnel_client(&remote, &name(0)),
+                tunnel_client(&node, &name(number)),
+                stream_client(&table, &remote, id(0), None),
+                stream_client(&table, &node, id(number), Some(address)),
+            ];
+            flood.extend(clients.into_iter().filter_map(admit));
+        }
+        assert_eq!(victim.iter().filter(|permit| !permit.is_closed()).count(), 10);
+        assert_eq!(flood.iter().filter(|permit| !permit.is_closed()).count(), 10);
+    }
+
+    #[test]
+    fn compiled_policies_stay_within_the_total_at_the_cost_of_the_largest_stack() {
+        let permission = Permission {
+            method: "GET".into(),
+            resource: "/a{100}".into(),
+            allow: vec!["web".into()],
+            port: 80,
+        };
+        let service = |name: String| ServiceEndpoints {
+            name,
+            policy: Some(AccessPolicy {
+                permissions: vec![permission.clone(); 64],
+                audit: false,
+            }),
+            ..Default::default()
+        };
+        let names = (0..50)
+            .map(|number| format!("flood_{number}"))
+            .chain(["shop_api".to_owned()]);
+        let upstreams = UpstreamServices {
+            services: names.map(service).collect(),
+            ..Default::default()
+        };
+        let unlimited = crate::routing_table::parse_services(&upstreams);
+        let table = RoutingTable::default().updated(&ProxyConfig {
+            upstreams: Some(upstreams),
+            ..Default::default()
+        });
+        let total = |services: &Services| -> usize {
+            services
+                .values()
+                .map(|service| service.inbound_policy.compiled_bytes())
+                .sum()
+        };
+        assert!(total(&unlimited) > COMPILED_POLICY_BYTES && total(&table.services) <= COMPILED_POLICY_BYTES);
+        let of_shop = |services: &Services| services["shop_api"].inbound_policy.compiled_bytes();
+        assert_eq!(of_shop(&table.services), of_shop(&unlimited));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn connections_with_the_most_buffered_data_are_closed_while_the_measured_memory_is_too_high() {

@@ -264,7 +264,12 @@ async fn serve(
         })
     };
     let port = HostPort::new(at.port(), false);
-    let account = |from: &SocketAddr| (budget::external_client(port, from.ip()), budget::CONNECTION);
+    let account = |from: &SocketAddr| {
+        (
+            budget::external_client(&mesh.table(), port, from.ip()),
+            budget::CONNECTION,
+        )
+    };
     // Dropping the listener closes the port.
     let what = "a connection to a published port";
     let accepting = accept_loop(&mesh, listener, what, account, &mut connections, serve);
@@ -289,7 +294,7 @@ async fn serve_udp_port(
         let Ok((datagram, from)) = read_datagram(|buffer| socket.try_recv_from(buffer)) else {
             continue;
         };
-        let client = || budget::external_client(HostPort::new(at.port(), true), from.ip());
+        let client = || budget::external_client(&mesh.table(), HostPort::new(at.port(), true), from.ip());
         flows.dispatch(from, datagram, client, |received_datagrams| {
             let (socket, balancer, mesh) = (socket.clone(), balancer.clone(), mesh.clone());
             async move {

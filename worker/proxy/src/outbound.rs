@@ -103,7 +103,7 @@ impl LocalTask {
     async fn admit(self: Arc<Self>, client: WaitingClientConnection, to: SocketAddrV4) {
         // Each kind has its own share, so that a task with many connections can still resolve names.
         let traffic = if to == DNS { "DNS" } else { "connections" };
-        let account = budget::task_client(self.id, traffic);
+        let account = budget::task_client(&self.mesh.table(), self.id, traffic);
         let Some(permit) = self.mesh.limiter.admit(account, budget::CONNECTION) else {
             return client.refuse();
         };
@@ -119,19 +119,23 @@ impl LocalTask {
         permit: &Arc<ConnectionPermit>,
     ) {
         let mesh = &self.mesh;
+        // An open connection must not keep its version of the table in memory, because a deployer can cause any number of them.
         let table = mesh.table();
         let Some(routes) = table.local_tasks.get(&self.id) else {
             return client.refuse();
         };
         // The boxes keep the memory of an idle connection to a service small.
         if to == DNS {
+            drop(table);
             return Box::pin(self.serve_dns_stream(client, permit)).await;
         }
         if table.is_discovery_api(self.id, to) {
+            drop(table);
             permit.change_cost(|cost| cost.bytes += budget::DISCOVERY_API_BYTES);
             return Box::pin(self.serve_discovery_api(client, to, permit)).await;
         }
         let (edge, route) = self.route(&table, routes, to, false).await;
+        drop(table);
         let result = match route {
             Ok(OutboundRoute::Replicas(from, replicas)) => {
                 let proxied = mesh.proxy_tcp(client, from, &replicas, permit).await;
@@ -275,7 +279,7 @@ impl LocalTask {
     async fn serve_datagrams(self: &Arc<Self>, socket: OwnedFd, raw: Arc<RawSockets>) -> io::Result<()> {
         let socket = register(socket)?;
         let mut flows = FlowTable::new(self.mesh.limiter.clone());
-        let client = || budget::task_client(self.id, "UDP").replaceable();
+        let client = || budget::task_client(&self.mesh.table(), self.id, "UDP").replaceable();
         let mut dns_queries = JoinSet::new();
         loop {
             let draining = &self.mesh.listeners.draining;
@@ -321,6 +325,7 @@ impl LocalTask {
         let mesh = &self.mesh;
         let table = mesh.table();
         let (edge, route) = self.route(&table, table.task_routes(self.id)?, to, true).await;
+        drop(table); // see `connect`
         let edge = edge.with_request("UDP".into());
         let error = match route {
             Ok(OutboundRoute::Replicas(from, replicas)) => {
@@ -345,5 +350,44 @@ impl LocalTask {
         };
         mesh.stats.record_error(&edge, &error);
         Err(io::Error::other(error))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::forward_proxy::ForwardProxy;
+    use crate::ipc::WorkerClient;
+    use crate::threads::ForwardingThreads;
+    use bulkhead_launcher_client::LauncherConnection;
+    use bulkhead_proto::ClusterId;
+    use bulkhead_proto::wire::ServiceSpec;
+    use tokio::net::TcpStream;
+
+    #[tokio::test]
+    async fn open_connection_does_not_keep_an_old_routing_table_in_memory() {
+        let launcher = LauncherConnection::in_process(|_calls, _events| async move { Ok(()) });
+        let mesh = ServiceMesh::new(
+            launcher.runtime,
+            ClusterId::from_bytes([5; 16]),
+            WorkerClient::new().0,
+            ForwardProxy::default(),
+            budget::testing::large_budget().limiter,
+            ForwardingThreads::current(),
+        );
+        let id = TaskId::from_bytes([1; 16]);
+        let routes = TaskRoutes::new("web", &ServiceSpec::default(), &Default::default());
+        mesh.table.send_replace(Arc::new(RoutingTable {
+            local_tasks: [(id, routes)].into(),
+            ..Default::default()
+        }));
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let connected = TcpStream::connect(listener.local_addr().expect("an address"));
+        let (_client, accepted) = tokio::join!(connected, listener.accept());
+        let client = WaitingClientConnection::Accepted(accepted.expect("a connection").0);
+        let mut serving = Box::pin(LocalTask::new(id, mesh.clone()).admit(client, DNS));
+        assert!(futures::FutureExt::now_or_never(serving.as_mut()).is_none());
+        let old = mesh.table.send_replace(Arc::default());
+        assert_eq!(Arc::strong_count(&old), 1);
     }
 }

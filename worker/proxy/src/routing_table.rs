@@ -6,6 +6,7 @@ mod names;
 
 use crate::address;
 use crate::balancer::Backend;
+use crate::budget;
 use addresses::TaskAddresses;
 use bulkhead_identity::tls::ingress_cert::IngressCertificate;
 use bulkhead_launcher_protocol::message::{MAX_DESTINATIONS, NetworkDestination};
@@ -346,6 +347,8 @@ pub(crate) struct RoutingTable {
     pub(crate) nodes: BTreeSet<IpAddr>,
     /// The ports that are published on every worker.
     pub(crate) ingress_ports: BTreeSet<HostPort>,
+    /// The service that publishes each port of this node.
+    pub(crate) publishers: BTreeMap<HostPort, String>,
     /// The ports on cluster hosts that the services on this node may connect to.
     pub(crate) host_port_grants: Vec<HostPortGrant>,
     /// The routes of each local task.
@@ -371,6 +374,7 @@ impl RoutingTable {
         if is_injected(Bug::KeepsStaleEndpoints) {
             services.extend(self.services.clone());
         }
+        budget::share_compiled_policies(&mut services);
         let task_routes = |local: &ProxyTask| {
             let ProxyTask {
                 task_id,
@@ -413,6 +417,7 @@ impl RoutingTable {
             services,
             nodes: nodes.filter_map(|address| address.parse().ok()).collect(),
             ingress_ports: ingress_ports.collect(),
+            publishers: publishers(config),
             host_port_grants: host_port_grants.cloned().collect(),
             ingress_tasks: published
                 .map(|(task, ..)| task)
@@ -420,6 +425,18 @@ impl RoutingTable {
                 .collect(),
             local_tasks: routes_by_task,
         }
+    }
+
+    /// Returns the service that publishes a port of this node, or an empty string if none does anymore.
+    pub(crate) fn publisher(&self, port: HostPort) -> &str {
+        self.publishers.get(&port).map_or("", String::as_str)
+    }
+
+    /// Returns the service of a local task, or an empty string if the task has just exited.
+    pub(crate) fn service_of(&self, task: TaskId) -> &str {
+        self.local_tasks
+            .get(&task)
+            .map_or("", |routes| routes.service.as_str())
     }
 
     /// Returns whether a published port of this node routes to tasks on other nodes.
@@ -570,6 +587,23 @@ impl RoutingTable {
         !routes.published.is_empty()
             || service.is_some_and(|service| service.inbound_policy.allows_any_service())
     }
+}
+
+/// Returns the service of each published port. If two services have a port at the same time, the local tasks win.
+fn publishers(config: &ProxyConfig) -> BTreeMap<HostPort, String> {
+    let remote = config.published.iter().flat_map(|published| &published.services);
+    let remote = remote.map(|service| (&service.name, &service.ports));
+    let local = config.tasks.iter();
+    let local = local.filter_map(|task| Some((&task.service, &task.spec.as_ref()?.ports)));
+    let mut publishers = BTreeMap::new();
+    for (service, ports) in remote.chain(local) {
+        for port in ports {
+            if let Ok(host) = u16::try_from(port.host) {
+                publishers.insert(HostPort::new(host, port.udp), service.clone());
+            }
+        }
+    }
+    publishers
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ use crate::mesh::{ServiceMesh, accept_loop};
 use crate::routing_table::RoutingTable;
 use crate::threads;
 use bulkhead_identity::x509::workload::{self, SpiffeIdPath, WorkloadIdentity};
-use bulkhead_platform::net::limiter::{ConnectionPermit, RemotelyClosableStream, WatchedStream};
+use bulkhead_platform::net::limiter::{Client, ConnectionPermit, RemotelyClosableStream, WatchedStream};
 use bulkhead_proto::TaskId;
 use bulkhead_proto::limits::HANDSHAKE_TIMEOUT;
 use bulkhead_proto::mutants::{Bug, is_injected};
@@ -162,7 +162,18 @@ impl ServiceMesh {
         };
         let mut connection = match ready {
             Some(connection) => connection,
-            None => connect(self, &source_svid, destination, at).await?,
+            None => {
+                let table = self.table();
+                let publisher = match from {
+                    ConnectionOrigin::External(client) => {
+                        table.publisher(HostPort::new(client.port, port.is_udp()))
+                    }
+                    ConnectionOrigin::Task { .. } => "",
+                };
+                let client = budget::tunnel_client(&source_svid.workload.path, publisher);
+                drop(table);
+                connect(self, &source_svid, client, destination, at).await?
+            }
         };
         if port.is_udp() {
             request = request.header(DATAGRAMS_HEADER, "1");
@@ -190,10 +201,10 @@ impl ServiceMesh {
 async fn connect(
     mesh: &ServiceMesh,
     source_svid: &workload::SpiffeCredentials,
+    client: Client,
     task: TaskId,
     at: SocketAddr,
 ) -> io::Result<TunnelStreamOpener> {
-    let client = budget::tunnel_client(&source_svid.workload.path);
     let permit = mesh
         .limiter
         .admit(client, budget::TUNNEL)
@@ -321,7 +332,8 @@ async fn serve_tunnel(
         caller.path = SpiffeIdPath::Task { service, task };
     }
     // If the limiter rejects the tunnel, the client tries another replica.
-    permit.transfer(&mesh.limiter, budget::tunnel_client(&caller.path));
+    let client = budget::tunnel_client(&caller.path, mesh.table().service_of(destination));
+    permit.transfer(&mesh.limiter, client);
     let caller = Arc::new(caller);
     let (window, windows) = window_sizes(&caller.path);
     let handshake = h2::server::Builder::new()
@@ -362,7 +374,7 @@ async fn serve_tunnel(
                 Some(Ok((request, mut respond))) => match tunnel.serve_renewal(&request) {
                     Some(response) => drop(respond.send_response(response, true)),
                     None => {
-                        let client = budget::stream_client(&caller.path, destination, header(request.headers(), CLIENT_HEADER));
+                        let client = budget::stream_client(&mesh.table(), &caller.path, destination, header(request.headers(), CLIENT_HEADER));
                         let Some(stream) = mesh.limiter.admit(client, budget::TUNNEL_STREAM) else {
                             respond.send_reset(h2::Reason::REFUSED_STREAM);
                             continue;

@@ -56,8 +56,10 @@ impl Resources {
 
 /// A group of connections, such as those of one node or one IP address. The connection limiter shares
 /// resources fairly between such groups.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Account {
+    /// The connections of one stack, or of one service outside a stack. See [`bulkhead_proto::stack_name::owner`].
+    Stack(Arc<str>),
     Node(NodeId),
     Task(TaskId),
     Port(HostPort),
@@ -205,7 +207,7 @@ impl ConnectionLimiter {
         }
     }
 
-    /// Closes the largest connection of the top-level account that has reserved the most memory, if any has. Call this if
+    /// Closes the largest connection of the account that has reserved the most memory, if any has. Call this if
     /// the process uses memory that no connection accounts for. Connections that only have their fixed cost stay open.
     pub fn close_largest_reservation(&self) {
         let mut state = self.lock_refreshed();

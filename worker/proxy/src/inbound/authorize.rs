@@ -75,9 +75,11 @@ impl InboundAuthorizer {
         if steps <= MAX_INLINE_MATCHING_STEPS {
             return self.would_allow_in(&table, method, resource);
         }
+        drop(table); // a long queue would keep many versions of the table in memory
         let Ok(turn) = slow_matching_turns(&self.edge.destination).acquire_owned().await else {
             return false;
         };
+        let table = Arc::clone(&self.table.borrow());
         let (authorizer, method, resource) = (self.clone(), method.to_owned(), resource.to_vec());
         let matching = blocking(move || {
             let _turn = turn; // the thread continues if the client cancels its request
@@ -138,7 +140,7 @@ impl InboundAuthorizer {
 /// Returns the semaphore that gives the stack of `service` one thread of this process for slow matching.
 pub(super) fn slow_matching_turns(service: &str) -> Arc<Semaphore> {
     static TURNS: Mutex<BTreeMap<String, Weak<Semaphore>>> = Mutex::new(BTreeMap::new());
-    let owner = stack_name::prefix(service).unwrap_or(service);
+    let owner = stack_name::owner(service);
     let mut by_owner = lock(&TURNS);
     if let Some(turns) = by_owner.get(owner).and_then(Weak::upgrade) {
         return turns;

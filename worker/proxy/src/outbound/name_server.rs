@@ -265,7 +265,7 @@ impl LocalTask {
             .await
             .map_err(io::Error::other)?;
         // The query ends within `FORWARD_TIMEOUT`, so it need not stop when the limiter closes its permit.
-        let client = budget::task_client(self.id, "DNS");
+        let client = budget::task_client(&self.mesh.table(), self.id, "DNS");
         let sockets = self.mesh.limiter.admit(client, budget::FORWARDED_DNS_QUERY);
         let _sockets = sockets.ok_or(io::ErrorKind::QuotaExceeded)?;
         let table = self.mesh.table();

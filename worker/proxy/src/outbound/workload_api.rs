@@ -69,7 +69,7 @@ pub(crate) async fn serve(listener: Option<OwnedFd>, task: Arc<LocalTask>) -> io
     };
     let account = |_: &unix::SocketAddr| {
         (
-            budget::task_client(task.id, "Workload API"),
+            budget::task_client(&task.mesh.table(), task.id, "Workload API"),
             budget::WORKLOAD_API_CONNECTION,
         )
     };

@@ -190,12 +190,24 @@ impl<T> ConnectionLedger<T> {
     }
 
     /// Finds the top-level account that uses the most memory in addition to its fixed costs, and returns its connection
-    /// that uses the most. Returns `None` if no connection uses any.
+    /// that uses the most. In a stack, it first finds the account that uses the most. Returns `None` if no connection uses any.
     pub(super) fn largest_reservation(&self) -> Option<ConnectionId> {
+        let id = self.largest_reservation_below(&[])?;
+        match self.client(id)?.0.first() {
+            Some(stack @ Account::Stack(_)) => self.largest_reservation_below(std::slice::from_ref(stack)),
+            _ => Some(id),
+        }
+    }
+
+    /// Compares the accounts directly below `path`, for [`Self::largest_reservation`].
+    fn largest_reservation_below(&self, path: &[Account]) -> Option<ConnectionId> {
         let mut accounts = BTreeMap::<Option<&Account>, (usize, (usize, ConnectionId))>::new();
         for (id, entry) in &self.entries {
+            let Some(below) = entry.client.0.strip_prefix(path) else {
+                continue;
+            };
             let bytes = entry.usage.bytes() - entry.usage.cost.bytes;
-            let (total, largest) = accounts.entry(entry.client.0.first()).or_default();
+            let (total, largest) = accounts.entry(below.first()).or_default();
             *total += bytes;
             *largest = (bytes, *id).max(*largest);
         }
@@ -265,7 +277,7 @@ impl AccountTreeNode {
         );
         self.used.descriptors = self.used.descriptors + after.cost.descriptors - before.cost.descriptors;
         self.used.bytes = self.used.bytes + after.bytes() - before.bytes();
-        let Some((&account, rest)) = path.split_first() else {
+        let Some((account, rest)) = path.split_first() else {
             self.by_buffered_bytes
                 .remove(&(before.backlog_bytes(), change.id));
             if after.backlog_bytes() > 0 {
@@ -277,34 +289,34 @@ impl AccountTreeNode {
             };
             return;
         };
-        let child = self.children.entry(account).or_insert_with(|| {
+        let child = self.children.entry(account.clone()).or_insert_with(|| {
             Box::new(AccountTreeNode {
                 first_connection: change.id,
                 ..AccountTreeNode::default()
             })
         });
         self.ranking.remove(&child.rank(account, capacity, min_share));
-        let min_share_below = if account == Account::Replaceable {
+        let min_share_below = if *account == Account::Replaceable {
             capacity.descriptors as u128 * capacity.bytes as u128 / SMALL_SHARE_DIVISOR
         } else {
             min_share
         };
         child.apply(rest, change, capacity, min_share_below);
         if child.children.is_empty() && child.connections.is_empty() {
-            self.children.remove(&account);
+            self.children.remove(account);
         } else {
             self.ranking.insert(child.rank(account, capacity, min_share));
         }
     }
 
-    fn rank(&self, account: Account, capacity: Resources, min_share: u128) -> Rank {
+    fn rank(&self, account: &Account, capacity: Resources, min_share: u128) -> Rank {
         // Both fractions are multiplied by the product of their denominators.
         let descriptors = self.used.descriptors as u128 * capacity.bytes as u128;
         let bytes = self.used.bytes as u128 * capacity.descriptors as u128;
         (
             descriptors.max(bytes).max(min_share),
             Reverse(self.first_connection),
-            account,
+            account.clone(),
         )
     }
 }

@@ -219,3 +219,17 @@ proptest! {
         prop_assert!(!limiter.evict_one());
     }
 }
+
+#[test]
+fn largest_reservation_is_found_by_stack_and_then_by_task() {
+    let limiter = limiter(16, 4_096 * KIB);
+    let clients = [("a", 1), ("a", 1), ("a", 2), ("b", 3)].map(|(stack, number)| {
+        let task = Account::Task(TaskId::from_bytes([number; 16]));
+        Client::new(&[Account::Stack(stack.into()), task])
+    });
+    let permits = connect(&limiter, clients);
+    let _buffers = [(0, 96), (1, 64), (2, 128), (3, 256)]
+        .map(|(number, kib): (usize, usize)| permits[number].reserve_buffer(kib * KIB));
+    limiter.close_largest_reservation();
+    assert_eq!(open(&permits), [false, true, true, true]);
+}

@@ -241,7 +241,15 @@ async fn server_closes_the_tunnel_of_a_revoked_client_and_rejects_new_ones() {
 async fn client_closes_the_tunnel_to_a_revoked_server_and_opens_no_new_one() {
     let nodes = TwoNodeTestMesh::start().await;
     let svid = nodes.svid();
-    let connect = || Box::pin(tunnel::connect(&nodes.client, &svid, id(SERVER), nodes.at));
+    let connect = || {
+        Box::pin(tunnel::connect(
+            &nodes.client,
+            &svid,
+            Default::default(),
+            id(SERVER),
+            nodes.at,
+        ))
+    };
     let sender = connect().await.expect("a tunnel").requests;
     assert!(is_open(&sender).await);
     set_valid_tasks(&nodes.client, &[CLIENT]);
