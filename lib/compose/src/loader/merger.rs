@@ -8,6 +8,7 @@ use std::rc::Rc;
 use super::discovery::{project_directory, with_default_env_file, with_env_files};
 use super::relative;
 use crate::finding::StackFileFindingKind;
+use crate::input::MAX_TEXT_BYTES;
 use crate::location::{SourceFile, SourceLocation};
 use crate::schema::field::ComposeSchemaField::{Text, Texts};
 use crate::schema::key::SchemaKey;
@@ -66,6 +67,18 @@ impl<'r, 'a> ComposeFileMerger<'r, 'a> {
         for document in self.parse(text, source) {
             let document = self.with_includes(document);
             let document = self.with_extends(&document);
+            self.add_document(merged, document);
+        }
+    }
+
+    /// Merges a document into `merged`, unless the stack is too large.
+    fn add_document(&mut self, merged: &mut Option<YamlNode>, document: YamlNode) {
+        let copied_bytes = || merged.as_ref().map_or(0, YamlNode::expanded_bytes);
+        if self
+            .reader
+            .count_expansion(&document.location, copied_bytes)
+            .is_some()
+        {
             *merged = Some(overridden(merged.take(), document));
         }
     }
@@ -73,6 +86,14 @@ impl<'r, 'a> ComposeFileMerger<'r, 'a> {
     /// Parses a stack file, and returns those of its YAML documents that are not empty.
     fn parse(&mut self, text: &str, source: &Rc<SourceFile>) -> Vec<YamlNode> {
         let mut documents = yaml::load(text, source, &mut self.reader.findings);
+        let bytes = || documents.iter().map(YamlNode::expanded_bytes).sum::<usize>();
+        if self
+            .reader
+            .count_expansion(&SourceLocation::of(source), bytes)
+            .is_none()
+        {
+            return Vec::new();
+        }
         documents.retain(|document| match document.value {
             YamlValue::Map(_) => true,
             YamlValue::Null => false,
@@ -136,6 +157,12 @@ impl<'r, 'a> ComposeFileMerger<'r, 'a> {
             _ => entry.paths = self.reader.texts(item),
         }
         let outer = &item.location.source;
+        // The files are read together, so those after the first count with their maximum size.
+        let env_bytes = MAX_TEXT_BYTES * entry.env_files.len().saturating_sub(1);
+        self.reader.count_expansion(&item.location, || env_bytes)?;
+        if entry.paths.is_empty() || self.referenced_files > MAX_REFERENCED_FILES {
+            return None;
+        }
         let directory = match &entry.directory {
             Some(directory) => outer.directory.join(directory),
             None => project_directory(&outer.directory.join(&entry.paths.first()?.1)).to_owned(),
@@ -155,6 +182,8 @@ impl<'r, 'a> ComposeFileMerger<'r, 'a> {
                 findings,
             )
         });
+        self.reader
+            .count_expansion(&item.location, || variables.defined_bytes())?;
         let mut merged = None;
         for (location, written) in &entry.paths {
             let (path, text) = self.read(written, location)?;
@@ -198,6 +227,9 @@ impl<'r, 'a> ComposeFileMerger<'r, 'a> {
     /// Returns the service that an `extends` key refers to.
     fn base(&mut self, extends: &YamlNode, document: &YamlNode, depth: usize) -> Option<YamlNode> {
         let location = &extends.location;
+        if self.reader.is_too_large() {
+            return None;
+        }
         if depth == 0 {
             let what = "services extend each other in a cycle";
             let help = "remove one of the 'extends' keys in the cycle";
@@ -226,7 +258,9 @@ impl<'r, 'a> ComposeFileMerger<'r, 'a> {
                 .add(StackFileFindingKind::UndefinedService, location, what, help);
             return None;
         };
-        Some(self.extend(base, &document, depth - 1))
+        let base = self.extend(base, &document, depth - 1);
+        self.reader.count_expansion(location, || base.expanded_bytes())?;
+        Some(base)
     }
 
     /// Loads a file for `extends`. It has its own directory, and the variables of the file that refers to it.
@@ -242,8 +276,12 @@ impl<'r, 'a> ComposeFileMerger<'r, 'a> {
         let (path, text) = self.read(written, location)?;
         let name = relative(&path, self.reader.directory);
         let source = SourceFile::new(name, project_directory(&path), variables);
-        let documents = self.parse(&text, &source).into_iter();
-        let document = documents.reduce(|first, second| overridden(Some(first), second));
+        let mut documents = self.parse(&text, &source).into_iter();
+        // The first document keeps its `!reset` tags.
+        let mut document = documents.next();
+        for later in documents {
+            self.add_document(&mut document, later);
+        }
         let document = document.unwrap_or_else(|| YamlNode::null(SourceLocation::of(&source)));
         self.extended_files.push((path, document.clone()));
         Some(document)

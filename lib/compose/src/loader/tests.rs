@@ -465,3 +465,39 @@ fn git_build_context_is_split_into_url_reference_and_directory() {
         );
     }
 }
+
+#[test]
+fn stack_that_repeats_a_large_part_is_rejected() {
+    let large = "x".repeat(512 << 10);
+    let base = format!("services:\n  base: {{image: 'a:1', x-large: {large}}}\n");
+    let repeated = |text: &str| -> String {
+        (0..200)
+            .map(|number: u32| text.replace('#', &number.to_string()))
+            .collect()
+    };
+    for stack in [
+        format!("{base}{}", repeated("  s#: {extends: base}\n")),
+        format!("{base}{}", repeated("---\nx-#: 1\n")),
+        format!(
+            "services: {{web: {{image: 'a:1', env_file: [{}]}}}}",
+            repeated("large.env, ")
+        ),
+        format!(
+            "include: [{{path: small.yaml, env_file: [{}]}}]",
+            repeated("large.env, ")
+        ),
+    ] {
+        let project = TestComposeProject::new(&[
+            ("compose.yaml", stack.as_str()),
+            ("small.yaml", "services: {web: {image: 'a:1'}}"),
+            ("large.env", format!("# {large}").as_str()),
+        ]);
+        let errors = project.load().errors;
+        assert!(
+            errors
+                .iter()
+                .any(|error| error.what.contains("the stack expands")),
+            "{errors:?}"
+        );
+    }
+}

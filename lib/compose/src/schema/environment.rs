@@ -13,7 +13,7 @@ use crate::schema::field::ComposeSchemaField::{Bool, Text};
 use crate::schema::key::SchemaKey;
 use crate::schema::reader::{KeyValueEntry, StackFileReader};
 use crate::syntax::variables::{self, InterpolationVariables};
-use crate::syntax::yaml::{YamlNode, YamlValue};
+use crate::syntax::yaml::{VALUE_OVERHEAD_BYTES, YamlNode, YamlValue};
 
 /// An `env_file` entry.
 #[derive(Debug)]
@@ -49,10 +49,15 @@ fn read(
     file: &EnvFile,
     known: &mut InterpolationVariables,
 ) -> Vec<KeyValueEntry> {
+    if reader.is_too_large() {
+        return Vec::new();
+    }
     let whole = SourceLocation::of_file(file.path.clone());
     let outside = &location.source.variables;
     let path = location.source.directory.join(&file.path);
-    let entries = match reader.file_access.read_text(&path) {
+    let text = reader.file_access.read_text(&path);
+    let text_bytes = text.as_ref().map_or(0, String::len);
+    let entries = match text {
         Ok(text) if file.raw => variables::read_raw(&text),
         Ok(text) => variables::read_file(&text, outside, known, &whole, &mut reader.findings),
         Err(error) if file.path.is_empty() || !(file.required || error.is_denial()) => Vec::new(),
@@ -67,14 +72,26 @@ fn read(
         let location = whole.at(&name, line);
         Some((name, Some(value), location))
     };
-    entries.into_iter().filter_map(pair).collect()
+    let entries: Vec<KeyValueEntry> = entries.into_iter().filter_map(pair).collect();
+    let size = |(_, value, _): &KeyValueEntry| VALUE_OVERHEAD_BYTES + value.as_ref().map_or(0, String::len);
+    let counted = reader.count_expansion(location, || text_bytes + entries.iter().map(size).sum::<usize>());
+    counted.map(|()| entries).unwrap_or_default()
+}
+
+/// Returns a copy of the variables that the files in `node` can use, or `None` if the stack is too large.
+fn known_variables(reader: &mut StackFileReader<'_>, node: &YamlNode) -> Option<InterpolationVariables> {
+    let variables = &node.location.source.variables;
+    reader.count_expansion(&node.location, || variables.defined_bytes())?;
+    Some(InterpolationVariables::clone(variables))
 }
 
 /// Reads a service's `env_file` key. Variables in the service's `environment` key override the variables from
 /// these files.
 pub(crate) fn env_file(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
     let mut all = Vec::new();
-    let mut known = InterpolationVariables::clone(&node.location.source.variables);
+    let Some(mut known) = known_variables(reader, node) else {
+        return;
+    };
     for item in node.one_or_more() {
         let file = match &item.value {
             YamlValue::Map(_) => reader.item(item, FILE, EnvFile::at(String::new())),
@@ -87,7 +104,9 @@ pub(crate) fn env_file(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &m
 
 /// Reads a service's `label_file`.
 pub(crate) fn label_file(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
-    let mut known = InterpolationVariables::clone(&node.location.source.variables);
+    let Some(mut known) = known_variables(reader, node) else {
+        return;
+    };
     for (location, path) in reader.texts(node) {
         for (name, value, _) in read(reader, &location, &EnvFile::at(path), &mut known) {
             to.labels.insert(name, value.unwrap_or_default());

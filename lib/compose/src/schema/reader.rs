@@ -16,6 +16,9 @@ use crate::syntax::merge::keyed;
 use crate::syntax::yaml::{YamlNode, YamlValue};
 use crate::value::keyword::KeywordToEnumMap;
 
+/// Maximum amount of data that the loader reads and merges for one stack, counting each repetition.
+const MAX_EXPANDED_STACK_BYTES: usize = 64 << 20;
+
 /// A `NAME=value` entry of a stack file: the name, the optional value, and the source location.
 pub(crate) type KeyValueEntry = (String, Option<String>, SourceLocation);
 
@@ -34,6 +37,8 @@ pub(crate) struct StackFileReader<'a> {
     pub(crate) references: Vec<(StackFileFindingKind, String, SourceLocation)>,
     /// The mounts of local paths, each with the name of its service. They are resolved after the last service.
     pub(crate) local_mounts: Vec<(String, LocalMount)>,
+    /// The amount that counts toward [`MAX_EXPANDED_STACK_BYTES`].
+    expanded_bytes: usize,
 }
 
 impl<'a> StackFileReader<'a> {
@@ -49,7 +54,35 @@ impl<'a> StackFileReader<'a> {
             service: ServiceDefinition::default(),
             references: Vec::new(),
             local_mounts: Vec::new(),
+            expanded_bytes: 0,
         }
+    }
+
+    /// Returns whether the stack has exceeded its size limit. That error has then been reported.
+    pub(crate) fn is_too_large(&self) -> bool {
+        self.expanded_bytes > MAX_EXPANDED_STACK_BYTES
+    }
+
+    /// Counts data that the key at `location` adds or repeats. Returns `None` if the stack is too large.
+    pub(crate) fn count_expansion(
+        &mut self,
+        location: &SourceLocation,
+        bytes: impl FnOnce() -> usize,
+    ) -> Option<()> {
+        if self.is_too_large() {
+            return None;
+        }
+        self.expanded_bytes += bytes();
+        if !self.is_too_large() {
+            return Some(());
+        }
+        let what = format!(
+            "the stack expands to more than {} MiB",
+            MAX_EXPANDED_STACK_BYTES >> 20
+        );
+        let help = "repeat less with extends, include and env_file, or split it into several stacks";
+        self.add(StackFileFindingKind::BadValue, location, what, help);
+        None
     }
 
     /// Records a value for `stack config`, unless it is null or an empty list or map.

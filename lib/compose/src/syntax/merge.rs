@@ -1,6 +1,6 @@
 //! Merges one part of a stack file into another, for override files, `extends` and `include`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use crate::syntax::yaml::{Map, YamlMergeMode, YamlNode, YamlValue};
@@ -111,8 +111,9 @@ fn with_context_key(node: &YamlNode) -> YamlNode {
 /// Merges two maps, and uses `combine` for the values of keys that both have.
 fn merge_maps(base: &YamlNode, over: &YamlNode, combine: fn(&YamlNode, &YamlNode) -> YamlNode) -> YamlNode {
     let mut entries: Map = base.entries().to_vec();
+    let positions: BTreeMap<&str, usize> = base.entries().iter().map(|(key, _)| &**key).zip(0..).collect();
     for (key, node) in over.entries() {
-        match entries.iter_mut().find(|(name, _)| name == key) {
+        match positions.get(&**key).and_then(|&index| entries.get_mut(index)) {
             Some((_, known)) => *known = combine(known, node),
             None => entries.push((key.clone(), node.clone())),
         }
@@ -169,10 +170,10 @@ pub(crate) fn keyed(node: &YamlNode) -> YamlNode {
             },
         ))
     };
-    let mut entries: Map = Vec::new();
-    for (name, value) in items.iter().filter_map(one) {
-        entries.retain(|(known, _)| *known != name); // the last one wins
-        entries.push((name, value));
-    }
+    // The last entry with a name wins.
+    let mut entries: Map = items.iter().rev().filter_map(one).collect();
+    let mut names = BTreeSet::new();
+    entries.retain(|(name, _)| names.insert(name.clone()));
+    entries.reverse();
     node.with_entries(entries)
 }

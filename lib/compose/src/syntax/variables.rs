@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::finding::{StackFileFindingKind, StackFileFindings};
 use crate::location::SourceLocation;
+use crate::syntax::yaml::VALUE_OVERHEAD_BYTES;
 
 /// Maximum nesting of expressions such as `${A:-${B:-${C}}}`.
 const MAX_DEPTH: usize = 16;
@@ -136,6 +137,14 @@ impl InterpolationVariables {
     ) -> impl Iterator<Item = &'a str> + use<'a> {
         let items = self.get(name).unwrap_or_default().split(separator);
         items.map(str::trim).filter(|item| !item.is_empty())
+    }
+
+    /// Estimates the work of cloning these variables.
+    pub(crate) fn defined_bytes(&self) -> usize {
+        let defined = self.defined.iter();
+        defined
+            .map(|(name, value)| VALUE_OVERHEAD_BYTES + name.len() + value.len())
+            .sum()
     }
 
     /// Sets a variable.

@@ -18,6 +18,8 @@ const MAX_VALUES: usize = 100_000;
 /// For the limit on the number of YAML values, a long string counts as one more value for each this many
 /// bytes.
 const BYTES_PER_VALUE: usize = 256;
+/// The amount with which each value counts toward the size of an expanded stack, in addition to its text.
+pub(crate) const VALUE_OVERHEAD_BYTES: usize = 64;
 
 /// A value with its location.
 #[derive(Debug, Clone)]
@@ -111,6 +113,20 @@ impl YamlNode {
     pub(crate) fn get(&self, key: &str) -> Option<&YamlNode> {
         let found = self.entries().iter().find(|(name, _)| **name == *key);
         found.map(|(_, node)| node)
+    }
+
+    /// Estimates the work of copying this value, as the size of its text and a fixed amount for each value in it.
+    pub(crate) fn expanded_bytes(&self) -> usize {
+        VALUE_OVERHEAD_BYTES
+            + match &self.value {
+                YamlValue::Null => 0,
+                YamlValue::Text(text) => text.len(),
+                YamlValue::List(items) => items.iter().map(Self::expanded_bytes).sum::<usize>(),
+                YamlValue::Map(map) => map
+                    .iter()
+                    .map(|(key, node)| key.len() + node.expanded_bytes())
+                    .sum::<usize>(),
+            }
     }
 
     /// Returns a scalar as it was written.
