@@ -18,6 +18,9 @@ use tokio::time::sleep;
 
 /// Poll interval when following a log. The files are local, so a poll costs one `pread`.
 const FOLLOW_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Maximum memory of the lines that wait until the end of the log is known. A task can write millions of empty lines, and
+/// can write faster than they are read.
+const MAX_PENDING_BYTES: usize = 16 << 20;
 
 /// An error while reading a log.
 #[derive(Debug, thiserror::Error)]
@@ -53,6 +56,8 @@ pub(crate) async fn read<F: Future<Output = bool>>(
             let tail = usize::try_from(tail).unwrap_or(usize::MAX);
             pending.drain(..pending.len().saturating_sub(tail));
         }
+        // If the tail is too large to hold, the client gets the lines before it too.
+        is_current = is_current || pending.iter().map(memory_bytes).sum::<usize>() > MAX_PENDING_BYTES;
         let has_ended = step == LogReadState::End || step == LogReadState::CaughtUp && !request.follow;
         if has_ended {
             pending.extend(reader.flush_partial_lines());
@@ -69,6 +74,11 @@ pub(crate) async fn read<F: Future<Output = bool>>(
             return Ok(());
         }
     }
+}
+
+/// Returns the memory that a line takes, even if it is empty.
+fn memory_bytes(line: &LogLine) -> usize {
+    size_of::<LogLine>() + line.text.len()
 }
 
 /// Removes and returns as many lines as fit in one message.

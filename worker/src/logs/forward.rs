@@ -24,7 +24,7 @@ use tokio::time::{sleep, timeout};
 /// Poll interval for logs that had no new lines.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of bytes of task logs to read before they are sent to the log sink.
-const BATCH_BYTES: usize = 512 << 10;
+const BATCH_BYTES: usize = 2 << 20;
 /// Maximum number of lines and bytes in one delivery to the log sink.
 const MAX_CHUNK_LINES: usize = 4_096;
 const MAX_CHUNK_BYTES: usize = 256 << 10;

@@ -212,3 +212,19 @@ fn log_batches_fit_in_one_message_and_keep_all_lines() {
     );
     assert_eq!(all.concat(), lines);
 }
+
+#[tokio::test]
+async fn log_with_very_many_lines_is_sent_before_its_end_is_read() {
+    let directory = tempfile::tempdir().expect("directory");
+    let handle = File::open(directory.path()).expect("directory");
+    let mut log = LogWriter::create(handle.into(), 10 << 20).expect("log");
+    let empty_lines = vec![b'\n'; MAX_RECORD_BYTES];
+    for _ in 0..12 {
+        log.append(LogRecordKind::Output, 1, &empty_lines);
+    }
+    let meanwhile = || {
+        log.append(LogRecordKind::Output, 2, b"late\n");
+    };
+    let lines = read_log_with(directory.path(), LogRequest::default(), meanwhile).await;
+    assert_eq!(text(&lines[12 * MAX_RECORD_BYTES..]), ["late"]);
+}

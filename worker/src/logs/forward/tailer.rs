@@ -1,15 +1,15 @@
-//! Tails the logs that are forwarded, round-robin across tasks.
+//! Tails the logs that are forwarded, round-robin across tasks, with a share of each batch for each stack.
 
 use super::checkpoint::LogForwardCheckpoints;
 use super::entry::TaskLogEntry;
 use super::{BATCH_BYTES, LogSource};
-use crate::logs::{LogError, LogReadState, LogReader};
+use crate::logs::{LogError, LogReadState, LogReader, memory_bytes};
 use bulkhead_launcher_client::{LauncherClient, RuntimeError};
 use bulkhead_launcher_protocol::message::LauncherErrorCode;
-use bulkhead_proto::TaskId;
+use bulkhead_platform::fair_share::interleave;
 use bulkhead_proto::wire::LogLine;
+use bulkhead_proto::{TaskId, stack_name};
 use std::collections::BTreeMap;
-use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -17,6 +17,8 @@ use tokio::time::Instant;
 /// Maximum number of removed tasks whose logs stay open so that their remaining lines can be forwarded. Each
 /// log uses up to 10 MiB of disk.
 const MAX_REMOVED_LOGS: usize = 64;
+/// The amount after which no more logs of a stack are read for a batch.
+const STACK_BATCH_BYTES: usize = BATCH_BYTES / 4;
 /// Delay before retrying a log that could not be read.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
@@ -26,8 +28,8 @@ pub(super) struct LogTailer {
     all: BTreeMap<TaskId, TailedTaskLog>,
     /// The start time of each task's latest run, which reveals that a task was restarted.
     runs: BTreeMap<TaskId, u64>,
-    /// The task that was read last, for round-robin.
-    last: Option<TaskId>,
+    /// The number of reads so far.
+    turns: u64,
 }
 
 #[derive(Debug)]
@@ -38,6 +40,8 @@ struct TailedTaskLog {
     since_ms: i64,
     /// Timestamp of the last line that was read.
     until_ms: i64,
+    /// The turn in which the log was last read, for round-robin.
+    turn: u64,
     is_removed: bool,
     has_ended: bool,
     /// The earliest time for a retry after a read error.
@@ -58,6 +62,7 @@ impl LogTailer {
                 reader: LogReader::default(),
                 since_ms: checkpoints.position(source.task),
                 until_ms: 0,
+                turn: 0,
                 is_removed: false,
                 has_ended: false,
                 retry_at: None,
@@ -65,8 +70,9 @@ impl LogTailer {
             log.is_removed = false;
         }
         let removed = self.all.iter().filter(|(_, log)| log.is_removed);
-        let removed: Vec<TaskId> = removed.map(|(task, _)| *task).collect();
-        for task in &removed[..removed.len().saturating_sub(MAX_REMOVED_LOGS)] {
+        let removed: Vec<Arc<LogSource>> = removed.map(|(_, log)| log.source.clone()).collect();
+        let removed = interleave(removed, |source| stack_name::owner(&source.service).to_owned());
+        for task in removed.iter().skip(MAX_REMOVED_LOGS).map(|source| &source.task) {
             tracing::warn!(task.id = %task, "dropping the rest of a removed task's log: too many logs are waiting to be forwarded");
             self.all.remove(task);
         }
@@ -96,16 +102,21 @@ impl LogTailer {
 
     /// Reads new lines from all task logs, round-robin. Returns the lines, and whether more are available.
     pub(super) async fn read(&mut self, runtime: &LauncherClient) -> (Vec<TaskLogEntry>, bool) {
-        let after = self.last.map_or(Bound::Unbounded, Bound::Excluded);
-        let first = self.all.range((after, Bound::Unbounded));
-        let order: Vec<TaskId> = first.chain(&self.all).map(|(task, _)| *task).collect();
+        let mut order: Vec<&mut TailedTaskLog> = self.all.values_mut().collect();
+        order.sort_by_key(|log| log.turn);
+        let mut bytes_by_stack = BTreeMap::<String, usize>::new();
         let (mut batch, mut bytes, mut has_more) = (Vec::new(), 0, false);
-        for task in &order[..self.all.len()] {
+        for log in order {
             if bytes >= BATCH_BYTES {
                 return (batch, true);
             }
-            let log = self.all.get_mut(task).expect("the task was just listed");
             if log.has_ended || log.retry_at.is_some_and(|at| Instant::now() < at) {
+                continue;
+            }
+            let stack = stack_name::owner(&log.source.service).to_owned();
+            let stack_bytes = bytes_by_stack.entry(stack).or_default();
+            if *stack_bytes >= STACK_BATCH_BYTES {
+                has_more = true;
                 continue;
             }
             let (lines, log_has_more) = log
@@ -114,12 +125,16 @@ impl LogTailer {
                 .inspect_err(|error| log.handle_error(error))
                 .unwrap_or_default();
             has_more |= log_has_more;
+            let bytes_before = *stack_bytes;
             for line in lines.into_iter().filter(|line| line.at >= log.since_ms) {
-                bytes += line.text.len();
+                *stack_bytes += memory_bytes(&line);
                 let source = log.source.clone();
                 batch.push(TaskLogEntry { source, line });
             }
-            self.last = Some(*task);
+            // One chunk of short lines can exceed a share. That must not end the batch for the other stacks.
+            bytes += STACK_BATCH_BYTES.min(*stack_bytes) - bytes_before;
+            self.turns += 1;
+            log.turn = self.turns;
         }
         (batch, has_more)
     }
@@ -243,6 +258,27 @@ mod tests {
             lines += batch.len();
         }
         assert_eq!(lines, 4_001);
+    }
+
+    #[tokio::test]
+    async fn stack_with_many_tasks_that_write_empty_lines_gets_one_share_of_a_batch() {
+        const LINES: usize = 10_000;
+        let directory = tempfile::tempdir().expect("a directory");
+        let mut sent = LogForwardCheckpoints::open(directory.path().join("sent"));
+        let mut sources = vec![source(21)];
+        write(directory.path(), 21).append(LogRecordKind::Output, 1_000_000, b"here\n");
+        for number in 1..=20 {
+            write(directory.path(), number).append(LogRecordKind::Output, 1_000_000, &[b'\n'; LINES]);
+            sources.push(LogSource {
+                service: format!("flood_{number}"),
+                ..source(number)
+            });
+        }
+        let mut logs = LogTailer::default();
+        logs.set_sources(&sources, &mut sent);
+        let (batch, has_more) = read(&mut logs, directory.path()).await;
+        assert!(has_more && batch.contains(&(21, "here".into())));
+        assert_eq!(batch.len(), LINES + 1);
     }
 
     #[tokio::test]
