@@ -46,6 +46,7 @@ stage_prefix() {
     install -m 755 "$packaging/bulkhead-host-key" "$prefix/bin/"
     install -D -m 644 -t "$prefix/lib/systemd/system" "$packaging"/systemd/*.{service,timer}
     install -D -m 644 "$packaging/systemd/bulkhead.sysusers" "$prefix/lib/sysusers.d/bulkhead.conf"
+    install -D -m 644 "$packaging/systemd/bulkhead.sysctl" "$prefix/lib/sysctl.d/50-bulkhead.conf"
     install -D -m 644 -t "$prefix/share/doc/bulkhead" "$repository/NOTICE" "$repository/docs/how-to/respond-to-alerts.md"
     install -D -m 644 -t "$prefix/share/bulkhead" "$repository/examples/prometheus/alerts.yml"
     "$binaries/bulkhead" metrics runbooks >"$prefix/share/bulkhead/runbooks.html"

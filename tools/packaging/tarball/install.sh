@@ -26,6 +26,8 @@ install -m 755 uninstall.sh /usr/local/share/bulkhead/uninstall.sh
 
 systemd-sysusers bulkhead.conf
 if [ -d /run/systemd/system ]; then
+    # In a container, the setting is read-only.
+    /lib/systemd/systemd-sysctl --prefix=/kernel/pty/max || true
     systemctl daemon-reload
     systemctl try-restart bulkhead-manager.service bulkhead-worker.service bulkhead-metrics.service 'bulkhead-provider@*.service'
 fi

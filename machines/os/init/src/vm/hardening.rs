@@ -28,6 +28,8 @@ const SYSCTLS: &[(&str, &str)] = &[
     // Only the launcher creates user namespaces.
     ("kernel.unprivileged_userns_clone", "0"),
     ("user.max_user_namespaces", "4096"),
+    // Leave each task its 64 terminals, however many the other tasks use.
+    ("kernel.pty.max", "131072"),
     // Keep the memory of a process from other processes and from the disk.
     ("kernel.yama.ptrace_scope", "2"),
     ("fs.suid_dumpable", "0"),
@@ -167,5 +169,14 @@ mod tests {
             let failed = check_kernel(read).into_iter().filter(|check| !check.passed);
             assert_eq!(failed.map(|check| check.name).collect::<String>(), expected);
         }
+    }
+
+    #[test]
+    fn image_and_package_allow_the_same_number_of_terminals() {
+        let package = include_str!("../../../../../tools/packaging/systemd/bulkhead.sysctl");
+        let limit = package
+            .lines()
+            .find_map(|line| line.strip_prefix("kernel.pty.max = "));
+        assert!(SYSCTLS.contains(&("kernel.pty.max", limit.expect("the package sets it"))));
     }
 }

@@ -28,8 +28,9 @@ pub(super) fn new_proc() -> io::Result<OwnedFd> {
     new_mount("proc", &[], DATA_ONLY)
 }
 
-/// Creates a private devpts instance. It allows a limited number of terminals, because the whole host has
-/// only 4,096. The terminals belong to the gid that all distributions use for the `tty` group.
+/// Creates a private devpts instance. It allows a limited number of terminals, because all instances share
+/// `kernel.pty.max`, which the package and the OS image raise accordingly. The terminals belong to the gid
+/// that all distributions use for the `tty` group.
 pub(super) fn new_devpts() -> io::Result<OwnedFd> {
     let options = [
         ("ptmxmode", "0666"),
