@@ -9,7 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{
     AssignedSecret, AssignedTask, AssignedVolume, Assignments, DesiredState, Image, Kind, Node,
-    RestartPolicy, ServiceSpec, Task, TaskState, TaskStatus, TrustMetadataFile, UpstreamServices, Volume,
+    RestartPolicy, ServiceEndpoints, ServiceSpec, Task, TaskState, TaskStatus, TrustMetadataFile,
+    UpstreamServices, Volume,
 };
 use bulkhead_proto::{Digest, ImageId, NodeId, TaskId, VolumeId};
 use bulkhead_raft::state::{ObjectKey, State};
@@ -146,8 +147,7 @@ impl AssignmentUpdate {
             let message = parts.message_for(upstreams.encoded_len());
             message.upstreams = Some(upstreams);
             for service in separate {
-                let message = parts.message_for(service.encoded_len());
-                message.upstreams.get_or_insert_default().services.push(service);
+                parts.add_service(service);
             }
         }
         let end = sequence + parts.all.len() as u64;
@@ -175,6 +175,35 @@ impl AssignmentMessageSplitter {
         }
         self.bytes += bytes;
         self.all.last_mut().expect("there is always at least one message")
+    }
+
+    /// Adds the routes to a service. It has a list of names for each local client, so they may not fit in one message.
+    fn add_service(&mut self, mut service: ServiceEndpoints) {
+        let name = service.name.clone();
+        let aliases = std::mem::take(&mut service.aliases);
+        let hidden_hostnames = std::mem::take(&mut service.hidden_hostnames);
+        let entry = self.entry_for(&name, service.encoded_len());
+        *entry = service;
+        for list in aliases {
+            self.entry_for(&name, list.encoded_len()).aliases.push(list);
+        }
+        for list in hidden_hostnames {
+            self.entry_for(&name, list.encoded_len())
+                .hidden_hostnames
+                .push(list);
+        }
+    }
+
+    /// Returns the entry of the service `name` in the message for an item of this size.
+    fn entry_for(&mut self, name: &str, bytes: usize) -> &mut ServiceEndpoints {
+        let services = &mut self.message_for(bytes).upstreams.get_or_insert_default().services;
+        if services.last().is_none_or(|last| last.name != name) {
+            services.push(ServiceEndpoints {
+                name: name.to_owned(),
+                ..Default::default()
+            });
+        }
+        services.last_mut().expect("the entry exists or was just added")
     }
 }
 
@@ -441,4 +470,46 @@ pub fn needs_secret(state: &State, node: NodeId, secret: ObjectKey) -> bool {
 fn runnable_tasks(state: &State, node: NodeId) -> impl Iterator<Item = (&Task, &ServiceSpec)> {
     let tasks = queries::tasks_of(state, node).filter(|task| may_still_run(task));
     tasks.filter_map(|task| Some((task, queries::spec_of(state, task)?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::limits;
+    use bulkhead_proto::wire::ServiceAliases;
+
+    use super::*;
+
+    #[test]
+    fn aliases_of_one_service_for_many_clients_are_split_into_messages_that_fit() {
+        let list = |client: usize| ServiceAliases {
+            service: format!("blog_{client}"),
+            names: vec!["x".repeat(63); 900],
+        };
+        let lists = Vec::from_iter((0..100).map(list));
+        let service = ServiceEndpoints {
+            name: "blog_web".into(),
+            aliases: lists.clone(),
+            hidden_hostnames: lists.clone(),
+            ..Default::default()
+        };
+        let update = AssignmentUpdate {
+            upstreams: Some(UpstreamServices {
+                services: vec![service],
+                ..Default::default()
+            }),
+            splits_upstreams: true,
+            ..Default::default()
+        };
+        let (_, messages) = update.into_parts(true, 1, 1, Vec::new());
+        let (mut aliases, mut hidden_hostnames) = (Vec::new(), Vec::new());
+        for message in messages {
+            assert!(message.encoded_len() < limits::MAX_MESSAGE_BYTES);
+            for entry in message.upstreams.expect("routes").services {
+                assert_eq!(entry.name, "blog_web");
+                aliases.extend(entry.aliases);
+                hidden_hostnames.extend(entry.hidden_hostnames);
+            }
+        }
+        assert!(aliases == lists && hidden_hostnames == lists);
+    }
 }

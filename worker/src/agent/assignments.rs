@@ -294,7 +294,16 @@ fn merge_parts(mut first: wire::Assignments, next: wire::Assignments) -> wire::A
     first.trust_files.extend(trust_files);
     if let Some(wire::UpstreamServices { services, host_ports }) = upstreams {
         let all = first.upstreams.get_or_insert_default();
-        all.services.extend(services);
+        for service in services {
+            match all.services.last_mut() {
+                // The lists for the service's clients continue from the previous message.
+                Some(last) if last.name == service.name => {
+                    last.aliases.extend(service.aliases);
+                    last.hidden_hostnames.extend(service.hidden_hostnames);
+                }
+                Some(_) | None => all.services.push(service),
+            }
+        }
         all.host_ports.extend(host_ports);
     }
     first.sequence = sequence;
@@ -407,6 +416,29 @@ pub(crate) mod tests {
         let update = complete(6, vec![wire_task(1, wire::DesiredState::Running)]);
         assignments.apply(update).expect("complete");
         assignments
+    }
+
+    #[test]
+    fn service_that_spans_two_messages_keeps_its_routes_and_all_its_aliases() {
+        let list = |client: &str| wire::ServiceAliases {
+            service: client.into(),
+            names: vec!["db".into()],
+        };
+        let part = |key: Option<u32>, lists: Vec<wire::ServiceAliases>| wire::Assignments {
+            upstreams: Some(wire::UpstreamServices {
+                services: vec![wire::ServiceEndpoints {
+                    name: "shop_db".into(),
+                    key,
+                    aliases: lists.clone(),
+                    hidden_hostnames: lists,
+                    ..Default::default()
+                }],
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let merged = merge_parts(part(Some(7), vec![list("a")]), part(None, vec![list("b")]));
+        assert_eq!(merged, part(Some(7), vec![list("a"), list("b")]));
     }
 
     #[test]
