@@ -7,8 +7,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bulkhead_platform::fair_share::fair_limit;
+use bulkhead_platform::fair_share::{fair_limit, interleave};
 use bulkhead_proto::wire::{Kind, Secret, Service, ServiceSpec, Task, TaskState};
+use bulkhead_proto::{limits, policy};
 use bulkhead_raft::state::{ObjectKey, State};
 use prost::Message as _;
 
@@ -23,6 +24,10 @@ const ROUTE_OVERHEAD_BYTES: usize = 32;
 const MAX_ROUTE_BYTES: usize = 64 << 20;
 /// A route counts at least this often, so the assignments, which have it once, hold at most 16 MiB of routes.
 const MIN_ROUTE_COPIES: usize = 4;
+/// The size of the protobuf framing of the ports that one client has declared, beyond that of its name in a spec.
+const CLIENT_OVERHEAD_BYTES: usize = 4;
+/// An upper bound on the size of the host names of one replica that a client must not resolve.
+const HIDDEN_HOSTNAME_BYTES: usize = 200;
 
 /// The order in which a node's total is given to its tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,6 +39,8 @@ enum TaskClass {
 
 /// Removes from `groups` the tasks that do not fit in `total_bytes`, and returns them. Within a stack, the tasks that have
 /// started are served first, and then the oldest.
+///
+/// Of the terminated tasks that do not fit, it returns no more than a node keeps. The worker removes the others.
 pub(super) fn withhold_tasks<'a>(
     state: &State,
     groups: &mut Vec<TaskGroup<'a>>,
@@ -51,7 +58,7 @@ pub(super) fn withhold_tasks<'a>(
             classes.entry(class).or_default().push((task, group, spec_bytes));
         }
     }
-    let mut withheld: Vec<&'a Task> = Vec::new();
+    let mut withheld: Vec<(&'a str, &'a Task)> = Vec::new();
     let mut free = total_bytes;
     for (class, mut queue) in classes {
         queue.sort_by_key(|(task, ..)| (task.state() < TaskState::Starting, task.fence));
@@ -60,7 +67,8 @@ pub(super) fn withhold_tasks<'a>(
         for (task, group, spec_bytes) in queue {
             let share = shares.entry(&group.spec.stack).or_default();
             share.add_task(state, task, group, spec_bytes);
-            running_totals.push((task, share.bytes));
+            let spec: &'a ServiceSpec = group.spec;
+            running_totals.push(((spec.stack.as_str(), task), share.bytes));
         }
         let limit = match class {
             TaskClass::LiveOutsideStack => usize::MAX,
@@ -70,16 +78,21 @@ pub(super) fn withhold_tasks<'a>(
         };
         free = free.saturating_sub(shares.values().map(|share| share.bytes.min(limit)).sum());
         let beyond = running_totals.into_iter().filter(|&(_, bytes)| bytes > limit);
-        withheld.extend(beyond.map(|(task, _)| task));
+        withheld.extend(beyond.map(|(entry, _)| entry));
     }
     if !withheld.is_empty() {
-        let ids: BTreeSet<&[u8]> = withheld.iter().map(|task| &task.id[..]).collect();
+        let ids: BTreeSet<&[u8]> = withheld.iter().map(|(_, task)| &task.id[..]).collect();
         for group in groups.iter_mut() {
             group.tasks.retain(|task| !ids.contains(&task.id[..]));
         }
         groups.retain(|group| !group.tasks.is_empty());
     }
-    withheld
+    let (live, mut terminated): (Vec<_>, Vec<_>) = withheld.into_iter().partition(|(_, task)| task.is_live());
+    terminated.reverse(); // the newest first
+    let kept = interleave(terminated, |&(stack, _)| stack)
+        .into_iter()
+        .take(limits::MAX_NODE_TASKS);
+    live.into_iter().chain(kept).map(|(_, task)| task).collect()
 }
 
 /// What the tasks of one stack need on a node.
@@ -107,6 +120,7 @@ impl TaskShare {
             bytes += if key.kind() == Kind::Service {
                 // The node receives the inbound rules of the newest spec, and the name of each client in them once more.
                 2 * group.newest_spec.encoded_len()
+                    + CLIENT_OVERHEAD_BYTES * policy::callers(group.newest_spec).count()
             } else {
                 state.get(*key).map_or(0, |object| object.encoded_len())
             };
@@ -158,6 +172,7 @@ pub(super) fn routed_members<'a>(
                 let bytes = demands.entry(pair).or_default();
                 if pair != ("", "") {
                     *bytes = bytes.saturating_add(route.saturating_mul(task_count.max(MIN_ROUTE_COPIES)));
+                    *bytes = bytes.saturating_add(MIN_ROUTE_COPIES * hidden_bytes(client, (service, member)));
                 }
                 if *bytes <= MAX_ROUTE_BYTES {
                     of_client.push(((service, member), *bytes));
@@ -179,4 +194,82 @@ pub(super) fn routed_members<'a>(
         Vec::from_iter(kept.map(|(member, _)| member))
     };
     routes.into_iter().map(within_limit).collect()
+}
+
+/// Returns an upper bound on the size of the host names of a member's replicas that `client` must not resolve. Only a
+/// template gives each replica a name of its own.
+fn hidden_bytes(client: &ServiceSpec, (service, member): Member<'_>) -> usize {
+    let mut specs = service
+        .versions
+        .iter()
+        .filter_map(|version| version.spec.as_ref());
+    if member.stack.is_empty()
+        || member.stack == client.stack
+        || !specs.any(|spec| spec.hostname.contains("{{"))
+    {
+        return 0;
+    }
+    let replicas = usize::try_from(member.replicas).unwrap_or(usize::MAX);
+    HIDDEN_HOSTNAME_BYTES * replicas.min(limits::MAX_UPSTREAM_ENDPOINTS)
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::{ServiceVersion, TaskStatus};
+
+    use super::*;
+
+    fn spec(stack: &str) -> ServiceSpec {
+        ServiceSpec {
+            name: format!("{stack}_web"),
+            stack: stack.into(),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn worker_is_told_of_no_more_withheld_terminated_tasks_than_it_keeps() {
+        let task = |number: usize| Task {
+            id: number.to_be_bytes().to_vec(),
+            status: Some(TaskStatus {
+                state: TaskState::Complete.into(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let tasks = Vec::from_iter((0..2 * limits::MAX_NODE_TASKS).map(task));
+        let specs = ["shop", "blog"].map(spec);
+        let stacks = specs.iter().zip([&tasks[..1], &tasks[1..]]);
+        let mut groups = Vec::from_iter(stacks.map(|(spec, tasks)| TaskGroup {
+            spec,
+            newest_spec: spec,
+            tasks: tasks.iter().collect(),
+        }));
+        let withheld = withhold_tasks(&State::default(), &mut groups, 0);
+        assert!(groups.is_empty());
+        assert_eq!(withheld.len(), limits::MAX_NODE_TASKS);
+        assert!(withheld.contains(&&tasks[0]));
+    }
+
+    #[test]
+    fn host_names_of_the_replicas_in_another_stack_count_toward_the_routes() {
+        let client = spec("blog");
+        let clients = vec![(&client, 1); 1_000];
+        for (hostname, is_complete) in [("web", true), ("web-{{.Task.Slot}}", false)] {
+            let member = ServiceSpec {
+                hostname: hostname.into(),
+                replicas: 256,
+                ..spec("shop")
+            };
+            let service = Service {
+                versions: vec![ServiceVersion {
+                    spec: Some(member.clone()),
+                    ..Default::default()
+                }],
+                ..Default::default()
+            };
+            let routed = routed_members(&clients, |_| vec![(&service, &member)]);
+            assert_eq!(routed.iter().all(|members| members.len() == 1), is_complete);
+        }
+    }
 }
