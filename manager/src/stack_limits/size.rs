@@ -5,14 +5,15 @@ use std::collections::BTreeMap;
 
 use bulkhead_proto::mount::SLOT_PLACEHOLDER;
 use bulkhead_proto::wire::change::Change as Step;
-use bulkhead_proto::wire::{Change, Object, Service};
+use bulkhead_proto::wire::{Change, DesiredState, Object, Service, Task};
 use bulkhead_raft::state::{State, StateObject as _, current_spec};
 use prost::Message as _;
 
 use super::replica_count;
 use crate::ownership::{OWNED_KINDS, owner_stack};
 
-/// Maximum encoded size of all objects of a stack, except for its tasks.
+/// Maximum encoded size of all objects of a stack, except for the tasks of its replicas. The terminated tasks that remain after a
+/// scale-down count, because the limit on replicas does not bound them.
 pub(crate) const MAX_STACK_BYTES: usize = 64 << 20;
 /// The number of bytes by which a stack may always grow, even at its size limit. This is needed because
 /// marking a service or a volume for removal adds a few bytes to it.
@@ -36,7 +37,11 @@ pub(crate) fn oversized_stack<'a>(state: &'a State, changes: &'a [Change]) -> Op
                 .into_iter()
                 .map(|(source, count)| count.saturating_sub(known.get(source).copied().unwrap_or(0)));
             let volume_bytes = VOLUME_BYTES * added.sum::<usize>();
-            *growth.entry(stack).or_default() += new.encoded_len().saturating_sub(old_bytes) + volume_bytes;
+            // Each scale-up can leave tasks behind, so it is never free.
+            let scales_up = replicas(state, new) > old.map_or(0, |old| replicas(state, old));
+            let task_bytes = if scales_up { FREE_GROWTH_BYTES + 1 } else { 0 };
+            *growth.entry(stack).or_default() +=
+                new.encoded_len().saturating_sub(old_bytes) + volume_bytes + task_bytes;
         }
     }
     let stored_bytes = |stack: &str| -> usize {
@@ -45,12 +50,30 @@ pub(crate) fn oversized_stack<'a>(state: &'a State, changes: &'a [Change]) -> Op
             .flat_map(|kind| state.list(kind))
             .map(|stored| &**stored);
         let owned = objects.filter(|&object| owner(object) == Some(stack));
-        owned.map(|object| object.encoded_len()).sum()
+        owned
+            .map(|object| object.encoded_len() + retained_task_bytes(state, object))
+            .sum()
     };
     let is_oversized = |&(stack, bytes): &(&str, usize)| {
         bytes > FREE_GROWTH_BYTES && stored_bytes(stack) + bytes > MAX_STACK_BYTES
     };
     growth.into_iter().find(is_oversized).map(|(stack, _)| stack)
+}
+
+/// Returns the number of replicas of a service, or 0 for any other object.
+fn replicas(state: &State, object: &Object) -> u64 {
+    let spec = Service::of(object).and_then(current_spec);
+    spec.map_or(0, |spec| replica_count(state, spec))
+}
+
+/// Returns the size of the terminated tasks that a service keeps beyond its replicas, or 0 for any other object.
+fn retained_task_bytes(state: &State, object: &Object) -> usize {
+    let Some(service) = Service::of(object) else {
+        return 0;
+    };
+    let tasks = state.users_of::<Task>(service);
+    let retained = tasks.filter(|task| !task.is_live() && task.desired() == DesiredState::Remove);
+    retained.map(|task| task.encoded_len()).sum()
 }
 
 /// Returns how many volumes the scheduler may create for each named mount of a service. No request contains these volumes,

@@ -386,3 +386,26 @@ fn deployer_can_lower_a_priority_but_not_raise_it_above_the_limit() {
     );
     assert_eq!(violated(&state, &[with_priority(4)]), []);
 }
+
+#[test]
+fn stack_that_is_full_of_tasks_of_removed_replicas_can_scale_down_but_not_up() {
+    let web = |replicas| service(1, spec("web", replicas, 100));
+    let retained = Task {
+        id: vec![2; 16],
+        service_id: vec![1; 16],
+        slot: 9,
+        spec_version: 1,
+        desired: DesiredState::Remove.into(),
+        status: Some(bulkhead_proto::wire::TaskStatus {
+            state: bulkhead_proto::wire::TaskState::Failed.into(),
+            message: "x".repeat(MAX_STACK_BYTES),
+            ..Default::default()
+        }),
+        ..Task::default()
+    };
+    let state = state(StackLimits::default(), [create(web(2)), create(retained)]);
+    for (replicas, expected) in [(1, None), (3, Some("shop"))] {
+        let changes = [bulkhead_raft::state::replace(web(replicas))];
+        assert_eq!(oversized_stack(&state, &changes), expected);
+    }
+}
