@@ -208,51 +208,7 @@ pub(crate) fn node_ip(node: &Node) -> Option<IpAddr> {
 /// Checks whether a service can connect to each service that it lists as an upstream. For each connection
 /// that would fail, reports the reason and how to allow it.
 pub fn check_upstreams(state: &State, spec: &ServiceSpec) -> Vec<UpstreamCheck> {
-    let verdict = |name: &str, port| {
-        let mut verdict = UpstreamCheck {
-            service: name.to_owned(),
-            port,
-            ..Default::default()
-        };
-        let Some((service, upstream)) = service_by_name(state, name) else {
-            verdict.denial_reason = "there is no such service".into();
-            return verdict;
-        };
-        let enforced = upstream.policy.iter().filter(|policy| !policy.audit);
-        let permissions = enforced.flat_map(|policy| &policy.permissions);
-        let granted = permissions.filter(|permission| permission.allow.contains(&spec.name));
-        let on_port = granted.filter(|permission| port == 0 || [0, port].contains(&permission.port));
-        verdict.permissions = on_port.cloned().collect();
-        let inbound = InboundPolicy::between(spec, upstream);
-        verdict.ports = inbound
-            .listed_ports(&spec.name)
-            .into_iter()
-            .map(u32::from)
-            .collect();
-        let is_denied = |number: u16| {
-            let access = |udp| inbound.access(&spec.name, &policy::port_resource(number, udp));
-            [false, true].map(access) == [PortAccess::Denied; 2]
-        };
-        if port != 0 && u16::try_from(port).is_ok_and(is_denied) {
-            verdict.denial_reason = "it does not allow connections from this service to this port".into();
-            verdict.fix = format!(
-                "bulkhead service update {name} --allow-from-add {}:{port}",
-                spec.name
-            );
-            return verdict;
-        }
-        if !may_connect(spec, upstream) {
-            verdict.denial_reason = "it does not allow connections from this service".into();
-            verdict.fix = format!("bulkhead service update {name} --allow-from-add {}", spec.name);
-            return verdict;
-        }
-        let serving = state.users_of::<Task>(service).filter(|task| task.is_serving());
-        verdict.ready_tasks = u32::try_from(serving.count()).unwrap_or(u32::MAX);
-        if verdict.ready_tasks == 0 {
-            verdict.denial_reason = "none of its replicas is running".into();
-        }
-        verdict
-    };
+    let verdict = |name: &str, port| check_upstream(state, spec, name, port);
     let declared = spec
         .upstreams
         .iter()
@@ -261,6 +217,53 @@ pub fn check_upstreams(state: &State, spec: &ServiceSpec) -> Vec<UpstreamCheck> 
     let members = members.filter(|name| **name != spec.name);
     let members = members.filter(|name| spec.upstreams.iter().all(|upstream| upstream.service != **name));
     declared.chain(members.map(|name| verdict(name, 0))).collect()
+}
+
+/// Checks whether the service `spec` can connect to the service `name`. The `port` 0 stands for any port.
+pub(crate) fn check_upstream(state: &State, spec: &ServiceSpec, name: &str, port: u32) -> UpstreamCheck {
+    let mut verdict = UpstreamCheck {
+        service: name.to_owned(),
+        port,
+        ..Default::default()
+    };
+    let Some((service, upstream)) = service_by_name(state, name) else {
+        verdict.denial_reason = "there is no such service".into();
+        return verdict;
+    };
+    let enforced = upstream.policy.iter().filter(|policy| !policy.audit);
+    let permissions = enforced.flat_map(|policy| &policy.permissions);
+    let granted = permissions.filter(|permission| permission.allow.contains(&spec.name));
+    let on_port = granted.filter(|permission| port == 0 || [0, port].contains(&permission.port));
+    verdict.permissions = on_port.cloned().collect();
+    let inbound = InboundPolicy::between(spec, upstream);
+    verdict.ports = inbound
+        .listed_ports(&spec.name)
+        .into_iter()
+        .map(u32::from)
+        .collect();
+    let is_denied = |number: u16| {
+        let access = |udp| inbound.access(&spec.name, &policy::port_resource(number, udp));
+        [false, true].map(access) == [PortAccess::Denied; 2]
+    };
+    if port != 0 && u16::try_from(port).is_ok_and(is_denied) {
+        verdict.denial_reason = "it does not allow connections from this service to this port".into();
+        verdict.fix = format!(
+            "bulkhead service update {name} --allow-from-add {}:{port}",
+            spec.name
+        );
+        return verdict;
+    }
+    if !may_connect(spec, upstream) {
+        verdict.denial_reason = "it does not allow connections from this service".into();
+        verdict.fix = format!("bulkhead service update {name} --allow-from-add {}", spec.name);
+        return verdict;
+    }
+    let serving = state.users_of::<Task>(service).filter(|task| task.is_serving());
+    verdict.ready_tasks = u32::try_from(serving.count()).unwrap_or(u32::MAX);
+    if verdict.ready_tasks == 0 {
+        verdict.denial_reason = "none of its replicas is running".into();
+    }
+    verdict
 }
 
 /// If a state change alters whether a task satisfies `predicate`, returns the latest spec of the task's

@@ -10,6 +10,7 @@ use bulkhead_proto::wire::{
 use bulkhead_proto::{limits, stack_name};
 use bulkhead_raft::state::State;
 use futures::{FutureExt as _, StreamExt as _, stream};
+use prost::Message as _;
 use tonic::Status;
 
 use crate::api::control::ControlService;
@@ -19,6 +20,11 @@ use crate::api::control::workloads::egress;
 use crate::api::control::workloads::logs::LogQuery;
 use crate::auth::visibility::shows_all_stacks;
 use crate::queries;
+
+/// Maximum size of the entries of a response. A task chooses the length of its destinations and requests.
+const MAX_RESPONSE_BYTES: usize = limits::MAX_MESSAGE_BYTES / 4 * 3;
+/// Maximum number of entries for which a hint is looked for. One hint can take as long as parsing a policy.
+const MAX_HINTS: usize = 500;
 
 /// Returns one query for traffic statistics per node that proxies traffic. Each query names a task on its
 /// node, because queries are routed to nodes by task, like log requests. The failed tasks of the service
@@ -67,16 +73,14 @@ pub(crate) async fn list(
             Err(why) => missing.push(why),
         }
     }
-    let mut calls: Vec<_> = all.into_values().collect();
-    let left_out = calls
-        .len()
-        .saturating_sub(limits::MAX_TRAFFIC_ENTRIES_PER_RESPONSE);
-    if left_out > 0 {
-        calls = select(calls, limits::MAX_TRAFFIC_ENTRIES_PER_RESPONSE);
-    }
-    for stats in &mut calls {
-        stats.hint = egress::denial_hint(state, stats).unwrap_or_default();
-    }
+    let count = all.len();
+    let calls = select(
+        all.into_values().collect(),
+        limits::MAX_TRAFFIC_ENTRIES_PER_RESPONSE,
+    );
+    let mut calls = with_hints(state, calls);
+    calls.sort_by_cached_key(key);
+    let left_out = count - calls.len();
     Ok(GetTrafficStatsResponse {
         index: state.index(),
         stats: calls,
@@ -97,6 +101,21 @@ fn select(mut calls: Vec<TrafficStats>, count: usize) -> Vec<TrafficStats> {
     by_stack
 }
 
+/// Adds hints to the first entries of denied or failed traffic, and drops the last entries if they do not fit in a response.
+fn with_hints(state: &State, mut calls: Vec<TrafficStats>) -> Vec<TrafficStats> {
+    let connections = calls.iter_mut().filter(|stats| !stats.request.contains(' ')); // HTTP requests get none
+    let unsuccessful = connections.filter(|stats| stats.denied > 0 || stats.failed > 0);
+    for stats in unsuccessful.take(MAX_HINTS) {
+        stats.hint = egress::denial_hint(state, stats).unwrap_or_default();
+    }
+    let mut bytes = 0;
+    calls.retain(|stats| {
+        bytes += stats.encoded_len();
+        bytes <= MAX_RESPONSE_BYTES
+    });
+    calls
+}
+
 /// Returns the service whose share an entry uses: its source, unless that is an external client.
 fn owner(stats: &TrafficStats) -> &str {
     if stats.source.is_empty() {
@@ -114,16 +133,21 @@ fn is_readable(state: &State, stats: &TrafficStats) -> bool {
     exists(&stats.source) || exists(&stats.destination) || shows_all_stacks(state)
 }
 
-type TrafficTotals = BTreeMap<(String, String, u32, String), TrafficStats>;
+/// The source, the destination, the port and the request of an entry.
+type TrafficKey = (String, String, u32, String);
+type TrafficTotals = BTreeMap<TrafficKey, TrafficStats>;
+
+fn key(stats: &TrafficStats) -> TrafficKey {
+    let (source, destination) = (stats.source.clone(), stats.destination.clone());
+    (source, destination, stats.port, stats.request.clone())
+}
 
 /// Adds one worker's counters to the totals.
 fn add(all: &mut TrafficTotals, stats: TrafficStats, only: Option<&str>) {
     if only.is_some_and(|only| only != stats.source && only != stats.destination) {
         return;
     }
-    let caller = stats.source.clone();
-    let called = stats.destination.clone();
-    match all.entry((caller, called, stats.port, stats.request.clone())) {
+    match all.entry(key(&stats)) {
         Entry::Vacant(free) => drop(free.insert(stats)),
         Entry::Occupied(mut known) => {
             let known = known.get_mut();
@@ -190,6 +214,31 @@ mod tests {
         calls.extend([stats("a_web", 1), stats("b_web", 0)]);
         let sources = Vec::from_iter(select(calls, 4).into_iter().map(|stats| stats.source));
         assert_eq!(sources, ["a_scanner", "b_web", "a_web", "a_scanner"]);
+    }
+
+    #[test]
+    fn response_fits_in_a_message_and_has_a_limited_number_of_hints() {
+        let state = state([service(1, "blog_web", 1, |spec| spec.stack = "blog".into())]);
+        let denied = TrafficStats {
+            source: "blog_web".into(),
+            destination: "example.com".into(),
+            port: 443,
+            denied: 1,
+            ..Default::default()
+        };
+        let long = TrafficStats {
+            request: format!("GET /{}", "\u{fffd}".repeat(195)),
+            ..denied.clone()
+        };
+        let mut calls = vec![denied; MAX_HINTS + 1];
+        calls.resize(limits::MAX_TRAFFIC_ENTRIES_PER_RESPONSE, long);
+        let response = GetTrafficStatsResponse {
+            stats: with_hints(&state, calls),
+            ..Default::default()
+        };
+        assert!(response.encoded_len() < limits::MAX_MESSAGE_BYTES);
+        let hints = response.stats.iter().filter(|stats| !stats.hint.is_empty());
+        assert_eq!(hints.count(), MAX_HINTS);
     }
 
     #[test]

@@ -5,12 +5,13 @@ use std::collections::BTreeSet;
 use bulkhead_proto::Code;
 use bulkhead_proto::egress::{EgressDestination, EgressError, EgressHost, OWN_HOST};
 use bulkhead_proto::grant::{covers_egress, host_port_command};
+use bulkhead_proto::policy::share_network;
 use bulkhead_proto::wire::{DenialReason, Grant, Node, PublishedPort, Service, ServiceSpec, TrafficStats};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
 use crate::api::control::object::current_spec;
-use crate::workers::endpoints::check_upstreams;
+use crate::workers::endpoints::check_upstream;
 use crate::workers::published::host_address;
 
 const BLOCKED_HINT: &str = "no rule can allow loopback, link-local, multicast or cloud metadata addresses";
@@ -159,11 +160,17 @@ fn service_named<'a>(state: &'a State, client: &ServiceSpec, name: &str) -> Opti
 }
 
 fn upstream_hint(state: &State, client: &ServiceSpec, upstream: &ServiceSpec, port: u32) -> Option<String> {
-    let checks = check_upstreams(state, client);
     let is_same_port = |declared| declared == 0 || port == 0 || declared == port;
-    let declared = checks
+    let to_upstream = client
+        .upstreams
         .iter()
-        .find(|check| check.service == upstream.name && is_same_port(check.port));
+        .filter(|declared| declared.service == upstream.name);
+    let mut ports = Vec::from_iter(to_upstream.map(|declared| declared.port));
+    if ports.is_empty() && client.name != upstream.name && share_network(client, upstream) {
+        ports.push(0);
+    }
+    let declared = ports.into_iter().find(|&declared| is_same_port(declared));
+    let declared = declared.map(|port| check_upstream(state, client, &upstream.name, port));
     let (client_name, upstream_name) = (&client.name, &upstream.name);
     match declared {
         Some(check) if check.fix.is_empty() => None,
