@@ -405,7 +405,8 @@ impl RoutingTable {
             };
             Some((task, task_routes))
         };
-        let routes_by_task: BTreeMap<_, _> = tasks.iter().filter_map(task_routes).collect();
+        let mut routes_by_task: BTreeMap<_, _> = tasks.iter().filter_map(task_routes).collect();
+        addresses::limit_former_names(&mut routes_by_task, addresses::MAX_FORMER_NAMES);
         let nodes = published.iter().flat_map(|published| &published.nodes);
         let published = published.iter().flat_map(|published| &published.services);
         let ingress_ports = published.clone().flat_map(|service| &service.ports);

@@ -9,10 +9,11 @@
 
 use super::{DISCOVERY_API, Services, TaskRoutes, is_foreign, names_of};
 use crate::address;
+use bulkhead_platform::fair_share::fair_limit;
 use bulkhead_proto::egress::EgressHost;
 use bulkhead_proto::slot::ReplicaSlotKey;
 use bulkhead_proto::wire::Upstream;
-use bulkhead_proto::{TaskId, dns};
+use bulkhead_proto::{TaskId, dns, stack_name};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -20,6 +21,9 @@ use std::sync::Arc;
 /// The stack names under which `SERVICE.STACK` most likely means a host on the internet. Such a name counts as an alias, so it
 /// does not hide that host from another stack. Other top-level domains, such as `shop`, are ordinary stack names.
 const INTERNET_DOMAINS: [&str; 6] = ["com", "edu", "gov", "io", "net", "org"];
+
+/// Maximum number of names that the tasks of a node remember from their first routes, although they no longer have them.
+pub(super) const MAX_FORMER_NAMES: usize = 1 << 17;
 
 /// The DNS names of a task, each with the stack that chose it. `None` stands for the task's own spec or stack.
 type NameOwners<'a> = BTreeMap<String, Option<&'a str>>;
@@ -90,6 +94,36 @@ impl TaskAddresses {
     fn bind(&mut self, name: &str, at: Ipv4Addr) {
         self.by_name.entry(name.to_owned()).or_default().push(at);
         self.by_address.insert(at, name.to_owned());
+    }
+}
+
+/// Makes tasks forget their former names if there are more than `total`. Otherwise a stack could start each of its tasks with a
+/// whole share of the node's routes. The names that other stacks gave a stack's tasks have a share of their own.
+pub(super) fn limit_former_names(tasks: &mut BTreeMap<TaskId, TaskRoutes>, total: usize) {
+    let mut demands: BTreeMap<(String, bool), usize> = BTreeMap::new();
+    let mut running_totals = Vec::new();
+    for (task, routes) in &*tasks {
+        for is_own in [true, false] {
+            let first_names = routes.addresses.first_names.iter().flat_map(|names| names.iter());
+            let former =
+                first_names.filter(|(name, own)| **own == is_own && !routes.names.contains_key(*name));
+            let count = former.count();
+            if count > 0 {
+                let owner = (stack_name::owner(&routes.service).to_owned(), is_own);
+                let demand = demands.entry(owner).or_default();
+                *demand += count;
+                running_totals.push((*task, is_own, *demand));
+            }
+        }
+    }
+    let limit = fair_limit(total, demands.into_values());
+    for (task, is_own, demand) in running_totals {
+        if demand > limit
+            && let Some(TaskRoutes { names, addresses, .. }) = tasks.get_mut(&task)
+            && let Some(first_names) = &mut addresses.first_names
+        {
+            Arc::make_mut(first_names).retain(|name, own| *own != is_own || names.contains_key(name));
+        }
     }
 }
 

@@ -253,3 +253,20 @@ fn host_name_that_the_managers_hide_from_a_client_does_not_resolve() {
     assert_eq!(client.look_up("db"), None);
     assert_eq!(client.look_up("www"), Some(address::of_slot(leased(21))));
 }
+
+#[test]
+fn former_names_beyond_the_total_are_forgotten_at_the_cost_of_the_stack_that_chose_them() {
+    let mut client = TestClient::new(2);
+    client.receive(vec![
+        member("shop_db", Some(2), &["db"]),
+        member("blog_web", Some(3), &["a", "b", "c", "d", "e", "f", "g", "h"]),
+    ]);
+    client.receive(Vec::new());
+    for (total, has_foreign) in [(100, true), (8, false)] {
+        let mut tasks = client.table.local_tasks.clone();
+        super::limit_former_names(&mut tasks, total);
+        let names = tasks[&client.task].addresses.first_names.as_ref().expect("names");
+        assert!(names.contains_key("db"));
+        assert_eq!(names.contains_key("a"), has_foreign);
+    }
+}
