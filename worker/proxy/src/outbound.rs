@@ -19,7 +19,7 @@ use crate::inbound::authorize::wait_for_table;
 use crate::inbound::connect::{self, ExternalClient};
 use crate::mesh::ServiceMesh;
 use crate::raw_socket::RawSockets;
-use crate::routing_table::{RoutingTable, TaskRoutes};
+use crate::routing_table::RoutingTable;
 use crate::stats::{ConnectError, ServiceGraphEdge};
 use crate::tunnel::ConnectionOrigin;
 use crate::udp::{self, FlowTable, SharedUdpSocketClient};
@@ -121,9 +121,9 @@ impl LocalTask {
         let mesh = &self.mesh;
         // An open connection must not keep its version of the table in memory, because a deployer can cause any number of them.
         let table = mesh.table();
-        let Some(routes) = table.local_tasks.get(&self.id) else {
+        if !table.local_tasks.contains_key(&self.id) {
             return client.refuse();
-        };
+        }
         // The boxes keep the memory of an idle connection to a service small.
         if to == DNS {
             drop(table);
@@ -134,8 +134,9 @@ impl LocalTask {
             permit.change_cost(|cost| cost.bytes += budget::DISCOVERY_API_BYTES);
             return Box::pin(self.serve_discovery_api(client, to, permit)).await;
         }
-        let (edge, route) = self.route(&table, routes, to, false).await;
-        drop(table);
+        let Ok((edge, route)) = self.route(table, to, false).await else {
+            return client.refuse();
+        };
         let result = match route {
             Ok(OutboundRoute::Replicas(from, replicas)) => {
                 let proxied = mesh.proxy_tcp(client, from, &replicas, permit).await;
@@ -202,49 +203,57 @@ impl LocalTask {
     /// count that traffic.
     async fn route(
         &self,
-        table: &RoutingTable,
-        routes: &TaskRoutes,
+        table: Arc<RoutingTable>,
         to: SocketAddrV4,
         is_udp: bool,
-    ) -> (ServiceGraphEdge, Result<OutboundRoute, ConnectError>) {
+    ) -> io::Result<(ServiceGraphEdge, Result<OutboundRoute, ConnectError>)> {
         let task = self.id;
+        let routes = table.task_routes(task)?;
         let edge = |destination: &str| ServiceGraphEdge::new(&routes.service, destination, to.port());
         if !self.egress.has_allocated(*to.ip())
             && let Some(target) = table.resolve_target(task, to)
         {
             let route =
                 OutboundRoute::Replicas(ConnectionOrigin::Task { task, to }, self.mesh.balancer(&target));
-            return (edge(target.service), Ok(route));
+            return Ok((edge(target.service), Ok(route)));
         }
         let Some(host) = self.egress.allowed_host(routes, to) else {
             let name = self.egress.name(routes, *to.ip());
-            return (
+            return Ok((
                 edge(&name.unwrap_or_else(|| to.ip().to_string())),
                 Err(ConnectError::NOT_ALLOWED),
-            );
+            ));
         };
-        let route = self.route_egress(table, routes, &host, HostPort::new(to.port(), is_udp));
-        (edge(&host), Box::pin(route).await)
+        let edge = edge(&host);
+        let servers = match dns_servers(&table, routes) {
+            Ok(servers) => servers.to_vec(),
+            Err(error) => return Ok((edge, Err(error.into()))),
+        };
+        drop(table); // the task's own DNS server decides how long the lookup takes
+        let route = self.route_egress(&host, HostPort::new(to.port(), is_udp), &servers);
+        let route = Box::pin(route).await;
+        Ok((edge, route))
     }
 
     /// Decides how the task reaches a host that one of its egress rules allows.
     async fn route_egress(
         &self,
-        table: &RoutingTable,
-        routes: &TaskRoutes,
         host: &str,
         port: HostPort,
+        servers: &[std::net::IpAddr],
     ) -> Result<OutboundRoute, ConnectError> {
+        let found = EgressTarget::look_up(host, port, servers).await;
+        let table = self.mesh.table();
         let cluster = ClusterHostEgressRules {
-            table,
-            service: &routes.service,
+            table: &table,
+            service: &table.task_routes(self.id)?.service,
             open_ports: lock(&self.mesh.published)
                 .keys()
                 .copied()
                 .filter(|bind| bind.port == port)
                 .collect(),
         };
-        let target = EgressTarget::resolve(host, port, &cluster, dns_servers(table, routes)?).await?;
+        let target = EgressTarget::new(host, port, &cluster, found)?;
         let EgressRoute::Published(bind) = target.route else {
             return Ok(OutboundRoute::Egress(target));
         };
@@ -323,9 +332,7 @@ impl LocalTask {
         permit: Arc<ConnectionPermit>,
     ) -> io::Result<()> {
         let mesh = &self.mesh;
-        let table = mesh.table();
-        let (edge, route) = self.route(&table, table.task_routes(self.id)?, to, true).await;
-        drop(table); // see `connect`
+        let (edge, route) = self.route(mesh.table(), to, true).await?;
         let edge = edge.with_request("UDP".into());
         let error = match route {
             Ok(OutboundRoute::Replicas(from, replicas)) => {
@@ -358,6 +365,7 @@ mod tests {
     use super::*;
     use crate::forward_proxy::ForwardProxy;
     use crate::ipc::WorkerClient;
+    use crate::routing_table::TaskRoutes;
     use crate::threads::ForwardingThreads;
     use bulkhead_launcher_client::LauncherConnection;
     use bulkhead_proto::ClusterId;
@@ -376,7 +384,11 @@ mod tests {
             ForwardingThreads::current(),
         );
         let id = TaskId::from_bytes([1; 16]);
-        let routes = TaskRoutes::new("web", &ServiceSpec::default(), &Default::default());
+        let spec = ServiceSpec {
+            workload_api: true,
+            ..Default::default()
+        };
+        let routes = TaskRoutes::new("web", &spec, &Default::default());
         mesh.table.send_replace(Arc::new(RoutingTable {
             local_tasks: [(id, routes)].into(),
             ..Default::default()
@@ -385,8 +397,11 @@ mod tests {
         let connected = TcpStream::connect(listener.local_addr().expect("an address"));
         let (_client, accepted) = tokio::join!(connected, listener.accept());
         let client = WaitingClientConnection::Accepted(accepted.expect("a connection").0);
-        let mut serving = Box::pin(LocalTask::new(id, mesh.clone()).admit(client, DNS));
+        let task = LocalTask::new(id, mesh.clone());
+        let mut serving = Box::pin(task.clone().admit(client, DNS));
         assert!(futures::FutureExt::now_or_never(serving.as_mut()).is_none());
+        let mut waiting = Box::pin(workload_api::issue_svid(&task));
+        assert!(futures::FutureExt::now_or_never(waiting.as_mut()).is_none());
         let old = mesh.table.send_replace(Arc::default());
         assert_eq!(Arc::strong_count(&old), 1);
     }

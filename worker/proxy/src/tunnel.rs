@@ -482,6 +482,7 @@ async fn open_inbound(
             return Err(io::ErrorKind::PermissionDenied.into());
         }
     };
+    drop(table); // see `open_inbound`
     if udp {
         return Ok(Either::Right(
             mesh.open_inbound(service, client, destination, port).await?,

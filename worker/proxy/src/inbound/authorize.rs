@@ -250,6 +250,7 @@ impl ServiceMesh {
             ClientKind::External { port, .. } if !S::UDP => table.ingress_cert(destination_task, port)?,
             ClientKind::External { .. } | ClientKind::HealthCheck | ClientKind::Task(_) => None,
         };
+        drop(table); // the application decides how long it takes to accept the connection
         let server = S::open(self, destination_task, port, client, access).await;
         if server.is_err() && caller.is_none() {
             self.stats.record_failed(&authorizer.edge, 1);

@@ -5,7 +5,6 @@
 use crate::address;
 use crate::mesh::discovery_cache::UNEXPECTED_RESPONSE;
 use crate::outbound::LocalTask;
-use crate::routing_table::TaskRoutes;
 use bulkhead_docker_api::response::SystemInfo;
 use bulkhead_docker_api::view::{self, WorkloadAddresses};
 use bulkhead_docker_api::{
@@ -29,7 +28,7 @@ pub(crate) const MAX_CONNECTIONS: usize = 8;
 
 /// The cluster state that the discovery API serves to one task.
 struct TaskVisibleClusterState<'a> {
-    routes: &'a TaskRoutes,
+    service: String,
     task: &'a Arc<LocalTask>,
     permit: &'a Arc<OwnedSemaphorePermit>,
 }
@@ -41,7 +40,7 @@ impl TaskVisibleClusterState<'_> {
     async fn fetch(&self, kind: Kind) -> Result<Arc<Payload>, ApiError> {
         let task = self.task.clone();
         let permit = self.permit.clone();
-        let service = self.routes.service.clone();
+        let service = self.service.clone();
         let request = tokio::spawn(async move {
             let _permit = permit;
             task.mesh.discovery.fetch(service, task.id, kind).await
@@ -63,7 +62,8 @@ fn unavailable(reason: impl ToString) -> ApiError {
 
 impl WorkloadAddresses for TaskVisibleClusterState<'_> {
     fn service(&self, name: &str) -> Option<Ipv4Addr> {
-        self.routes.names.get(name).copied()
+        let table = self.task.mesh.table();
+        table.local_tasks.get(&self.task.id)?.names.get(name).copied()
     }
 
     fn task(&self, id: &[u8]) -> Option<Ipv4Addr> {
@@ -108,7 +108,8 @@ async fn handle_request(
 ) -> Result<(StatusCode, Body), ApiError> {
     let table = task.mesh.table();
     let gone = || ApiError::Forbidden("this task no longer has access to the discovery API".to_owned());
-    let task_routes = table.local_tasks.get(&task.id).ok_or_else(gone)?;
+    let service = table.local_tasks.get(&task.id).ok_or_else(gone)?.service.clone();
+    drop(table); // a waiting request must not keep its version of the table in memory
     if ![Method::GET, Method::HEAD].contains(request.method()) {
         let reason = "the discovery API is read-only";
         return Err(ApiError::Forbidden(reason.to_owned()));
@@ -120,7 +121,7 @@ async fn handle_request(
     }
     let response = handle_get(
         &TaskVisibleClusterState {
-            routes: task_routes,
+            service,
             task,
             permit: request_permit,
         },

@@ -134,21 +134,31 @@ pub(super) struct EgressTarget {
 }
 
 impl EgressTarget {
-    /// Resolves `host` with `dns_servers`, or with the node's servers if there are none. Fails if any of its addresses is denied.
-    pub(super) async fn resolve(
+    /// Resolves `host` with `dns_servers`, or with the node's servers if there are none. Returns `None` for the node's own host.
+    pub(super) async fn look_up(
+        host: &str,
+        port: HostPort,
+        dns_servers: &[IpAddr],
+    ) -> Option<io::Result<Vec<IpAddr>>> {
+        if host == egress::OWN_HOST {
+            return None;
+        }
+        let found =
+            bulkhead_platform::net::dial::resolve_with(&format!("{host}:{}", port.port()), dns_servers).await;
+        let found = found.map_err(io::Error::other);
+        Some(found.map(|found| found.iter().map(|address| address.ip().to_canonical()).collect()))
+    }
+
+    /// Routes to the addresses that [`Self::look_up`] has found. Fails if any of them is denied.
+    pub(super) fn new(
         host: &str,
         port: HostPort,
         cluster: &ClusterHostEgressRules<'_>,
-        dns_servers: &[IpAddr],
+        found: Option<io::Result<Vec<IpAddr>>>,
     ) -> Result<Self, ConnectError> {
-        let resolved = if host == egress::OWN_HOST {
-            Ok(vec![cluster.own_address()?])
-        } else {
-            let found =
-                bulkhead_platform::net::dial::resolve_with(&format!("{host}:{}", port.port()), dns_servers)
-                    .await;
-            let found = found.map_err(io::Error::other);
-            found.map(|found| found.iter().map(|address| address.ip().to_canonical()).collect())
+        let resolved = match found {
+            Some(found) => found,
+            None => Ok(vec![cluster.own_address()?]),
         };
         let mut route = EgressRoute::External;
         let mut routable = Vec::new();
@@ -312,7 +322,9 @@ mod tests {
             service: "web",
             open_ports: Vec::new(),
         };
-        let resolved = EgressTarget::resolve("localhost", HostPort::new(80, false), &cluster, &[]).await;
+        let port = HostPort::new(80, false);
+        let found = EgressTarget::look_up("localhost", port, &[]).await;
+        let resolved = EgressTarget::new("localhost", port, &cluster, found);
         assert!(
             matches!(resolved, Err(ConnectError::Denied(DenialReason::BlockedAddress))),
             "{resolved:?}"

@@ -270,21 +270,23 @@ impl LocalTask {
         let _sockets = sockets.ok_or(io::ErrorKind::QuotaExceeded)?;
         let table = self.mesh.table();
         let routes = table.task_routes(self.id)?;
-        let servers = dns_servers(&table, routes)?;
+        let (servers, edge) = (dns_servers(&table, routes)?.to_vec(), lookup_edge(routes, query));
+        drop(table); // the task's own DNS server decides how long the query takes
         let (name, record_type) = (query.name(), query.question.query_type());
         let wants_address = [RecordType::A, RecordType::AAAA, RecordType::ANY].contains(&record_type);
         // The proxy reaches the host over either IP version. A forward proxy resolves the name itself.
         if wants_address
             && (self.mesh.forward_proxy.applies_to(&name)
-                || !resolver::look_up(&name, servers).await?.is_empty())
+                || !resolver::look_up(&name, &servers).await?.is_empty())
         {
-            return Ok(self.virtual_address(routes, &name));
+            let table = self.mesh.table();
+            return Ok(self.virtual_address(table.task_routes(self.id)?, &name));
         }
         // The case of the letters would carry data too.
         let question = query.question.name().to_lowercase();
-        let records = resolver::look_up_records(question, record_type, servers).await?;
+        let records = resolver::look_up_records(question, record_type, &servers).await?;
         if wants_address && records.is_none() {
-            self.mesh.stats.record_failed(&lookup_edge(routes, query), 1);
+            self.mesh.stats.record_failed(&edge, 1);
         }
         Ok(records.map_or(DnsAnswer::NoSuchName, DnsAnswer::Records))
     }

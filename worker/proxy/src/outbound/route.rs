@@ -160,15 +160,16 @@ impl ServiceMesh {
             let stream = self.open_tunnel_stream(from, backend.task, at, HostPort::new(port, S::UDP));
             return stream.await.map(BackendConnection::Remote);
         }
-        let table = self.table();
         let (service, client) = match from {
             ConnectionOrigin::External(external) => (None, external.into()),
             ConnectionOrigin::Task { task, .. } => (
-                Some(&*table.task_routes(task)?.service),
+                Some(self.table().task_routes(task)?.service.clone()),
                 ClientKind::Task(address::of_task(task)),
             ),
         };
-        let inbound = self.open_inbound(service, client, backend.task, port).await;
+        let inbound = self
+            .open_inbound(service.as_deref(), client, backend.task, port)
+            .await;
         inbound.map(BackendConnection::Local)
     }
 

@@ -123,7 +123,7 @@ async fn get_certificate(task: &LocalTask, service: &str) -> Option<Arc<SpiffeCr
     request.await.ok().flatten()
 }
 
-async fn issue_svid(task: &LocalTask) -> Result<X509svidResponse, Status> {
+pub(super) async fn issue_svid(task: &LocalTask) -> Result<X509svidResponse, Status> {
     let table = task.mesh.table();
     let identities = &task.mesh.identities;
     let task_routes = table
@@ -132,7 +132,9 @@ async fn issue_svid(task: &LocalTask) -> Result<X509svidResponse, Status> {
         .filter(|routes| routes.workload_api);
     let task_routes = task_routes
         .ok_or_else(|| Status::permission_denied("the Workload API is not enabled for this task"))?;
-    let issued = get_certificate(task, &task_routes.service).await;
+    let service = task_routes.service.clone();
+    drop(table); // a waiting request must not keep its version of the table in memory
+    let issued = get_certificate(task, &service).await;
     let issued = issued.ok_or_else(|| {
         Status::unavailable("no manager is available to issue a certificate; try again later")
     })?;
