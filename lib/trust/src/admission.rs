@@ -101,10 +101,13 @@ impl SignedContent {
     /// stored name, and the digest of its OCI index or its only manifest.
     ///
     /// # Errors
-    /// Fails if the name or the digest is invalid.
+    /// Fails if the stack, the name or the digest is invalid.
     pub fn of_image(image: &wire::Image) -> Result<Self, AdmissionDenial> {
         let name = stack_name::split_image_name(&image.name).1;
         let invalid = || AdmissionDenial::InvalidImage(printable(name));
+        if !path::is_one_segment(&image.stack) {
+            return Err(invalid());
+        }
         let reference: ImageReference = name.parse().map_err(|_| invalid())?;
         let digest = Digest::from_bytes(image.manifest_digest[..].try_into().map_err(|_| invalid())?);
         let flag = match image.stack.as_str() {

@@ -98,8 +98,9 @@ impl ServiceDefinition {
             let spec = message.spec.as_ref()?;
             let is_complete =
                 digest(&spec.image_digest).is_some() && spec.configs.len() == content.configs.len();
+            let has_plain_path = path::is_one_segment(&spec.stack) && path::is_one_segment(&spec.name);
             let salt = message.salt[..].try_into().ok()?;
-            is_complete.then(|| Self::new(spec, content, salt))
+            (is_complete && has_plain_path).then(|| Self::new(spec, content, salt))
         };
         // Decoding drops unknown fields, so encoding the result again gives the same bytes only if there were none.
         let decoded = (bytes.len() <= limits::MAX_SPEC_BYTES).then(decode).flatten();

@@ -144,6 +144,14 @@ pub fn includes_repository(repositories: &str, image: &ImageReference) -> bool {
     })
 }
 
+/// Returns whether `name` stays within one segment of a TUF target path.
+///
+/// With a slash, a signature for one kind of content could count for another. A space or a line break would end the path in
+/// a signing prompt, or in a worker's list of what it has run before.
+pub(crate) fn is_one_segment(name: &str) -> bool {
+    name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/')
+}
+
 fn repository_pattern(repositories: &str) -> Result<String, ImageReferenceError> {
     // A letter stands in for the wildcard, so that patterns and names are normalized by the same parser.
     let stem = repositories.strip_suffix('*');

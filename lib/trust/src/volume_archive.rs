@@ -24,6 +24,9 @@ impl SignedContent {
     /// Returns the TUF target that `node` needs in order to fill `volume` with `archive`, or `None` if `archive` is
     /// malformed. The content of a permit is its path.
     pub fn of_volume_import(archive: &SignedArchive, volume: &str, node: NodeId) -> Option<Self> {
+        if !path::is_one_segment(&archive.stack) {
+            return None;
+        }
         let digest = match &archive.digest[..] {
             [] => None,
             bytes => Some(Digest::from_bytes(bytes.try_into().ok()?)),

@@ -375,7 +375,6 @@ fn key_of_a_stack_can_neither_mount_nor_fill_a_volume_without_its_prefix() {
         ("stack-blog", "blog", "blog_data", true),
         ("stack-blog", "blog", "shop_data", false),
         ("stack-blog", "blog", "data", false),
-        ("stack-blog", "blog/x", "shop_data", false),
         (role::CLUSTER, "blog", "shop_logs", true),
         (role::CLUSTER, "", "shop_data", true),
     ]) {
@@ -398,6 +397,50 @@ fn key_of_a_stack_can_neither_mount_nor_fill_a_volume_without_its_prefix() {
                 "{stack} {volume}: {result:?}"
             );
         }
+    }
+}
+
+#[test]
+fn name_in_signed_content_cannot_stand_for_the_path_of_other_content() {
+    let mut node = StackNode::new();
+    let thief = stack_task("blog", "shop_data", 1);
+    let stolen = node.sign_task("stack-blog", &thief);
+    // The first line of this definition's path is the path of the thief.
+    let name = format!("shell/@{}\n", stolen.digest);
+    let mut spec = stack_task("blog", "blog_data", 1).spec.expect("a spec");
+    spec.name = name;
+    let content = ContentDigests {
+        files: None,
+        configs: vec![Digest::of(CONFIG)],
+    };
+    let carrier = ServiceDefinition::new(&spec, content, [1; 16]);
+    assert_eq!(carrier.path().lines().next(), Some(stolen.path.as_str()));
+    node.sign("stack-blog", &SignedContent::of_definition(&carrier));
+    let mut request = import(10, "blog_data", shell());
+    request.volume_definition = carrier.as_bytes().to_vec();
+    assert_eq!(
+        node.trust.check_exec(&request, NOW),
+        Err(TrustDenial::VolumeWriteNotAllowed)
+    );
+    let restarted = WorkerTrustStore::open(node.directory.path(), None);
+    restarted.update(node.repository.wire(), 1);
+    assert!(lacks_access(&admit(&restarted, thief, CONFIG)));
+
+    for stack in ["shop/services", "shop\nservices", "shop x"] {
+        let denied = admit(&restarted, stack_task(stack, "shop_data", 1), CONFIG);
+        assert_eq!(denied, Err(TrustDenial::Definition(DefinitionError::Malformed)));
+        let image = wire::Image {
+            stack: stack.into(),
+            name: "web:1".into(),
+            manifest_digest: vec![1; 32],
+            ..Default::default()
+        };
+        assert!(SignedContent::of_image(&image).is_err(), "{stack}");
+        let archive = wire::SignedArchive {
+            stack: stack.into(),
+            ..permit(None)
+        };
+        assert_eq!(SignedContent::of_volume_import(&archive, "shop_data", NODE), None);
     }
 }
 
