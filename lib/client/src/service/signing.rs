@@ -258,7 +258,7 @@ impl ServiceDefinitionSigner {
         let Some(tag_path) = requested_tag_path(&spec.stack, &spec.image_name, image) else {
             return Ok(false);
         };
-        let signed = Box::pin(self.signed_definition(current)).await?;
+        let signed = Box::pin(self.signed_definition(spec, current)).await?;
         if signed.is_some_and(|signed| has_same_image(signed.spec(), spec)) {
             return Ok(true);
         }
@@ -266,12 +266,13 @@ impl ServiceDefinitionSigner {
         Ok(Box::pin(self.session.remote.find_shared(&tag_path)).await? == Some(target))
     }
 
-    /// Returns the definition of `current`, if it is signed.
+    /// Returns the definition of `current`, if it is signed and belongs to the service `spec`.
     async fn signed_definition(
         &mut self,
+        spec: &ServiceSpec,
         current: Option<&ServiceSpec>,
     ) -> Result<Option<ServiceDefinition>, ClientError> {
-        let Some(definition) = current.and_then(|current| ServiceDefinition::of_spec(current).ok()) else {
+        let Some(definition) = current.and_then(|current| earlier_definition(spec, current)) else {
             return Ok(None);
         };
         let is_signed = self.session.find(&definition.path()).await? == Some(definition.target());
@@ -281,9 +282,10 @@ impl ServiceDefinitionSigner {
     /// Returns the digests of the configs in the definition of `current`, if that definition is signed.
     async fn signed_configs(
         &mut self,
+        spec: &ServiceSpec,
         current: Option<&ServiceSpec>,
     ) -> Result<Vec<(String, Digest)>, ClientError> {
-        let Some(definition) = Box::pin(self.signed_definition(current)).await? else {
+        let Some(definition) = Box::pin(self.signed_definition(spec, current)).await? else {
             return Ok(Vec::new());
         };
         let names = definition.spec().configs.iter().map(|config| config.name.clone());
@@ -303,7 +305,7 @@ impl ServiceDefinitionSigner {
         let (content, mut reported_configs) = content_digests(connection, spec, known).await?;
         reported_configs.retain(|(name, digest)| !self.uploads.contains(UploadName::Config(name), *digest));
         if !reported_configs.is_empty() {
-            let signed = Box::pin(self.signed_configs(current)).await?;
+            let signed = Box::pin(self.signed_configs(spec, current)).await?;
             reported_configs.retain(|config| !signed.contains(config));
         }
         let mut reported = Vec::from_iter(reported_configs.iter().map(|(name, _)| format!("config {name}")));
@@ -463,11 +465,16 @@ fn has_signed_sandbox(current: &ServiceSpec, spec: &ServiceSpec) -> bool {
     ServiceDefinition::parse(&current.definition).is_ok_and(|signed| signed.spec().sandbox == spec.sandbox)
 }
 
-/// Returns whether two specs are of the same service, and have the same digest under the same image name.
+/// Returns the definition in `current`, unless it is of another service than `spec`. The name alone does not show that,
+/// because the key of any stack can sign a service with any name.
+fn earlier_definition(spec: &ServiceSpec, current: &ServiceSpec) -> Option<ServiceDefinition> {
+    let definition = ServiceDefinition::of_spec(current).ok()?;
+    (definition.spec().stack == spec.stack && definition.spec().name == spec.name).then_some(definition)
+}
+
+/// Returns whether two specs have the same digest under the same image name.
 fn has_same_image(signed: &ServiceSpec, spec: &ServiceSpec) -> bool {
-    signed.name == spec.name
-        && signed.image_name == spec.image_name
-        && signed.image_digest == spec.image_digest
+    signed.image_name == spec.image_name && signed.image_digest == spec.image_digest
 }
 
 /// Returns whether a publisher rule covers the image `name`.

@@ -127,3 +127,22 @@ fn publisher_signature_counts_only_for_the_requested_name_and_the_pinned_digest(
         &claims_a_signed_platform
     ));
 }
+
+#[test]
+fn definition_of_another_stack_vouches_for_no_image_or_config() {
+    let service = |stack: &str, name: &str| {
+        let mut spec = signed_spec().0;
+        (spec.stack, spec.name) = (stack.into(), name.into());
+        let definition = ServiceDefinition::new(&spec, ContentDigests::default(), [7; 16]);
+        spec.definition = definition.as_bytes().to_vec();
+        spec
+    };
+    for (stack, name, vouches) in [
+        ("shop", "shop_web", true),
+        ("blog", "shop_web", false),
+        ("shop", "shop_db", false),
+    ] {
+        let earlier = earlier_definition(&service("shop", "shop_web"), &service(stack, name));
+        assert_eq!(earlier.is_some(), vouches, "{stack} {name}");
+    }
+}
