@@ -12,7 +12,7 @@ mod tests;
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::spec::{first_signed_difference, with_unsigned_fields};
 use bulkhead_proto::wire::{self, ConfigReference, Sandbox, SecretReference, ServiceSpec};
-use bulkhead_proto::{Digest, limits};
+use bulkhead_proto::{Digest, limits, stack_name};
 use prost::Message as _;
 
 use crate::document::Target;
@@ -180,6 +180,12 @@ impl ServiceDefinition {
     /// Returns the signed fields of the service's spec. Fields that may change without a signature are empty.
     pub fn spec(&self) -> &ServiceSpec {
         &self.spec
+    }
+
+    /// Returns whether the service belongs to a stack, but its name lacks that stack's prefix. A signature by the key of
+    /// that stack then does not show which service the name stands for.
+    pub fn has_foreign_name(&self) -> bool {
+        !self.spec.stack.is_empty() && stack_name::prefix(&self.spec.name) != Some(self.spec.stack.as_str())
     }
 
     /// Returns the digests of the service's files and configs.

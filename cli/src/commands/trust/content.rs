@@ -14,7 +14,7 @@ use bulkhead_proto::wire::{Image, Service, ServiceSpec, Task};
 use bulkhead_providers::trust::os_image::{self, image_of, readable_groups};
 use bulkhead_trust::{
     ExpiryCheck, MetadataFiles, RepositoryEditor, ServiceDefinition, Target, TrustError, TrustLevel,
-    TrustedRepository, path, role,
+    TrustedRepository, role,
 };
 use clap::Args;
 use serde::Serialize;
@@ -363,8 +363,8 @@ async fn resolve_name(
             return Ok((target.digest, vec![tag_path, digest_path]));
         }
         (None, Some(spec)) => {
-            let digest = Digest::of(&spec.definition);
-            return Ok((digest, vec![path::service_definition(&spec.stack, name, digest)]));
+            let paths = Vec::from_iter(definition_path(name, &spec.definition));
+            return Ok((Digest::of(&spec.definition), paths));
         }
         (Some(_), Some(spec)) => (
             "both an image and a service have this name",
@@ -379,6 +379,13 @@ async fn resolve_name(
         ),
     };
     Err(CliError::new(Code::NotFound, name, reason, help))
+}
+
+/// Returns the TUF target path that can confirm `definition` as that of the service `name`. There is none if the key of
+/// another stack could sign that path.
+fn definition_path(name: &str, definition: &[u8]) -> Option<String> {
+    let definition = ServiceDefinition::parse(definition).ok()?;
+    (definition.spec().name == name && !definition.has_foreign_name()).then(|| definition.path())
 }
 
 /// The reason why a service may not run at a trust level.
@@ -568,6 +575,26 @@ mod tests {
             let paths = paths.map(str::to_owned);
             let is_signed = is_signed_at(&mut repository, &files, &paths, target.digest);
             assert_eq!(is_signed, Ok(expected), "{paths:?}");
+        }
+    }
+
+    #[test]
+    fn revocation_by_name_does_not_accept_a_definition_of_another_stack_or_service() {
+        for (stack, name, is_accepted) in [
+            ("shop", "shop_web", true),
+            ("", "shop_web", true),
+            ("blog", "shop_web", false),
+            ("shop", "shop_db", false),
+        ] {
+            let spec = ServiceSpec {
+                stack: stack.into(),
+                name: name.into(),
+                image_digest: vec![1; 32],
+                ..ServiceSpec::default()
+            };
+            let definition = ServiceDefinition::new(&spec, Default::default(), [0; 16]);
+            let found = definition_path("shop_web", definition.as_bytes());
+            assert_eq!(found.is_some(), is_accepted, "{stack} {name}");
         }
     }
 }

@@ -4,6 +4,7 @@
 //! The client builds each definition itself. A digest that it cannot verify comes from a manager. The review says so, and
 //! such a digest is signed only if a person confirms it.
 
+mod stack_key;
 #[cfg(test)]
 mod tests;
 
@@ -382,6 +383,7 @@ impl ServiceDefinitionSigner {
         };
         check_named(selector, signed.spec())?;
         check_not_revoked(self.session.policy(), &signed)?;
+        Box::pin(stack_key::check_update(&mut self.session, &signed, spec)).await?;
         let is_kept = |id: &[u8]| spec.configs.iter().any(|config| config.config_id == id);
         let configs = current.configs.iter().zip(&signed.content().configs);
         let configs = configs.filter(|(config, _)| is_kept(&config.config_id));

@@ -215,7 +215,7 @@ impl SigningSession {
         Ok(unsigned)
     }
 
-    fn holds_key_of(&mut self, role: &str) -> Result<bool, ClientError> {
+    pub(crate) fn holds_key_of(&mut self, role: &str) -> Result<bool, ClientError> {
         let (roles, keys) = (self.roles()?, self.keys()?);
         Ok(roles
             .iter()

@@ -1,0 +1,148 @@
+//! Keeps the cluster's key from confirming what the key of a stack was not allowed to sign.
+//!
+//! An update signs the unchanged settings of a definition again. A worker lets a definition in the role `cluster` use every
+//! volume, so the limits of a stack's key must be checked before the cluster's key takes its place.
+
+use bulkhead_proto::wire::ServiceSpec;
+use bulkhead_trust::{
+    AdmissionDenial, MetadataFiles, MetadataFreshness, ServiceDefinition, SignedContent, TrustError,
+    TrustedRepository, check_volume_access, role,
+};
+
+use crate::error::{ClientError, Code};
+use crate::trust::SigningSession;
+
+/// Fails if `session` could sign the update from `base` to `spec` with the cluster's key, and the signer of `base` has
+/// exceeded its rights.
+pub(super) async fn check_update(
+    session: &mut SigningSession,
+    base: &ServiceDefinition,
+    spec: &ServiceSpec,
+) -> Result<(), ClientError> {
+    // A session with hidden roles signs only in the role of the stack.
+    if session.has_hidden_roles || !session.holds_key_of(role::CLUSTER)? {
+        return Ok(());
+    }
+    let excess = session
+        .remote
+        .read(|repository, files| find_excess(repository, files, base, spec));
+    let Some(reason) = Box::pin(excess).await? else {
+        return Ok(());
+    };
+    Err(ClientError::new(
+        Code::NotSigned,
+        format!("service {}", base.spec().name),
+        format!("the CLI does not sign a change to its current definition, because {reason}"),
+        "deploy or create the service again; if you do not expect this, the stack's key may be compromised",
+    ))
+}
+
+/// Returns what `spec` keeps of `base` although the signer of `base` may not decide about it, if anything.
+fn find_excess(
+    repository: &mut TrustedRepository,
+    files: &MetadataFiles,
+    base: &ServiceDefinition,
+    spec: &ServiceSpec,
+) -> Result<Option<String>, TrustError> {
+    let (stack, freshness) = (base.spec().stack.as_str(), MetadataFreshness::Any);
+    let signed = match SignedContent::of_definition(base).check(repository, files, freshness) {
+        Ok(signed) => signed,
+        Err(denial) => return reason_of(denial),
+    };
+    if role::stack_of(&signed.role).is_some() && base.has_foreign_name() {
+        return Ok(Some(format!(
+            "only the key of stack {stack} has signed it, and its name lacks that stack's prefix"
+        )));
+    }
+    for mount in &base.spec().volumes {
+        let is_kept = spec.volumes.iter().any(|kept| kept.source == mount.source);
+        let names = (stack, mount.source.as_str());
+        if is_kept
+            && !mount.source.is_empty()
+            && let Err(denial) = check_volume_access(repository, files, &signed, names, freshness)
+        {
+            return reason_of(denial);
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the text of a denial. Missing metadata is an error, so that the session fetches it.
+fn reason_of(denial: AdmissionDenial) -> Result<Option<String>, TrustError> {
+    if let AdmissionDenial::Metadata(error) = denial {
+        return Err(error);
+    }
+    Ok(Some(denial.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::VolumeMount;
+    use bulkhead_trust::{
+        ContentDigests, Ed25519Signer, ExpiryCheck, RepositoryEditor, RoleSigners, RollbackCheck,
+        Signer as _, Target, create_repository, path, publish,
+    };
+
+    use super::*;
+
+    const NOW: i64 = 1_800_000_000_000;
+
+    fn verify(files: &MetadataFiles) -> TrustedRepository {
+        let root = files.0["1.root"].clone();
+        let mut repository = TrustedRepository::from_root(root, RollbackCheck::EveryRole).expect("a root");
+        repository
+            .refresh(files, ExpiryCheck::Skip)
+            .expect("valid metadata");
+        repository
+    }
+
+    /// Returns a repository in which `signer_role` lists `base`, and the stack `blog` may use the volume `shop_uploads`.
+    fn repository_with(signer_role: &str, base: &ServiceDefinition) -> MetadataFiles {
+        let key = Ed25519Signer::from_seed(&[0; 32]);
+        let mut files = create_repository(&key, NOW).expect("a repository");
+        let mut repository = verify(&files);
+        let mut editor = RepositoryEditor::new(&mut repository, &files);
+        let signers = RoleSigners::any_of([key.public_key().clone()]);
+        let access = SignedContent::of_volume_access("blog", "shop_uploads");
+        editor
+            .delegate("stack-blog", &signers, path::stack_patterns("blog"))
+            .and_then(|()| editor.add_target(signer_role, &base.path(), base.target()))
+            .and_then(|()| editor.add_target(role::CLUSTER, &access.path, Target::of_digest(access.digest)))
+            .expect("a valid edit");
+        let mut change = editor.finish(NOW);
+        let requirements = change.requirements(&mut repository, &files).expect("known roles");
+        change.sign(&requirements, &key).expect("signed");
+        let published = publish(&repository, &files, &change, &key, NOW).expect("published");
+        files.0.extend(published.0);
+        files
+    }
+
+    #[test]
+    fn update_does_not_confirm_a_volume_or_a_name_that_the_key_of_a_stack_may_not_sign() {
+        for (signer_role, name, volume, is_kept, is_signed) in [
+            ("stack-blog", "blog_web", "blog_data", true, true),
+            ("stack-blog", "blog_web", "", true, true),
+            ("stack-blog", "blog_web", "shop_uploads", true, true),
+            ("stack-blog", "blog_web", "shop_data", true, false),
+            ("stack-blog", "blog_web", "shop_data", false, true),
+            ("stack-blog", "shop_web", "blog_data", true, false),
+            (role::CLUSTER, "web", "shop_data", true, true),
+        ] {
+            let mut spec = ServiceSpec {
+                name: name.into(),
+                stack: "blog".into(),
+                image_digest: vec![1; 32],
+                volumes: vec![VolumeMount {
+                    source: volume.into(),
+                    ..VolumeMount::default()
+                }],
+                ..ServiceSpec::default()
+            };
+            let base = ServiceDefinition::new(&spec, ContentDigests::default(), [7; 16]);
+            spec.volumes.retain(|_| is_kept);
+            let files = repository_with(signer_role, &base);
+            let excess = find_excess(&mut verify(&files), &files, &base, &spec).expect("valid metadata");
+            assert_eq!(excess.is_none(), is_signed, "{name} {volume}: {excess:?}");
+        }
+    }
+}
