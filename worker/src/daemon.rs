@@ -33,7 +33,6 @@ use bulkhead_platform::init_client::InitClient;
 use bulkhead_proto::status_error::error_status;
 use bulkhead_proto::{Code, Role, wire};
 use local_api::{ClusterMembershipState, LocalApiCommand, ProgressSender};
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -193,7 +192,7 @@ async fn run_node(
     member::run(node, key_store, events, phase, &mut commands, joined).await
 }
 
-/// Stops the proxy and removes all tasks and records. A node outside a cluster must run nothing.
+/// Stops the proxy and removes all tasks and their records. A node outside a cluster must run nothing.
 async fn clear_previous_membership(
     config: &WorkerConfig,
     runtime: &LauncherClient,
@@ -201,10 +200,7 @@ async fn clear_previous_membership(
     if let Err(error) = runtime.execute(Request::EndProxy).await {
         tracing::debug!(%error, "could not stop the proxy; it may not be running"); // as in simulations
     }
-    match std::fs::remove_dir_all(config.records()) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(CleanupError::Records(error)),
-        Ok(()) | Err(_) => {}
-    }
+    WorkerTrustStore::clear_membership(&config.records()).map_err(CleanupError::Records)?;
     remove_all_tasks(runtime).await
 }
 

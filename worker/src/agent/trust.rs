@@ -196,6 +196,12 @@ impl WorkerTrustStore {
         PersistedTrustState::create(directory, pin)
     }
 
+    /// Deletes the records of a worker that is no longer a member. Its volumes stay on the disk, so their names stay too.
+    /// A manager could otherwise present them as any other volume, or as new ones, after the next join.
+    pub(crate) fn clear_membership(directory: &Path) -> std::io::Result<()> {
+        bindings::remove_other_records(directory)
+    }
+
     /// Rejects metadata that names another cluster than `cluster` from now on.
     pub(crate) fn expect_cluster(&self, cluster: ClusterId) {
         if let Ok(state) = &mut *lock(&self.state) {

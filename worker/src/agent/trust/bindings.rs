@@ -101,6 +101,26 @@ impl TaskAndVolumeIdBindings {
     }
 }
 
+/// Deletes everything in `directory` except the records of volumes and permits.
+pub(super) fn remove_other_records(directory: &Path) -> io::Result<()> {
+    let entries = match fs::read_dir(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        entries => entries?,
+    };
+    for entry in entries {
+        let entry = entry?;
+        if entry.file_name() == VOLUMES_DIRECTORY || entry.file_name() == PERMITS_DIRECTORY {
+            continue;
+        }
+        if entry.file_type()?.is_dir() {
+            fs::remove_dir_all(entry.path())?;
+        } else {
+            fs::remove_file(entry.path())?;
+        }
+    }
+    Ok(())
+}
+
 /// Reads each file in `directory` whose name is a valid `Id`.
 fn read_entries<Id: FromStr + Ord>(directory: &Path) -> io::Result<BTreeMap<Id, Vec<u8>>> {
     let mut entries = BTreeMap::new();

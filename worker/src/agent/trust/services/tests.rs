@@ -574,3 +574,18 @@ fn unreadable_trust_file_or_record_does_not_affect_running_tasks() {
         assert_eq!(altered(task(1, "shell", true)), 1);
     }
 }
+
+#[test]
+fn volume_keeps_its_name_when_the_worker_joins_again() {
+    let (directory, _) = node(TrustLevel::Services);
+    WorkerTrustStore::clear_membership(directory.path()).expect("cleared");
+    let trust = WorkerTrustStore::open(directory.path(), None);
+    assert_eq!(trust.root_version(), 0);
+    let mut repository = TestRepository::new(1);
+    repository.set_policy(TrustLevel::Services, &[]);
+    trust.update(repository.wire(), 1);
+    // This task has the volume ID of `database`.
+    let thief = parsed(task(1, "shell", true));
+    assert_eq!(trust.record_start(&thief), Err(TrustDenial::OtherVolume));
+    assert_eq!(trust.record_start(&parsed(database())), Ok(()));
+}
