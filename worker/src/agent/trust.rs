@@ -479,13 +479,17 @@ impl TrustState {
         }
     }
 
-    fn check(&mut self, content: &SignedContent, now_ms: i64) -> Result<(), TrustDenial> {
-        // A manager sends each file once, so a worker whose clock was behind must try the rejected files again.
+    /// Applies the files that were rejected because the clock was behind, once it is right. A manager sends each file once.
+    fn retry_rejected_update(&mut self, now_ms: i64) {
         if let Some(TrustError::VersionAhead { accepted_from_ms, .. }) = self.rejection
             && now_ms >= accepted_from_ms
         {
             self.rejection = self.update(Vec::new(), self.offered_epoch, now_ms).err();
         }
+    }
+
+    fn check(&mut self, content: &SignedContent, now_ms: i64) -> Result<(), TrustDenial> {
+        self.retry_rejected_update(now_ms);
         if self.allowed.contains(&content.path) {
             return Ok(());
         }

@@ -85,7 +85,7 @@ impl TestRepository {
         self.files.0.iter().map(file).collect()
     }
 
-    fn host_file(&self, minimum_level: &str) -> String {
+    pub(super) fn host_file(&self, minimum_level: &str) -> String {
         let root = std::str::from_utf8(&self.files.0["1.root"]).expect("JSON");
         json!({ "root": root, "minimum_level": minimum_level }).to_string()
     }

@@ -15,6 +15,8 @@ impl TrustState {
         used: &[String],
         now_ms: i64,
     ) -> Result<(), TrustDenial> {
+        // The volumes and the definition must be checked against the same metadata.
+        self.retry_rejected_update(now_ms);
         let (spec, content) = (definition.spec(), SignedContent::of_definition(definition));
         let sources = spec.volumes.iter().map(|mount| &mount.source);
         let fixed =

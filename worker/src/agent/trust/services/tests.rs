@@ -589,3 +589,14 @@ fn volume_keeps_its_name_when_the_worker_joins_again() {
     assert_eq!(trust.record_start(&thief), Err(TrustDenial::OtherVolume));
     assert_eq!(trust.record_start(&parsed(database())), Ok(()));
 }
+
+#[test]
+fn volumes_are_checked_against_the_metadata_that_a_corrected_clock_admits() {
+    let mut node = StackNode::new();
+    let thief = stack_task("blog", "shop_data", 1);
+    node.sign_task("stack-blog", &thief);
+    let directory = tempdir().expect("a directory");
+    let trust = WorkerTrustStore::open(directory.path(), Some(&node.repository.host_file("services")));
+    trust.update_at(node.repository.wire(), 1, 0);
+    assert!(lacks_access(&admit(&trust, thief, CONFIG)));
+}
