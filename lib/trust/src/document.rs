@@ -400,6 +400,22 @@ impl TargetsDocument {
         list.roles.iter().map(delegation).collect()
     }
 
+    /// Returns the delegated roles after which a client ends its search for a path that is delegated to them.
+    pub fn terminating_roles(&self) -> impl Iterator<Item = &str> {
+        let entries = self.delegations.iter().flat_map(|list| &list.roles);
+        entries
+            .filter(|entry| entry.terminating)
+            .map(|entry| entry.name.as_str())
+    }
+
+    /// Returns the paths that [`Self::targets`] skips. A client's search for such a path ends in this role.
+    pub fn paths_without_digest(&self) -> impl Iterator<Item = &str> {
+        self.targets
+            .iter()
+            .filter(|(_, entry)| Target::from_hashes(entry.length, &entry.hashes).is_none())
+            .map(|(path, _)| path.as_str())
+    }
+
     /// Returns the cluster's trust policy. Only the metadata of the TUF `targets` role contains it.
     pub fn policy(&self) -> Result<TrustPolicy, TrustError> {
         parse_policy(

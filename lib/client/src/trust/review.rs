@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bulkhead_proto::limits;
+use bulkhead_proto::{Digest, limits};
 use bulkhead_trust::{
     MetadataChange, MetadataScope, MetadataSource, PublicKey, RoleSigners, RootDocument, ServiceDefinition,
     SignatureRequirement, TargetsDocument, TrustError, TrustedRepository, path, role,
@@ -113,7 +113,7 @@ pub fn describe(
 ) -> Result<Vec<String>, TrustError> {
     let mut roles: BTreeMap<&str, TrustRoleDiff> = BTreeMap::new();
     for (name, file) in &change.files {
-        let comparison = roles.entry(role::without_hash_bin(name)).or_default();
+        let comparison = roles.entry(heading_of(name)).or_default();
         comparison.after.extend(statements(name, &file.content)?);
         let expires = signed_field(&file.content, "expires");
         let day = expires
@@ -155,6 +155,16 @@ pub fn describe(
     Ok(lines)
 }
 
+/// Returns the role under which the prompt lists the file `name`. Top-level roles have no hash bins, so a file with such
+/// a name must not supply the lines that a change removes from them.
+fn heading_of(name: &str) -> &str {
+    let without_bin = role::without_hash_bin(name);
+    match role::delegator_of(without_bin) {
+        role::ROOT => name,
+        _ => without_bin,
+    }
+}
+
 /// Returns one line of text for each key, policy setting and target in a TUF metadata file. The line of a
 /// target starts with its path.
 fn statements(name: &str, file: &[u8]) -> Result<Vec<String>, TrustError> {
@@ -171,15 +181,34 @@ fn statements(name: &str, file: &[u8]) -> Result<Vec<String>, TrustError> {
         return Ok(lines);
     }
     let document = TargetsDocument::parse(name, file)?;
+    let hash_prefix: String = name.split('.').skip(1).collect();
     for (path, target) in document.targets().filter(|(listed, _)| *listed != path::POLICY) {
         let names_its_digest = path.ends_with(&format!("/@{}", target.digest));
-        lines.push(if names_its_digest {
+        let line = if names_its_digest {
             path.to_owned()
         } else {
             format!("{path} is {}", target.digest)
+        };
+        // The lines of all hash bins are compared together, so a move to another bin would not show.
+        let is_in_its_bin = Digest::of(path.as_bytes()).hex().starts_with(&hash_prefix);
+        lines.push(if is_in_its_bin {
+            line
+        } else {
+            format!("{line} in {name}, which is not its hash bin")
         });
     }
-    for delegation in document.delegations() {
+    let blocked = document.paths_without_digest();
+    lines.extend(blocked.map(|path| format!("{path} is blocked by an entry without a SHA-256 digest")));
+    let delegations = document.delegations();
+    if delegations.len() > 1 {
+        let order = Vec::from_iter(delegations.iter().map(|delegation| delegation.role.as_str()));
+        lines.push(format!("{name} delegates in the order {}", order.join(", ")));
+    }
+    let terminating = document.terminating_roles();
+    lines.extend(
+        terminating.map(|role| format!("{role} is terminating, so no later role can sign its paths")),
+    );
+    for delegation in delegations {
         lines.extend(signer_statements(&delegation.role, &delegation.signers));
         // A client ignores the paths of a delegation that has hash prefixes.
         let paths = match &delegation.path_hash_prefixes[..] {
@@ -327,5 +356,46 @@ mod tests {
         let lines = statements(role::TARGETS, file.to_string().as_bytes()).expect("a valid file");
         let expected = r#"cluster may sign every path whose hash starts with one of [""]"#;
         assert!(lines.iter().any(|line| line == expected), "{lines:?}");
+    }
+
+    #[test]
+    fn signing_prompt_shows_every_change_that_keeps_a_client_from_finding_a_signature() {
+        let files = create_repository(&Ed25519Signer::from_seed(&[0; 32]), NOW).expect("a repository");
+        let mut file: Value = serde_json::from_slice(&files.0[role::TARGETS]).expect("JSON");
+        let mut second = file["signed"]["delegations"]["roles"][0].clone();
+        second["name"] = "stack-shop".into();
+        let roles = file["signed"]["delegations"]["roles"].as_array_mut();
+        roles.expect("a list").push(second);
+        let lines_of = |name: &str, file: &Value| {
+            BTreeSet::from_iter(statements(name, file.to_string().as_bytes()).expect("a valid file"))
+        };
+        let added_by = |edit: fn(&mut Value)| {
+            let mut edited = file.clone();
+            edit(&mut edited["signed"]);
+            Vec::from_iter(&lines_of(role::TARGETS, &edited) - &lines_of(role::TARGETS, &file))
+        };
+        assert_eq!(
+            added_by(|signed| signed["delegations"]["roles"]
+                .as_array_mut()
+                .expect("a list")
+                .reverse()),
+            ["targets delegates in the order stack-shop, cluster"]
+        );
+        assert_eq!(
+            added_by(|signed| signed["delegations"]["roles"][0]["terminating"] = true.into()),
+            ["cluster is terminating, so no later role can sign its paths"]
+        );
+        assert_eq!(
+            added_by(|signed| signed["targets"]["a/b/c"] = serde_json::json!({ "length": 0, "hashes": {} })),
+            ["a/b/c is blocked by an entry without a SHA-256 digest"]
+        );
+
+        let digest = Digest::of(b"a/b/c");
+        file["signed"]["targets"]["a/b/c"] =
+            serde_json::json!({ "length": 0, "hashes": { "sha256": digest.hex() } });
+        let line = format!("a/b/c is {digest}");
+        let bins = (0..16).filter(|digit| lines_of(&format!("cluster.{digit:x}"), &file).contains(&line));
+        assert_eq!(bins.count(), 1);
+        assert_eq!(["cluster.3", "root.3"].map(heading_of), ["cluster", "root.3"]);
     }
 }
