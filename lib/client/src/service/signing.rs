@@ -184,10 +184,19 @@ impl ServiceDefinitionSigner {
         }
         // The managers can sign the tags of a publisher's repositories.
         let is_for_key_holders = !has_publisher(self.session.policy(), &spec.image_name);
-        if is_for_key_holders && self.session.find(&tag_path).await? == Some(target) {
+        if is_for_key_holders && Box::pin(self.vouches_for(spec, &tag_path, target)).await? {
             return Ok(DigestOrigin::Verified("signed before under this tag"));
         }
         Ok(DigestOrigin::Reported)
+    }
+
+    /// Returns whether `target` is signed at `path`, by a key that may choose the content of the service `spec`.
+    async fn vouches_for(&mut self, spec: &ServiceSpec, path: &str, target: Target) -> Result<bool, ClientError> {
+        if self.session.find(path).await? != Some(target) {
+            return Ok(false);
+        }
+        // Without signed definitions, no key limits the volumes of a service.
+        Ok(!self.signs_definitions() || stack_key::may_vouch(&mut self.session, path, spec).await?)
     }
 
     /// Returns whether this machine has uploaded an image to the stack under the tag in `spec`, or the stack's role lists
@@ -276,7 +285,7 @@ impl ServiceDefinitionSigner {
         let Some(definition) = current.and_then(|current| earlier_definition(spec, current)) else {
             return Ok(None);
         };
-        let is_signed = self.session.find(&definition.path()).await? == Some(definition.target());
+        let is_signed = Box::pin(self.vouches_for(spec, &definition.path(), definition.target())).await?;
         Ok(is_signed.then_some(definition))
     }
 

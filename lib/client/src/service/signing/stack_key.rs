@@ -1,12 +1,13 @@
 //! Keeps the cluster's key from confirming what the key of a stack was not allowed to sign.
 //!
-//! An update signs the unchanged settings of a definition again. A worker lets a definition in the role `cluster` use every
-//! volume, so the limits of a stack's key must be checked before the cluster's key takes its place.
+//! An update signs the unchanged settings of a definition again, and a deployment accepts the images and configs that were
+//! signed before. A worker lets a definition in the role `cluster` use every volume, so the limits of a stack's key must be
+//! checked before the cluster's key takes its place.
 
 use bulkhead_proto::wire::ServiceSpec;
 use bulkhead_trust::{
-    AdmissionDenial, MetadataFiles, MetadataFreshness, ServiceDefinition, SignedContent, TrustError,
-    TrustedRepository, check_volume_access, role,
+    AdmissionDenial, ExpiryCheck, MetadataFiles, MetadataFreshness, ServiceDefinition, SignedContent, TrustError,
+    TrustedRepository, VerifiedTarget, check_volume_access, is_foreign_volume, role,
 };
 
 use crate::error::{ClientError, Code};
@@ -37,7 +38,41 @@ pub(super) async fn check_update(
     ))
 }
 
-/// Returns what `spec` keeps of `base` although the signer of `base` may not decide about it, if anything.
+/// Returns whether the signed target at `path` may stand in for a person's review of an image or a config of `spec`. It
+/// may not if the cluster's key would thereby give content that a stack's key has chosen a volume that this key may not use.
+pub(super) async fn may_vouch(
+    session: &mut SigningSession,
+    path: &str,
+    spec: &ServiceSpec,
+) -> Result<bool, ClientError> {
+    if session.has_hidden_roles || foreign_volumes(spec).next().is_none() || !session.holds_key_of(role::CLUSTER)? {
+        return Ok(true);
+    }
+    let allowed = session
+        .remote
+        .read(|repository, files| signer_may_use_volumes(repository, files, path, spec));
+    let allowed = Box::pin(allowed).await;
+    if allowed.as_ref().is_err_and(|error| error.code() == Code::NotFound) {
+        session.has_hidden_roles = true; // it then signs only in the role of the stack
+        return Ok(true);
+    }
+    allowed
+}
+
+/// Returns whether the target at `path` is signed by a role that may decide about all volumes of `spec`.
+fn signer_may_use_volumes(
+    repository: &mut TrustedRepository,
+    files: &MetadataFiles,
+    path: &str,
+    spec: &ServiceSpec,
+) -> Result<bool, TrustError> {
+    let Some(signed) = repository.find(path, files, ExpiryCheck::Skip)? else {
+        return Ok(false);
+    };
+    Ok(find_denied_volume(repository, files, &signed, spec)?.is_none())
+}
+
+/// Returns why the signer of `base` may not decide about the settings of `spec`, if it may not.
 fn find_excess(
     repository: &mut TrustedRepository,
     files: &MetadataFiles,
@@ -54,17 +89,29 @@ fn find_excess(
             "only the key of stack {stack} has signed it, and its name lacks that stack's prefix"
         )));
     }
-    for mount in &base.spec().volumes {
-        let is_kept = spec.volumes.iter().any(|kept| kept.source == mount.source);
-        let names = (stack, mount.source.as_str());
-        if is_kept
-            && !mount.source.is_empty()
-            && let Err(denial) = check_volume_access(repository, files, &signed, names, freshness)
-        {
+    find_denied_volume(repository, files, &signed, spec)
+}
+
+/// Returns why the signer of `signed` may not decide about one of the volumes of `spec`, if there is such a volume.
+fn find_denied_volume(
+    repository: &mut TrustedRepository,
+    files: &MetadataFiles,
+    signed: &VerifiedTarget,
+    spec: &ServiceSpec,
+) -> Result<Option<String>, TrustError> {
+    for volume in foreign_volumes(spec) {
+        let names = (spec.stack.as_str(), volume);
+        if let Err(denial) = check_volume_access(repository, files, signed, names, MetadataFreshness::Any) {
             return reason_of(denial);
         }
     }
     Ok(None)
+}
+
+/// Returns the named volumes of `spec` that lack the prefix of its stack.
+fn foreign_volumes(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
+    let sources = spec.volumes.iter().map(|mount| mount.source.as_str());
+    sources.filter(|name| !name.is_empty() && is_foreign_volume(&spec.stack, name))
 }
 
 /// Returns the text of a denial. Missing metadata is an error, so that the session fetches it.
@@ -79,7 +126,7 @@ fn reason_of(denial: AdmissionDenial) -> Result<Option<String>, TrustError> {
 mod tests {
     use bulkhead_proto::wire::VolumeMount;
     use bulkhead_trust::{
-        ContentDigests, Ed25519Signer, ExpiryCheck, RepositoryEditor, RoleSigners, RollbackCheck,
+        ContentDigests, Ed25519Signer, RepositoryEditor, RoleSigners, RollbackCheck,
         Signer as _, Target, create_repository, path, publish,
     };
 
@@ -143,6 +190,34 @@ mod tests {
             let files = repository_with(signer_role, &base);
             let excess = find_excess(&mut verify(&files), &files, &base, &spec).expect("valid metadata");
             assert_eq!(excess.is_none(), is_signed, "{name} {volume}: {excess:?}");
+        }
+    }
+
+    #[test]
+    fn content_that_the_key_of_a_stack_has_chosen_gets_no_foreign_volume_from_the_key_of_the_cluster() {
+        for (signer_role, added_volume, is_signed) in [
+            ("stack-blog", "blog_data", true),
+            ("stack-blog", "shop_uploads", true),
+            ("stack-blog", "shop_data", false),
+            ("stack-blog", "data", false),
+            (role::CLUSTER, "shop_data", true),
+        ] {
+            let mut spec = ServiceSpec {
+                name: "blog_web".into(),
+                stack: "blog".into(),
+                image_digest: vec![1; 32],
+                ..ServiceSpec::default()
+            };
+            let base = ServiceDefinition::new(&spec, ContentDigests::default(), [7; 16]);
+            spec.volumes.push(VolumeMount {
+                source: added_volume.into(),
+                ..VolumeMount::default()
+            });
+            let files = repository_with(signer_role, &base);
+            let mut repository = verify(&files);
+            let vouches = signer_may_use_volumes(&mut repository, &files, &base.path(), &spec).expect("valid metadata");
+            let excess = find_excess(&mut repository, &files, &base, &spec).expect("valid metadata");
+            assert_eq!((vouches, excess.is_none()), (is_signed, is_signed), "{signer_role} {added_volume}");
         }
     }
 }
