@@ -282,7 +282,8 @@ impl ServiceDefinitionSigner {
         spec: &ServiceSpec,
         current: Option<&ServiceSpec>,
     ) -> Result<Option<ServiceDefinition>, ClientError> {
-        let Some(definition) = current.and_then(|current| earlier_definition(spec, current)) else {
+        let policy = self.session.policy();
+        let Some(definition) = current.and_then(|current| earlier_definition(policy, spec, current)) else {
             return Ok(None);
         };
         let is_signed = Box::pin(self.vouches_for(spec, &definition.path(), definition.target())).await?;
@@ -476,10 +477,11 @@ fn has_signed_sandbox(current: &ServiceSpec, spec: &ServiceSpec) -> bool {
     ServiceDefinition::parse(&current.definition).is_ok_and(|signed| signed.spec().sandbox == spec.sandbox)
 }
 
-/// Returns the definition in `current`, unless it is of another service than `spec`. The name alone does not show that,
-/// because the key of any stack can sign a service with any name.
-fn earlier_definition(spec: &ServiceSpec, current: &ServiceSpec) -> Option<ServiceDefinition> {
+/// Returns the definition in `current`, unless it is revoked, or of another service than `spec`. The name alone does not
+/// show that, because the key of any stack can sign a service with any name.
+fn earlier_definition(policy: &TrustPolicy, spec: &ServiceSpec, current: &ServiceSpec) -> Option<ServiceDefinition> {
     let definition = ServiceDefinition::of_spec(current).ok()?;
+    check_not_revoked(policy, &definition).ok()?;
     (definition.spec().stack == spec.stack && definition.spec().name == spec.name).then_some(definition)
 }
 
