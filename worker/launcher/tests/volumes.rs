@@ -55,6 +55,26 @@ fn append_and_list(
 }
 
 #[test]
+fn task_does_not_get_the_anonymous_volume_of_an_earlier_task_with_its_id() {
+    if !has_root() {
+        return;
+    }
+    let mut node = TestLauncher::start();
+    let image = || vec![LayerArchiveBuilder::scratch()];
+    append_and_list(&mut node, "first", image(), ["/data", "planted"], |spec| {
+        spec.volumes = vec![at(Some("left"), "/data")];
+    });
+    let mut spec = node.spec("second", image(), &["keep", "/data", "word"]);
+    spec.volumes = vec![at(None, "/data")];
+    // This is what a failed removal leaves behind.
+    let volumes = node.data().join("launcher/volumes");
+    fs::rename(volumes.join("left"), volumes.join(format!("{}.0", spec.task))).unwrap();
+
+    let error = node.start_task(&spec).unwrap_err();
+    assert!(error.message.contains("an earlier task"), "{error}");
+}
+
+#[test]
 fn new_volume_is_initialized_from_image_and_persists() {
     if !has_root() {
         return;

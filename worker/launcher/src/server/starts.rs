@@ -157,6 +157,9 @@ impl LauncherServer {
         if let Some(WritableLayer::Volume(name)) = &writable_layer {
             // The writable layer's volume follows the spec's volumes, and the launcher removes it like any anonymous volume.
             record.volumes.push(name.clone());
+        }
+        self.volumes.check_anonymous_are_new(&record.volumes)?;
+        if let Some(WritableLayer::Volume(name)) = &writable_layer {
             self.open_volume(name, 0)?;
         }
         self.directories.save(record)?;

@@ -89,6 +89,19 @@ impl VolumeStore {
         )))
     }
 
+    /// Fails if an anonymous volume among `names` exists. Its removal has then failed or not ended, and a manager can give
+    /// the id of the task that has filled it to a task of another service.
+    pub(crate) fn check_anonymous_are_new(&self, names: &[String]) -> io::Result<()> {
+        for name in names.iter().filter(|name| task_of(name).is_some()) {
+            if self.path(name).try_exists()? {
+                return Err(io::Error::other(
+                    "an anonymous volume of an earlier task with the same id is not removed yet",
+                ));
+            }
+        }
+        Ok(())
+    }
+
     /// Creates a volume if it does not exist. `bytes` is the volume's size limit, and 0 means no limit. A
     /// size-limited volume has its own file system. For such a volume, returns the mount to attach over the
     /// volume's `root` subdirectory.
