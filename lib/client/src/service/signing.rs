@@ -191,7 +191,12 @@ impl ServiceDefinitionSigner {
     }
 
     /// Returns whether `target` is signed at `path`, by a key that may choose the content of the service `spec`.
-    async fn vouches_for(&mut self, spec: &ServiceSpec, path: &str, target: Target) -> Result<bool, ClientError> {
+    async fn vouches_for(
+        &mut self,
+        spec: &ServiceSpec,
+        path: &str,
+        target: Target,
+    ) -> Result<bool, ClientError> {
         if self.session.find(path).await? != Some(target) {
             return Ok(false);
         }
@@ -479,7 +484,11 @@ fn has_signed_sandbox(current: &ServiceSpec, spec: &ServiceSpec) -> bool {
 
 /// Returns the definition in `current`, unless it is revoked, or of another service than `spec`. The name alone does not
 /// show that, because the key of any stack can sign a service with any name.
-fn earlier_definition(policy: &TrustPolicy, spec: &ServiceSpec, current: &ServiceSpec) -> Option<ServiceDefinition> {
+fn earlier_definition(
+    policy: &TrustPolicy,
+    spec: &ServiceSpec,
+    current: &ServiceSpec,
+) -> Option<ServiceDefinition> {
     let definition = ServiceDefinition::of_spec(current).ok()?;
     check_not_revoked(policy, &definition).ok()?;
     (definition.spec().stack == spec.stack && definition.spec().name == spec.name).then_some(definition)

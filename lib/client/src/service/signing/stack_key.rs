@@ -6,8 +6,8 @@
 
 use bulkhead_proto::wire::ServiceSpec;
 use bulkhead_trust::{
-    AdmissionDenial, ExpiryCheck, MetadataFiles, MetadataFreshness, ServiceDefinition, SignedContent, TrustError,
-    TrustedRepository, VerifiedTarget, check_volume_access, is_foreign_volume, role,
+    AdmissionDenial, ExpiryCheck, MetadataFiles, MetadataFreshness, ServiceDefinition, SignedContent,
+    TrustError, TrustedRepository, VerifiedTarget, check_volume_access, is_foreign_volume, role,
 };
 
 use crate::error::{ClientError, Code};
@@ -45,14 +45,20 @@ pub(super) async fn may_vouch(
     path: &str,
     spec: &ServiceSpec,
 ) -> Result<bool, ClientError> {
-    if session.has_hidden_roles || foreign_volumes(spec).next().is_none() || !session.holds_key_of(role::CLUSTER)? {
+    if session.has_hidden_roles
+        || foreign_volumes(spec).next().is_none()
+        || !session.holds_key_of(role::CLUSTER)?
+    {
         return Ok(true);
     }
     let allowed = session
         .remote
         .read(|repository, files| signer_may_use_volumes(repository, files, path, spec));
     let allowed = Box::pin(allowed).await;
-    if allowed.as_ref().is_err_and(|error| error.code() == Code::NotFound) {
+    if allowed
+        .as_ref()
+        .is_err_and(|error| error.code() == Code::NotFound)
+    {
         session.has_hidden_roles = true; // it then signs only in the role of the stack
         return Ok(true);
     }
@@ -111,7 +117,7 @@ fn find_denied_volume(
 /// Returns the named volumes of `spec` that lack the prefix of its stack.
 fn foreign_volumes(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
     let sources = spec.volumes.iter().map(|mount| mount.source.as_str());
-    sources.filter(|name| !name.is_empty() && is_foreign_volume(&spec.stack, name))
+    sources.filter(move |name| !name.is_empty() && is_foreign_volume(&spec.stack, name))
 }
 
 /// Returns the text of a denial. Missing metadata is an error, so that the session fetches it.
@@ -126,8 +132,8 @@ fn reason_of(denial: AdmissionDenial) -> Result<Option<String>, TrustError> {
 mod tests {
     use bulkhead_proto::wire::VolumeMount;
     use bulkhead_trust::{
-        ContentDigests, Ed25519Signer, RepositoryEditor, RoleSigners, RollbackCheck,
-        Signer as _, Target, create_repository, path, publish,
+        ContentDigests, Ed25519Signer, RepositoryEditor, RoleSigners, RollbackCheck, Signer as _, Target,
+        create_repository, path, publish,
     };
 
     use super::*;
@@ -215,9 +221,14 @@ mod tests {
             });
             let files = repository_with(signer_role, &base);
             let mut repository = verify(&files);
-            let vouches = signer_may_use_volumes(&mut repository, &files, &base.path(), &spec).expect("valid metadata");
+            let vouches =
+                signer_may_use_volumes(&mut repository, &files, &base.path(), &spec).expect("valid metadata");
             let excess = find_excess(&mut repository, &files, &base, &spec).expect("valid metadata");
-            assert_eq!((vouches, excess.is_none()), (is_signed, is_signed), "{signer_role} {added_volume}");
+            assert_eq!(
+                (vouches, excess.is_none()),
+                (is_signed, is_signed),
+                "{signer_role} {added_volume}"
+            );
         }
     }
 }

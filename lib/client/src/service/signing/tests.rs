@@ -142,7 +142,11 @@ fn definition_of_another_stack_vouches_for_no_image_or_config() {
         ("blog", "shop_web", false),
         ("shop", "shop_db", false),
     ] {
-        let earlier = earlier_definition(&TrustPolicy::default(), &service("shop", "shop_web"), &service(stack, name));
+        let earlier = earlier_definition(
+            &TrustPolicy::default(),
+            &service("shop", "shop_web"),
+            &service(stack, name),
+        );
         assert_eq!(earlier.is_some(), vouches, "{stack} {name}");
     }
 }
