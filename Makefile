@@ -9,10 +9,10 @@ HOST := $(shell rustc -vV | sed -n 's/^host: //p')
 DEBUG := $(TARGET_DIR)/$(HOST)/debug
 CARGO_QUIET := bash tools/scripts/cargo-quiet.sh
 DEMO_BINARIES := bulkhead-manager bulkhead-probe bulkhead bulkhead-worker bulkhead-proxy bulkhead-launcher
-BINARIES := $(DEMO_BINARIES) bulkhead-simulated-worker bulkhead-provider bulkhead-init
+BINARIES := $(DEMO_BINARIES) bulkhead-simulated-worker bulkhead-provider bulkhead-init bulkhead-chaos
 # Listed explicitly: in a build with the simulator, Cargo would also enable its features for them, such as the pausable clock.
 DEMO_PACKAGES := -p bulkhead-manager -p bulkhead-probe -p bulkhead-cli -p bulkhead-worker -p bulkhead-proxy -p bulkhead-launcher
-PACKAGES := $(DEMO_PACKAGES) -p bulkhead-simulated-worker -p bulkhead-providers -p bulkhead-init
+PACKAGES := $(DEMO_PACKAGES) -p bulkhead-simulated-worker -p bulkhead-providers -p bulkhead-init -p bulkhead-chaos
 
 .PHONY: all setup test test-full bench golden demo compose-image compose-up compose-down package lint clean
 
@@ -25,11 +25,9 @@ define link
 	done
 endef
 
-# bulkhead-chaos contains the simulator, so it has its own Cargo command. See PACKAGES.
 all: setup
 	cargo build --release --locked $(PACKAGES) --bins
-	cargo build --release --locked -p bulkhead-chaos --bins
-	$(call link,release,$(BINARIES) bulkhead-chaos)
+	$(call link,release,$(BINARIES))
 
 # Installs the only native dependency: libseccomp's static archive and headers.
 setup:

@@ -67,23 +67,23 @@ const BUDGET_PER_OPERATION: usize = 100;
 /// An operation is recorded when it is sent, because other clients may see its effect even if its sender
 /// stops.
 #[derive(Debug, Default)]
-pub(crate) struct OperationHistories(BTreeMap<usize, Vec<Option<ClientOperation>>>);
+pub struct OperationHistories(BTreeMap<usize, Vec<Option<ClientOperation>>>);
 
 /// The combined result, for all objects, of two linearizability checks. One check searches for a valid order
 /// of the operations, and the other uses their order in the Raft log.
 #[derive(Debug, Default)]
-pub(crate) struct LinearizabilitySummary {
+pub struct LinearizabilitySummary {
     /// The number of operations for which the linearizability search found a valid order.
-    pub(crate) checked: u64,
+    pub checked: u64,
     /// The number of objects for which the linearizability search reached its work limit without a result.
-    pub(crate) inconclusive: u64,
-    pub(crate) violations: Vec<InvariantViolation>,
+    pub inconclusive: u64,
+    pub violations: Vec<InvariantViolation>,
 }
 
 impl OperationHistories {
     /// Records that a client sent an operation, and returns the operation's index in the history. The outcome
     /// is unknown until the response is recorded.
-    pub(crate) fn record_call(&mut self, object: usize, called: u64, action: ReadOrCompareAndSwap) -> usize {
+    pub fn record_call(&mut self, object: usize, called: u64, action: ReadOrCompareAndSwap) -> usize {
         let history = self.0.entry(object).or_default();
         history.push(Some(ClientOperation {
             called,
@@ -96,7 +96,7 @@ impl OperationHistories {
     }
 
     /// Records a response: its outcome and log index, or `None` if the operation was definitely not applied.
-    pub(crate) fn record_response(
+    pub fn record_response(
         &mut self,
         object: usize,
         number: usize,
@@ -118,7 +118,7 @@ impl OperationHistories {
     }
 
     /// Records a completed read that saw `value` at log index `index`.
-    pub(crate) fn record_read(
+    pub fn record_read(
         &mut self,
         object: usize,
         (called, returned): (u64, u64),
@@ -136,7 +136,7 @@ impl OperationHistories {
 
     /// Checks in two ways that each object's history is linearizable: by searching for a valid order of the
     /// operations, and by replaying them in Raft log order.
-    pub(crate) fn check(&self) -> LinearizabilitySummary {
+    pub fn check(&self) -> LinearizabilitySummary {
         let mut summary = LinearizabilitySummary::default();
         for (object, history) in &self.0 {
             let operations: Vec<ClientOperation> = history.iter().copied().flatten().collect();

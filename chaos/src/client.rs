@@ -16,17 +16,17 @@ use tonic::{Response, Status};
 use crate::check::{OperationOutcome, ReadOrCompareAndSwap};
 use crate::counts::ChaosEventKind;
 use crate::history::{PREFIX, SharedClientHistory, WriteOutcome};
+use crate::rng::SimRng;
 use crate::rules::InvariantRule;
-use crate::sim::rng::SimRng;
 
 /// The image of the services that clients create.
-pub(crate) const IMAGE: &str = "bulkhead-chaos:probe";
+pub const IMAGE: &str = "bulkhead-chaos:probe";
 /// The number of objects that all clients compete to update. Each object acts as a register: it is a service
 /// with no replicas, and one of its labels holds the register's value.
-pub(crate) const REGISTERS: usize = 4;
+pub const REGISTERS: usize = 4;
 const LABEL: &str = "value";
 /// Timeout for one RPC; much longer than a manager takes to respond, even when there is no leader.
-pub(crate) const RPC_TIMEOUT: Duration = Duration::from_secs(2);
+pub const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time after which a writing client gives up on one manager and tries the next. This way the client
 /// measures the availability of the cluster, not of one stalled manager.
 const FAILOVER_TIMEOUT: Duration = Duration::from_millis(400);
@@ -39,7 +39,7 @@ const MAX_SECRETS: usize = 200;
 
 /// The outcome of a write request.
 #[derive(Debug)]
-pub(crate) enum WriteRequestOutcome<T> {
+pub enum WriteRequestOutcome<T> {
     /// The write was applied. Holds the response.
     Done(T),
     Rejected,
@@ -47,19 +47,19 @@ pub(crate) enum WriteRequestOutcome<T> {
 }
 
 impl<T> WriteRequestOutcome<T> {
-    pub(crate) fn is_done(&self) -> bool {
+    pub fn is_done(&self) -> bool {
         matches!(self, Self::Done(..))
     }
 }
 
 /// A client with its own connection to each manager.
 #[derive(Debug)]
-pub(crate) struct ControlApiClient {
-    pub(crate) managers: ManagerClients,
-    pub(crate) history: SharedClientHistory,
-    pub(crate) rng: SimRng,
+pub struct ControlApiClient {
+    pub managers: ManagerClients,
+    pub history: SharedClientHistory,
+    pub rng: SimRng,
     /// The minimum timeout of each attempt of a request. A slow network needs this lower limit.
-    pub(crate) min_timeout: Duration,
+    pub min_timeout: Duration,
     number: u64,
     serial: u64,
     created_secrets: VecDeque<String>,
@@ -67,12 +67,7 @@ pub(crate) struct ControlApiClient {
 
 impl ControlApiClient {
     /// Creates a client. `number` must be unique within the run.
-    pub(crate) fn new(
-        number: u64,
-        seed: u64,
-        managers: ManagerClients,
-        history: &SharedClientHistory,
-    ) -> Self {
+    pub fn new(number: u64, seed: u64, managers: ManagerClients, history: &SharedClientHistory) -> Self {
         Self {
             managers,
             history: history.clone(),
@@ -85,12 +80,12 @@ impl ControlApiClient {
     }
 
     /// Returns the index of a random manager.
-    pub(crate) fn random_manager(&self) -> usize {
+    pub fn random_manager(&self) -> usize {
         self.rng.below(self.managers.count())
     }
 
     /// Sends a write to each manager in turn until one responds. `attempt_timeout` is the timeout of one attempt.
-    pub(crate) async fn send_with_retry<R: Clone, T, F>(
+    pub async fn send_with_retry<R: Clone, T, F>(
         &mut self,
         attempt_timeout: Duration,
         request: R,
@@ -133,7 +128,7 @@ impl ControlApiClient {
     }
 
     /// Creates a secret. Returns whether the write was acknowledged.
-    pub(crate) async fn write(&mut self) -> bool {
+    pub async fn write(&mut self) -> bool {
         self.serial += 1;
         let name = format!("{PREFIX}{}-{}", self.number, self.serial);
         let Ok(mut request) = secret(name.clone().into_bytes()) else {
@@ -184,7 +179,7 @@ impl ControlApiClient {
     }
 
     /// Reads a service from a random manager. Returns its spec, its version and the log index of the read.
-    pub(crate) async fn read_service(&mut self, name: &str) -> Option<(ServiceSpec, u64, u64)> {
+    pub async fn read_service(&mut self, name: &str) -> Option<(ServiceSpec, u64, u64)> {
         let (manager, sent_us) = (self.random_manager(), self.history.now_us());
         let mut control = self.managers.control(manager).ok()?;
         let newest = self.history.lock().last_acked_index;
@@ -214,11 +209,7 @@ impl ControlApiClient {
     }
 
     /// Updates a service's spec if the service still has `version`.
-    pub(crate) async fn update(
-        &mut self,
-        spec: ServiceSpec,
-        version: u64,
-    ) -> WriteRequestOutcome<ChangeResponse> {
+    pub async fn update(&mut self, spec: ServiceSpec, version: u64) -> WriteRequestOutcome<ChangeResponse> {
         let Ok(request_id) = new_id() else {
             return WriteRequestOutcome::Unknown;
         };
@@ -233,7 +224,7 @@ impl ControlApiClient {
     }
 
     /// Reads a random register (an object that all clients compete to update), and usually tries to update it.
-    pub(crate) async fn contend(&mut self) {
+    pub async fn contend(&mut self) {
         let register = self.rng.below(REGISTERS);
         let called = self.history.now_us();
         let Some((spec, version, index)) = self.read_service(&register_name(register)).await else {
@@ -292,7 +283,7 @@ impl ControlApiClient {
     }
 
     /// Sets a node's availability. Returns whether the update was acknowledged.
-    pub(crate) async fn set_availability(&mut self, node: &str, availability: Availability) -> bool {
+    pub async fn set_availability(&mut self, node: &str, availability: Availability) -> bool {
         let Ok(request) = update_node_request(node, availability) else {
             return false;
         };
@@ -301,7 +292,7 @@ impl ControlApiClient {
     }
 
     /// Starts a root CA rotation. Returns whether the request was acknowledged.
-    pub(crate) async fn rotate(&mut self) -> bool {
+    pub async fn rotate(&mut self) -> bool {
         let Ok(request) = rotate_root_request() else {
             return false;
         };
@@ -311,10 +302,7 @@ impl ControlApiClient {
 }
 
 /// Creates the registers: services without tasks whose label all clients compete to update.
-pub(crate) async fn create_registers(
-    control: &mut Control,
-    history: &SharedClientHistory,
-) -> anyhow::Result<()> {
+pub async fn create_registers(control: &mut Control, history: &SharedClientHistory) -> anyhow::Result<()> {
     for register in 0..REGISTERS {
         let to = register as u64 + 1;
         let request = create_service_request(ServiceSpec {
@@ -337,7 +325,7 @@ pub(crate) async fn create_registers(
 }
 
 /// Builds a request to create a service. The request has a new request ID, so it is safe to retry.
-pub(crate) fn create_service_request(spec: ServiceSpec) -> anyhow::Result<CreateServiceRequest> {
+pub fn create_service_request(spec: ServiceSpec) -> anyhow::Result<CreateServiceRequest> {
     Ok(CreateServiceRequest {
         request_id: new_id()?,
         service_id: new_id()?,
@@ -346,7 +334,7 @@ pub(crate) fn create_service_request(spec: ServiceSpec) -> anyhow::Result<Create
 }
 
 /// Builds a request to remove the named object.
-pub(crate) fn remove_request(kind: Kind, name: &str) -> anyhow::Result<RemoveRequest> {
+pub fn remove_request(kind: Kind, name: &str) -> anyhow::Result<RemoveRequest> {
     Ok(RemoveRequest {
         request_id: new_id()?,
         kind: kind.into(),
@@ -356,10 +344,7 @@ pub(crate) fn remove_request(kind: Kind, name: &str) -> anyhow::Result<RemoveReq
 }
 
 /// Builds a request to set a node's availability.
-pub(crate) fn update_node_request(
-    node: &str,
-    availability: Availability,
-) -> anyhow::Result<UpdateNodeRequest> {
+pub fn update_node_request(node: &str, availability: Availability) -> anyhow::Result<UpdateNodeRequest> {
     Ok(UpdateNodeRequest {
         request_id: new_id()?,
         selector: node.to_owned(),
@@ -369,14 +354,14 @@ pub(crate) fn update_node_request(
 }
 
 /// Builds a request to rotate the root CA.
-pub(crate) fn rotate_root_request() -> anyhow::Result<RotateRootRequest> {
+pub fn rotate_root_request() -> anyhow::Result<RotateRootRequest> {
     Ok(RotateRootRequest {
         request_id: new_id()?,
         ..RotateRootRequest::default()
     })
 }
 
-pub(crate) fn register_name(register: usize) -> String {
+pub fn register_name(register: usize) -> String {
     format!("{PREFIX}register-{register}")
 }
 

@@ -1,12 +1,6 @@
 //! The command line of `bulkhead-chaos`, with one module per command.
 
-mod attack;
-mod flood;
 mod live;
-#[cfg(feature = "mutants")]
-mod mutants;
-mod partitions;
-mod sim;
 mod stack;
 
 use std::path::PathBuf;
@@ -36,16 +30,6 @@ struct ChaosArgs {
 
 #[derive(Debug, Subcommand)]
 enum ChaosCommand {
-    /// Simulate one cluster per seed in this process, with real Raft replicas and log stores or with complete
-    /// daemons.
-    Sim(sim::SimArgs),
-    /// Measure write recovery time and leader changes in partitioned, simulated five-member clusters. Exits
-    /// with 1 if any topology needs more than 2 s or more than 2 leader changes.
-    Partitions(partitions::PartitionTestArgs),
-    /// Flood three in-process managers with writes in real time, so that consensus, snapshots and log purges
-    /// compete for minutes. Exits with 1 if the leader changed or an invariant was violated, and with 2 if no
-    /// write was acknowledged.
-    Flood(flood::WriteFloodTestArgs),
     /// Inject faults into a new local cluster with one network namespace per node. With --target, use an
     /// existing cluster created with --allow-fault-injection. Requires root, `ip` and `nft`.
     Live(live::ChaosRunArgs),
@@ -63,36 +47,17 @@ enum ChaosCommand {
         #[arg(long, value_name = "PATH")]
         socket: PathBuf,
     },
-    /// Replay every attack that once succeeded against a new cluster, using keys from its data directories,
-    /// and report how each was blocked. Exits with 1 if an attack succeeded or was blocked by an unexpected
-    /// check. Requires root.
-    Attack(attack::AttackArgs),
     /// Revert the faults that a killed run left behind.
     Cleanup {
         /// Directory of the undo logs that record the injected faults.
         #[arg(long, value_name = "DIR", default_value_os_t = default_journal_dir())]
         state: PathBuf,
     },
-    /// Enable each mutant (injected bug) in turn, and count the simulation seeds needed to detect it.
-    #[cfg(feature = "mutants")]
-    Mutants(mutants::MutantsArgs),
 }
 
 /// Parses the command line and runs the command.
 pub fn main() -> ExitCode {
-    let arguments = match ChaosArgs::try_parse() {
-        Ok(arguments) => arguments,
-        Err(error) => {
-            let failed = error.use_stderr();
-            let _printed = error.print(); // there is nowhere else to report a failure to print
-            return ExitCode::from(if failed { EXIT_HARNESS_ERROR } else { 0 });
-        }
-    };
-    let out = &mut std::io::stdout();
-    let result = match arguments.command {
-        ChaosCommand::Sim(sim) => sim.run(out),
-        ChaosCommand::Partitions(partitions) => partitions.run(out),
-        ChaosCommand::Flood(flood) => flood.run(out),
+    run_command(|arguments: ChaosArgs| match arguments.command {
         ChaosCommand::Live(live) => live.run(),
         ChaosCommand::Compose(compose) => compose.run(),
         ChaosCommand::Run(run) => run.run(),
@@ -100,15 +65,26 @@ pub fn main() -> ExitCode {
         ChaosCommand::LoadBalancer { socket } => runtime()
             .and_then(|runtime| runtime.block_on(load_balancer::serve(&socket)))
             .map(|()| ChaosRunVerdict::Pass),
-        ChaosCommand::Attack(attack) => attack.run(),
-        ChaosCommand::Cleanup { state } => clean_up(&state, out).map(|()| ChaosRunVerdict::Pass),
-        #[cfg(feature = "mutants")]
-        ChaosCommand::Mutants(mutants) => mutants.run(out),
+        ChaosCommand::Cleanup { state } => {
+            clean_up(&state, &mut std::io::stdout()).map(|()| ChaosRunVerdict::Pass)
+        }
+    })
+}
+
+/// Parses the command line, passes it to `run`, and returns the exit code of the verdict or of the error.
+pub fn run_command<A: Parser>(run: impl FnOnce(A) -> anyhow::Result<ChaosRunVerdict>) -> ExitCode {
+    let arguments = match A::try_parse() {
+        Ok(arguments) => arguments,
+        Err(error) => {
+            let failed = error.use_stderr();
+            let _printed = error.print(); // there is nowhere else to report a failure to print
+            return ExitCode::from(if failed { EXIT_HARNESS_ERROR } else { 0 });
+        }
     };
-    match result {
+    match run(arguments) {
         Ok(verdict) => ExitCode::from(verdict.exit_code()),
         Err(error) => {
-            eprintln!("bulkhead-chaos: {error:#}");
+            eprintln!("{}: {error:#}", A::command().get_name());
             ExitCode::from(EXIT_HARNESS_ERROR)
         }
     }
@@ -116,7 +92,7 @@ pub fn main() -> ExitCode {
 
 /// The locations of a cluster's binaries and data.
 #[derive(Debug, clap::Args)]
-struct ClusterDirectoryArgs {
+pub struct ClusterDirectoryArgs {
     /// Directory of the cluster's binaries (default: the directory of this binary).
     #[arg(long, value_name = "DIR")]
     bin: Option<PathBuf>,
@@ -126,7 +102,7 @@ struct ClusterDirectoryArgs {
 }
 
 impl ClusterDirectoryArgs {
-    fn bin_dir(&self) -> anyhow::Result<PathBuf> {
+    pub fn bin_dir(&self) -> anyhow::Result<PathBuf> {
         match &self.bin {
             // Some attacks run the CLI in another directory.
             Some(directory) => Ok(std::path::absolute(directory)?),
@@ -134,12 +110,12 @@ impl ClusterDirectoryArgs {
         }
     }
 
-    fn parent_dir(&self) -> PathBuf {
+    pub fn parent_dir(&self) -> PathBuf {
         self.directory.clone().unwrap_or_else(std::env::temp_dir)
     }
 
     /// Returns the configuration of a new cluster whose directory name starts with `prefix`.
-    fn cluster_config(
+    pub fn cluster_config(
         &self,
         prefix: &'static str,
         network: TestNetworkKind,
@@ -156,13 +132,13 @@ impl ClusterDirectoryArgs {
 }
 
 /// Returns the directory of this binary.
-fn executable_dir() -> anyhow::Result<PathBuf> {
+pub fn executable_dir() -> anyhow::Result<PathBuf> {
     let executable = std::env::current_exe().context("could not find the path of this executable")?;
     Ok(executable.parent().map(PathBuf::from).unwrap_or_default())
 }
 
 /// Builds the runtime for commands that drive real processes.
-fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
+pub fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     builder
         .worker_threads(2)
@@ -172,7 +148,7 @@ fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
 }
 
 /// Parses a duration in minutes, up to one day.
-fn minutes(text: &str) -> Result<f64, String> {
+pub fn minutes(text: &str) -> Result<f64, String> {
     let number: f64 = text.parse().map_err(|_| "not a number".to_owned())?;
     if (0.3..=1_440.0).contains(&number) {
         return Ok(number);
@@ -181,7 +157,7 @@ fn minutes(text: &str) -> Result<f64, String> {
 }
 
 /// Parses `M+W`: 1 to 9 managers and at most 32 workers.
-fn nodes(text: &str) -> Result<(u8, u8), String> {
+pub fn nodes(text: &str) -> Result<(u8, u8), String> {
     const MAX_WORKERS: u8 = 32;
     let parsed = text.split_once('+').and_then(|(managers, workers)| {
         let (managers, workers) = (managers.parse().ok()?, workers.parse().ok()?);
@@ -190,9 +166,4 @@ fn nodes(text: &str) -> Result<(u8, u8), String> {
     parsed.ok_or_else(|| {
         format!("expected MANAGERS+WORKERS, e.g. 3+3, with 1 to 9 managers and at most {MAX_WORKERS} workers")
     })
-}
-
-/// Returns the number of concurrent runs, by default the number of CPUs.
-fn jobs(requested: Option<usize>) -> usize {
-    requested.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from))
 }

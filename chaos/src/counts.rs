@@ -7,12 +7,21 @@ use std::ops::Index;
 use serde::Serialize;
 
 use crate::report::RequiredEventCount;
-use crate::sim::SimulationScope;
+
+/// The part of the system that a simulation runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum SimulationScope {
+    /// A simulation of only the Raft replicas and their log stores.
+    Core,
+    /// A simulation of complete manager and worker daemons, including TLS, the API and an administrator.
+    Wire,
+}
 
 /// A kind of event that is counted during a fault injection run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum ChaosEventKind {
+pub enum ChaosEventKind {
     /// Writes that were acknowledged.
     AcknowledgedWrites,
     /// Writes that were definitely not applied.
@@ -168,7 +177,7 @@ const SIMULATED: &[(ChaosEventKind, &str, MinRate, MinRate)] = &[
 
 /// The number of times that each kind of event, such as a read or a fault, occurred in a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct ChaosEventCounts(BTreeMap<ChaosEventKind, u64>);
+pub struct ChaosEventCounts(BTreeMap<ChaosEventKind, u64>);
 
 impl Default for ChaosEventCounts {
     /// Starts every counter at zero, so that a report also lists events that never occurred.
@@ -186,25 +195,25 @@ impl Index<ChaosEventKind> for ChaosEventCounts {
 }
 
 impl ChaosEventCounts {
-    pub(crate) fn count(&mut self, counter: ChaosEventKind, amount: u64) {
+    pub fn count(&mut self, counter: ChaosEventKind, amount: u64) {
         *self.0.entry(counter).or_default() += amount;
     }
 
     /// Adds the counts of another run.
-    pub(crate) fn add(&mut self, other: &ChaosEventCounts) {
+    pub fn add(&mut self, other: &ChaosEventCounts) {
         for (counter, amount) in &other.0 {
             self.count(*counter, *amount);
         }
     }
 
     /// Returns a copy that contains only the counters in `these`.
-    pub(crate) fn only(&self, these: &[ChaosEventKind]) -> Self {
+    pub fn only(&self, these: &[ChaosEventKind]) -> Self {
         Self(these.iter().map(|counter| (*counter, self[*counter])).collect())
     }
 
     /// Returns the required and the actual number of occurrences of each kind of event, for `runs`
     /// simulations of the type `level`.
-    pub(crate) fn coverage(&self, level: SimulationScope, runs: u64) -> Vec<RequiredEventCount> {
+    pub fn coverage(&self, level: SimulationScope, runs: u64) -> Vec<RequiredEventCount> {
         let rows = SIMULATED.iter().map(|(counter, label, core, wire)| {
             let (share, of) = match level {
                 SimulationScope::Core => core,

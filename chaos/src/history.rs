@@ -11,11 +11,11 @@ use crate::counts::{ChaosEventCounts, ChaosEventKind};
 use crate::rules::{InvariantRule, InvariantViolation};
 
 /// The name prefix of the secrets that clients create. The client number and a serial number follow.
-pub(crate) const PREFIX: &str = "chaos-";
+pub const PREFIX: &str = "chaos-";
 
 /// The last known outcome of the writes to an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum WriteOutcome {
+pub enum WriteOutcome {
     /// A creation or removal was sent, and its outcome is unknown.
     Unknown,
     /// The creation was acknowledged.
@@ -28,41 +28,41 @@ pub(crate) enum WriteOutcome {
 
 /// The timing of an acknowledged write: when the client first sent it, and when the response arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct AcknowledgedWrite {
-    pub(crate) sent_us: u64,
-    pub(crate) done_us: u64,
+pub struct AcknowledgedWrite {
+    pub sent_us: u64,
+    pub done_us: u64,
 }
 
 /// An attempt of a control API request that got an error, or a write that ran out of retries.
 #[derive(Debug)]
-pub(crate) struct FailedApiRequest {
+pub struct FailedApiRequest {
     /// The index of the manager that received the request.
-    pub(crate) manager: usize,
-    pub(crate) sent_us: u64,
-    pub(crate) done_us: u64,
-    pub(crate) error: String,
+    pub manager: usize,
+    pub sent_us: u64,
+    pub done_us: u64,
+    pub error: String,
 }
 
 /// The client operations and invariant violations that were recorded during a fault injection run.
 #[derive(Debug, Default)]
-pub(crate) struct ClientHistoryData {
-    pub(crate) counts: ChaosEventCounts,
+pub struct ClientHistoryData {
+    pub counts: ChaosEventCounts,
     /// The last known write outcome of each object that only one client writes, keyed by object name.
-    pub(crate) objects: BTreeMap<String, WriteOutcome>,
-    pub(crate) acks: Vec<AcknowledgedWrite>,
-    pub(crate) failures: Vec<FailedApiRequest>,
+    pub objects: BTreeMap<String, WriteOutcome>,
+    pub acks: Vec<AcknowledgedWrite>,
+    pub failures: Vec<FailedApiRequest>,
     /// The log index of the latest acknowledged write. A read that starts now must see it.
-    pub(crate) last_acked_index: u64,
+    pub last_acked_index: u64,
     /// The operation histories of the objects that several clients updated concurrently.
-    pub(crate) contended: OperationHistories,
+    pub contended: OperationHistories,
     /// The invariant violations found so far in the run.
-    pub(crate) violations: Vec<InvariantViolation>,
+    pub violations: Vec<InvariantViolation>,
 }
 
 impl ClientHistoryData {
     /// Compares the recorded outcomes with the names of the objects that exist at the end, and returns the
     /// violations.
-    pub(crate) fn check_final_state(&self, existing: &BTreeSet<String>) -> Vec<(InvariantRule, String)> {
+    pub fn check_final_state(&self, existing: &BTreeSet<String>) -> Vec<(InvariantRule, String)> {
         let mut violations = Vec::new();
         for (name, outcome) in &self.objects {
             let kept = InvariantRule::NoLostWrites;
@@ -90,46 +90,46 @@ impl ClientHistoryData {
 
 /// A shared handle to the history of the current run.
 #[derive(Clone, Debug)]
-pub(crate) struct SharedClientHistory {
+pub struct SharedClientHistory {
     clock: Arc<dyn Clock>,
     data: Arc<Mutex<ClientHistoryData>>,
 }
 
 impl SharedClientHistory {
-    pub(crate) fn new(clock: Arc<dyn Clock>) -> Self {
+    pub fn new(clock: Arc<dyn Clock>) -> Self {
         Self {
             clock,
             data: Arc::default(),
         }
     }
 
-    pub(crate) fn lock(&self) -> MutexGuard<'_, ClientHistoryData> {
+    pub fn lock(&self) -> MutexGuard<'_, ClientHistoryData> {
         self.data.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Microseconds since the run began.
-    pub(crate) fn now_us(&self) -> u64 {
+    pub fn now_us(&self) -> u64 {
         u64::try_from(self.clock.monotonic().as_micros()).unwrap_or(u64::MAX)
     }
 
-    pub(crate) fn count(&self, counter: ChaosEventKind) {
+    pub fn count(&self, counter: ChaosEventKind) {
         self.lock().counts.count(counter, 1);
     }
 
     /// Records an invariant violation.
-    pub(crate) fn record_violation(&self, rule: InvariantRule, evidence: String) {
+    pub fn record_violation(&self, rule: InvariantRule, evidence: String) {
         let violation = InvariantViolation::new(rule, self.now_us(), evidence);
         self.lock().violations.push(violation);
     }
 
     /// Records that a creation or removal is about to be sent. Returns the current time.
-    pub(crate) fn record_send(&self, name: &str) -> u64 {
+    pub fn record_send(&self, name: &str) -> u64 {
         self.lock().objects.insert(name.to_owned(), WriteOutcome::Unknown);
         self.now_us()
     }
 
     /// Records that the write sent at `sent_us` was acknowledged at log index `index`.
-    pub(crate) fn record_ack(&self, name: &str, outcome: WriteOutcome, sent_us: u64, index: u64) {
+    pub fn record_ack(&self, name: &str, outcome: WriteOutcome, sent_us: u64, index: u64) {
         let done_us = self.now_us();
         let mut data = self.lock();
         data.counts.count(ChaosEventKind::AcknowledgedWrites, 1);
@@ -139,7 +139,7 @@ impl SharedClientHistory {
     }
 
     /// Records that the request that was sent to `manager` at `sent_us` has failed.
-    pub(crate) fn record_failure(&self, manager: usize, sent_us: u64, error: &str) {
+    pub fn record_failure(&self, manager: usize, sent_us: u64, error: &str) {
         let failure = FailedApiRequest {
             manager,
             sent_us,
@@ -150,7 +150,7 @@ impl SharedClientHistory {
     }
 
     /// Records that an object was definitely not created.
-    pub(crate) fn record_rejection(&self, name: &str) {
+    pub fn record_rejection(&self, name: &str) {
         self.count(ChaosEventKind::RejectedWrites);
         self.lock()
             .objects

@@ -13,7 +13,7 @@ use serde::Serialize;
 /// reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
-pub(crate) enum InvariantRule {
+pub enum InvariantRule {
     /// An acknowledged write is never lost, even if any machines lose power.
     NoLostWrites,
     /// A rejected write never takes effect.
@@ -78,21 +78,21 @@ pub(crate) enum InvariantRule {
 
 /// The bit flag for invariants that the Raft-only simulation checks. The other flags are for simulated
 /// daemons and for live clusters.
-pub(crate) const CORE: u8 = 1;
-pub(crate) const WIRE: u8 = 2;
-pub(crate) const LIVE: u8 = 4;
+pub const CORE: u8 = 1;
+pub const WIRE: u8 = 2;
+pub const LIVE: u8 = 4;
 const DAEMON_LEVELS: u8 = WIRE | LIVE;
 const ALL: u8 = CORE | DAEMON_LEVELS;
 
 impl InvariantRule {
     /// Returns the invariants that the given kinds of test run check. `levels` is a set of bit flags.
-    pub(crate) fn for_levels(levels: u8) -> impl Iterator<Item = InvariantRule> {
+    pub fn for_levels(levels: u8) -> impl Iterator<Item = InvariantRule> {
         let all = Self::value_variants().iter().copied();
         all.filter(move |rule| rule.entry().0 & levels != 0)
     }
 
     /// Returns the invariant as a sentence.
-    pub(crate) fn description(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         self.entry().1
     }
 
@@ -155,16 +155,16 @@ impl InvariantRule {
 
 /// A violation of an invariant, with its time and evidence.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct InvariantViolation {
-    pub(crate) rule: InvariantRule,
+pub struct InvariantViolation {
+    pub rule: InvariantRule,
     /// Microseconds since the run began.
-    pub(crate) at_us: u64,
+    pub at_us: u64,
     /// A description of the observation.
-    pub(crate) evidence: String,
+    pub evidence: String,
 }
 
 impl InvariantViolation {
-    pub(crate) fn new(rule: InvariantRule, at_us: u64, evidence: String) -> Self {
+    pub fn new(rule: InvariantRule, at_us: u64, evidence: String) -> Self {
         Self {
             rule,
             at_us,

@@ -12,17 +12,17 @@ use crate::client::RPC_TIMEOUT;
 use crate::rules::InvariantRule;
 
 /// After all faults are reverted, a write must succeed within this time.
-pub(crate) const WRITE_RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
+pub const WRITE_RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time within which the cluster must converge after all faults are reverted. It allows for a worker that
 /// was marked down during a long pause to rejoin and get tasks again.
-pub(crate) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(90);
+pub const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Checks that all managers are up to date, one root CA is left, every node is ready and `replicas` tasks are running.
 /// Returns those tasks.
 ///
 /// # Errors
 /// Returns the first violated invariant and its evidence.
-pub(crate) async fn check_converged(
+pub async fn check_converged(
     managers: &mut ManagerClients,
     services: &[String],
     replicas: usize,
@@ -95,12 +95,12 @@ pub(crate) async fn check_converged(
 }
 
 /// Returns whether a node is a manager or a worker, and not a standby.
-pub(crate) fn is_machine(node: &Node) -> bool {
+pub fn is_machine(node: &Node) -> bool {
     matches!(node.role(), Role::Manager | Role::Worker)
 }
 
 /// Lists all tasks of the services. Returns `None` if a request fails.
-pub(crate) async fn tasks_of(control: &mut Control, services: &[String]) -> Option<Vec<ListItem>> {
+pub async fn tasks_of(control: &mut Control, services: &[String]) -> Option<Vec<ListItem>> {
     let mut all = Vec::new();
     for service in services {
         let request = ListRequest {
@@ -117,7 +117,7 @@ pub(crate) async fn tasks_of(control: &mut Control, services: &[String]) -> Opti
 }
 
 /// Returns whether a task is running.
-pub(crate) fn is_running(task: &ListItem) -> bool {
+pub fn is_running(task: &ListItem) -> bool {
     let status = task.of::<Task>().and_then(|task| task.status.as_ref());
     status.is_some_and(|status| status.state() == TaskState::Running)
 }

@@ -57,7 +57,7 @@ if [ ${#launcher_tests[@]} != ${#selection[@]} ]; then
     machine_size=(-smp 2 -m 3072)
     # The test target gives the dependencies the features that they have in `make test`, so that both share one build.
     messages=$(cargo build --locked --workspace --bins --test e2e --message-format json-render-diagnostics)
-    for name in bulkhead bulkhead-{chaos,launcher,manager,probe,proxy,worker}; do
+    for name in bulkhead bulkhead-{launcher,manager,probe,proxy,sim,worker}; do
         install -D -s "$(sed -n "s|.*\"executable\":\"\([^\"]*/$name\)\".*|\1|p" <<<"$messages")" "$root/opt/bulkhead/$name"
     done
     install tests/guest/floods "$root/suites/floods"

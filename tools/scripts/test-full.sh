@@ -47,7 +47,7 @@ suite_rotation() {
     need_root
     setup networks
     build
-    "$debug/bulkhead-chaos" sim --seeds 100 --level wire --report chaos-report/rotations
+    "$debug/bulkhead-sim" run --seeds 100 --level wire --report chaos-report/rotations
     "$debug/bulkhead-chaos" run chaos/scenarios/rotation-with-manager-faults.yml --report chaos-report/manager-faults
     ignored_tests e2e ca_rotation_stress::
 }
@@ -55,8 +55,8 @@ suite_rotation() {
 suite_chaos() {
     setup networks
     build
-    "$debug/bulkhead-chaos" sim --seeds "${SEEDS:-1000}"
-    "$debug/bulkhead-chaos" sim --seeds 100 --level wire --report chaos-report/wire
+    "$debug/bulkhead-sim" run --seeds "${SEEDS:-1000}"
+    "$debug/bulkhead-sim" run --seeds 100 --level wire --report chaos-report/wire
     need_root
     "$debug/bulkhead-chaos" live --minutes "${MINUTES:-3}" --report chaos-report/live
     "$debug/bulkhead-chaos" live --plan tolerated --minutes 2 --report chaos-report/tolerated
@@ -131,8 +131,8 @@ suite_kernels() {
 suite_mutants() {
     need_root
     setup networks
-    build --features bulkhead-chaos/mutants
-    "$debug/bulkhead-chaos" mutants
+    build --features bulkhead-sim/mutants
+    "$debug/bulkhead-sim" mutants
 }
 
 suite_fuzz() {

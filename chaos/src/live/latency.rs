@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-use crate::sim::rng::SimRng;
+use crate::rng::SimRng;
 
 /// The delay that the latency fault adds to each packet: half of the round-trip time between any two nodes.
 const ONE_WAY_DELAY: Duration = Duration::from_millis(150);

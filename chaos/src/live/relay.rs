@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::sim::rng::SimRng;
+use crate::rng::SimRng;
 
 /// The way in which a TCP relay degrades the traffic that it forwards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,14 +3,14 @@
 use data_encoding::HEXLOWER;
 
 /// The width and height of a character in pixels.
-pub(crate) const GLYPH_SIZE: (u32, u32) = (7, 13);
+pub const GLYPH_SIZE: (u32, u32) = (7, 13);
 
 /// An RGB color.
-pub(crate) type Color = [u8; 3];
+pub type Color = [u8; 3];
 
 /// An image with a white background. Later shapes cover earlier ones.
 #[derive(Debug)]
-pub(crate) struct ChartCanvas {
+pub struct ChartCanvas {
     width: u32,
     height: u32,
     /// The SVG elements, one per line.
@@ -19,7 +19,7 @@ pub(crate) struct ChartCanvas {
 
 impl ChartCanvas {
     /// Creates a blank image.
-    pub(crate) fn new(width: u32, height: u32) -> Self {
+    pub fn new(width: u32, height: u32) -> Self {
         Self {
             width,
             height,
@@ -28,7 +28,7 @@ impl ChartCanvas {
     }
 
     /// Draws a filled rectangle that is at least one pixel wide and high.
-    pub(crate) fn fill(&mut self, (x, y): (u32, u32), (width, height): (u32, u32), color: Color) {
+    pub fn fill(&mut self, (x, y): (u32, u32), (width, height): (u32, u32), color: Color) {
         let width = width.max(1);
         let height = height.max(1);
         let hex = HEXLOWER.encode(&color);
@@ -37,7 +37,7 @@ impl ChartCanvas {
     }
 
     /// Draws text with its upper left corner at `(x, y)`. Non-ASCII characters become question marks.
-    pub(crate) fn text(&mut self, (x, y): (u32, u32), text: &str, color: Color) {
+    pub fn text(&mut self, (x, y): (u32, u32), text: &str, color: Color) {
         let text = text.replace(|c: char| !c.is_ascii_graphic() && c != ' ', "?");
         let escaped = text
             .replace('&', "&amp;")
@@ -49,7 +49,7 @@ impl ChartCanvas {
     }
 
     /// Renders the image as SVG 1.1.
-    pub(crate) fn svg(&self) -> String {
+    pub fn svg(&self) -> String {
         let Self {
             width,
             height,

@@ -1,10 +1,7 @@
 //! The timeline of a run: one lane per node that shows uptime and leadership, with faults in the background
 //! and violations on top.
 
-use super::SimulationRunDetails;
 use super::picture::{ChartCanvas, Color, GLYPH_SIZE};
-use super::spans::FaultTimeSpan;
-use crate::sim::record::SimEventKind;
 
 const WIDTH: u32 = 1_200;
 const RIGHT_MARGIN: u32 = 10;
@@ -22,38 +19,38 @@ const MAX_LANES: usize = 64;
 const OPEN: u64 = u64::MAX;
 
 const TEXT_COLOR: Color = [40, 40, 40];
-pub(crate) const RUNS: Color = [150, 180, 205];
-pub(crate) const LEADS: Color = [25, 90, 160];
-pub(crate) const FAULT: Color = [253, 235, 208];
-pub(crate) const FAULT_EDGE: Color = [220, 130, 30];
-pub(crate) const HEALED: Color = [60, 150, 80];
-pub(crate) const BROKEN: Color = [200, 20, 40];
+pub const RUNS: Color = [150, 180, 205];
+pub const LEADS: Color = [25, 90, 160];
+pub const FAULT: Color = [253, 235, 208];
+pub const FAULT_EDGE: Color = [220, 130, 30];
+pub const HEALED: Color = [60, 150, 80];
+pub const BROKEN: Color = [200, 20, 40];
 const GRID: Color = [225, 225, 225];
 
 /// A colored time interval in one row of the timeline chart.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct TimelineBar {
-    pub(crate) from_us: u64,
-    pub(crate) to_us: u64,
-    pub(crate) color: Color,
+pub struct TimelineBar {
+    pub from_us: u64,
+    pub to_us: u64,
+    pub color: Color,
 }
 
 /// One row of the timeline, usually a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct TimelineRow {
-    pub(crate) name: String,
-    pub(crate) bars: Vec<TimelineBar>,
+pub struct TimelineRow {
+    pub name: String,
+    pub bars: Vec<TimelineBar>,
     /// The thin bars that are drawn below the main bars of this timeline row.
-    pub(crate) thin: Vec<TimelineBar>,
+    pub thin: Vec<TimelineBar>,
     /// Markers for point events.
-    pub(crate) marks: Vec<(u64, Color)>,
+    pub marks: Vec<(u64, Color)>,
     /// Text labels, each starting at its time.
-    pub(crate) labels: Vec<(u64, String)>,
+    pub labels: Vec<(u64, String)>,
 }
 
 impl TimelineRow {
     /// Creates an empty row of the timeline chart with this name.
-    pub(crate) fn named(name: impl Into<String>) -> Self {
+    pub fn named(name: impl Into<String>) -> Self {
         Self {
             name: name.into(),
             ..Self::default()
@@ -62,7 +59,7 @@ impl TimelineRow {
 
     /// Starts a new bar in this timeline row. The bar lasts until the next bar starts or [`TimelineRow::end`] is
     /// called.
-    pub(crate) fn begin(&mut self, from_us: u64, color: Color) {
+    pub fn begin(&mut self, from_us: u64, color: Color) {
         self.end(from_us);
         self.bars.push(TimelineBar {
             from_us,
@@ -72,7 +69,7 @@ impl TimelineRow {
     }
 
     /// Ends the time interval that is still open in this timeline row, if there is one.
-    pub(crate) fn end(&mut self, at_us: u64) {
+    pub fn end(&mut self, at_us: u64) {
         if let Some(bar) = self.bars.last_mut() {
             bar.to_us = bar.to_us.min(at_us);
         }
@@ -80,7 +77,7 @@ impl TimelineRow {
 
     /// Changes the color of this timeline row's current bar from the time `at_us` on. Does nothing if no bar
     /// is in progress. Otherwise, a dead process would appear to be running when it loses Raft leadership.
-    pub(crate) fn recolor(&mut self, at_us: u64, color: Color) {
+    pub fn recolor(&mut self, at_us: u64, color: Color) {
         if self.bars.last().is_some_and(|bar| bar.to_us == OPEN) {
             self.begin(at_us, color);
         }
@@ -90,28 +87,28 @@ impl TimelineRow {
 /// The background shading that marks a fault in the timeline chart. If `lanes` is empty, the shading covers
 /// all rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct TimelineFaultHighlight {
-    pub(crate) number: u32,
-    pub(crate) lanes: Vec<usize>,
-    pub(crate) from_us: u64,
-    pub(crate) to_us: u64,
+pub struct TimelineFaultHighlight {
+    pub number: u32,
+    pub lanes: Vec<usize>,
+    pub from_us: u64,
+    pub to_us: u64,
 }
 
 /// The contents of a timeline image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct TimelineChart {
-    pub(crate) length_us: u64,
-    pub(crate) lanes: Vec<TimelineRow>,
-    pub(crate) shades: Vec<TimelineFaultHighlight>,
+pub struct TimelineChart {
+    pub length_us: u64,
+    pub lanes: Vec<TimelineRow>,
+    pub shades: Vec<TimelineFaultHighlight>,
     /// Vertical lines across all rows of the chart.
-    pub(crate) lines: Vec<(u64, Color)>,
+    pub lines: Vec<(u64, Color)>,
     /// The meaning of each color.
-    pub(crate) legend: Vec<(Color, &'static str)>,
+    pub legend: Vec<(Color, &'static str)>,
 }
 
 impl TimelineChart {
     /// Draws the timeline.
-    pub(crate) fn draw(&self) -> ChartCanvas {
+    pub fn draw(&self) -> ChartCanvas {
         let lanes = &self.lanes[..self.lanes.len().min(MAX_LANES)];
         let left = 16
             + lanes
@@ -199,55 +196,6 @@ impl TimelineChart {
 /// Returns the width of the text in pixels.
 fn width(text: &str) -> u32 {
     u32::try_from(text.len()).unwrap_or(0) * GLYPH_SIZE.0
-}
-
-/// Builds the timeline of a simulated run.
-pub(super) fn of_simulation(run: &SimulationRunDetails) -> TimelineChart {
-    let lane = |member| {
-        let mut lane = TimelineRow::named(format!("m{member}"));
-        for event in &run.events {
-            match event.what {
-                SimEventKind::Started { member: id } if id == member => lane.begin(event.at_us, RUNS),
-                SimEventKind::LostLeadership { member: id } if id == member => {
-                    lane.recolor(event.at_us, RUNS)
-                }
-                SimEventKind::BecameLeader { member: id, .. } if id == member => {
-                    lane.begin(event.at_us, LEADS)
-                }
-                SimEventKind::Exited { member: id } if id == member => lane.end(event.at_us),
-                _ => {}
-            }
-        }
-        lane
-    };
-    // A fault on one member shades only that member's lane.
-    let of = |member: u64| usize::try_from(member - 1).ok();
-    let shade = |span: &FaultTimeSpan| TimelineFaultHighlight {
-        number: span.number,
-        lanes: span.member.and_then(of).into_iter().collect(),
-        from_us: span.start_us,
-        to_us: span.end_us,
-    };
-    let healed = run
-        .events
-        .iter()
-        .filter(|event| event.what == SimEventKind::FaultsReverted);
-    let healed = healed.map(|event| (event.at_us, HEALED));
-    let broken = run.violations.iter().map(|violation| (violation.at_us, BROKEN));
-    TimelineChart {
-        length_us: run.elapsed_us,
-        lanes: (1..=run.plan.members).map(lane).collect(),
-        shades: run.faults.iter().map(shade).collect(),
-        lines: healed.chain(broken).collect(),
-        legend: vec![
-            (RUNS, "process running"),
-            (LEADS, "leader"),
-            (FAULT, "fault in effect, on one member or on all"),
-            (FAULT_EDGE, "fault injected, with its number in the report"),
-            (HEALED, "all faults reverted"),
-            (BROKEN, "invariant violated"),
-        ],
-    }
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ fn every_simulated_attack_is_rejected_with_its_expected_error() {
         return;
     }
     let place = TestResourceReservation::acquire();
-    let mut attacker = Command::new(bin_dir().join("bulkhead-chaos"));
+    let mut attacker = Command::new(bin_dir().join("bulkhead-sim"));
     attacker.args(["attack", "--quick", "--subnet", place.network()]);
     attacker.arg("--dir").arg(place.directory());
     let attacked = CommandOutput::run(&mut attacker, b"");

@@ -369,8 +369,8 @@ fn invalid_scenario_reports_all_errors() {
 fn simulation_replay_prints_daemon_logs() {
     let directory = tempfile::tempdir().expect("create a temporary directory");
     for level in ["core", "wire"] {
-        let mut command = Command::new(bin_dir().join("bulkhead-chaos"));
-        let line = format!("sim --level {level} --replay 0 --log info");
+        let mut command = Command::new(bin_dir().join("bulkhead-sim"));
+        let line = format!("run --level {level} --replay 0 --log info");
         command.args(line.split_whitespace());
         command.arg("--report").arg(directory.path().join(level));
         let ran = CommandOutput::run(&mut command, b"");

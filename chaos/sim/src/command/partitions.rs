@@ -1,4 +1,4 @@
-//! `bulkhead-chaos partitions`: measures how soon a partitioned cluster serves writes again, and how often its leader changes.
+//! `bulkhead-sim partitions`: measures how soon a partitioned cluster serves writes again, and how often its leader changes.
 
 use std::io::Write;
 use std::time::Duration;

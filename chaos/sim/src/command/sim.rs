@@ -1,4 +1,4 @@
-//! `bulkhead-chaos sim`: runs many seeds of a simulation, or replays one.
+//! `bulkhead-sim run`: runs many seeds of a simulation, or replays one.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -255,7 +255,7 @@ fn replay_command(plan: &SimulationPlan) -> String {
         SimulationScope::Core => "",
         SimulationScope::Wire => " --level wire",
     };
-    let mut command = format!("bulkhead-chaos sim{level} --replay {}", plan.seed);
+    let mut command = format!("bulkhead-sim run{level} --replay {}", plan.seed);
     if !plan.without.is_empty() {
         let numbers: Vec<String> = plan.without.iter().map(ToString::to_string).collect();
         command += &format!(" --without {}", numbers.join(","));
@@ -279,7 +279,7 @@ mod tests {
     #[test]
     fn printed_command_to_replay_a_simulation_includes_all_overridden_settings() {
         let plan = SimulationPlan::for_core(7);
-        assert_eq!(replay_command(&plan), "bulkhead-chaos sim --replay 7");
+        assert_eq!(replay_command(&plan), "bulkhead-sim run --replay 7");
         let plan = SimulationPlan {
             without: [1, 4].into(),
             clients: 1,
@@ -290,7 +290,7 @@ mod tests {
         };
         assert_eq!(
             replay_command(&plan),
-            "bulkhead-chaos sim --level wire --replay 7 --without 1,4 --nodes 5+20 --clients 1 --fault-phase-ms 900"
+            "bulkhead-sim run --level wire --replay 7 --without 1,4 --nodes 5+20 --clients 1 --fault-phase-ms 900"
         );
     }
 

@@ -1,4 +1,4 @@
-//! `bulkhead-chaos mutants`: enables each injected bug in turn, and checks that a simulation, an attack, a
+//! `bulkhead-sim mutants`: enables each injected bug in turn, and checks that a simulation, an attack, a
 //! live scenario or a unit test detects it.
 
 use std::io::Write;
@@ -26,19 +26,21 @@ pub(super) struct MutantsArgs {
 /// The check that must detect a mutant (a deliberately injected bug).
 enum InjectedBugDetectionCheck {
     Seeds(SimulationScope),
-    /// A `bulkhead-chaos` command that must report an invariant violation while the bug is enabled.
+    /// A `bulkhead-sim` command that must report an invariant violation while the bug is enabled.
     Campaign(&'static [&'static str]),
+    /// A scenario file, for which `bulkhead-chaos` must report an invariant violation.
+    Scenario(&'static str),
     /// The unit tests that these arguments of `cargo test` select.
     Tests(&'static str),
 }
 
 /// The unit tests of root CA rotation, which try every order of events. With fewer crates than the
 /// workspace, the dependencies would get other features and be compiled again.
-const ROTATION_TESTS: &str = "--workspace --features bulkhead-chaos/mutants --lib ca::rotation";
+const ROTATION_TESTS: &str = "--workspace --features bulkhead-sim/mutants --lib ca::rotation";
 const TRUST_TESTS: &str = "-p bulkhead-trust --features bulkhead-proto/mutants --lib";
 /// A scenario in which tasks move between nodes while they receive traffic.
 const SERVICE_TO_SERVICE_SCENARIO: &str =
-    concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios/service-to-service.yml");
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../scenarios/service-to-service.yml");
 
 fn detector_for(bug: Bug) -> InjectedBugDetectionCheck {
     match bug {
@@ -58,9 +60,7 @@ fn detector_for(bug: Bug) -> InjectedBugDetectionCheck {
         Bug::AcceptsWorkloadCertificateAsTask => {
             InjectedBugDetectionCheck::Campaign(&["attack", "--only", "leaked-workload-key"])
         }
-        Bug::KeepsStaleEndpoints => {
-            InjectedBugDetectionCheck::Campaign(&["run", SERVICE_TO_SERVICE_SCENARIO])
-        }
+        Bug::KeepsStaleEndpoints => InjectedBugDetectionCheck::Scenario(SERVICE_TO_SERVICE_SCENARIO),
         _ => match bug.part() {
             InjectedBugSubsystem::Rotation => InjectedBugDetectionCheck::Tests(ROTATION_TESTS),
             InjectedBugSubsystem::Trust => InjectedBugDetectionCheck::Tests(TRUST_TESTS),
@@ -137,6 +137,14 @@ impl MutantsArgs {
                     let mut command = Command::new(std::env::current_exe()?);
                     let code = ChaosRunVerdict::Violation.exit_code().into();
                     (fails(command.args(line), Some(*bug), code)?, line.join(" "))
+                }
+                InjectedBugDetectionCheck::Scenario(file) => {
+                    let mut command = Command::new(std::env::current_exe()?.with_file_name("bulkhead-chaos"));
+                    let code = ChaosRunVerdict::Violation.exit_code().into();
+                    (
+                        fails(command.args(["run", file]), Some(*bug), code)?,
+                        file.to_owned(),
+                    )
                 }
                 InjectedBugDetectionCheck::Tests(selection) => (
                     fails(&mut tests(selection), Some(*bug), 101)?,

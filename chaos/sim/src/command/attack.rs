@@ -1,4 +1,4 @@
-//! `bulkhead-chaos attack`: runs the attacks and prints detail each was blocked.
+//! `bulkhead-sim attack`: runs the attacks and prints how each was blocked.
 
 use bulkhead_harness::TestNetworkKind;
 use serde_json::json;

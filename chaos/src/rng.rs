@@ -9,12 +9,12 @@ use rand::{Rng as _, RngCore as _, SeedableRng as _};
 
 /// A seeded random number generator. Clones share one sequence.
 #[derive(Clone, Debug)]
-pub(crate) struct SimRng(Arc<Mutex<SmallRng>>);
+pub struct SimRng(Arc<Mutex<SmallRng>>);
 
 impl SimRng {
     /// Creates an independent random number generator for one component of a simulation. `part` identifies
     /// the component.
-    pub(crate) fn new(seed: u64, part: u64) -> Self {
+    pub fn new(seed: u64, part: u64) -> Self {
         let mixed = seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ part.wrapping_mul(0xD1B5_4A32_D192_ED03);
         Self(Arc::new(Mutex::new(SmallRng::seed_from_u64(mixed))))
     }
@@ -24,29 +24,29 @@ impl SimRng {
     }
 
     /// Returns a number in `0..count`. `count` must not be 0.
-    pub(crate) fn below(&self, count: usize) -> usize {
+    pub fn below(&self, count: usize) -> usize {
         self.with(|rng| rng.random_range(0..count))
     }
 
     /// Returns true with a probability of `chance` percent.
-    pub(crate) fn percent(&self, chance: usize) -> bool {
+    pub fn percent(&self, chance: usize) -> bool {
         self.below(100) < chance
     }
 
     /// Returns a duration in `from..to` microseconds.
-    pub(crate) fn micros(&self, from: u64, to: u64) -> Duration {
+    pub fn micros(&self, from: u64, to: u64) -> Duration {
         Duration::from_micros(self.with(|rng| rng.random_range(from..to)))
     }
 
     /// Shuffles `items` in place.
-    pub(super) fn shuffle<T>(&self, items: &mut [T]) {
+    pub fn shuffle<T>(&self, items: &mut [T]) {
         for last in (1..items.len()).rev() {
             items.swap(last, self.below(last + 1));
         }
     }
 
     /// Returns a random element, or `None` if the slice is empty.
-    pub(crate) fn pick<T: Clone>(&self, from: &[T]) -> Option<T> {
+    pub fn pick<T: Clone>(&self, from: &[T]) -> Option<T> {
         (!from.is_empty()).then(|| from[self.below(from.len())].clone())
     }
 }

@@ -1,4 +1,4 @@
-//! `bulkhead-chaos flood`: tests whether a cluster stays stable under a CPU-bound write load.
+//! `bulkhead-sim flood`: tests whether a cluster stays stable under a CPU-bound write load.
 
 use std::io::Write;
 use std::time::Duration;

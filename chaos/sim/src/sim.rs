@@ -15,7 +15,6 @@ mod nemesis;
 mod network;
 pub(crate) mod partition;
 pub(crate) mod record;
-pub(crate) mod rng;
 pub(crate) mod shape;
 pub(crate) mod shrink;
 pub(crate) mod sweep;
@@ -29,6 +28,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use bulkhead_chaos::counts::SimulationScope;
+pub(crate) use bulkhead_chaos::rng;
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_raft::RaftTiming;
 use bulkhead_raft::log_store::{FlushMode, RaftStoreOptions};
@@ -54,16 +55,6 @@ const WATCHERS: u64 = 4;
 pub(crate) const REPLICA_CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The wall clock at the start of every run, in milliseconds since the Unix epoch.
 pub(crate) const START_MS: u64 = 1_767_225_600_000;
-
-/// The part of the system that a simulation runs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, clap::ValueEnum)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum SimulationScope {
-    /// A simulation of only the Raft replicas and their log stores.
-    Core,
-    /// A simulation of complete manager and worker daemons, including TLS, the API and an administrator.
-    Wire,
-}
 
 /// The parameters of a simulation run. [`SimulationPlan::for_level`] derives them from a random seed.
 #[derive(Clone, Debug, Serialize)]
