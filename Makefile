@@ -14,7 +14,7 @@ BINARIES := $(DEMO_BINARIES) bulkhead-simulated-worker bulkhead-provider bulkhea
 DEMO_PACKAGES := -p bulkhead-manager -p bulkhead-probe -p bulkhead-cli -p bulkhead-worker -p bulkhead-proxy -p bulkhead-launcher
 PACKAGES := $(DEMO_PACKAGES) -p bulkhead-simulated-worker -p bulkhead-providers -p bulkhead-init -p bulkhead-chaos
 
-.PHONY: all setup test test-full bench golden demo compose-image compose-up compose-down package lint clean
+.PHONY: all setup test test-full bench golden demo compose-image package lint clean
 
 # Cargo builds into a directory named after the target triple. This hard-links binaries of one profile into the usual directory.
 # The arguments are the profile and the binaries.
@@ -73,17 +73,9 @@ demo:
 	$(call link,demo,$(DEMO_BINARIES))
 	@BULKHEAD_BIN="$(TARGET_DIR)/demo" KEEP=$(KEEP) bash tools/scripts/demo.sh
 
-# Builds the image for the Compose cluster from these binaries. See chaos/compose/docker-compose.yml for usage.
+# Builds the image for `bulkhead-chaos compose` from these binaries.
 compose-image: all
 	BULKHEAD_BIN="$(TARGET_DIR)/release" bash chaos/compose/build.sh
-
-# Starts the Compose cluster and selects its context. Run it again to start stopped nodes.
-compose-up: all
-	BULKHEAD_BIN="$(TARGET_DIR)/release" bash chaos/compose/cluster.sh up
-
-# Removes the Compose cluster with its data and its context.
-compose-down:
-	BULKHEAD_BIN="$(TARGET_DIR)/release" bash chaos/compose/cluster.sh down
 
 # Builds the Debian package, the tarball and SHA256SUMS in target/package.
 package: all

@@ -1,12 +1,5 @@
 # A test cluster on one host: three managers and two workers, each in a container that holds only the static binaries.
 #
-#   make compose-up      # builds the image, starts the cluster and selects its context for the host's `bulkhead`
-#   bulkhead node ls
-#   bulkhead image pack "$(command -v bulkhead-probe)" -t web:1 --entrypoint /bin/bulkhead-probe --entrypoint serve
-#   bulkhead service create --name web --replicas 2 --publish 8080:80 web:1
-#   curl http://localhost:8080/
-#   make compose-down    # removes everything, including the volumes and the context
-#
 # These workers are for testing only. Root in a worker's container has CAP_SYS_ADMIN and no seccomp filter, so an attacker who
 # escapes from a task into the launcher gets those privileges. Tasks are isolated as usual; the node is not. In production, run
 # the daemons directly on hosts (docs/how-to/start-daemons-manually.md). See docs/how-to/test-cluster-in-containers.md for details.

@@ -145,7 +145,7 @@ suite_compose() {
     need_docker
     setup networks voting
     make all
-    BULKHEAD_BIN=$release bash chaos/compose/test.sh
+    BULKHEAD_BIN=$release bash tests/compose/test.sh
 }
 
 suite_hosts() {

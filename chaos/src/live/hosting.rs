@@ -64,8 +64,8 @@ impl NodeDeploymentKind {
                 Some("it needs root; start the Compose cluster and run this command as root")
             }
             (Self::LocalProcesses, Network) => Some(
-                "the nodes of `bulkhead dev up` share this machine's network; use the Compose cluster \
-                 (`make compose-up`)",
+                "the nodes of a loopback cluster share this machine's network; use a cluster from \
+                 `bulkhead dev up --driver compose`",
             ),
             (Self::Remote, Power | Processes | Network) => Some(
                 "the nodes are neither in the cluster of `bulkhead dev` (check BULKHEAD_DEV_DIR) nor in \

@@ -1,21 +1,18 @@
 //! `dev`: runs a whole cluster on this machine, with the same certificates, consensus and sandbox as in
 //! production.
 //!
-//! The cluster has no special development mode: `up` does what an administrator would do by hand. Each node has
-//! its own loopback address, user and cgroup, so killing the cgroup simulates the loss of a machine. In
-//! rootless mode, the daemons run as the current user, and workers run in a user namespace.
+//! The cluster has no special development mode: `up` does what an administrator would do by hand.
+//! [`bulkhead_local_cluster`] runs the nodes.
 
-mod group;
-mod layout;
 mod logs;
 mod nodes;
 mod simulated;
-mod started;
-mod unit;
 mod up;
 
 use std::path::PathBuf;
 
+use bulkhead_local_cluster::layout;
+use bulkhead_local_cluster::loopback::unit;
 use clap::{Args, Subcommand};
 
 use crate::app::CliInvocation;

@@ -18,7 +18,12 @@ use proc_macro2::{Delimiter, TokenStream, TokenTree};
 const GOLDEN_FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/errors.txt");
 /// The source directories, in groups that call each other's helpers.
 const SOURCE_DIRECTORIES: [&[&str]; 2] = [
-    &["src", "../lib/client/src", "../machines/provider/src"],
+    &[
+        "src",
+        "../lib/client/src",
+        "../lib/local-cluster/src",
+        "../machines/provider/src",
+    ],
     &["../manager/src", "../proto/src/spec"],
 ];
 /// The heading in the golden file for error texts whose error code is chosen in another place.

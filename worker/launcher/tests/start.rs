@@ -143,7 +143,7 @@ fn task_whose_command_cannot_be_executed_gets_an_explanation_and_is_removed() {
 }
 
 /// Checks that a launcher with only three Linux capabilities can run a task that uses neither volumes nor
-/// `exec`. The setup in `chaos/compose` grants two more capabilities for those features.
+/// `exec`. The Compose cluster grants two more capabilities for those features.
 #[test]
 fn launcher_runs_tasks_with_only_three_linux_capabilities() {
     if !has_root() {

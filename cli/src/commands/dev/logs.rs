@@ -1,13 +1,15 @@
 //! `dev logs`: prints the logs of a node's daemons.
 
 use std::io::{Read, Seek, SeekFrom};
+use std::os::unix::process::CommandExt as _;
 use std::time::Duration;
 
+use bulkhead_local_cluster::compose::ComposeCluster;
+use bulkhead_local_cluster::layout::{ClusterDir, io_error, path_error};
 use clap::Args;
 
-use super::layout::{ClusterDir, io_error};
 use crate::app::CliInvocation;
-use crate::error::{CliError, Exit};
+use crate::error::{CliError, Code, Exit};
 
 /// Poll interval for `--follow`.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -36,7 +38,16 @@ pub(super) async fn run(
 ) -> Result<Exit, CliError> {
     let mut output = app.raw_output("a daemon's log")?;
     let cluster = directory.cluster()?;
-    let path = directory.log(cluster.node(&options.node)?);
+    let node = cluster.node(&options.node)?;
+    if let Some(containers) = ComposeCluster::of(directory, &cluster) {
+        let mut logs = containers.logs_command().await;
+        logs.args(options.follow.then_some("--follow"));
+        logs.args(options.tail.map(|lines| format!("--tail={lines}")));
+        logs.arg(&node.name);
+        let help = "check that Docker Compose is installed";
+        return Err(path_error(&containers.file(), Code::DevFailed, logs.exec(), help));
+    }
+    let path = directory.log(node);
     let failed = |e: std::io::Error| io_error(&path, &e);
     let mut file = std::fs::File::open(&path).map_err(failed)?;
     let length = file.metadata().map_err(failed)?.len();

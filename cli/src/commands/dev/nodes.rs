@@ -1,16 +1,16 @@
 //! `dev status`, `start`, `kill` and `down`: lists, starts and kills the nodes of a local cluster, and removes it.
 
-use std::path::Path;
 use std::time::Duration;
 
 use bulkhead_client::connection::ApiConnection;
-use bulkhead_client::environment::child_command;
-use bulkhead_proto::wire::{LocalStatus, Phase};
+use bulkhead_local_cluster::compose::{ComposeCluster, DaemonHealth};
+use bulkhead_local_cluster::layout::{ClusterDir, DevCluster, DevNode, DevNodeKind, io_error};
+use bulkhead_local_cluster::loopback::group::DevNodeProcess;
+use bulkhead_local_cluster::loopback::{self, unit};
+use bulkhead_proto::wire::LocalStatus;
 use serde::Serialize;
 
-use super::group::DevNodeProcess;
-use super::layout::{ClusterDir, DevCluster, DevNode, DevNodeKind, io_error, path_error};
-use super::{simulated, unit};
+use super::simulated;
 use crate::app::{CliInvocation, ObjectName};
 use crate::client::daemon;
 use crate::error::{CliError, Code, Exit};
@@ -20,6 +20,8 @@ use crate::output::{FilterArgs, OutputTable, OutputTableRow, text, to_value};
 const LEADER: &str = "leader";
 /// Poll interval while waiting for a node to change state.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum time until a started daemon responds.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 /// Number of exits during startup after which a daemon counts as having failed to start.
 const MAX_STARTUP_EXITS: usize = 3;
 
@@ -32,16 +34,16 @@ pub(super) async fn status(
     let cluster = directory.cluster()?;
     let mut rows = Vec::new();
     for node in &cluster.nodes {
-        let group = directory.group_of(&cluster, node);
-        let is_running = group.populated().map_err(|e| io_error(directory.path(), &e))?;
+        let is_running = is_running(directory, &cluster, node).await?;
         let status = if is_running {
-            local_status(directory, node).await
+            health(directory, &cluster, node).await
         } else {
             None
         };
+        let processes = directory.group_of(&cluster, node).processes(); // a container has none in the group
         rows.push(match node.kind {
             DevNodeKind::Simulated => simulated::row(directory, &cluster, node, is_running),
-            _ => row(node, is_running, status.as_ref(), &group.processes()),
+            _ => row(node, is_running, status.as_ref(), &processes),
         });
     }
     let listing = OutputTable {
@@ -75,19 +77,19 @@ struct DevProcessJson<'a> {
 fn row(
     node: &DevNode,
     is_running: bool,
-    status: Option<&LocalStatus>,
+    status: Option<&DaemonHealth>,
     processes: &[DevNodeProcess],
 ) -> OutputTableRow {
     let state = match (is_running, status) {
         (false, _) => "killed",
         (true, None) => "starting",
         (true, Some(status)) if status.ready => "ready",
-        (true, Some(status)) if status.phase() == Phase::Locked => "locked",
+        (true, Some(status)) if status.phase == "locked" => "locked",
         (true, Some(_)) => "not ready",
     };
     let leader = status.is_some_and(|status| status.leader);
     // A standby may have been promoted, or a manager demoted.
-    let role = status.map_or(node.kind.as_str(), |status| text::role(status.role()));
+    let role = status.map_or(node.kind.as_str(), |status| status.role.as_str());
     let is_ours = |process: &&DevNodeProcess| node.kind.binaries().contains(&process.binary.as_str());
     let ours = processes.iter().filter(is_ours);
     let shown: Vec<String> = ours
@@ -138,8 +140,7 @@ pub(super) async fn start(
     let cluster = directory.cluster()?;
     for name in names {
         let node = cluster.node(name)?;
-        let is_running = directory.group_of(&cluster, node).populated();
-        if is_running.map_err(|e| io_error(directory.path(), &e))? {
+        if is_running(directory, &cluster, node).await? {
             let help = "'bulkhead dev status' shows the nodes";
             return Err(CliError::new(
                 Code::DevRunning,
@@ -148,9 +149,19 @@ pub(super) async fn start(
                 help,
             ));
         }
-        simulated::clear_ready(directory, node);
-        unit::spawn(directory, node)?;
-        wait_until_started(directory, node).await?;
+        if let Some(containers) = ComposeCluster::of(directory, &cluster) {
+            containers.start(node).await?;
+            let responding = async {
+                while containers.health(node).await.is_none() {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+            };
+            wait_for_node(START_TIMEOUT, node, "the daemon does not respond", responding).await?;
+        } else {
+            simulated::clear_ready(directory, node);
+            unit::spawn(directory, node)?;
+            wait_until_started(directory, node).await?;
+        }
         app.show_item_name(&ObjectName::local(name))?;
     }
     Ok(Exit::Done)
@@ -169,9 +180,8 @@ pub(super) async fn wait_until_started(directory: &ClusterDir, node: &DevNode) -
         }
         Ok(())
     };
-    let limit = Duration::from_secs(120);
     let timeout_reason = |_| Err("the daemon does not respond".to_owned());
-    let result = tokio::time::timeout(limit, responding)
+    let result = tokio::time::timeout(START_TIMEOUT, responding)
         .await
         .unwrap_or_else(timeout_reason);
     result.map_err(|reason| {
@@ -203,6 +213,12 @@ pub(super) async fn kill(
     app: &mut CliInvocation<'_>,
 ) -> Result<Exit, CliError> {
     let cluster = directory.cluster()?;
+    let containers = ComposeCluster::of(directory, &cluster);
+    if agent_only && containers.is_some() {
+        let reason = "the daemons of this cluster run in containers";
+        let help = "kill the whole node, or inject the fault kill-agent with 'bulkhead chaos run'";
+        return Err(CliError::new(Code::BadField, "--agent-only", reason, help));
+    }
     for name in names {
         let node = match name.as_str() {
             LEADER => leader(directory, &cluster).await?,
@@ -210,7 +226,9 @@ pub(super) async fn kill(
         };
         let group = directory.group_of(&cluster, node);
         let failed = |e: std::io::Error| io_error(directory.path(), &e);
-        let killed = if agent_only && node.kind != DevNodeKind::Simulated {
+        let killed = if let Some(containers) = &containers {
+            containers.kill(node).await?
+        } else if agent_only && node.kind != DevNodeKind::Simulated {
             let mut processes = group.processes().into_iter();
             let agent = processes.find(|process| process.binary == node.kind.agent());
             match agent {
@@ -239,7 +257,7 @@ pub(super) async fn kill(
 /// Returns the manager that reports being the leader.
 async fn leader<'a>(directory: &ClusterDir, cluster: &'a DevCluster) -> Result<&'a DevNode, CliError> {
     for node in cluster.of(DevNodeKind::Manager) {
-        if local_status(directory, node)
+        if health(directory, cluster, node)
             .await
             .is_some_and(|status| status.leader)
         {
@@ -251,7 +269,31 @@ async fn leader<'a>(directory: &ClusterDir, cluster: &'a DevCluster) -> Result<&
     Err(CliError::new(Code::NoQuorum, LEADER, "there is no leader", help))
 }
 
-/// Returns the status of a node's daemon, or `None` if it does not respond.
+/// Returns whether a node has a process or a running container.
+async fn is_running(directory: &ClusterDir, cluster: &DevCluster, node: &DevNode) -> Result<bool, CliError> {
+    if let Some(containers) = ComposeCluster::of(directory, cluster) {
+        return containers.is_running(node).await;
+    }
+    let populated = directory.group_of(cluster, node).populated();
+    populated.map_err(|e| io_error(directory.path(), &e))
+}
+
+/// Returns the health of a node's daemon on any driver, or `None` if it does not respond.
+async fn health(directory: &ClusterDir, cluster: &DevCluster, node: &DevNode) -> Option<DaemonHealth> {
+    if let Some(containers) = ComposeCluster::of(directory, cluster) {
+        return containers.health(node).await;
+    }
+    let status = local_status(directory, node).await?;
+    Some(DaemonHealth {
+        role: text::role(status.role()).to_owned(),
+        phase: daemon::phase_name(&status).to_owned(),
+        ready: status.ready,
+        leader: status.leader,
+        detail: status.detail,
+    })
+}
+
+/// Returns the status of a loopback node's daemon, or `None` if it does not respond.
 pub(super) async fn local_status(directory: &ClusterDir, node: &DevNode) -> Option<LocalStatus> {
     let daemon = ApiConnection::to_socket(&directory.socket(node));
     daemon::local_status(&daemon).await.ok()
@@ -260,16 +302,10 @@ pub(super) async fn local_status(directory: &ClusterDir, node: &DevNode) -> Opti
 /// Kills all nodes and removes the cluster.
 pub(super) async fn down(directory: &ClusterDir, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
     let cluster = directory.cluster()?;
-    let all = directory.group(&cluster);
-    all.kill().await.map_err(|e| io_error(directory.path(), &e))?;
-    for node in cluster.of(DevNodeKind::Worker) {
-        let data = directory.data(node);
-        // A launcher that never ran has no state outside its directory.
-        if data.join("launcher").is_dir() {
-            delete(&data)?;
-        }
+    match ComposeCluster::of(directory, &cluster) {
+        Some(containers) => containers.remove().await?,
+        None => loopback::remove(directory, &cluster).await?,
     }
-    all.remove().map_err(|e| io_error(directory.path(), &e))?;
     let contexts = app.contexts();
     if let Ok(context) = contexts.find(Some(&cluster.context))
         && cluster.owns_context(&context.managers().unwrap_or_default())
@@ -280,21 +316,4 @@ pub(super) async fn down(directory: &ClusterDir, app: &mut CliInvocation<'_>) ->
     directory.remove()?;
     app.info(&format!("removed {}", cluster.summary()));
     Ok(Exit::Done)
-}
-
-/// Runs a worker's launcher (its privileged helper process) to delete the worker's data directory, cgroups
-/// and allocated IDs. The CLI cannot delete the files itself, because they belong to other user IDs.
-fn delete(data: &Path) -> Result<(), CliError> {
-    let help = "fix the cause, and run 'bulkhead dev down' again";
-    let failed = |reason: String| path_error(data, Code::DevFailed, reason, help);
-    let output = child_command(unit::binary_path(DevNodeKind::Worker.binary())?)
-        .arg("--data")
-        .arg(data)
-        .arg("--delete")
-        .output()
-        .map_err(|e| failed(e.to_string()))?;
-    if output.status.success() {
-        return Ok(());
-    }
-    Err(failed(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
 }

@@ -9,15 +9,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use bulkhead_client::connection::ApiConnection;
+use bulkhead_local_cluster::layout::{
+    ClusterDir, DevCluster, DevNode, DevNodeKind, READY_FILE, TOKENS_FILE, io_error, set_owner,
+};
+use bulkhead_local_cluster::loopback::unit;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::Role;
 use serde::Serialize;
 
-use super::layout::{
-    ClusterDir, DevCluster, DevNode, DevNodeKind, READY_FILE, TOKENS_FILE, io_error, set_owner,
-};
 use super::nodes::{POLL_INTERVAL, wait_for_node};
-use super::unit;
 use crate::commands::cluster::join_token;
 use crate::error::CliError;
 use crate::output::{OutputTableRow, ProgressDisplay, to_value};

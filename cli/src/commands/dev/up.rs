@@ -2,24 +2,30 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::TcpListener;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use bulkhead_client::connection::ApiConnection;
+use bulkhead_client::login::parse_token;
+use bulkhead_local_cluster::Driver;
+use bulkhead_local_cluster::compose::{self, ComposeCluster};
+use bulkhead_local_cluster::layout::{
+    ClusterDir, DevCluster, DevNode, DevNodeKind, io_error, path_error, subnet, subnet_for,
+};
+use bulkhead_local_cluster::loopback::group::cgroup2_mount_point;
+use bulkhead_local_cluster::loopback::unit;
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::{JoinProgress, JoinRequest, Role, StepState};
-use clap::Args;
+use clap::builder::{PossibleValuesParser, TypedValueParser as _};
+use clap::{Args, ValueEnum as _};
 use futures::future::try_join_all;
 
-use super::group::cgroup2_mount_point;
-use super::layout::{ClusterDir, DevCluster, DevNode, DevNodeKind, io_error, path_error, subnet};
-use super::{nodes, simulated, unit};
+use super::{nodes, simulated};
 use crate::app::CliInvocation;
 use crate::client::join;
 use crate::commands::cluster::{InitArgs, JoinToken, create_cluster, join_token};
-use crate::commands::node;
+use crate::commands::{login, node};
 use crate::error::{CliError, Code, Exit};
 use crate::output::ProgressDisplay;
 
@@ -33,6 +39,11 @@ const MAX_WORKERS: i64 = 100;
 /// Flags of `dev up`.
 #[derive(Debug, Args)]
 pub(super) struct DevUpArgs {
+    /// How the nodes run: as processes with their own loopback addresses, or as containers of a Compose project, whose
+    /// network can be partitioned
+    #[arg(long, default_value = "loopback",
+          value_parser = PossibleValuesParser::new(["loopback", "compose"]).try_map(|name| Driver::from_str(&name, false)))]
+    driver: Driver,
     /// Number of managers; an odd number gives the best fault tolerance for its size
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
     managers: u8,
@@ -59,10 +70,39 @@ pub(super) struct DevUpArgs {
     /// failures
     #[arg(long, env = "BULKHEAD_DEV_FAST_FAILOVER", value_parser = clap::builder::FalseyValueParser::new())]
     fast_failover: bool,
-    /// First three octets of the nodes' loopback network
-    #[arg(long, value_name = "NETWORK", env = "BULKHEAD_DEV_SUBNET", default_value = "127.77.0",
-          value_parser = subnet)]
-    subnet: [u8; 3],
+    /// First three octets of the nodes' network [default: 127.77.0, or 10.78.0 for containers]
+    #[arg(long, value_name = "NETWORK", env = "BULKHEAD_DEV_SUBNET", value_parser = subnet)]
+    subnet: Option<[u8; 3]>,
+}
+
+impl DevUpArgs {
+    /// Checks that the driver supports the flags, and that this machine has what the driver needs.
+    async fn check(&self) -> Result<(), CliError> {
+        if self.driver != Driver::Compose {
+            for kind in [DevNodeKind::Manager, DevNodeKind::Worker] {
+                for binary in kind.binaries() {
+                    unit::binary_path(binary)?;
+                }
+            }
+            if self.simulated_workers > 0 {
+                unit::binary_path(DevNodeKind::Simulated.binary())?;
+            }
+            return Ok(());
+        }
+        let loopback_flags = [
+            ("--standbys", self.standbys > 0),
+            ("--simulated-workers", self.simulated_workers > 0),
+            ("--allowlist", self.allowlist.is_some()),
+            ("--send-logs", self.send_logs.is_some()),
+            ("--send-audit", self.send_audit.is_some()),
+        ];
+        if let Some((flag, _)) = loopback_flags.into_iter().find(|(_, is_set)| *is_set) {
+            let reason = "a cluster in containers does not support this flag";
+            let help = "remove it, or use --driver loopback";
+            return Err(CliError::new(Code::BadField, flag, reason, help));
+        }
+        compose::check_host().await
+    }
 }
 
 pub(super) async fn run(
@@ -73,14 +113,9 @@ pub(super) async fn run(
     if let Some(running) = directory.load()? {
         return Err(already_exists_error(directory, &running));
     }
-    for kind in [DevNodeKind::Manager, DevNodeKind::Worker] {
-        for binary in kind.binaries() {
-            unit::binary_path(binary)?;
-        }
-    }
-    if options.simulated_workers > 0 {
-        unit::binary_path(DevNodeKind::Simulated.binary())?;
-    }
+    let network = subnet_for(options.driver, options.subnet)?;
+    options.check().await?;
+    let is_in_containers = options.driver == Driver::Compose;
     let context = app
         .global
         .context
@@ -91,8 +126,8 @@ pub(super) async fn run(
         let help = format!("run 'bulkhead context rm {context}', or choose another name with --context");
         return Err(CliError::new(Code::ContextExists, "dev up", reason, help));
     }
-    let group = if nix::unistd::geteuid().is_root() {
-        Some(cgroup2_mount_point()?.join(cgroup_name(directory)))
+    let group = if nix::unistd::geteuid().is_root() && !is_in_containers {
+        Some(cgroup2_mount_point()?.join(directory.unique_name()))
     } else {
         None
     };
@@ -103,14 +138,16 @@ pub(super) async fn run(
     ];
     let simulated = options.simulated_workers;
     let user = nix::unistd::geteuid();
-    let mut cluster = DevCluster::plan(counts, simulated, options.subnet, context, group, user);
+    let mut cluster = DevCluster::plan(counts, simulated, network, context, group, user);
     cluster.send_logs = options.send_logs;
     cluster.send_audit = options.send_audit;
-    for manager in cluster
-        .of(DevNodeKind::Manager)
-        .chain(cluster.of(DevNodeKind::Standby))
-    {
-        check_free(manager)?;
+    if is_in_containers {
+        cluster.place_in_containers(directory.unique_name());
+    } else {
+        let managers = cluster.of(DevNodeKind::Manager);
+        managers
+            .chain(cluster.of(DevNodeKind::Standby))
+            .try_for_each(check_free)?;
     }
     directory.create(&cluster)?;
     if let Some(file) = &options.allowlist {
@@ -122,9 +159,16 @@ pub(super) async fn run(
     } else {
         HeartbeatTimeouts::DEFAULT
     };
-    start_cluster(directory, &cluster, timeouts, app).await.inspect_err(|_| {
-        app.info("the local cluster did not start completely; see 'bulkhead dev logs NODE' for details, or remove \
-         it with 'bulkhead dev down'");
+    let containers = ComposeCluster::of(directory, &cluster);
+    let result = match containers {
+        Some(containers) => Box::pin(start_containers(containers, &cluster, timeouts, app)).await,
+        None => start_cluster(directory, &cluster, timeouts, app).await,
+    };
+    result.inspect_err(|_| {
+        app.info(
+            "the local cluster did not start completely; see 'bulkhead dev logs NODE' for details, or remove \
+         it with 'bulkhead dev down'",
+        );
     })?;
     app.info(&format!(
         "{} are ready after {:.1} s; the context '{}' is selected",
@@ -132,7 +176,12 @@ pub(super) async fn run(
         started.elapsed().as_secs_f32(),
         cluster.context
     ));
-    if let (None, Some(worker)) = (&cluster.group, cluster.of(DevNodeKind::Worker).next()) {
+    if let Some(containers) = containers {
+        app.info(&format!(
+            "published ports answer on localhost; the Compose file is {}",
+            containers.file().display()
+        ));
+    } else if let (None, Some(worker)) = (&cluster.group, cluster.of(DevNodeKind::Worker).next()) {
         app.info("without root, workers have these limitations:");
         for fallback in node::fallbacks(app, &worker.name).await? {
             app.info(&format!("  {fallback}"));
@@ -142,19 +191,15 @@ pub(super) async fn run(
 }
 
 fn already_exists_error(directory: &ClusterDir, running: &DevCluster) -> CliError {
-    let is_running = directory.group(running).populated().unwrap_or(true);
-    let state = if is_running { "is running" } else { "is stopped" };
+    let state = match (&running.compose_project, directory.group(running).populated()) {
+        (Some(_), _) => "exists",
+        (None, Ok(false)) => "is stopped",
+        (None, _) => "is running",
+    };
     let why = format!("a local cluster {state} here: {}", running.summary());
     let help = "inspect it with 'bulkhead dev status' or remove it with 'bulkhead dev down'; use --dir and --subnet \
      to create a second cluster";
     path_error(directory.path(), Code::DevRunning, why, help)
-}
-
-/// Returns a cgroup name that is unique to this cluster's directory.
-fn cgroup_name(directory: &ClusterDir) -> PathBuf {
-    let mut hasher = DefaultHasher::new();
-    directory.path().hash(&mut hasher);
-    format!("bulkhead-dev-{:016x}", hasher.finish()).into()
 }
 
 /// Checks that a manager's address is free. A cluster in another directory may be using it.
@@ -170,6 +215,22 @@ fn check_free(manager: &DevNode) -> Result<(), CliError> {
     }
     let help = "is the loopback interface up?";
     Err(CliError::new(Code::DevFailed, address, error.to_string(), help))
+}
+
+/// Starts the containers, which form the cluster by themselves, and logs in to it.
+async fn start_containers(
+    containers: ComposeCluster<'_>,
+    cluster: &DevCluster,
+    timeouts: HeartbeatTimeouts,
+    app: &mut CliInvocation<'_>,
+) -> Result<(), CliError> {
+    app.info("starting the containers");
+    containers.up(timeouts).await?;
+    let token = parse_token(containers.create_login_token().await?.trim())?;
+    app.global.context = Some(cluster.context.clone());
+    login::create_context(app, &token, Vec::new(), None)
+        .await
+        .map(drop)
 }
 
 async fn start_cluster(

@@ -1,35 +1,41 @@
 //! The layout of a local cluster: its nodes' names, addresses and users, and their data directories.
 
 use std::fs::{DirBuilder, File};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::Ipv4Addr;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use bulkhead_client::{ClientError, Code};
 use bulkhead_identity::key_file::ensure_private_dir;
 use bulkhead_proto::limits;
 use nix::fcntl::OFlag;
 use serde::{Deserialize, Serialize};
 
-use super::group::ProcessGroup;
-use super::started::DevClusterProcesses;
-use crate::error::{CliError, Code};
+use crate::Driver;
+use crate::loopback::group::ProcessGroup;
+use crate::loopback::started::DevClusterProcesses;
 
 /// The default directory of a development cluster that the root user starts. Every user can traverse the parent
 /// directory, because each manager runs as its own user.
 const DEFAULT_ROOT_DIR: &str = "/var/lib/bulkhead-dev";
 /// First UID for nodes: above regular accounts and below the UIDs of tasks.
 const FIRST_UID: u32 = 0x6fff_f000;
+/// The port of each worker's health check.
+pub const HEALTH_PORT: u16 = 7445;
+/// The number of low addresses that stay free for Docker, which gives them to the gateway and to other containers.
+const DOCKER_ADDRESSES: u32 = 100;
 /// The file that describes the cluster.
 const CLUSTER_FILE: &str = "cluster.json";
 /// The file with the simulated workers' join tokens, one per line. It is removed after they are used.
-pub(super) const TOKENS_FILE: &str = "tokens";
+pub const TOKENS_FILE: &str = "tokens";
 /// The marker file that is created once every simulated worker has connected to a manager.
-pub(super) const READY_FILE: &str = "ready";
+pub const READY_FILE: &str = "ready";
 
 /// The kind of a node in the local development cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum DevNodeKind {
+pub enum DevNodeKind {
     Manager,
     Worker,
     Standby,
@@ -38,7 +44,7 @@ pub(super) enum DevNodeKind {
 }
 
 impl DevNodeKind {
-    pub(super) fn as_str(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             DevNodeKind::Manager => "manager",
             DevNodeKind::Worker => "worker",
@@ -48,18 +54,18 @@ impl DevNodeKind {
     }
 
     /// Returns the binary that the node's supervisor process starts.
-    pub(super) fn binary(self) -> &'static str {
+    pub fn binary(self) -> &'static str {
         self.binaries()[0]
     }
 
     /// Returns the name of the binary that connects to the managers for this kind of development node.
-    pub(super) fn agent(self) -> &'static str {
+    pub fn agent(self) -> &'static str {
         self.binaries()[usize::from(self == DevNodeKind::Worker)]
     }
 
     /// Returns the names of all binaries that a development node runs. The first one is the binary that
     /// spawns the others.
-    pub(super) fn binaries(self) -> &'static [&'static str] {
+    pub fn binaries(self) -> &'static [&'static str] {
         match self {
             DevNodeKind::Manager | DevNodeKind::Standby => &["bulkhead-manager"],
             DevNodeKind::Worker => &["bulkhead-launcher", "bulkhead-worker", "bulkhead-proxy"],
@@ -70,41 +76,43 @@ impl DevNodeKind {
 
 /// One node of the local development cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct DevNode {
-    pub(super) name: String,
-    pub(super) kind: DevNodeKind,
-    pub(super) address: Ipv4Addr,
+pub struct DevNode {
+    pub name: String,
+    pub kind: DevNodeKind,
+    pub address: Ipv4Addr,
     /// The UID of the manager or worker daemon.
-    pub(super) uid: u32,
+    pub uid: u32,
 }
 
 impl DevNode {
     /// Returns the listen address of a manager.
-    pub(super) fn listen(&self) -> String {
+    pub fn listen(&self) -> String {
         format!("{}:{}", self.address, limits::MANAGER_PORT)
     }
 }
 
 /// The description of a development cluster whose nodes all run on this machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct DevCluster {
+pub struct DevCluster {
     /// The name of the CLI context that `dev up` created.
-    pub(super) context: String,
-    /// The parent cgroup of all nodes. `None` in rootless mode.
-    pub(super) group: Option<PathBuf>,
-    pub(super) nodes: Vec<DevNode>,
+    pub context: String,
+    /// The parent cgroup of all nodes. `None` in rootless mode, and if the nodes are containers.
+    pub group: Option<PathBuf>,
+    /// The name of the Compose project, if the nodes are containers.
+    pub compose_project: Option<String>,
+    pub nodes: Vec<DevNode>,
     /// The number of simulated workers, all in one process.
-    pub(super) simulated: u16,
+    pub simulated: u16,
     /// The workers' `--send-logs` destination, if any.
-    pub(super) send_logs: Option<String>,
+    pub send_logs: Option<String>,
     /// The managers' `--send-audit` destination, if any.
-    pub(super) send_audit: Option<String>,
+    pub send_audit: Option<String>,
 }
 
 impl DevCluster {
     /// Assigns names, consecutive addresses and UIDs to the given number of nodes of each kind. `current_uid` is the
     /// user who starts the cluster.
-    pub(super) fn plan(
+    pub fn plan(
         counts: [(DevNodeKind, u8); 3],
         simulated: u16,
         subnet: [u8; 3],
@@ -137,6 +145,7 @@ impl DevCluster {
         DevCluster {
             context,
             group,
+            compose_project: None,
             nodes: (1..).zip(kinds).map(node).collect(),
             simulated,
             send_logs: None,
@@ -144,12 +153,21 @@ impl DevCluster {
         }
     }
 
-    pub(super) fn of(&self, kind: DevNodeKind) -> impl Iterator<Item = &DevNode> {
+    /// Turns the planned nodes into containers of the Compose project with this name.
+    pub fn place_in_containers(&mut self, project: String) {
+        self.compose_project = Some(project);
+        for node in &mut self.nodes {
+            node.address = Ipv4Addr::from_bits(node.address.to_bits() + DOCKER_ADDRESSES);
+        }
+    }
+
+    /// Returns the nodes of one kind.
+    pub fn of(&self, kind: DevNodeKind) -> impl Iterator<Item = &DevNode> {
         self.nodes.iter().filter(move |node| node.kind == kind)
     }
 
     /// Returns the nodes that are not simulated. Each joins individually and has its own socket.
-    pub(super) fn real_nodes(&self) -> impl Iterator<Item = &DevNode> {
+    pub fn real_nodes(&self) -> impl Iterator<Item = &DevNode> {
         self.nodes
             .iter()
             .filter(|node| node.kind != DevNodeKind::Simulated)
@@ -158,23 +176,23 @@ impl DevCluster {
     /// Returns whether a CLI context with these manager addresses belongs to this development cluster. The
     /// context's name alone is not enough. It may have been reused for another cluster, whose only administrator's
     /// key the context then holds.
-    pub(super) fn owns_context(&self, managers: &[String]) -> bool {
+    pub fn owns_context(&self, managers: &[String]) -> bool {
         self.of(DevNodeKind::Manager)
             .any(|manager| managers.contains(&manager.listen()))
     }
 
     /// Returns the node with this name.
-    pub(super) fn node(&self, name: &str) -> Result<&DevNode, CliError> {
+    pub fn node(&self, name: &str) -> Result<&DevNode, ClientError> {
         self.nodes.iter().find(|node| node.name == name).ok_or_else(|| {
             let names: Vec<&str> = self.nodes.iter().map(|node| node.name.as_str()).collect();
             let reason = format!("node '{name}' does not exist");
             let help = format!("available nodes: {}", names.join(", "));
-            CliError::new(Code::NotFound, "local cluster", reason, help)
+            ClientError::new(Code::NotFound, "local cluster", reason, help)
         })
     }
 
     /// Returns a one-line summary of the cluster.
-    pub(super) fn summary(&self) -> String {
+    pub fn summary(&self) -> String {
         let count = |count: usize, what: &str| match count {
             1 => format!("1 {what}"),
             more => format!("{more} {what}s"),
@@ -194,7 +212,7 @@ impl DevCluster {
 }
 
 /// Returns the default directory of the local cluster.
-pub(super) fn default_dir() -> PathBuf {
+pub fn default_dir() -> PathBuf {
     if nix::unistd::geteuid().is_root() {
         DEFAULT_ROOT_DIR.into()
     } else {
@@ -204,13 +222,13 @@ pub(super) fn default_dir() -> PathBuf {
 
 /// The directory of one local cluster.
 #[derive(Debug, Clone)]
-pub(super) struct ClusterDir {
+pub struct ClusterDir {
     root: PathBuf,
 }
 
 impl ClusterDir {
     /// Returns the cluster directory at this path, which need not exist.
-    pub(super) fn at(path: &Path) -> Result<Self, CliError> {
+    pub fn at(path: &Path) -> Result<Self, ClientError> {
         // Make the path absolute, because the units and daemons run in another working directory.
         let root = std::path::absolute(path).map_err(|e| io_error(path, &e))?;
         // A socket path is limited to 107 characters. A worker's socket has the longest path.
@@ -227,12 +245,19 @@ impl ClusterDir {
         Ok(Self { root })
     }
 
-    pub(super) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.root
     }
 
+    /// Returns a name for the cluster's cgroup or Compose project that is unique to this directory.
+    pub fn unique_name(&self) -> String {
+        let mut hasher = DefaultHasher::new();
+        self.root.hash(&mut hasher);
+        format!("bulkhead-dev-{:016x}", hasher.finish())
+    }
+
     /// Returns the process group of the whole cluster.
-    pub(super) fn group(&self, cluster: &DevCluster) -> ProcessGroup {
+    pub fn group(&self, cluster: &DevCluster) -> ProcessGroup {
         match &cluster.group {
             Some(path) => ProcessGroup::Cgroup(path.clone()),
             None => ProcessGroup::Started(DevClusterProcesses {
@@ -243,7 +268,7 @@ impl ClusterDir {
     }
 
     /// Returns the process group of one node.
-    pub(super) fn group_of(&self, cluster: &DevCluster, node: &DevNode) -> ProcessGroup {
+    pub fn group_of(&self, cluster: &DevCluster, node: &DevNode) -> ProcessGroup {
         match self.group(cluster) {
             ProcessGroup::Cgroup(path) => ProcessGroup::Cgroup(path.join(&node.name)),
             ProcessGroup::Started(all) => ProcessGroup::Started(DevClusterProcesses {
@@ -254,7 +279,7 @@ impl ClusterDir {
     }
 
     /// Loads the cluster in this directory, if there is one.
-    pub(super) fn load(&self) -> Result<Option<DevCluster>, CliError> {
+    pub fn load(&self) -> Result<Option<DevCluster>, ClientError> {
         let path = self.root.join(CLUSTER_FILE);
         let read = std::fs::metadata(&path).and_then(|file| Ok((file.uid(), std::fs::read(&path)?)));
         let (owner, text) = match read {
@@ -274,14 +299,14 @@ impl ClusterDir {
     }
 
     /// Loads the cluster in this directory, and fails if there is none.
-    pub(super) fn cluster(&self) -> Result<DevCluster, CliError> {
+    pub fn cluster(&self) -> Result<DevCluster, ClientError> {
         let help = "create one with 'bulkhead dev up', or choose another directory with --dir";
         let absent = || path_error(&self.root, Code::DevAbsent, "there is no local cluster", help);
         self.load()?.ok_or_else(absent)
     }
 
     /// Creates the cluster directory, which must be empty or absent, and the nodes' directories.
-    pub(super) fn create(&self, cluster: &DevCluster) -> Result<(), CliError> {
+    pub fn create(&self, cluster: &DevCluster) -> Result<(), ClientError> {
         create_traversable_dir(&self.root)?;
         ensure_private_dir(&self.root).map_err(|e| io_error(&self.root, &e))?;
         let mut entries = std::fs::read_dir(&self.root).map_err(|e| io_error(&self.root, &e))?;
@@ -294,6 +319,9 @@ impl ClusterDir {
         let text = serde_json::to_vec_pretty(cluster).map_err(|e| io_error(&self.root, &e.into()))?;
         let path = self.root.join(CLUSTER_FILE);
         std::fs::write(&path, text).map_err(|e| io_error(&path, &e))?;
+        if cluster.compose_project.is_some() {
+            return Ok(()); // the nodes' data is on Docker volumes
+        }
         for node in &cluster.nodes {
             create_traversable_dir(&self.node(node))?;
             let data = self.data(node);
@@ -308,7 +336,7 @@ impl ClusterDir {
     }
 
     /// Removes the directory and all its contents.
-    pub(super) fn remove(&self) -> Result<(), CliError> {
+    pub fn remove(&self) -> Result<(), ClientError> {
         std::fs::remove_dir_all(&self.root).map_err(|e| io_error(&self.root, &e))
     }
 
@@ -317,23 +345,23 @@ impl ClusterDir {
     }
 
     /// Returns the data directory of a node's daemon.
-    pub(super) fn data(&self, node: &DevNode) -> PathBuf {
+    pub fn data(&self, node: &DevNode) -> PathBuf {
         self.node(node).join("data")
     }
 
     /// Returns the path of the optional allowlist file, which lists the host resources that the workers'
     /// tasks may use.
-    pub(super) fn allowlist(&self) -> PathBuf {
+    pub fn allowlist(&self) -> PathBuf {
         self.root.join("allowlist")
     }
 
     /// Returns the path of a node's log file.
-    pub(super) fn log(&self, node: &DevNode) -> PathBuf {
+    pub fn log(&self, node: &DevNode) -> PathBuf {
         self.node(node).join("log")
     }
 
     /// Returns the local socket of a node's manager or worker.
-    pub(super) fn socket(&self, node: &DevNode) -> PathBuf {
+    pub fn socket(&self, node: &DevNode) -> PathBuf {
         match node.kind {
             DevNodeKind::Manager | DevNodeKind::Standby => self.data(node).join("manager.sock"),
             DevNodeKind::Worker => self.data(node).join("worker/worker.sock"),
@@ -343,7 +371,7 @@ impl ClusterDir {
 }
 
 /// Creates directories that other users can traverse but not list.
-fn create_traversable_dir(path: &Path) -> Result<(), CliError> {
+fn create_traversable_dir(path: &Path) -> Result<(), ClientError> {
     let created = DirBuilder::new().recursive(true).mode(0o711).create(path);
     created.map_err(|e| io_error(path, &e))
 }
@@ -357,7 +385,7 @@ fn create_private_dir(path: &Path, uid: u32) -> std::io::Result<()> {
 }
 
 /// Changes the owner of an open file or directory to `uid`.
-pub(super) fn set_owner(file: &File, uid: u32) -> std::io::Result<()> {
+pub fn set_owner(file: &File, uid: u32) -> std::io::Result<()> {
     if uid == nix::unistd::geteuid().as_raw() {
         Ok(())
     } else {
@@ -366,22 +394,42 @@ pub(super) fn set_owner(file: &File, uid: u32) -> std::io::Result<()> {
 }
 
 /// Returns an error about a file or directory.
-pub(super) fn path_error(path: &Path, code: Code, reason: impl ToString, help: &str) -> CliError {
-    CliError::new(code, path.display().to_string(), reason.to_string(), help)
+pub fn path_error(path: &Path, code: Code, reason: impl ToString, help: &str) -> ClientError {
+    ClientError::new(code, path.display().to_string(), reason.to_string(), help)
 }
 
-pub(super) fn io_error(path: &Path, e: &std::io::Error) -> CliError {
+pub fn io_error(path: &Path, e: &std::io::Error) -> ClientError {
     let help = "check the directory's owner, mode and free space, or choose another one with --dir";
     path_error(path, Code::DevFailed, e, help)
 }
 
-/// Parses the first three octets of a loopback network, such as 127.77.0.
-pub(super) fn subnet(text: &str) -> Result<[u8; 3], String> {
+/// Parses the first three octets of a loopback or private network, such as 127.77.0.
+pub fn subnet(text: &str) -> Result<[u8; 3], String> {
     let parts: Result<Vec<u8>, _> = text.split('.').map(str::parse).collect();
     match parts.as_deref() {
         Ok(&[127, b, c]) if (b, c) != (0, 0) => Ok([127, b, c]),
-        _ => Err("expected the first three octets of a loopback network, for example 127.77.0".to_owned()),
+        Ok(&[a, b, c]) if Ipv4Addr::new(a, b, c, 0).is_private() => Ok([a, b, c]),
+        _ => Err(
+            "expected the first three octets of a loopback or private network, for example 127.77.0"
+                .to_owned(),
+        ),
     }
+}
+
+/// Returns the `requested` network if it suits `driver`, or the driver's default.
+pub fn subnet_for(driver: Driver, requested: Option<[u8; 3]>) -> Result<[u8; 3], ClientError> {
+    let (default, kind) = match driver {
+        Driver::Loopback => ([127, 77, 0], "loopback"),
+        Driver::Netns | Driver::Compose => ([10, 78, 0], "private"),
+    };
+    let chosen = requested.unwrap_or(default);
+    if (chosen[0] == 127) == (default[0] == 127) {
+        return Ok(chosen);
+    }
+    let [a, b, c] = default;
+    let reason = format!("this driver needs a {kind} network");
+    let help = format!("set --subnet or BULKHEAD_DEV_SUBNET to a network like {a}.{b}.{c}");
+    Err(ClientError::new(Code::BadField, "--subnet", reason, help))
 }
 
 #[cfg(test)]
@@ -438,11 +486,19 @@ mod tests {
     }
 
     #[test]
-    fn dev_cluster_accepts_only_loopback_subnets() {
-        assert_eq!(subnet("127.77.0"), Ok([127, 77, 0]));
+    fn dev_cluster_accepts_only_local_subnets_that_suit_its_driver() {
+        for (driver, text, expected) in [
+            (Driver::Loopback, "127.9.1", Ok([127, 9, 1])),
+            (Driver::Loopback, "10.0.0", Err(Code::BadField)),
+            (Driver::Compose, "10.0.0", Ok([10, 0, 0])),
+            (Driver::Compose, "127.77.0", Err(Code::BadField)),
+        ] {
+            let chosen = subnet_for(driver, Some(subnet(text).expect(text)));
+            assert_eq!(chosen.map_err(|e| e.code()), expected, "{driver:?} {text}");
+        }
         for bad in [
             "127.0.0",
-            "10.0.0",
+            "192.0.2",
             "127.1",
             "127.1.2.3",
             "127.1.x",

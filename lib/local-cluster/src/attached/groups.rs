@@ -10,7 +10,7 @@ use nix::sys::signal::Signal;
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 
-use crate::GRACE_PERIOD;
+use super::GRACE_PERIOD;
 use crate::system::send_signal;
 
 /// Returns the cgroups that a launcher created for its data directory.

@@ -9,10 +9,10 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use bulkhead_client::{ClientError, Code};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
 use super::started::DevClusterProcesses;
-use crate::error::{CliError, Code};
 
 /// Maximum time to wait for killed processes to exit. That usually takes milliseconds, but longer during disk
 /// I/O.
@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The processes of one node, or of all nodes, of a local development cluster.
 #[derive(Debug, Clone)]
-pub(super) enum ProcessGroup {
+pub enum ProcessGroup {
     /// The cgroup at this path.
     Cgroup(PathBuf),
     /// The nodes' supervisor processes and their descendants, for a cluster that has no cgroup.
@@ -30,14 +30,14 @@ pub(super) enum ProcessGroup {
 
 /// A process that belongs to a node of the local development cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct DevNodeProcess {
-    pub(super) pid: i32,
-    pub(super) binary: String,
+pub struct DevNodeProcess {
+    pub pid: i32,
+    pub binary: String,
 }
 
 impl ProcessGroup {
     /// Creates the cgroup, and enables the available v2 controllers for its children.
-    pub(super) fn create(&self) -> io::Result<()> {
+    pub fn create(&self) -> io::Result<()> {
         let Self::Cgroup(path) = self else {
             return Ok(());
         };
@@ -58,7 +58,7 @@ impl ProcessGroup {
     }
 
     /// Moves the calling process, and so all its future children, into the group.
-    pub(super) fn enter(&self) -> io::Result<()> {
+    pub fn enter(&self) -> io::Result<()> {
         match self {
             Self::Cgroup(path) => {
                 std::fs::create_dir_all(path)?;
@@ -69,7 +69,7 @@ impl ProcessGroup {
     }
 
     /// Returns whether the group or a descendant has any process.
-    pub(super) fn populated(&self) -> io::Result<bool> {
+    pub fn populated(&self) -> io::Result<bool> {
         let path = match self {
             Self::Cgroup(path) => path,
             Self::Started(started) => return Ok(!started.processes().is_empty()),
@@ -84,7 +84,7 @@ impl ProcessGroup {
     }
 
     /// Returns the group's processes, excluding tasks that run in child cgroups.
-    pub(super) fn processes(&self) -> Vec<DevNodeProcess> {
+    pub fn processes(&self) -> Vec<DevNodeProcess> {
         let members = |group: &Path| std::fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
         let pids: Vec<i32> = match self {
             // If the controllers are in the v2 hierarchy, the launcher moves itself into a leaf cgroup.
@@ -99,7 +99,7 @@ impl ProcessGroup {
     }
 
     /// Kills all processes in the group and its descendants, and waits until they have exited.
-    pub(super) async fn kill(&self) -> io::Result<()> {
+    pub async fn kill(&self) -> io::Result<()> {
         let gone = async {
             self.send_kill()?;
             while self.populated()? {
@@ -133,7 +133,7 @@ impl ProcessGroup {
     }
 
     /// Kills one process if it is still in this group. Returns whether it was killed.
-    pub(super) fn kill_process(&self, process: &DevNodeProcess) -> io::Result<bool> {
+    pub fn kill_process(&self, process: &DevNodeProcess) -> io::Result<bool> {
         let Some(pid) = Pid::from_raw(process.pid) else {
             return Ok(false);
         };
@@ -151,7 +151,7 @@ impl ProcessGroup {
     }
 
     /// Removes the cgroup and its descendants, which must have no processes.
-    pub(super) fn remove(&self) -> io::Result<()> {
+    pub fn remove(&self) -> io::Result<()> {
         fn remove(path: &Path) -> io::Result<()> {
             for entry in std::fs::read_dir(path)? {
                 let entry = entry?;
@@ -169,13 +169,13 @@ impl ProcessGroup {
 }
 
 /// Returns the mount point of the cgroup v2 hierarchy.
-pub(super) fn cgroup2_mount_point() -> Result<PathBuf, CliError> {
+pub fn cgroup2_mount_point() -> Result<PathBuf, ClientError> {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     find_cgroup2_mount(&mounts).ok_or_else(|| {
         let reason = "cgroup v2 is not mounted; it is required to kill all processes of a node";
         let help = "mount cgroup v2: mkdir -p /sys/fs/cgroup/unified && mount -t cgroup2 none \
              /sys/fs/cgroup/unified";
-        CliError::new(Code::DevPrivilege, "cgroups", reason, help)
+        ClientError::new(Code::DevPrivilege, "cgroups", reason, help)
     })
 }
 

@@ -10,10 +10,10 @@ use rustix::process::{Pid, Signal, getpid, getuid, kill_process, set_child_subre
 /// The processes of one or all nodes of a development cluster: each node's supervisor process and its
 /// descendants.
 #[derive(Debug, Clone)]
-pub(super) struct DevClusterProcesses {
-    pub(super) directory: PathBuf,
+pub struct DevClusterProcesses {
+    pub directory: PathBuf,
     /// The name of the node, or `None` for all nodes.
-    pub(super) node: Option<String>,
+    pub node: Option<String>,
 }
 
 /// A process as listed in /proc.
@@ -27,12 +27,12 @@ struct ProcessTableEntry {
 
 impl DevClusterProcesses {
     /// Makes this process a subreaper, so that it adopts orphaned descendants.
-    pub(super) fn become_subreaper() -> std::io::Result<()> {
+    pub fn become_subreaper() -> std::io::Result<()> {
         Ok(set_child_subreaper(Some(getpid()))?)
     }
 
     /// Returns all running processes, parents before children.
-    pub(super) fn processes(&self) -> Vec<i32> {
+    pub fn processes(&self) -> Vec<i32> {
         let all = list_processes();
         let units = all
             .iter()
@@ -43,7 +43,7 @@ impl DevClusterProcesses {
     /// Kills the supervisor processes of development nodes, and their descendants. The supervisors are
     /// suspended first, so that they cannot restart a killed daemon. They are killed last, so that orphaned
     /// processes remain their children and can be found.
-    pub(super) fn kill(&self) {
+    pub fn kill(&self) {
         let signal = |pid: i32, signal| {
             let _ = Pid::from_raw(pid).map(|pid| kill_process(pid, signal)); // the process may have exited already
         };

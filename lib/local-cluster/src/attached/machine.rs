@@ -15,10 +15,10 @@ use nix::mount::{MsFlags, mount};
 use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
 
+use super::{PORT, TestClusterConfig, TestNetworkKind, WAIT_TIMEOUT};
 use crate::client::poll_until;
-use crate::namespace::NetworkNamespace;
+use crate::netns::NetworkNamespace;
 use crate::system::{self, send_signal};
-use crate::{PORT, TestClusterConfig, TestNetworkKind, WAIT_TIMEOUT};
 
 /// The base of the Unix user IDs for test managers. Manager number N runs as `FIRST_UID + N`, which belongs
 /// to no account.

@@ -2,8 +2,6 @@
 # End-to-end test of the Compose cluster: starts it, runs a service with a secret, monitors it, kills the leader,
 # disconnects a worker, restarts the cluster, follows the chaos tutorial, and checks for leaked resources.
 #   BULKHEAD_BIN    directory of the binaries
-#   COMPOSE         `docker compose` or `docker-compose` (default: the first that is installed)
-#   HEALTHY_WITHIN  timeout in seconds for the first start; raise it on a busy host
 set -euo pipefail
 
 here=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
@@ -17,19 +15,17 @@ needs busybox busybox-static
 docker version >/dev/null 2>&1 || fail "docker is not responding: start it with: systemctl start docker"
 [ "$(id -u)" = 0 ] || fail "this test inspects the containers' processes and volumes, so it needs root: sudo make test-full ONLY=compose"
 
-# shellcheck source=chaos/compose/lib.sh
-. "$here/lib.sh"
-
 BULKHEAD_BIN=$(realpath "${BULKHEAD_BIN:-target/release}")
 PATH=$BULKHEAD_BIN:$PATH
-project=bulkhead-test-$$
-export BULKHEAD_BIN BULKHEAD_COMPOSE_PROJECT=$project BULKHEAD_COMPOSE_SUBNET=10.80.$(($$ % 256))
-export BULKHEAD_IMAGE=localhost/bulkhead-test:$$
+export BULKHEAD_BIN BULKHEAD_DEV_SUBNET=10.80.$(($$ % 256))
 unset BULKHEAD_CONTEXT BULKHEAD_SOCKET
 managers=(manager-1 manager-2 manager-3)
 workers=(worker-1 worker-2)
 work=$(mktemp -d)
-export XDG_CONFIG_HOME=$work/config
+export XDG_CONFIG_HOME=$work/config BULKHEAD_DEV_DIR=$work/dev
+if docker compose version >/dev/null 2>&1; then COMPOSE="docker compose"; else COMPOSE=docker-compose; fi
+# Runs Compose as a user would, in the cluster's directory.
+run_compose() { (cd "$BULKHEAD_DEV_DIR" && $COMPOSE "$@"); }
 declare -A id
 exporter=
 
@@ -46,8 +42,7 @@ within() {
     done
 }
 compose() { run_compose "$@" 2>>"$work/compose.log" || fail "$COMPOSE $*: $(tail -n 3 "$work/compose.log")"; }
-# `bh` runs `bulkhead` in the `cli` container. `local_cli` uses a manager's local socket, which shows that manager's view.
-bh() { compose run --rm -T cli "$@"; }
+# Uses a manager's local socket, which shows that manager's view.
 local_cli() { docker exec -i "${id[$1]}" bulkhead "${@:2}"; }
 healthy() { # services
     local ids=() service
@@ -62,6 +57,7 @@ leftovers() {
     docker ps -aq --filter "label=com.docker.compose.project=$project"
     docker network ls -q --filter "label=com.docker.compose.project=$project"
     docker volume ls -q --filter "label=com.docker.compose.project=$project"
+    docker image ls -q "localhost/$project"
     for container in "${id[@]}"; do find /sys/fs/cgroup -type d -path "*$container*"; done
 }
 cleanup() {
@@ -69,8 +65,7 @@ cleanup() {
     trap - EXIT
     [ -z "$exporter" ] || kill "$exporter" 2>/dev/null || true
     if [ "$code" != 0 ]; then run_compose logs --no-color --tail 15 >&2 2>/dev/null || true; fi
-    run_compose down -v --remove-orphans -t 2 >/dev/null 2>&1 || true
-    docker rmi "$BULKHEAD_IMAGE" >/dev/null 2>&1 || true
+    bulkhead dev down >/dev/null 2>&1 || true
     rm -rf "$work"
     exit "$code"
 }
@@ -78,12 +73,13 @@ trap cleanup EXIT
 
 say "Three managers and two workers come up with one command"
 started=$(now)
-bash "$here/cluster.sh" up
+bulkhead dev up --driver compose
+project=$(sed -n 's/^COMPOSE_PROJECT_NAME=//p' "$BULKHEAD_DEV_DIR/.env")
 for service in "${managers[@]}" "${workers[@]}" init load-balancer; do id[$service]=$(container "$service"); done
 healthy "${managers[@]}" "${workers[@]}" || fail "'up' returned before all nodes were healthy"
 ok "all five nodes are healthy $(since "$started") after 'up', with $COMPOSE"
 [ "$(docker wait "${id[init]}")" = 0 ] || fail "the one-shot 'init' failed"
-[ "$(bulkhead node ls -q | sort)" = "$(bh node ls -q | sort)" ] || fail "the host's context shows another cluster"
+[ "$(bulkhead node ls -q | sort)" = "$(local_cli manager-1 node ls -q | sort)" ] || fail "the host's context shows another cluster"
 ok "the host's context is selected"
 
 say "A service with a secret responds on both workers"
@@ -146,8 +142,9 @@ done
 others=("${managers[@]/$leader}"); others=(${others[@]})
 before=$(running "${others[0]}")
 [ "$(wc -w <<<"$before")" = 4 ] || fail "not all of the 4 replicas run"
+[ "$(bulkhead dev status --filter leader=true -q)" = "$leader" ] || fail "'dev status' shows another leader"
+compose kill "$leader"
 killed=$(now)
-docker kill -s KILL "${id[$leader]}" >/dev/null
 printf x | local_cli "${others[0]}" secret create written-after - >/dev/null
 ok "a write succeeded $(since "$killed") after the kill of $leader"
 [ "$(running "${others[0]}")" = "$before" ] || fail "a task was replaced although only a manager died"
@@ -155,7 +152,9 @@ ok "no task was replaced"
 bulkhead node ls >/dev/null
 on_localhost >/dev/null || fail "the published port does not answer without $leader"
 ok "the host's context and the published port work without $leader"
-docker start "${id[$leader]}" >/dev/null
+[ "$(bulkhead dev status --filter state=killed -q)" = "$leader" ] || fail "'dev status' does not show the killed node"
+[ -n "$(bulkhead dev logs -n 5 "$leader")" ] || fail "'dev logs' prints nothing"
+bulkhead dev start "$leader"
 within 30 healthy "${managers[@]}"
 local_cli "$leader" secret ls | grep -q written-after || fail "$leader rejoined without the write that it missed"
 ok "$leader rejoined"
@@ -248,7 +247,8 @@ for service in "${managers[@]}" "${workers[@]}" load-balancer; do
 done
 ok "all daemons exited cleanly"
 started=$(now)
-bash "$here/cluster.sh" up
+compose up -d
+within 120 healthy "${managers[@]}" "${workers[@]}"
 ok "all five nodes are healthy $(since "$started") after 'up'"
 all() { [ "$(running manager-1 | wc -l)" = 4 ]; }
 within 60 all
@@ -300,8 +300,7 @@ done
 ok "the first run failed with advice, and the second passed"
 
 say "No resources are leaked"
-bash "$here/cluster.sh" down
+bulkhead dev down
 [ -z "$(bulkhead context ls -q)" ] || fail "the context was not removed"
 [ -z "$(leftovers)" ] || fail "leaked resources: $(leftovers)"
-docker rmi "$BULKHEAD_IMAGE" >/dev/null
-ok "no container, network, volume or cgroup remains"
+ok "no container, network, volume, image or cgroup remains"

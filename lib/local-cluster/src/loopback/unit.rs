@@ -5,16 +5,16 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use bulkhead_client::{ClientError, Code, Exit};
 use bulkhead_platform::backoff::{Backoff, BackoffPolicy};
 use bulkhead_proto::mutants;
 use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::layout::{
-    ClusterDir, DevCluster, DevNode, DevNodeKind, READY_FILE, TOKENS_FILE, io_error, path_error,
+use crate::layout::{
+    ClusterDir, DevCluster, DevNode, DevNodeKind, HEALTH_PORT, READY_FILE, TOKENS_FILE, io_error, path_error,
 };
-use crate::error::{CliError, Code, Exit};
 
 /// Backoff before a daemon is restarted.
 const RESTART_BACKOFF: BackoffPolicy = BackoffPolicy {
@@ -29,13 +29,11 @@ const FATAL_EXIT_CODES: [i32; 2] = [65, 78];
 /// The number that is added to a development worker's user ID to get the user ID of its proxy. It is larger
 /// than the maximum number of nodes, so that the IDs never collide.
 const PROXY_UID_OFFSET: u32 = 0x100;
-/// The port of each worker's health check, on the worker's loopback address.
-const HEALTH_PORT: u16 = 7445;
 /// Prefix of the log lines that a node's supervisor process writes, as opposed to the daemon's lines.
 const EXIT_LOG_PREFIX: &str = "unit: ";
 
 /// Returns how often a node's daemon has exited, and its last log line.
-pub(super) fn exit_history(log: &Path) -> (usize, String) {
+pub fn exit_history(log: &Path) -> (usize, String) {
     let log = std::fs::read(log).unwrap_or_default(); // the log may not exist yet
     let log = String::from_utf8_lossy(&log);
     let exit_count = log
@@ -51,9 +49,9 @@ pub(super) fn exit_history(log: &Path) -> (usize, String) {
 }
 
 /// Returns the path of the binary `name` in the directory that contains the current executable.
-pub(super) fn binary_path(name: &str) -> Result<PathBuf, CliError> {
+pub fn binary_path(name: &str) -> Result<PathBuf, ClientError> {
     let executable = std::env::current_exe()
-        .map_err(|e| CliError::new(Code::DevFailed, "dev", e.to_string(), "is /proc mounted?"))?;
+        .map_err(|e| ClientError::new(Code::DevFailed, "dev", e.to_string(), "is /proc mounted?"))?;
     let path = executable.with_file_name(name);
     if path.is_file() {
         return Ok(path);
@@ -62,14 +60,15 @@ pub(super) fn binary_path(name: &str) -> Result<PathBuf, CliError> {
         "--simulated-workers needs this test tool, which the Debian package does not include; build it with \
          'make' and put it in the same directory as bulkhead"
     } else {
-        "keep bulkhead, bulkhead-manager, bulkhead-launcher, bulkhead-worker and bulkhead-proxy in one \
-         directory; 'make' builds them all"
+        "keep bulkhead, bulkhead-manager, bulkhead-launcher, bulkhead-worker, bulkhead-proxy and \
+         bulkhead-chaos in one directory; 'make' builds them all"
     };
     Err(path_error(&path, Code::DevFailed, "binary not found", help))
 }
 
 /// Starts a node's unit: the supervisor process that runs and restarts its daemon. The unit outlives this command.
-pub(super) fn spawn(directory: &ClusterDir, node: &DevNode) -> Result<(), CliError> {
+/// The current executable must be the CLI, whose command `dev unit` calls [`run`].
+pub fn spawn(directory: &ClusterDir, node: &DevNode) -> Result<(), ClientError> {
     let log = directory.log(node);
     let output = || {
         let file = std::fs::File::options().create(true).append(true).open(&log);
@@ -92,11 +91,11 @@ pub(super) fn spawn(directory: &ClusterDir, node: &DevNode) -> Result<(), CliErr
 }
 
 /// Supervises a node's daemon until SIGTERM, or until the daemon exits and should not be restarted.
-pub(super) async fn run(directory: &ClusterDir, name: &str) -> Result<Exit, CliError> {
+pub async fn run(directory: &ClusterDir, name: &str) -> Result<Exit, ClientError> {
     let cluster = directory.cluster()?;
     let node = cluster.node(name)?;
     let failed =
-        |e: std::io::Error| CliError::new(Code::DevFailed, name, e.to_string(), "read the node's log");
+        |e: std::io::Error| ClientError::new(Code::DevFailed, name, e.to_string(), "read the node's log");
     // Detach from the controlling terminal.
     nix::unistd::setsid().map_err(|e| failed(e.into()))?;
     directory.group_of(&cluster, node).enter().map_err(failed)?;
@@ -180,7 +179,7 @@ fn send_sigterm(child: &mut Child) {
     }
 }
 
-fn command(directory: &ClusterDir, cluster: &DevCluster, node: &DevNode) -> Result<Command, CliError> {
+fn command(directory: &ClusterDir, cluster: &DevCluster, node: &DevNode) -> Result<Command, ClientError> {
     let mut command = Command::new(binary_path(node.kind.binary())?);
     if node.kind == DevNodeKind::Simulated {
         let data = directory.data(node);

@@ -137,16 +137,16 @@ pub fn open_descriptors(pid: u32) -> io::Result<u64> {
 
 /// One memory mapping of a process, as listed in `/proc/PID/maps`.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct MemoryMapping {
-    pub(crate) range: Range<u64>,
+pub struct MemoryMapping {
+    pub range: Range<u64>,
     /// The permissions of the mapping, such as `r-xp`.
-    pub(crate) modes: String,
+    pub modes: String,
     /// A file path, a pseudo-path such as `[vdso]`, or empty.
-    pub(crate) name: String,
+    pub name: String,
 }
 
 /// Returns a process's memory mappings.
-pub(crate) fn mappings(pid: impl std::fmt::Display) -> io::Result<Vec<MemoryMapping>> {
+pub fn mappings(pid: impl std::fmt::Display) -> io::Result<Vec<MemoryMapping>> {
     let maps = fs::read_to_string(format!("/proc/{pid}/maps"))?;
     let all: Option<Vec<MemoryMapping>> = maps.lines().map(parse_mapping).collect();
     Ok(all.ok_or(io::ErrorKind::InvalidData)?)
