@@ -11,10 +11,11 @@ CARGO_QUIET := bash tools/scripts/cargo-quiet.sh
 DEMO_BINARIES := bulkhead-manager bulkhead-probe bulkhead bulkhead-worker bulkhead-proxy bulkhead-launcher
 BINARIES := $(DEMO_BINARIES) bulkhead-simulated-worker bulkhead-provider bulkhead-init bulkhead-chaos
 # Listed explicitly: in a build with the simulator, Cargo would also enable its features for them, such as the pausable clock.
-DEMO_PACKAGES := -p bulkhead-manager -p bulkhead-probe -p bulkhead-cli -p bulkhead-worker -p bulkhead-proxy -p bulkhead-launcher
-PACKAGES := $(DEMO_PACKAGES) -p bulkhead-simulated-worker -p bulkhead-providers -p bulkhead-init -p bulkhead-chaos
+DEMO_PACKAGES := -p bulkhead-manager -p bulkhead-probe -p bulkhead-cli -p bulkhead-worker -p bulkhead-proxy -p bulkhead-launcher \
+	-p bulkhead-chaos
+PACKAGES := $(DEMO_PACKAGES) -p bulkhead-simulated-worker -p bulkhead-providers -p bulkhead-init
 
-.PHONY: all setup test test-full bench golden demo compose-image package lint clean
+.PHONY: all setup test test-full bench golden demo package lint clean
 
 # Cargo builds into a directory named after the target triple. This hard-links binaries of one profile into the usual directory.
 # The arguments are the profile and the binaries.
@@ -65,17 +66,18 @@ golden: setup
 	BULKHEAD_BIN="$(DEBUG)" bash tests/hosts/golden.sh create
 
 # Runs the demo on a real cluster; KEEP=1 leaves the cluster running. It builds only the binaries that the demo needs,
-# without optimization.
+# without optimization. The demo mostly waits, so bulkhead-chaos is compiled meanwhile, at the lowest priority.
+# A background job ignores Ctrl-C, so a trap ends it.
 demo:
 	@bash tools/scripts/setup.sh demo
 	@echo "Building the binaries. The first build takes a few minutes."
 	@$(CARGO_QUIET) build --locked --profile demo $(DEMO_PACKAGES) $(DEMO_BINARIES:%=--bin %)
 	$(call link,demo,$(DEMO_BINARIES))
-	@BULKHEAD_BIN="$(TARGET_DIR)/demo" KEEP=$(KEEP) bash tools/scripts/demo.sh
-
-# Builds the image for `bulkhead-chaos compose` from these binaries.
-compose-image: all
-	BULKHEAD_BIN="$(TARGET_DIR)/release" bash chaos/compose/build.sh
+	@nice -n 19 cargo build --quiet --locked --profile demo $(DEMO_PACKAGES) --bin bulkhead-chaos & build=$$!; status=0; \
+	trap 'kill "$$build" 2>/dev/null || true' INT TERM; \
+	BULKHEAD_BIN="$(TARGET_DIR)/demo" KEEP=$(KEEP) bash tools/scripts/demo.sh || status=$$?; \
+	wait "$$build"; exit "$$status"
+	$(call link,demo,bulkhead-chaos)
 
 # Builds the Debian package, the tarball and SHA256SUMS in target/package.
 package: all

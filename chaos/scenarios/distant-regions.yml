@@ -1,7 +1,7 @@
 # All nodes are 300 ms apart and lose 1% of their packets for ten minutes. There must be no election, and every write and
 # every request must succeed.
 #
-#   sudo bulkhead-chaos run chaos/scenarios/distant-regions.yml
+#   sudo bulkhead chaos run distant-regions
 
 name: distant regions
 cluster: {managers: 3, workers: 2}

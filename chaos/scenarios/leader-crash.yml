@@ -1,6 +1,6 @@
 # The leader is killed every ten seconds. Services must be unaffected, and a write must be acknowledged within two seconds.
 #
-#   sudo bulkhead-chaos run chaos/scenarios/leader-crash.yml
+#   sudo bulkhead chaos run leader-crash
 
 name: leader crash
 cluster: {managers: 3, workers: 2}

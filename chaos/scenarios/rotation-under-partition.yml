@@ -2,7 +2,7 @@
 # fail any request. Only the tasks of the killed worker and of a worker in the minority partition may stop. At the end, every
 # node must have a certificate issued by the only remaining root.
 #
-#   sudo bulkhead-chaos run chaos/scenarios/rotation-under-partition.yml
+#   sudo bulkhead chaos run rotation-under-partition
 
 name: the root is rotated under partitions
 cluster: {managers: 3, workers: 3}

@@ -2,7 +2,7 @@
 # rotation must rejoin before it becomes leader, or immediately after. A majority that loses its leader must elect a new one.
 # At the end, every manager must have a certificate issued by the only remaining root.
 #
-#   sudo bulkhead-chaos run chaos/scenarios/rotation-with-manager-faults.yml
+#   sudo bulkhead chaos run rotation-with-manager-faults
 
 name: root rotation with manager faults
 cluster: {managers: 3, workers: 1}

@@ -1,6 +1,6 @@
 # A web service sends requests to another while workers are partitioned from each other and the managers, and their daemons crash.
 #
-#   sudo bulkhead-chaos run chaos/scenarios/service-to-service.yml
+#   sudo bulkhead chaos run service-to-service
 
 name: service-to-service traffic
 cluster: {managers: 3, workers: 3}

@@ -1,6 +1,6 @@
 # Workers lose their network or pause for five seconds, and a follower reboots. No task may restart, and there must be no election.
 #
-#   sudo bulkhead-chaos run chaos/scenarios/short-outages.yml
+#   sudo bulkhead chaos run short-outages
 
 name: short outages
 cluster: {managers: 3, workers: 3}

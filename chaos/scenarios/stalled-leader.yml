@@ -1,7 +1,7 @@
 # All CPUs are saturated, then the leader gets a tenth of its CPU time, and then it pauses for 500 ms ten times. There must be
 # no election, and every write and every request must succeed.
 #
-#   sudo bulkhead-chaos run chaos/scenarios/stalled-leader.yml
+#   sudo bulkhead chaos run stalled-leader
 
 name: stalled leader
 cluster: {managers: 3, workers: 2}

@@ -1,7 +1,7 @@
 # One worker is disconnected for eight seconds, and later another worker node is killed. Their tasks are rescheduled on other
 # nodes; until then, requests to the affected worker fail.
 #
-#   sudo bulkhead-chaos run chaos/scenarios/worker-disconnect.yml
+#   sudo bulkhead chaos run worker-disconnect
 
 name: worker disconnect
 cluster: {managers: 3, workers: 3}

@@ -1,6 +1,7 @@
 //! The command line of `bulkhead-chaos`, with one module per command.
 
-mod live;
+mod cluster;
+mod run;
 mod stack;
 
 use std::path::PathBuf;
@@ -8,10 +9,11 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use bulkhead_harness::{TestClusterConfig, TestNetworkKind};
+use bulkhead_proto::Exit;
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use clap::{Parser, Subcommand};
 
-use crate::live::{clean_up, default_journal_dir, load_balancer};
+use crate::live::{FaultInjectionDeniedError, clean_up, default_journal_dir, load_balancer};
 use crate::report::ChaosRunVerdict;
 
 /// The exit code that means that the test tool itself failed, and not the cluster under test.
@@ -22,7 +24,12 @@ const EXIT_HARNESS_ERROR: u8 = 3;
 /// Exit codes: 0 all invariants held; 1 an invariant was violated; 2 insufficient coverage; 3 the harness
 /// failed.
 #[derive(Debug, Parser)]
-#[command(name = "bulkhead-chaos", version, arg_required_else_help = true)]
+#[command(
+    name = "bulkhead-chaos",
+    bin_name = "bulkhead chaos",
+    version,
+    arg_required_else_help = true
+)]
 struct ChaosArgs {
     #[command(subcommand)]
     command: ChaosCommand,
@@ -30,24 +37,18 @@ struct ChaosArgs {
 
 #[derive(Debug, Subcommand)]
 enum ChaosCommand {
-    /// Inject faults into a new local cluster with one network namespace per node. With --target, use an
-    /// existing cluster created with --allow-fault-injection. Requires root, `ip` and `nft`.
-    Live(live::ChaosRunArgs),
-    /// Inject faults into a new or running docker-compose cluster. Requires root, Docker, Compose and `nft`.
-    Compose(live::ComposeArgs),
-    /// Run a scenario file; see docs/how-to/fault-injection.md.
-    Run(live::RunScenarioArgs),
-    /// Test a stack on the cluster of a context. `bulkhead chaos run` executes this command, and documents it.
-    #[command(hide = true)]
-    Stack(stack::StackArgs),
+    /// Inject faults into a test cluster, with or without your stack, and write a report.
+    #[command(after_help = run::HELP)]
+    Run(Box<run::RunArgs>),
     /// Forward the published ports of a test cluster from 127.0.0.1 to its healthy workers. The Compose cluster
     /// runs this command.
+    #[command(hide = true)]
     LoadBalancer {
         /// Local socket of a manager, from which the ports and the workers are read.
         #[arg(long, value_name = "PATH")]
         socket: PathBuf,
     },
-    /// Revert the faults that a killed run left behind.
+    /// Revert the faults that a killed run left behind, and remove its temporary cluster.
     Cleanup {
         /// Directory of the undo logs that record the injected faults.
         #[arg(long, value_name = "DIR", default_value_os_t = default_journal_dir())]
@@ -58,10 +59,7 @@ enum ChaosCommand {
 /// Parses the command line and runs the command.
 pub fn main() -> ExitCode {
     run_command(|arguments: ChaosArgs| match arguments.command {
-        ChaosCommand::Live(live) => live.run(),
-        ChaosCommand::Compose(compose) => compose.run(),
         ChaosCommand::Run(run) => run.run(),
-        ChaosCommand::Stack(stack) => stack.run(),
         ChaosCommand::LoadBalancer { socket } => runtime()
             .and_then(|runtime| runtime.block_on(load_balancer::serve(&socket)))
             .map(|()| ChaosRunVerdict::Pass),
@@ -85,6 +83,9 @@ pub fn run_command<A: Parser>(run: impl FnOnce(A) -> anyhow::Result<ChaosRunVerd
         Ok(verdict) => ExitCode::from(verdict.exit_code()),
         Err(error) => {
             eprintln!("{}: {error:#}", A::command().get_name());
+            if error.is::<FaultInjectionDeniedError>() {
+                return ExitCode::from(Exit::Denied as u8);
+            }
             ExitCode::from(EXIT_HARNESS_ERROR)
         }
     }
@@ -132,7 +133,7 @@ impl ClusterDirectoryArgs {
 }
 
 /// Returns the directory of this binary.
-pub fn executable_dir() -> anyhow::Result<PathBuf> {
+fn executable_dir() -> anyhow::Result<PathBuf> {
     let executable = std::env::current_exe().context("could not find the path of this executable")?;
     Ok(executable.parent().map(PathBuf::from).unwrap_or_default())
 }

@@ -5,6 +5,7 @@
 //! (`RandomFaultPlan`) or listed in a [`ChaosScenario`]; their exact timing depends on the machine. Start reading at
 //! `campaign`. `stack` injects the same faults to test a user's application instead of the cluster.
 
+mod built_in;
 mod campaign;
 mod canary;
 mod cluster;
@@ -26,21 +27,25 @@ mod relay;
 mod report;
 mod scenario;
 pub(crate) mod stack;
+mod temporary;
 mod tolerance;
 mod watch;
 mod workload;
 
-pub(crate) use campaign::FaultInjectionCampaign;
+pub(crate) use built_in::load_cluster_scenario;
+pub(crate) use campaign::{FaultInjectionCampaign, FaultInjectionDeniedError};
 pub(crate) use cluster::ClusterKind;
 pub(crate) use fault::validate_targets;
+pub(crate) use hosting::NodeDeploymentKind;
 pub(crate) use journal::{clean_up, default_journal_dir};
 pub(crate) use plan::RandomFaultPlan;
 pub use scenario::ChaosScenario;
-pub(crate) use scenario::{ClusterSize, Percent, ScenarioDuration, Workload};
+pub(crate) use scenario::{ClusterSize, Percent, ScenarioDuration, TimeoutPreset, Workload};
+pub(crate) use temporary::TemporaryCluster;
 
 /// Prints a line of progress. Unlike `println!`, it does not panic if stdout is closed, as it is after Ctrl-C in a
 /// pipeline. The run must still revert its faults then.
-fn progress(line: &str) {
+pub(crate) fn progress(line: &str) {
     use std::io::Write as _;
     let _written = writeln!(std::io::stdout(), "{line}");
 }

@@ -177,7 +177,7 @@ enum RootCommand {
 
     /// Run a development cluster on this machine
     Dev(dev::DevArgs),
-    /// Test how a stack survives failures
+    /// Test how a stack or a cluster survives failures
     #[command(subcommand)]
     Chaos(chaos::ChaosCommand),
 
@@ -289,7 +289,7 @@ async fn dispatch(subcommand: RootCommand, app: &mut CliInvocation<'_>) -> Resul
         RootCommand::Auth(auth::AuthCommand::CanI(options)) => return auth::can_i(options, app).await,
         RootCommand::Context(subcommand) => contexts::run(subcommand, app).await?,
         RootCommand::Dev(options) => return dev::run(options, app).await,
-        RootCommand::Chaos(subcommand) => chaos::run(subcommand, app).await?,
+        RootCommand::Chaos(subcommand) => chaos::run(subcommand, app)?,
         RootCommand::Object(subcommand) => object::run(subcommand, app).await?,
         RootCommand::Ui(options) => return Box::pin(ui::run(options, app)).await,
         RootCommand::Events(options) => return events::run(options, app).await,

@@ -304,3 +304,11 @@ bulkhead dev down
 [ -z "$(bulkhead context ls -q)" ] || fail "the context was not removed"
 [ -z "$(leftovers)" ] || fail "leaked resources: $(leftovers)"
 ok "no container, network, volume, image or cgroup remains"
+
+say "One command partitions a temporary Compose cluster during a root CA rotation"
+docker_objects() { docker ps -aq; docker network ls -q; docker volume ls -q; docker image ls -q; }
+before=$(docker_objects | sort)
+bulkhead chaos run --driver compose --report "$work/report" rotation-under-partition
+[ -s "$work/report/report.md" ] || fail "there is no report"
+must "Docker's objects" "$(docker_objects | sort)" "$before"
+ok "the run passed, and removed its cluster"

@@ -7,7 +7,7 @@
 set -euo pipefail
 umask 022
 
-BINARIES=(bulkhead bulkhead-manager bulkhead-launcher bulkhead-worker bulkhead-proxy bulkhead-chaos bulkhead-provider bulkhead-init)
+BINARIES=(bulkhead bulkhead-manager bulkhead-launcher bulkhead-worker bulkhead-proxy bulkhead-chaos bulkhead-probe bulkhead-provider bulkhead-init)
 
 [ $# = 2 ] || { sed -n '3,6s/^# //p' "$0" >&2 && exit 2; }
 packaging=$(cd "$(dirname "$0")" && pwd)
@@ -56,6 +56,7 @@ stage_prefix() {
     gzip -9n "$prefix"/share/man/man?/*
     ln -s bulkhead-worker.8.gz "$prefix/share/man/man8/bulkhead-launcher.8.gz"
     ln -s bulkhead-worker.8.gz "$prefix/share/man/man8/bulkhead-proxy.8.gz"
+    ln -s bulkhead-chaos.8.gz "$prefix/share/man/man8/bulkhead-probe.8.gz"
     ln -s bulkhead-manager.8.gz "$prefix/share/man/man8/bulkhead-host-key.8.gz"
 
     "$binaries/bulkhead" completion bash >"$prefix/share/bash-completion/completions/bulkhead"

@@ -13,6 +13,6 @@ while [ "$SECONDS" -lt "$seconds" ]; do
     plan=${plans[$(((seed - 1) % ${#plans[@]}))]}
     left=$(awk "BEGIN { left = ($seconds - $SECONDS) / 60; print left < 1 ? 1 : (left < $length ? left : $length) }")
     printf '== seed %s, %s, %s minutes\n' "$seed" "$plan" "$left"
-    "$chaos" live --bin "$bin" --plan "$plan" --minutes "$left" --seed "$seed" --report "$report/$seed" | tail -n 3
+    "$chaos" run --driver netns --bin "$bin" --plan "$plan" --minutes "$left" --seed "$seed" --report "$report/$seed" | tail -n 3
     seed=$((seed + 1))
 done

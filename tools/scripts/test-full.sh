@@ -48,7 +48,7 @@ suite_rotation() {
     setup networks
     build
     "$debug/bulkhead-sim" run --seeds 100 --level wire --report chaos-report/rotations
-    "$debug/bulkhead-chaos" run chaos/scenarios/rotation-with-manager-faults.yml --report chaos-report/manager-faults
+    "$debug/bulkhead" chaos run --driver netns rotation-with-manager-faults --report chaos-report/manager-faults
     ignored_tests e2e ca_rotation_stress::
 }
 
@@ -58,9 +58,9 @@ suite_chaos() {
     "$debug/bulkhead-sim" run --seeds "${SEEDS:-1000}"
     "$debug/bulkhead-sim" run --seeds 100 --level wire --report chaos-report/wire
     need_root
-    "$debug/bulkhead-chaos" live --minutes "${MINUTES:-3}" --report chaos-report/live
-    "$debug/bulkhead-chaos" live --plan tolerated --minutes 2 --report chaos-report/tolerated
-    "$debug/bulkhead-chaos" attack
+    "$debug/bulkhead" chaos run --driver netns --minutes "${MINUTES:-3}" --report chaos-report/live
+    "$debug/bulkhead" chaos run --driver netns --plan tolerated --minutes 2 --report chaos-report/tolerated
+    "$debug/bulkhead-sim" attack
 }
 
 suite_groups() {

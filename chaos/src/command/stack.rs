@@ -1,49 +1,63 @@
-//! `bulkhead-chaos stack`: the implementation of `bulkhead chaos run`, whose help describes the flags.
+//! The flags of `bulkhead chaos run` that test a stack.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
-use anyhow::Context as _;
 use serde::de::value::{Error as ValueError, StrDeserializer};
 
-use super::{executable_dir, live, runtime};
-use crate::live::stack::{ProbeUrl, StackChaosTest, load_scenario};
-use crate::live::{Percent, ScenarioDuration};
-use crate::report::ChaosRunVerdict;
+use crate::live::stack::{ProbeUrl, StackChaosTest};
+use crate::live::{ChaosScenario, ClusterKind, Percent, ScenarioDuration};
 
-#[derive(Debug, clap::Args)]
+const DEFAULT_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Default, clap::Args)]
 pub(super) struct StackArgs {
-    scenario: String,
-    #[arg(long)]
-    context: String,
-    #[arg(long)]
+    /// Stack file in Compose format; further files override the first [default: as for 'stack deploy']
+    #[arg(short = 'c', long, value_name = "FILE")]
     compose_file: Vec<String>,
-    #[arg(long)]
+    /// Environment file to use instead of the .env next to the stack file
+    #[arg(long, value_name = "FILE")]
     env_file: Vec<String>,
-    #[arg(long)]
-    allow_path: Vec<String>,
+    /// Enable the services of this profile
     #[arg(long)]
     profile: Vec<String>,
-    #[arg(long)]
+    /// Let the stack read this file or directory, as for 'stack deploy'
+    #[arg(long, value_name = "PATH")]
+    allow_path: Vec<String>,
+    /// Name of the stack [default: as for 'stack deploy']
+    #[arg(long, value_name = "NAME")]
     stack: Option<String>,
-    #[arg(long)]
+    /// URL that receives ten GET requests per second; may be repeated. A published port on localhost reaches any
+    /// healthy worker [default without --check: each published port that answers]
+    #[arg(long, value_name = "URL")]
     probe: Vec<ProbeUrl>,
-    #[arg(long, value_parser = scenario_value::<ScenarioDuration>)]
-    probe_timeout: ScenarioDuration,
-    #[arg(long)]
+    /// Time after which a request counts as failed [default: 5s]
+    #[arg(long, value_name = "DURATION", value_parser = scenario_value::<ScenarioDuration>)]
+    probe_timeout: Option<ScenarioDuration>,
+    /// Shell command that verifies the application after the faults; it must exit with 0
+    #[arg(long, value_name = "COMMAND")]
     check: Option<String>,
-    #[arg(long, value_parser = scenario_value::<ScenarioDuration>)]
+    /// Fail if requests fail for longer than this after any one fault [default: 5s, unless another threshold is set]
+    #[arg(long, value_name = "DURATION", value_parser = scenario_value::<ScenarioDuration>)]
     max_downtime: Option<ScenarioDuration>,
-    #[arg(long, value_parser = scenario_value::<ScenarioDuration>)]
+    /// Fail if the 99th percentile of the response times exceeds this
+    #[arg(long, value_name = "DURATION", value_parser = scenario_value::<ScenarioDuration>)]
     max_latency: Option<ScenarioDuration>,
-    #[arg(long, value_parser = scenario_value::<Percent>)]
+    /// Fail if fewer requests succeed, for example 99.5%
+    #[arg(long, value_name = "PERCENT", value_parser = scenario_value::<Percent>)]
     min_success_rate: Option<Percent>,
-    #[arg(long)]
-    report: PathBuf,
 }
 
 impl StackArgs {
-    pub(super) fn run(self) -> anyhow::Result<ChaosRunVerdict> {
-        let mut scenario = load_scenario(&self.scenario)?;
+    /// Returns the test of the stack. The thresholds of the flags override those of the scenario.
+    pub(super) fn into_test(
+        self,
+        target: ClusterKind,
+        mut scenario: ChaosScenario,
+        report: PathBuf,
+        state: PathBuf,
+        replay: String,
+    ) -> StackChaosTest {
         let expect = &mut scenario.expect;
         expect.downtime = self.max_downtime.or(expect.downtime);
         expect.latency = self.max_latency.or(expect.latency);
@@ -57,32 +71,22 @@ impl StackArgs {
         ] {
             file_flags.extend(values.iter().map(|value| format!("{flag}={value}")));
         }
-        let campaign = StackChaosTest {
-            target: live::context(&self.context, &executable_dir()?)?,
+        StackChaosTest {
+            target,
             scenario,
             file_flags,
             stack: self.stack,
             probes: self.probe,
-            probe_timeout: self.probe_timeout.0,
+            probe_timeout: self.probe_timeout.map_or(DEFAULT_PROBE_TIMEOUT, |time| time.0),
             check: self.check,
-            report: self.report,
-            replay: replay_command()?,
-        };
-        runtime()?.block_on(Box::pin(campaign.run()))
+            report,
+            state,
+            replay,
+        }
     }
 }
 
 /// Parses the value of a flag in the same way as a value in a scenario file.
 fn scenario_value<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, ValueError> {
     T::deserialize(StrDeserializer::new(text))
-}
-
-/// Returns the `bulkhead chaos run` command that repeats this run. Both commands have the same arguments.
-fn replay_command() -> anyhow::Result<String> {
-    let arguments = std::env::args_os().skip(2);
-    let arguments: Vec<String> = arguments
-        .map(|word| word.to_string_lossy().into_owned())
-        .collect();
-    let quoted = shlex::try_join(arguments.iter().map(String::as_str)).context("an argument is invalid")?;
-    Ok(format!("bulkhead chaos run {quoted}"))
 }

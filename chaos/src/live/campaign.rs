@@ -33,7 +33,7 @@ use crate::settled::{CONVERGENCE_TIMEOUT, WRITE_RECOVERY_TIMEOUT, check_converge
 
 const INTERRUPTED: &str = "interrupted; all faults were reverted";
 pub(super) const NOT_REVERTED: &str =
-    "some changes could not be reverted; run `bulkhead-chaos cleanup` to retry";
+    "some changes could not be reverted; run `bulkhead chaos cleanup` to retry";
 
 /// A fault injection run against real processes. It holds the scenario, the target cluster and the
 /// directories that the run uses.
@@ -141,7 +141,7 @@ impl FaultInjectionCampaign {
             let directory = run_dir.to_owned();
             journal.record(UndoAction::Remove { directory })?;
         }
-        let mut cluster = LiveCluster::open(&self.target, run_dir, journal).await?;
+        let mut cluster = LiveCluster::open(&self.target, run_dir, journal, stop).await?;
         let timeouts = test_cluster_timeouts(&mut cluster.client()?).await?;
         validate_targets(&self.scenario.schedule, &cluster.names(0..cluster.nodes.len()))?;
         stop.is_graceful.set(true);
@@ -235,6 +235,21 @@ impl FaultInjectionCampaign {
     }
 }
 
+/// The cluster does not allow fault injection.
+#[derive(Debug)]
+pub(crate) struct FaultInjectionDeniedError;
+
+impl std::fmt::Display for FaultInjectionDeniedError {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(
+            "this cluster was not created with --allow-fault-injection, so nothing was changed; select a cluster \
+             from `bulkhead dev up`, or start a temporary one with --driver",
+        )
+    }
+}
+
+impl std::error::Error for FaultInjectionDeniedError {}
+
 /// Returns the cluster's timeouts. Fails unless the cluster was created with `--allow-fault-injection`.
 pub(super) async fn test_cluster_timeouts(
     managers: &mut ManagerClients,
@@ -248,10 +263,7 @@ pub(super) async fn test_cluster_timeouts(
                     node: Duration::from_millis(status.node_timeout_ms),
                 });
             }
-            Ok(_) => bail!(
-                "this cluster was not created with --allow-fault-injection; create one that allows faults \
-                 with `bulkhead init --socket PATH --allow-fault-injection` or `bulkhead dev up`"
-            ),
+            Ok(_) => bail!(FaultInjectionDeniedError),
             Err(error) => last = Some(error.message().to_owned()),
         }
     }

@@ -12,14 +12,17 @@ use bulkhead_harness::namespace::{NetworkNamespace, OWN_ADDRESS};
 use bulkhead_harness::{PORT, TestCluster, TestClusterConfig, launcher_cgroups, send_signal, system, tool};
 use bulkhead_proto::wire::Role;
 use nix::sys::signal::Signal;
+use nix::unistd::geteuid;
 use serde::Serialize;
 
+use super::campaign::{StopFlag, test_cluster_timeouts};
 use super::compose::{self, ComposeProject};
-use super::dev::{self, ExistingCluster};
-use super::fault::{FaultAction, LiveFault};
+use super::dev::{self, ClusterAccess, ExistingCluster};
+use super::fault::FaultAction;
 use super::hosting::NodeDeploymentKind;
 use super::journal::{FaultUndoJournal, UndoAction};
 use super::scenario::ClusterSize;
+use super::temporary::TemporaryCluster;
 
 /// A node of the target cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -40,13 +43,8 @@ pub(crate) enum ClusterKind {
         config: TestClusterConfig,
         nodes: ClusterSize,
     },
-    /// A docker-compose project.
-    Compose {
-        /// The compose file.
-        file: PathBuf,
-        /// A running project, or `None` to create a temporary one.
-        project: Option<String>,
-    },
+    /// A new cluster of `bulkhead dev up`.
+    Temporary(TemporaryCluster),
     /// An existing cluster that the user selected by its CLI context. It must have been created with
     /// `--allow-fault-injection`.
     Context {
@@ -58,22 +56,25 @@ pub(crate) enum ClusterKind {
 }
 
 impl ClusterKind {
-    /// Returns whether this kind of cluster supports `fault`.
-    pub(crate) fn supports(&self, fault: LiveFault) -> bool {
-        let hosting = match self {
-            Self::Namespaces { .. } => NodeDeploymentKind::Namespaces,
-            Self::Compose { .. } => NodeDeploymentKind::Containers,
-            Self::Context { .. } => NodeDeploymentKind::LocalProcesses, // a remote cluster is recognized only later
-        };
-        hosting.unsupported_reason(fault).is_none()
+    /// Returns how the nodes run. Fails if an existing cluster does not respond or does not allow fault injection.
+    pub(crate) async fn hosting(&self) -> anyhow::Result<NodeDeploymentKind> {
+        match self {
+            Self::Namespaces { .. } => Ok(NodeDeploymentKind::Namespaces),
+            Self::Temporary(cluster) => Ok(NodeDeploymentKind::of(cluster.driver, geteuid().is_root())),
+            Self::Context {
+                directory,
+                cli_binary,
+            } => {
+                let cluster = LiveCluster::connect(ClusterAccess::of_context(directory, cli_binary)).await?;
+                test_cluster_timeouts(&mut cluster.client()?).await?;
+                Ok(cluster.hosting())
+            }
+        }
     }
 
     /// Returns whether the cluster is created for this run and removed afterward.
     pub(super) fn is_temporary(&self) -> bool {
-        matches!(
-            self,
-            Self::Namespaces { .. } | Self::Compose { project: None, .. }
-        )
+        matches!(self, Self::Namespaces { .. } | Self::Temporary(_))
     }
 }
 
@@ -88,7 +89,9 @@ pub(super) struct LiveCluster {
     pub(super) admin: UserCredentials,
     /// The command line that runs `bulkhead` as the administrator.
     pub(super) cli_command: Vec<String>,
-    /// The path of the `bulkhead-probe` binary, as `cli_command` sees it.
+    /// The variables with which the CLI reaches the cluster in a user's command.
+    pub(super) environment: Vec<(&'static str, String)>,
+    /// The path of the `bulkhead-probe` binary.
     pub(super) probe: String,
     pub(super) backend: ClusterBackend,
 }
@@ -108,27 +111,36 @@ impl LiveCluster {
         kind: &ClusterKind,
         run_dir: &Path,
         journal: &mut FaultUndoJournal,
+        stop: &StopFlag,
     ) -> anyhow::Result<Self> {
         match kind {
             ClusterKind::Namespaces { config, nodes } => {
                 Self::in_namespaces(config.clone(), *nodes, run_dir).await
             }
-            ClusterKind::Compose { file, project } => {
-                compose::open(file, project.as_deref(), run_dir, journal).await
+            ClusterKind::Temporary(cluster) => {
+                // A signal waits for the start, because Docker would create containers while they are removed.
+                stop.is_graceful.set(true);
+                let access = cluster.start(journal).await;
+                stop.is_graceful.set(false);
+                stop.check()?;
+                Self::connect(access?).await
             }
             ClusterKind::Context {
                 directory,
                 cli_binary,
-            } => {
-                let mut cluster = dev::open(directory, cli_binary).await?;
-                if cluster.hosting() == NodeDeploymentKind::Remote
-                    && let Some(project) = compose::find(&cluster.nodes).await?
-                {
-                    cluster.backend = ClusterBackend::Compose(project);
-                }
-                Ok(cluster)
-            }
+            } => Self::connect(ClusterAccess::of_context(directory, cli_binary)).await,
         }
+    }
+
+    /// Connects to a running cluster, and finds its nodes if they are on this machine.
+    async fn connect(access: ClusterAccess) -> anyhow::Result<Self> {
+        let mut cluster = dev::open(access).await?;
+        if cluster.hosting() == NodeDeploymentKind::Remote
+            && let Some(project) = compose::find(&cluster.nodes).await?
+        {
+            cluster.backend = ClusterBackend::Compose(project);
+        }
+        Ok(cluster)
     }
 
     async fn in_namespaces(
@@ -147,6 +159,7 @@ impl LiveCluster {
             nodes: nodes.collect(),
             admin: test_cluster.admin()?.clone(),
             cli_command: test_cluster.cli_command()?,
+            environment: Vec::new(),
             probe: config.binary("bulkhead-probe")?.display().to_string(),
             backend: ClusterBackend::Namespaces(Box::new(test_cluster)),
         })
@@ -157,7 +170,7 @@ impl LiveCluster {
     pub(super) fn hosting(&self) -> NodeDeploymentKind {
         match &self.backend {
             ClusterBackend::Namespaces(_) => NodeDeploymentKind::Namespaces,
-            ClusterBackend::Compose(_) if nix::unistd::geteuid().is_root() => NodeDeploymentKind::Containers,
+            ClusterBackend::Compose(_) if geteuid().is_root() => NodeDeploymentKind::Containers,
             ClusterBackend::Compose(_) => NodeDeploymentKind::ContainersWithoutRoot,
             ClusterBackend::Dev(dev) if dev.directory().is_ok() => NodeDeploymentKind::LocalProcesses,
             ClusterBackend::Dev(_) => NodeDeploymentKind::Remote,
@@ -223,7 +236,7 @@ impl LiveCluster {
             ) => Some(compose.start(at)),
             (ClusterBackend::Compose(compose), FaultAction::Disconnect) => Some(compose.connect(at)),
             (ClusterBackend::Dev(dev), FaultAction::Kill | FaultAction::Stop | FaultAction::LoseStore) => {
-                Some(dev.start(&self.cli_command[0], name)?)
+                Some(dev.start(name)?)
             }
             (_, FaultAction::Drain) => {
                 let mut arguments: Vec<&str> = self.cli_command.iter().map(String::as_str).collect();
@@ -409,7 +422,7 @@ impl LiveCluster {
     pub(super) async fn disks(&self) -> anyhow::Result<Vec<PathBuf>> {
         match &self.backend {
             ClusterBackend::Namespaces(test_cluster) => Ok(vec![test_cluster.path().to_owned()]),
-            ClusterBackend::Compose(compose) => compose::volumes(&compose.project, &[]).await,
+            ClusterBackend::Compose(compose) => compose::volumes(&compose.project).await,
             ClusterBackend::Dev(dev) => Ok(dev.directory().into_iter().map(Path::to_owned).collect()),
         }
     }

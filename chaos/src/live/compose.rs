@@ -4,19 +4,13 @@
 use std::cell::Cell;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_harness::client::{UserCredentials, poll_until};
 use bulkhead_harness::tool;
-use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use serde_json::Value;
 
-use super::cluster::{ClusterBackend, LiveCluster, TargetClusterNode};
-use super::journal::{FaultUndoJournal, UndoAction};
-
-/// The time allowed for the first start of all containers on a busy machine.
-const STARTUP_TIMEOUT: Duration = Duration::from_secs(120);
+use super::cluster::TargetClusterNode;
+use super::journal::UndoAction;
 
 const PROJECT_LABEL: &str = "com.docker.compose.project";
 const SERVICE_LABEL: &str = "com.docker.compose.service";
@@ -39,8 +33,6 @@ struct NodeContainer {
     /// The Compose service name, which is also the node name.
     name: String,
     project: String,
-    manager: bool,
-    healthy: bool,
     /// The host PID of the container's init process, or 0 if it is not running.
     pid: Cell<u32>,
     /// The host path of the volume that holds `--data`.
@@ -52,7 +44,7 @@ struct NodeContainer {
 
 impl NodeContainer {
     /// Parses the output of `docker inspect`. Returns `None` for containers that are not nodes, such as the
-    /// CLI.
+    /// load balancer.
     fn parse(inspected: &Value) -> Option<Self> {
         let config = &inspected["Config"];
         let state = &inspected["State"];
@@ -61,11 +53,10 @@ impl NodeContainer {
             .iter()
             .filter_map(Value::as_str)
             .collect();
-        let manager = match command.first()?.rsplit('/').next()? {
-            "bulkhead-manager" => true,
-            "bulkhead-launcher" => false,
-            _ => return None,
-        };
+        let binary = command.first()?.rsplit('/').next()?;
+        if !["bulkhead-manager", "bulkhead-launcher"].contains(&binary) {
+            return None;
+        }
         let data = command
             .iter()
             .skip_while(|argument| **argument != "--data")
@@ -84,8 +75,6 @@ impl NodeContainer {
                 .as_str()
                 .unwrap_or_default()
                 .to_owned(),
-            manager,
-            healthy: state["Health"]["Status"] == "healthy",
             pid: Cell::new(state["Pid"].as_u64()?.try_into().ok()?),
             data: volume
                 .and_then(|mount| mount["Source"].as_str())
@@ -100,94 +89,6 @@ impl NodeContainer {
             .as_str()
             .and_then(|text| text.parse().ok());
         address.with_context(|| format!("container {} has no address in {network}", self.id))
-    }
-}
-
-/// Starts a new project, or attaches to a running one.
-pub(super) async fn open(
-    file: &Path,
-    project: Option<&str>,
-    run_dir: &Path,
-    journal: &mut FaultUndoJournal,
-) -> anyhow::Result<LiveCluster> {
-    let path = file.display().to_string();
-    anyhow::ensure!(
-        file.is_file(),
-        "{path} not found: specify the Compose file (chaos/compose/docker-compose.yml in the source tree)"
-    );
-    let default_name = format!("bulkhead-chaos-{}", std::process::id());
-    let name = project.unwrap_or(&default_name);
-    let mut compose = compose_command().await;
-    compose.extend(["-f", path.as_str(), "-p", name]);
-    if project.is_none() {
-        // A temporary cluster needs a subnet that the user's own Compose cluster does not have.
-        let subnet = format!("BULKHEAD_COMPOSE_SUBNET=10.79.{}", std::process::id() % 256);
-        let HeartbeatTimeouts { election, node } = HeartbeatTimeouts::SHORTEST;
-        let election = format!("BULKHEAD_COMPOSE_ELECTION_TIMEOUT={}ms", election.as_millis());
-        let node = format!("BULKHEAD_COMPOSE_NODE_TIMEOUT={}ms", node.as_millis());
-        let environment = ["env", subnet.as_str(), election.as_str(), node.as_str()];
-        let compose = [&environment[..], &compose[..]].concat();
-        let down = [&compose[..], &["down", "-v", "--remove-orphans", "-t", "2"]].concat();
-        journal.record(UndoAction::run(
-            format!("the compose project {name}"),
-            &down,
-            None,
-        ))?;
-        tool::output(&compose, &["up", "-d"]).await?;
-    }
-    let mut containers = Vec::new();
-    poll_until("the containers are healthy", STARTUP_TIMEOUT, async || {
-        containers = inspect(PROJECT_LABEL, name).await.unwrap_or_default();
-        !containers.is_empty() && containers.iter().all(|container| container.healthy)
-    })
-    .await
-    .with_context(|| format!("project {name}: `docker ps -a` shows its containers"))?;
-    containers.sort_by_key(|container| (!container.manager, container.name.clone()));
-    let networks = containers[0].networks.as_object();
-    let network = networks
-        .and_then(|networks| networks.keys().min())
-        .context("the Compose project's container is not attached to a network")?
-        .clone();
-    let mut nodes = Vec::new();
-    for container in &containers {
-        nodes.push(TargetClusterNode {
-            name: container.name.clone(),
-            manager: container.manager,
-            address: container.address(&network, "IPAddress")?,
-        });
-    }
-    let volume = volumes(name, &["--filter", "label=com.docker.compose.volume=admin"]).await;
-    let volume = volume.with_context(|| format!("project {name} has no volume `admin`"))?;
-    let key = volume[0].join("bulkhead/contexts/default/key");
-    // Compose must see the subnet that the network has, or it replaces the network.
-    let [a, b, c, _] = nodes[0].address.octets();
-    let subnet = format!("BULKHEAD_COMPOSE_SUBNET={a}.{b}.{c}");
-    let cli = [
-        &["env", subnet.as_str()][..],
-        &compose[..],
-        &["run", "--rm", "-T", "cli"],
-    ]
-    .concat();
-    Ok(LiveCluster {
-        nodes,
-        admin: UserCredentials::load_copy(&key, run_dir)
-            .context("could not read the administrator's key from the volume `admin`")?,
-        cli_command: cli.into_iter().map(str::to_owned).collect(),
-        probe: "/bin/bulkhead-probe".to_owned(),
-        backend: ClusterBackend::Compose(ComposeProject {
-            project: name.to_owned(),
-            gateway: containers[0].address(&network, "Gateway").ok(),
-            containers,
-            network,
-        }),
-    })
-}
-
-/// Returns the command that runs Compose: Docker's plugin if it is installed, and otherwise the standalone binary.
-async fn compose_command() -> Vec<&'static str> {
-    match tool::output(&["docker"], &["compose", "version"]).await {
-        Ok(_) => vec!["docker", "compose"],
-        Err(_) => vec!["docker-compose"],
     }
 }
 
@@ -264,7 +165,12 @@ impl ComposeProject {
     /// Returns the undo log entry that reconnects a container to its network.
     pub(super) fn connect(&self, at: usize) -> UndoAction {
         let (NodeContainer { id, name, .. }, network) = (&self.containers[at], &self.network);
-        let connect = ["docker", "network", "connect", "--alias", name, network, id];
+        let mut connect = vec!["docker", "network", "connect", "--alias", name.as_str()];
+        // A manager advertises its address, so it must get the same one again.
+        let address = self.containers[at].address(network, "IPAddress");
+        let address = address.ok().map(|address| format!("--ip={address}"));
+        connect.extend(address.as_deref());
+        connect.extend([network.as_str(), id.as_str()]);
         let what = format!("container {id} without network {network}");
         UndoAction::run(what, &connect, Some("already exists"))
     }
@@ -313,10 +219,10 @@ async fn inspect(label: &str, value: &str) -> anyhow::Result<Vec<NodeContainer>>
     Ok(all.iter().filter_map(NodeContainer::parse).collect())
 }
 
-/// Returns the host paths of the project's volumes that match `filters`. Fails if there are none.
-pub(super) async fn volumes(project: &str, filters: &[&str]) -> anyhow::Result<Vec<PathBuf>> {
+/// Returns the host paths of the project's volumes. Fails if there are none.
+pub(super) async fn volumes(project: &str) -> anyhow::Result<Vec<PathBuf>> {
     let filter = format!("label={PROJECT_LABEL}={project}");
-    let names = tool::output(&["docker", "volume", "ls", "-q", "--filter", &filter], filters).await?;
+    let names = tool::output(&["docker", "volume", "ls", "-q"], &["--filter", &filter]).await?;
     let mount_points = docker(&["volume", "inspect", "-f", "{{.Mountpoint}}"], &names).await?;
     Ok(mount_points.lines().map(PathBuf::from).collect())
 }
@@ -338,7 +244,7 @@ mod tests {
                 "Cmd": Vec::from_iter(command.split(' ')),
                 "Labels": { "com.docker.compose.service": "manager-1" },
             },
-            "State": { "Pid": 42, "Health": { "Status": "healthy" } },
+            "State": { "Pid": 42 },
             "Mounts": [
                 { "Source": "/volumes/run", "Destination": "/run" },
                 { "Source": "/volumes/data", "Destination": "/data/manager" },
@@ -348,9 +254,8 @@ mod tests {
     }
 
     #[test]
-    fn node_role_of_a_compose_container_is_derived_from_its_command() {
+    fn compose_container_is_a_node_if_it_runs_a_manager_or_a_launcher() {
         let manager = container("bulkhead-manager --data /data/manager").expect("a node");
-        assert!(manager.manager && manager.healthy);
         assert_eq!(
             (&*manager.id, &*manager.name, manager.pid.get()),
             ("c0ffee", "manager-1", 42)
@@ -364,11 +269,7 @@ mod tests {
             manager.address("cluster", "Gateway").is_err() && manager.address("other", "IPAddress").is_err()
         );
         assert_eq!(container("bulkhead-manager --data").expect("a node").data, None);
-        assert!(
-            !container("/bin/bulkhead-launcher --data /d")
-                .expect("a node")
-                .manager
-        );
+        assert!(container("/bin/bulkhead-launcher --data /d").is_some());
         assert!(container("bulkhead init").is_none());
     }
 }

@@ -11,10 +11,9 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use bulkhead_harness::client::{UserCredentials, poll_until};
 use bulkhead_harness::{nodes, send_signal, system, tool};
+use bulkhead_local_cluster::layout::{ClusterDir, default_dir};
 use bulkhead_proto::wire::{self, Role};
 use nix::sys::signal::Signal;
-use nix::unistd::geteuid;
-use serde_json::Value;
 
 use super::cluster::{ClusterBackend, LiveCluster, TargetClusterNode};
 use super::journal::UndoAction;
@@ -31,15 +30,62 @@ pub(super) struct ExistingCluster {
     pub(super) endpoints: Vec<String>,
     /// The data directory, if the cluster is local.
     directory: Option<PathBuf>,
+    cli_binary: PathBuf,
 }
 
-/// Connects to the cluster whose CLI context is stored in `directory`.
-pub(super) async fn open(directory: &Path, cli_binary: &Path) -> anyhow::Result<LiveCluster> {
+/// The locations through which the CLI and this tool reach a running cluster.
+#[derive(Debug)]
+pub(super) struct ClusterAccess {
+    /// The directory of the CLI context.
+    pub(super) context_dir: PathBuf,
+    /// The directory of `bulkhead dev`, which holds the cluster if it is local.
+    pub(super) dev_dir: PathBuf,
+    pub(super) cli_binary: PathBuf,
+    /// The variables that make the CLI use these locations.
+    pub(super) environment: Vec<(&'static str, String)>,
+}
+
+impl ClusterAccess {
+    /// Returns the access through the user's context in `directory`.
+    pub(super) fn of_context(directory: &Path, cli_binary: &Path) -> Self {
+        let name = directory.file_name().unwrap_or_default();
+        Self {
+            context_dir: directory.to_owned(),
+            dev_dir: std::env::var_os("BULKHEAD_DEV_DIR").map_or_else(default_dir, PathBuf::from),
+            cli_binary: cli_binary.to_owned(),
+            environment: vec![("BULKHEAD_CONTEXT", name.to_string_lossy().into_owned())],
+        }
+    }
+
+    /// Returns the command line that runs the CLI, without the user's variables that select another cluster.
+    pub(super) fn cli_command(&self) -> Vec<String> {
+        let unset = "env -u BULKHEAD_CREDENTIAL -u BULKHEAD_SOCKET -u BULKHEAD_DEV_FAST_FAILOVER";
+        let mut words = Vec::from_iter(unset.split(' ').map(String::from));
+        words.extend(
+            self.environment
+                .iter()
+                .map(|(name, value)| format!("{name}={value}")),
+        );
+        words.push(self.cli_binary.display().to_string());
+        words
+    }
+}
+
+/// Connects to a running cluster.
+pub(super) async fn open(access: ClusterAccess) -> anyhow::Result<LiveCluster> {
+    let (directory, cli_command) = (&access.context_dir, access.cli_command());
     let context = directory.file_name().unwrap_or_default();
     let context = context.to_string_lossy().into_owned();
-    let managers = std::fs::read_to_string(directory.join("managers")).with_context(|| {
-        format!("context '{context}' not found: `bulkhead context ls` lists the contexts")
-    })?;
+    anyhow::ensure!(
+        directory.is_dir(),
+        "context '{context}' not found: `bulkhead context ls` lists the contexts"
+    );
+    // This fails if the key has a passphrase, for which the CLI could not prompt in the background.
+    UserCredentials::load(directory)?;
+    // The CLI refreshes the context's certificate and its list of managers. Its exit code only reports the health.
+    let _health = tool::output(&cli_command, &["status"]).await;
+    let managers = std::fs::read_to_string(directory.join("managers"))
+        .with_context(|| format!("could not read the managers of context '{context}'"))?;
     let admin = UserCredentials::load(directory)?;
     let mut response = Err(anyhow::anyhow!("no manager of context '{context}' responded"));
     for address in managers.lines() {
@@ -57,46 +103,37 @@ pub(super) async fn open(directory: &Path, cli_binary: &Path) -> anyhow::Result<
     let managers = all.iter().filter(|node| node.role() == Role::Manager);
     let endpoints = managers.map(|node| node.address.clone()).collect();
     let nodes: Vec<TargetClusterNode> = all.iter().map(node).collect::<anyhow::Result<_>>()?;
-    let arguments = vec![
-        cli_binary.display().to_string(),
-        "--context".into(),
-        context.clone(),
-    ];
-    // The cluster is local if `bulkhead dev` runs the same managers at the same addresses.
-    let local = tool::output(&arguments, &["--format", "json", "dev", "status"]).await;
-    let local: Vec<Value> = serde_json::from_str(&local.unwrap_or_default()).unwrap_or_default();
-    let is_local = |node: &TargetClusterNode| {
-        let local_node = local.iter().find(|entry| entry["name"] == node.name.as_str());
-        let address = local_node.and_then(|entry| entry["address"].as_str());
-        address.is_some_and(|at| at.starts_with(&node.address.to_string()))
-    };
-    let is_local = nodes.iter().filter(|node| node.manager).all(is_local);
-    let directory = is_local.then(dev_dir);
+    let directory = local_directory(&access.dev_dir, &nodes);
     Ok(LiveCluster {
         nodes,
         admin,
-        cli_command: arguments,
-        probe: cli_binary.with_file_name("bulkhead-probe").display().to_string(),
+        cli_command,
+        environment: access.environment,
+        probe: access
+            .cli_binary
+            .with_file_name("bulkhead-probe")
+            .display()
+            .to_string(),
         backend: ClusterBackend::Dev(ExistingCluster {
             context,
             endpoints,
             directory,
+            cli_binary: access.cli_binary,
         }),
     })
 }
 
-/// Returns the directory in which `bulkhead dev` keeps its cluster.
-fn dev_dir() -> PathBuf {
-    let variable = |name: &str| std::env::var_os(name).map(PathBuf::from);
-    variable("BULKHEAD_DEV_DIR").unwrap_or_else(|| {
-        if geteuid().is_root() {
-            return "/var/lib/bulkhead-dev".into();
-        }
-        let default = || variable("HOME").unwrap_or_default().join(".local/share");
-        variable("XDG_DATA_HOME")
-            .unwrap_or_else(default)
-            .join("bulkhead-dev")
-    })
+/// Returns the absolute path of `dev_dir` if it holds a loopback cluster with the same managers at the same addresses.
+fn local_directory(dev_dir: &Path, nodes: &[TargetClusterNode]) -> Option<PathBuf> {
+    let directory = ClusterDir::at(dev_dir).ok()?;
+    let cluster = directory.cluster().ok()?;
+    let is_local = |node: &TargetClusterNode| {
+        cluster
+            .node(&node.name)
+            .is_ok_and(|local| local.address == node.address)
+    };
+    let has_managers = nodes.iter().filter(|node| node.manager).all(is_local);
+    (has_managers && cluster.compose_project.is_none()).then(|| directory.path().to_owned())
 }
 
 /// Returns the name, role and address of a manager or worker.
@@ -139,10 +176,11 @@ impl ExistingCluster {
         })
     }
 
-    /// Returns the undo log entry that restarts a node with the CLI binary `cli_binary`.
-    pub(super) fn start(&self, cli_binary: &str, name: &str) -> anyhow::Result<UndoAction> {
+    /// Returns the undo log entry that restarts a node.
+    pub(super) fn start(&self, name: &str) -> anyhow::Result<UndoAction> {
         let directory = format!("BULKHEAD_DEV_DIR={}", self.directory()?.display());
-        let arguments = ["env", &directory, cli_binary, "dev", "start", name];
+        let cli_binary = self.cli_binary.display().to_string();
+        let arguments = ["env", &directory, &cli_binary, "dev", "start", name];
         Ok(UndoAction::run(
             format!("the shutdown of {name}"),
             &arguments,

@@ -103,6 +103,7 @@ impl<'a> LiveFaultInjector<'a> {
         // Container networks outlive the harness, so journal the removal of the rules up front. Only root can add rules.
         if let ClusterBackend::Compose(compose) = &cluster.backend
             && geteuid().is_root()
+            && super::hosting::check_nft().is_ok()
         {
             compose
                 .rules()

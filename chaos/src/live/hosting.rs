@@ -1,10 +1,13 @@
 //! The faults that each kind of cluster supports.
 
-use super::fault::{FaultAction, LiveFault};
+use bulkhead_harness::tool;
+use bulkhead_local_cluster::Driver;
+
+use super::fault::{FaultAction, LiveFault, ScheduledFault};
 
 /// The way in which the nodes of a cluster run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum NodeDeploymentKind {
+pub(crate) enum NodeDeploymentKind {
     /// The nodes are child processes of this tool, each in its own network namespace.
     Namespaces,
     /// The nodes are the containers of a Compose project on this machine.
@@ -34,8 +37,33 @@ enum FaultInjectionPrerequisite {
 }
 
 impl NodeDeploymentKind {
+    /// Returns how the nodes of a local cluster with this driver run.
+    pub(crate) fn of(driver: Driver, is_root: bool) -> Self {
+        match driver {
+            Driver::Loopback => Self::LocalProcesses,
+            Driver::Netns => Self::Namespaces,
+            Driver::Compose if is_root => Self::Containers,
+            Driver::Compose => Self::ContainersWithoutRoot,
+        }
+    }
+
+    /// Fails unless every fault of `schedule` can be injected.
+    pub(crate) fn check(self, schedule: &[ScheduledFault]) -> anyhow::Result<()> {
+        for ScheduledFault { fault, .. } in schedule {
+            if let Some(reason) = self.unsupported_reason(*fault) {
+                anyhow::bail!("this cluster cannot inject the fault {fault}: {reason}");
+            }
+        }
+        let is_partition =
+            |scheduled: &ScheduledFault| matches!(scheduled.fault.action, FaultAction::Partition(_));
+        if schedule.iter().any(is_partition) {
+            check_nft()?;
+        }
+        Ok(())
+    }
+
     /// Returns why `fault` cannot be injected, or `None` if it can.
-    pub(super) fn unsupported_reason(self, fault: LiveFault) -> Option<&'static str> {
+    pub(crate) fn unsupported_reason(self, fault: LiveFault) -> Option<&'static str> {
         use FaultInjectionPrerequisite::{Api, Disk, Network, Power, Processes};
         let access = match fault.action {
             FaultAction::RotateRoot | FaultAction::Drain => Api,
@@ -59,13 +87,11 @@ impl NodeDeploymentKind {
             | (Self::Containers, Power | Processes | Network)
             | (Self::ContainersWithoutRoot, Power)
             | (Self::LocalProcesses, Power | Processes) => None,
-            (_, Disk) => Some("it needs a new cluster from `bulkhead-chaos live` or `bulkhead-chaos run`"),
-            (Self::ContainersWithoutRoot, Processes | Network) => {
-                Some("it needs root; start the Compose cluster and run this command as root")
-            }
+            (_, Disk) => Some("it needs a temporary cluster from --driver netns"),
+            (Self::ContainersWithoutRoot, Processes | Network) => Some("it needs root"),
             (Self::LocalProcesses, Network) => Some(
-                "the nodes of a loopback cluster share this machine's network; use a cluster from \
-                 `bulkhead dev up --driver compose`",
+                "the nodes of a loopback cluster share this machine's network; use \
+                 --driver compose, here or with `bulkhead dev up`",
             ),
             (Self::Remote, Power | Processes | Network) => Some(
                 "the nodes are neither in the cluster of `bulkhead dev` (check BULKHEAD_DEV_DIR) nor in \
@@ -73,6 +99,11 @@ impl NodeDeploymentKind {
             ),
         }
     }
+}
+
+/// Fails unless `nft` is installed.
+pub(super) fn check_nft() -> anyhow::Result<()> {
+    tool::run(tool::command(&["nft", "--version"]), "").map(drop)
 }
 
 #[cfg(test)]

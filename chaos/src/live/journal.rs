@@ -14,7 +14,7 @@ use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
 use serde::{Deserialize, Serialize};
 
-use super::{compose, links};
+use super::{compose, links, temporary};
 
 /// Returns the default directory for the undo logs that record injected faults. For root, a reboot clears
 /// this directory, and also ends the faults.
@@ -34,6 +34,8 @@ pub(super) const PREFIX: &str = "bulkhead-chaos.";
 pub(super) enum UndoAction {
     /// Kills every process of the cluster in this directory, and removes the directory.
     Remove { directory: PathBuf },
+    /// Like `Remove`, for a cluster of `bulkhead dev up`. The directory stays if the cluster cannot be removed.
+    RemoveDevCluster { directory: PathBuf, cli_binary: PathBuf },
     /// Runs a command that reverts a change. If the command fails with a message that contains `unless`, the
     /// change counts as already reverted.
     Run {
@@ -67,7 +69,9 @@ pub(super) enum ProcessStateBeforeFault {
 impl fmt::Display for UndoAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Remove { directory } => write!(f, "the cluster in {}", directory.display()),
+            Self::Remove { directory } | Self::RemoveDevCluster { directory, .. } => {
+                write!(f, "the cluster in {}", directory.display())
+            }
             Self::Run { what, .. } => f.write_str(what),
             Self::Rules { container } => write!(f, "the network rules of container {container}"),
             Self::Process { pid, was, .. } => match was {
@@ -93,6 +97,10 @@ impl UndoAction {
     pub(super) fn perform(&self) -> anyhow::Result<()> {
         match self {
             Self::Remove { directory } => remove(directory),
+            Self::RemoveDevCluster {
+                directory,
+                cli_binary,
+            } => temporary::stop(directory, cli_binary).and_then(|()| remove(directory)),
             Self::Run { words, unless, .. } => match tool::run(tool::command(words), "") {
                 Err(error)
                     if unless

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bulkhead_harness::capture::PacketCaptureSummary;
+use bulkhead_local_cluster::Driver;
 use serde::Serialize;
 
 use super::campaign::FaultInjectionCampaign;
@@ -101,7 +102,8 @@ pub(super) fn write(campaign: &FaultInjectionCampaign, run: &ChaosRunResult) -> 
     let scenario = &campaign.scenario;
     let level = match campaign.target {
         ClusterKind::Namespaces { .. } => "live, network namespaces",
-        ClusterKind::Compose { .. } => "live, docker-compose",
+        ClusterKind::Temporary(ref cluster) if cluster.driver == Driver::Compose => "live, docker-compose",
+        ClusterKind::Temporary(_) => "live, loopback addresses",
         ClusterKind::Context { .. } => "live, a context",
     };
     let rules = InvariantRule::for_levels(LIVE).map(|rule| {

@@ -117,7 +117,7 @@ pub struct ChaosScenario {
     /// The size of the cluster, if a new one is created.
     #[serde(default)]
     pub(crate) cluster: ClusterSize,
-    /// The timeouts of the cluster, if a new one is created in network namespaces.
+    /// The timeouts of the cluster, if a new one is created for a run without a stack.
     #[serde(default)]
     pub(crate) timeouts: TimeoutPreset,
     /// The seed for all random choices.
@@ -139,9 +139,9 @@ pub struct ChaosScenario {
 /// The application that runs during a scenario.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Workload {
-    /// The services that the scenario file defines, as in `bulkhead-chaos run`.
+    /// The services that the scenario file defines.
     Services,
-    /// A user's stack, for `bulkhead chaos run`.
+    /// A user's stack.
     Stack,
 }
 

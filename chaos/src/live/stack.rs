@@ -1,12 +1,13 @@
 //! Tests a user's stack instead of the cluster: deploys it, sends requests to it while a scenario's faults are
 //! injected, runs the user's check and writes an HTML report.
 //!
-//! A fault that cannot be injected fails the run. The stack stays deployed afterward, so that its owner can
-//! inspect it.
+//! A fault that cannot be injected fails the run. On an existing cluster, the stack stays deployed afterward, so
+//! that its owner can inspect it.
 
 mod advice;
 mod chart;
 mod check;
+mod discovery;
 mod page;
 mod probe;
 mod result;
@@ -26,17 +27,17 @@ use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use probe::ProbeUrl;
-pub(crate) use scenarios::load_scenario;
+pub(crate) use scenarios::{is_stack_scenario, load_scenario};
 
 use super::campaign::{NOT_REVERTED, StopFlag, test_cluster_timeouts};
 use super::cluster::{ClusterKind, LiveCluster};
 use super::driver::{InjectionFailure, LiveFaultInjector};
 use super::fault::validate_targets;
-use super::journal::{FaultUndoJournal, default_journal_dir};
+use super::journal::FaultUndoJournal;
 use super::judge::ChaosRunResult;
 use super::load_balancer::{LoadBalancer, published_ports};
 use super::record::{ChaosRunEventKind, ChaosRunRecorder, ClusterObservations};
-use super::scenario::ChaosScenario;
+use super::scenario::{ChaosScenario, ScenarioExpectations};
 use super::workload::list_all;
 use super::{progress, watch};
 use crate::report::ChaosRunVerdict;
@@ -56,12 +57,15 @@ pub(crate) struct StackChaosTest {
     pub(crate) file_flags: Vec<String>,
     /// The stack's name, or `None` for the name that `stack deploy` chooses.
     pub(crate) stack: Option<String>,
+    /// The URLs to request. If there is neither a URL nor a check, the run looks for URLs.
     pub(crate) probes: Vec<ProbeUrl>,
     pub(crate) probe_timeout: Duration,
     /// The shell command that verifies the application after the faults.
     pub(crate) check: Option<String>,
     /// The path of the HTML report.
     pub(crate) report: PathBuf,
+    /// The directory of the undo log.
+    pub(crate) state: PathBuf,
     /// The command line that repeats this run.
     pub(crate) replay: String,
 }
@@ -74,7 +78,7 @@ impl StackChaosTest {
     /// reverted or is recorded in the undo log.
     pub(crate) async fn run(&self) -> anyhow::Result<ChaosRunVerdict> {
         self.validate()?;
-        let mut journal = FaultUndoJournal::begin(&default_journal_dir())?;
+        let mut journal = FaultUndoJournal::begin(&self.state)?;
         let stop = StopFlag::default();
         let result = stop
             .handle_signals(Box::pin(self.test(&mut journal, &stop)))
@@ -89,10 +93,12 @@ impl StackChaosTest {
             progress(&printable(&line));
         }
         progress(&format!("report: {report}"));
-        progress(&format!(
-            "the stack is still deployed; `bulkhead stack rm {}` removes it",
-            result.stack
-        ));
+        if !self.target.is_temporary() {
+            progress(&format!(
+                "the stack is still deployed; `bulkhead stack rm {}` removes it",
+                result.stack
+            ));
+        }
         Ok(if result.has_passed() {
             ChaosRunVerdict::Pass
         } else {
@@ -103,7 +109,11 @@ impl StackChaosTest {
     /// Checks the run's settings up front, to catch mistakes that would otherwise appear only at the end of
     /// the run.
     fn validate(&self) -> anyhow::Result<()> {
-        probe::validate(&self.probes, self.probe_timeout, &self.scenario.expect)?;
+        let mut expect = self.scenario.expect;
+        if self.discovers_probes() {
+            expect = ScenarioExpectations::default(); // the thresholds are validated when the probes are known
+        }
+        probe::validate(&self.probes, self.probe_timeout, &expect)?;
         self.check.as_deref().map_or(Ok(()), check::validate)?;
         let directory = Path::new(".").join(self.report.parent().unwrap_or(Path::new("")));
         let unwritable = || format!("cannot write the report to {}", self.report.display());
@@ -113,9 +123,13 @@ impl StackChaosTest {
             .map(drop)
     }
 
+    fn discovers_probes(&self) -> bool {
+        self.probes.is_empty() && self.check.is_none()
+    }
+
     async fn test(&self, journal: &mut FaultUndoJournal, stop: &StopFlag) -> anyhow::Result<StackRunResult> {
-        // The cluster of a context stores nothing in the run's directory.
-        let mut cluster = LiveCluster::open(&self.target, &std::env::temp_dir(), journal).await?;
+        // Only a cluster in namespaces uses the run's directory.
+        let mut cluster = LiveCluster::open(&self.target, &std::env::temp_dir(), journal, stop).await?;
         test_cluster_timeouts(&mut cluster.client()?).await?;
         self.validate_faults(&cluster)?;
         let stack = self.deploy(&cluster).await?;
@@ -127,7 +141,12 @@ impl StackChaosTest {
         watch::start(&cluster, names, &record, &mut watchers)?;
         let (balancer, _tasks) = start_load_balancer(&cluster, &services, &record).await;
         let ports = published_ports(&services);
-        let prober = HttpProber::start(&self.probes, self.probe_timeout, balancer, ports, record.clone());
+        let mut probes = self.probes.clone();
+        if self.discovers_probes() {
+            probes = discovery::discover_probes(&balancer, &ports).await;
+            probe::validate(&probes, self.probe_timeout, &self.scenario.expect)?;
+        }
+        let prober = HttpProber::start(&probes, self.probe_timeout, balancer, ports, record.clone());
 
         let seed = self.scenario.seed;
         let mut driver =
@@ -161,7 +180,7 @@ impl StackChaosTest {
             scenario: self.scenario.name.clone(),
             expect: self.scenario.expect,
             services,
-            probes: self.probes.iter().map(ToString::to_string).collect(),
+            probes: probes.iter().map(ToString::to_string).collect(),
             requests,
             live,
             recovery_problem,
@@ -169,7 +188,7 @@ impl StackChaosTest {
         };
         if let Some(command) = &self.check {
             progress(&format!("running the check: {command}"));
-            let environment = [
+            let mut environment = vec![
                 ("BULKHEAD_STACK", result.stack.clone()),
                 (
                     "BULKHEAD_SUCCEEDED_REQUESTS",
@@ -177,6 +196,7 @@ impl StackChaosTest {
                 ),
                 ("BULKHEAD_FAILED_REQUESTS", stats.failed.to_string()),
             ];
+            environment.extend(driver.cluster.environment.iter().cloned());
             result.check = Some(check::run(command, &environment).await?);
         }
         Ok(result)
@@ -189,14 +209,7 @@ impl StackChaosTest {
             has_worker,
             "the cluster has no worker on which the stack could run"
         );
-        for scheduled in &self.scenario.schedule {
-            if let Some(reason) = cluster.hosting().unsupported_reason(scheduled.fault) {
-                anyhow::bail!(
-                    "this cluster cannot inject the fault {}: {reason}",
-                    scheduled.fault
-                );
-            }
-        }
+        cluster.hosting().check(&self.scenario.schedule)?;
         validate_targets(&self.scenario.schedule, &cluster.names(0..cluster.nodes.len()))
     }
 

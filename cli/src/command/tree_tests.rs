@@ -43,6 +43,9 @@ fn every_command_and_flag_of_release_0_1_0_is_still_accepted() {
             missing.push(path.to_owned());
             continue;
         };
+        if path == "bulkhead chaos run" {
+            continue; // it forwards its arguments, and the tests of `bulkhead-chaos` check them
+        }
         let mut accepted = Vec::new();
         for argument in command.get_arguments() {
             let value = if argument.get_action().takes_values() {

@@ -1,9 +1,7 @@
 //! A user's connections to chosen managers. Tests need single attempts, so they use the client library's credential and
 //! channels without its failover.
 
-use std::io::Write as _;
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, chown};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,14 +20,11 @@ use data_encoding::HEXLOWER;
 use tokio::time::{Instant, sleep};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
-use zeroize::Zeroizing;
 
 /// A user's credential, such as the one that `init` wrote. Clones share it.
 #[derive(Debug, Clone)]
 pub struct UserCredentials {
     credential: Arc<ClientCredential>,
-    /// The key file in use and its original, if the original belongs to another account.
-    copied_key: Option<(PathBuf, PathBuf)>,
 }
 
 impl UserCredentials {
@@ -40,7 +35,6 @@ impl UserCredentials {
     pub fn new(login: UserLogin) -> anyhow::Result<Self> {
         Ok(Self {
             credential: Arc::new(ClientCredential::in_memory(key_file_of(login))?),
-            copied_key: None,
         })
     }
 
@@ -54,21 +48,6 @@ impl UserCredentials {
                 Context::in_directory(directory),
                 &Unattended,
             )?),
-            copied_key: None,
-        })
-    }
-
-    /// Loads a key file that belongs to another account. Only that account's processes may load the original, so
-    /// this function loads a copy in `copy_dir`. Later changes are written back to the original.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be read or copied.
-    pub fn load_copy(key: &Path, copy_dir: &Path) -> anyhow::Result<Self> {
-        let copy = Context::in_directory(copy_dir).key_file();
-        write_private(&copy, &Zeroizing::new(std::fs::read(key)?))?;
-        Ok(Self {
-            copied_key: Some((copy, key.to_owned())),
-            ..Self::load(copy_dir)?
         })
     }
 
@@ -113,31 +92,12 @@ impl UserCredentials {
     /// Gets the current root CAs and a current certificate. This also works after a missed root CA rotation.
     ///
     /// # Errors
-    /// Fails if no certificate can be issued now, or the original of a copied key file cannot be written.
+    /// Fails if no certificate can be issued now.
     pub async fn renew(&self, address: &str) -> anyhow::Result<()> {
         let is_renewed = self.credential.renew(&[address.to_owned()]).await?;
         anyhow::ensure!(is_renewed, "{address} did not issue a certificate");
-        if let Some((copy, original)) = &self.copied_key {
-            let owner = std::fs::metadata(original)?;
-            let next = original.with_extension("next");
-            let _ = std::fs::remove_file(&next); // left over from an interrupted process
-            write_private(&next, &Zeroizing::new(std::fs::read(copy)?))?;
-            chown(&next, Some(owner.uid()), Some(owner.gid()))?;
-            std::fs::rename(&next, original)?;
-        }
         Ok(())
     }
-}
-
-/// Writes a new file that only its owner can access.
-fn write_private(path: &Path, content: &[u8]) -> std::io::Result<()> {
-    let mut file = std::fs::File::options()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(path)?;
-    file.write_all(content)?;
-    file.sync_all()
 }
 
 /// One client's connections to each manager. They are reopened when the user's certificate changes.

@@ -26,3 +26,14 @@ pub enum Driver {
     /// Containers of a Compose project; needs Docker
     Compose,
 }
+
+impl Driver {
+    /// Returns the value of `--driver` that selects this driver.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Loopback => "loopback",
+            Self::Netns => "netns",
+            Self::Compose => "compose",
+        }
+    }
+}

@@ -5,11 +5,14 @@ use std::process::{Child, Command, Stdio};
 
 use bulkhead_tests::{CommandOutput, SpawnedManager, TestCluster, bin_dir, eventually, has_root};
 
-/// Returns a `bulkhead-chaos` command with its own state directory.
+/// Returns a `bulkhead-chaos` command with its own state directory, and without a selected context.
 fn chaos(directory: &std::path::Path, line: &str) -> Command {
     let mut command = Command::new(bin_dir().join("bulkhead-chaos"));
     command.args(line.split_whitespace());
     command.arg("--state").arg(directory.join("state"));
+    command
+        .env("XDG_CONFIG_HOME", directory)
+        .env_remove("BULKHEAD_CONTEXT");
     command
 }
 
@@ -29,7 +32,7 @@ fn short_chaos_run_with_mixed_faults_passes_and_leaks_no_resources() {
         return;
     }
     let directory = tempfile::tempdir().expect("create a temporary directory");
-    let line = "live --nodes 3+2 --minutes 0.6 --plan mixed --seed 3";
+    let line = "run --nodes 3+2 --minutes 0.6 --plan mixed --seed 3";
     let ran = CommandOutput::run(&mut campaign(directory.path(), line), b"");
     assert_eq!(ran.code, 0, "{}", ran.describe());
     let text = std::fs::read_to_string(directory.path().join("report/report.json")).expect("a report");
@@ -188,7 +191,7 @@ fn scenario_runs_against_existing_test_cluster() {
         }
         CommandOutput::run(&mut command, b"")
     };
-    let unknown = at("live --target missing-name --minutes 0.3");
+    let unknown = at("run --context missing-name --minutes 0.3");
     assert_eq!(unknown.code, 3);
     assert!(
         unknown.describe().contains("context 'missing-name' not found"),
@@ -204,7 +207,11 @@ fn scenario_runs_against_existing_test_cluster() {
     )
     .expect("written");
     let context = cluster.ok("context ls -q");
-    let held = at(&format!("run {} --target {}", scenario.display(), context.trim()));
+    let held = at(&format!(
+        "run {} --context {}",
+        scenario.display(),
+        context.trim()
+    ));
     assert_eq!(held.code, 0, "{}", held.describe());
     eventually("the run removed its services", || {
         let left = cluster.ok("service ls -q");
@@ -216,7 +223,7 @@ fn scenario_runs_against_existing_test_cluster() {
         "the run removed its secrets"
     );
     let network = at(&format!(
-        "live --target {} --plan partition --minutes 0.3",
+        "run --context {} --plan partition --minutes 0.3",
         context.trim()
     ));
     assert_ne!(
@@ -224,6 +231,38 @@ fn scenario_runs_against_existing_test_cluster() {
         1,
         "unsupported faults must not cause a violation: {}",
         network.describe()
+    );
+}
+
+#[test]
+fn first_chaos_run_on_a_machine_starts_a_temporary_cluster_and_removes_it() {
+    if !has_root() {
+        return;
+    }
+    let machine = TestCluster::empty();
+    let directory = machine.directory();
+    std::fs::write(
+        directory.join("scenario.yml"),
+        "name: own\nlength: 4s\nservices: [{name: web, image: probe, replicas: 2, publish: 8080}]\n\
+         faults: [{at: 1s, fault: pause, target: worker, for: 1s}, {at: 2s, fault: rotate-root}]\n\
+         expect: {success_rate: 10%, restarts: 0}\n",
+    )
+    .expect("written");
+
+    machine.ok(&format!(
+        "chaos run --driver loopback --nodes 1+1 --state state --dir {} scenario.yml",
+        directory.display()
+    ));
+
+    assert!(directory.join("chaos-report/report.md").is_file());
+    assert_eq!(machine.ok("context ls -q").trim(), "");
+    for entry in std::fs::read_dir(directory).expect("ours").flatten() {
+        let name = entry.file_name();
+        assert!(!name.to_string_lossy().starts_with("bulkhead-chaos."), "{name:?}");
+    }
+    assert_eq!(
+        bulkhead_harness::system::processes_with_path(directory).count(),
+        0
     );
 }
 
@@ -242,17 +281,17 @@ fn chaos_run_rejects_cluster_that_does_not_allow_fault_injection() {
     let context = cluster.ok("context ls -q");
     let mut command = cluster.binary("bulkhead-chaos");
     command.args([
-        "live",
+        "run",
         "--plan",
         "rotation",
         "--minutes",
         "0.3",
-        "--target",
+        "--context",
         context.trim(),
     ]);
     command.arg("--state").arg(cluster.directory().join("state"));
     let rejected = CommandOutput::run(&mut command, b"");
-    assert_eq!(rejected.code, 3);
+    assert_eq!(rejected.code, 8);
     assert!(
         rejected
             .describe()
@@ -287,7 +326,7 @@ fn interrupted_chaos_run_reverts_its_faults() {
     command
         .arg("run")
         .arg(&scenario)
-        .arg("--target")
+        .arg("--context")
         .arg(context.trim());
     command.arg("--state").arg(cluster.directory().join("state"));
     let mut driver = KillOnDrop(

@@ -67,6 +67,11 @@ fn chaos_test_of_a_stack_measures_downtime_and_reverts_its_faults() {
     let mut command = chaos_run(&cluster, port, "2s", "fault: rotate-root");
     CommandOutput::run(command.args(["--min-success-rate", "50%"]), b"").success();
 
+    // Without a probe, the same scenario requests the published port.
+    let output = cluster.ok("chaos run -c stack.yml --min-success-rate 50% scenario.yml");
+    let probing = format!("probing http://localhost:{port}/;");
+    assert!(output.contains(&probing), "{output}");
+
     // Ctrl-C restarts the killed worker.
     let mut command = chaos_run(&cluster, port, "5m", "fault: kill, target: worker, for: 4m");
     let mut child = command.stdout(Stdio::null()).spawn().expect("start the run");

@@ -142,7 +142,7 @@ impl MutantsArgs {
                     let mut command = Command::new(std::env::current_exe()?.with_file_name("bulkhead-chaos"));
                     let code = ChaosRunVerdict::Violation.exit_code().into();
                     (
-                        fails(command.args(["run", file]), Some(*bug), code)?,
+                        fails(command.args(["run", "--driver", "netns", file]), Some(*bug), code)?,
                         file.to_owned(),
                     )
                 }

@@ -65,11 +65,11 @@ pub(super) fn validate_workload(file: &ChaosScenario, workload: Workload) -> Vec
             ),
             (
                 expect.downtime.is_some() || expect.latency.is_some(),
-                "expect: downtime and latency apply only to `bulkhead chaos run`",
+                "expect: downtime and latency apply only to a stack; name its file with -c",
             ),
             (
                 each_worker || each_node,
-                "faults: the targets each-worker and each-node apply only to `bulkhead chaos run`",
+                "faults: the targets each-worker and each-node apply only to a stack; name its file with -c",
             ),
         ],
         Workload::Stack => [

@@ -24,7 +24,7 @@ use crate::live::scenario::ScenarioExpectations;
 
 /// The interval between the requests to one URL.
 pub(super) const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
-const MAX_PROBES: usize = 8;
+pub(super) const MAX_PROBES: usize = 8;
 /// The longest timeout of a request, which limits the number of open connections.
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of consecutive successful requests after which a URL counts as available.

@@ -35,6 +35,11 @@ const BUILT_IN: [(&str, &str); 7] = [
     ),
 ];
 
+/// Returns whether `name` is a built-in scenario for a stack.
+pub(crate) fn is_stack_scenario(name: &str) -> bool {
+    BUILT_IN.iter().any(|(known, _)| *known == name)
+}
+
 /// Returns the built-in scenario with this name, or reads the scenario file with this path.
 pub(crate) fn load_scenario(name: &str) -> anyhow::Result<ChaosScenario> {
     let path = Path::new(name);
