@@ -6,3 +6,4 @@ pub(crate) mod membership;
 pub(crate) mod peers;
 pub mod proposer;
 pub(crate) mod quorum;
+mod resubmission;

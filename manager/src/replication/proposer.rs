@@ -20,6 +20,7 @@ use tonic::Status;
 
 use crate::plan::{AtomicChangeSet, written};
 use crate::replication::peers::PeerManagers;
+use crate::replication::resubmission;
 use crate::status_error::{self, failed_precondition};
 
 /// Time that a client's transaction waits for a leader. It covers a failover with the default election
@@ -29,6 +30,8 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Timeout for a forwarded transaction, after which its outcome is unknown.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time after a transaction's first submission in which it is submitted again while its outcome is unknown.
+const RESUBMIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time to wait for the local replica to apply a commit, so that the caller reads its own writes.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay between attempts to commit a transaction whose outcome is not known.
@@ -37,8 +40,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The reason why a proposed transaction has no known result from the state machine.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// There is no leader: the quorum is lost, or an election is taking too long. Nothing was proposed.
-    #[error("there is no leader")]
+    /// The quorum is lost, an election is taking too long, or the leader is unreachable. Nothing was proposed.
+    #[error("this manager has no contact with a leader that has a quorum")]
     NoLeader,
     /// This manager lost leadership after it planned the transaction. Nothing was proposed.
     #[error("the Raft term changed after the leader planned this change")]
@@ -105,11 +108,15 @@ impl RaftProposer {
         step: AtomicChangeSet,
     ) -> Result<Outcome, ProposeError> {
         let transaction = self.encode(actor, request, 0, step)?;
-        let outcome = self.submit_to_leader(transaction).await?;
-        let applied = self.replica.wait_applied(outcome.index);
-        // If the replica lags longer, reads may be stale, but the response still carries the commit index.
-        let _late = timeout(APPLY_TIMEOUT, applied).await;
-        Ok(outcome)
+        let started = Instant::now();
+        let audit_start = self.replica.state().audit().head().sequence;
+        match self.submit(&transaction, started + LEADER_TIMEOUT).await {
+            Err(ProposeError::Unknown) => {
+                let outcome = Box::pin(self.resubmit(&transaction, started + RESUBMIT_TIMEOUT, audit_start));
+                outcome.await.ok_or(ProposeError::Unknown)
+            }
+            result => result,
+        }
     }
 
     /// Like [`RaftProposer::propose_for_client`], but maps errors to gRPC statuses. Returns the commit index, or
@@ -206,29 +213,19 @@ impl RaftProposer {
         Ok(transaction.encode_to_vec().into())
     }
 
-    /// Submits the transaction to the current Raft leader.
-    ///
-    /// If forwarding ends without a response, the transaction is submitted once more, so that a failover does
-    /// not fail the request. The state machine recognizes the request id. After such a retry, only a success
-    /// is conclusive, because the second attempt may be rejected for the very reason that the first was
-    /// committed.
-    async fn submit_to_leader(&self, transaction: Bytes) -> Result<Outcome, ProposeError> {
-        let until = Instant::now() + LEADER_TIMEOUT;
-        let is_follower = self.replica.leadership().borrow().leader != Some(self.replica.member());
-        match self.submit_once(&transaction, until).await {
-            Err(ProposeError::Unknown) if is_follower && Instant::now() < until => {
-                let outcome = self.submit_once(&transaction, until).await.ok();
-                outcome
-                    .filter(|outcome| outcome.rejection.is_none())
-                    .ok_or(ProposeError::Unknown)
-            }
-            result => result,
-        }
+    /// Submits a transaction whose outcome is unknown again, so that a broken connection or a failover does not fail
+    /// the request. Returns `None` if the outcome remains unknown.
+    async fn resubmit(&self, bytes: &Bytes, until: Instant, audit_start: u64) -> Option<Outcome> {
+        let transaction = Transaction::decode(bytes.clone())
+            .ok()
+            .filter(resubmission::is_repeatable)?;
+        let last_copy = resubmission::repeat_until(until, || self.submit(bytes, until)).await?;
+        resubmission::conclude(&transaction, last_copy, &self.replica.state(), audit_start)
     }
 
-    /// Submits the transaction to the current Raft leader. Retries only if it is certain that the failed
-    /// attempt did not propose the transaction.
-    async fn submit_once(&self, transaction: &Bytes, until: Instant) -> Result<Outcome, ProposeError> {
+    /// Submits the transaction to the current Raft leader, and waits for the local replica to apply it. Retries only
+    /// if it is certain that the failed attempt did not propose the transaction.
+    async fn submit(&self, transaction: &Bytes, until: Instant) -> Result<Outcome, ProposeError> {
         let mut hint = None;
         loop {
             let leader = hint.take().or(self.replica.leadership().borrow().leader);
@@ -239,6 +236,8 @@ impl RaftProposer {
                     self.forward(leader, transaction.clone()).await?
                 };
                 if let Some(outcome) = response.outcome {
+                    // If the replica lags longer, reads may be stale, but the response still carries the commit index.
+                    let _late = timeout(APPLY_TIMEOUT, self.replica.wait_applied(outcome.index)).await;
                     return Ok(outcome);
                 }
                 hint = Some(response.leader).filter(|other| *other != 0 && *other != leader);
