@@ -164,6 +164,14 @@ pub(crate) fn stale_replica_error() -> Status {
     )
 }
 
+/// Returns the error for a Raft replica that has not caught up, although the leader responds. The request had no effect.
+fn lagging_replica_error() -> Status {
+    Code::NoQuorum.to_status(
+        "this manager's state may be out of date: it has not caught up with the leader in time",
+        "try again in a moment; if this repeats, check this manager's load, disk and network",
+    )
+}
+
 /// Returns the error for a caller that has exceeded its rate limit for a method. The request had no effect.
 fn over_budget_error(path: &str) -> Status {
     Code::Busy.to_status(

@@ -18,6 +18,13 @@ use std::{collections::VecDeque, time::Duration};
 /// longer than a leader election.
 const GAP_RETENTION: Duration = Duration::from_secs(5);
 
+/// Time for which requests still wait after the leader has been silent for the freshness window. It covers a new
+/// connection or an election.
+const CONTACT_GRACE: Duration = Duration::from_secs(3);
+/// Maximum duration of one wait for the replica. It is shorter than one attempt of the CLI, which would otherwise not
+/// know that its request had no effect, and could not send one such as `exec` to another manager.
+const MAX_WAIT: Duration = Duration::from_secs(4);
+
 /// Maximum number of Raft read indexes that this manager has received but not yet applied. About four read
 /// indexes are requested in the time for which one is valid, so only the latest four matter. The rest of the
 /// limit is a safety margin.
@@ -31,6 +38,8 @@ pub struct ReplicaFreshnessTracker {
     window: Duration,
     applied: u64,
     confirmed_sent_at: Option<Duration>,
+    /// Time at which the latest read index arrived, whether or not it has been applied.
+    contact_at: Option<Duration>,
     pending: VecDeque<ReadIndexResponse>,
     /// End time and duration of the last period in which the Raft replica was out of date.
     gap: Option<(Duration, Duration)>,
@@ -50,6 +59,7 @@ impl ReplicaFreshnessTracker {
             window,
             applied: 0,
             confirmed_sent_at: None,
+            contact_at: None,
             pending: VecDeque::new(),
             gap: None,
         }
@@ -64,6 +74,26 @@ impl ReplicaFreshnessTracker {
         }
         self.pending.push_back(ReadIndexResponse { sent_at, read_index });
         self.confirm();
+    }
+
+    /// Records that a read index has arrived at `now`, which shows that a leader with a quorum is reachable.
+    fn record_contact(&mut self, now: Duration) {
+        self.contact_at = self.contact_at.max(Some(now));
+    }
+
+    /// Returns whether a read index has arrived within the freshness window before `now`.
+    fn has_contact(&self, now: Duration) -> bool {
+        self.contact_at.is_some_and(|at| now < at + self.window)
+    }
+
+    /// Returns how much longer a request that has waited since `started` should wait for the Raft replica. Without
+    /// recent contact with a leader the result is zero, so that a manager without a quorum fails at once.
+    fn remaining_wait(&self, started: Duration, now: Duration) -> Duration {
+        let Some(contact_at) = self.contact_at else {
+            return Duration::ZERO;
+        };
+        let until = (contact_at + self.window + CONTACT_GRACE).min(started + MAX_WAIT);
+        until.saturating_sub(now)
     }
 
     /// Records that the Raft state machine has applied every entry up to `index`.
@@ -193,6 +223,18 @@ mod tests {
             freshness.record_read_index(ms(9_150 + n * 150), 0);
         }
         assert_eq!(freshness.stale_duration(ms(15_100)), Duration::ZERO);
+    }
+
+    #[test]
+    fn wait_of_a_request_ends_although_the_leader_keeps_responding() {
+        let mut freshness = ReplicaFreshnessTracker::new(FRESH_FOR);
+        let started = ms(100);
+        for now in (100..20_000).step_by(250).map(ms) {
+            freshness.record_contact(now);
+            let remaining = freshness.remaining_wait(started, now);
+            assert_eq!(remaining.is_zero(), now >= started + MAX_WAIT, "{now:?}");
+            assert!(remaining <= FRESH_FOR + CONTACT_GRACE);
+        }
     }
 
     #[test]

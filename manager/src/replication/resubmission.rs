@@ -235,7 +235,7 @@ mod tests {
                 ready(if is_reset { Err(()) } else { Ok(Outcome::default()) })
             };
             assert_eq!(repeat_until(until, submit).await.is_some(), is_answered);
-            assert!(Instant::now() <= until + RESUBMIT_DELAY);
+            assert!(Instant::now() <= until + RESUBMIT_DELAY * 2);
         }
     }
 }

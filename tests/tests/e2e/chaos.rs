@@ -86,12 +86,16 @@ fn minor_faults_cause_no_leader_election_and_no_task_restart() {
     .expect("written");
     let line = format!("run {}", scenario.display());
     let ran = CommandOutput::run(&mut campaign(directory.path(), &line), b"");
-    // On a busy machine, a follower can reject a request as out of date, which the run reports as a violation.
-    assert!(ran.code <= 1, "{}", ran.describe());
+    assert_eq!(ran.code, 0, "{}", ran.describe());
     let text = std::fs::read_to_string(directory.path().join("report/report.json")).expect("a report");
     let report: serde_json::Value = serde_json::from_str(&text).expect("JSON");
     let rules = report["rules"].as_array().expect("a list");
-    for rule in ["no-needless-election", "no-lost-writes", "tasks-keep-running"] {
+    for rule in [
+        "no-needless-election",
+        "no-needless-failures",
+        "no-lost-writes",
+        "tasks-keep-running",
+    ] {
         let has_passed = |entry: &serde_json::Value| entry["rule"] == rule && entry["status"] == "pass";
         assert!(rules.iter().any(has_passed), "{rule}: {text}");
     }

@@ -10,7 +10,7 @@ use bulkhead_platform::environment::Clock;
 use bulkhead_platform::net::source_prefix;
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::User;
-use bulkhead_proto::{CODE_KEY, CallerClass, CallerKeyCheck, ClusterId, Code, Method};
+use bulkhead_proto::{CODE_KEY, CallerClass, CallerKeyCheck, ClusterId, Code, Method, limits};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::{HeaderMap, Request, Response};
@@ -21,10 +21,10 @@ use tower::{Layer, Service};
 
 use super::call_limiter::{RateLimitKey, RpcPermit, RpcRateLimiter};
 use super::guard::{AuthorizedRequestBody, AuthorizedResponseBody, StreamAuthorization};
-use super::request_size::{RequestMemory, SizeLimitedRequestBody, try_reserve_window};
+use super::request_size::{RequestLease, RequestMemory, SizeLimitedRequestBody, try_reserve_window};
 use super::{
     AuthzDecision, CallerKeyStatus, KeyRegistry, Principal, RaftReplicaFreshness, decide, denied,
-    over_budget_error, root_rotated_error, stale_replica_error, unlisted_key_error,
+    lagging_replica_error, over_budget_error, root_rotated_error, stale_replica_error, unlisted_key_error,
 };
 use crate::auth::audit::AuditBuffer;
 use crate::auth::users::{self, AuthenticateError};
@@ -155,6 +155,13 @@ where
                 authorizer.record_denial(method, &authorization.principal);
             }
             let authorization = authorization.filter(|_| !method.is_some_and(may_remove_callers_key));
+            // The guard would withhold the response to a request that has taken effect.
+            if let Some(authorization) = &authorization
+                && code == tonic::Code::Ok
+                && authorizer.fresh.stale_for() >= limits::STREAM_GRACE
+            {
+                authorizer.wait_until_fresh(&authorization.principal).await;
+            }
             let guarded =
                 |body| AuthorizedResponseBody::new(body, authorization, stop).holding(permit, share);
             Ok(response.map(guarded).map(Body::new))
@@ -194,6 +201,7 @@ impl RpcAuthorizer {
         if !permit.delay.is_zero() {
             tokio::time::sleep(permit.delay).await;
         }
+        let _window = self.reserve_while_stale(method, principal)?;
         self.authorize(path, method, principal).await?;
         if let Some(required) = method.map(Method::permission) {
             principal.access = self.access(principal);
@@ -206,6 +214,29 @@ impl RpcAuthorizer {
             }
         }
         Ok(permit)
+    }
+
+    /// Charges a user's request for the data that can arrive while it waits for a stale replica. Administrators are not
+    /// charged, as in the wait for CPU time.
+    fn reserve_while_stale(
+        &self,
+        method: Option<Method>,
+        principal: &Principal,
+    ) -> Result<Option<RequestLease>, Status> {
+        let is_charged = |method: &Method| {
+            principal.caller == CallerClass::User
+                && method.key_check() == CallerKeyCheck::Listed
+                && !self.fresh.is_fresh()
+                && self.key(principal) == CallerKeyStatus::Listed
+                && CpuAccount::of(&self.access(principal)).is_some()
+        };
+        let Some(method) = method.filter(is_charged) else {
+            return Ok(None);
+        };
+        match self.memory.lease(method, principal) {
+            Some(lease) if !try_reserve_window(&lease) => Err(over_budget_error(method.path())),
+            lease => Ok(lease),
+        }
     }
 
     /// Counts an RPC against the caller's rate limit for that method.
@@ -300,7 +331,12 @@ impl RpcAuthorizer {
                         actor,
                         "cannot authorize the request yet: this manager's copy of the cluster state is out of date"
                     );
-                    return Err(stale_replica_error());
+                    let is_lagging = self.may_wait(principal) && self.fresh.has_contact();
+                    return Err(if is_lagging {
+                        lagging_replica_error()
+                    } else {
+                        stale_replica_error()
+                    });
                 }
                 AuthzDecision::Denied => denied(principal.caller),
                 AuthzDecision::Unlisted => self.unlisted_error(principal),
@@ -343,25 +379,49 @@ impl RpcAuthorizer {
                 return AuthzDecision::Denied;
             }
         }
-        let mut first = self.decide_now(method, principal);
-        if first == AuthzDecision::Unavailable {
-            self.fresh.wait_while_leading().await;
-            first = self.decide_now(method, principal);
+        let first = self.decide_when_fresh(method, principal).await;
+        let needs_latest_state = match first {
+            AuthzDecision::Allowed => method.is_linearizable_read(),
+            // The key may have just been admitted or renewed on another manager.
+            AuthzDecision::Unlisted | AuthzDecision::Clone => true,
+            AuthzDecision::Denied | AuthzDecision::Unavailable => false,
+        };
+        if !needs_latest_state {
+            first
+        } else if self.fresh.catch_up(&self.peers).await {
+            self.decide_when_fresh(method, principal).await
+        } else {
+            AuthzDecision::Unavailable
         }
-        let known = || self.key(principal) == CallerKeyStatus::Listed;
-        if first == AuthzDecision::Allowed && method.is_linearizable_read() {
-            return if self.fresh.catch_up_with_retry(&self.peers).await {
-                self.decide_now(method, principal)
-            } else {
-                AuthzDecision::Unavailable
-            };
+    }
+
+    async fn decide_when_fresh(&self, method: Method, principal: &Principal) -> AuthzDecision {
+        let decision = self.decide_now(method, principal);
+        if decision != AuthzDecision::Unavailable {
+            return decision;
         }
-        if first == AuthzDecision::Allowed || !method.callers().contains(principal.caller) || known() {
-            return first;
-        }
-        // The key may have just been admitted or renewed on another manager: catch up once and decide again.
-        self.fresh.catch_up(&self.peers).await;
+        self.wait_until_fresh(principal).await;
         self.decide_now(method, principal)
+    }
+
+    async fn wait_until_fresh(&self, principal: &Principal) {
+        if self.may_wait(principal) {
+            // A manager that stops no longer polls the leader.
+            self.stop.run_until_cancelled(self.fresh.wait_until_fresh()).await;
+        }
+    }
+
+    /// Returns whether a call waits while the Raft replica is stale. A node waits only for the leader. It has to
+    /// leave a stale follower quickly, because it is marked down unless it reaches another manager in time. A user's
+    /// key that is not listed never waits, because a revoked key must not hold memory that no budget covers.
+    fn may_wait(&self, principal: &Principal) -> bool {
+        match principal.caller {
+            CallerClass::Local => true,
+            CallerClass::User => self.key(principal) == CallerKeyStatus::Listed,
+            CallerClass::Anonymous | CallerClass::Worker | CallerClass::Manager | CallerClass::Standby => {
+                self.peers.replica.leadership().borrow().leading.is_some()
+            }
+        }
     }
 
     fn decide_now(&self, method: Method, principal: &Principal) -> AuthzDecision {

@@ -130,6 +130,31 @@ async fn every_rpc_method_allows_only_the_caller_roles_declared_for_it() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn request_to_a_stale_replica_needs_room_in_the_memory_share_of_its_user() {
+    use bulkhead_proto::wire::{RoleBinding, UserRole};
+
+    let manager = TestManager::start().await;
+    let viewer = RoleBinding::new(UserRole::Viewer, "");
+    let user = manager.add_user("viewer", vec![viewer]).await;
+    let stale = FreshnessMonitor::new(manager.replica.clone(), manager.clock.clone());
+    let layer = AuthzLayer(authorizer(&manager, stale, &manager.stop));
+    let (method, principal) = (Method::ControlListObjects, Principal::new(&peer(&user), None, 0));
+    let reserve = || {
+        layer
+            .0
+            .memory
+            .lease(method, &principal)
+            .filter(request_size::try_reserve_window)
+    };
+    let waiting = Vec::from_iter(std::iter::from_fn(reserve));
+    let code = send_request(&layer, peer(&user), method.path()).await;
+    assert_eq!(code, Some(tonic::Code::ResourceExhausted));
+    drop(waiting);
+    let code = send_request(&layer, peer(&user), method.path()).await;
+    assert_eq!(code, Some(tonic::Code::Unavailable));
+}
+
 /// A clock by which every certificate has expired.
 #[derive(Debug)]
 struct FarFutureClock;

@@ -1,9 +1,11 @@
 //! The loop that asks the leader to confirm that this manager's Raft replica is up to date, and the handle through
 //! which other modules check the result.
 
+use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_platform::environment::Clock;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::Code;
@@ -11,7 +13,7 @@ use bulkhead_proto::wire::{ReadIndexRequest, ReadIndexResponse};
 use bulkhead_raft::RaftReplica;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::clocks::is_skewed;
@@ -22,10 +24,12 @@ use crate::status_error;
 /// Maximum interval between read index requests. They also carry clock readings, which expire after two
 /// seconds.
 const MAX_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
-/// Delay between read index requests while there is no leader.
-const RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// Time for which a leader's replica may be stale before the leader rejects requests instead of delaying them.
-const MAX_STALE_WAIT: Duration = Duration::from_secs(2);
+/// Delay between the attempts of a waiting request. It grows, because thousands of requests can wait for a manager that
+/// is already overloaded.
+const RETRY_BACKOFF: BackoffPolicy = BackoffPolicy {
+    initial: Duration::from_millis(20),
+    max: Duration::from_millis(160),
+};
 
 /// Handle for checking whether this manager's Raft replica is up to date. Clones share their state.
 #[derive(Debug, Clone)]
@@ -90,37 +94,52 @@ impl FreshnessMonitor {
         &self.clocks
     }
 
-    /// Requests a read index and waits until it is applied, so that the replica reflects everything committed
-    /// before the call. Returns `false` on failure or timeout.
-    pub(crate) async fn catch_up(&self, peers: &PeerManagers) -> bool {
-        let caught_up = async {
-            let index = self.read_index(peers).await?.index;
-            self.replica.wait_applied(index).await;
-            Some(())
-        };
-        matches!(timeout(self.replica.freshness(), caught_up).await, Ok(Some(())))
+    /// Returns whether a leader with a quorum has responded within the freshness window.
+    pub(crate) fn has_contact(&self) -> bool {
+        self.state().has_contact(self.clock.monotonic())
     }
 
-    /// Like [`FreshnessMonitor::catch_up`], but retries long enough to outlast a leader election. Returns
-    /// whether the Raft replica has caught up.
-    pub(crate) async fn catch_up_with_retry(&self, peers: &PeerManagers) -> bool {
-        let end = Instant::now() + self.replica.freshness();
-        while !self.catch_up(peers).await {
-            if Instant::now() + RETRY_INTERVAL >= end {
+    /// Obtains a read index and waits until it is applied, so that the replica reflects everything committed
+    /// before the call. Returns `false` if this manager loses contact with the leader, or lags for too long.
+    pub(crate) async fn catch_up(&self, peers: &PeerManagers) -> bool {
+        self.while_in_contact(async {
+            let mut backoff = RETRY_BACKOFF.start();
+            let index = loop {
+                if let Ok(Some(response)) = timeout(self.replica.freshness(), self.read_index(peers)).await {
+                    break response.index;
+                }
+                sleep(backoff.next_delay()).await;
+            };
+            self.replica.wait_applied(index).await;
+        })
+        .await
+    }
+
+    /// Waits until the replica is up to date, within the same limits as [`FreshnessMonitor::catch_up`]. A manager that
+    /// is only overloaded then slows its clients down, instead of making them retry.
+    pub(crate) async fn wait_until_fresh(&self) {
+        self.while_in_contact(async {
+            let mut backoff = RETRY_BACKOFF.start();
+            while !self.is_fresh() {
+                sleep(backoff.next_delay()).await;
+            }
+        })
+        .await;
+    }
+
+    /// Runs `wait` for as long as a request may wait for the replica. Returns whether it has completed.
+    async fn while_in_contact(&self, wait: impl Future<Output = ()>) -> bool {
+        let started = self.clock.monotonic();
+        let mut wait = pin!(wait);
+        loop {
+            // Each response of the leader extends the time.
+            let remaining = self.state().remaining_wait(started, self.clock.monotonic());
+            if remaining.is_zero() {
                 return false;
             }
-            sleep(RETRY_INTERVAL).await;
-        }
-        true
-    }
-
-    /// Waits for the replica to be up to date again, as long as this manager leads a quorum and has been stale for
-    /// less than [`MAX_STALE_WAIT`]. A leader that is only overloaded then slows its clients down, instead of making
-    /// them retry.
-    pub(crate) async fn wait_while_leading(&self) {
-        let is_leading = || self.replica.leadership().borrow().leading.is_some();
-        while !self.is_fresh() && is_leading() && self.time_since_fresh() < MAX_STALE_WAIT {
-            sleep(RETRY_INTERVAL).await;
+            if timeout(remaining, &mut wait).await.is_ok() {
+                return true;
+            }
         }
     }
 
@@ -156,7 +175,7 @@ impl FreshnessMonitor {
         // Stay stale while the clock is skewed: this manager would accept expired credentials or reject valid
         // ones.
         if !is_skewed(response.ahead_ms) {
-            self.state().record_read_index(sent_at, response.index);
+            self.record_response(sent_at, response.index);
         } else if self.clocks.should_log_skew(sent_at) {
             tracing::error!(
                 ahead_ms = response.ahead_ms,
@@ -164,6 +183,12 @@ impl FreshnessMonitor {
                  synchronize its clock"
             );
         }
+    }
+
+    fn record_response(&self, sent_at: Duration, read_index: u64) {
+        let mut state = self.state();
+        state.record_contact(self.clock.monotonic());
+        state.record_read_index(sent_at, read_index);
     }
 
     /// Returns the read index and this manager's clock offset from the median. A leader with a skewed clock
@@ -194,12 +219,14 @@ impl FreshnessMonitor {
 
 #[cfg(test)]
 mod tests {
-    use std::pin::pin;
-
     use futures::FutureExt as _;
 
+    use super::super::CONTACT_GRACE;
     use super::*;
-    use crate::testing::{TestManager, wait_until};
+    use crate::testing::TestManager;
+
+    /// A read index that the replica never reaches.
+    const UNAPPLIED: u64 = u64::MAX;
 
     #[derive(Debug, Default)]
     struct ManualClock(Mutex<Duration>);
@@ -215,23 +242,29 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn leader_delays_requests_only_while_its_replica_is_briefly_stale() {
+    async fn request_waits_for_a_stale_replica_only_while_the_leader_responds() {
         let manager = TestManager::start().await;
-        wait_until(|| manager.replica.leadership().borrow().leading.is_some()).await;
         let clock = Arc::new(ManualClock::default());
         let monitor = FreshnessMonitor::new(manager.replica.clone(), clock.clone());
-        let waits = || monitor.wait_while_leading().now_or_never().is_none();
-        let confirm = || monitor.state().record_read_index(clock.monotonic(), 0);
-        assert!(!waits(), "it has never been fresh");
+        let waits = || monitor.wait_until_fresh().now_or_never().is_none();
+        let respond = |index| monitor.record_response(clock.monotonic(), index);
+        assert!(!waits(), "no leader has ever responded");
 
-        confirm();
-        *lock(&clock.0) += manager.replica.freshness();
-        let mut request = pin!(monitor.wait_while_leading());
+        // The replica lags, for longer than it would wait for a silent leader.
+        respond(0);
+        *lock(&clock.0) += manager.replica.freshness() + CONTACT_GRACE;
+        respond(UNAPPLIED);
+        assert!(monitor.has_contact());
+        let mut request = pin!(monitor.wait_until_fresh());
         assert_eq!(request.as_mut().now_or_never(), None);
-        confirm();
+        respond(0);
         request.await;
+        assert!(monitor.is_fresh() && monitor.catch_up(&manager.peers).await);
 
-        *lock(&clock.0) += manager.replica.freshness() + MAX_STALE_WAIT;
+        *lock(&clock.0) += manager.replica.freshness();
+        assert!(waits() && !monitor.has_contact());
+        *lock(&clock.0) += CONTACT_GRACE;
         assert!(!waits() && !monitor.is_fresh());
+        assert!(!monitor.catch_up(&manager.peers).await);
     }
 }
