@@ -25,7 +25,7 @@ pub const IMAGE: &str = "bulkhead-chaos:probe";
 /// with no replicas, and one of its labels holds the register's value.
 pub const REGISTERS: usize = 4;
 const LABEL: &str = "value";
-/// Timeout for one RPC; much longer than a manager takes to respond, even when there is no leader.
+/// Timeout for one RPC; much longer than a manager takes to respond, unless it waits for a leader.
 pub const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time after which a writing client gives up on one manager and tries the next. This way the client
 /// measures the availability of the cluster, not of one stalled manager.

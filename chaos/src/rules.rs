@@ -137,7 +137,7 @@ impl InvariantRule {
             ),
             Self::NodesRejoin => (DAEMON_LEVELS, "every disconnected node rejoins automatically"),
             Self::TasksKeepRunning => (LIVE, "no task stops unless a fault requires it"),
-            Self::NoNeedlessFailures => (LIVE, "no request fails unless a fault requires it"),
+            Self::NoNeedlessFailures => (DAEMON_LEVELS, "no request fails unless a fault requires it"),
             Self::NoSecretLeaks => (LIVE, "a secret's value is exposed only to its tasks"),
             Self::NoResourceLeaks => (LIVE, "removing the cluster leaks no resources"),
             Self::ExpectationsMet => (LIVE, "the scenario's expectations are met"),

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bulkhead_harness::client::{Control, ManagerClients, UserCredentials, new_id, new_user};
+use bulkhead_harness::client::{Control, ManagerClients, UserCredentials, new_id, new_user, secret};
 use bulkhead_harness::{nodes, status};
 use bulkhead_identity::user::UserLogin;
 use bulkhead_identity::{Certificate, Credentials, PrivateKey, TrustBundle};
@@ -21,13 +21,16 @@ use bulkhead_proto::wire::{
     PushBlobRequest, RemoveRequest, Resources, RoleBinding, SecretReference, ServiceSpec, Task, UserRole,
 };
 use bulkhead_proto::{Digest, NodeId, TaskId};
+use futures::future::{join, join3};
 use tokio::task::spawn_local;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::machines::SimDaemonMachine;
 use super::outage::WorkerOutage;
 use super::{PORT, image};
-use crate::client::{ControlApiClient, IMAGE, RPC_TIMEOUT, WriteRequestOutcome, create_registers};
+use crate::client::{
+    ControlApiClient, IMAGE, RPC_TIMEOUT, WriteRequestOutcome, create_registers, remove_request,
+};
 use crate::counts::ChaosEventKind;
 use crate::rules::InvariantRule;
 use crate::settled::{self, CONVERGENCE_TIMEOUT, WRITE_RECOVERY_TIMEOUT, is_running, tasks_of};
@@ -47,6 +50,10 @@ const GUEST: &str = "guest";
 /// includes a margin for requests in flight.
 const REVOCATION_GRACE: Duration = HeartbeatTimeouts::freshness(HeartbeatTimeouts::SHORTEST.election)
     .saturating_add(Duration::from_millis(100));
+/// The time after which a follower that is cut off from the leader has become stale.
+const STALE_AFTER: Duration = HeartbeatTimeouts::freshness(HeartbeatTimeouts::SHORTEST.election);
+/// The time for which requests to a stale follower have to wait until its messages are delivered again.
+const FOLLOWER_WAIT: Duration = Duration::from_millis(300);
 /// The time allowed for the cluster to start, without faults.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The number of consecutive failed requests after which the administrator renews its certificate.
@@ -144,6 +151,10 @@ async fn operate(context: &Rc<SimAdminContext>, admin: &UserCredentials, guest: 
         let _cancelled = client.await;
     }
     check_convergence(context, &mut client).await;
+    if let Err(error) = Box::pin(check_stale_follower_waits(context, &mut client)).await {
+        let why = format!("a follower that was briefly cut off failed a request: {error:#}");
+        context.record.violation(InvariantRule::NoNeedlessFailures, why);
+    }
     refresher.abort();
     let _cancelled = refresher.await;
 }
@@ -483,6 +494,65 @@ async fn check_convergence(context: &SimAdminContext, client: &mut ControlApiCli
             .record
             .violation(rule, why + ", long after all faults were reverted"),
     }
+}
+
+/// Delays all messages between a follower and the other managers until the follower is stale. Checks that a read and a
+/// write that it receives in that state succeed, and so does the removal of an object that it does not know yet.
+async fn check_stale_follower_waits(
+    context: &SimAdminContext,
+    client: &mut ControlApiClient,
+) -> anyhow::Result<()> {
+    let managers = &context.machines[..context.addresses.len()];
+    let is_follower = |machine: &Rc<SimDaemonMachine>| {
+        machine.replica().is_some_and(|replica| {
+            let leader = replica.leadership().borrow().leader;
+            leader.is_some_and(|leader| leader != replica.member())
+        })
+    };
+    // A manager whose disk has failed may still exit.
+    let is_healthy = !context.record.violated() && managers.iter().all(|machine| !machine.failing.get());
+    let Some(at) = managers.iter().position(is_follower).filter(|_| is_healthy) else {
+        return Ok(());
+    };
+    let mut reader = client.managers.control(at)?;
+    let (mut writer, request) = (reader.clone(), secret(b"delayed".to_vec())?);
+    let (mut creator, mut remover) = (
+        client.managers.control((at + 1) % managers.len())?,
+        reader.clone(),
+    );
+    let missed = secret(b"missed".to_vec())?;
+    let removal = remove_request(Kind::Secret, &missed.name)?;
+    let follower = managers[at].name.as_str();
+    let others = managers.iter().map(|machine| machine.name.as_str());
+    let others = Vec::from_iter(others.filter(|name| *name != follower));
+    for other in &others {
+        turmoil::hold(follower, *other);
+    }
+    let early = async {
+        creator
+            .create_secret(missed)
+            .await
+            .context("the write elsewhere")?;
+        remover.remove_object(removal).await.context("the removal")
+    };
+    let late = async {
+        sleep(STALE_AFTER).await;
+        let read = Box::pin(reader.list_objects(ListRequest::of(Kind::Service)));
+        let (read, written) = join(read, Box::pin(writer.create_secret(request))).await;
+        read.context("the read")?;
+        written.context("the write")
+    };
+    let release = async {
+        sleep(STALE_AFTER + FOLLOWER_WAIT).await;
+        for other in &others {
+            turmoil::release(follower, *other);
+        }
+    };
+    let requests = join3(Box::pin(early), Box::pin(late), release);
+    let (early, late, ()) = timeout(WRITE_RECOVERY_TIMEOUT, requests).await?;
+    early?;
+    late?;
+    Ok(())
 }
 
 /// Returns the first difference between the actual and the desired state as an error.

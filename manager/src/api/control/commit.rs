@@ -1,10 +1,10 @@
 //! Commits the plan of a request, and plans again when another change was committed first.
 
 use bulkhead_platform::environment::{blocking, random};
-use bulkhead_proto::RequestId;
 use bulkhead_proto::permission::Permission;
 use bulkhead_proto::wire::change::Change as Step;
 use bulkhead_proto::wire::{self, AdmittedImage, ChangeResponse, Cluster, Kind, Outcome, RejectionCode};
+use bulkhead_proto::{Code, RequestId};
 use bulkhead_raft::state::{ObjectKey, State};
 use tonic::{Request, Response, Status};
 
@@ -12,11 +12,11 @@ use super::change::{MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, meta,
 use super::images::admission::{ImageAdmissionDecision, admit_images, starts_images};
 use super::object::id_text;
 use super::{ControlResult, ControlService, cluster, ids, split};
-use crate::auth::authz::Principal;
+use crate::auth::authz::{Principal, stale_replica_error};
 use crate::ownership;
 use crate::plan::AtomicChangeSet;
 use crate::replication::proposer::propose_error_status;
-use crate::status_error::internal;
+use crate::status_error::{self, internal};
 
 /// Maximum number of attempts to commit newly signed TUF metadata. Attempts of different managers conflict,
 /// but one of them succeeds in each round.
@@ -102,9 +102,22 @@ impl ControlService {
         decide: impl Fn(State) -> F,
     ) -> Result<ChangeResponse, Status> {
         let request = request_id(request)?;
-        for _ in 0..MAX_PLAN_ATTEMPTS {
+        for attempt in 0..MAX_PLAN_ATTEMPTS {
             let state = self.view(caller);
-            let plan = decide(state.clone()).await?;
+            let plan = match decide(state.clone()).await {
+                Ok(plan) => plan,
+                // The client may know of a commit that this follower has not applied yet.
+                Err(status)
+                    if attempt == 0 && self.context.leading().is_none() && may_be_due_to_lag(&status) =>
+                {
+                    drop(state);
+                    if !Box::pin(self.context.fresh.catch_up(&self.peers)).await {
+                        return Err(stale_replica_error());
+                    }
+                    continue;
+                }
+                Err(status) => return Err(status),
+            };
             let id = plan.id.clone();
             let (committed, state) = if plan.changes.is_empty() {
                 check_unchanged_object(&state, caller, kind, &id)?;
@@ -278,6 +291,17 @@ impl ControlService {
     }
 }
 
+/// Returns whether planning has failed because an object is missing, present, or has another version than expected.
+fn may_be_due_to_lag(status: &Status) -> bool {
+    let codes = [
+        Code::NotFound,
+        Code::UnknownReference,
+        Code::NameTaken,
+        Code::Conflict,
+    ];
+    status_error::code(status).is_some_and(|code| codes.contains(&code))
+}
+
 /// Checks the caller's write permission even though its request changes nothing. Otherwise a user who may
 /// only read a secret could test guesses of its value.
 fn check_unchanged_object(state: &State, caller: &Principal, kind: Kind, id: &[u8]) -> Result<(), Status> {
@@ -289,11 +313,11 @@ fn check_unchanged_object(state: &State, caller: &Principal, kind: Kind, id: &[u
 #[cfg(test)]
 mod tests {
     use bulkhead_identity::Identity;
+    use bulkhead_proto::CallerClass;
     use bulkhead_proto::permission::UserAccess;
     use bulkhead_proto::status_error::code;
     use bulkhead_proto::wire::control_server::Control as _;
     use bulkhead_proto::wire::{CreateConfigRequest, RoleBinding, User, UserRole};
-    use bulkhead_proto::{CallerClass, Code};
     use bulkhead_raft::state::replace;
 
     use super::*;
