@@ -39,6 +39,8 @@ pub enum GatedFeature {
     AbandonedMoves,
     /// The field `VolumeMove.permit`.
     VolumePermits,
+    /// A task of the old spec next to an update's waiting replacement. A leader of release 0.1 could start both.
+    InterimTasks,
     /// The method `Peer.GetSigners`.
     SharedSignerHealth,
     /// The wildcard addresses in `PublishedPort.address_v6`. Release 0.1 would reject them, or open the port for both families.
@@ -85,6 +87,7 @@ impl GatedFeature {
             Self::PriorityInPlace => (2, "changing a priority within a spec version"),
             Self::AbandonedMoves => (2, "storing why a volume's move was given up"),
             Self::VolumePermits => (2, "moving a volume with a signed permit"),
+            Self::InterimTasks => (2, "running the old spec while an update waits"),
             Self::SharedSignerHealth => (2, "asking all managers about an external signer"),
             Self::SingleFamilyPorts => (
                 2,

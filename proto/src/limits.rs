@@ -319,6 +319,8 @@ pub const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(600);
 pub const DEPENDENCY_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum time that an evicted task keeps running while it waits for its replacement on another node.
 pub const MOVE_TIMEOUT: Duration = Duration::from_secs(600);
+/// Minimum time that the tasks of global services keep running on a drained node, so that load balancers can react.
+pub const GLOBAL_DRAIN_DELAY: Duration = Duration::from_secs(10);
 /// Default number of replicas that an update replaces concurrently.
 pub const UPDATE_PARALLELISM: u32 = 1;
 /// Number of terminated tasks that are kept for each replica of a service.

@@ -194,12 +194,15 @@ bugs! {
         ReleasesReservationTwice,
         /// Injected bug: the scheduler places a task according to the spec of the task that it placed before.
         SchedulesWithPreviousSpec,
-        /// Injected bug: the scheduler places the replacement of a task on a down node, but does not mark that
-        /// task as lost, so the replica runs twice.
+        /// Injected bug: the replacement of a task on a down node starts before that task is marked as
+        /// lost, so the replica runs twice.
         RunsTaskTwice,
         /// Injected bug: the tasks of a node that has only missed a few heartbeats are replaced, as if the
         /// node were down.
         ReplacesTasksOfSuspectNode,
+        /// Injected bug: a serving task is stopped as soon as its replacement has a node, which may still lack the
+        /// image.
+        StopsBeforeReplacementIsReady,
     }
     Defenses {
         /// Injected bug: Raft accepts any manager certificate, without checking that the manager is a member.

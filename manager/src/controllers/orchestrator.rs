@@ -4,9 +4,11 @@
 //! meant to run. Unless the update policy starts replacements first, it starts only when the previous one
 //! cannot be running: it terminated, it is lost, or it was never assigned. A planned replacement is
 //! created earlier, with the desired state *ready*, so that its node unpacks the image before the old task stops.
-//! The replacement of a task on a down node is also created earlier; see the module `outage`.
+//! The same holds for the replacement of a task on a down node. The module `availability` decides when the old task
+//! may stop. If the old task is kept after all, it gets the next attempt number, and so becomes the latest again.
 
 pub(crate) mod addresses;
+mod availability;
 mod cleanup;
 mod cron;
 mod desired_slots;

@@ -188,6 +188,7 @@ fn evaluate(spec: &ServiceSpec, old: &Task, attempts: &[(&Task, &ListItem)]) -> 
         .any(|(task, _)| task.id == old.id && task.is_live());
     if old_is_live && newest.id == old.id {
         return match newest.is_serving() {
+            true if spec.global => ReplicaDrainProgress::Moving("stops after the node's other tasks".into()),
             true => ReplicaDrainProgress::Queued,
             false => ReplicaDrainProgress::Moving("stopping".into()),
         };
@@ -283,6 +284,10 @@ mod tests {
         ] {
             assert_eq!(progress_of(false, states), expected, "{states:?}");
         }
+        assert_eq!(
+            progress_of(true, &[Running]),
+            Moving("stops after the node's other tasks".into())
+        );
         assert_eq!(progress_of(true, &[Shutdown]), Done("stopped".into()));
     }
 }

@@ -240,6 +240,24 @@ async fn tasks_are_rescheduled_when_a_worker_goes_down_and_a_heartbeat_makes_it_
     harness.advance_clock(2_600);
     harness.send_heartbeats(&[one]);
     harness
+        .wait_until("a replacement is assigned", |harness| assigned(harness, 3))
+        .await;
+    let replacement = harness.tasks().into_iter().find(|task| task.attempt == 2);
+    let replacement = replacement.expect("created");
+    let report = TaskObserved {
+        task_id: replacement.id,
+        node_id: replacement.node_id,
+        status: Some(TaskStatus {
+            state: TaskState::Ready.into(),
+            ..Default::default()
+        }),
+    };
+    harness
+        .commit(Change {
+            change: Some(Any::TaskObserved(report)),
+        })
+        .await;
+    harness
         .wait_until("the second is down and its task moved", |harness| {
             let live = |task: &&Task| {
                 let state = task.status.as_ref().map(TaskStatus::state);

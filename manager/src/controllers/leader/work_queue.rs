@@ -296,6 +296,9 @@ impl UnprocessedStateChanges {
             }
             self.has_new_pending |= new.is_some_and(needs_node) && !old.is_some_and(needs_node);
             self.capacity_changed |= old.is_some_and(Task::is_live) && !new.is_some_and(Task::is_live);
+            // Another pending task of the slot may share the resources of the one that was placed.
+            self.capacity_changed |= old.is_some_and(needs_node)
+                && new.is_some_and(|task| task.attempt > 1 && !task.node_id.is_empty());
         } else if let Some((old, new)) = difference.of::<Node>() {
             if !old
                 .zip(new)

@@ -10,6 +10,8 @@ use bulkhead_proto::wire::{
 use bulkhead_raft::state::State;
 
 use super::ReplicaSlotsToReconcile;
+use super::availability::{StopCause, StopRule};
+use super::drain;
 use super::replicated::Slots;
 use crate::controllers::scheduler::PlacementRequest;
 
@@ -24,9 +26,9 @@ pub(super) enum DesiredReplicaSlots {
 }
 
 impl DesiredReplicaSlots {
-    pub(super) fn of(state: &State, service: &Service, spec: &ServiceSpec, slots: &Slots<'_>) -> Self {
+    pub(super) fn of(rule: StopRule<'_>, service: &Service, spec: &ServiceSpec, slots: &Slots<'_>) -> Self {
         match spec.global {
-            true => DesiredReplicaSlots::Global(global_slots(state, service, spec, slots)),
+            true => DesiredReplicaSlots::Global(global_slots(rule, service, spec, slots)),
             false => DesiredReplicaSlots::Replicated(spec.replicas),
         }
     }
@@ -72,7 +74,13 @@ impl DesiredReplicaSlots {
 /// Returns one slot (replica position) for each node that can run a global service. A slot keeps its node as
 /// long as the node is eligible. The replacement for a terminated task runs on the same node, because every
 /// other node already has a task.
-fn global_slots(state: &State, service: &Service, spec: &ServiceSpec, slots: &Slots<'_>) -> BTreeSet<u32> {
+fn global_slots(
+    rule: StopRule<'_>,
+    service: &Service,
+    spec: &ServiceSpec,
+    slots: &Slots<'_>,
+) -> BTreeSet<u32> {
+    let state = rule.state;
     let Some(request) = PlacementRequest::new(state, &service.id, spec) else {
         return BTreeSet::new();
     };
@@ -92,9 +100,13 @@ fn global_slots(state: &State, service: &Service, spec: &ServiceSpec, slots: &Sl
     for (slot, tasks) in slots {
         let Some(latest_task) = tasks.last() else { continue };
         let is_placed = !latest_task.node_id.is_empty();
-        if is_placed
-            && (free.remove(&*latest_task.node_id)
-                || (latest_task.is_live() && paused.remove(&*latest_task.node_id)))
+        let is_held = drain::must_move(state, latest_task)
+            && rule
+                .may_stop(latest_task, &[], StopCause::GlobalDrained)
+                .is_none();
+        if is_held
+            || free.remove(&*latest_task.node_id)
+            || (latest_task.is_live() && paused.remove(&*latest_task.node_id))
         {
             desired.insert(*slot);
         } else if !is_placed && latest_task.is_live() {

@@ -2,17 +2,19 @@
 //!
 //! A serving replica moves only while fewer than `parallelism` replicas are unavailable. A replica counts as
 //! unavailable until its new task has passed its health check, the monitor period and the update delay. If a
-//! moved replica keeps failing, the remaining ones therefore stay where they are.
+//! moved replica keeps failing, the remaining ones therefore stay where they are. A replica on a suspect or down node
+//! is unavailable too. The limit is checked when a move begins, and again when the old task is about to stop.
 
 use std::collections::BTreeSet;
 
-use bulkhead_proto::wire::{Availability, Node, Service, ServiceSpec, Task, UpdateState};
+use bulkhead_proto::wire::{Availability, Node, Service, ServiceSpec, Task, TaskState, UpdateState};
 use bulkhead_raft::state::State;
 
+use super::availability::is_available;
 use super::desired_slots::DesiredReplicaSlots;
 use super::replicated::Slots;
 use super::restart::{self, RestartDecision};
-use super::{task, update};
+use super::update;
 use crate::controllers::scheduler::{PlacementRequest, has_volumes};
 use crate::queries::spec_of;
 
@@ -60,28 +62,39 @@ pub(super) fn waiting_slots(
 ) -> BTreeSet<u32> {
     let policy = update::policy(service, spec);
     let is_paused = service.update_state() == UpdateState::Paused;
-    let mut unavailable = 0;
-    let mut to_move = Vec::new();
+    // The replicas that nothing serves, and those that additionally are in the middle of a replacement.
+    let (mut interrupted, mut unsettled) = (0, 0);
+    let (mut to_stop, mut to_move) = (Vec::new(), Vec::new());
     for slot in desired.iter() {
-        let tasks = slots.get(&slot).filter(|_| !renew.contains(&slot));
-        let is_available = match tasks.and_then(|tasks| tasks.split_last()) {
-            None => false,
+        let tasks = slots.get(&slot).map_or(&[][..], Vec::as_slice);
+        let Some((latest, older)) = tasks.split_last() else {
+            interrupted += 1;
+            unsettled += 1;
+            continue;
+        };
+        let serving = tasks.iter().find(|task| is_available(state, task));
+        let has_predecessor = older.iter().any(|old| old.is_live());
+        // A replica that will not be restarted, such as a completed job, holds up nothing.
+        let is_final = !has_predecessor && restart::decide(latest, spec) == RestartDecision::Nothing;
+        let is_settled = match serving {
+            _ if renew.contains(&slot) => false,
+            None => is_final,
             // A paused update keeps the old task serving next to the new one.
-            Some((_, older)) if older.iter().any(|old| !task::is_over(old)) => {
-                is_paused && older.iter().any(|old| old.is_serving() && !must_move(state, old))
-            }
-            Some((latest, _)) if must_move(state, latest) => {
+            Some(old) if has_predecessor => is_paused && old.id != latest.id && !must_move(state, old),
+            Some(_) if must_move(state, latest) => {
                 to_move.push(slot);
                 true
             }
-            Some((latest, older)) if latest.is_serving() => {
-                older.is_empty() || update::delay_deadline(latest, &policy) <= now_ms
-            }
-            // A replica that will not be restarted, such as a completed job, holds up nothing.
-            Some((latest, _)) => restart::decide(latest, spec) == RestartDecision::Nothing,
+            Some(_) => older.is_empty() || update::delay_deadline(latest, &policy) <= now_ms,
         };
-        unavailable += usize::from(!is_available);
+        if latest.state() == TaskState::Ready && serving.is_some_and(|old| must_move(state, old)) {
+            to_stop.push(slot);
+        }
+        interrupted += usize::from(serving.is_none() && !is_final);
+        unsettled += usize::from(!is_settled);
     }
-    let free = update::parallelism(&policy).saturating_sub(unavailable);
-    to_move.into_iter().skip(free).collect()
+    let parallelism = update::parallelism(&policy);
+    let to_stop = to_stop.into_iter().skip(parallelism.saturating_sub(interrupted));
+    let to_move = to_move.into_iter().skip(parallelism.saturating_sub(unsettled));
+    to_stop.chain(to_move).collect()
 }

@@ -1,18 +1,19 @@
 //! Decides what happens to the tasks of a node that is down.
 //!
 //! A task on a down node is *stranded*: it may still be running. Once its service's `lost_after` time has
-//! passed, the orchestrator creates a pending *replacement*. The scheduler marks the stranded task as lost in
-//! the transaction that assigns the replacement to a node, so a slot never has two tasks that are meant to run.
-//! If the node returns first, the replacement is deleted and the task is kept. A task that can run on no other
-//! node therefore survives an outage of any length.
+//! passed, the orchestrator creates a *replacement* with the desired state *ready*. The stranded task is marked as
+//! lost when the rule in the module `availability` lets it stop, and only then does the replacement start. If the
+//! node returns first, the replacement is abandoned and the task is kept. A task that can run on no other node
+//! therefore survives an outage of any length.
 
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::object::current_spec;
 use bulkhead_proto::wire::{DesiredState, Node, NodeStatus, Service, ServiceSpec, Task};
 use bulkhead_raft::state::State;
 
+use super::availability::{StopCause, StopRule};
 use super::replicated::Slots;
-use super::task;
+use super::{task, update};
 use crate::plan::{AtomicChangeSet, ControllerPlan};
 
 /// A live task on a node that is down.
@@ -34,18 +35,20 @@ impl<'a> TaskOnDownNode<'a> {
     /// run.
     pub(crate) fn replaced_by(state: &'a State, replacement: &Task) -> Option<Self> {
         let task = state.by_id::<Task>(&replacement.replaces_task_id)?;
-        Self::of(state, task).filter(|_| task.desired() < DesiredState::Shutdown)
+        // Release 0.1.0 created replacements that start at once. Such a pending one is deleted and created again.
+        let waits = replacement.desired() == replacement_state();
+        Self::of(state, task).filter(|_| waits && task.desired() < DesiredState::Shutdown)
     }
 
     /// Adds the changes that mark the task as lost to `step`.
-    pub(crate) fn mark_lost(self, step: &mut AtomicChangeSet, now_ms: i64) {
+    fn mark_lost(self, step: &mut AtomicChangeSet, now_ms: i64) {
         self.require_unchanged(step);
         let reason = format!("node {} is down: {}", self.node.name, self.node.status_reason);
         step.replace(task::lost(self.task, &reason, now_ms));
     }
 
     /// Adds a precondition to `step` that rejects it if the node has reconnected in the meantime.
-    fn require_unchanged(self, step: &mut AtomicChangeSet) {
+    pub(crate) fn require_unchanged(self, step: &mut AtomicChangeSet) {
         step.unless_changed(self.node);
         step.unless_changed(self.task);
     }
@@ -66,6 +69,7 @@ impl<'a> TaskOnDownNode<'a> {
     fn replacement(self, state: &State, now_ms: i64) -> Task {
         let stranded = self.task;
         Task {
+            desired: replacement_state().into(),
             restarts: stranded.restarts,
             replaces_task_id: stranded.id.clone(),
             ..task::new(
@@ -76,6 +80,14 @@ impl<'a> TaskOnDownNode<'a> {
                 now_ms,
             )
         }
+    }
+}
+
+/// Returns the desired state with which the replacement of a task on a down node is created.
+fn replacement_state() -> DesiredState {
+    match is_injected(Bug::RunsTaskTwice) {
+        true => DesiredState::Running,
+        false => DesiredState::Ready,
     }
 }
 
@@ -95,6 +107,11 @@ pub(super) fn plan(state: &State, service: &Service, slots: &Slots<'_>, now_ms: 
             .replaceable_at(state, spec)
             .is_some_and(|at| at <= now_ms)
     };
+    let rule = StopRule {
+        state,
+        policy: update::policy(service, spec),
+        now_ms,
+    };
     for (slot, tasks) in slots {
         if let Some(replacement) = tasks.last().filter(|task| is_pending_replacement(task)) {
             // No worker has seen the replacement, so its attempt number can be used again.
@@ -111,15 +128,24 @@ pub(super) fn plan(state: &State, service: &Service, slots: &Slots<'_>, now_ms: 
                 continue;
             }
             let is_latest = tasks.last().is_some_and(|latest| latest.id == stranded.task.id);
-            let is_alone = is_latest && tasks.iter().filter(|task| !task::is_over(task)).count() == 1;
+            let is_alone = tasks.iter().filter(|task| task.is_live()).count() == 1;
             let runs_once = spec.restart.is_some_and(|policy| policy.once);
             // The run of a scheduled job must end, because it would hold up all later runs.
             let blocks_schedule = runs_once && spec.schedule.is_some();
+            let permit = if desired >= DesiredState::Shutdown || blocks_schedule {
+                rule.may_stop(stranded.task, tasks, StopCause::Unavoidable)
+            } else if is_alone {
+                None // even if it does not serve yet, because it may have started since its last report
+            } else {
+                rule.may_stop(stranded.task, tasks, StopCause::Replaced)
+            };
+            let is_replaceable = !runs_once && !spec.global && !service.removing && *slot <= spec.replicas;
             let mut step = AtomicChangeSet::default();
             step.unless_changed(service);
-            if desired >= DesiredState::Shutdown || !is_alone || blocks_schedule {
+            if let Some(permit) = permit {
+                permit.require_valid(&mut step);
                 stranded.mark_lost(&mut step, now_ms);
-            } else if !runs_once && !spec.global && !service.removing && *slot <= spec.replicas {
+            } else if is_latest && is_alone && is_replaceable {
                 stranded.require_unchanged(&mut step);
                 step.create(stranded.replacement(state, now_ms));
             }

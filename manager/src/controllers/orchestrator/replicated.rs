@@ -1,21 +1,23 @@
 //! Reconciles the desired slots of each service with the tasks that fill them.
 
+mod slot;
+
+use std::cell::OnceCell;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-use bulkhead_platform::environment::millis;
 use bulkhead_proto::limits;
 use bulkhead_proto::object::{self, current_spec};
 use bulkhead_proto::port::find_port_conflict;
 use bulkhead_proto::spec::with_task_template;
-use bulkhead_proto::wire::{self, DesiredState, TaskState, UpdateState};
+use bulkhead_proto::wire::{self, DesiredState, UpdateState};
 use bulkhead_raft::state::State;
 
 use super::ReplicaSlotsToReconcile;
+use super::availability::StopRule;
 use super::cron::DueCronRuns;
 use super::desired_slots::{DesiredReplicaSlots, next_dependency_check};
-use super::enforcer::{EvictionDecision, PlacementRules};
-use super::restart::{self, RestartDecision};
+use super::enforcer::PlacementRules;
 use super::update::{UpdateDecision, UpdateProgress};
 use super::{drain, outage, revision, service_removal, task, update};
 use crate::controllers::scheduler::SchedulerCache;
@@ -117,7 +119,7 @@ pub(super) fn retire_slot(
     let mut step = AtomicChangeSet::default();
     step.unless_changed(service);
     let (newest, older) = tasks.split_last()?;
-    let live = older.iter().filter(|task| !task::is_over(task));
+    let live = older.iter().filter(|task| task.is_live());
     for task in live.chain([newest]) {
         if task.desired() < DesiredState::Remove && !is_deleted(task) {
             step.replace(task::with_desired_state(task, DesiredState::Remove, now_ms));
@@ -137,6 +139,8 @@ struct ReconcilePass<'a> {
     /// The effective update policy.
     policy: wire::UpdatePolicy,
     rules: PlacementRules<'a>,
+    /// The spec versions that have the latest task template, once they were needed.
+    up_to_date: OnceCell<BTreeSet<u64>>,
     now_ms: i64,
     /// Number of terminated tasks to keep per slot.
     history: usize,
@@ -157,6 +161,7 @@ impl<'a> ReconcilePass<'a> {
             spec,
             policy: update::policy(service, spec),
             rules: PlacementRules::of(state, service),
+            up_to_date: OnceCell::new(),
             now_ms,
             history: match usize::try_from(history).unwrap_or(usize::MAX) {
                 0 => limits::TASK_HISTORY,
@@ -178,7 +183,7 @@ impl<'a> ReconcilePass<'a> {
             *dirty = ReplicaSlotsToReconcile::default();
             return plan;
         }
-        let mut desired = DesiredReplicaSlots::of(self.state, self.service, self.spec, &slots);
+        let mut desired = DesiredReplicaSlots::of(self.stop_rule(), self.service, self.spec, &slots);
         let schedule = self.spec.schedule.as_ref();
         let due = schedule.map(|schedule| DueCronRuns::of(schedule, self.service, self.now_ms));
         let update = match &due {
@@ -233,8 +238,6 @@ impl<'a> ReconcilePass<'a> {
                 renew,
                 self.now_ms,
             );
-        }
-        if !waiting.is_empty() {
             plan.wake_at(self.now_ms.saturating_add(drain::RECHECK_INTERVAL_MS));
         }
         while plan.steps.len() < MAX_SLOTS_PER_PASS
@@ -302,6 +305,14 @@ impl<'a> ReconcilePass<'a> {
         }
     }
 
+    fn stop_rule(&self) -> StopRule<'a> {
+        StopRule {
+            state: self.state,
+            policy: self.policy,
+            now_ms: self.now_ms,
+        }
+    }
+
     /// Returns a plan step with no changes yet, whose precondition is that the service has not been modified.
     fn step(&self) -> AtomicChangeSet {
         let mut step = AtomicChangeSet::default();
@@ -325,273 +336,6 @@ impl<'a> ReconcilePass<'a> {
             spec_version,
             self.now_ms,
         )
-    }
-
-    /// Reconciles a slot (replica position) that should have a task. Keeps, stops or replaces the slot's
-    /// latest task, and deletes terminated tasks beyond the history limit. `waits_to_move` delays a graceful
-    /// eviction.
-    fn reconcile_slot(
-        &self,
-        tasks: &[&wire::Task],
-        renew: bool,
-        waits_to_move: bool,
-    ) -> Option<AtomicChangeSet> {
-        let (latest_task, older) = tasks.split_last()?;
-        let mut step = self.step();
-        if outage::is_pending_replacement(latest_task) {
-            // The task on the down node keeps the slot, unless it would have to stop on any node.
-            let stranded = older.last()?;
-            if renew || self.eviction(stranded) == EvictionDecision::Immediate {
-                self.shut_down(stranded, &mut step);
-            }
-            return step.if_any();
-        }
-        let eviction = match self.eviction(latest_task) {
-            EvictionDecision::Graceful if waits_to_move => EvictionDecision::No,
-            eviction => eviction,
-        };
-        let moves = renew || eviction == EvictionDecision::Graceful;
-        let (predecessors, history): (Vec<&wire::Task>, Vec<&wire::Task>) =
-            older.iter().rev().partition(|old| !task::is_over(old));
-        // Keep the first replacement of an evicted task: it records when the wait began.
-        let first = predecessors
-            .iter()
-            .filter_map(|old| first_after(tasks, old))
-            .min_by_key(|task| task.attempt);
-        for old in history.into_iter().skip(self.history) {
-            if first.is_none_or(|first| first.id != old.id) {
-                step.delete(old);
-            }
-        }
-        if latest_task.is_live() && latest_task.desired() == DesiredState::Ready {
-            self.reconcile_stop_first(latest_task, tasks, &predecessors, renew, &mut step);
-        } else if !predecessors.is_empty() {
-            self.reconcile_overlapping(latest_task, tasks, &predecessors, renew, &mut step);
-        } else if !latest_task.is_live() {
-            let survivor = older.iter().rev().copied().find(|old| outlived(old, latest_task));
-            // If the failed replacement never took over, restart from the task that was serving.
-            let template =
-                survivor.filter(|_| self.is_paused() && !renew && update::has_failed(latest_task, self.spec));
-            let template = template.unwrap_or(latest_task);
-            self.replace_terminated(latest_task, template, renew, DesiredState::Running, &mut step);
-        } else if moves
-            && latest_task.state() == TaskState::Running
-            && let Some(desired) = self.replacement_state(renew)
-        {
-            let number = if renew {
-                self.latest_version
-            } else {
-                latest_task.spec_version
-            };
-            step.create(wire::Task {
-                desired: desired.into(),
-                ..self.next_attempt(latest_task, number)
-            });
-        } else if renew && task::is_over(latest_task) {
-            // The task was unassigned when it was read, but the scheduler may have assigned it since.
-            step.unless_changed(*latest_task);
-            self.shut_down(latest_task, &mut step);
-            step.create(self.next_attempt(latest_task, self.latest_version));
-        } else if renew || eviction != EvictionDecision::No {
-            self.shut_down(latest_task, &mut step);
-        }
-        step.if_any()
-    }
-
-    /// Returns the desired state of a replacement task that is created while the old task still runs:
-    /// `running` in a start-first update, and `ready` in a stop-first update. Returns `None` if the old task
-    /// must stop before its replacement is created.
-    fn replacement_state(&self, is_update: bool) -> Option<DesiredState> {
-        if starts_first(self.spec, &self.policy) && (is_update || can_overlap_when_moved(self.spec)) {
-            return Some(DesiredState::Running);
-        }
-        let runs_once = self.spec.restart.is_some_and(|restart| restart.once);
-        (!runs_once && self.spec.schedule.is_none()).then_some(DesiredState::Ready)
-    }
-
-    /// Returns whether and how a task must leave its node. A task that must stop before its replacement
-    /// starts does not wait for that replacement if no other node could run it.
-    fn eviction(&self, task: &wire::Task) -> EvictionDecision {
-        match self.rules.eviction(self.state, task) {
-            EvictionDecision::Graceful => match self.replacement_state(false) {
-                Some(DesiredState::Running) => EvictionDecision::Graceful,
-                Some(_) if drain::can_move(self.state, task, self.spec.replicas) => {
-                    EvictionDecision::Graceful
-                }
-                Some(_) | None => EvictionDecision::Immediate,
-            },
-            eviction => eviction,
-        }
-    }
-
-    /// Reconciles a replica whose newest task may not start yet. The old task stops once the new one has its
-    /// image, and the new one starts once the old one has stopped.
-    fn reconcile_stop_first(
-        &self,
-        replacement: &wire::Task,
-        tasks: &[&wire::Task],
-        predecessors: &[&wire::Task],
-        renew: bool,
-        step: &mut AtomicChangeSet,
-    ) {
-        let is_obsolete = renew || self.eviction(replacement) != EvictionDecision::No;
-        if is_obsolete || predecessors.is_empty() {
-            let desired = if is_obsolete {
-                DesiredState::Shutdown
-            } else {
-                DesiredState::Running
-            };
-            step.unless_changed(replacement); // the scheduler may have assigned it since it was read
-            step.replace(task::with_desired_state(replacement, desired, self.now_ms));
-        }
-        let can_start = !is_obsolete
-            && replacement.state() == TaskState::Ready
-            && replacement.preempted_task_ids.is_empty();
-        for old in predecessors {
-            let is_held = self.is_paused() && old.spec_version != replacement.spec_version;
-            let must_stop = match self.eviction(old) {
-                EvictionDecision::No => can_start && !is_held,
-                EvictionDecision::Graceful => can_start || eviction_deadline(tasks, old) <= self.now_ms,
-                EvictionDecision::Immediate => true,
-            };
-            if must_stop {
-                self.shut_down(old, step);
-            }
-        }
-    }
-
-    /// Reconciles a replica whose newest task was started while its older tasks were still running.
-    fn reconcile_overlapping(
-        &self,
-        latest_task: &wire::Task,
-        tasks: &[&wire::Task],
-        predecessors: &[&wire::Task],
-        renew: bool,
-        step: &mut AtomicChangeSet,
-    ) {
-        let predecessor_runs = predecessors
-            .iter()
-            .any(|old| old.desired() < DesiredState::Shutdown);
-        // A task that is only being moved is restarted normally.
-        let is_update = predecessors
-            .iter()
-            .any(|old| old.spec_version != latest_task.spec_version);
-        let replacement_state = self.replacement_state(renew || is_update);
-        let starts_first = replacement_state == Some(DesiredState::Running);
-        let failed = update::has_failed(latest_task, self.spec) && !renew && is_update;
-        let is_ready = self.is_ready_at(latest_task).is_some_and(|at| at <= self.now_ms);
-        let mut stop_predecessors = is_ready && !renew;
-        if latest_task.is_live() {
-            // If the latest task is already the only one serving, keep it until its predecessors have
-            // stopped. Its own replacement then starts alongside it.
-            let is_only_serving_task =
-                starts_first && !predecessor_runs && latest_task.state() == TaskState::Running;
-            let eviction = self.eviction(latest_task);
-            if ((renew || eviction == EvictionDecision::Graceful) && !is_only_serving_task)
-                || eviction == EvictionDecision::Immediate
-            {
-                self.shut_down(latest_task, step);
-            }
-        } else if failed && (predecessor_runs || self.is_paused()) {
-            // The predecessor keeps serving, unless a start-first update continues on failure.
-            stop_predecessors |= starts_first && update::continues_on_failure(&self.policy);
-        } else if let Some(desired) = replacement_state {
-            self.replace_terminated(latest_task, latest_task, renew, desired, step);
-        } else {
-            stop_predecessors = true; // they must stop before the next attempt
-        }
-        for old in predecessors {
-            let is_evicted = match self.eviction(old) {
-                EvictionDecision::No => false,
-                EvictionDecision::Graceful => {
-                    (failed && !starts_first) || eviction_deadline(tasks, old) <= self.now_ms
-                }
-                EvictionDecision::Immediate => true,
-            };
-            if stop_predecessors || is_evicted {
-                self.shut_down(old, step);
-            }
-        }
-    }
-
-    fn is_paused(&self) -> bool {
-        self.service.update_state() == UpdateState::Paused
-    }
-
-    fn shut_down(&self, task: &wire::Task, step: &mut AtomicChangeSet) {
-        if task.desired() < DesiredState::Shutdown {
-            step.replace(task::with_desired_state(
-                task,
-                DesiredState::Shutdown,
-                self.now_ms,
-            ));
-        }
-    }
-
-    /// Returns the time at which a running replacement task will have been up long enough for the task that
-    /// it replaces to be stopped.
-    fn is_ready_at(&self, latest_task: &wire::Task) -> Option<i64> {
-        latest_task
-            .is_serving()
-            .then(|| update::monitor_deadline(latest_task, &self.policy))
-    }
-
-    /// Returns the earliest time at which an old task must be stopped. That is when its replacement has been
-    /// up long enough, or when an evicted task has waited too long for a replacement.
-    fn next_takeover_at(&self, slots: &Slots<'_>) -> Option<i64> {
-        let deadlines = slots.values().flat_map(|tasks| {
-            let (latest_task, older) = tasks.split_last()?;
-            let mut predecessors = older.iter().filter(|old| !task::is_over(old)).peekable();
-            predecessors.peek()?;
-            let mut leaving =
-                predecessors.filter(|old| self.rules.eviction(self.state, old) == EvictionDecision::Graceful);
-            Some([
-                self.is_ready_at(latest_task),
-                leaving.next().map(|old| eviction_deadline(tasks, old)),
-            ])
-        });
-        let deadlines = deadlines.flatten().flatten();
-        deadlines.filter(|at| *at > self.now_ms).min()
-    }
-
-    /// Creates the successor of a terminated task. `template` is the task from which the successor takes its
-    /// spec version and restart count, and `desired` is the successor's desired state.
-    fn replace_terminated(
-        &self,
-        latest_task: &wire::Task,
-        template: &wire::Task,
-        renew: bool,
-        desired: DesiredState,
-        step: &mut AtomicChangeSet,
-    ) {
-        let mut next = self.next_attempt(latest_task, self.latest_version);
-        next.set_desired(desired);
-        if !renew && latest_task.desired() != DesiredState::Remove {
-            // Only the updater moves a slot to another spec, unless the old spec no longer exists.
-            if self
-                .service
-                .versions
-                .iter()
-                .any(|version| version.number == template.spec_version)
-            {
-                next.spec_version = template.spec_version;
-            }
-            match restart::decide(template, self.spec) {
-                RestartDecision::Refill => next.restarts = template.restarts,
-                RestartDecision::Restart { delay_ms, restarts } => {
-                    next.start_after = self.now_ms.saturating_add(delay_ms);
-                    next.restarts = restarts;
-                }
-                RestartDecision::Nothing => return,
-            }
-        }
-        self.shut_down(latest_task, step);
-        step.create(next);
-    }
-
-    /// Builds the task that succeeds `latest_task` in the same slot, with the next attempt number.
-    fn next_attempt(&self, latest_task: &wire::Task, spec_version: u64) -> wire::Task {
-        self.task(latest_task.slot, latest_task.attempt + 1, spec_version)
     }
 
     /// Returns the changes that update the service object and delete the tasks of slots (replica positions)
@@ -639,30 +383,6 @@ impl<'a> ReconcilePass<'a> {
     }
 }
 
-/// Returns whether the task `old` outlived `latest_task`, its replacement with a different spec version. This
-/// is true if `old` was still serving when the replacement failed. It is also true if `old` exited on its own
-/// after the replacement was created. Events are compared by Raft log index, because the managers' clocks
-/// differ.
-fn outlived(old: &wire::Task, latest_task: &wire::Task) -> bool {
-    let (Some(old_meta), Some(meta)) = (&old.meta, &latest_task.meta) else {
-        return false;
-    };
-    let exited_on_its_own = old.desired() < DesiredState::Shutdown && old_meta.version > meta.created_index;
-    old.spec_version != latest_task.spec_version && (exited_on_its_own || old_meta.version > meta.version)
-}
-
-/// Returns the time until which an evicted task waits for a replacement, regardless of how often the
-/// replacement restarts.
-fn eviction_deadline(tasks: &[&wire::Task], old: &wire::Task) -> i64 {
-    let timeout_ms = millis(limits::MOVE_TIMEOUT);
-    first_after(tasks, old).map_or(i64::MIN, |next| next.desired_since.saturating_add(timeout_ms))
-}
-
-/// Returns the earliest task in `tasks` whose attempt number is higher than that of `old`.
-fn first_after<'a>(tasks: &[&'a wire::Task], old: &wire::Task) -> Option<&'a wire::Task> {
-    tasks.iter().copied().find(|task| task.attempt > old.attempt)
-}
-
 /// Returns whether a task that moves to another node may briefly run on both nodes. Returns `false` for jobs,
 /// whose work would be done twice. A service that is not always restarted may be a job, unless it publishes a
 /// port or has a health check.
@@ -672,14 +392,6 @@ pub(crate) fn can_overlap_when_moved(spec: &wire::ServiceSpec) -> bool {
         || !spec.ports.is_empty()
         || spec.health.as_ref().is_some_and(|check| !check.none);
     is_server && !restart.once && spec.schedule.is_none()
-}
-
-/// Returns whether an update starts a new task before it stops the old one. Returns `false` if both tasks
-/// would write to one volume, or if the service is global or has a per-node replica limit.
-fn starts_first(spec: &wire::ServiceSpec, policy: &wire::UpdatePolicy) -> bool {
-    let mut volumes = spec.volumes.iter();
-    let writes = volumes.any(|mount| !mount.source.is_empty() && !mount.read_only);
-    policy.start_first && !writes && !spec.global && spec.max_replicas_per_node == 0
 }
 
 /// Returns the tasks to delete after a scale-down. Only slots (replica positions) above the replica count

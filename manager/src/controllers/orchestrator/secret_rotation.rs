@@ -116,6 +116,11 @@ fn with_new_value(
     let new = last.successor;
     let live = state.users_of::<Task>(service).filter(|task| task.is_live());
     let mut kept: BTreeSet<u64> = live.map(|task| task.spec_version).collect();
+    // A task that a rollback has kept runs the latest spec under an older number. Changing that spec in place would
+    // start no update, and the task would never get the new value.
+    if !kept.is_disjoint(&revision::up_to_date_versions(service)) {
+        kept.extend(service.versions.last().map(|version| version.number));
+    }
     // An update in progress may have to roll back to the value that worked.
     let may_roll_back = is_update_in_progress(service);
     kept.extend(
@@ -314,6 +319,32 @@ mod tests {
             commit(&mut state, vec![replace(secret(1, 2)), create(secret(2, 0))]);
             assert_eq!(pass(&mut state), expected);
         }
+    }
+
+    #[test]
+    fn new_value_starts_an_update_of_a_task_that_a_rollback_has_kept() {
+        let mut state = State::default();
+        let mut rolled_back = service(1);
+        let restored = ServiceVersion {
+            number: 3,
+            ..rolled_back.versions[0].clone()
+        };
+        rolled_back.versions.push(restored);
+        rolled_back.update = Some(UpdateStatus {
+            state: UpdateState::RolledBack.into(),
+            is_rollback: true,
+            since: 500,
+            ..Default::default()
+        });
+        let objects = vec![create(secret(1, 0)), create(rolled_back), create(task(false))];
+        commit(&mut state, objects);
+        commit(&mut state, vec![replace(secret(1, 2)), create(secret(2, 0))]);
+        for _ in 0..2 {
+            assert_eq!(pass(&mut state), [(1, 1), (3, 1), (4, 2)]);
+        }
+        let updated = state.services().next().expect("the service");
+        assert_eq!(updated.update_state(), UpdateState::Updating);
+        assert_eq!(rollback_target(updated).map(|version| version.number), Some(3));
     }
 
     #[test]

@@ -1,10 +1,13 @@
 //! Derives task ids, and implements the task transitions that managers make.
 
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::slot::ReplicaSlotKey;
-use bulkhead_proto::wire::{self, DesiredState, TaskState};
-use bulkhead_raft::state::State;
+use bulkhead_proto::wire::precondition::Precondition;
+use bulkhead_proto::wire::{self, DesiredState, Kind, TaskState};
+use bulkhead_raft::state::{ObjectKey, State};
 use sha2::{Digest as _, Sha256};
 
+use crate::plan::AtomicChangeSet;
 use crate::queries;
 
 /// Returns whether the task cannot be running: it has terminated or was never assigned.
@@ -49,6 +52,51 @@ pub(super) fn new(
         fence: state.index() + 1,
         ..Default::default()
     }
+}
+
+/// Returns the changes that keep `kept` instead of its replacement `latest`, and make it the slot's latest task. Its
+/// id does not change, so its node notices nothing.
+pub(super) fn reinstate(
+    state: &State,
+    kept: &wire::Task,
+    latest: &wire::Task,
+    now_ms: i64,
+) -> AtomicChangeSet {
+    let attempt = latest.attempt + 1;
+    let mut step = AtomicChangeSet::editing(kept, |kept| kept.attempt = attempt);
+    // A plan that creates this attempt and this step exclude each other, whichever is committed first.
+    let successor = ObjectKey::parse(Kind::Task, &id(state, &kept.service_id, kept.slot, attempt));
+    step.preconditions.extend(successor.map(|key| wire::Precondition {
+        precondition: Some(Precondition::Absent(key.to_wire())),
+    }));
+    let abandoned = match latest.desired() < DesiredState::Shutdown {
+        true => with_desired_state(latest, DesiredState::Shutdown, now_ms),
+        false => latest.clone(),
+    };
+    step.append(AtomicChangeSet::replacing(latest, abandoned));
+    step
+}
+
+/// Returns the changes that create `interim`, the attempt after an update's `replacement`, and then make that replacement
+/// the slot's latest task again. Returns `None` while the cluster may have a manager that cannot handle this.
+pub(super) fn insert_before(
+    state: &State,
+    replacement: &wire::Task,
+    interim: wire::Task,
+) -> Option<AtomicChangeSet> {
+    let is_enabled = |cluster: &wire::Cluster| GatedFeature::InterimTasks.is_enabled(cluster.feature_version);
+    if !state.cluster().is_none_or(is_enabled) {
+        return None;
+    }
+    let mut step = AtomicChangeSet::editing(replacement, |replacement| {
+        replacement.attempt = interim.attempt + 1;
+        // A worker kills a started task whose fence changes, so only one that cannot have started gets a new one.
+        if replacement.desired() == DesiredState::Ready {
+            replacement.fence = interim.fence + 1;
+        }
+    });
+    step.create(interim);
+    Some(step)
 }
 
 /// Returns a copy of the task with its desired state advanced to `desired`. An unassigned task is also marked

@@ -1,5 +1,6 @@
 //! Tests that apply plans to the real state machine, so that every rule of `apply` is checked.
 
+mod availability;
 mod cases;
 mod cluster;
 mod converge;

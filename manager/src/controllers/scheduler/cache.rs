@@ -145,27 +145,39 @@ impl SchedulerCache {
         tasks.filter_map(|(_, task)| self.state.one(ObjectKey::new(Kind::Task, task.to_be_bytes())))
     }
 
-    /// Returns the live task that must stop before `task` may start, if `task` replaces it in a stop-first
-    /// update.
-    pub(super) fn predecessor_of(&self, task: &Task) -> Option<&Task> {
-        if task.desired() != DesiredState::Ready {
+    /// Returns the task of the same slot that holds resources but never runs together with `task`. That is the old task
+    /// of a stop-first replacement, or the waiting replacement of an old task that is restarted.
+    pub(super) fn counterpart_of(&self, task: &Task) -> Option<&Task> {
+        let waits = |task: &Task| task.desired() == DesiredState::Ready;
+        // A first attempt is alone in its slot, and the resources of a down node are of no use.
+        if (!waits(task) && task.attempt <= 1) || !task.replaces_task_id.is_empty() {
             return None;
         }
         let service = self.state.by_id::<Service>(&task.service_id)?;
         let mut slot = self.tasks_of(service, task.slot..=task.slot);
-        slot.find(|old| old.attempt < task.attempt && old.is_live() && !old.node_id.is_empty())
+        slot.find(|other| {
+            let newer = if other.attempt < task.attempt {
+                task
+            } else {
+                *other
+            };
+            waits(newer) && other.is_live() && !other.node_id.is_empty()
+        })
     }
 
-    /// Adds a new task to the slot index, or removes a deleted one. A task's slot and attempt never change.
+    /// Updates the slot index for a task that was created, deleted or given another attempt number.
     fn update_slot_index(&mut self, old: Option<&Task>, new: Option<&Task>) {
-        let slot_key = |task: &Task| Some((id(&task.service_id)?, task.slot, task.attempt));
-        match (old, new) {
-            (None, Some(task)) => self.slots.extend(slot_key(task).zip(id(&task.id))),
-            (Some(task), None) => {
-                slot_key(task).and_then(|slot_key| self.slots.remove(&slot_key));
-            }
-            _ => {}
+        let entry = |task: &Task| Some(((id(&task.service_id)?, task.slot, task.attempt), id(&task.id)?));
+        let (old, new) = (old.and_then(entry), new.and_then(entry));
+        if old == new {
+            return;
         }
+        if let Some((key, task)) = old
+            && self.slots.get(&key) == Some(&task)
+        {
+            self.slots.remove(&key);
+        }
+        self.slots.extend(new);
     }
 
     /// Adds a task to the cache's lists of waiting tasks, if it needs a node or waits for preempted tasks to

@@ -86,8 +86,8 @@ pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> ControllerPlan {
         let mut step = AtomicChangeSet::default();
         // If the task or the node has changed in the meantime, the step fails and is planned again.
         step.unless_changed(task);
-        // A stop-first replacement never runs together with its predecessor, so it may use the same resources.
-        let predecessor = cache.predecessor_of(task);
+        // A stop-first replacement never runs together with the old task, so they may use the same resources.
+        let predecessor = cache.counterpart_of(task);
         group.adjust_predecessor(
             cache,
             &mut reservations,
@@ -116,8 +116,8 @@ pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> ControllerPlan {
             let version = reservations.node_info(node_index).summary().version;
             step.preconditions
                 .push(unchanged_since(record.to_wire(), version));
-            if let Some(replaced) = replaced.filter(|_| !is_injected(Bug::RunsTaskTwice)) {
-                replaced.mark_lost(&mut step, now_ms);
+            if let Some(replaced) = replaced {
+                replaced.require_unchanged(&mut step);
             }
             for victim in &candidate.victims {
                 preemption::preempt_task(cache.state(), group.request.spec, victim, now_ms, &mut step);

@@ -213,7 +213,7 @@ fn lost_tasks_are_rescheduled_without_counting_a_restart() {
         .find(|task| task.node_id == [2; 16])
         .expect("spread");
     cluster.disconnect_node(2);
-    cluster.settle();
+    cluster.run(1); // the replacement's node unpacks the image
     let next = cluster.latest_task(on_lost.slot);
     assert_eq!(
         (&next.node_id[..], next.start_after, next.restarts),

@@ -33,6 +33,8 @@ pub(super) struct TestCluster {
     pub(super) queue: WorkQueue,
     /// Numbers of the simulated workers that are connected and run their assigned tasks.
     pub(super) reachable: BTreeSet<u8>,
+    /// Whether every serving task must have a successor when it is stopped, because the test causes no exception.
+    pub(super) requires_successors: bool,
     created: BTreeSet<Vec<u8>>,
     /// The tasks that were ever allowed to start. Pending replacement tasks are excluded, because their ids
     /// may be reused.
@@ -47,6 +49,7 @@ impl TestCluster {
             now_ms: 1_000_000,
             queue: WorkQueue::default(),
             reachable: (1..=nodes).collect(),
+            requires_successors: false,
             created: BTreeSet::new(),
             released: BTreeSet::new(),
         };
@@ -105,6 +108,7 @@ impl TestCluster {
             changes: batch.changes,
             ..Default::default()
         };
+        let before = self.requires_successors.then(|| self.state.clone());
         let applied = self.state.apply(index, 1, &transaction.encode_to_vec());
         let rejection = applied.expect("a supported feature version").outcome.rejection;
         if rejection.is_none() {
@@ -129,6 +133,9 @@ impl TestCluster {
             .filter(|task| task.desired() == DesiredState::Running && !outage::is_pending_replacement(task));
         self.released.extend(released.map(|task| task.id.clone()));
         self.check_invariants();
+        if let Some(before) = before {
+            self.check_successors(&before);
+        }
         rejection
     }
 
@@ -325,9 +332,32 @@ impl TestCluster {
         running.map(|task| (task.slot, task.spec_version)).collect()
     }
 
+    /// Checks that each serving task that was stopped since `before` leaves another one to take over.
+    fn check_successors(&self, before: &State) {
+        let responds = |task: &wire::Task| {
+            let node = self.state.by_id::<wire::Node>(&task.node_id);
+            node.is_some_and(|node| !node.is_silent())
+        };
+        let was_serving = |task: &wire::Task| before.by_id(&task.id).is_some_and(wire::Task::is_serving);
+        let tasks = self.tasks();
+        for stopped in &tasks {
+            let takes_over = |other: &wire::Task| {
+                let is_prepared = (other.desired(), other.state()) == (DesiredState::Ready, TaskState::Ready);
+                let is_served = other.is_serving() && (responds(other) || !responds(stopped));
+                other.slot == stopped.slot && (is_served || (is_prepared && responds(other)))
+            };
+            if was_serving(stopped) && stopped.desired() == DesiredState::Shutdown {
+                assert!(
+                    tasks.iter().any(takes_over),
+                    "no successor for {stopped:?} in {tasks:?}"
+                );
+            }
+        }
+    }
+
     fn check_invariants(&self) {
         let mut slots: BTreeMap<u32, Vec<wire::Task>> = BTreeMap::new();
-        for task in self.tasks() {
+        for task in self.tasks().into_iter().filter(|task| task.service_id == SERVICE) {
             slots.entry(task.slot).or_default().push(task);
         }
         let service = self.service().unwrap_or_default();
@@ -358,11 +388,18 @@ impl TestCluster {
                 "slot {slot} keeps {}",
                 tasks.len()
             );
+            // A task keeps its id if its attempt number is raised.
+            let has_derived_id = |task: &wire::Task| {
+                let mut attempts = (1..=task.attempt).rev();
+                attempts.any(|attempt| task.id == task::id(&self.state, &SERVICE, slot, attempt))
+            };
             assert!(
-                tasks
-                    .iter()
-                    .all(|task| task.id == task::id(&self.state, &SERVICE, slot, task.attempt)),
+                tasks.iter().all(has_derived_id),
                 "ids derive from service, slot and attempt"
+            );
+            assert!(
+                tasks.is_sorted_by(|older, newer| older.attempt < newer.attempt),
+                "attempt numbers are unique: {tasks:?}"
             );
         }
         assert!(service.versions.len() <= limits::MAX_SPEC_VERSIONS);

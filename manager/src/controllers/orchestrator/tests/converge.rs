@@ -168,12 +168,16 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn cluster_converges_after_any_event_sequence(events in proptest::collection::vec(event(), 1..60), start_first in any::<bool>()) {
+    fn cluster_converges_after_any_event_sequence(events in proptest::collection::vec(event(), 1..60), start_first in any::<bool>(), warm_up in 0usize..4) {
         let mut scenario = ConvergenceScenario { replicas: 3, user: "good".into(), start_first, in_flight: Vec::new() };
         let mut cluster = TestCluster::with_service(4, spec(scenario.replicas, &scenario.user, start_first));
+        cluster.run(warm_up);
+        // The events last less than the deadline of a move.
+        cluster.requires_successors = true;
         for event in &events {
             apply_event(&mut cluster, event, &mut scenario);
         }
+        cluster.requires_successors = false;
         let replicas = scenario.replicas;
         (1..=4).for_each(|node| cluster.reconnect_node(node));
         // Finally deploy a working spec. Retry, because the version limit may reject it at first.

@@ -72,7 +72,7 @@ fn task_on_a_down_node_is_kept_if_the_node_returns_before_the_task_is_replaced()
 }
 
 #[test]
-fn task_on_a_down_node_is_marked_lost_only_when_its_replacement_is_scheduled() {
+fn task_on_a_down_node_is_marked_lost_only_when_its_replacement_can_start() {
     let (mut cluster, _) = running_on_first_node(TestCluster::spec(1, "good"));
     let states = |cluster: &TestCluster| Vec::from_iter(cluster.tasks().iter().map(wire::Task::state));
     cluster.change_node(2, |node| node.set_availability(wire::Availability::Pause));

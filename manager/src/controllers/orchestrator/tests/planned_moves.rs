@@ -9,7 +9,7 @@ use super::cases::running;
 use super::cluster::{SERVICE, TestCluster, update_state};
 
 /// Returns a cluster whose nodes have 1,000 millicores each and run all replicas of `spec`.
-fn started(nodes: u8, spec: &wire::ServiceSpec) -> TestCluster {
+pub(super) fn started(nodes: u8, spec: &wire::ServiceSpec) -> TestCluster {
     let mut cluster = TestCluster::new(nodes);
     for node in 1..=nodes {
         cluster.change_node(node, |node| {
@@ -23,7 +23,7 @@ fn started(nodes: u8, spec: &wire::ServiceSpec) -> TestCluster {
 }
 
 /// Returns a spec whose tasks each reserve a whole node.
-fn whole_node_spec(replicas: u32) -> wire::ServiceSpec {
+pub(super) fn whole_node_spec(replicas: u32) -> wire::ServiceSpec {
     wire::ServiceSpec {
         reservation: Some(wire::Resources {
             cpu_millis: 1_000,
@@ -33,7 +33,7 @@ fn whole_node_spec(replicas: u32) -> wire::ServiceSpec {
     }
 }
 
-fn volume_spec() -> wire::ServiceSpec {
+pub(super) fn volume_spec() -> wire::ServiceSpec {
     wire::ServiceSpec {
         volumes: vec![wire::VolumeMount {
             source: "data".into(),
@@ -44,12 +44,12 @@ fn volume_spec() -> wire::ServiceSpec {
     }
 }
 
-fn drain(cluster: &mut TestCluster, node: u8) {
+pub(super) fn drain(cluster: &mut TestCluster, node: u8) {
     cluster.change_node(node, |node| node.availability = Availability::Drain.into());
 }
 
 /// Returns the number of serving tasks on a node.
-fn serving_on(cluster: &TestCluster, node: u8) -> usize {
+pub(super) fn serving_on(cluster: &TestCluster, node: u8) -> usize {
     let tasks = cluster.tasks().into_iter();
     tasks
         .filter(|task| task.is_serving() && task.node_id == [node; 16])

@@ -134,5 +134,5 @@ impl UpdateProgress {
 
 /// Returns whether a task other than the slot's latest one may still be running.
 fn has_predecessor(tasks: &[&Task]) -> bool {
-    tasks.iter().rev().skip(1).any(|old| !task::is_over(old))
+    tasks.iter().rev().skip(1).any(|old| old.is_live())
 }
