@@ -72,6 +72,9 @@ pub enum InvariantRule {
     /// A short network outage of a worker restarts no task. A long outage restarts no task that can run only
     /// on that worker.
     TasksSurviveOutages,
+    /// An update, a drain or an outage stops a serving task only if its replacement is ready to start. A drain also
+    /// waits while another replica is unavailable.
+    ServingTasksHandOver,
     /// No manager, even a partitioned one, serves a client whose key was revoked.
     RevokedClientsDenied,
 }
@@ -148,6 +151,7 @@ impl InvariantRule {
             Self::ValidPlacement => (WIRE, "a task is assigned only to an eligible node"),
             Self::OneTaskPerSlot => (WIRE, "a replica never runs twice"),
             Self::TasksSurviveOutages => (WIRE, "a worker's outage restarts no task without need"),
+            Self::ServingTasksHandOver => (WIRE, "a serving task stops only if another one takes over"),
             Self::RevokedClientsDenied => (WIRE, "no manager serves a client whose key was revoked"),
         }
     }

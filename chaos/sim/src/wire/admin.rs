@@ -342,15 +342,18 @@ async fn run_workload(context: Rc<SimAdminContext>, mut client: ControlApiClient
     }
 }
 
-/// Sets a random replica count that always fits on two workers.
+/// Sets a random replica count that always fits on two workers. Sometimes also starts a rolling update.
 async fn scale(context: &SimAdminContext, client: &mut ControlApiClient) {
     let Some((mut spec, version, _)) = client.read_service(SERVICE).await else {
         return;
     };
     spec.replicas = u32::try_from(client.rng.below(4)).unwrap_or(1);
-    let replicas = spec.replicas;
+    spec.force_update += u64::from(client.rng.percent(40));
+    let (replicas, updates) = (spec.replicas, spec.force_update);
     if Box::pin(client.update(spec, version)).await.is_done() {
-        context.record.note(format!("scaled to {replicas} replicas"));
+        context.record.note(format!(
+            "scaled to {replicas} replicas, with {updates} updates so far"
+        ));
     }
 }
 

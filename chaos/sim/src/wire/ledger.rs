@@ -1,5 +1,7 @@
 //! Checks each committed state against the invariants. The checks share no code with the scheduler.
 
+use std::collections::BTreeMap;
+
 use bulkhead_identity::Certificate;
 use bulkhead_manager::ca::trust;
 use bulkhead_proto::NodeId;
@@ -39,6 +41,12 @@ pub(super) fn check(older: &State, state: &State, record: &SimRecorder) {
                 task.attempt, task.slot, other.attempt
             );
             record.violation(InvariantRule::OneTaskPerSlot, why);
+        }
+        if let Some((Some(old), Some(task))) = change.of::<Task>()
+            && let Some(why) = premature_stop_reason((older, old), (state, task))
+        {
+            let why = format!("attempt {} of slot {} was stopped {why}", task.attempt, task.slot);
+            record.violation(InvariantRule::ServingTasksHandOver, why);
         }
         if let Some((old, Some(node))) = change.of::<Node>()
             && has_cert_from_retired_root((older, old), (state, node))
@@ -83,6 +91,63 @@ fn other_task_in_slot<'a>(state: &'a State, task: &Task) -> Option<&'a Task> {
     })
 }
 
+/// Returns why the leader must not have stopped a serving task between two states, if that can be proved.
+///
+/// The states may be several commits apart, and the leader may have planned from a state before `older`. A stop
+/// commits only if the task and its replacement are unchanged, so the leader knew their versions in `older`, and
+/// everything that was committed before those. Nothing that changed later is held against it.
+fn premature_stop_reason((older, old): (&State, &Task), (state, task): (&State, &Task)) -> Option<String> {
+    let has_exited = ![TaskState::Running, TaskState::Lost].contains(&task.state());
+    if !old.is_serving() || task.desired() != DesiredState::Shutdown || has_exited {
+        return None;
+    }
+    let service = state.by_id::<Service>(&task.service_id)?;
+    let node = state.by_id::<Node>(&task.node_id)?;
+    let tasks = Vec::from_iter(state.users_of::<Task>(service));
+    let in_slot = |slot: u32| tasks.iter().copied().filter(move |other| other.slot == slot);
+    let is_elsewhere = |other: &Task| !other.node_id.is_empty() && other.node_id != task.node_id;
+
+    // A task's state only advances, so one that has not reached `ready` yet never had its image.
+    let may_have_been_ready = |other: &Task| {
+        other.id != task.id
+            && !other.node_id.is_empty()
+            && other.state() >= TaskState::Ready
+            && older.by_id::<Task>(&other.id).is_none_or(Task::is_live)
+    };
+    if !in_slot(task.slot).any(may_have_been_ready) {
+        // A drain does not wait if no other node could run the task.
+        let was_never_drained = node.availability() != Availability::Drain && node.version() <= old.version();
+        let could_move = spec_of(state, task)?.constraints.is_empty()
+            && tasks
+                .iter()
+                .any(|other| is_elsewhere(other) && other.version() <= old.version());
+        return (was_never_drained || could_move).then(|| "before a replacement had its image".to_owned());
+    }
+
+    let mut before = in_slot(task.slot).filter_map(|other| older.by_id::<Task>(&other.id));
+    let moved = before.find(|other| {
+        (other.desired(), other.state()) == (DesiredState::Ready, TaskState::Ready)
+            && other.spec_version == task.spec_version
+            && is_elsewhere(other)
+    })?;
+    let known = moved.version();
+    let is_drained = node.availability() == Availability::Drain && !node.is_silent();
+    if !is_drained || node.version() > known || service.version() > known {
+        return None;
+    }
+    let has_not_served_since = |other: &Task| {
+        let host = state.by_id::<Node>(&other.node_id);
+        other.state() < TaskState::Running
+            || (!other.is_serving() && other.version() <= known)
+            || host.is_some_and(|host| host.is_silent() && host.version() <= known)
+    };
+    // The simulated services replace one replica at a time.
+    let replicas = service.versions.last()?.spec.as_ref()?.replicas;
+    let unavailable =
+        (1..=replicas).find(|slot| *slot != task.slot && in_slot(*slot).all(has_not_served_since))?;
+    Some(format!("by a drain while slot {unavailable} was unavailable"))
+}
+
 /// Returns the reason why `node` is not eligible for `task`, if there is one.
 fn ineligibility_reason(state: &State, task: &Task, node: &Node) -> Option<String> {
     if node.availability() != Availability::Active {
@@ -104,8 +169,15 @@ fn ineligibility_reason(state: &State, task: &Task, node: &Node) -> Option<Strin
             .is_some_and(|status| status.state() >= TaskState::Complete)
     };
     let live = tasks.filter(|other| !has_ended(other));
-    let reserved = live.filter_map(|other| Some(spec_of(state, other)?.reservation?.memory_bytes));
-    let (reserved, has) = (reserved.sum::<u64>(), node.description.as_ref()?.memory_bytes);
+    // A stop-first replacement shares the reservation of its predecessor.
+    let reserved = BTreeMap::from_iter(live.filter_map(|other| {
+        let memory_bytes = spec_of(state, other)?.reservation?.memory_bytes;
+        Some(((&other.service_id, other.slot), memory_bytes))
+    }));
+    let (reserved, has) = (
+        reserved.values().sum::<u64>(),
+        node.description.as_ref()?.memory_bytes,
+    );
     (reserved > has).then(|| format!("has {has} bytes of memory, of which {reserved} are reserved"))
 }
 
