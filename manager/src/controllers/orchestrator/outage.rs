@@ -5,10 +5,13 @@
 //! lost when the rule in the module `availability` lets it stop, and only then does the replacement start. If the
 //! node returns first, the replacement is abandoned and the task is kept. A task that can run on no other node
 //! therefore survives an outage of any length.
+//!
+//! If an update is already replacing the stranded task but is delayed, the old spec gets a replacement too. Whichever
+//! of the two is ready first takes over.
 
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::object::current_spec;
-use bulkhead_proto::wire::{DesiredState, Node, NodeStatus, Service, ServiceSpec, Task};
+use bulkhead_proto::wire::{DesiredState, Node, NodeStatus, Service, ServiceSpec, Task, TaskState};
 use bulkhead_raft::state::State;
 
 use super::availability::{StopCause, StopRule};
@@ -64,9 +67,26 @@ impl<'a> TaskOnDownNode<'a> {
         }
     }
 
-    /// Builds the pending task that replaces this task on a down node. The replacement does not count as a
-    /// restart.
-    fn replacement(self, state: &State, now_ms: i64) -> Task {
+    /// Returns the task with which an update replaces this one, if it is delayed and the old spec should run in the
+    /// meantime. `tasks` are the tasks of the slot.
+    fn delayed_update<'t>(self, state: &State, tasks: &[&'t Task]) -> Option<&'t Task> {
+        let latest = *tasks.last()?;
+        let is_delayed = latest.spec_version != self.task.spec_version
+            && latest.desired() < DesiredState::Shutdown
+            && task::is_delayed(latest)
+            && TaskOnDownNode::of(state, latest).is_none();
+        // A rejected replacement is not tried again, because nothing would limit the rate of the attempts.
+        let was_tried = tasks.iter().any(|other| {
+            other.replaces_task_id == self.task.id
+                && matches!(other.state(), TaskState::Rejected | TaskState::Failed)
+        });
+        let has_others = tasks.iter().filter(|task| task.is_live()).count() > 2;
+        (is_delayed && !was_tried && !has_others).then_some(latest)
+    }
+
+    /// Builds the pending task that replaces this task on a down node, as the attempt after `latest`. The replacement
+    /// does not count as a restart.
+    fn replacement(self, state: &State, latest: &Task, now_ms: i64) -> Task {
         let stranded = self.task;
         Task {
             desired: replacement_state().into(),
@@ -75,7 +95,7 @@ impl<'a> TaskOnDownNode<'a> {
             ..task::new(
                 state,
                 &stranded.service_id,
-                (stranded.slot, stranded.attempt + 1),
+                (stranded.slot, latest.attempt + 1),
                 stranded.spec_version,
                 now_ms,
             )
@@ -113,11 +133,11 @@ pub(super) fn plan(state: &State, service: &Service, slots: &Slots<'_>, now_ms: 
         now_ms,
     };
     for (slot, tasks) in slots {
-        if let Some(replacement) = tasks.last().filter(|task| is_pending_replacement(task)) {
+        if let Some(replacement) = tasks.iter().find(|task| is_pending_replacement(task))
+            && !TaskOnDownNode::replaced_by(state, replacement).is_some_and(is_due)
+        {
             // No worker has seen the replacement, so its attempt number can be used again.
-            if !TaskOnDownNode::replaced_by(state, replacement).is_some_and(is_due) {
-                plan.steps.push(AtomicChangeSet::deleting(*replacement));
-            }
+            plan.steps.push(AtomicChangeSet::deleting(*replacement));
             continue;
         }
         for stranded in tasks.iter().filter_map(|task| TaskOnDownNode::of(state, task)) {
@@ -132,7 +152,8 @@ pub(super) fn plan(state: &State, service: &Service, slots: &Slots<'_>, now_ms: 
             let runs_once = spec.restart.is_some_and(|policy| policy.once);
             // The run of a scheduled job must end, because it would hold up all later runs.
             let blocks_schedule = runs_once && spec.schedule.is_some();
-            let permit = if desired >= DesiredState::Shutdown || blocks_schedule {
+            let is_spare = desired == DesiredState::Ready && !is_alone; // it cannot have started
+            let permit = if desired >= DesiredState::Shutdown || blocks_schedule || is_spare {
                 rule.may_stop(stranded.task, tasks, StopCause::Unavoidable)
             } else if is_alone {
                 None // even if it does not serve yet, because it may have started since its last report
@@ -147,7 +168,14 @@ pub(super) fn plan(state: &State, service: &Service, slots: &Slots<'_>, now_ms: 
                 stranded.mark_lost(&mut step, now_ms);
             } else if is_latest && is_alone && is_replaceable {
                 stranded.require_unchanged(&mut step);
-                step.create(stranded.replacement(state, now_ms));
+                step.create(stranded.replacement(state, stranded.task, now_ms));
+            } else if is_replaceable
+                && let Some(latest) = stranded.delayed_update(state, tasks)
+                && let Some(interim) =
+                    task::insert_before(state, latest, stranded.replacement(state, latest, now_ms))
+            {
+                stranded.require_unchanged(&mut step);
+                step.append(interim);
             }
             plan.steps.extend(step.if_any());
         }

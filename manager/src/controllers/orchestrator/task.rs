@@ -15,6 +15,12 @@ pub(super) fn is_over(task: &wire::Task) -> bool {
     !task.is_live() || task.node_id.is_empty()
 }
 
+/// Returns whether the task fits on no node, or still downloads its image.
+pub(super) fn is_delayed(task: &wire::Task) -> bool {
+    let fits_nowhere = task.state() == TaskState::Pending && !task.pending_reasons.is_empty();
+    fits_nowhere || task.state() == TaskState::Preparing
+}
+
 /// Derives a task id from service, slot (replica position) and attempt, so that planning the same attempt
 /// twice creates only one task. The id ends with a key that identifies the slot, so that a replacement gets
 /// the same virtual IP address as its predecessor.

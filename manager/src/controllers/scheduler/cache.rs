@@ -149,9 +149,8 @@ impl SchedulerCache {
     /// of a stop-first replacement, or the waiting replacement of an old task that is restarted.
     pub(super) fn counterpart_of(&self, task: &Task) -> Option<&Task> {
         let waits = |task: &Task| task.desired() == DesiredState::Ready;
-        // A first attempt is alone in its slot, and the resources of a down node are of no use.
-        if (!waits(task) && task.attempt <= 1) || !task.replaces_task_id.is_empty() {
-            return None;
+        if !waits(task) && task.attempt <= 1 {
+            return None; // a first attempt is alone in its slot
         }
         let service = self.state.by_id::<Service>(&task.service_id)?;
         let mut slot = self.tasks_of(service, task.slot..=task.slot);
@@ -161,7 +160,8 @@ impl SchedulerCache {
             } else {
                 *other
             };
-            waits(newer) && other.is_live() && !other.node_id.is_empty()
+            // The resources of a down node are of no use.
+            waits(newer) && other.is_live() && !other.node_id.is_empty() && other.id != task.replaces_task_id
         })
     }
 

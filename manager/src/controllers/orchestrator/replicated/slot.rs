@@ -4,11 +4,12 @@
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{self, DesiredState, TaskState, UpdateState};
+use bulkhead_raft::state::StateObject as _;
 
 use super::super::availability::{StopCause, is_available, responsive_node};
 use super::super::enforcer::EvictionDecision;
 use super::super::restart::{self, RestartDecision};
-use super::super::{drain, revision, task, update};
+use super::super::{drain, outage, revision, task, update};
 use super::{ReconcilePass, Slots, can_overlap_when_moved};
 use crate::plan::{AtomicChangeSet, written};
 
@@ -37,6 +38,12 @@ impl ReconcilePass<'_> {
             step.append(kept);
         } else if let Some(restart) = interim.flatten() {
             step.append(restart);
+        } else if let [old] = predecessors[..]
+            && self.starts_while_waiting(old, latest_task)
+        {
+            step.unless_changed(*latest_task);
+            step.unless_changed(old);
+            step.replace(task::with_desired_state(old, DesiredState::Running, self.now_ms));
         } else if latest_task.is_live() && latest_task.desired() == DesiredState::Ready {
             self.reconcile_stop_first(latest_task, tasks, &predecessors, renew, waits_to_move, &mut step);
         } else if !predecessors.is_empty() {
@@ -111,7 +118,17 @@ impl ReconcilePass<'_> {
         Some(step)
     }
 
-    /// Returns the changes that restart the old spec, if its task has exited and the update's `replacement` cannot
+    /// Returns whether `interim`, which has replaced a lost task of the old spec and is the only live predecessor of
+    /// `latest_task`, may start because the update cannot take over yet.
+    fn starts_while_waiting(&self, interim: &wire::Task, latest_task: &wire::Task) -> bool {
+        let takes_over =
+            latest_task.is_serving() || (latest_task.state() == TaskState::Ready && !self.is_paused());
+        let is_update = latest_task.spec_version != interim.spec_version
+            && latest_task.desired() < DesiredState::Shutdown;
+        interim.desired() == DesiredState::Ready && (!latest_task.is_live() || (is_update && !takes_over))
+    }
+
+    /// Returns the changes that restart the old spec, if its task is gone and the update's `replacement` cannot
     /// start yet. The replacement keeps its id and its download, and stays the slot's latest task.
     fn restart_while_waiting(
         &self,
@@ -126,8 +143,15 @@ impl ReconcilePass<'_> {
         if !waits || !(is_held || may_overlap) {
             return None;
         }
-        let has_exited =
-            |old: &&wire::Task| old.desired() == DesiredState::Running && outlived(old, replacement);
+        let has_exited = |old: &&wire::Task| match old.state() == TaskState::Lost {
+            true => {
+                let created = |task: &wire::Task| task.meta.as_ref().map_or(0, |meta| meta.created_index);
+                let is_unanswered = created(replacement) < old.version()
+                    && older.iter().all(|task| created(task) < old.version());
+                is_unanswered && old.spec_version != replacement.spec_version && task::is_delayed(replacement)
+            }
+            false => old.desired() == DesiredState::Running && outlived(old, replacement),
+        };
         let exited = older.iter().rev().copied().find(has_exited)?;
         let restart = self.restart_of(exited, replacement)?;
         if restart.spec_version != exited.spec_version {
@@ -189,13 +213,21 @@ impl ReconcilePass<'_> {
             step.unless_changed(replacement); // the scheduler may have assigned it since it was read
             step.replace(task::with_desired_state(replacement, desired, self.now_ms));
         }
+        // A task that is being stopped does not take over from another one.
+        let mut remaining = tasks.to_vec();
         for old in predecessors {
             // An update may be what repairs the other replicas, so it does not wait for them.
             let is_update = old.spec_version != replacement.spec_version;
             let cause = self.stop_cause(old, tasks, waits_to_move && !is_update);
             let is_held = is_update && self.is_paused() && cause == StopCause::Replaced;
-            let successors = if is_obsolete || is_held { &[][..] } else { tasks };
-            self.stop(old, successors, cause, step);
+            let successors = if is_obsolete || is_held {
+                &[][..]
+            } else {
+                &remaining[..]
+            };
+            if self.stop(old, successors, cause, step) {
+                remaining.retain(|task| task.id != old.id);
+            }
         }
     }
 
@@ -218,7 +250,7 @@ impl ReconcilePass<'_> {
         let replacement_state = self.replacement_state(renew || is_update);
         let starts_first = replacement_state == Some(DesiredState::Running);
         let failed = update::has_failed(latest_task, self.spec) && !renew && is_update;
-        let (mut successors, mut must_stop) = (tasks, false);
+        let (mut successors, mut must_stop) = (tasks.to_vec(), false);
         if latest_task.is_live() {
             // If the latest task is already the only one serving, it stays until its predecessors have stopped. Its
             // own replacement then starts alongside it.
@@ -228,18 +260,21 @@ impl ReconcilePass<'_> {
                 EvictionDecision::Immediate => Some(StopCause::Unavoidable),
             };
             if cause.is_some_and(|cause| self.stop(latest_task, tasks, cause, step)) {
-                successors = &[];
+                successors.clear();
             }
         } else if failed && (predecessor_runs || self.is_paused()) {
             // The predecessor keeps serving, unless a start-first update continues on failure.
             must_stop = starts_first && update::continues_on_failure(&self.policy);
-            let needs_replacement = |old: &&wire::Task| {
+            let needs_replacement = |old: &wire::Task| {
                 old.desired() < DesiredState::Shutdown
                     && (self.eviction(old) == EvictionDecision::Graceful
                         || responsive_node(self.state, old).is_none())
             };
             // Only the latest task of a slot is replaced in a drain or an outage.
-            if !must_stop && let Some(old) = predecessors.iter().copied().find(needs_replacement) {
+            if !must_stop
+                && let [old] = *predecessors
+                && needs_replacement(old)
+            {
                 step.append(task::reinstate(self.state, old, latest_task, self.now_ms));
                 return;
             }
@@ -253,7 +288,9 @@ impl ReconcilePass<'_> {
                 true => StopCause::Unavoidable,
                 false => self.stop_cause(old, tasks, false),
             };
-            self.stop(old, successors, cause, step);
+            if self.stop(old, &successors, cause, step) {
+                successors.retain(|task| task.id != old.id);
+            }
         }
     }
 
@@ -279,6 +316,9 @@ impl ReconcilePass<'_> {
     ) -> bool {
         if task.desired() >= DesiredState::Shutdown {
             return true;
+        }
+        if outage::is_pending_replacement(task) {
+            return false; // the module `outage` deletes it once it is not needed
         }
         let Some(permit) = self.stop_rule().may_stop(task, slot, cause) else {
             return false;

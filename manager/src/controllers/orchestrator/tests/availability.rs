@@ -1,17 +1,16 @@
 //! Tests of the rule for when a task may stop, and of the updates, drains and outages that follow it.
 
 use bulkhead_platform::environment::millis;
-use bulkhead_proto::ServiceId;
-use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
     Availability, DesiredState, FailureAction, Meta, NodeStatus, ServiceSpec, Task, TaskState, TaskStatus,
     UpdatePolicy, UpdateState,
 };
+use bulkhead_proto::{NodeId, ServiceId, limits};
 use proptest::prelude::*;
 use proptest::sample::select;
 
 use super::super::availability::{StopCause, StopRule};
-use super::super::{revision, task};
+use super::super::{removal, revision, task};
 use super::cases::running;
 use super::cluster::{TestCluster, update_state};
 use super::planned_moves::{drain, serving_on, started, volume_spec, whole_node_spec};
@@ -297,4 +296,57 @@ fn old_spec_is_restarted_even_if_its_exited_task_is_beyond_the_history_limit() {
     cluster.observe(&old, TaskState::Failed);
     cluster.run(10);
     assert_eq!(cluster.running(), [(1, 1)]);
+}
+
+#[test]
+fn old_spec_starts_elsewhere_if_its_node_dies_while_the_update_fits_on_no_node() {
+    for is_removed in [false, true] {
+        let mut spec = whole_node_spec(1);
+        let mut cluster = started(2, &spec);
+        spec.reservation.get_or_insert_default().cpu_millis += 1;
+        cluster.revise(spec);
+        cluster.run(3);
+        if is_removed {
+            let changes = removal::remove_node(&cluster.state, NodeId::from_bytes([1; 16]), cluster.now_ms);
+            cluster.commit(|step| step.changes = changes);
+        } else {
+            cluster.disconnect_node(1);
+        }
+        cluster.run(10);
+        assert_eq!((cluster.running(), serving_on(&cluster, 2)), (vec![(1, 1)], 1));
+        cluster.change_node(2, |node| node.description.get_or_insert_default().cpu_millis += 1);
+        cluster.run(20);
+        assert_eq!(cluster.running(), [(1, 2)]);
+        assert_eq!(update_state(&cluster), Some(UpdateState::Completed));
+    }
+}
+
+#[test]
+fn old_spec_takes_over_from_a_down_node_while_the_update_downloads_unless_the_node_returns() {
+    for returns in [false, true] {
+        let spec = whole_node_spec(1);
+        let mut cluster = started(2, &spec);
+        let before = serving_ids(&cluster);
+        cluster.requires_successors = true;
+        cluster.revise(with_user(&spec, "better"));
+        for step in cluster.plan() {
+            assert_eq!(cluster.apply(step), None);
+        }
+        cluster.disconnect_node(1);
+        cluster.settle();
+        let new = cluster.latest_task(1);
+        assert_eq!((new.spec_version, new.node_id[0]), (2, 2));
+        cluster.observe(&new, TaskState::Preparing);
+        cluster.settle();
+        cluster.advance_workers(); // the old spec has its image on node 2
+        if returns {
+            cluster.reconnect_node(1);
+        }
+        cluster.run(10);
+        assert_eq!(cluster.running(), [(1, 1)]);
+        assert_eq!(serving_ids(&cluster) == before, returns);
+        cluster.observe(&new, TaskState::Ready);
+        cluster.run(20);
+        assert_eq!(serving_ids(&cluster), [new.id]);
+    }
 }

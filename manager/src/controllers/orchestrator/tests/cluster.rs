@@ -382,9 +382,14 @@ impl TestCluster {
                 "one task in slot {slot}: {tasks:?}"
             );
             // In addition to the history: two running tasks, one that just terminated, and the older one's
-            // first replacement.
+            // first replacement. An outage during an update adds a replacement with the old spec.
+            let has_interim = tasks
+                .iter()
+                .rev()
+                .skip(1)
+                .any(|task| !task.replaces_task_id.is_empty());
             assert!(
-                tasks.len() <= limits::TASK_HISTORY + 4,
+                tasks.len() <= limits::TASK_HISTORY + 4 + usize::from(has_interim),
                 "slot {slot} keeps {}",
                 tasks.len()
             );
