@@ -8,7 +8,7 @@
 //! may stop. If the old task is kept after all, it gets the next attempt number, and so becomes the latest again.
 
 pub(crate) mod addresses;
-mod availability;
+pub(crate) mod availability;
 mod cleanup;
 mod cron;
 mod desired_slots;

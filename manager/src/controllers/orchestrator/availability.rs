@@ -1,7 +1,7 @@
 //! The rule for when a task may stop, which updates, drains and outages share.
 //!
 //! A task may stop only if another task of its slot takes over, on a node that sends heartbeats. That task either
-//! serves already, or has its image and starts as soon as this one has stopped. [`StopCause`] lists the exceptions.
+//! serves already, or has its image and starts as soon as this one has stopped. `StopCause` lists the exceptions.
 //! A stop commits only if the tasks and the nodes that justified it are unchanged, so the rule also holds for a plan
 //! that is committed late.
 //!
@@ -155,6 +155,14 @@ impl<'a> StopRule<'a> {
 /// not count.
 pub(super) fn is_available(state: &State, task: &Task) -> bool {
     task.is_serving() && responsive_node(state, task).is_some()
+}
+
+/// Returns the node of a task that is meant to run, if that node accepts no new task because it is silent, paused or
+/// drained. The task of a global service cannot be replaced there.
+pub(crate) fn closed_node<'a>(state: &'a State, task: &Task) -> Option<&'a Node> {
+    let node = state.by_id::<Node>(&task.node_id)?;
+    let is_closed = node.is_silent() || node.availability() != Availability::Active;
+    (is_closed && task.is_live() && task.desired() == DesiredState::Running).then_some(node)
 }
 
 /// Returns the task's node, unless it has none or the node is suspect or down.

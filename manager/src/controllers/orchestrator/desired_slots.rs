@@ -10,7 +10,7 @@ use bulkhead_proto::wire::{
 use bulkhead_raft::state::State;
 
 use super::ReplicaSlotsToReconcile;
-use super::availability::{StopCause, StopRule};
+use super::availability::{StopCause, StopRule, closed_node};
 use super::drain;
 use super::replicated::Slots;
 use crate::controllers::scheduler::PlacementRequest;
@@ -100,12 +100,14 @@ fn global_slots(
     for (slot, tasks) in slots {
         let Some(latest_task) = tasks.last() else { continue };
         let is_placed = !latest_task.node_id.is_empty();
-        let is_held = drain::must_move(state, latest_task)
-            && rule
-                .may_stop(latest_task, &[], StopCause::GlobalDrained)
-                .is_none();
-        if is_held
-            || free.remove(&*latest_task.node_id)
+        // A node that accepts no replacement keeps its task, also if an update has created a newer one.
+        let is_held = tasks.iter().any(|task| {
+            let is_needed =
+                drain::must_move(state, task) && rule.may_stop(task, &[], StopCause::GlobalDrained).is_none();
+            is_needed || (closed_node(state, task).is_some() && paused.remove(&*task.node_id))
+        });
+        if free.remove(&*latest_task.node_id)
+            || is_held
             || (latest_task.is_live() && paused.remove(&*latest_task.node_id))
         {
             desired.insert(*slot);

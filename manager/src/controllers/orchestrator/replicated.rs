@@ -10,11 +10,11 @@ use bulkhead_proto::limits;
 use bulkhead_proto::object::{self, current_spec};
 use bulkhead_proto::port::find_port_conflict;
 use bulkhead_proto::spec::with_task_template;
-use bulkhead_proto::wire::{self, DesiredState, UpdateState};
+use bulkhead_proto::wire::{self, DesiredState, NodeStatus, UpdateState};
 use bulkhead_raft::state::State;
 
 use super::ReplicaSlotsToReconcile;
-use super::availability::StopRule;
+use super::availability::{StopRule, closed_node};
 use super::cron::DueCronRuns;
 use super::desired_slots::{DesiredReplicaSlots, next_dependency_check};
 use super::enforcer::PlacementRules;
@@ -191,6 +191,9 @@ impl<'a> ReconcilePass<'a> {
             None if self.service.update_state() == UpdateState::Updating => {
                 self.plan_update(&desired, &mut slots, dirty, progress)
             }
+            None if self.spec.global && !is_update_in_progress(self.service) => {
+                self.plan_catch_up(&desired, &slots)
+            }
             None => UpdateDecision::default(),
         };
         let slots = &slots;
@@ -273,6 +276,11 @@ impl<'a> ReconcilePass<'a> {
         let progress = progress.get_or_insert_with(|| UpdateProgress::new(self.service));
         for slot in changed {
             let tasks = slots.get(&slot).map_or(&[][..], Vec::as_slice);
+            let tasks = match self.postponing_node(tasks).map(wire::Node::status) {
+                None => tasks,
+                Some(NodeStatus::Suspect) => &[][..], // counts as in progress until the node is ready or down
+                Some(_) => continue,
+            };
             progress.observe(slot, tasks, self.spec, &self.policy, self.now_ms);
         }
         let update = update::plan(self.service, &self.policy, desired.count(), progress, self.now_ms);
@@ -283,6 +291,51 @@ impl<'a> ReconcilePass<'a> {
             }
         }
         update
+    }
+
+    /// Returns the node of a global service's slot, if the slot has an older task that cannot be replaced there for now.
+    fn postponing_node(&self, tasks: &[&wire::Task]) -> Option<&'a wire::Node> {
+        let latest = tasks.last()?;
+        let is_older = self.spec.global && latest.spec_version != self.latest_version;
+        is_older.then(|| closed_node(self.state, latest))?
+    }
+
+    /// Replaces the tasks of a global service that a finished update has postponed, once their nodes accept tasks. A
+    /// failure affects only its own node, because the update may have ended long ago.
+    fn plan_catch_up(&self, desired: &DesiredReplicaSlots, slots: &Slots<'_>) -> UpdateDecision {
+        let has_failed = |task: &&wire::Task| {
+            task.spec_version == self.latest_version && update::has_failed(task, self.spec)
+        };
+        let (mut outdated, mut starting) = (Vec::new(), 0);
+        for (slot, tasks) in slots {
+            let Some(latest) = tasks.last() else { continue };
+            if !desired.contains(*slot)
+                || closed_node(self.state, latest).is_some()
+                || tasks.iter().any(has_failed)
+            {
+                continue;
+            }
+            if !self.is_up_to_date(latest) {
+                outdated.push(*slot);
+            } else if latest.is_starting() || (latest.is_live() && latest.desired() == DesiredState::Ready) {
+                starting += 1;
+            }
+        }
+        let free = update::parallelism(&self.policy).saturating_sub(starting);
+        UpdateDecision {
+            // The work queue ignores the routine progress of the tasks that the other slots wait for.
+            wake_at_ms: (!outdated.is_empty())
+                .then_some(self.now_ms.saturating_add(drain::RECHECK_INTERVAL_MS)),
+            renew: outdated.into_iter().take(free).collect(),
+            ..UpdateDecision::default()
+        }
+    }
+
+    /// Returns whether the task has the latest task template.
+    fn is_up_to_date(&self, task: &wire::Task) -> bool {
+        let versions = || revision::up_to_date_versions(self.service);
+        task.spec_version == self.latest_version
+            || self.up_to_date.get_or_init(versions).contains(&task.spec_version)
     }
 
     /// Returns the spec to roll back to. Fails if there is none, if it would exceed a resource limit of the

@@ -19,6 +19,7 @@ use tonic::Status;
 
 use crate::api::control::list::{redacted, to_list_item};
 use crate::api::control::object::find;
+use crate::controllers::orchestrator::availability::closed_node;
 use crate::controllers::orchestrator::revision;
 use crate::health::replica::{CrashLoop, Replica};
 
@@ -93,6 +94,8 @@ fn summarize_replicas(
             last_started = last_started
                 .filter(|known| known.version() >= newest.version())
                 .or(Some(newest));
+        } else if spec.global && !rules.is_current(newest) && closed_node(state, newest).is_some() {
+            progress.settled += 1; // an update does not wait for this node
         }
         match rules.outcome(Replica { attempts }) {
             StartOutcome::Undecided => {}

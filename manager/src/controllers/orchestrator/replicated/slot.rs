@@ -6,10 +6,10 @@ use bulkhead_proto::limits;
 use bulkhead_proto::wire::{self, DesiredState, TaskState, UpdateState};
 use bulkhead_raft::state::StateObject as _;
 
-use super::super::availability::{StopCause, is_available, responsive_node};
+use super::super::availability::{StopCause, closed_node, is_available, responsive_node};
 use super::super::enforcer::EvictionDecision;
 use super::super::restart::{self, RestartDecision};
-use super::super::{drain, outage, revision, task, update};
+use super::super::{drain, outage, task, update};
 use super::{ReconcilePass, Slots, can_overlap_when_moved};
 use crate::plan::{AtomicChangeSet, written};
 
@@ -93,20 +93,24 @@ impl ReconcilePass<'_> {
     }
 
     /// Returns the changes that abandon the replacement `latest_task`, if the task that it replaces still serves and
-    /// may stay: its node has returned, its drain was canceled, or its update was rolled back.
+    /// may stay: its node has returned, its drain was canceled, or its update was rolled back. In a global service, also
+    /// if its node accepts no replacement.
     fn keep_predecessor(
         &self,
         latest_task: &wire::Task,
         tasks: &[&wire::Task],
         predecessors: &[&wire::Task],
     ) -> Option<AtomicChangeSet> {
+        if self.spec.global
+            && task::is_over(latest_task)
+            && let Some(old) = predecessors
+                .iter()
+                .find(|old| closed_node(self.state, old).is_some())
+        {
+            return Some(task::reinstate(self.state, old, latest_task, self.now_ms));
+        }
         let old = *predecessors.iter().find(|old| is_available(self.state, old))?;
-        let up_to_date = || revision::up_to_date_versions(self.service);
-        let is_needless = old.spec_version == latest_task.spec_version
-            || self
-                .up_to_date
-                .get_or_init(up_to_date)
-                .contains(&old.spec_version);
+        let is_needless = old.spec_version == latest_task.spec_version || self.is_up_to_date(old);
         if !is_needless || self.eviction(old) != EvictionDecision::No {
             return None;
         }
@@ -178,7 +182,9 @@ impl ReconcilePass<'_> {
     fn eviction(&self, task: &wire::Task) -> EvictionDecision {
         match self.rules.eviction(self.state, task) {
             // The task of a global service does not move. It stops when its slot is no longer desired.
-            EvictionDecision::Graceful if self.spec.global && drain::must_move(self.state, task) => {
+            EvictionDecision::Graceful
+                if self.spec.global && task.is_serving() && closed_node(self.state, task).is_some() =>
+            {
                 EvictionDecision::No
             }
             EvictionDecision::Graceful => match self.replacement_state(false) {

@@ -350,3 +350,57 @@ fn old_spec_takes_over_from_a_down_node_while_the_update_downloads_unless_the_no
         assert_eq!(serving_ids(&cluster), [new.id]);
     }
 }
+
+#[test]
+fn update_of_a_global_service_keeps_the_task_of_an_unavailable_node_and_replaces_it_later() {
+    let spec = ServiceSpec {
+        global: true,
+        ..TestCluster::spec(2, "good")
+    };
+    type Fault = fn(&mut TestCluster);
+    let faults: [(Fault, UpdateState); 3] = [
+        (|cluster| cluster.disconnect_node(1), UpdateState::Completed),
+        (
+            |cluster| cluster.change_node(1, |node| node.set_availability(Availability::Pause)),
+            UpdateState::Completed,
+        ),
+        (
+            |cluster| cluster.change_node(1, |node| node.set_status(NodeStatus::Suspect)),
+            UpdateState::Updating,
+        ),
+    ];
+    for (fault, expected) in faults {
+        for has_begun in [false, true] {
+            let mut cluster = started(2, &spec);
+            let old = cluster.latest_task(1);
+            cluster.revise(with_user(&spec, "better"));
+            if has_begun {
+                for step in cluster.plan() {
+                    assert_eq!(cluster.apply(step), None);
+                }
+            }
+            fault(&mut cluster);
+            cluster.run(20);
+            assert!(serving_ids(&cluster).contains(&old.id), "{:?}", cluster.tasks());
+            assert_eq!(update_state(&cluster), Some(expected));
+            cluster.reconnect_node(1);
+            cluster.run(40);
+            assert_eq!(cluster.running(), [(1, 2), (2, 2)]);
+        }
+    }
+}
+
+#[test]
+fn update_of_a_global_service_does_not_shorten_the_delay_of_a_drain() {
+    let spec = ServiceSpec {
+        global: true,
+        ..TestCluster::spec(2, "good")
+    };
+    let mut cluster = started(2, &spec);
+    drain(&mut cluster, 1);
+    cluster.revise(with_user(&spec, "better"));
+    cluster.run(5);
+    assert_eq!(serving_on(&cluster, 1), 1);
+    cluster.run(30);
+    assert_eq!(cluster.running(), [(2, 2)]);
+}
