@@ -8,7 +8,7 @@ use anyhow::{Context as _, bail};
 use super::cluster::ClusterArgs;
 use super::stack::StackArgs;
 use super::{minutes, runtime};
-use crate::live::stack::{is_stack_scenario, load_scenario};
+use crate::live::stack::{Probe, is_stack_scenario, load_scenario};
 use crate::live::{
     ChaosScenario, ClusterSize, FaultInjectionCampaign, RandomFaultPlan, Workload, default_journal_dir,
     load_cluster_scenario,
@@ -109,7 +109,8 @@ impl RunArgs {
 
     pub(super) fn run(self) -> anyhow::Result<ChaosRunVerdict> {
         let arguments = std::env::args_os().skip(2);
-        let mut replay = Vec::from_iter(arguments.map(|word| word.to_string_lossy().into_owned()));
+        let words = arguments.map(|word| word.to_string_lossy().into_owned());
+        let mut replay = Vec::from_iter(words.map(|word| Probe::redact_argument(&word).unwrap_or(word)));
         let (mut scenario, workload) = self.scenario(&mut replay)?;
         // This may enter a network namespace, so it must precede the runtime's threads.
         let target = self.cluster.select(&scenario, workload, &mut replay)?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::de::value::{Error as ValueError, StrDeserializer};
 
-use crate::live::stack::{ProbeUrl, StackChaosTest};
+use crate::live::stack::{Probe, StackChaosTest};
 use crate::live::{ChaosScenario, ClusterKind, Percent, ScenarioDuration};
 
 const DEFAULT_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -28,9 +28,10 @@ pub(super) struct StackArgs {
     #[arg(long, value_name = "NAME")]
     stack: Option<String>,
     /// URL that receives ten GET requests per second; may be repeated. A published port on localhost reaches any
-    /// healthy worker [default without --check: each published port that answers]
+    /// healthy worker. For other requests or a command, give a YAML map with the keys url, method, headers, body and ca,
+    /// or command [default without --check: each published port that answers]
     #[arg(long, value_name = "URL")]
-    probe: Vec<ProbeUrl>,
+    probe: Vec<Probe>,
     /// Time after which a request counts as failed [default: 5s]
     #[arg(long, value_name = "DURATION", value_parser = scenario_value::<ScenarioDuration>)]
     probe_timeout: Option<ScenarioDuration>,

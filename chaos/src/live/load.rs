@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bulkhead_platform::http_client::send_request;
 use http::header::{CONNECTION, HOST, USER_AGENT};
-use http::{Request, StatusCode};
+use http::{HeaderValue, Request, StatusCode};
 use http_body_util::BodyExt as _;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
@@ -60,24 +60,25 @@ pub(super) async fn send_requests(
 
 /// Returns whether an HTTP GET returns a 2xx status.
 pub(super) async fn is_served(address: Ipv4Addr, port: u16, path: &str, time_limit: Duration) -> bool {
-    let exchange = async {
+    let get = async {
         let stream = TcpStream::connect((address, port)).await?;
-        get(stream, &address.to_string(), path).await
+        let request = Request::get(path).header(HOST, address.to_string());
+        exchange(stream, request.body(String::new())?).await
     };
-    matches!(timeout(time_limit, exchange).await, Ok(Ok(status)) if status.is_success())
+    matches!(timeout(time_limit, get).await, Ok(Ok(status)) if status.is_success())
 }
 
-/// Sends an HTTP GET over `stream`, reads the response and returns its status. A truncated body is an error.
-pub(super) async fn get(
+/// Sends a request over `stream`, reads the response and returns its status. A truncated body is an error.
+pub(super) async fn exchange(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    host: &str,
-    path: &str,
+    mut request: Request<String>,
 ) -> anyhow::Result<StatusCode> {
-    let request = Request::get(path)
-        .header(HOST, host)
-        .header(USER_AGENT, "bulkhead-chaos")
-        .header(CONNECTION, "close")
-        .body(String::new())?;
+    for (name, default) in [(USER_AGENT, "bulkhead-chaos"), (CONNECTION, "close")] {
+        request
+            .headers_mut()
+            .entry(name)
+            .or_insert(HeaderValue::from_static(default));
+    }
     let (mut response, _connection) = send_request(stream, request, MAX_HEADER_BYTES).await?;
     let mut received = 0;
     while received < MAX_BODY_BYTES

@@ -26,7 +26,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
-pub(crate) use probe::ProbeUrl;
+pub(crate) use probe::Probe;
 pub(crate) use scenarios::{is_stack_scenario, load_scenario};
 
 use super::campaign::{NOT_REVERTED, StopFlag, test_cluster_timeouts};
@@ -42,7 +42,7 @@ use super::workload::list_all;
 use super::{progress, watch};
 use crate::report::ChaosRunVerdict;
 use crate::settled::{CONVERGENCE_TIMEOUT, check_converged};
-use probe::HttpProber;
+use probe::Prober;
 use result::{RequestStats, StackRunResult};
 
 /// The interval between checks of whether the stack is ready.
@@ -58,7 +58,7 @@ pub(crate) struct StackChaosTest {
     /// The stack's name, or `None` for the name that `stack deploy` chooses.
     pub(crate) stack: Option<String>,
     /// The URLs to request. If there is neither a URL nor a check, the run looks for URLs.
-    pub(crate) probes: Vec<ProbeUrl>,
+    pub(crate) probes: Vec<Probe>,
     pub(crate) probe_timeout: Duration,
     /// The shell command that verifies the application after the faults.
     pub(crate) check: Option<String>,
@@ -146,7 +146,16 @@ impl StackChaosTest {
             probes = discovery::discover_probes(&balancer, &ports).await;
             probe::validate(&probes, self.probe_timeout, &self.scenario.expect)?;
         }
-        let prober = HttpProber::start(&probes, self.probe_timeout, balancer, ports, record.clone());
+        let mut environment = cluster.environment.clone();
+        environment.push(("BULKHEAD_STACK", stack.clone()));
+        let prober = Prober::start(
+            &probes,
+            environment.clone(),
+            self.probe_timeout,
+            balancer,
+            ports,
+            record.clone(),
+        );
 
         let seed = self.scenario.seed;
         let mut driver =
@@ -188,15 +197,13 @@ impl StackChaosTest {
         };
         if let Some(command) = &self.check {
             progress(&format!("running the check: {command}"));
-            let mut environment = vec![
-                ("BULKHEAD_STACK", result.stack.clone()),
+            environment.extend([
                 (
                     "BULKHEAD_SUCCEEDED_REQUESTS",
                     (stats.total - stats.failed).to_string(),
                 ),
                 ("BULKHEAD_FAILED_REQUESTS", stats.failed.to_string()),
-            ];
-            environment.extend(driver.cluster.environment.iter().cloned());
+            ]);
             result.check = Some(check::run(command, &environment).await?);
         }
         Ok(result)
@@ -242,7 +249,7 @@ impl StackChaosTest {
         &self,
         driver: &mut LiveFaultInjector<'_>,
         stack: &str,
-        prober: &HttpProber,
+        prober: &Prober,
         stop: &StopFlag,
     ) -> anyhow::Result<Option<String>> {
         let rounds = scenarios::rounds(&self.scenario.schedule, &driver.cluster.nodes);
@@ -331,7 +338,7 @@ async fn start_load_balancer(
 async fn wait_until_ready(
     driver: &LiveFaultInjector<'_>,
     stack: &str,
-    prober: &HttpProber,
+    prober: &Prober,
     stop: &StopFlag,
 ) -> anyhow::Result<Option<String>> {
     let (deadline, since_us) = (Instant::now() + CONVERGENCE_TIMEOUT, driver.record.now_us());

@@ -32,22 +32,31 @@ pub(super) struct CheckCommandResult {
 pub(super) fn validate(command: &str) -> anyhow::Result<()> {
     let is_plain = command.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c));
     if is_plain && command.contains('/') {
-        access(Path::new(command), AccessFlags::X_OK)
-            .with_context(|| format!("cannot execute the check {command}"))?;
+        access(Path::new(command), AccessFlags::X_OK).with_context(|| format!("cannot execute {command}"))?;
     }
     Ok(())
 }
 
-/// Runs the user's check command with additional environment variables, and prints its output. Any processes
-/// that it leaves behind are killed.
+/// Runs the user's check command with additional environment variables, and prints its output.
 pub(super) async fn run(command: &str, environment: &[(&str, String)]) -> anyhow::Result<CheckCommandResult> {
+    let result = execute(command, environment).await?;
+    result.output.lines().for_each(progress);
+    Ok(result)
+}
+
+/// Runs a shell command with additional environment variables. Its processes are killed when it exits, or when the
+/// future is dropped.
+pub(super) async fn execute(
+    command: &str,
+    environment: &[(&str, String)],
+) -> anyhow::Result<CheckCommandResult> {
     let mut shell = tokio::process::Command::new("sh");
     shell
         .arg("-c")
         .arg(format!("exec 2>&1; {command}"))
         .envs(environment.iter().cloned());
     shell.stdin(Stdio::null()).stdout(Stdio::piped()).process_group(0);
-    let mut child = shell.spawn().context("could not start the check with sh")?;
+    let mut child = shell.spawn().context("could not start sh")?;
     let group = child
         .id()
         .map(|pid| KillGroupOnDrop(Pid::from_raw(pid.cast_signed())));
@@ -68,13 +77,12 @@ pub(super) async fn run(command: &str, environment: &[(&str, String)]) -> anyhow
     };
     let (has_passed, status) = match timeout(CHECK_TIMEOUT, futures::future::join(wait, read)).await {
         Ok((status, ())) => {
-            let status = status.context("could not wait for the check")?;
+            let status = status.context("could not wait for sh")?;
             (status.success(), status.to_string())
         }
         Err(_) => (false, format!("killed after {} s", CHECK_TIMEOUT.as_secs())),
     };
     let output = printable_lines(String::from_utf8_lossy(&output).trim_end());
-    output.lines().for_each(progress);
     Ok(CheckCommandResult {
         command: command.to_owned(),
         has_passed,

@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
+use http::Request;
+use http::header::HOST;
 use tokio::time::{sleep, timeout};
 
-use super::probe::{MAX_PROBES, ProbeUrl};
+use super::probe::{MAX_PROBES, Probe};
 use crate::live::load_balancer::LoadBalancer;
 use crate::live::{load, progress};
 
@@ -16,11 +18,11 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// Returns a probe for each of `ports` that answers `GET /` with a success or a redirect, and prints the result.
-pub(super) async fn discover_probes(balancer: &LoadBalancer, ports: &BTreeSet<u16>) -> Vec<ProbeUrl> {
+pub(super) async fn discover_probes(balancer: &LoadBalancer, ports: &BTreeSet<u16>) -> Vec<Probe> {
     let attempts = ports
         .iter()
         .map(|port| timeout(STARTUP_TIMEOUT, wait_until_served(balancer, *port)));
-    let mut probes: Vec<ProbeUrl> = Vec::new();
+    let mut probes: Vec<Probe> = Vec::new();
     for (port, served) in ports.iter().zip(join_all(attempts).await) {
         let url = format!("http://localhost:{port}/");
         if probes.len() == MAX_PROBES {
@@ -29,7 +31,7 @@ pub(super) async fn discover_probes(balancer: &LoadBalancer, ports: &BTreeSet<u1
             ));
         } else if served.is_ok() {
             progress(&format!("probing {url}; choose other URLs with --probe"));
-            probes.extend(url.parse::<ProbeUrl>().ok());
+            probes.extend(url.parse::<Probe>().ok());
         } else {
             progress(&format!(
                 "not probing {url}, because it does not answer with a success"
@@ -52,6 +54,8 @@ async fn wait_until_served(balancer: &LoadBalancer, port: u16) {
 }
 
 async fn is_served(balancer: &LoadBalancer, port: u16) -> anyhow::Result<bool> {
-    let status = load::get(balancer.connect(port).await?, &format!("localhost:{port}"), "/").await?;
+    let request = Request::get("/").header(HOST, format!("localhost:{port}"));
+    let request = request.body(String::new())?;
+    let status = load::exchange(balancer.connect(port).await?, request).await?;
     Ok(status.is_success() || status.is_redirection())
 }

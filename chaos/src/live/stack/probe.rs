@@ -1,76 +1,64 @@
-//! Sends HTTP requests to the user's application throughout a run.
+//! Sends HTTP requests to the user's application, or runs commands against it, throughout a run. One run of a command
+//! counts as a request.
 //!
 //! Requests start at a fixed rate and do not wait for earlier ones. A client that waited would send almost nothing
 //! while the application hangs, and so hide the outage.
 
+mod definition;
+
 use std::collections::BTreeSet;
-use std::fmt;
-use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_platform::net::dial;
-use http::Uri;
+use bulkhead_platform::external_tls;
+use bulkhead_platform::net::{Stream, dial};
+use http::Request;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::check;
 use crate::live::load;
 use crate::live::load_balancer::LoadBalancer;
 use crate::live::record::ChaosRunRecorder;
 use crate::live::scenario::ScenarioExpectations;
+use definition::HttpProbe;
+pub(crate) use definition::Probe;
 
 /// The interval between the requests to one URL.
 pub(super) const REQUEST_INTERVAL: Duration = Duration::from_millis(100);
+/// The number of request intervals between the starts of a command.
+const INTERVALS_PER_COMMAND: usize = 10;
 pub(super) const MAX_PROBES: usize = 8;
-/// The longest timeout of a request, which limits the number of open connections.
+/// The longest timeout of a request, which limits the number of open connections and of running commands.
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
-/// The number of consecutive successful requests after which a URL counts as available.
-const SUCCESSES_UNTIL_READY: usize = 10;
+/// The maximum length of the output that explains a failed command.
+const MAX_ERROR_CHARS: usize = 200;
 
-/// An `http://` URL that is requested repeatedly during a run, to measure the stack's availability.
-#[derive(Clone, Debug)]
-pub(crate) struct ProbeUrl {
-    uri: Uri,
-    host: String,
-    port: u16,
-}
-
-impl FromStr for ProbeUrl {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const EXPECTED: &str = "expected a URL like http://localhost:8080/health; https is not supported";
-        let uri: Uri = text.parse().map_err(|_| EXPECTED)?;
-        let authority = uri
-            .authority()
-            .filter(|_| uri.scheme_str() == Some("http"))
-            .ok_or(EXPECTED)?;
-        if authority.as_str().contains('@') {
-            return Err("a probe's URL cannot contain a user name or password");
+impl Probe {
+    /// Returns whether the probe starts a request in the interval with this number.
+    fn is_due(&self, tick: usize) -> bool {
+        match self {
+            Self::Http(_) => true,
+            Self::Command(_) => tick.is_multiple_of(INTERVALS_PER_COMMAND),
         }
-        let host = authority.host().to_owned();
-        let port = match authority.port_u16() {
-            Some(port) => port,
-            None if authority.as_str() == host => 80,
-            None => return Err("the port must be between 1 and 65535"),
-        };
-        Ok(Self { uri, host, port })
+    }
+
+    /// Returns the number of consecutive successful requests after which the probe counts as available.
+    fn successes_until_ready(&self) -> usize {
+        match self {
+            Self::Http(_) => 10,
+            Self::Command(_) => 2,
+        }
     }
 }
 
-impl fmt::Display for ProbeUrl {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.uri)
-    }
-}
-
-/// Validates the probe URLs and their timeout. Also rejects thresholds on requests if the run would send no
+/// Validates the probes and their timeout. Also rejects thresholds on requests if the run would send no
 /// requests.
 pub(super) fn validate(
-    probes: &[ProbeUrl],
+    probes: &[Probe],
     time_limit: Duration,
     expect: &ScenarioExpectations,
 ) -> anyhow::Result<()> {
@@ -90,22 +78,23 @@ pub(super) fn validate(
     Ok(())
 }
 
-/// A finished HTTP request to one of the URLs that a run probes.
+/// A finished request of one of the probes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ProbeRequest {
-    /// The index of the requested URL in the list of probed URLs.
+    /// The index of the probe.
     pub(super) probe: usize,
-    /// The time at which the request was sent. Requests that are sent to all URLs together have the same
-    /// value.
+    /// The time at which the request was sent.
     pub(super) sent_us: u64,
     pub(super) latency_us: u64,
     /// The reason why the request failed, if it did.
     pub(super) error: Option<String>,
 }
 
-/// The state shared by all HTTP requests with which a run probes the stack.
+/// The state shared by all requests with which a run probes the stack.
 struct ProbeClient {
-    urls: Vec<ProbeUrl>,
+    probes: Vec<Probe>,
+    /// The variables of a command, which select the cluster under test.
+    environment: Vec<(&'static str, String)>,
     time_limit: Duration,
     balancer: Arc<LoadBalancer>,
     /// The stack's published ports. A request to one of them on localhost goes to the workers directly, so
@@ -116,24 +105,26 @@ struct ProbeClient {
     finished: watch::Sender<Vec<ProbeRequest>>,
 }
 
-/// A handle to the async task that sends HTTP requests to the probed URLs.
-pub(super) struct HttpProber {
+/// A handle to the async task that sends the requests of the probes.
+pub(super) struct Prober {
     client: Arc<ProbeClient>,
     shutdown: CancellationToken,
     task: AbortOnDropHandle<()>,
 }
 
-impl HttpProber {
-    /// Starts sending HTTP requests to the probed URLs in the background.
+impl Prober {
+    /// Starts sending the requests of the probes in the background.
     pub(super) fn start(
-        urls: &[ProbeUrl],
+        probes: &[Probe],
+        environment: Vec<(&'static str, String)>,
         time_limit: Duration,
         balancer: Arc<LoadBalancer>,
         ports: BTreeSet<u16>,
         record: Arc<ChaosRunRecorder>,
     ) -> Self {
         let client = Arc::new(ProbeClient {
-            urls: urls.to_vec(),
+            probes: probes.to_vec(),
+            environment,
             time_limit,
             balancer,
             ports,
@@ -149,16 +140,17 @@ impl HttpProber {
         }
     }
 
-    /// Returns why a URL is not available, or `None` if the latest requests since `since_us` succeeded for all URLs.
+    /// Returns why a probe is not available, or `None` if the latest requests since `since_us` succeeded for all probes.
     pub(super) fn problem(&self, since_us: u64) -> Option<String> {
         let finished = self.client.finished.borrow();
-        self.client.urls.iter().enumerate().find_map(|(probe, url)| {
+        self.client.probes.iter().enumerate().find_map(|(at, probe)| {
             let recent = finished.iter().rev();
-            let recent = recent.filter(|request| request.probe == probe && request.sent_us >= since_us);
-            let latest: Vec<&ProbeRequest> = recent.take(SUCCESSES_UNTIL_READY).collect();
+            let recent = recent.filter(|request| request.probe == at && request.sent_us >= since_us);
+            let needed = probe.successes_until_ready();
+            let latest: Vec<&ProbeRequest> = recent.take(needed).collect();
             match latest.iter().find_map(|request| request.error.as_ref()) {
-                Some(error) => Some(format!("{url} fails: {error}")),
-                None => (latest.len() < SUCCESSES_UNTIL_READY).then(|| format!("{url} does not respond")),
+                Some(error) => Some(format!("{probe} fails: {error}")),
+                None => (latest.len() < needed).then(|| format!("{probe} does not respond")),
             }
         })
     }
@@ -178,18 +170,26 @@ impl ProbeClient {
         let mut ticks = interval(REQUEST_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut requests = JoinSet::new();
+        let mut tick = 0;
         while shutdown.run_until_cancelled(ticks.tick()).await.is_some() {
             while requests.try_join_next().is_some() {}
             let sent_us = self.record.now_us();
-            for probe in 0..self.urls.len() {
+            for probe in (0..self.probes.len()).filter(|at| self.probes[*at].is_due(tick)) {
                 requests.spawn(self.clone().measure(probe, sent_us));
             }
+            tick += 1;
         }
         requests.join_all().await;
     }
 
     async fn measure(self: Arc<Self>, probe: usize, sent_us: u64) {
-        let error = match timeout(self.time_limit, self.send(&self.urls[probe])).await {
+        let attempt = async {
+            match &self.probes[probe] {
+                Probe::Http(request) => Box::pin(self.send(request)).await,
+                Probe::Command(command) => self.execute(command).await,
+            }
+        };
+        let error = match timeout(self.time_limit, attempt).await {
             Ok(Ok(())) => None,
             Ok(Err(error)) => Some(error.root_cause().to_string()),
             Err(_) => Some(format!("no response within {:?}", self.time_limit)),
@@ -204,44 +204,92 @@ impl ProbeClient {
     }
 
     /// Sends one request. Like a health check, it succeeds with a status from 200 to 399.
-    async fn send(&self, url: &ProbeUrl) -> anyhow::Result<()> {
-        let host = url.uri.authority().map_or("", |authority| authority.as_str());
-        let query = url.uri.query().map(|query| format!("?{query}"));
-        let path = format!("{}{}", url.uri.path(), query.unwrap_or_default());
-        let is_local = ["localhost", "127.0.0.1", "[::1]"].contains(&url.host.as_str());
-        let status = if is_local && self.ports.contains(&url.port) {
-            load::get(self.balancer.connect(url.port).await?, host, &path).await?
+    async fn send(&self, probe: &HttpProbe) -> anyhow::Result<()> {
+        let is_local = ["localhost", "127.0.0.1", "[::1]"].contains(&probe.host.as_str());
+        let mut stream: Stream = if is_local && self.ports.contains(&probe.port) {
+            Box::new(self.balancer.connect(probe.port).await?)
         } else {
-            let address = format!("{}:{}", url.host, url.port);
-            load::get(dial::connect_tcp(&address).await?, host, &path).await?
+            dial::connect_tcp(&format!("{}:{}", probe.host, probe.port)).await?
         };
+        if let Some((server, anchor)) = &probe.tls {
+            stream = Box::new(external_tls::handshake(stream, server, anchor, None).await?);
+        }
+        let query = probe.uri.query().map(|query| format!("?{query}"));
+        let path = format!("{}{}", probe.uri.path(), query.unwrap_or_default());
+        let request = Request::builder().method(probe.method.clone()).uri(path);
+        let mut request = request.body(probe.body.clone())?;
+        request.headers_mut().clone_from(&probe.headers);
+        let status = load::exchange(stream, request).await?;
         anyhow::ensure!(status.is_success() || status.is_redirection(), "HTTP {status}");
         Ok(())
+    }
+
+    /// Runs a command once. The error has the last line of its output.
+    async fn execute(&self, command: &str) -> anyhow::Result<()> {
+        let result = check::execute(command, &self.environment).await?;
+        match result.output.lines().last() {
+            _ if result.has_passed => Ok(()),
+            Some(line) => anyhow::bail!("{}: {line:.MAX_ERROR_CHARS$}", result.status),
+            None => anyhow::bail!("{}", result.status),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
     use super::*;
     use crate::live::ScenarioDuration;
 
-    #[test]
-    fn probe_url_must_be_plain_http_without_credentials() {
-        for (text, expected) in [
-            ("http://localhost:8080/health?full=1", Some(("localhost", 8080))),
-            ("http://127.0.0.1", Some(("127.0.0.1", 80))),
-            ("http://localhost:80800/", None),
-            ("https://localhost/", None),
-            ("localhost:8080", None),
-            ("http://admin:secret@localhost/", None),
-        ] {
-            let url = text.parse::<ProbeUrl>().ok();
-            assert_eq!(
-                url.as_ref().map(|url| (url.host.as_str(), url.port)),
-                expected,
-                "{text}"
-            );
+    fn client() -> ProbeClient {
+        ProbeClient {
+            probes: Vec::new(),
+            environment: vec![("BULKHEAD_STACK", "shop".to_owned())],
+            time_limit: MAX_TIMEOUT,
+            balancer: Arc::default(),
+            ports: BTreeSet::new(),
+            record: Arc::new(ChaosRunRecorder::begin(&[])),
+            finished: watch::Sender::default(),
         }
+    }
+
+    #[tokio::test]
+    async fn probe_sends_its_method_headers_and_body() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("an address");
+        let text =
+            format!("{{url: 'http://{address}/votes?a=1', method: PUT, headers: {{X-Id: b}}, body: cats}}");
+        let Ok(Probe::Http(probe)) = text.parse::<Probe>() else {
+            panic!("{text} is no HTTP probe");
+        };
+        let server = async {
+            let (mut stream, _) = listener.accept().await.expect("a connection");
+            let mut request = Vec::new();
+            while !request.ends_with(b"\r\n\r\ncats") {
+                request.push(stream.read_u8().await.expect("the request has its body"));
+            }
+            let response = b"HTTP/1.1 204 No Content\r\n\r\n";
+            stream.write_all(response).await.expect("the client waits");
+            String::from_utf8(request).expect("text")
+        };
+        let client = client();
+        let (sent, request) = tokio::join!(Box::pin(client.send(&probe)), server);
+        sent.expect("the request succeeds");
+        assert!(request.starts_with("PUT /votes?a=1 HTTP/1.1"), "{request}");
+        assert!(request.contains("x-id: b\r\n"), "{request}");
+    }
+
+    #[tokio::test]
+    async fn command_probe_fails_with_its_exit_code_and_its_last_line() {
+        let client = client();
+        client.execute("echo fine").await.expect("it exits with 0");
+        let failed = client.execute("echo one; echo $BULKHEAD_STACK; exit 2").await;
+        assert_eq!(
+            failed.expect_err("it exits with 2").to_string(),
+            "exit status: 2: shop"
+        );
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Evaluates a finished run of a stack: the downtime of each fault, and the criteria that decide the exit code. It
 //! does no I/O.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bulkhead_proto::wire::ServiceSpec;
@@ -22,7 +23,7 @@ pub(super) struct StackRunResult {
     pub(super) scenario: String,
     pub(super) expect: ScenarioExpectations,
     pub(super) services: Vec<ServiceSpec>,
-    /// The URLs that were requested during the run to measure availability.
+    /// The names of the probes.
     pub(super) probes: Vec<String>,
     /// The requests, in the order in which they started.
     pub(super) requests: Vec<ProbeRequest>,
@@ -61,18 +62,10 @@ impl RequestStats {
         let mut latencies: Vec<u64> = successful.map(|request| request.latency_us).collect();
         latencies.sort_unstable();
         let percentile = |percent| latencies.get(rank(latencies.len(), percent)).copied();
-        let mut downtime_us = 0;
-        let mut batches = requests.chunk_by(|a, b| a.sent_us == b.sent_us).peekable();
-        while let Some(batch) = batches.next() {
-            if batch.iter().any(|request| request.error.is_some()) {
-                let until_next = batches.peek().map(|next| next[0].sent_us - batch[0].sent_us);
-                downtime_us += until_next.unwrap_or(micros(REQUEST_INTERVAL));
-            }
-        }
         Self {
             total: requests.len(),
             failed: requests.len() - latencies.len(),
-            downtime_us,
+            downtime_us: downtime_us(requests),
             median_us: percentile(50),
             p99_us: percentile(99),
         }
@@ -193,6 +186,23 @@ impl StackRunResult {
     }
 }
 
+/// Returns the time during which any probe was down. A probe is down from a failed request until its next request.
+fn downtime_us(requests: &[ProbeRequest]) -> u64 {
+    let (mut total_us, mut failing) = (0, BTreeSet::new());
+    for (at, request) in requests.iter().enumerate() {
+        if request.error.is_some() {
+            failing.insert(request.probe);
+        } else {
+            failing.remove(&request.probe);
+        }
+        if !failing.is_empty() {
+            let until_next = requests.get(at + 1).map(|next| next.sent_us - request.sent_us);
+            total_us += until_next.unwrap_or(micros(REQUEST_INTERVAL));
+        }
+    }
+    total_us
+}
+
 /// Formats a duration, as `12 ms` or `3.4 s`.
 pub(super) fn duration_text(time_us: u64) -> String {
     match time_us {
@@ -281,6 +291,17 @@ pub(super) mod tests {
         let faults = [("kill", "worker-1", 10..20), ("kill", "worker-2", 30..40)];
         assert_eq!(downtimes(&run(&faults, 10..24)), [14, 0]);
         assert_eq!(downtimes(&run(&faults, 28..35)), [2, 5]);
+    }
+
+    #[test]
+    fn failed_command_counts_as_downtime_until_its_next_start() {
+        let mut result = run(&[("kill", "worker-1", 10..20)], 10..13);
+        let requests = &mut result.requests;
+        requests.retain(|request| request.probe == 0 || request.sent_us.is_multiple_of(SECOND));
+        for request in requests.iter_mut().filter(|request| request.probe == 0) {
+            request.error = None;
+        }
+        assert_eq!(result.stats().downtime_us, 3 * SECOND);
     }
 
     #[test]
