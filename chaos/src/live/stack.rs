@@ -1,5 +1,5 @@
 //! Tests a user's stack instead of the cluster: deploys it, sends requests to it while a scenario's faults are
-//! injected, runs the user's check and writes an HTML report.
+//! injected, runs the user's check and writes a report.
 //!
 //! A fault that cannot be injected fails the run. On an existing cluster, the stack stays deployed afterward, so
 //! that its owner can inspect it.
@@ -10,6 +10,7 @@ mod check;
 mod discovery;
 mod page;
 mod probe;
+mod report;
 mod result;
 mod scenarios;
 
@@ -43,6 +44,7 @@ use super::{progress, watch};
 use crate::report::ChaosRunVerdict;
 use crate::settled::{CONVERGENCE_TIMEOUT, check_converged};
 use probe::Prober;
+use report::StackReport;
 use result::{RequestStats, StackRunResult};
 
 /// The interval between checks of whether the stack is ready.
@@ -62,7 +64,7 @@ pub(crate) struct StackChaosTest {
     pub(crate) probe_timeout: Duration,
     /// The shell command that verifies the application after the faults.
     pub(crate) check: Option<String>,
-    /// The path of the HTML report.
+    /// The path of the HTML report. The other formats are written next to it.
     pub(crate) report: PathBuf,
     /// The directory of the undo log.
     pub(crate) state: PathBuf,
@@ -86,13 +88,13 @@ impl StackChaosTest {
         journal.end().context(NOT_REVERTED)?;
         let result = result?;
 
-        let report = self.report.display();
-        std::fs::write(&self.report, page::render(&result, &self.replay).into_string())
-            .with_context(|| format!("could not write the report to {report}"))?;
-        for line in page::summary(&result) {
+        let report = StackReport::new(&result, &self.replay);
+        report.write(&self.report)?;
+        for line in page::summary(&report) {
             progress(&printable(&line));
         }
-        progress(&format!("report: {report}"));
+        let paths = report::paths(&self.report).map(|path| path.display().to_string());
+        progress(&format!("report: {}", paths.join(", ")));
         if !self.target.is_temporary() {
             progress(&format!(
                 "the stack is still deployed; `bulkhead stack rm {}` removes it",
@@ -117,7 +119,15 @@ impl StackChaosTest {
         self.check.as_deref().map_or(Ok(()), check::validate)?;
         let directory = Path::new(".").join(self.report.parent().unwrap_or(Path::new("")));
         let unwritable = || format!("cannot write the report to {}", self.report.display());
-        anyhow::ensure!(!self.report.is_dir(), "{}: it is a directory", unwritable());
+        let paths = report::paths(&self.report);
+        if let Some(path) = paths.iter().find(|path| path.is_dir()) {
+            anyhow::bail!("{}: {} is a directory", unwritable(), path.display());
+        }
+        anyhow::ensure!(
+            !paths[1..].contains(&self.report),
+            "{}: name the HTML page; the .json and .xml files are written next to it",
+            unwritable()
+        );
         tempfile::tempfile_in(directory)
             .with_context(unwritable)
             .map(drop)

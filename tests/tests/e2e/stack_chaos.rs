@@ -63,6 +63,10 @@ fn chaos_test_of_a_stack_measures_downtime_and_reverts_its_faults() {
     ] {
         assert!(page.contains(part), "{part}: {page}");
     }
+    for (extension, part) in [("json", r#""has_passed":false"#), ("xml", r#"failures="1""#)] {
+        let text = std::fs::read_to_string(report.with_extension(extension)).expect("the report exists");
+        assert!(text.contains(part), "{part}: {text}");
+    }
 
     let mut command = chaos_run(&cluster, port, "2s", "fault: rotate-root");
     CommandOutput::run(command.args(["--min-success-rate", "50%"]), b"").success();

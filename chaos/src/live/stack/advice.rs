@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use bulkhead_proto::wire::{RestartCondition, ServiceSpec};
+use serde::Serialize;
 
 use super::result::{RequestStats, StackRunResult, duration_text};
 use crate::live::fault::FaultAction;
@@ -13,7 +14,7 @@ use crate::live::judge::FaultRecord;
 const NOTABLE_SLOWDOWN_US: u64 = 500_000;
 
 /// A weakness of the user's stack that a fault injection run has revealed.
-#[derive(Debug)]
+#[derive(Debug, Serialize)]
 pub(super) struct StackResilienceAdvice {
     pub(super) finding: String,
     /// The effect of the weakness in this run.

@@ -8,6 +8,7 @@ use anyhow::Context as _;
 use bulkhead_proto::text::printable_lines;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{AccessFlags, Pid, access};
+use serde::Serialize;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
 
@@ -18,7 +19,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(600);
 const MAX_OUTPUT_BYTES: usize = 64 << 10;
 
 /// The result of the user's check command, which verifies the application after the faults.
-#[derive(Debug)]
+#[derive(Debug, Serialize)]
 pub(super) struct CheckCommandResult {
     pub(super) command: String,
     pub(super) has_passed: bool,

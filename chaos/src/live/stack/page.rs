@@ -3,42 +3,39 @@
 //! The page has no scripts and loads nothing. Maud escapes every value, so the stack file, the application and the
 //! check cannot add markup.
 
-use std::collections::BTreeMap;
-
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
-use super::advice::{StackResilienceAdvice, advise};
+use super::advice::StackResilienceAdvice;
 use super::chart;
+use super::report::StackReport;
 use super::result::{StackRunResult, duration_text, optional_duration_text};
-use crate::live::judge::FaultRecord;
 use crate::live::report::{HANDSHAKE, UNANSWERED, timeline};
 use crate::report::timeline::BROKEN;
 
 const STYLE: &str = include_str!("page.css");
-/// Maximum number of distinct request errors that the HTML report lists.
-const MAX_ERRORS: usize = 10;
 
 /// Returns the lines that summarize a run in the terminal.
-pub(super) fn summary(result: &StackRunResult) -> Vec<String> {
+pub(super) fn summary(report: &StackReport<'_>) -> Vec<String> {
     let mut lines = vec![String::new()];
-    for fault in result.live.faults.iter().filter(|_| !result.probes.is_empty()) {
-        let stats = result.stats_during(fault);
+    for fault in report.faults.iter().filter(|_| !report.probes.is_empty()) {
+        let stats = fault.requests;
         lines.push(format!(
             "#{} {} {}: {} downtime, {} of {} requests failed",
             fault.number,
             fault.fault,
-            target_text(fault),
+            fault.target,
             duration_text(stats.downtime_us),
             stats.failed,
             stats.total
         ));
     }
     lines.extend(
-        advise(result)
+        report
+            .advice
             .iter()
             .map(|advice| format!("advice: {}", advice.finding)),
     );
-    for criterion in result.criteria() {
+    for criterion in &report.criteria {
         let (name, measured) = (criterion.name.to_lowercase(), &criterion.measured);
         lines.push(if criterion.is_met {
             format!("ok: {name}: {measured}")
@@ -48,18 +45,16 @@ pub(super) fn summary(result: &StackRunResult) -> Vec<String> {
     }
     lines.push(format!(
         "{}: {} in {}",
-        verdict(result.has_passed()),
-        result.stack,
-        result.scenario
+        verdict(report.has_passed),
+        report.stack,
+        report.scenario
     ));
     lines
 }
 
-/// Renders the HTML report of a run. `replay` is the command that repeats the run.
-pub(super) fn render(result: &StackRunResult, replay: &str) -> Markup {
-    let managers = result.live.nodes.iter().filter(|node| node.manager).count();
-    let workers = result.live.nodes.len() - managers;
-    let has_passed = result.has_passed();
+/// Renders the HTML report of a run.
+pub(super) fn render(report: &StackReport<'_>) -> Markup {
+    let has_passed = report.has_passed;
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -67,29 +62,29 @@ pub(super) fn render(result: &StackRunResult, replay: &str) -> Markup {
                 meta charset="utf-8";
                 meta name="viewport" content="width=device-width, initial-scale=1";
                 meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'";
-                title { (verdict(has_passed)) ": " (result.stack) " in " (result.scenario) }
+                title { (verdict(has_passed)) ": " (report.stack) " in " (report.scenario) }
                 style { (PreEscaped(STYLE)) }
             }
             body {
                 header {
-                    h1 { (badge(has_passed)) " " (result.stack) span class="muted" { " / " (result.scenario) } }
+                    h1 { (badge(has_passed)) " " (report.stack) span class="muted" { " / " (report.scenario) } }
                     p class="muted" {
-                        "Bulkhead chaos report · " (count(result.live.faults.len(), "fault")) " in "
-                        (duration_text(result.live.elapsed_us)) " · "
-                        (count(managers, "manager")) " and " (count(workers, "worker"))
+                        "Bulkhead chaos report · " (count(report.faults.len(), "fault")) " in "
+                        (duration_text(report.elapsed_us)) " · "
+                        (count(report.managers, "manager")) " and " (count(report.workers, "worker"))
                     }
                 }
-                @if !result.probes.is_empty() { (totals(result)) }
-                section { h2 { "Timeline" } div class="scroll" { (chart::render(result)) } }
-                (advice(result))
-                (criteria(result))
-                (faults(result))
-                (errors(result))
-                @if let Some(check) = &result.check {
+                @if !report.probes.is_empty() { (totals(report)) }
+                section { h2 { "Timeline" } div class="scroll" { (chart::render(report.samples)) } }
+                (advice(report))
+                (criteria(report))
+                (faults(report))
+                (errors(report))
+                @if let Some(check) = report.check {
                     section { h2 { "Check" } pre { "$ " (check.command) "\n" (check.output) } }
                 }
-                (nodes(result))
-                section { h2 { "Repeat this run" } pre { (replay) } }
+                (nodes(report.samples))
+                section { h2 { "Repeat this run" } pre { (report.replay) } }
             }
         }
     }
@@ -112,22 +107,11 @@ fn count(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-fn target_text(fault: &FaultRecord) -> String {
-    let (nodes, target) = (fault.describe_nodes(), fault.target.to_string());
-    if nodes.is_empty() {
-        "all nodes".to_owned()
-    } else if nodes == target {
-        nodes
-    } else {
-        format!("{nodes} ({target})")
-    }
-}
-
-fn totals(result: &StackRunResult) -> Markup {
-    let stats = result.stats();
+fn totals(report: &StackReport<'_>) -> Markup {
+    let stats = report.requests;
     let totals = [
         (
-            duration_text(result.longest_downtime_us()),
+            duration_text(report.longest_downtime_us),
             "longest downtime".to_owned(),
         ),
         (
@@ -147,13 +131,13 @@ fn totals(result: &StackRunResult) -> Markup {
     }
 }
 
-fn advice(result: &StackRunResult) -> Markup {
+fn advice(report: &StackReport<'_>) -> Markup {
     // Findings with the same effect and the same fix share a box.
-    let mut groups: Vec<Vec<StackResilienceAdvice>> = Vec::new();
-    for advice in advise(result) {
+    let mut groups: Vec<Vec<&StackResilienceAdvice>> = Vec::new();
+    for advice in &report.advice {
         let is_same =
             |other: &StackResilienceAdvice| other.effect == advice.effect && other.fix == advice.fix;
-        match groups.iter().position(|group| is_same(&group[0])) {
+        match groups.iter().position(|group| is_same(group[0])) {
             Some(at) => groups[at].push(advice),
             None => groups.push(vec![advice]),
         }
@@ -163,7 +147,7 @@ fn advice(result: &StackRunResult) -> Markup {
             section {
                 h2 { "Advice" }
                 @for group in &groups {
-                    @let advice = &group[0];
+                    @let advice = group[0];
                     div class="advice" {
                         @for member in group { h3 { (member.finding) } }
                         p {
@@ -180,13 +164,13 @@ fn advice(result: &StackRunResult) -> Markup {
     }
 }
 
-fn criteria(result: &StackRunResult) -> Markup {
+fn criteria(report: &StackReport<'_>) -> Markup {
     html! {
         section {
             h2 { "Criteria" }
             table {
                 tr { th { "Result" } th { "Criterion" } th { "Measured" } th { "Required" } }
-                @for criterion in result.criteria() {
+                @for criterion in &report.criteria {
                     tr {
                         td { (badge(criterion.is_met)) }
                         td { (criterion.name) }
@@ -199,7 +183,7 @@ fn criteria(result: &StackRunResult) -> Markup {
     }
 }
 
-fn faults(result: &StackRunResult) -> Markup {
+fn faults(report: &StackReport<'_>) -> Markup {
     html! {
         section {
             h2 { "Faults" }
@@ -210,13 +194,13 @@ fn faults(result: &StackRunResult) -> Markup {
                         th class="number" { (heading) }
                     }
                 }
-                @for fault in &result.live.faults {
-                    @let stats = result.stats_during(fault);
+                @for fault in &report.faults {
+                    @let stats = fault.requests;
                     @let class = if stats.failed > 0 { "number bad" } else { "number" };
                     tr {
                         td { (fault.number) }
-                        td { (fault.fault.to_string()) }
-                        td { (target_text(fault)) }
+                        td { (fault.fault) }
+                        td { (fault.target) }
                         td class="number" { (duration_text(fault.start_us)) }
                         td class="number" { (duration_text(fault.end_us.saturating_sub(fault.start_us))) }
                         td class=(class) { (optional_duration_text((stats.total > 0).then_some(stats.downtime_us))) }
@@ -233,23 +217,15 @@ fn faults(result: &StackRunResult) -> Markup {
     }
 }
 
-fn errors(result: &StackRunResult) -> Markup {
-    let mut counts: BTreeMap<(usize, &str), usize> = BTreeMap::new();
-    for request in &result.requests {
-        if let Some(error) = &request.error {
-            *counts.entry((request.probe, error.as_str())).or_default() += 1;
-        }
-    }
-    let mut counts = Vec::from_iter(counts);
-    counts.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
+fn errors(report: &StackReport<'_>) -> Markup {
     html! {
-        @if !counts.is_empty() {
+        @if !report.errors.is_empty() {
             section {
                 h2 { "Most frequent errors" }
                 table {
                     tr { th { "Probe" } th { "Error" } th class="number" { "Requests" } }
-                    @for ((probe, error), count) in counts.into_iter().take(MAX_ERRORS) {
-                        tr { td { (result.probes[probe]) } td { (error) } td class="number" { (count) } }
+                    @for row in &report.errors {
+                        tr { td { (row.probe) } td { (row.error) } td class="number" { (row.requests) } }
                     }
                 }
             }
@@ -277,7 +253,8 @@ mod tests {
     #[test]
     fn html_chaos_report_shows_the_result_and_the_downtime_of_each_fault() {
         let result = run(&[("kill", "worker-1", 10..20)], 10..22);
-        let page = render(&result, "bulkhead chaos run failover").into_string();
+        let report = StackReport::new(&result, "bulkhead chaos run failover");
+        let page = render(&report).into_string();
         for part in [
             "<title>FAILED: shop",
             ">12.0 s</td>",
@@ -287,7 +264,7 @@ mod tests {
         ] {
             assert!(page.contains(part), "{part}");
         }
-        let summary = summary(&result).join("\n");
+        let summary = summary(&report).join("\n");
         assert!(
             summary.contains("failed: longest downtime: 12.0 s (required: at most 5.0 s)"),
             "{summary}"
@@ -320,7 +297,7 @@ mod tests {
             status: text(),
             output: text(),
         });
-        let page = render(&result, ATTACK).into_string();
+        let page = render(&StackReport::new(&result, ATTACK)).into_string();
         assert!(page.contains("&lt;script&gt;") && !page.contains("<script"));
         assert!(
             !page.contains("src=") && !page.contains("href="),

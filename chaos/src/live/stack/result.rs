@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bulkhead_proto::wire::ServiceSpec;
+use serde::Serialize;
 
 use super::check::CheckCommandResult;
 use super::probe::{ProbeRequest, REQUEST_INTERVAL};
@@ -35,7 +36,7 @@ pub(super) struct StackRunResult {
 }
 
 /// Success and latency statistics for a set of requests to the probed URLs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct RequestStats {
     pub(super) total: usize,
     pub(super) failed: usize,
@@ -47,7 +48,7 @@ pub(super) struct RequestStats {
 }
 
 /// A condition that a fault injection run must meet in order to pass.
-#[derive(Debug)]
+#[derive(Debug, Serialize)]
 pub(super) struct PassCriterion {
     pub(super) name: &'static str,
     pub(super) measured: String,
