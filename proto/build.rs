@@ -7,8 +7,9 @@ use std::path::PathBuf;
 use prost::Message as _;
 use prost_types::field_descriptor_proto::{Label, Type};
 
-const FILES: [&str; 17] = [
+const FILES: [&str; 18] = [
     "object",
+    "fault",
     "health",
     "metrics",
     "trust",

@@ -13,6 +13,7 @@ pub mod describe;
 pub mod dns;
 mod docker_syntax;
 pub mod egress;
+pub mod fault;
 pub mod feature;
 pub mod grant;
 pub mod ids;

@@ -5,6 +5,7 @@ mod advertise;
 pub(crate) mod cert_renewal;
 pub mod config;
 mod error;
+mod faults;
 mod health_endpoint;
 pub(crate) mod key_store;
 pub(crate) mod local_api;

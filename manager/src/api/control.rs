@@ -497,6 +497,14 @@ impl Service for ControlService {
         self.change(request, Kind::Service, update).await
     }
 
+    async fn inject_fault(
+        &self,
+        request: Request<wire::InjectFaultRequest>,
+    ) -> ControlResult<wire::InjectFaultResponse> {
+        let (caller, request) = split(request)?;
+        self.run_fault(&caller, request).await.map(Response::new)
+    }
+
     async fn rebalance_services(
         &self,
         request: Request<wire::RebalanceServicesRequest>,

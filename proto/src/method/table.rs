@@ -174,6 +174,7 @@ impl Method {
             | M::ControlCreateUser | M::ControlUpdateUser | M::ControlRemoveUser
             | M::ControlCreateLoginToken => users(ADMIN, B::MANAGE),
             M::ControlCommitGroups | M::ControlUpdateGroup => users(ADMIN, B::MANAGE),
+            M::ControlInjectFault => users(ADMIN, B::SCAN),
             M::ControlOperateNode | M::ControlRebootNode => users(ADMIN, B::STREAM),
             M::ControlSyncMachines | M::ControlClaimInstance => users(InCluster(Permission::Provision), B::SCAN),
             // The holder of the recovery key can read every secret in the next backup, which users must not.

@@ -234,6 +234,7 @@ fn open_server(
         jobs: JobQueue::default(),
         pending_starts: Vec::new(),
         pauses: Vec::new(),
+        faults: crate::server::InjectedFaults::default(),
         children,
         handover: ProxyUpgradeDeadlines::default(),
         shutdown_reported: false,

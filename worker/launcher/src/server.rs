@@ -46,6 +46,7 @@ const REQUEST_BATCH_SIZE: usize = 64;
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(20);
 
 mod disk_guard;
+mod faults;
 mod handover;
 mod pauses;
 mod pressure;
@@ -56,6 +57,7 @@ mod usage;
 mod work;
 
 pub(crate) use disk_guard::DiskGuard;
+pub(crate) use faults::InjectedFaults;
 pub(crate) use handover::ProxyUpgradeDeadlines;
 use pauses::{TaskPauseDuration, VolumeWritePause};
 use shutdown::LauncherPhase;
@@ -148,6 +150,7 @@ pub(crate) struct LauncherServer {
     pub(crate) pending_starts: Vec<PendingTaskStart>,
     /// The copies in progress during which no task may write to a volume.
     pub(crate) pauses: Vec<VolumeWritePause>,
+    pub(crate) faults: InjectedFaults,
     /// The worker and the proxies, in the order of [`ChildDaemonKind::ALL`].
     pub(crate) children: [ChildDaemon; 3],
     pub(crate) handover: ProxyUpgradeDeadlines,
@@ -226,6 +229,7 @@ impl LauncherServer {
             self.jobs.deadline(),
             start_or_stop,
             self.handover.earliest(),
+            self.faults.next_end(),
             self.pauses.iter().filter_map(VolumeWritePause::next_check).min(),
         ];
         let controls = self.tasks.values().filter_map(|task| task.control.as_ref());
@@ -247,6 +251,7 @@ impl LauncherServer {
         self.relieve_pressure();
         self.run_jobs();
         self.advance_pauses();
+        self.end_faults(clock::monotonic());
         self.start_verified_tasks();
         self.clean_up();
         self.children.iter_mut().for_each(ChildDaemon::flush);
@@ -307,6 +312,15 @@ impl LauncherServer {
             | Request::SetDestinations { ref task, .. }
             | Request::AppendLog { ref task, .. }
             | Request::DeniedTraffic { ref task } => self.forward_to_supervisor(requester, task, &request),
+            Request::InjectFault {
+                task,
+                fault,
+                duration_ms,
+            } => self.inject_fault(&task, fault, duration_ms),
+            Request::EndFaults => {
+                self.end_faults(Duration::MAX);
+                Ok(Some(LauncherReply::Done))
+            }
             Request::ConnectWorkerAndProxy => {
                 if requester.kind == ChildDaemonKind::Worker {
                     self.begin_handover();
@@ -461,6 +475,7 @@ mod tests {
             (Request::MeasureTasks { after: None }, false),
             (Request::Probe, false),
             (Request::EndProxy, false),
+            (Request::EndFaults, false),
             (Request::ShutdownReported, false),
         ] {
             assert_eq!(

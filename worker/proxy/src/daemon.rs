@@ -319,7 +319,7 @@ impl ProxyState {
     }
 }
 
-/// Answers a query about this proxy. Returns `None` for a query that only the worker can answer.
+/// Answers a query about this proxy, or injects a fault. Returns `None` for a query that only the worker can answer.
 fn report(mesh: &ServiceMesh, query: &Query) -> Option<Report> {
     match query {
         Query::Metrics(_) => {
@@ -338,6 +338,7 @@ fn report(mesh: &ServiceMesh, query: &Query) -> Option<Report> {
                 ..Default::default()
             }))
         }
+        Query::Fault(order) => Some(Report::Fault(mesh.faults.inject(order.fault.as_ref()?))),
         Query::Usage(_) => None,
     }
 }

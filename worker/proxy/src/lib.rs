@@ -13,6 +13,7 @@ mod balancer;
 mod budget;
 mod daemon;
 mod dns;
+mod faults;
 mod forward_proxy;
 mod handover;
 mod handshake;

@@ -11,6 +11,7 @@ mod socket_pool;
 mod tunnel_pool;
 
 use crate::balancer::LoadBalancer;
+use crate::faults::TrafficFaults;
 use crate::forward_proxy::ForwardProxy;
 use crate::handover::HostListeningSockets;
 use crate::identity::WorkloadIdentityStore;
@@ -68,6 +69,7 @@ pub(crate) struct ServiceMesh {
     pub(crate) inbound_tunnels: InboundTunnels,
     pub(crate) stats: TrafficCounters,
     pub(crate) forward_proxy: ForwardProxy,
+    pub(crate) faults: Arc<TrafficFaults>,
 }
 
 impl ServiceMesh {
@@ -96,6 +98,7 @@ impl ServiceMesh {
             inbound_tunnels: InboundTunnels::default(),
             stats: TrafficCounters::default(),
             forward_proxy,
+            faults: Arc::default(),
         })
     }
 

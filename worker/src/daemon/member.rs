@@ -6,6 +6,7 @@ use crate::agent::trust::WorkerTrustStore;
 use crate::agent::{AgentError, AgentMessage, MeshSupport, WorkerAgent};
 use crate::daemon::advertise;
 use crate::daemon::cert_renewal;
+use crate::daemon::faults::ActiveTrafficFaults;
 use crate::daemon::health_endpoint::{self, NodeHealth};
 use crate::daemon::key_store::KeyStore;
 use crate::daemon::local_api::{ClusterMembershipState, LocalApiCommand, ProgressSender};
@@ -70,6 +71,7 @@ pub(crate) struct JoinedWorker {
     pub(crate) serves_published_ports: watch::Sender<bool>,
     /// The queue of queries on the latest connection to the proxy. It closes with that connection.
     pub(crate) proxy_queries: watch::Sender<Option<mpsc::Sender<ProxyQuery>>>,
+    pub(crate) traffic_faults: ActiveTrafficFaults,
 }
 
 /// Runs until the node has left the cluster or a component fails. If the node has just joined, `joined`
@@ -92,6 +94,7 @@ pub(crate) async fn run(
         candidate_addresses: watch::Sender::new(node.config.join.iter().cloned().collect()),
         serves_published_ports: watch::Sender::default(),
         proxy_queries: watch::Sender::default(),
+        traffic_faults: ActiveTrafficFaults::default(),
         node,
         key_store,
     });
@@ -233,7 +236,7 @@ async fn spawn_components(
         identities: member.identities.clone(),
         availability: watch::Sender::default(),
         runtime: node.runtime.clone(),
-        trust,
+        trust: trust.clone(),
         init: node.init.clone(),
         stats_requests: count,
         queries,
@@ -281,6 +284,7 @@ async fn spawn_components(
     components.spawn(monitor.run(agent.inventory.subscribe()).map(Ok));
     let reporter = Arc::new(NodeReporter {
         member: member.clone(),
+        trust,
         usage,
         inventory: agent.inventory.subscribe(),
         proxy_config: agent.proxy_config.subscribe(),

@@ -1,8 +1,10 @@
 //! Answers the queries for this node's usage, metrics and daemon logs, from a manager or from `--metrics-address`.
+//! A manager also sends injected faults as queries.
 
 use crate::agent::TaskInventory;
+use crate::agent::trust::WorkerTrustStore;
 use crate::daemon::member::JoinedWorker;
-use crate::daemon::{NodeContext, WorkerError, proxy_client};
+use crate::daemon::{NodeContext, WorkerError, faults, proxy_client};
 use crate::metrics::{self, DaemonHealth};
 use crate::session::PendingQuery;
 use crate::usage::UsageReader;
@@ -26,6 +28,7 @@ const MAX_CONCURRENT_QUERIES: usize = 8;
 #[derive(Debug)]
 pub(super) struct NodeReporter {
     pub(super) member: Arc<JoinedWorker>,
+    pub(super) trust: WorkerTrustStore,
     pub(super) usage: UsageReader,
     pub(super) inventory: watch::Receiver<TaskInventory>,
     pub(super) proxy_config: watch::Receiver<Option<Arc<ProxyConfig>>>,
@@ -66,7 +69,17 @@ impl NodeReporter {
                 )),
             },
             Query::DaemonLogs(_) => Ok(Report::DaemonLogs(self.daemon_logs().await)),
+            Query::Fault(order) => faults::inject(&self.member, &self.trust, order, self.needs_proxy())
+                .await
+                .map(Report::Fault),
         }
+    }
+
+    fn needs_proxy(&self) -> bool {
+        self.proxy_config
+            .borrow()
+            .as_deref()
+            .is_some_and(proxy_client::needs_proxy)
     }
 
     /// Returns the metrics of the worker and the proxy in the text format.
@@ -78,13 +91,8 @@ impl NodeReporter {
         }
         let proxy_text = match proxy {
             Some(Report::Metrics(text)) => Some(text),
-            Some(Report::Usage(_) | Report::DaemonLogs(_)) | None => None,
+            Some(Report::Usage(_) | Report::DaemonLogs(_) | Report::Fault(_)) | None => None,
         };
-        let needs_proxy = self
-            .proxy_config
-            .borrow()
-            .as_deref()
-            .is_some_and(proxy_client::needs_proxy);
         let health = DaemonHealth {
             has_session: self.member.connected.borrow().is_some(),
             certificate_expiry_ms: self
@@ -94,7 +102,7 @@ impl NodeReporter {
                 .current()
                 .certificate
                 .not_after_ms(),
-            is_proxy_up: (needs_proxy || proxy_text.is_some()).then_some(proxy_text.is_some()),
+            is_proxy_up: (self.needs_proxy() || proxy_text.is_some()).then_some(proxy_text.is_some()),
         };
         let mut scrape = Scrape::default();
         scrape.process(DaemonKind::Worker);

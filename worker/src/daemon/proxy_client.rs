@@ -28,7 +28,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 
 /// Delay before reconnecting after the proxy could not be reached.
@@ -122,6 +122,7 @@ async fn serve_proxy(
     let (sender, mut queries) = mpsc::channel(1);
     member.proxy_queries.send_replace(Some(sender));
     let (mut last_query, mut replies) = (0, BTreeMap::<u64, oneshot::Sender<Report>>::new());
+    let mut faults = member.traffic_faults.remaining(Instant::now());
     loop {
         let (number, message) = tokio::select! {
             biased;
@@ -132,6 +133,7 @@ async fn serve_proxy(
                 let Some(list) = list else { continue };
                 (0, To::Identities(list))
             }
+            Some(fault) = async { faults.pop() } => (0, To::Query(NodeQuery { query: Some(fault) })),
             changed = carried.changed() => {
                 changed.map_err(io::Error::other)?;
                 let carried = carried.borrow_and_update().clone();

@@ -116,6 +116,8 @@ impl SimTaskLauncher {
             | Request::SetDestinations { .. }
             | Request::DeniedTraffic { .. }
             | Request::Logs { .. }
+            | Request::InjectFault { .. }
+            | Request::EndFaults
             | Request::MeasureTasks { .. }
             | Request::MeasureVolume { .. }
             | Request::Inspect { .. } => {

@@ -5,6 +5,7 @@ pub(crate) mod default_limits;
 pub(crate) mod discovery;
 pub(crate) mod egress;
 pub(crate) mod exec;
+pub(crate) mod faults;
 pub(crate) mod log_merge;
 pub(crate) mod logs;
 pub(crate) mod networks;

@@ -54,6 +54,8 @@ pub const MAX_ALLOWLIST_ENTRIES: usize = 32;
 pub const MAX_ALLOWLIST_PATH_BYTES: usize = 255;
 /// Maximum time for which one copy of a volume may pause tasks.
 pub const MAX_PAUSE_TIMEOUT_MS: u64 = 3_600_000;
+/// Maximum duration of an injected fault.
+pub const MAX_FAULT_DURATION_MS: u64 = 600_000;
 /// Maximum number of tasks in one `List` reply. Use `after` to request the next page.
 pub const LIST_PAGE_SIZE: usize = 200;
 /// Maximum number of tasks on one node, including those that have exited. It is limited by the number of host uid ranges
@@ -138,6 +140,18 @@ pub enum Request {
         /// The signal to send.
         signal: TaskSignal,
     },
+    /// Injects a fault into a running task. The fault ends after the duration, or when the launcher exits. Reply:
+    /// [`LauncherReply::Done`].
+    InjectFault {
+        /// The task's id.
+        task: TaskId,
+        /// The fault.
+        fault: TaskFault,
+        /// The duration, at most [`MAX_FAULT_DURATION_MS`].
+        duration_ms: u64,
+    },
+    /// Ends all injected faults. Reply: [`LauncherReply::Done`].
+    EndFaults,
     /// Creates unconnected sockets in the task's network namespace, for connecting to 127.0.0.1. Reply:
     /// [`LauncherReply::Sockets`] with `count` descriptors.
     Sockets {
@@ -305,6 +319,15 @@ pub enum LauncherEvent {
     },
     /// The host is shutting down. The launcher stops all tasks, and the worker must not start another.
     HostShutdown,
+}
+
+/// A fault that lasts for some time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum TaskFault {
+    /// Freezes the task's processes.
+    Pause,
+    /// Uses up the free space of the task's writable volumes that have a size. Fails if it has none.
+    FillVolumes,
 }
 
 /// The signal with which the launcher stops a task.

@@ -68,6 +68,11 @@ impl DiskGuard {
         self.reserve.held() > 0 || !self.layer_bytes.is_empty() || !self.ledger.is_idle()
     }
 
+    /// Returns whether a task must stay frozen until its owner's turn, which thaws it.
+    pub(super) fn holds(&self, task: &TaskRecord) -> bool {
+        self.writers.contains_key(&task.task) && !self.ledger.turn().includes(task.owner())
+    }
+
     /// Fails if a task would write to a volume without a size or to a layer on the disk, and its owner has filled the
     /// disk. Otherwise allocates the reserve before such a task can.
     pub(super) fn admit(&mut self, spec: &TaskSpec, has_layer_on_disk: bool) -> Result<(), LauncherError> {
@@ -256,7 +261,13 @@ impl LauncherServer {
             if is_ending || (turn.includes(task.record.owner()) && !is_copied) {
                 writer.is_frozen = false;
                 task.paused.stop(clock::monotonic());
-                if let Some(Err(error)) = task.record.groups.freezer().map(|freezer| freezer.thaw()) {
+                // The end of an injected pause thaws the task.
+                let freezer = task
+                    .record
+                    .groups
+                    .freezer()
+                    .filter(|_| is_ending || !self.faults.has_frozen(id));
+                if let Some(Err(error)) = freezer.map(|freezer| freezer.thaw()) {
                     tracing::error!(task.id = %id, %error, "could not resume a paused task");
                 }
             }

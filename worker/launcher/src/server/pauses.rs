@@ -184,7 +184,9 @@ impl LauncherServer {
             if self.pauses.iter().any(|pause| pause.has_frozen(id)) {
                 continue;
             }
-            if let Err(error) = crate::safe_fs::ignore_not_found(freezer.thaw()) {
+            if !self.faults.has_frozen(id)
+                && let Err(error) = crate::safe_fs::ignore_not_found(freezer.thaw())
+            {
                 tracing::error!(task.id = %id, %error, "could not resume a paused task");
             }
             if let Some(task) = self.tasks.get_mut(id) {

@@ -94,6 +94,7 @@ impl LauncherServer {
         name: &str,
         requester: Option<RequestReplyAddress>,
     ) -> HandlerResult {
+        self.faults.release(name);
         if !self.volumes.path(name).exists() {
             return Ok(Some(LauncherReply::Done));
         }

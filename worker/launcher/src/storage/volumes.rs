@@ -12,6 +12,8 @@ use crate::sandbox::mounts::UNINITIALIZED_MODE;
 use crate::storage::layers::create_image_owned_dirs;
 use crate::storage::reserve::check_reserve;
 use bulkhead_launcher_protocol::message::{LauncherError, TaskId, TaskSpec, VolumeId, VolumeSpace};
+use rustix::fs::{FallocateFlags, Mode, OFlags};
+use rustix::io::Errno;
 use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -146,6 +148,23 @@ impl VolumeStore {
             used_bytes: used_blocks.saturating_mul(space.f_frsize),
             size_bytes: (used_blocks + space.f_bavail).saturating_mul(space.f_frsize),
         }))
+    }
+
+    /// Allocates all free space of a volume's own file system to an unlinked file, and returns that file. The node's disk
+    /// is not affected, because the volume is preallocated. Returns `None` if the volume has no size limit.
+    pub(crate) fn fill(&self, name: &str) -> io::Result<Option<OwnedFd>> {
+        let file = self.path(name).join(DISK_FILE);
+        if !file.exists() {
+            return Ok(None);
+        }
+        let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+        let root = disk::mount(&file)?;
+        let filler = rustix::fs::openat(&root, ".", flags, Mode::RUSR | Mode::WUSR)?;
+        // ext4 keeps the blocks that it has allocated when it runs out of space.
+        match rustix::fs::fallocate(&filler, FallocateFlags::empty(), 0, fs::metadata(&file)?.len()) {
+            Ok(()) | Err(Errno::NOSPC) => Ok(Some(filler)),
+            Err(error) => Err(error.into()),
+        }
     }
 
     /// Removes what remains of a volume's directory after its content, in the subdirectory `root`, has been deleted.

@@ -44,6 +44,8 @@ impl TaskSupervisor {
         }
         if self.kill_at.take_if(|at| clock::monotonic() >= *at).is_some() {
             self.process.signal(Signal::KILL);
+            // The task may have been paused since its stop signal. In cgroup v1, a frozen process does not die.
+            self.thaw_task();
         }
         if is_ready(&self.signals) {
             self.handle_sigterm();

@@ -252,6 +252,11 @@ pub(crate) trait ProxiedStreamEndpoint: DuplexIo {
         Poll::Ready(Ok(()))
     }
 
+    /// Waits until no injected fault cuts this side off.
+    fn poll_reachable(&mut self, _: &mut Context<'_>) -> Poll<()> {
+        Poll::Ready(())
+    }
+
     /// Reads the next chunk of about `size` bytes. An empty chunk means end of stream.
     fn poll_read_chunk(
         &mut self,
@@ -409,12 +414,16 @@ pub(crate) async fn relay(
         ready!(sent);
         received.map(io::Result::Ok)
     });
-    let result = tokio::select! {
+    let result: io::Result<()> = tokio::select! {
         biased;
         () = revoked => Err(io::ErrorKind::PermissionDenied.into()),
         result = both => result,
     };
     ends.has_failed = result.is_err();
+    // A reset does not cross a cut, but a revocation never waits.
+    if result.is_err_and(|error| error.kind() != io::ErrorKind::PermissionDenied) {
+        poll_fn(|cx| ends.client.poll_reachable(cx)).await;
+    }
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use crate::address;
 use crate::balancer::{Backend, LoadBalancer};
+use crate::faults::{FaultableDatagrams, FaultableStream};
 use crate::handshake::WaitingClientConnection;
 use crate::inbound::application::ApplicationConnection;
 use crate::inbound::authorize::{InboundConnection, TaskSocket, wait_for_table};
@@ -58,7 +59,13 @@ impl ServiceMesh {
         balancer: &Mutex<LoadBalancer>,
         permit: &Arc<ConnectionPermit>,
     ) -> Result<(), io::ErrorKind> {
-        let started = Instant::now();
+        let (started, edge) = (Instant::now(), self.edge_of(from));
+        if let Some(edge) = &edge
+            && let Err(error) = self.faults.hold_connection(edge).await
+        {
+            client.refuse();
+            return Err(error);
+        }
         let (_lease, connection) = match self.pick_replica::<ApplicationConnection>(from, balancer).await {
             Ok(picked) => picked,
             Err(error) => {
@@ -66,7 +73,9 @@ impl ServiceMesh {
                 return Err(error);
             }
         };
-        self.record_connect(from, started.elapsed());
+        if let Some(edge) = &edge {
+            self.stats.metrics.pair(edge).record_connect(started.elapsed());
+        }
         let accepted = match &connection {
             BackendConnection::Local(_) => client.accept(permit).await,
             // The replica can fill the stream's window while the client delays its handshake.
@@ -74,9 +83,10 @@ impl ServiceMesh {
                 server.buffer_during(permit, pin!(client.accept(permit))).await
             }
         };
-        let Some(mut client) = accepted else {
+        let Some(client) = accepted else {
             return Ok(());
         };
+        let mut client = FaultableStream::new(client, &self.faults, edge, permit);
         match connection {
             BackendConnection::Local(inbound) => inbound.proxy(client, permit).await,
             BackendConnection::Remote(server) => {
@@ -90,27 +100,26 @@ impl ServiceMesh {
         Ok(())
     }
 
-    /// Records how long a task waited for a replica. The wait of an external client is not recorded.
-    fn record_connect(&self, from: ConnectionOrigin, duration: Duration) {
+    /// Returns the services between which a task's traffic flows, or `None` for an external client.
+    fn edge_of(&self, from: ConnectionOrigin) -> Option<ServiceGraphEdge> {
         let ConnectionOrigin::Task { task, to } = from else {
-            return;
+            return None;
         };
         let table = self.table();
-        if let (Ok(routes), Some(target)) = (table.task_routes(task), table.resolve_target(task, to)) {
-            let edge = ServiceGraphEdge::new(&routes.service, target.service, to.port());
-            self.stats.metrics.pair(&edge).record_connect(duration);
-        }
+        let (routes, target) = (table.task_routes(task).ok()?, table.resolve_target(task, to)?);
+        Some(ServiceGraphEdge::new(&routes.service, target.service, to.port()))
     }
 
     /// Connects a UDP flow to a replica and relays its datagrams. Fails only if no replica accepts the flow.
     pub(crate) async fn proxy_udp(
         &self,
-        mut client: impl udp::DatagramEndpoint,
+        client: impl udp::DatagramEndpoint,
         from: ConnectionOrigin,
         balancer: &Mutex<LoadBalancer>,
         permit: &Arc<ConnectionPermit>,
     ) -> Result<(), io::ErrorKind> {
         let (_lease, connection) = self.pick_replica(from, balancer).await?;
+        let mut client = FaultableDatagrams::new(client, &self.faults, self.edge_of(from), permit);
         let relayed = match connection {
             BackendConnection::Local(inbound) => inbound.relay(&mut client, permit).await,
             BackendConnection::Remote(stream) => {

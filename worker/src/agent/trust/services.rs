@@ -223,6 +223,12 @@ impl WorkerTrustStore {
         self.bind_volume(volume, &request.volume_name)
     }
 
+    /// Returns whether a manager may use up the free space of volumes. That can truncate the files of a signed service, and
+    /// nothing signed tells a worker that its cluster allows fault injection.
+    pub(crate) fn allows_filling_volumes(&self) -> bool {
+        self.level().is_some_and(|level| level < TrustLevel::Services)
+    }
+
     fn check_unaltered(&self, task: &TaskAssignment) -> Result<(), TrustDenial> {
         let is_same = self.with_bindings(|bindings| bindings.has_started_as(task.task, fingerprint(task)))?;
         is_same.then_some(()).ok_or(TrustDenial::Altered)

@@ -237,7 +237,7 @@ pub(crate) fn own_report(
             }],
             ..Default::default()
         })),
-        Some(Query::Usage(_)) | None => Err(check::invalid(
+        Some(Query::Usage(_) | Query::Fault(_)) | None => Err(check::invalid(
             "query",
             "a manager reports only its metrics and its logs",
         )),
@@ -276,7 +276,9 @@ fn validate_metrics(report: Report) -> Result<String, String> {
             "its metrics exceed {} bytes",
             limits::MAX_NODE_METRICS_BYTES
         )),
-        Report::Usage(_) | Report::DaemonLogs(_) => Err("it sent a different report".to_owned()),
+        Report::Usage(_) | Report::DaemonLogs(_) | Report::Fault(_) => {
+            Err("it sent a different report".to_owned())
+        }
     }
 }
 

@@ -86,7 +86,9 @@ async fn query(
     let report = timeout_at(deadline, service.query_worker(node, query)).await;
     match report.map_err(|_| "the worker did not respond in time")?? {
         Report::Usage(report) => Ok(report),
-        Report::Metrics(_) | Report::DaemonLogs(_) => Err("the worker sent another kind of report".into()),
+        Report::Metrics(_) | Report::DaemonLogs(_) | Report::Fault(_) => {
+            Err("the worker sent another kind of report".into())
+        }
     }
 }
 

@@ -170,6 +170,14 @@ fn trust_level_below_services_allows_unsigned_specs_and_exec() {
 }
 
 #[test]
+fn fault_fills_volumes_only_below_the_level_services() {
+    assert!(node(TrustLevel::Images).1.allows_filling_volumes());
+    assert!(!node(TrustLevel::Services).1.allows_filling_volumes());
+    let directory = tempdir().expect("a directory");
+    assert!(!WorkerTrustStore::open(directory.path(), None).allows_filling_volumes());
+}
+
+#[test]
 fn exec_and_copy_into_a_task_require_a_signed_spec_that_allows_exec() {
     let (_directory, trust) = node(TrustLevel::Services);
     for way in [None, Some(Way::In("/".into()))] {
