@@ -26,6 +26,7 @@ mod record;
 mod relay;
 mod report;
 mod scenario;
+mod services;
 pub(crate) mod stack;
 mod temporary;
 mod tolerance;

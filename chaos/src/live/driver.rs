@@ -17,14 +17,14 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::campaign::StopFlag;
 use super::cluster::{ClusterBackend, LiveCluster};
-use super::fault::{FaultAction, FaultScope, FaultTarget, LiveFault, ScheduledFault};
+use super::fault::{FaultAction, FaultScope, FaultSettings, FaultTarget, LiveFault, ScheduledFault};
 use super::journal::{FaultUndoJournal, ProcessStateBeforeFault, UndoAction};
 use super::judge::FaultRecord;
 use super::links::{self, FaultTargetAndClusterSize, Links, NetworkFault, RelayRedirectRule};
 use super::record::{ChaosRunEventKind, ChaosRunRecorder};
 use super::relay::{self, TrafficImpairment};
 use super::watch::sample;
-use super::{latency, progress};
+use super::{latency, progress, services};
 use crate::client::{ControlApiClient, RPC_TIMEOUT, rotate_root_request, update_node_request};
 
 /// Interval between polls of the daemons.
@@ -49,6 +49,7 @@ const DRIVER_CLIENT_NUMBER: u64 = 1_000;
 struct ActiveFault {
     number: usize,
     fault: LiveFault,
+    settings: FaultSettings,
     nodes: Vec<usize>,
     until: Instant,
     /// The numbers of the undo log entries that revert the fault.
@@ -75,6 +76,8 @@ pub(super) struct LiveFaultInjector<'a> {
     pub(super) record: &'a ChaosRunRecorder,
     client: ControlApiClient,
     on_failure: InjectionFailure,
+    /// The stack to which the services in the schedule belong.
+    pub(super) stack: String,
     links: Links,
     /// The nftables script currently applied to each node.
     applied: Vec<String>,
@@ -121,6 +124,7 @@ impl<'a> LiveFaultInjector<'a> {
             next_sample: Instant::now(),
             next_poll: Instant::now(),
             polls: 0,
+            stack: String::new(),
             on_failure,
             cluster,
             journal,
@@ -228,7 +232,12 @@ impl<'a> LiveFaultInjector<'a> {
             .filter(|active| active.fault.adds_latency())
         {
             active.tasks.shutdown().await;
-            latency::start(&self.cluster.namespaces(), &self.client.rng, &mut active.tasks)?;
+            latency::start(
+                &self.cluster.namespaces(),
+                &active.settings,
+                &self.client.rng,
+                &mut active.tasks,
+            )?;
         }
         Ok(())
     }
@@ -240,7 +249,7 @@ impl<'a> LiveFaultInjector<'a> {
             self.record.observations().leader.map(|(at, _)| at),
         );
         let is_target = |at: &usize| match target {
-            _ if fault.scope == FaultScope::All => false,
+            _ if !fault.scope.has_target() => false,
             FaultTarget::Leader => Some(*at) == leader,
             FaultTarget::Follower => nodes[*at].manager && Some(*at) != leader,
             FaultTarget::Manager | FaultTarget::AllManagers => nodes[*at].manager,
@@ -263,6 +272,7 @@ impl<'a> LiveFaultInjector<'a> {
         let mut active = ActiveFault {
             number,
             fault,
+            settings: scheduled.settings.clone(),
             nodes: self.resolve(fault, &scheduled.target),
             until: Instant::now() + scheduled.lasts,
             undo: Vec::new(),
@@ -270,18 +280,19 @@ impl<'a> LiveFaultInjector<'a> {
             tasks: JoinSet::new(),
         };
         let start_us = self.record.now_us();
-        let injected = if active.nodes.is_empty() && fault.scope != FaultScope::All {
+        let injected = if active.nodes.is_empty() && fault.scope.has_target() {
             Err(anyhow::anyhow!(
                 "no node currently matches the fault target {}",
                 scheduled.target
             ))
         } else {
-            self.inject(&mut active).await
+            self.inject(&mut active, scheduled.lasts).await
         };
         let mut done = FaultRecord {
             number,
             fault,
             target: scheduled.target.clone(),
+            settings: scheduled.settings.clone(),
             affected: BTreeSet::new(),
             nodes: self.cluster.names(active.nodes.clone()),
             same_side: self.cluster.names(self.same_side_nodes(&active)),
@@ -308,7 +319,7 @@ impl<'a> LiveFaultInjector<'a> {
                 done.end_us = u64::MAX;
                 self.active.push(active);
             }
-            format!("#{number} {fault} {}", done.describe_nodes())
+            format!("#{number} {fault} {}", done.describe_affected())
         };
         self.done.push(done);
         Ok(line)
@@ -337,17 +348,22 @@ impl<'a> LiveFaultInjector<'a> {
     }
 
     /// Applies a fault to the network, to the cluster or to each target node.
-    async fn inject(&mut self, active: &mut ActiveFault) -> anyhow::Result<()> {
+    async fn inject(&mut self, active: &mut ActiveFault, lasts: Duration) -> anyhow::Result<()> {
         let layout = FaultTargetAndClusterSize {
             target: active.nodes.first().copied().unwrap_or_default(),
             managers: self.cluster.managers(),
             nodes: self.cluster.nodes.len(),
         };
-        let cut = match active.fault.action {
+        let mut cut = match active.fault.action {
             FaultAction::Partition(cut) => cut(&layout),
             FaultAction::Impair(impairment) => self.start_relays(active, layout, impairment).await?,
             FaultAction::AddLatency => {
-                return latency::start(&self.cluster.namespaces(), &self.client.rng, &mut active.tasks);
+                return latency::start(
+                    &self.cluster.namespaces(),
+                    &active.settings,
+                    &self.client.rng,
+                    &mut active.tasks,
+                );
             }
             FaultAction::SaturateCpus => return saturate_cpus(&mut active.tasks),
             FaultAction::RotateRoot => {
@@ -356,6 +372,17 @@ impl<'a> LiveFaultInjector<'a> {
                     .send_to_any_manager(async |control| control.rotate_root(request.clone()).await)
                     .await;
             }
+            FaultAction::Service(kind) => {
+                let fault = active.settings.to_service_fault(kind, lasts, &self.stack);
+                let lasts = Box::pin(services::inject(self.managers_by_health()?, fault)).await?;
+                active.until = Instant::now() + lasts; // by then, the workers have ended it
+                return Ok(());
+            }
+            FaultAction::Redeploy => {
+                let name = active.settings.service.as_deref().unwrap_or_default();
+                let managers = self.managers_by_health()?;
+                return Box::pin(services::redeploy(managers, &self.stack, name)).await;
+            }
             _ => {
                 for at in active.nodes.clone() {
                     self.inject_at_node(active, at).await?;
@@ -363,6 +390,9 @@ impl<'a> LiveFaultInjector<'a> {
                 return self.set_clocks(active);
             }
         };
+        if let Some(loss) = active.settings.loss {
+            cut.lost_share = loss.share();
+        }
         self.links.insert(active.number, cut);
         self.apply()
     }
@@ -419,6 +449,8 @@ impl<'a> LiveFaultInjector<'a> {
             | FaultAction::Impair(_)
             | FaultAction::AddLatency
             | FaultAction::SaturateCpus
+            | FaultAction::Service(_)
+            | FaultAction::Redeploy
             | FaultAction::RotateRoot => {} // not per-node faults
         }
         Ok(())
@@ -540,6 +572,16 @@ impl<'a> LiveFaultInjector<'a> {
         anyhow::bail!("no manager accepted the request: {last}")
     }
 
+    /// Returns clients for all managers. Those with an active fault come last.
+    fn managers_by_health(&mut self) -> anyhow::Result<Vec<Control>> {
+        let mut order = Vec::from_iter(0..self.client.managers.count());
+        order.sort_by_key(|at| self.active.iter().any(|fault| fault.nodes.contains(at)));
+        order
+            .into_iter()
+            .map(|at| self.client.managers.control(at))
+            .collect()
+    }
+
     /// Applies a clock skew fault to all processes of the target nodes, including processes that started
     /// after the previous call.
     fn set_clocks(&mut self, active: &mut ActiveFault) -> anyhow::Result<()> {
@@ -648,6 +690,10 @@ impl<'a> LiveFaultInjector<'a> {
     /// rules, runs its undo log entries, and restarts the nodes that it stopped.
     async fn revert(&mut self, mut active: ActiveFault) -> anyhow::Result<()> {
         active.tasks.shutdown().await; // no process gets SIGSTOP after this
+        if matches!(active.fault.action, FaultAction::Service(_)) && Instant::now() < active.until {
+            // Only a run that stops reverts a fault early, so the other faults may end too.
+            Box::pin(services::end_all(self.managers_by_health()?)).await;
+        }
         if active.fault.is_network_fault() {
             self.links.remove(&active.number);
             self.apply()?;

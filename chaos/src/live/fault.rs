@@ -5,19 +5,33 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
+use bulkhead_proto::wire::{FaultKind, ServiceFault};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use super::links::{self, FaultTargetAndClusterSize, NetworkFault};
 use super::relay::TrafficImpairment;
+use super::scenario::{Percent, ScenarioDuration};
 
 /// The nodes to which a kind of fault applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FaultScope {
     /// The whole cluster. The fault takes no target.
     All,
+    /// A service of the stack, on whichever nodes it runs. The fault takes no target.
+    Service,
     Node,
     Manager,
     Worker,
+}
+
+impl FaultScope {
+    /// Returns whether the fault is injected into the nodes that its target selects.
+    pub(super) fn has_target(self) -> bool {
+        match self {
+            Self::All | Self::Service => false,
+            Self::Node | Self::Manager | Self::Worker => true,
+        }
+    }
 }
 
 /// The change that a fault makes to the cluster. The change lasts until the fault is reverted, unless the
@@ -60,6 +74,10 @@ pub(super) enum FaultAction {
     RotateRoot,
     /// Drains the worker.
     Drain,
+    /// Asks the cluster for a fault in a service's tasks or traffic. The workers end it.
+    Service(FaultKind),
+    /// Starts a rolling update of a service, which the cluster completes on its own. There is nothing to revert.
+    Redeploy,
 }
 
 /// The worst effect that a fault may have on the nodes that it affects.
@@ -76,9 +94,12 @@ pub(super) enum FaultImpactOnNode {
 impl FaultAction {
     pub(super) fn effect(self) -> FaultImpactOnNode {
         match self {
-            Self::AddLatency | Self::SaturateCpus | Self::Starve | Self::RotateRoot => {
-                FaultImpactOnNode::Tolerated
-            }
+            Self::AddLatency
+            | Self::SaturateCpus
+            | Self::Starve
+            | Self::RotateRoot
+            | Self::Service(_)
+            | Self::Redeploy => FaultImpactOnNode::Tolerated,
             // A node with a skewed clock may reject the certificates of other nodes.
             Self::KillAgent
             | Self::Pause
@@ -110,6 +131,8 @@ impl FaultAction {
             Self::ExhaustDescriptors => "restoring the open file limit",
             Self::RotateRoot => "nothing: the rotation completes",
             Self::Drain => "reactivating the worker",
+            Self::Service(_) => "the workers",
+            Self::Redeploy => "nothing: the update completes",
         }
     }
 }
@@ -127,6 +150,10 @@ pub(crate) struct LiveFault {
 
 const fn fault(name: &'static str, scope: FaultScope, action: FaultAction) -> LiveFault {
     LiveFault { name, scope, action }
+}
+
+const fn service_fault(name: &'static str, kind: FaultKind) -> LiveFault {
+    fault(name, FaultScope::Service, FaultAction::Service(kind))
 }
 
 const HOUR: i32 = 3_600;
@@ -203,6 +230,13 @@ static FAULTS: &[LiveFault] = &[
     fault("starve", FaultScope::Node, FaultAction::Starve),
     fault("rotate-root", FaultScope::All, FaultAction::RotateRoot),
     fault("drain", FaultScope::Worker, FaultAction::Drain),
+    service_fault("kill-tasks", FaultKind::Kill),
+    service_fault("pause-tasks", FaultKind::Pause),
+    service_fault("fill-volumes", FaultKind::FillVolumes),
+    service_fault("delay-traffic", FaultKind::Delay),
+    service_fault("reset-traffic", FaultKind::Reset),
+    service_fault("cut-traffic", FaultKind::Cut),
+    fault("redeploy", FaultScope::Service, FaultAction::Redeploy),
 ];
 
 impl LiveFault {
@@ -214,7 +248,8 @@ impl LiveFault {
     /// Returns whether the fault is a one-time event, as opposed to a condition that lasts until it is reverted.
     pub(super) fn is_instantaneous(self) -> bool {
         match self.action {
-            FaultAction::KillAgent | FaultAction::RotateRoot => true,
+            FaultAction::KillAgent | FaultAction::RotateRoot | FaultAction::Redeploy => true,
+            FaultAction::Service(kind) => !kind.lasts(),
             FaultAction::Kill
             | FaultAction::Stop
             | FaultAction::LoseStore
@@ -237,6 +272,11 @@ impl LiveFault {
     /// Returns whether the fault delays the packets between all nodes.
     pub(super) fn adds_latency(self) -> bool {
         matches!(self.action, FaultAction::AddLatency)
+    }
+
+    /// Returns whether the fault drops a share of the packets between all nodes.
+    pub(super) fn loses_packets(self) -> bool {
+        self.adds_latency() || self.name == "loss"
     }
 
     /// Returns whether the fault requires managers with size-limited disks.
@@ -322,6 +362,55 @@ impl fmt::Display for FaultTarget {
     }
 }
 
+/// The keys of a scenario's fault that only some kinds of faults take.
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+pub(crate) struct FaultSettings {
+    /// The affected service, by its name in the stack file.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) service: Option<String>,
+    /// The service to which the affected traffic goes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) destination: Option<String>,
+    /// The number of affected tasks, or `None` for all.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) replicas: Option<u32>,
+    /// The time that is added to each round trip.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) delay: Option<ScenarioDuration>,
+    /// The share of the packets that is lost in each direction.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) loss: Option<Percent>,
+}
+
+impl FaultSettings {
+    /// Formats the affected services, such as `web to db`. Returns `None` for a fault of nodes.
+    pub(super) fn describe_services(&self) -> Option<String> {
+        let service = self.service.as_ref()?;
+        Some(match &self.destination {
+            Some(destination) => format!("{service} to {destination}"),
+            None => service.clone(),
+        })
+    }
+
+    /// Returns the fault for the cluster's API, with the names that the services have in `stack`.
+    pub(super) fn to_service_fault(&self, kind: FaultKind, lasts: Duration, stack: &str) -> ServiceFault {
+        let name = |name: Option<&str>| name.map(|name| service_name(stack, name)).unwrap_or_default();
+        ServiceFault {
+            kind: kind.into(),
+            service: name(self.service.as_deref()),
+            destination: name(self.destination.as_deref()),
+            duration_ms: whole_millis(lasts),
+            delay_ms: self.delay.map_or(0, |delay| whole_millis(delay.0)),
+            replicas: self.replicas.unwrap_or_default(),
+        }
+    }
+}
+
+/// Returns the name in the cluster of a service in a stack file.
+pub(super) fn service_name(stack: &str, name: &str) -> String {
+    format!("{stack}_{name}")
+}
+
 /// A fault with its start time, target and duration.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct ScheduledFault {
@@ -333,10 +422,16 @@ pub(crate) struct ScheduledFault {
     /// The duration of the fault.
     #[serde(rename = "for", serialize_with = "millis")]
     pub(crate) lasts: Duration,
+    #[serde(flatten)]
+    pub(crate) settings: FaultSettings,
+}
+
+fn whole_millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn millis<S: Serializer>(time: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_u64(u64::try_from(time.as_millis()).unwrap_or(u64::MAX))
+    serializer.serialize_u64(whole_millis(*time))
 }
 
 #[cfg(test)]
@@ -350,6 +445,7 @@ mod tests {
             fault: LiveFault::named("kill").expect("the fault exists"),
             target,
             lasts: std::time::Duration::ZERO,
+            settings: FaultSettings::default(),
         };
         let nodes = ["manager-1", "worker-1"].map(str::to_owned);
         for target in [

@@ -66,7 +66,10 @@ impl NodeDeploymentKind {
     pub(crate) fn unsupported_reason(self, fault: LiveFault) -> Option<&'static str> {
         use FaultInjectionPrerequisite::{Api, Disk, Network, Power, Processes};
         let access = match fault.action {
-            FaultAction::RotateRoot | FaultAction::Drain => Api,
+            FaultAction::RotateRoot
+            | FaultAction::Drain
+            | FaultAction::Service(_)
+            | FaultAction::Redeploy => Api,
             FaultAction::Kill | FaultAction::Stop => Power,
             FaultAction::LoseStore
             | FaultAction::KillAgent
@@ -95,7 +98,7 @@ impl NodeDeploymentKind {
             ),
             (Self::Remote, Power | Processes | Network) => Some(
                 "the nodes are neither in the cluster of `bulkhead dev` (check BULKHEAD_DEV_DIR) nor in \
-                 containers that `docker ps` lists, so only rotate-root and drain work",
+                 containers that `docker ps` lists, so only rotate-root, drain and the faults of services work",
             ),
         }
     }

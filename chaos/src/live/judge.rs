@@ -9,7 +9,7 @@ use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use serde::Serialize;
 
 use super::cluster::TargetClusterNode;
-use super::fault::{FaultAction, FaultTarget, LiveFault};
+use super::fault::{FaultAction, FaultSettings, FaultTarget, LiveFault};
 use super::micros;
 use super::record::{ChaosRunEventKind, ClusterObservations};
 use super::scenario::{ScenarioExpectations, ScenarioService};
@@ -33,6 +33,8 @@ pub(super) struct FaultRecord {
     pub(super) fault: LiveFault,
     /// The target of the fault as the scenario specifies it, such as `leader`.
     pub(super) target: FaultTarget,
+    #[serde(flatten)]
+    pub(super) settings: FaultSettings,
     /// The names of the nodes that the target resolved to. Empty for a cluster-wide fault.
     pub(super) nodes: Vec<String>,
     /// The nodes on the target's side of a partition.
@@ -54,8 +56,11 @@ pub(super) struct FaultRecord {
 }
 
 impl FaultRecord {
-    /// Formats the affected nodes, such as `manager-1, with worker-2`.
-    pub(super) fn describe_nodes(&self) -> String {
+    /// Formats the affected nodes or services, such as `manager-1, with worker-2` or `web to db`.
+    pub(super) fn describe_affected(&self) -> String {
+        if let Some(services) = self.settings.describe_services() {
+            return services;
+        }
         let nodes = self.nodes.join(", ");
         if self.same_side.is_empty() {
             nodes
@@ -298,6 +303,7 @@ mod tests {
                 number: 1,
                 fault: LiveFault::named(fault).expect("the fault exists"),
                 target: FaultTarget::Leader,
+                settings: FaultSettings::default(),
                 nodes: Vec::new(),
                 same_side: Vec::new(),
                 affected: affected.iter().map(|name| (*name).to_owned()).collect(),

@@ -21,12 +21,14 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
+use super::fault::FaultSettings;
+use super::scenario::Percent;
 use crate::rng::SimRng;
 
-/// The delay that the latency fault adds to each packet: half of the round-trip time between any two nodes.
-const ONE_WAY_DELAY: Duration = Duration::from_millis(150);
-/// The packet loss rate in each direction.
-const LOST_PERCENT: usize = 1;
+/// The default of the time that the latency fault adds to a round trip between any two nodes.
+const DEFAULT_DELAY: Duration = Duration::from_millis(300);
+/// The default packet loss rate in each direction.
+const DEFAULT_LOST_SHARE: f64 = 0.01;
 /// The default MTU of a TUN device.
 const MAX_PACKET_BYTES: usize = 1_500;
 /// The number of packets that one node may have in flight. The kernel drops further packets, as a router would.
@@ -40,9 +42,15 @@ struct DelayedPacket {
     bytes: Vec<u8>,
 }
 
+/// Returns the time that a latency fault adds to a round trip.
+pub(super) fn round_trip_delay(settings: &FaultSettings) -> Duration {
+    settings.delay.map_or(DEFAULT_DELAY, |delay| delay.0)
+}
+
 /// Delays all packets between `nodes` until the tasks that this function adds to `tasks` are dropped.
 pub(super) fn start(
     nodes: &[(Ipv4Addr, NetworkNamespace)],
+    settings: &FaultSettings,
     rng: &SimRng,
     tasks: &mut JoinSet<()>,
 ) -> anyhow::Result<()> {
@@ -57,7 +65,13 @@ pub(super) fn start(
     let devices = Arc::new(devices);
     for (address, _) in nodes {
         let (sender, receiver) = mpsc::channel(MAX_PACKETS_IN_FLIGHT);
-        tasks.spawn(receive(devices.clone(), *address, sender, rng.clone()));
+        tasks.spawn(receive(
+            devices.clone(),
+            *address,
+            sender,
+            settings.clone(),
+            rng.clone(),
+        ));
         tasks.spawn(deliver(devices.clone(), receiver));
     }
     for (address, namespace) in nodes {
@@ -75,18 +89,21 @@ async fn receive(
     devices: Arc<TunDevices>,
     source: Ipv4Addr,
     queue: mpsc::Sender<DelayedPacket>,
+    settings: FaultSettings,
     rng: SimRng,
 ) {
+    let lost_per_million = settings.loss.map_or(DEFAULT_LOST_SHARE, Percent::share) * 1e6;
     let (device, mut buffer) = (&devices[&source], [0; MAX_PACKET_BYTES]);
     while let Ok(length) = device
         .async_io(Interest::READABLE, |mut file| file.read(&mut buffer))
         .await
     {
         let packet = DelayedPacket {
-            due: Instant::now() + ONE_WAY_DELAY,
+            due: Instant::now() + round_trip_delay(&settings) / 2,
             bytes: buffer[..length].to_vec(),
         };
-        if !rng.percent(LOST_PERCENT) && queue.send(packet).await.is_err() {
+        let is_lost = (rng.below(1_000_000) as f64) < lost_per_million;
+        if !is_lost && queue.send(packet).await.is_err() {
             return;
         }
     }
@@ -131,7 +148,17 @@ mod tests {
             (address, namespace, socket.expect("bind a socket"))
         });
         let mut tasks = JoinSet::new();
-        start(&[(from, one), (to, other)], &SimRng::new(1, 1), &mut tasks).expect("start the delay");
+        let settings = FaultSettings {
+            delay: Some(crate::live::ScenarioDuration(2 * DEFAULT_DELAY)),
+            ..FaultSettings::default()
+        };
+        start(
+            &[(from, one), (to, other)],
+            &settings,
+            &SimRng::new(1, 1),
+            &mut tasks,
+        )
+        .expect("start the delay");
 
         let sent = Instant::now();
         for _ in 0..10 {
@@ -141,7 +168,7 @@ mod tests {
         receiver.set_read_timeout(limit).expect("set the timeout");
         let (_, source) = receiver.recv_from(&mut [0; 4]).expect("receive a packet");
         assert_eq!(source.ip(), from);
-        assert!(sent.elapsed() >= ONE_WAY_DELAY);
+        assert!(sent.elapsed() >= DEFAULT_DELAY);
 
         tasks.shutdown().await;
         let reverted = sender.send_to(b"ping", (to, 7_000));

@@ -8,8 +8,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use bulkhead_harness::PORT;
 
-/// The packet loss rate of the `loss` fault.
-const LOST_PERCENT: u32 = 20;
+/// The default packet loss rate of the `loss` fault.
+const DEFAULT_LOST_SHARE: f64 = 0.2;
 /// The nftables table that holds the rules for injected faults. Other tables are left unchanged.
 const TABLE: &str = "bulkhead_chaos";
 
@@ -24,12 +24,14 @@ pub(super) struct RelayRedirectRule {
 
 /// The effect of one fault on the network. Nodes are identified by index, and managers have the lowest
 /// indexes.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct NetworkFault {
     /// The `(from, to)` pairs whose packets are dropped.
     pub(super) drops: BTreeSet<(usize, usize)>,
     /// The nodes that lose some incoming packets.
     pub(super) lossy: BTreeSet<usize>,
+    /// The share of the packets that those nodes lose, from 0 to 1.
+    pub(super) lost_share: f64,
     /// The nodes that respond with TCP resets.
     pub(super) resets: BTreeSet<usize>,
     /// The connections that go through a relay.
@@ -138,6 +140,7 @@ pub(super) fn ring(layout: &FaultTargetAndClusterSize) -> NetworkFault {
 pub(super) fn lose(layout: &FaultTargetAndClusterSize) -> NetworkFault {
     NetworkFault {
         lossy: (0..layout.nodes).collect(),
+        lost_share: DEFAULT_LOST_SHARE,
         ..NetworkFault::default()
     }
 }
@@ -176,8 +179,12 @@ pub(super) fn script(links: &Links, node: usize, addresses: &[Ipv4Addr]) -> Stri
     if !blocked.is_empty() {
         input += &from(&blocked, "drop");
     }
-    if links.values().any(|cut| cut.lossy.contains(&node)) {
-        input += &from(&others, &format!("numgen random mod 100 < {LOST_PERCENT} drop"));
+    let lossy = links.values().filter(|cut| cut.lossy.contains(&node));
+    if let Some(share) = lossy.map(|cut| cut.lost_share).reduce(f64::max) {
+        input += &from(
+            &others,
+            &format!("numgen random mod 10000 < {:.0} drop", share * 1e4),
+        );
     }
     if links.values().any(|cut| cut.resets.contains(&node)) {
         input += &from(&others, "tcp flags & (syn | rst) == 0 reject with tcp reset");

@@ -10,7 +10,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use serde::Serialize;
 
-use super::fault::{FaultTarget, LiveFault, ScheduledFault};
+use super::fault::{FaultSettings, FaultTarget, LiveFault, ScheduledFault};
 use super::scenario::TimeoutPreset;
 
 /// The kinds of faults that a randomly generated scenario injects.
@@ -187,6 +187,7 @@ impl RandomFaultPlan {
                     fault,
                     target,
                     lasts,
+                    settings: FaultSettings::default(),
                 });
                 at += lasts;
             }

@@ -236,7 +236,7 @@ impl ChaosRunReport<'_> {
             let (of, undo) = match &record.skipped {
                 Some(why) => (format!("skipped: {why}"), "-"),
                 None if record.nodes.is_empty() => ("all".to_owned(), record.undo),
-                None => (record.describe_nodes(), record.undo),
+                None => (record.describe_affected(), record.undo),
             };
             let (of, gap) = (of.replace('|', "\\|"), record.gap_us.map_or("-".into(), millis));
             let number = record.number;

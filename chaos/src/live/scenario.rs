@@ -12,10 +12,10 @@ use anyhow::Context as _;
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
-use serde::{Deserialize, Deserializer, Serialize, de};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use super::RandomFaultPlan;
-use super::fault::{FaultTarget, LiveFault, ScheduledFault};
+use super::fault::{FaultSettings, FaultTarget, LiveFault, ScheduledFault};
 use validate::{validate, validate_workload};
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
@@ -32,8 +32,18 @@ fn parse_string<'de, D: Deserializer<'de>, T>(
 }
 
 /// A human-readable duration: `500ms`, `10s`, `1m 30s`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ScenarioDuration(pub(crate) Duration);
+
+impl Serialize for ScenarioDuration {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&match self.0.subsec_nanos() {
+            0 => format!("{}s", self.0.as_secs()),
+            nanos if nanos.is_multiple_of(1_000_000) => format!("{}ms", self.0.as_millis()),
+            nanos => format!("{}.{nanos:09}s", self.0.as_secs()),
+        })
+    }
+}
 
 impl<'de> Deserialize<'de> for ScenarioDuration {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -53,8 +63,14 @@ fn percent(text: &str) -> Option<f64> {
 }
 
 /// A percentage: `99.5%`.
-#[derive(Clone, Copy, Debug, PartialEq, PartialOrd, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
 pub(crate) struct Percent(f64);
+
+impl Serialize for Percent {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
 
 impl Percent {
     /// Returns the value as a fraction from 0 to 1.
@@ -85,6 +101,12 @@ impl<'de> Deserialize<'de> for Percent {
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Probability(f64);
 
+impl Serialize for Probability {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&self.0)
+    }
+}
+
 impl<'de> Deserialize<'de> for Probability {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let chance = |text: &str| {
@@ -110,7 +132,9 @@ impl<'de> Deserialize<'de> for Port {
 
 /// The services, faults and expectations of a fault injection run. They are read from a file or generated at
 /// random.
-#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
+///
+/// The JSON of a scenario for a stack is a valid scenario file. It omits `services`, which such a scenario does not have.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ChaosScenario {
     pub(super) name: String,
@@ -124,7 +148,7 @@ pub struct ChaosScenario {
     #[serde(default)]
     pub(super) seed: u64,
     pub(super) length: ScenarioDuration,
-    #[serde(default)]
+    #[serde(default, skip_serializing)]
     pub(super) services: Vec<ScenarioService>,
     /// The fault entries from the file, from which `schedule` is computed.
     #[serde(default)]
@@ -146,7 +170,7 @@ pub(crate) enum Workload {
 }
 
 /// The election and node timeouts of a new cluster.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum TimeoutPreset {
     /// The shortest allowed timeouts, with which even a short fault causes a failover.
@@ -166,7 +190,7 @@ impl TimeoutPreset {
 }
 
 /// The number of nodes in a cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ClusterSize {
     pub(crate) managers: u8,
@@ -296,17 +320,44 @@ impl TryFrom<ScenarioImageField> for ServiceImageSource {
 }
 
 /// One entry of a scenario file's `faults` list.
-#[derive(Clone, Debug, PartialEq, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ScenarioFaultEntry {
     fault: LiveFault,
+    #[serde(skip_serializing_if = "Option::is_none")]
     target: Option<FaultTarget>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    service: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    destination: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    replicas: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    delay: Option<ScenarioDuration>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    loss: Option<Percent>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     at: Option<ScenarioDuration>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     every: Option<ScenarioDuration>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     from: Option<ScenarioDuration>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     probability: Option<Probability>,
-    #[serde(rename = "for")]
+    #[serde(rename = "for", skip_serializing_if = "Option::is_none")]
     lasts: Option<ScenarioDuration>,
+}
+
+impl ScenarioFaultEntry {
+    fn settings(&self) -> FaultSettings {
+        FaultSettings {
+            service: self.service.clone(),
+            destination: self.destination.clone(),
+            replicas: self.replicas,
+            delay: self.delay,
+            loss: self.loss,
+        }
+    }
 }
 
 /// The conditions that a scenario file requires of a run, in addition to the invariants that every run
@@ -435,6 +486,7 @@ fn build_schedule(file: &ChaosScenario) -> Vec<ScheduledFault> {
                     target: entry.target.clone().unwrap_or_default(),
                     // A fault that would outlast the run is reverted at the end.
                     lasts: lasts.min(length.saturating_sub(at)),
+                    settings: entry.settings(),
                 });
             }
         }
@@ -495,6 +547,57 @@ expect: {success_rate: 99.5%, recovery: 2s, restarts: 0}
             "the schedule depends only on the seed"
         );
         assert!(scenario.schedule.is_sorted_by_key(|scheduled| scheduled.at));
+    }
+
+    #[test]
+    fn scenario_for_a_stack_is_the_same_after_it_is_written_and_read() {
+        let text = "
+name: services
+length: 1m
+faults:
+  - {at: 1s, fault: kill-tasks, service: db, replicas: 1}
+  - {at: 1500ms, fault: delay-traffic, service: web, destination: db, delay: 250ms, for: 2s}
+  - {every: 5s, probability: 50%, fault: latency, delay: 1500us, loss: 0.5%, for: 1s}
+  - {at: 9s, fault: redeploy, service: web}
+  - {at: 9s, fault: kill, target: worker-1, for: 1s}
+expect: {success_rate: 99.5%, downtime: 2s}
+";
+        let read =
+            |text: &str| ChaosScenario::parse_for(Workload::Stack, text, Path::new("x.yml")).expect(text);
+        let scenario = read(text);
+        assert_eq!(
+            read(&serde_json::to_string_pretty(&scenario).expect("JSON")),
+            scenario
+        );
+        parse(&text.replace("expect", "# expect")).expect_err("only a stack's services take faults");
+    }
+
+    #[test]
+    fn fault_is_rejected_if_a_key_is_missing_or_does_not_apply() {
+        for (fault, part) in [
+            ("kill-tasks", "requires a service"),
+            ("kill-tasks, service: db, target: worker", "takes no target"),
+            ("kill-tasks, service: db, replicas: 0", "`replicas` must be"),
+            ("cut-traffic, service: web, for: 1s", "requires a destination"),
+            ("cut-traffic, service: web, destination: db, for: 11m", "to 10m"),
+            (
+                "cut-traffic, service: web, destination: db, for: 1s, loss: 1%",
+                "takes no `loss`",
+            ),
+            (
+                "delay-traffic, service: web, destination: db, for: 1s",
+                "requires a delay",
+            ),
+            ("redeploy", "requires a service"),
+            ("rotate-root, service: web", "takes no `service`"),
+            ("loss, delay: 1s, for: 1s", "takes no `delay`"),
+            ("latency, delay: 11s, for: 1s", "at most 10s"),
+        ] {
+            let text = format!("{{name: x, length: 1h, faults: [{{at: 1s, fault: {fault}}}]}}");
+            let error =
+                ChaosScenario::parse_for(Workload::Stack, &text, Path::new("x.yml")).expect_err(fault);
+            assert!(error.to_string().contains(part), "{fault}: {error}");
+        }
     }
 
     #[test]

@@ -22,7 +22,7 @@ use anyhow::Context as _;
 use bulkhead_harness::client::{ManagerClients, retry_unavailable};
 use bulkhead_proto::object::current_spec;
 use bulkhead_proto::text::printable;
-use bulkhead_proto::wire::{Kind, ListItem, Service, ServiceSpec};
+use bulkhead_proto::wire::{Kind, ListItem, Service, ServiceSpec, UpdateState};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
@@ -33,7 +33,7 @@ pub(crate) use scenarios::{is_stack_scenario, load_scenario};
 use super::campaign::{NOT_REVERTED, StopFlag, test_cluster_timeouts};
 use super::cluster::{ClusterKind, LiveCluster};
 use super::driver::{InjectionFailure, LiveFaultInjector};
-use super::fault::validate_targets;
+use super::fault::{service_name, validate_targets};
 use super::journal::FaultUndoJournal;
 use super::judge::ChaosRunResult;
 use super::load_balancer::{LoadBalancer, published_ports};
@@ -144,6 +144,7 @@ impl StackChaosTest {
         self.validate_faults(&cluster)?;
         let stack = self.deploy(&cluster).await?;
         let services = read_specs(&cluster, &stack).await?;
+        self.validate_services(&stack, &services)?;
 
         let record = Arc::new(ChaosRunRecorder::begin(&cluster.nodes));
         let mut watchers = JoinSet::new();
@@ -170,6 +171,7 @@ impl StackChaosTest {
         let seed = self.scenario.seed;
         let mut driver =
             LiveFaultInjector::new(&mut cluster, journal, &record, seed, InjectionFailure::Abort)?;
+        driver.stack.clone_from(&stack);
         if let Some(problem) = wait_until_ready(&driver, &stack, &prober, stop).await? {
             anyhow::bail!("the stack is not ready, so no fault was injected: {problem}");
         }
@@ -228,6 +230,18 @@ impl StackChaosTest {
         );
         cluster.hosting().check(&self.scenario.schedule)?;
         validate_targets(&self.scenario.schedule, &cluster.names(0..cluster.nodes.len()))
+    }
+
+    /// Fails if a fault names a service that the stack does not have.
+    fn validate_services(&self, stack: &str, services: &[ServiceSpec]) -> anyhow::Result<()> {
+        let settings = self.scenario.schedule.iter().map(|scheduled| &scheduled.settings);
+        for name in settings.flat_map(|settings| settings.service.iter().chain(&settings.destination)) {
+            anyhow::ensure!(
+                services.iter().any(|spec| spec.name == service_name(stack, name)),
+                "stack {stack} has no service {name}: a fault must name a service as the stack file does"
+            );
+        }
+        Ok(())
     }
 
     /// Runs `bulkhead stack deploy` in the user's terminal, and returns the stack's name.
@@ -380,6 +394,13 @@ async fn cluster_problem(managers: &mut ManagerClients, stack: &str) -> Option<S
         Ok(listed) => listed,
         Err(error) => return Some(format!("the services cannot be listed: {error:#}")),
     };
+    for (item, spec) in members(&listed, stack) {
+        let update = item.of::<Service>().and_then(|service| service.update.as_ref());
+        if update.is_some_and(|update| matches!(update.state(), UpdateState::Updating | UpdateState::Paused))
+        {
+            return Some(format!("the update of {} has not finished", spec.name));
+        }
+    }
     let mut services = members(&listed, stack).into_iter();
     let (item, spec) =
         services.find(|(item, spec)| spec.schedule.is_none() && item.running + item.done < item.desired)?;

@@ -62,6 +62,10 @@ fn handle_connection(mut connection: TcpStream, descriptors: &[i32]) -> std::io:
     let (status, kind, body) = match path.as_str() {
         "/" => ("200 OK", "text/plain", greeting()),
         "/health" => ("200 OK", "text/plain", "ok\n".to_owned()),
+        "/append" => match append_to_volume() {
+            Ok(()) => ("200 OK", "text/plain", "ok\n".to_owned()),
+            Err(error) => ("507 Insufficient Storage", "text/plain", format!("{error}\n")),
+        },
         "/inspect" => ("200 OK", "application/json", inspect::inspect(descriptors) + "\n"),
         "/caller" => (
             "200 OK",
@@ -107,6 +111,14 @@ fn handle_connection(mut connection: TcpStream, descriptors: &[i32]) -> std::io:
     );
     connection.write_all(head.as_bytes())?;
     connection.write_all(body.as_bytes())
+}
+
+fn append_to_volume() -> std::io::Result<()> {
+    let mut file = std::fs::File::options()
+        .create(true)
+        .append(true)
+        .open("/data/appended")?;
+    file.write_all(&[1; 16 << 10])
 }
 
 fn greeting() -> String {

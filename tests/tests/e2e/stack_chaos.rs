@@ -110,3 +110,68 @@ fn replicated_stack_serves_every_request_while_the_leader_fails_over_with_the_de
     assert!(term() > before, "no leader was elected");
     cluster.secret("after", b"the new leader commits");
 }
+
+/// The run never ends a fault of a service itself, so the recovery shows that the workers do.
+#[test]
+fn each_fault_of_a_service_fails_requests_and_ends_by_itself() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::with_fast_failover(1, 1);
+    if cluster
+        .ok("node inspect worker-1")
+        .contains("volumes cannot have a size limit")
+    {
+        return;
+    }
+    cluster.pack("web:1");
+    let port = free_port();
+    let stack = format!(
+        "
+name: shop
+volumes: {{data: {{driver_opts: {{size: 64m}}}}}}
+services:
+  web: {{image: 'web:1', ports: ['{port}:80']}}
+  db: {{image: 'web:1', restart: always, volumes: ['data:/data']}}
+"
+    );
+    let scenario = "
+name: services
+length: 12s
+faults:
+  - {at: 0s, fault: delay-traffic, service: web, destination: db, delay: 2s, for: 1s}
+  - {at: 2s, fault: reset-traffic, service: web, destination: db, for: 1s}
+  - {at: 3500ms, fault: cut-traffic, service: web, destination: db, for: 2s}
+  - {at: 6s, fault: pause-tasks, service: db, for: 2s}
+  - {at: 9s, fault: fill-volumes, service: db, for: 1s}
+  - {at: 11s, fault: redeploy, service: web}
+  - {at: 11s, fault: kill-tasks, service: db}
+";
+    std::fs::write(cluster.directory().join("stack.yml"), stack).expect("write the stack file");
+    std::fs::write(cluster.directory().join("scenario.yml"), scenario).expect("write the scenario");
+    cluster.ok("stack deploy -c stack.yml");
+    let before = ["shop_web", "shop_db"].map(|service| (service, cluster.pids(service)));
+
+    let mut command =
+        cluster.command("chaos run -c stack.yml --probe-timeout 1s --min-success-rate 0% scenario.yml");
+    let probe = format!("{{url: 'http://localhost:{port}/relay/db:80/append', method: POST}}");
+    CommandOutput::run(command.args(["--probe", &probe]), b"").success();
+
+    let report = std::fs::read(cluster.directory().join("chaos-report.json")).expect("the report exists");
+    let report: serde_json::Value = serde_json::from_slice(&report).expect("the report is JSON");
+    for fault in &report["faults"].as_array().expect("a list of faults")[..5] {
+        assert!(fault["requests"]["failed"].as_u64() > Some(0), "{fault}");
+    }
+    for (service, pids) in before {
+        assert_ne!(
+            cluster.pids(service),
+            pids,
+            "the task of {service} was not replaced"
+        );
+    }
+    let audit = cluster.ok("audit --format json");
+    assert!(
+        audit.contains("cut the traffic to shop_db for 2000 ms"),
+        "{audit}"
+    );
+}

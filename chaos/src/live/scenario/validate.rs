@@ -3,12 +3,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use bulkhead_proto::wire::FaultKind;
+
 use super::{
     ChaosScenario, MAX_SCHEDULED_FAULTS, ScenarioDuration, ScenarioFaultEntry, ScenarioService, Workload,
 };
 use crate::live::fault::{FaultAction, FaultScope, FaultTarget, TARGETS};
 
 const MAX_LENGTH: Duration = Duration::from_secs(24 * 60 * 60);
+/// The longest round trip between nodes.
+const MAX_LATENCY: Duration = Duration::from_secs(10);
 const MAX_FAULT_ENTRIES: usize = 1_000;
 const MAX_SERVICES: usize = 32;
 const MAX_REPLICAS: u32 = 1_000;
@@ -57,7 +61,13 @@ pub(super) fn validate_workload(file: &ChaosScenario, workload: Workload) -> Vec
     );
     let expect = &file.expect;
     let rules = match workload {
-        Workload::Services => [
+        Workload::Services => vec![
+            (
+                file.faults
+                    .iter()
+                    .any(|entry| entry.fault.scope == FaultScope::Service),
+                "faults: the faults of services apply only to a stack; name its file with -c",
+            ),
             (
                 expect.success_rate.is_some()
                     && file.services.iter().all(|service| service.publish.is_none()),
@@ -72,7 +82,7 @@ pub(super) fn validate_workload(file: &ChaosScenario, workload: Workload) -> Vec
                 "faults: the targets each-worker and each-node apply only to a stack; name its file with -c",
             ),
         ],
-        Workload::Stack => [
+        Workload::Stack => vec![
             (
                 !file.services.is_empty(),
                 "services: remove this key, because the services come from the stack file",
@@ -147,7 +157,8 @@ fn validate_fault(entry: &ScenarioFaultEntry, length: Duration) -> Vec<String> {
     }
     match (&entry.target, entry.fault.scope) {
         (Some(_), FaultScope::All) => wrong("affects the whole cluster and takes no target"),
-        (None, FaultScope::All) => {}
+        (Some(_), FaultScope::Service) => wrong("affects a service and takes no target"),
+        (None, FaultScope::All | FaultScope::Service) => {}
         (None, _) => wrong(&format!("requires a target: {TARGETS}")),
         (
             Some(FaultTarget::Worker | FaultTarget::EachWorker | FaultTarget::EachNode),
@@ -171,6 +182,59 @@ fn validate_fault(entry: &ScenarioFaultEntry, length: Duration) -> Vec<String> {
         .is_some_and(|every| occurrences(every) > MAX_SCHEDULED_FAULTS as u128)
     {
         wrong("occurs too often");
+    }
+    all.extend(validate_settings(entry));
+    all
+}
+
+/// Checks the keys that only some faults take.
+fn validate_settings(entry: &ScenarioFaultEntry) -> Vec<String> {
+    let fault = entry.fault;
+    let kind = match fault.action {
+        FaultAction::Service(kind) => Some(kind),
+        _ => None,
+    };
+    let is_of_service = fault.scope == FaultScope::Service;
+    let keys = [
+        ("service", entry.service.is_some(), is_of_service),
+        (
+            "destination",
+            entry.destination.is_some(),
+            kind.is_some_and(FaultKind::affects_traffic),
+        ),
+        (
+            "replicas",
+            entry.replicas.is_some(),
+            kind.is_some_and(FaultKind::affects_tasks),
+        ),
+        (
+            "delay",
+            entry.delay.is_some(),
+            fault.adds_latency() || kind == Some(FaultKind::Delay),
+        ),
+        ("loss", entry.loss.is_some(), fault.loses_packets()),
+    ];
+    let unexpected = keys
+        .into_iter()
+        .filter(|(_, is_set, applies)| *is_set && !applies);
+    let mut all = Vec::from_iter(unexpected.map(|(key, ..)| format!("takes no `{key}`")));
+    if entry.replicas == Some(0) {
+        all.push("`replicas` must be at least 1".to_owned());
+    }
+    if fault.adds_latency() && entry.delay.is_some_and(|delay| delay.0 > MAX_LATENCY) {
+        all.push("`delay` must be at most 10s".to_owned());
+    }
+    if is_of_service && entry.service.is_none() {
+        all.push("requires a service".to_owned());
+    }
+    if let Some(kind) = kind.filter(|_| all.is_empty()) {
+        let lasts = entry.lasts.unwrap_or_default().0;
+        let problem = entry
+            .settings()
+            .to_service_fault(kind, lasts, "")
+            .validate()
+            .err();
+        all.extend(problem.map(str::to_owned));
     }
     all
 }

@@ -3,12 +3,13 @@
 
 use std::collections::BTreeSet;
 
-use bulkhead_proto::wire::{RestartCondition, ServiceSpec};
+use bulkhead_proto::wire::{FaultKind, RestartCondition, ServiceSpec};
 use serde::Serialize;
 
 use super::result::{RequestStats, StackRunResult, duration_text};
-use crate::live::fault::FaultAction;
+use crate::live::fault::{FaultAction, FaultScope};
 use crate::live::judge::FaultRecord;
+use crate::live::{latency, micros};
 
 /// The increase in request latency above which the report gives advice about a slow network.
 const NOTABLE_SLOWDOWN_US: u64 = 500_000;
@@ -54,7 +55,7 @@ pub(super) fn advise(result: &StackRunResult) -> Vec<StackResilienceAdvice> {
         .live
         .faults
         .iter()
-        .filter(|fault| !explained.contains(&fault.number));
+        .filter(|fault| !explained.contains(&fault.number) && fault.fault.scope != FaultScope::Service);
     let worst = unexplained.max_by_key(|fault| downtime_us(fault));
     all.extend(worst.filter(|fault| downtime_us(fault) > 0).map(|fault| StackResilienceAdvice {
         finding: "Requests failed although every service kept a replica".to_owned(),
@@ -63,6 +64,10 @@ pub(super) fn advise(result: &StackRunResult) -> Vec<StackResilienceAdvice> {
               Give the connections between services a timeout, and retry requests that are safe to repeat. Add a \
               `healthcheck`, so that a new task receives requests only when it is ready.",
     }));
+    let mut findings = BTreeSet::new();
+    let harmful = result.live.faults.iter().filter(|fault| downtime_us(fault) > 0);
+    let of_services = harmful.filter_map(|fault| service_failure(result, fault));
+    all.extend(of_services.filter(|advice| findings.insert(advice.finding.clone())));
     all.extend(slowdown(result));
     all.extend(lost_state(result));
     all
@@ -89,8 +94,36 @@ fn unavailable_as(fault: &FaultRecord) -> Option<&'static str> {
         | FaultAction::SkewClock(_)
         | FaultAction::ExhaustDescriptors
         | FaultAction::Starve
+        | FaultAction::Service(_)
+        | FaultAction::Redeploy
         | FaultAction::RotateRoot => None,
     }
+}
+
+/// Returns the advice for a fault of a service during which requests failed, or `None` for any other fault.
+fn service_failure(result: &StackRunResult, fault: &FaultRecord) -> Option<StackResilienceAdvice> {
+    let services = fault.settings.describe_services()?;
+    let fix = match fault.fault.action {
+        FaultAction::Service(FaultKind::Kill | FaultKind::Reset) => {
+            "Make the clients reconnect, and retry the requests that are safe to repeat."
+        }
+        FaultAction::Service(FaultKind::Pause | FaultKind::Delay | FaultKind::Cut) => {
+            "Give the clients a timeout for connecting and for each request, and a response for when it expires."
+        }
+        FaultAction::Service(FaultKind::FillVolumes) => {
+            "Check that the service rejects the writes that it cannot store, and recovers without a restart."
+        }
+        FaultAction::Redeploy => {
+            "Add a `healthcheck`, finish open requests on SIGTERM, and run two replicas or set \
+             `deploy.update_config.order: start-first`."
+        }
+        _ => return None,
+    };
+    Some(StackResilienceAdvice {
+        finding: format!("Requests failed after {} of {services}", fault.fault),
+        effect: effect(result, fault),
+        fix,
+    })
 }
 
 /// Returns the nodes on which a service had tasks when a fault started.
@@ -196,7 +229,8 @@ fn slowdown(result: &StackRunResult) -> Option<StackResilienceAdvice> {
     (during_us > before_us + NOTABLE_SLOWDOWN_US).then(|| StackResilienceAdvice {
         finding: "Requests need several round trips between nodes".to_owned(),
         effect: format!(
-            "With a round-trip time of 300 ms, the latency rose from a median of {} to a p99 of {}.",
+            "With a round-trip time of {}, the latency rose from a median of {} to a p99 of {}.",
+            duration_text(micros(latency::round_trip_delay(&fault.settings))),
             duration_text(before_us),
             duration_text(during_us)
         ),

@@ -92,7 +92,7 @@ impl StackTestTimelineChart<'_> {
 
     fn faults(&self, height: u64) -> Markup {
         let title =
-            |fault: &FaultRecord| format!("{} {} {}", fault.number, fault.fault, fault.nodes.join(", "));
+            |fault: &FaultRecord| format!("{} {} {}", fault.number, fault.fault, fault.describe_affected());
         let faults = &self.result.live.faults;
         html! {
             text class="heading" x="0" y="42" { "Faults" }

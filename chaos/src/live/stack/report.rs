@@ -12,6 +12,7 @@ use super::advice::{StackResilienceAdvice, advise};
 use super::check::CheckCommandResult;
 use super::page;
 use super::result::{PassCriterion, RequestStats, StackRunResult};
+use crate::live::fault::FaultSettings;
 use crate::live::judge::FaultRecord;
 
 /// The version of the JSON format. It increases when a field is removed or changes its meaning.
@@ -51,6 +52,8 @@ pub(super) struct FaultOutcome {
     pub(super) number: usize,
     pub(super) fault: String,
     pub(super) target: String,
+    #[serde(flatten)]
+    settings: FaultSettings,
     pub(super) start_us: u64,
     pub(super) end_us: u64,
     pub(super) requests: RequestStats,
@@ -71,6 +74,7 @@ impl<'a> StackReport<'a> {
             number: fault.number,
             fault: fault.fault.to_string(),
             target: target_text(fault),
+            settings: fault.settings.clone(),
             start_us: fault.start_us,
             end_us: fault.end_us,
             requests: result.stats_during(fault),
@@ -147,10 +151,10 @@ pub(super) fn paths(page: &Path) -> [PathBuf; 3] {
 }
 
 fn target_text(fault: &FaultRecord) -> String {
-    let (nodes, target) = (fault.describe_nodes(), fault.target.to_string());
+    let (nodes, target) = (fault.describe_affected(), fault.target.to_string());
     if nodes.is_empty() {
         "all nodes".to_owned()
-    } else if nodes == target {
+    } else if nodes == target || !fault.fault.scope.has_target() {
         nodes
     } else {
         format!("{nodes} ({target})")

@@ -224,7 +224,7 @@ pub(super) mod tests {
 
     use super::*;
     use crate::live::cluster::TargetClusterNode;
-    use crate::live::fault::{FaultTarget, LiveFault};
+    use crate::live::fault::{FaultSettings, FaultTarget, LiveFault};
 
     pub(in crate::live::stack) const SECOND: u64 = 1_000_000;
 
@@ -254,6 +254,7 @@ pub(super) mod tests {
                 number,
                 fault: LiveFault::named(name).expect("the fault exists"),
                 target: FaultTarget::Worker,
+                settings: FaultSettings::default(),
                 nodes: vec![(*node).to_owned()],
                 same_side: Vec::new(),
                 affected: [(*node).to_owned()].into(),
