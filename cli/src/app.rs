@@ -282,8 +282,12 @@ fn prompt_for_passphrase(question: &str) -> Result<Passphrase, CliError> {
     Passphrase::new(&line.map_err(|_| passphrase::missing())?)
 }
 
-/// Builds the single-threaded runtime for a command.
+/// Builds the runtime for a command. The command runs on the caller's thread, where it can block on a pager or a prompt.
+/// Its connections run on another thread, because a manager closes a connection that does not respond to pings.
 pub(crate) fn runtime() -> Result<tokio::runtime::Runtime, CliError> {
-    let built = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let built = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build();
     built.or_error(Code::Internal, "runtime", "check the limit on open files")
 }

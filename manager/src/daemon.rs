@@ -20,6 +20,7 @@ mod member;
 mod metrics_endpoint;
 mod readmit;
 mod recover;
+mod silence;
 mod stage;
 mod standby;
 pub(crate) mod task_group;

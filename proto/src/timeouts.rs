@@ -87,6 +87,12 @@ impl HeartbeatTimeouts {
     pub fn session(node: Duration) -> Duration {
         node * 3 / 5
     }
+
+    /// Returns the time without progress after which a manager closes any connection, and with it the streams that it
+    /// relays. It is longer than the node timeout, because a command cannot continue on another connection.
+    pub fn connection(node: Duration) -> Duration {
+        node + Duration::from_secs(5)
+    }
 }
 
 /// A timeout that is outside its allowed range.

@@ -10,10 +10,11 @@ use std::time::Duration;
 use bulkhead_identity::LocalConnection;
 use bulkhead_identity::key_file::{KeyFile, ManagerKeyFileState};
 use bulkhead_identity::tls::{self, ExpectedServerIdentity, Incoming};
-use bulkhead_identity::{Certificate, PeerIdentity, PinnedKeys};
+use bulkhead_identity::{Certificate, ConnectInfo, PeerIdentity, PinnedKeys};
 use bulkhead_platform::error::error_chain;
 use bulkhead_platform::grpc::{UnaryRequestCheckLayer, traced_server};
-use bulkhead_platform::net::NetworkListener;
+use bulkhead_platform::net::{AcceptedConnection, DuplexIo, NetworkListener};
+use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::Node;
 use bulkhead_raft::encryption::DataKeys;
 use bulkhead_raft::log_store::OpenStoreError;
@@ -22,20 +23,22 @@ use bulkhead_raft::transport::{
     LogRollbackDetector, MemberIdentity, RaftClientFactory, RaftService, RollbackDetectionKey,
 };
 use bulkhead_raft::{RaftReplica, ReplicaConfig, StartError};
-use futures::{Stream, StreamExt as _};
+use futures::stream::BoxStream;
+use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
-use tonic::transport::Channel;
 use tonic::transport::server::Connected;
+use tonic::transport::{Channel, Server};
 
 use super::client::{self, ManagerTarget};
 use super::environment::{ManagerEnvironment, ReplicaObserver, disk_error};
 use super::error::DaemonError;
 use super::key_store::KeyStore;
+use super::silence::{self, SilenceLimitedStream};
 use super::task_group::BackgroundTaskSet;
 use super::trusted_peers::TrustedPeers;
 use super::wiring::ManagerComponents;
@@ -43,6 +46,7 @@ use super::{BACKLOG, ManagerDaemon, ManagerStopReason, election_timeout, local};
 use crate::auth::authz::{AuthzLayer, CallerKeyStatus};
 use crate::images::ImageRegistry;
 use crate::plan::AtomicChangeSet;
+use crate::queries;
 use crate::replication::address_book::ManagerAddressBook;
 use crate::replication::peers::{ManagerDialer, PeerManagers};
 
@@ -222,19 +226,29 @@ impl ActiveManager {
         let incoming = tls::incoming(listener, identity, environment.clock.clone(), is_listed);
         let (from_managers, incoming) = split_off_managers(incoming);
         let routes = services.network.add_service(raft.into_server());
-        let served = serve(
-            services.authz.clone(),
-            routes.clone(),
-            from_managers,
-            stop.clone(),
-        );
+        let serve_network = |server: Server, incoming: Incoming| {
+            let server = server
+                .http2_keepalive_interval(Some(silence::PING_INTERVAL))
+                .http2_keepalive_timeout(Some(silence::PING_TIMEOUT));
+            let incoming = close_when_silent(incoming, replica.clone());
+            serve(
+                server,
+                services.authz.clone(),
+                routes.clone(),
+                incoming,
+                stop.clone(),
+            )
+        };
+        let served = serve_network(traced_server(), from_managers);
         tasks.spawn("the server for managers", consensus.enter(served));
-        let served = serve(services.authz.clone(), routes, incoming, stop.clone());
-        tasks.spawn("the server for workers and users", served);
+        tasks.spawn(
+            "the server for workers and users",
+            serve_network(traced_server(), incoming),
+        );
         let (sender, connections) = mpsc::channel(BACKLOG);
         let incoming = ReceiverStream::new(connections).map(Ok::<_, io::Error>);
         let routes = services.local.add_service(local::server(daemon));
-        let served = serve(services.authz, routes, incoming, stop.clone());
+        let served = serve(traced_server(), services.authz, routes, incoming, stop.clone());
         tasks.spawn("the server of the local socket", served);
         common.spawn_controllers(&mut tasks);
         tasks.spawn(
@@ -292,8 +306,26 @@ fn split_off_managers(incoming: Incoming) -> (Incoming, Incoming) {
     (ReceiverStream::new(from_managers).boxed(), others.boxed())
 }
 
+/// Makes each connection fail once its client is silent for longer than the cluster's node timeout allows.
+fn close_when_silent(
+    incoming: Incoming,
+    replica: RaftReplica,
+) -> BoxStream<'static, io::Result<AcceptedConnection<Box<dyn DuplexIo>, ConnectInfo>>> {
+    let limited = incoming.map_ok(move |connection| {
+        let replica = replica.clone();
+        let limit = move || HeartbeatTimeouts::connection(queries::timeouts(&replica.state()).node);
+        let stream: Box<dyn DuplexIo> = Box::new(SilenceLimitedStream::new(connection.stream, limit));
+        AcceptedConnection {
+            stream,
+            info: connection.info,
+        }
+    });
+    limited.boxed()
+}
+
 /// Serves `routes` on these connections until `stop` is canceled.
 async fn serve<T>(
+    server: Server,
     authz: AuthzLayer,
     routes: Routes,
     incoming: impl Stream<Item = io::Result<T>>,
@@ -301,7 +333,7 @@ async fn serve<T>(
 ) where
     T: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
 {
-    let server = traced_server()
+    let server = server
         .layer(authz)
         .layer(UnaryRequestCheckLayer)
         .add_routes(routes);
