@@ -279,6 +279,9 @@ pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
 pub const CLOCK_UPDATE_THRESHOLD: Duration = Duration::from_secs(1);
 /// Timeout of a TLS handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The HTTP/2 flow control window of a connection on which a manager receives streams that it relays. A stream whose reader
+/// has stalled holds 1 or 2 MiB of it, and a full window blocks the other streams, including heartbeats.
+pub const RELAY_WINDOW_BYTES: u32 = 32 << 20;
 /// Maximum number of concurrent TLS handshakes per listener. All connection limits are lowered if the process
 /// has few file descriptors.
 pub const MAX_CONCURRENT_HANDSHAKES: usize = 256;

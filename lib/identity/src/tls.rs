@@ -21,7 +21,9 @@ use rustls_pki_types::CertificateDer;
 
 use crate::Credentials;
 
-pub use client::{ExpectedServerIdentity, bundle_channel, channel, channel_with_ping_timeout, fetch_clock};
+pub use client::{
+    ExpectedServerIdentity, bundle_channel, channel, channel_with_ping_timeout, fetch_clock, relay_channel,
+};
 pub(crate) use client::{
     client_config, connect_without_certificate, fetch_roots, get_root_unverified, unverified_channel,
 };

@@ -1,6 +1,5 @@
 //! A manager that is a running member of a cluster, with all of its components.
 
-use std::future::ready;
 use std::io;
 use std::net::SocketAddr;
 use std::ops::Deref;
@@ -16,6 +15,7 @@ use bulkhead_platform::grpc::{UnaryRequestCheckLayer, traced_server};
 use bulkhead_platform::net::{AcceptedConnection, DuplexIo, NetworkListener};
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::Node;
+use bulkhead_proto::{Role, limits};
 use bulkhead_raft::encryption::DataKeys;
 use bulkhead_raft::log_store::OpenStoreError;
 use bulkhead_raft::store::RaftStoreConfig;
@@ -224,7 +224,8 @@ impl ActiveManager {
         };
         let listener = consensus.register(listener);
         let incoming = tls::incoming(listener, identity, environment.clock.clone(), is_listed);
-        let (from_managers, incoming) = split_off_managers(incoming);
+        let (from_managers, incoming) = split_off(incoming, Role::is_raft_member);
+        let (from_workers, incoming) = split_off(incoming, Role::runs_tasks);
         let routes = services.network.add_service(raft.into_server());
         let serve_network = |server: Server, incoming: Incoming| {
             let server = server
@@ -239,12 +240,12 @@ impl ActiveManager {
                 stop.clone(),
             )
         };
-        let served = serve_network(traced_server(), from_managers);
+        let relaying_server = || traced_server().initial_connection_window_size(limits::RELAY_WINDOW_BYTES);
+        let served = serve_network(relaying_server(), from_managers);
         tasks.spawn("the server for managers", consensus.enter(served));
-        tasks.spawn(
-            "the server for workers and users",
-            serve_network(traced_server(), incoming),
-        );
+        let served = serve_network(relaying_server(), from_workers);
+        tasks.spawn("the server for workers", served);
+        tasks.spawn("the server for users", serve_network(traced_server(), incoming));
         let (sender, connections) = mpsc::channel(BACKLOG);
         let incoming = ReceiverStream::new(connections).map(Ok::<_, io::Error>);
         let routes = services.local.add_service(local::server(daemon));
@@ -289,21 +290,24 @@ async fn ensure_store(
     keys.manager.clone().ok_or_else(|| environment.not_a_manager())
 }
 
-/// Splits the incoming connections into two streams: those from managers, and all others. The first stream
-/// advances only while the second is polled.
-fn split_off_managers(incoming: Incoming) -> (Incoming, Incoming) {
-    let (managers, from_managers) = mpsc::channel(BACKLOG);
+/// Splits the incoming connections into two streams: those whose certificate has a wanted role, and all others. The first
+/// stream advances only while the second is polled.
+fn split_off(incoming: Incoming, is_wanted: fn(Role) -> bool) -> (Incoming, Incoming) {
+    let (sender, wanted) = mpsc::channel(BACKLOG);
     let others = incoming.filter_map(move |connection| {
         let peer = connection.as_ref().map(|connection| &connection.info.peer);
-        if matches!(peer, Ok(PeerIdentity::Node(certificate)) if certificate.subject().role.is_raft_member())
-        {
-            // If the queue is full, the connection is dropped and the other manager reconnects.
-            let _full = managers.try_send(connection);
-            return ready(None);
+        let has_role =
+            matches!(peer, Ok(PeerIdentity::Node(certificate)) if is_wanted(certificate.subject().role));
+        let sender = sender.clone();
+        async move {
+            if !has_role {
+                return Some(connection);
+            }
+            drop(sender.send(connection).await); // the server may have stopped
+            None
         }
-        ready(Some(connection))
     });
-    (ReceiverStream::new(from_managers).boxed(), others.boxed())
+    (ReceiverStream::new(wanted).boxed(), others.boxed())
 }
 
 /// Makes each connection fail once its client is silent for longer than the cluster's node timeout allows.

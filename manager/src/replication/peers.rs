@@ -58,7 +58,7 @@ impl MemberDialer for ManagerDialer {
             return Ok(channel.clone());
         }
         let expect = ExpectedServerIdentity::Manager(member.node, self.known.clone());
-        let channel = tls::channel(&self.identity, &member.address, expect);
+        let channel = tls::relay_channel(&self.identity, &member.address, expect);
         let channel = channel.map_err(|error| DialError(error.to_string()))?;
         channels.insert(id, (member.clone(), credentials, channel.clone()));
         Ok(channel)

@@ -73,6 +73,10 @@ fn export_of_a_volume_in_use_is_consistent_and_does_not_wait_for_the_client() {
         !is_paused(pid),
         "the task resumes before the client reads the archive"
     );
+    // The unread archive shares a connection with the worker's heartbeats, and with other commands.
+    cluster.ok("exec db /bin/bulkhead-probe env");
+    let log = cluster.log("worker-1");
+    assert!(!log.contains("received nothing from this worker"), "{log}");
     let rest = export.wait_with_output().expect("the export ends");
     assert!(rest.status.success(), "{}", String::from_utf8_lossy(&rest.stderr));
     archive.extend(rest.stdout);

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_proto::limits::{HANDSHAKE_TIMEOUT, MAX_MESSAGE_BYTES, MAX_PREVIOUS_ROOTS};
+use bulkhead_proto::limits::{HANDSHAKE_TIMEOUT, MAX_MESSAGE_BYTES, MAX_PREVIOUS_ROOTS, RELAY_WINDOW_BYTES};
 use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
 use bulkhead_proto::wire::{GetRootRequest, GetRootResponse};
 use bulkhead_proto::{ClusterId, NodeId};
@@ -68,9 +68,32 @@ pub fn channel_with_ping_timeout(
     expect: ExpectedServerIdentity,
     ping_timeout: Duration,
 ) -> Result<Channel, DialError> {
+    let endpoint = endpoint(address)?.keep_alive_timeout(ping_timeout);
+    Ok(node_channel(identity, &endpoint, address, expect))
+}
+
+/// Like [`channel`], for a manager that relays the responses to clients, some of which may have stopped reading.
+///
+/// # Errors
+/// Fails if the address is not `host:port`.
+pub fn relay_channel(
+    identity: &Identity,
+    address: &str,
+    expect: ExpectedServerIdentity,
+) -> Result<Channel, DialError> {
+    let endpoint = endpoint(address)?.initial_connection_window_size(RELAY_WINDOW_BYTES);
+    Ok(node_channel(identity, &endpoint, address, expect))
+}
+
+fn node_channel(
+    identity: &Identity,
+    endpoint: &Endpoint,
+    address: &str,
+    expect: ExpectedServerIdentity,
+) -> Channel {
     let cluster = identity.subject().cluster;
     let identity = identity.clone();
-    lazy_channel(address, cluster, ping_timeout, move || {
+    lazy_channel(endpoint, address, cluster, move || {
         identity.client_config(expect.clone())
     })
 }
@@ -86,26 +109,28 @@ pub fn bundle_channel(
     expect: ExpectedServerIdentity,
 ) -> Result<Channel, DialError> {
     let config = Arc::new(client_config(None, bundle, expect));
-    lazy_channel(address, bundle.cluster(), KEEP_ALIVE_INTERVAL, move || {
-        config.clone()
-    })
+    Ok(lazy_channel(
+        &endpoint(address)?,
+        address,
+        bundle.cluster(),
+        move || config.clone(),
+    ))
 }
 
 fn lazy_channel(
+    endpoint: &Endpoint,
     address: &str,
     cluster: ClusterId,
-    ping_timeout: Duration,
     config: impl Fn() -> Arc<ClientConfig> + Send + 'static,
-) -> Result<Channel, DialError> {
-    let endpoint = endpoint(address)?.keep_alive_timeout(ping_timeout);
+) -> Channel {
     let address: Arc<str> = address.into();
-    Ok(endpoint.connect_with_connector_lazy(tower::service_fn(move |_| {
+    endpoint.connect_with_connector_lazy(tower::service_fn(move |_| {
         let (address, config) = (address.clone(), config());
         async move {
             let stream = open(&address, config, cluster).await?;
             Ok::<_, DialError>(TokioIo::new(stream))
         }
-    })))
+    }))
 }
 
 /// Returns an endpoint with the settings common to all channels.
