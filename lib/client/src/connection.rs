@@ -28,6 +28,7 @@ use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 pub use self::objects::removal;
+pub(crate) use self::retry::root_cause;
 pub use self::retry::{READ_LOG_HINT, RequestSideEffect, RequestTimeouts, call_once};
 pub use self::selection::follow_managers;
 pub use self::status::ManagerStatusResult;

@@ -11,7 +11,7 @@ use bulkhead_proto::wire::{
     CopyFiles, EndOfInput, ExecCommand, ExecEnd, ExecInput, ExecStart, SignedArchive,
 };
 use futures::future::{Either, select};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_blocking;
 
 use crate::connection::ApiConnection;
@@ -182,8 +182,13 @@ pub async fn send(
     let (sender, mut outputs) = request.open(connection).await?;
     let writer = ArchiveWriter(sender.clone());
     let upload = async {
-        let produced = spawn_blocking(|| produce(writer)).await;
-        match produced.or_error(Code::Internal, &request.subject, "try again")? {
+        // A runtime waits for its blocking tasks, so a source that has stalled would keep a failed copy from exiting.
+        let (done, produced) = oneshot::channel();
+        std::thread::spawn(move || done.send(produce(writer)));
+        match produced
+            .await
+            .or_error(Code::Internal, &request.subject, "try again")?
+        {
             // Signal EOF only on success, so that a partial archive is never accepted.
             Ok(()) => drop(sender.send(input_message(Up::EndOfInput(EndOfInput {}))).await),
             // The reader stops at the end of the archive, and some tools write padding after it.

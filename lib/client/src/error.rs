@@ -10,6 +10,8 @@ use bulkhead_proto::text::printable;
 pub use bulkhead_proto::{Code, Exit};
 use tonic::Status;
 
+use crate::connection::root_cause;
+
 /// Default hint for an unreadable file.
 pub const CHECK_PATH_HINT: &str = "check the path";
 
@@ -146,6 +148,12 @@ pub fn from_status(status: &Status, subject: &str) -> ClientError {
         Grpc::Unavailable | Grpc::DeadlineExceeded => {
             (Code::NoQuorum, "'bulkhead status' shows which managers are up")
         }
+        // A status with a source is a transport error; one without comes from the manager.
+        _ if std::error::Error::source(status).is_some() => {
+            let reason = format!("the connection to the manager was lost: {}", root_cause(status));
+            let help = "try again; 'bulkhead status' shows which managers are up";
+            return ClientError::new(Code::Unreachable, subject, reason, help);
+        }
         _ => (Code::Internal, "see the manager's log"),
     };
     let hint = status.metadata().get_bin(HINT_KEY);
@@ -187,6 +195,15 @@ mod tests {
         let error = from_status(&Status::unimplemented(""), "cluster status").to_string();
         assert!(error.contains("does not support this request"), "{error}");
         assert!(error.contains("bulkhead health"), "{error}");
+    }
+
+    #[test]
+    fn lost_connection_is_not_reported_as_an_internal_error() {
+        let lost = Status::from_error(Box::new(std::io::Error::other("keep-alive timed out")));
+        let error = from_status(&lost, "volume data");
+        assert_eq!(error.code(), Code::Unreachable);
+        assert!(error.reason().ends_with("keep-alive timed out"), "{error}");
+        assert_eq!(from_status(&Status::internal("bug"), "x").code(), Code::Internal);
     }
 
     #[test]

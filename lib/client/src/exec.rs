@@ -1,5 +1,6 @@
 //! Starts a command in a task, and interprets how it ended.
 
+use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::exec_input::Message as Up;
 use bulkhead_proto::wire::exec_output::Message as Down;
 use bulkhead_proto::wire::{ExecEnd, ExecInput, ExecOutput, ExecStart};
@@ -25,6 +26,11 @@ pub async fn open(
     subject: &str,
     start: ExecStart,
 ) -> Result<(mpsc::Sender<ExecInput>, ExecOutputStream), ClientError> {
+    let copy = start.command.as_ref().and_then(|command| command.copy.as_ref());
+    let effect = match copy.and_then(|copy| copy.way.as_ref()) {
+        Some(Way::Out(_)) => RequestSideEffect::Read,
+        Some(Way::In(_) | Way::All(_)) | None => RequestSideEffect::Once,
+    };
     let start = input_message(Up::Start(start));
     let begin = async |mut control: Control| {
         let (up, parts) = mpsc::channel(INPUT_QUEUE_LEN);
@@ -33,12 +39,7 @@ pub async fn open(
         Ok(response.map(|outputs| (up, outputs)))
     };
     connection
-        .call(
-            RequestSideEffect::Once,
-            RequestTimeouts::default(),
-            subject,
-            begin,
-        )
+        .call(effect, RequestTimeouts::default(), subject, begin)
         .await
 }
 

@@ -52,6 +52,7 @@ impl Watch {
                 return Ok(response);
             }
             self.stream = None;
+            self.connection.reset_endpoint();
             tokio::time::sleep(REOPEN_DELAY).await;
         }
     }

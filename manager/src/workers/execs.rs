@@ -240,10 +240,10 @@ pub(crate) fn with_guard<T>(
 }
 
 /// Returns the error for a worker stream that closed without an exit status.
-fn connection_lost() -> Status {
+pub(super) fn connection_lost() -> Status {
     Code::OutcomeUnknown.to_status(
-        "the connection to the task's worker was lost, which terminated the command",
-        "check the command's effects before you retry; `bulkhead node ls` shows whether the node is up",
+        "the connection to the worker was lost before the command or the copy had ended",
+        "check its effects before you retry; `bulkhead node ls` shows whether the node is up",
     )
 }
 

@@ -6,16 +6,18 @@ use bulkhead_proto::wire::peer_client::PeerClient;
 use bulkhead_proto::wire::{ExecCommand, ExecInput, ExecStart, Node};
 use bulkhead_raft::state::{State, StateObject as _};
 use futures::stream::iter;
-use futures::{FutureExt as _, StreamExt as _};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use tonic::Status;
 use tonic::transport::Channel;
 
 use super::execs::{
-    ExecInputSource, ExecOutputStream, ExecTarget, guarded_input, with_guard, worker_unreachable,
+    ExecInputSource, ExecOutputStream, ExecTarget, connection_lost, guarded_input, with_guard,
+    worker_unreachable,
 };
 use crate::context::ManagerContext;
 use crate::queries::id_text;
 use crate::replication::peers::PeerManagers;
+use crate::status_error::code;
 
 /// The manager through which a node is reached.
 pub(crate) enum ServingManager {
@@ -47,8 +49,18 @@ pub(crate) async fn open_exec(
     let message = Some(Message::Start(start));
     let (input, input_guard) = guarded_input(input);
     let all = iter([ExecInput { message }]).chain(input).boxed();
-    let response = manager.relay_exec(all).boxed().await?;
-    Ok(with_guard(response.into_inner(), input_guard))
+    let response = manager.relay_exec(all).boxed().await;
+    let output = response.map_err(relay_error)?.into_inner();
+    Ok(with_guard(output.map_err(relay_error), input_guard))
+}
+
+/// Returns the error for the client if a relay has failed. An error without a code comes from the connection between the
+/// managers.
+fn relay_error(status: Status) -> Status {
+    match code(&status) {
+        Some(_) => status,
+        None => connection_lost(),
+    }
 }
 
 /// Returns the manager that has the session of the worker on which `target` is.

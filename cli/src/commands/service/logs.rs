@@ -141,6 +141,7 @@ async fn follow(
             return Err(from_status(&broken, &subject));
         }
         request.tail = None;
+        connection.reset_endpoint();
         tokio::time::sleep(crate::client::wait::POLL_INTERVAL).await;
     }
 }

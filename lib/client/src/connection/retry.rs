@@ -90,6 +90,8 @@ impl ApiConnection {
         let deadline = started + timeouts.total;
         let mut backoff = RETRY_BACKOFF.start();
         let mut sent = false;
+        // A long total timeout is meant for a busy manager, not for a cluster that is gone or has no quorum.
+        let mut outage_deadline = started + TOTAL_TIMEOUT;
         let mut resend_timeouts = RESEND_TIMEOUTS.into_iter();
         let mut resend_timeout: Option<Duration> = None;
         loop {
@@ -119,6 +121,9 @@ impl ApiConnection {
                     if next == RetryDecision::Fail {
                         return Err(error);
                     }
+                    if self.is_chosen_current || self.credential.is_none() {
+                        outage_deadline = Instant::now() + TOTAL_TIMEOUT;
+                    }
                     let was_sent = next == RetryDecision::Retry { sent: true };
                     sent |= was_sent;
                     self.reset_endpoint();
@@ -138,7 +143,7 @@ impl ApiConnection {
                 }
             };
             let delay = backoff.next_delay();
-            if Instant::now() + delay + MIN_ATTEMPT_TIME >= deadline
+            if Instant::now() + delay + MIN_ATTEMPT_TIME >= deadline.min(outage_deadline)
                 || (sent && effect == RequestSideEffect::Once)
                 || (failure.exit() == Exit::Denied && started.elapsed() >= DENIAL_RETRY_TIME)
             {
@@ -245,7 +250,7 @@ fn causes(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {
 }
 
 /// Returns the message of the innermost error that caused a gRPC status. The outer errors add no information.
-pub(super) fn root_cause(status: &Status) -> String {
+pub(crate) fn root_cause(status: &Status) -> String {
     let innermost = causes(status).last();
     innermost.map_or_else(|| status.message().to_owned(), ToString::to_string)
 }

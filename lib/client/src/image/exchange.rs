@@ -128,9 +128,10 @@ async fn follow_transfer(
         };
         tries += 1;
         // Another manager resumes with the blobs that were already transferred.
-        if broken.code() != Code::Unreachable || tries == MAX_PUSH_ATTEMPTS {
+        if ![Code::Unreachable, Code::NoQuorum].contains(&broken.code()) || tries == MAX_PUSH_ATTEMPTS {
             return Err(broken);
         }
+        connection.reset_endpoint();
     }
 }
 
