@@ -2,6 +2,7 @@
 
 mod create;
 mod directory;
+mod draft;
 pub(crate) mod parts;
 pub(crate) mod recover;
 pub(crate) mod recovery_key;

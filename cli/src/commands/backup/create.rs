@@ -18,13 +18,14 @@ use clap::Args;
 use tokio::time::timeout;
 
 use super::directory::{BackupDirectory, not_in_future};
+use super::draft::BackupFileDraft;
 use super::{inspect_header, parts};
 use crate::app::CliInvocation;
 use crate::commands::copy::copy_volume_archive;
 use crate::commands::volume::PauseTasksArgs;
 use crate::error::{CliError, Code};
 use crate::output::free_space::FreeSpaceCheckingWriter;
-use crate::output::new_file::{create_private, discard, unwritable};
+use crate::output::new_file::unwritable;
 use crate::output::text;
 
 /// Maximum time to wait for the next chunk from the manager.
@@ -81,10 +82,10 @@ pub(super) async fn run(args: &CreateBackupArgs, app: &mut CliInvocation<'_>) ->
 
 async fn write_to_file(args: &CreateBackupArgs, app: &mut CliInvocation<'_>) -> Result<PathBuf, CliError> {
     let path = &args.output;
-    let file = create_private(path)?;
-    let written = write_backup(args, app, &file).await;
-    let synced = written.and_then(|_| file.sync_all().map_err(|error| unwritable(path, &error)));
-    synced.inspect_err(|_| discard(path))?;
+    let failed = |error| unwritable(path, &error);
+    let draft = BackupFileDraft::create(path).map_err(failed)?;
+    write_backup(args, app, draft.as_file()).await?;
+    draft.publish().map_err(failed)?;
     Ok(path.clone())
 }
 
