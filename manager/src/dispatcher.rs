@@ -227,6 +227,7 @@ impl Dispatcher for DispatcherService {
         let context = &self.context;
         let requested = context.sessions.requested_log(subject.node, stream);
         let (task, reader) = requested.ok_or_else(unrequested_stream)?;
+        let _registration = context.sessions.close_on_drop(stream);
         let mut violation = None;
         while let Some(part) = next.filter(|part| part.stream == stream) {
             let mut part =
@@ -246,7 +247,6 @@ impl Dispatcher for DispatcherService {
                 part = parts.message() => part?,
             };
         }
-        context.sessions.close_log(stream);
         let Some(violation) = violation else {
             return Ok(Response::new(PushLogsResponse {}));
         };

@@ -17,6 +17,8 @@ pub const FEATURE_VERSION: u32 = 2;
 pub enum GatedFeature {
     /// The field `ServiceSpec.pull_policy`.
     StoredPullPolicy,
+    /// Relying on the field `LogUp.complete`, which release 0.1 neither sends nor relays.
+    CompleteLogs,
     /// The field `Node.reboot`.
     ManagerReboots,
     /// The method `Peer.QueryManager`.
@@ -78,6 +80,7 @@ impl GatedFeature {
     const fn row(self) -> (u32, &'static str) {
         match self {
             Self::StoredPullPolicy => (2, "storing a service's pull policy"),
+            Self::CompleteLogs => (2, "detecting a truncated log"),
             Self::ManagerReboots => (2, "storing a manager's reboot"),
             Self::ManagerRelay => (2, "relaying a request to another manager"),
             Self::DiskLimits => (2, "limiting the disk space of a stack or of its volumes"),

@@ -7,6 +7,7 @@ use bulkhead_launcher_client::{LauncherClient, RuntimeError, launcher_task_id};
 use bulkhead_launcher_protocol::log_file::{
     CorruptLogError, HEADER_BYTES, LogRecordKind, TaskLogDecoder, file_number,
 };
+use bulkhead_launcher_protocol::message::LauncherErrorCode;
 use bulkhead_proto::wire::{LogLine, LogRequest};
 use bulkhead_proto::{TaskId, limits};
 use std::collections::VecDeque;
@@ -34,6 +35,13 @@ pub(crate) enum LogError {
     /// A disk read failed.
     #[error("could not read the task's log")]
     Io(#[from] io::Error),
+}
+
+impl LogError {
+    /// Returns whether the task has no log on this node, because it has never started or was cleaned up.
+    pub(crate) fn is_absent(&self) -> bool {
+        matches!(self, Self::Runtime(RuntimeError::Rejected(error)) if error.code == LauncherErrorCode::UnknownTask)
+    }
 }
 
 /// Reads the requested lines of a task's log and passes them to `send` in batches that fit a message. Returns

@@ -178,6 +178,7 @@ async fn respond_to_logs(stream: u64, report: Option<Report>, mut client: Dispat
         stream,
         error: error.into(),
         report: Some(NodeReport { report }),
+        complete: true,
         ..Default::default()
     };
     let _ = client.push_logs(tokio_stream::once(part)).await;

@@ -255,7 +255,7 @@ impl WorkerSessionTable {
     /// dropped.
     pub(crate) fn allocate_stream(&self) -> (u64, StreamRegistrationGuard) {
         let stream = self.0.next.fetch_add(1, Ordering::Relaxed);
-        (stream, StreamRegistrationGuard(self.clone(), stream))
+        (stream, self.close_on_drop(stream))
     }
 
     /// Queues a request to a worker. Returns `false` if it has no session here or its queue is full.
@@ -282,9 +282,9 @@ impl WorkerSessionTable {
         Some((log.task, log.parts.clone()))
     }
 
-    /// Closes a log stream, which signals the end to the reader.
-    pub(crate) fn close_log(&self, stream: u64) {
-        lock(&self.0.logs).remove(&stream);
+    /// Returns a guard that closes a requested stream when it is dropped, which signals the end to the reader.
+    pub(crate) fn close_on_drop(&self, stream: u64) -> StreamRegistrationGuard {
+        StreamRegistrationGuard(self.clone(), stream)
     }
 
     /// Returns the manager list and root CA certificates for workers, or `None` if there are no managers yet.
@@ -398,7 +398,7 @@ pub(crate) struct StreamRegistrationGuard(WorkerSessionTable, u64);
 impl Drop for StreamRegistrationGuard {
     fn drop(&mut self) {
         self.0.pending_execs().remove(&self.1);
-        self.0.close_log(self.1); // the RPC handler sees that the reader is gone, and closes the worker's stream
+        lock(&self.0.0.logs).remove(&self.1); // the RPC handler sees that the reader is gone, and closes the worker's stream
     }
 }
 

@@ -94,7 +94,7 @@ fn scheduled_backup_restores_the_cluster_and_its_volume_on_new_hosts() {
     cluster.ok("service create -d --name db --restart-condition none --volume data:/data --entrypoint /bin/bulkhead-probe web:1 keep /data precious");
     let until_logged = |service: &str| {
         eventually("the task finds the data", || {
-            let log = cluster.ok(&format!("service logs {service}"));
+            let log = cluster.run(&format!("service logs {service}")).out;
             log.contains("precious").then_some(()).ok_or(log)
         });
     };

@@ -14,7 +14,7 @@ fn append_and_list(cluster: &TestCluster, service: &str, mount: &str, word: &str
         "service create -d --name {service} --restart-condition none --volume {mount} --entrypoint /bin/bulkhead-probe web:1 keep /data {word}"
     ));
     eventually("the probe lists the volume", || {
-        let log = cluster.ok(&format!("service logs {service}"));
+        let log = cluster.run(&format!("service logs {service}")).out;
         log.contains("kept ").then_some(log.clone()).ok_or(log)
     })
 }

@@ -59,21 +59,20 @@ impl LogStreams {
         let (up, parts) = mpsc::channel(SEND_QUEUE_CAPACITY);
         let read = async move {
             // The first message identifies the stream, so that the manager sees the end even of an empty log.
-            let sent = match up.send(log_message(&request, Vec::new(), "")).await {
+            let last = match up.send(log_message(&request, Vec::new(), "")).await {
                 Err(_) => return,
-                Ok(()) if others >= MAX_STREAMS => Err(format!(
-                    "this node is already streaming {} logs; try again later",
-                    MAX_STREAMS
-                )),
+                Ok(()) if others >= MAX_STREAMS => {
+                    let reason =
+                        format!("this node is already streaming {MAX_STREAMS} logs; try again later");
+                    log_message(&request, Vec::new(), &reason)
+                }
                 Ok(()) => tokio::select! {
                     biased;
                     () = up.closed() => return,
-                    sent = self.send_lines(&request, &up) => sent,
+                    last = self.send_lines(&request, &up) => last,
                 },
             };
-            if let Err(reason) = sent {
-                drop(up.send(log_message(&request, Vec::new(), &reason)).await); // the client may have disconnected
-            }
+            drop(up.send(last).await); // the client may have disconnected
         };
         // The response arrives after `read` drops its sender, or earlier if the client disconnects.
         let (response, ()) = tokio::join!(client.push_logs(ReceiverStream::new(parts)), read);
@@ -111,21 +110,26 @@ impl LogStreams {
         }
     }
 
-    /// Sends the requested lines until the log ends or the stream closes.
-    async fn send_lines(
-        &self,
-        request: &wire::LogRequest,
-        up: &mpsc::Sender<wire::LogUp>,
-    ) -> Result<(), String> {
-        let task = TaskId::try_from(&request.task_id[..]).map_err(|error| error.to_string())?;
+    /// Sends the requested lines until the log ends or the stream closes. Returns the last message of the stream.
+    async fn send_lines(&self, request: &wire::LogRequest, up: &mpsc::Sender<wire::LogUp>) -> wire::LogUp {
+        let task = match TaskId::try_from(&request.task_id[..]) {
+            Ok(task) => task,
+            Err(error) => return log_message(request, Vec::new(), &error.to_string()),
+        };
         let send = |mut lines: Vec<wire::LogLine>| async move {
             lines.iter_mut().for_each(|line| line.task_id = task.to_wire());
             let bytes = lines.iter().map(|line| line.text.len() + 32).sum();
             self.rate_limiter.acquire(bytes).await;
             up.send(log_message(request, lines, "")).await.is_ok()
         };
-        let read = logs::read(&self.runtime, task, request, send).await;
-        read.map_err(|error| error.to_string())
+        let (error, complete) = match logs::read(&self.runtime, task, request, send).await {
+            Ok(()) => (String::new(), true),
+            Err(error) => (error.to_string(), error.is_absent()),
+        };
+        wire::LogUp {
+            complete,
+            ..log_message(request, Vec::new(), &error)
+        }
     }
 }
 

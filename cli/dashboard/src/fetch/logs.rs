@@ -149,6 +149,7 @@ mod tests {
         LogsResponse {
             lines: times.map(line).collect(),
             missing: vec!["unreachable".to_owned(); 50],
+            ..Default::default()
         }
     }
 

@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use crate::app::CliInvocation;
 use crate::args::quantity::{PointInTime, since};
-use crate::error::{CliError, Exit};
+use crate::error::{CliError, Code, Exit};
 use crate::output::text;
 use crate::view::task;
 
@@ -86,12 +86,14 @@ async fn follow(
     };
     let since = logs.since.map_or(0, |since| since.resolve(text::now_ms()));
     let until = logs.until.map_or(i64::MAX, |until| until.resolve(text::now_ms()));
+    let is_selected = |id: &[u8], titles: &BTreeMap<Vec<u8>, String>| {
+        logs.task
+            .as_ref()
+            .is_none_or(|task| matches_task(task, id, titles.get(id)))
+    };
     let wanted = |line: &LogLine, titles: &BTreeMap<Vec<u8>, String>| {
         let line_matches = |pattern: &Regex| pattern.is_match(&String::from_utf8_lossy(&line.text));
-        let is_its = |task: &String| matches_task(task, &line.task_id, titles.get(&line.task_id));
-        line.at < until
-            && logs.grep.as_ref().is_none_or(line_matches)
-            && logs.task.as_ref().is_none_or(is_its)
+        line.at < until && logs.grep.as_ref().is_none_or(line_matches) && is_selected(&line.task_id, titles)
     };
     let mut request = LogsRequest {
         follow: logs.follow,
@@ -135,6 +137,10 @@ async fn follow(
             }
             response.lines.retain(|line| wanted(line, &titles));
             show(app, &response, &titles, logs.timestamps)?;
+            response.incomplete_task_ids.retain(|id| is_selected(id, &titles));
+            if !response.incomplete_task_ids.is_empty() {
+                return Err(incomplete_error(&subject, &response.incomplete_task_ids, &titles));
+            }
         };
         // When following, reconnect and resume after the last line received.
         if !logs.follow {
@@ -144,6 +150,16 @@ async fn follow(
         connection.reset_endpoint();
         tokio::time::sleep(crate::client::wait::POLL_INTERVAL).await;
     }
+}
+
+/// Returns the error for output that may lack lines of these tasks.
+fn incomplete_error(subject: &str, tasks: &[Vec<u8>], titles: &BTreeMap<Vec<u8>, String>) -> CliError {
+    let title = |id: &Vec<u8>| titles.get(id).cloned().unwrap_or_else(|| text::id(id));
+    let tasks: Vec<String> = tasks.iter().map(title).collect();
+    let reason = format!("the output may lack lines of {}", tasks.join(", "));
+    let help =
+        "try again when 'bulkhead node ls' shows their nodes as ready, or select another task with --task";
+    CliError::new(Code::Unreadable, subject, reason, help)
 }
 
 /// Returns whether the selector `wanted` matches a task with this ID and a title like `web.2@worker-1`.

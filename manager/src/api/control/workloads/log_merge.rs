@@ -115,7 +115,11 @@ async fn next_response(logs: &mut Vec<LogSource>, held: Duration) -> Option<Logs
         missing.extend(join_all(logs.iter_mut().map(LogSource::fill)).await.concat());
         let lines = take_oldest_lines(logs, held);
         if !lines.is_empty() || !missing.is_empty() {
-            return Some(LogsResponse { lines, missing });
+            return Some(LogsResponse {
+                lines,
+                missing,
+                ..Default::default()
+            });
         }
         logs.retain(|log| log.parts.is_some());
         if logs.is_empty() {
@@ -159,7 +163,7 @@ mod tests {
         };
         LogsResponse {
             lines: times.iter().map(line).collect(),
-            missing: Vec::new(),
+            ..Default::default()
         }
     }
 

@@ -1,10 +1,14 @@
 //! Streams the logs of tasks from their workers, through the manager that each worker is connected to.
 //!
-//! Unreachable logs are reported in the response and do not delay the others.
+//! Unreachable logs are reported in the response and do not delay the others. A log counts as complete only if its worker
+//! says so, because the stream of a worker that is lost ends like any other.
 
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::NodeId;
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::{
     LogLine, LogRequest, LogUp, LogsRequest, LogsResponse, Node, ObjectRef, RelayLogsRequest, Service, Task,
@@ -12,7 +16,7 @@ use bulkhead_proto::wire::{
 };
 use bulkhead_raft::state::State;
 use futures::StreamExt as _;
-use futures::stream::{BoxStream, FuturesUnordered, unfold};
+use futures::stream::{BoxStream, FuturesUnordered, iter, once, unfold};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
@@ -28,13 +32,15 @@ use crate::workers::assignments::may_still_run;
 const MAX_TASKS_PER_REQUEST: usize = 256;
 /// Time limit for another manager to report whether it has the worker's session.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Idle time after which a worker's stream is abandoned, unless the log is being followed.
+/// Idle time after which a worker's stream is abandoned, unless the worker has responded and the log is being followed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before a followed log is requested again after its stream broke.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// The reason shown to a client when a task's log is unavailable because its worker cannot be reached.
 pub(crate) const WORKER_UNREACHABLE: &str = "the worker is not connected to any reachable manager";
+/// The reason shown to a client when a task's log has broken off.
+const CONNECTION_LOST: &str = "the connection to the worker was lost";
 
 /// The stream on which a worker sends the log lines of a task.
 type LogStream = BoxStream<'static, Result<LogUp, Status>>;
@@ -156,6 +162,8 @@ pub(crate) fn logs(
     request: &LogsRequest,
     workers: &impl WorkerLogClient,
 ) -> Result<BoxStream<'static, Result<LogsResponse, Status>>, Status> {
+    let marks_end = GatedFeature::CompleteLogs.is_enabled(queries::feature_version(state));
+    let incomplete = Arc::new(Mutex::new(Vec::new()));
     let each = select_tasks(state, request)?.into_iter().map(|query| {
         let task = state.by_id::<Task>(&query.request.task_id);
         let log = TaskLog {
@@ -169,10 +177,33 @@ pub(crate) fn logs(
             query,
             parts: None,
             attempts: 0,
+            progress: LogProgress::Requested,
+            is_loss_reported: false,
+            marks_end,
+            incomplete: incomplete.clone(),
         };
         unfold(log, |mut log| async move { Some((log.next().await?, log)) }).boxed()
     });
-    Ok(merged(each.collect(), request.follow).map(Ok).boxed())
+    let lines = merged(each.collect(), request.follow);
+    let last = once(async move {
+        let incomplete_task_ids = std::mem::take(&mut *lock(&incomplete));
+        iter((!incomplete_task_ids.is_empty()).then(|| LogsResponse {
+            incomplete_task_ids,
+            ..Default::default()
+        }))
+    });
+    Ok(lines.chain(last.flatten()).map(Ok).boxed())
+}
+
+/// How far the latest request for a log has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum LogProgress {
+    /// The worker has not responded.
+    Requested,
+    /// The worker may have more lines.
+    Partial,
+    /// The stream may end here.
+    Complete,
 }
 
 /// The log stream of one task. If the client follows the log, the stream stays open as long as the task can
@@ -185,6 +216,13 @@ struct TaskLog<W> {
     attempts: u64,
     /// Whether the task had not started at the time of the request, and has sent no line since. It has no log to miss.
     is_unstarted: bool,
+    progress: LogProgress,
+    /// Whether the client has been told that the log is unavailable, and the worker has not responded since.
+    is_loss_reported: bool,
+    /// Whether the worker marks the end of a complete log. Otherwise the stream may end after any message.
+    marks_end: bool,
+    /// The IDs of the request's tasks whose logs have ended without being complete.
+    incomplete: Arc<Mutex<Vec<Vec<u8>>>>,
 }
 
 impl<W: WorkerLogClient> TaskLog<W> {
@@ -193,19 +231,24 @@ impl<W: WorkerLogClient> TaskLog<W> {
     async fn next(&mut self) -> Option<LogsResponse> {
         loop {
             if self.parts.is_none() && !self.connect().await {
+                if self.progress != LogProgress::Complete {
+                    lock(&self.incomplete).push(self.query.request.task_id.clone());
+                }
                 return None;
             }
             match self.read().await {
                 Ok(None) => {}
-                Ok(Some(part)) if self.is_unstarted && part.lines.is_empty() && !part.error.is_empty() => {}
+                Ok(Some(part)) if self.is_unstarted && part.lines.is_empty() && !part.error.is_empty() => {
+                    self.progress = LogProgress::Complete;
+                }
                 Ok(Some(part)) => {
                     self.is_unstarted &= part.lines.is_empty();
                     let why = Some(part.error).filter(|error| !error.is_empty());
                     return Some(self.build_response(part.lines, why));
                 }
-                // An unavailable log is reported only on the first attempt.
-                Err(broken) if self.attempts == 1 => {
-                    return Some(self.build_response(Vec::new(), Some(broken)));
+                Err(broken) if !self.is_loss_reported => {
+                    self.is_loss_reported = true;
+                    return Some(self.build_response(Vec::new(), Some(broken.to_owned())));
                 }
                 Err(_) => {}
             }
@@ -226,26 +269,37 @@ impl<W: WorkerLogClient> TaskLog<W> {
             request.tail = None;
         }
         self.attempts += 1;
+        self.progress = LogProgress::Requested;
         self.parts = self.workers.open(*node, request).await;
         true
     }
 
     /// Returns the worker's next message, or the reason why its stream broke.
-    async fn read(&mut self) -> Result<Option<LogUp>, String> {
+    async fn read(&mut self) -> Result<Option<LogUp>, &'static str> {
         let mut parts = self.parts.take().ok_or(WORKER_UNREACHABLE)?;
-        let next = if self.query.request.follow {
+        let next = if self.query.request.follow && self.progress != LogProgress::Requested {
             Ok(parts.next().await)
         } else {
             timeout(IDLE_TIMEOUT, parts.next()).await
         };
-        let next = next
-            .map_err(|_| "the task's worker stopped responding")?
-            .transpose();
-        let part = next.map_err(|status| status.message().to_owned())?;
-        if part.as_ref().is_some_and(|part| part.error.is_empty()) {
+        let part = match next {
+            Ok(Some(Ok(part))) => part,
+            Ok(None) if self.progress == LogProgress::Complete => return Ok(None),
+            broken => {
+                self.progress = LogProgress::Partial;
+                return Err(broken.map_or("the task's worker stopped responding", |_| CONNECTION_LOST));
+            }
+        };
+        self.is_loss_reported = false;
+        self.progress = if part.complete || !self.marks_end {
+            LogProgress::Complete
+        } else {
+            LogProgress::Partial
+        };
+        if part.error.is_empty() && !part.complete {
             self.parts = Some(parts);
         }
-        Ok(part)
+        Ok(Some(part))
     }
 
     /// Builds a log response from `lines` and an optional error. Also records the position of the last line,
@@ -263,14 +317,16 @@ impl<W: WorkerLogClient> TaskLog<W> {
             )
         };
         let missing = why.map(describe).into_iter().collect();
-        LogsResponse { lines, missing }
+        LogsResponse {
+            lines,
+            missing,
+            ..Default::default()
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::{Arc, Mutex};
-
     use bulkhead_proto::Code;
     use bulkhead_proto::wire::Role;
 
@@ -379,6 +435,53 @@ mod tests {
             let parts = logs(&cluster, &request("shop"), &EmptyWorker).expect("a stream");
             let parts: Vec<LogsResponse> = parts.map(|part| part.expect("no error")).collect().await;
             assert_eq!(parts.iter().flat_map(|part| &part.missing).count(), expected);
+        }
+    }
+
+    /// A worker whose stream ends after these messages.
+    #[derive(Clone)]
+    struct ScriptedWorker(Vec<LogUp>);
+
+    impl WorkerLogClient for ScriptedWorker {
+        fn may_write(&self, _: &[u8]) -> bool {
+            false
+        }
+
+        async fn open(&self, _: NodeId, _: &LogRequest) -> Option<LogStream> {
+            Some(iter(self.0.clone()).map(Ok).boxed())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn log_is_complete_only_if_its_worker_says_so() {
+        let part = |complete, error: &str| LogUp {
+            complete,
+            error: error.into(),
+            ..Default::default()
+        };
+        for (parts, notices, is_complete) in [
+            (vec![], 1, false),
+            (vec![part(false, "")], 1, false),
+            (vec![part(false, ""), part(false, "too many logs")], 1, false),
+            (vec![part(false, ""), part(true, "no such task")], 1, true),
+            (vec![part(false, ""), part(true, "")], 0, true),
+        ] {
+            for follow in [false, true] {
+                let one = LogsRequest {
+                    task: id_text(&[20; 16]),
+                    follow,
+                    ..Default::default()
+                };
+                let responses = logs(&fixture(), &one, &ScriptedWorker(parts.clone())).expect("a stream");
+                let responses: Vec<LogsResponse> =
+                    responses.map(|part| part.expect("no error")).collect().await;
+                let missing = responses.iter().flat_map(|part| &part.missing).count();
+                let incomplete = responses
+                    .iter()
+                    .flat_map(|part| &part.incomplete_task_ids)
+                    .count();
+                assert_eq!((missing, incomplete == 0), (notices, is_complete), "{parts:?}");
+            }
         }
     }
 
