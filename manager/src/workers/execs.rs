@@ -2,6 +2,8 @@
 //! backpressure applies end to end.
 
 use std::future::ready;
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bulkhead_proto::mount::may_use;
@@ -16,6 +18,7 @@ use bulkhead_raft::state::{ObjectKey, State};
 use bulkhead_trust::{SignedContent, is_foreign_volume, path};
 use futures::stream::{BoxStream, pending};
 use futures::{Stream, StreamExt as _};
+use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -29,6 +32,8 @@ use crate::keys::key_ring::KeyRing;
 
 /// Time within which a worker must open the stream for an exec that this manager has requested.
 const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time for which the output of a command is discarded after its client has left.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The target of an exec or copy.
 #[derive(Debug, Clone, Copy)]
@@ -197,7 +202,7 @@ impl WorkerSessionTable {
             return None;
         }
         let output = timeout(STREAM_OPEN_TIMEOUT, opened).await.ok()?.ok()?;
-        Some(with_guard(output, input_guard))
+        Some(end_on_drop(output, input_guard))
     }
 
     /// Connects an output stream that a worker opened to the exec request that is waiting for it. Returns the
@@ -227,6 +232,39 @@ pub(crate) fn guarded_input(from: impl ExecInputSource) -> (ExecInputStream, Dro
     (inputs.boxed(), cancel.drop_guard())
 }
 
+/// Returns a command's output, which ends the command when it is dropped. `input_guard` comes from [`guarded_input`].
+pub(super) fn end_on_drop(output: ExecOutputStream, input_guard: DropGuard) -> ExecOutputStream {
+    with_guard(DrainedOutput(Some(output)), input_guard)
+}
+
+/// A command's output, whose rest is discarded when it is dropped. The worker ends the command when it reaches the end of
+/// the input, and a command that is blocked on its output never reads that far.
+struct DrainedOutput(Option<ExecOutputStream>);
+
+impl Stream for DrainedOutput {
+    type Item = Result<ExecOutput, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let next = self
+            .0
+            .as_mut()
+            .map_or(Poll::Ready(None), |output| output.poll_next_unpin(cx));
+        if matches!(next, Poll::Ready(None)) {
+            self.0 = None;
+        }
+        next
+    }
+}
+
+impl Drop for DrainedOutput {
+    fn drop(&mut self) {
+        if let (Some(output), Ok(runtime)) = (self.0.take(), Handle::try_current()) {
+            // The task ends with the worker's stream, or at the timeout.
+            runtime.spawn(async move { timeout(DRAIN_TIMEOUT, output.for_each(|_| ready(()))).await });
+        }
+    }
+}
+
 /// Returns a stream that holds `guard` until it is dropped.
 pub(crate) fn with_guard<T>(
     stream: impl Stream<Item = T> + Send + 'static,
@@ -253,4 +291,27 @@ pub fn worker_unreachable() -> Status {
         "the worker that has this task or volume cannot be reached",
         "check its node with `bulkhead task ls` or `bulkhead volume ls`, and try again when `bulkhead node ls` shows it as ready",
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::mpsc;
+    use tokio_stream::wrappers::ReceiverStream;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn command_is_not_left_blocked_on_its_output_when_its_client_leaves() {
+        let (mut input, input_guard) = guarded_input(pending());
+        let (worker, output) = mpsc::channel(1);
+        drop(end_on_drop(ReceiverStream::new(output).boxed(), input_guard));
+        for _ in 0..10 {
+            worker
+                .send(Ok(ExecOutput::default()))
+                .await
+                .expect("the output is read");
+        }
+        assert!(input.next().await.is_none());
+        worker.closed().await;
+    }
 }

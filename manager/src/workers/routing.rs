@@ -11,7 +11,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use super::execs::{
-    ExecInputSource, ExecOutputStream, ExecTarget, connection_lost, guarded_input, with_guard,
+    ExecInputSource, ExecOutputStream, ExecTarget, connection_lost, end_on_drop, guarded_input,
     worker_unreachable,
 };
 use crate::context::ManagerContext;
@@ -51,7 +51,7 @@ pub(crate) async fn open_exec(
     let all = iter([ExecInput { message }]).chain(input).boxed();
     let response = manager.relay_exec(all).boxed().await;
     let output = response.map_err(relay_error)?.into_inner();
-    Ok(with_guard(output.map_err(relay_error), input_guard))
+    Ok(end_on_drop(output.map_err(relay_error).boxed(), input_guard))
 }
 
 /// Returns the error for the client if a relay has failed. An error without a code comes from the connection between the
