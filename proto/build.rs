@@ -94,11 +94,12 @@ fn methods(descriptors: &prost_types::FileDescriptorSet) -> String {
             let name = format!("{}.{owner}", file.package());
             let _ = writeln!(services, "/// `{name}`\n{owner},");
             for method in &service.method {
-                let (variant, streams) = (format!("{owner}{}", method.name()), method.client_streaming());
+                let variant = format!("{owner}{}", method.name());
+                let (takes, returns) = (method.client_streaming(), method.server_streaming());
                 let path = format!("/{name}/{}", method.name());
                 let _ = writeln!(variants, "/// `{path}`\n{variant},");
                 let _ = writeln!(all, "Method::{variant},");
-                let _ = writeln!(table, "(\"{path}\", Service::{owner}, {streams}),");
+                let _ = writeln!(table, "(\"{path}\", Service::{owner}, {takes}, {returns}),");
             }
         }
     }
@@ -111,8 +112,8 @@ fn methods(descriptors: &prost_types::FileDescriptorSet) -> String {
         #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
         pub enum Method {{ {variants} }}
 
-        /// The path, service and client-streaming flag of each method, indexed by `Method`.
-        const METHODS: &[(&str, Service, bool)] = &[{table}];
+        /// The path, service, client-streaming flag and server-streaming flag of each method, indexed by `Method`.
+        const METHODS: &[(&str, Service, bool, bool)] = &[{table}];
 
         impl Method {{
             /// Every method, in the order of the descriptors.
@@ -126,6 +127,9 @@ fn methods(descriptors: &prost_types::FileDescriptorSet) -> String {
 
             /// Returns whether the method is client-streaming.
             pub const fn takes_stream(self) -> bool {{ METHODS[self as usize].2 }}
+
+            /// Returns whether the method is server-streaming.
+            pub const fn returns_stream(self) -> bool {{ METHODS[self as usize].3 }}
         }}"
     )
 }

@@ -7,7 +7,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 # The suites with debug binaries come first, because the optimized build takes half an hour on two CPUs.
-SUITES=(test lint upgrade rotation chaos groups interop tuf applications monitoring dashboard kernels mutants fuzz compose hosts os soak)
+SUITES=(test lint upgrade rotation commands chaos groups interop tuf applications monitoring dashboard kernels mutants fuzz compose hosts os soak)
 # The exit code of a suite that cannot run, as in Automake.
 SKIPPED=77
 
@@ -50,6 +50,14 @@ suite_rotation() {
     "$debug/bulkhead-sim" run --seeds 100 --level wire --report chaos-report/rotations
     "$debug/bulkhead" chaos run --driver netns rotation-with-manager-faults --report chaos-report/manager-faults
     ignored_tests e2e ca_rotation_stress::
+}
+
+suite_commands() {
+    need_root
+    setup interop
+    build
+    # The tests check how soon a command fails, so their clusters must not compete for the CPUs.
+    ignored_tests e2e --test-threads 1 commands::
 }
 
 suite_chaos() {

@@ -18,6 +18,7 @@ mod ca_rotation_stress;
 mod chaos;
 mod clone_detection;
 mod command_line;
+mod commands;
 mod connection_limits;
 mod crash_recovery;
 mod dashboard;
