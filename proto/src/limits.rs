@@ -279,9 +279,15 @@ pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
 pub const CLOCK_UPDATE_THRESHOLD: Duration = Duration::from_secs(1);
 /// Timeout of a TLS handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The HTTP/2 flow control window of a connection on which a manager receives streams that it relays. A stream whose reader
-/// has stalled holds 1 or 2 MiB of it, and a full window blocks the other streams, including heartbeats.
-pub const RELAY_WINDOW_BYTES: u32 = 32 << 20;
+/// The HTTP/2 flow control window of a stream from a worker, at each manager that it passes. A manager holds this much
+/// for a client that has stopped reading.
+pub const RELAYED_STREAM_WINDOW_BYTES: u32 = 256 << 10;
+/// The flow control window of a connection from a worker or a manager. A full window would block heartbeats, so it has room
+/// for all streams of a worker: 64 logs, 72 commands and its session.
+pub const NODE_WINDOW_BYTES: u32 = 144 * RELAYED_STREAM_WINDOW_BYTES;
+/// The flow control window of the connection on which a manager receives relayed streams from another. It has room for all
+/// logs and commands that the manager's budgets admit.
+pub const RELAY_WINDOW_BYTES: u32 = 2_048 * RELAYED_STREAM_WINDOW_BYTES;
 /// Maximum number of concurrent TLS handshakes per listener. All connection limits are lowered if the process
 /// has few file descriptors.
 pub const MAX_CONCURRENT_HANDSHAKES: usize = 256;

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bulkhead_identity::LocalConnection;
@@ -15,7 +15,7 @@ use bulkhead_platform::grpc::{UnaryRequestCheckLayer, traced_server};
 use bulkhead_platform::net::{AcceptedConnection, DuplexIo, NetworkListener};
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::Node;
-use bulkhead_proto::{Role, limits};
+use bulkhead_proto::{NodeId, limits};
 use bulkhead_raft::encryption::DataKeys;
 use bulkhead_raft::log_store::OpenStoreError;
 use bulkhead_raft::store::RaftStoreConfig;
@@ -224,8 +224,12 @@ impl ActiveManager {
         };
         let listener = consensus.register(listener);
         let incoming = tls::incoming(listener, identity, environment.clock.clone(), is_listed);
-        let (from_managers, incoming) = split_off(incoming, Role::is_raft_member);
-        let (from_workers, incoming) = split_off(incoming, Role::runs_tasks);
+        let (from_managers, incoming) = split_off(incoming, |peer| peer.subject().role.is_raft_member());
+        let mut windows = WorkerWindows(Vec::new());
+        let (from_workers, incoming) = split_off(incoming, move |peer| {
+            let subject = peer.subject();
+            subject.role.runs_tasks() && windows.try_grant(subject.node, peer)
+        });
         let routes = services.network.add_service(raft.into_server());
         let serve_network = |server: Server, incoming: Incoming| {
             let server = server
@@ -240,10 +244,13 @@ impl ActiveManager {
                 stop.clone(),
             )
         };
-        let relaying_server = || traced_server().initial_connection_window_size(limits::RELAY_WINDOW_BYTES);
-        let served = serve_network(relaying_server(), from_managers);
+        let node_server = || traced_server().initial_connection_window_size(limits::NODE_WINDOW_BYTES);
+        let served = serve_network(node_server(), from_managers);
         tasks.spawn("the server for managers", consensus.enter(served));
-        let served = serve_network(relaying_server(), from_workers);
+        let served = serve_network(
+            node_server().initial_stream_window_size(limits::RELAYED_STREAM_WINDOW_BYTES),
+            from_workers,
+        );
         tasks.spawn("the server for workers", served);
         tasks.spawn("the server for users", serve_network(traced_server(), incoming));
         let (sender, connections) = mpsc::channel(BACKLOG);
@@ -290,17 +297,38 @@ async fn ensure_store(
     keys.manager.clone().ok_or_else(|| environment.not_a_manager())
 }
 
-/// Splits the incoming connections into two streams: those whose certificate has a wanted role, and all others. The first
-/// stream advances only while the second is polled.
-fn split_off(incoming: Incoming, is_wanted: fn(Role) -> bool) -> (Incoming, Incoming) {
+/// The connections of workers that have a large window. The others get the small window of users, so that a worker cannot
+/// multiply the data that a manager holds for it by connecting again.
+struct WorkerWindows<C>(Vec<(NodeId, Weak<C>)>);
+
+/// Maximum number of a worker's connections with a large window. Its earlier connections may not have timed out yet.
+const MAX_WINDOWS_PER_WORKER: usize = 4;
+
+impl<C> WorkerWindows<C> {
+    /// Returns whether a connection gets a large window. It counts until it closes, which drops its `certificate`.
+    fn try_grant(&mut self, worker: NodeId, certificate: &Arc<C>) -> bool {
+        self.0.retain(|(_, certificate)| certificate.strong_count() > 0);
+        let is_granted = self.0.iter().filter(|(node, _)| *node == worker).count() < MAX_WINDOWS_PER_WORKER;
+        if is_granted {
+            self.0.push((worker, Arc::downgrade(certificate)));
+        }
+        is_granted
+    }
+}
+
+/// Splits the incoming connections into two streams: those with a wanted certificate, and all others. The first stream
+/// advances only while the second is polled.
+fn split_off(
+    incoming: Incoming,
+    mut is_wanted: impl FnMut(&Arc<Certificate>) -> bool + Send + 'static,
+) -> (Incoming, Incoming) {
     let (sender, wanted) = mpsc::channel(BACKLOG);
     let others = incoming.filter_map(move |connection| {
         let peer = connection.as_ref().map(|connection| &connection.info.peer);
-        let has_role =
-            matches!(peer, Ok(PeerIdentity::Node(certificate)) if is_wanted(certificate.subject().role));
+        let is_split_off = matches!(peer, Ok(PeerIdentity::Node(certificate)) if is_wanted(certificate));
         let sender = sender.clone();
         async move {
-            if !has_role {
+            if !is_split_off {
                 return Some(connection);
             }
             drop(sender.send(connection).await); // the server may have stopped
@@ -371,5 +399,26 @@ async fn start_replica(
             }
             started => return started,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn worker_gets_a_large_window_on_only_a_few_connections_at_a_time() {
+        let connect = || Arc::new("a certificate");
+        let (worker, other) = (NodeId::from_bytes([1; 16]), NodeId::from_bytes([2; 16]));
+        let mut windows = WorkerWindows(Vec::new());
+        let mut open: Vec<_> = (0..MAX_WINDOWS_PER_WORKER).map(|_| connect()).collect();
+        assert!(
+            open.iter()
+                .all(|connection| windows.try_grant(worker, connection))
+        );
+        assert!(!windows.try_grant(worker, &connect()));
+        assert!(windows.try_grant(other, &connect()));
+        open.pop();
+        assert!(windows.try_grant(worker, &connect()));
     }
 }

@@ -22,6 +22,7 @@ pub(crate) struct ManagerDialer {
     identity: Identity,
     known: PinnedKeys,
     addresses: ManagerAddressBook,
+    is_for_relays: bool,
     channels: Arc<Mutex<HashMap<u64, CachedChannel>>>,
 }
 
@@ -36,6 +37,7 @@ impl ManagerDialer {
             identity,
             known,
             addresses: ManagerAddressBook::default(),
+            is_for_relays: false,
             channels: Arc::default(),
         }
     }
@@ -58,7 +60,11 @@ impl MemberDialer for ManagerDialer {
             return Ok(channel.clone());
         }
         let expect = ExpectedServerIdentity::Manager(member.node, self.known.clone());
-        let channel = tls::relay_channel(&self.identity, &member.address, expect);
+        let channel = if self.is_for_relays {
+            tls::relay_channel(&self.identity, &member.address, expect)
+        } else {
+            tls::channel(&self.identity, &member.address, expect)
+        };
         let channel = channel.map_err(|error| DialError(error.to_string()))?;
         channels.insert(id, (member.clone(), credentials, channel.clone()));
         Ok(channel)
@@ -70,12 +76,31 @@ impl MemberDialer for ManagerDialer {
 pub(crate) struct PeerManagers {
     pub(crate) replica: RaftReplica,
     dialer: ManagerDialer,
+    relay_dialer: ManagerDialer,
 }
 
 impl PeerManagers {
     /// Creates the peer set for the members of `replica`.
     pub(crate) fn new(replica: RaftReplica, dialer: ManagerDialer) -> Self {
-        PeerManagers { replica, dialer }
+        let relay_dialer = ManagerDialer {
+            is_for_relays: true,
+            channels: Arc::default(),
+            ..dialer.clone()
+        };
+        PeerManagers {
+            replica,
+            dialer,
+            relay_dialer,
+        }
+    }
+
+    /// Returns the same members on separate connections, for streams that wait for a client. Such streams must not delay
+    /// the other requests between managers.
+    pub(crate) fn for_relays(&self) -> Self {
+        Self {
+            dialer: self.relay_dialer.clone(),
+            ..self.clone()
+        }
     }
 
     /// Returns the addresses at which the other managers are dialed.

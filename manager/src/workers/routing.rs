@@ -91,5 +91,5 @@ pub(crate) fn serving_manager(
         node.session.as_ref()?.member_id
     };
     let other = Some(member).filter(|id| *id != context.replica.member())?;
-    peers.client(other).map(ServingManager::Remote)
+    peers.for_relays().client(other).map(ServingManager::Remote)
 }

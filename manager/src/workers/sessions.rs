@@ -232,6 +232,18 @@ impl WorkerSessionTable {
         sent.then(|| with_guard(ReceiverStream::new(receiver), (guard, permit)))
     }
 
+    /// Counts a log that another manager relays against the share of its stack, until the returned lease is dropped. Its
+    /// unread lines stay here after its stream has ended there. Tasks outside any stack have one share together.
+    pub(crate) fn admit_relayed_log(&self, state: &State, task_id: &[u8]) -> Option<BudgetLease> {
+        let spec = state
+            .by_id::<Task>(task_id)
+            .and_then(|task| newest_spec_of(state, task));
+        self.0
+            .log_shares
+            .0
+            .try_acquire(spec.map_or("", |spec| &spec.stack))
+    }
+
     /// Counts an exec command or a file copy against the share of `stack` on a worker, until the returned
     /// lease is dropped. Tasks and volumes outside any stack need no lease.
     pub(super) fn admit_exec(&self, node: NodeId, stack: &str) -> Result<Option<BudgetLease>, Status> {

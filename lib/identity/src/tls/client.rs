@@ -5,7 +5,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_proto::limits::{HANDSHAKE_TIMEOUT, MAX_MESSAGE_BYTES, MAX_PREVIOUS_ROOTS, RELAY_WINDOW_BYTES};
+use bulkhead_proto::limits::{
+    HANDSHAKE_TIMEOUT, MAX_MESSAGE_BYTES, MAX_PREVIOUS_ROOTS, RELAY_WINDOW_BYTES, RELAYED_STREAM_WINDOW_BYTES,
+};
 use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
 use bulkhead_proto::wire::{GetRootRequest, GetRootResponse};
 use bulkhead_proto::{ClusterId, NodeId};
@@ -81,7 +83,9 @@ pub fn relay_channel(
     address: &str,
     expect: ExpectedServerIdentity,
 ) -> Result<Channel, DialError> {
-    let endpoint = endpoint(address)?.initial_connection_window_size(RELAY_WINDOW_BYTES);
+    let endpoint = endpoint(address)?
+        .initial_stream_window_size(RELAYED_STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(RELAY_WINDOW_BYTES);
     Ok(node_channel(identity, &endpoint, address, expect))
 }
 

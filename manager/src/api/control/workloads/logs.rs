@@ -27,6 +27,7 @@ use crate::images::PeerManagerChannels as _;
 use crate::queries;
 use crate::replication::peers;
 use crate::workers::assignments::may_still_run;
+use crate::workers::execs::with_guard;
 
 /// Maximum number of tasks whose logs one request collects. The newest tasks take precedence.
 const MAX_TASKS_PER_REQUEST: usize = 256;
@@ -60,6 +61,16 @@ impl WorkerLogClient for ControlService {
         if let Some(parts) = local {
             return Some(parts.map(Ok).boxed());
         }
+        // Queries and traffic statistics are read at once.
+        let permit = if request.query.is_none() && !request.traffic_stats {
+            Some(
+                self.context
+                    .sessions
+                    .admit_relayed_log(&self.state(), &request.task_id)?,
+            )
+        } else {
+            None
+        };
         // The managers are asked concurrently, so that one that does not respond delays nothing.
         let relay = |(_, channel)| {
             let request = RelayLogsRequest {
@@ -68,10 +79,11 @@ impl WorkerLogClient for ControlService {
             };
             async move { timeout(RELAY_TIMEOUT, peers::client(channel).relay_logs(request)).await }
         };
-        let mut relays: FuturesUnordered<_> = self.peers.others().into_iter().map(relay).collect();
+        let mut relays: FuturesUnordered<_> =
+            self.peers.for_relays().others().into_iter().map(relay).collect();
         while let Some(response) = relays.next().await {
             if let Ok(Ok(parts)) = response {
-                return Some(parts.into_inner().boxed());
+                return Some(with_guard(parts.into_inner(), permit));
             }
         }
         None
