@@ -198,8 +198,8 @@ impl ClusterStateReader for DockerClientSession {
     }
 }
 
-/// Returns a response body that streams the encoded `items`. An error ends the body, because Docker's
-/// API cannot report an error after the response has begun.
+/// Returns a response body that streams the encoded `items`. An error ends the body, because the status
+/// of the response has already been sent.
 fn streaming_body<T: Send + 'static>(
     items: impl Stream<Item = Result<T, Status>> + Send + 'static,
     encode: impl Fn(T) -> Vec<u8> + Send + 'static,

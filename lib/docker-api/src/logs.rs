@@ -1,7 +1,7 @@
 //! Encodes log lines in Docker's multiplexed stream format.
 //!
-//! Each line is one frame. Its 8-byte header holds the stream (1 for stdout, 2 for stderr), three zero bytes,
-//! and the payload length as a big-endian 32-bit number.
+//! Each line is one frame. Its 8-byte header holds the stream (1 for stdout, 2 for stderr, 3 for an error), three
+//! zero bytes, and the payload length as a big-endian 32-bit number.
 
 use bulkhead_proto::wire::LogLine;
 
@@ -33,7 +33,15 @@ pub fn encode(line: &LogLine, source: LogSource<'_>, query: &QueryParameters) ->
         prefix += &format!("com.docker.swarm.node.id={node_id},com.docker.swarm.service.id={service_id},");
         prefix += &format!("com.docker.swarm.task.id={task_id} ");
     }
-    let payload = [prefix.as_bytes(), &line.text, b"\n"].concat();
+    frame(stream_number, &[prefix.as_bytes(), &line.text, b"\n"].concat())
+}
+
+/// Encodes the last frame of an incomplete log. Docker's clients fail with its message.
+pub fn encode_error(reason: &str) -> Vec<u8> {
+    frame(3, format!("incomplete log stream: {reason}\n").as_bytes())
+}
+
+fn frame(stream_number: u8, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).unwrap_or(u32::MAX).to_be_bytes();
-    [&[stream_number, 0, 0, 0], &length, &payload[..]].concat()
+    [&[stream_number, 0, 0, 0], &length, payload].concat()
 }
