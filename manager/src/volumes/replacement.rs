@@ -46,6 +46,13 @@ pub(super) fn begin(state: &State, replacement: &mut Volume) -> Result<AtomicCha
     Ok(step)
 }
 
+/// Plans to remove the volume with this id if it is still a replacement, after the import that filled it has failed.
+pub(crate) fn abandon(state: &State, id: &[u8]) -> Option<AtomicChangeSet> {
+    let replacement = existing(state, id).ok()?;
+    let is_unused = !replacement.replaces.is_empty() && check_no_live_tasks(state, replacement).is_ok();
+    is_unused.then(|| discard(state, replacement))
+}
+
 /// Checks that importing data into `volume` cannot lose data: no task uses it, and it is not being moved or restored.
 pub(crate) fn check_import(state: &State, volume: &Volume) -> Result<(), Status> {
     check_no_live_tasks(state, volume)?;
@@ -175,6 +182,20 @@ mod tests {
         apply_changes(&mut state, &[9; 16], used);
         let error = finish(&state, &copy).expect_err("the replacement is outdated");
         assert_error(&error, Code::Conflict, "a task used it", "repeat");
+    }
+
+    #[test]
+    fn only_an_unfinished_replacement_is_abandoned() {
+        let mut state = cluster();
+        let interrupted = begin_move(&mut state, 21);
+        let abandoned = abandon(&state, &interrupted).expect("it is unfinished");
+        apply_changes(&mut state, &[8; 16], abandoned);
+        assert!(check_import(&state, data(&state)).is_ok());
+
+        let repeated = begin_move(&mut state, 22);
+        let finished = finish(&state, &repeated).expect("no task used the volume");
+        apply_changes(&mut state, &[9; 16], finished);
+        assert!(abandon(&state, &repeated).is_none());
     }
 
     #[test]

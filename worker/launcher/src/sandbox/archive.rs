@@ -2,16 +2,19 @@
 //! the sandbox can. Files may change while they are read.
 
 use crate::error::error_chain;
-use crate::safe_fs::ignore_not_found;
+use crate::safe_fs::{ignore_not_found, remove_all};
 use crate::storage::reserve::check_reserve;
 use bulkhead_launcher_protocol::message::CopyOperation;
-use rustix::fs::fstatvfs;
-use std::fs::{self, File, Metadata, Permissions};
+use rustix::fs::{FlockOperation, flock, fstatvfs};
+use std::fs::{self, DirBuilder, File, Metadata, Permissions};
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt, chown};
 use std::path::{Component, Path, PathBuf};
 use tar::{Archive, Builder, Header};
+
+/// The directory in a volume that holds the files of an import until the archive is complete.
+const STAGING_DIR: &str = ".bulkhead-import.partial";
 
 /// Copies files as a tar archive, which is read from stdin or written to stdout, and reports errors on
 /// stderr. Returns the exit code, which is 0 on complete success.
@@ -177,7 +180,48 @@ fn extract(path: &Path, input: impl Read) -> io::Result<()> {
 /// archive's root entry. If the archive has no root entry, `root` gets the owner of the first entry. The mode
 /// and owner of `root` are set last, because the mode marks a volume as initialized. An interrupted copy
 /// therefore starts over. `check_space` gets the size of each entry before it is extracted.
+///
+/// An empty `root` stays empty unless the archive is complete. Otherwise the files are overwritten in place, because the
+/// volume may have no room for both versions.
 fn extract_all(root: &Path, input: impl Read, check_space: impl Fn(u64) -> io::Result<()>) -> io::Result<()> {
+    // An interrupted import may still be deleting its files. A task that would initialize the volume waits too.
+    let directory = File::open(root)?;
+    flock(&directory, FlockOperation::LockExclusive)?;
+    let staging = root.join(STAGING_DIR);
+    remove_all(&staging)?; // an import that was killed has left it
+    let is_empty = fs::read_dir(root)?.next().is_none();
+    let root_attributes = if is_empty {
+        DirBuilder::new().mode(0o700).create(&staging)?;
+        let extracted = extract_entries(&staging, input, check_space)
+            .and_then(|attributes| move_entries(&staging, root).map(|()| attributes));
+        extracted.inspect_err(|_| drop(remove_all(&staging)))?
+    } else {
+        extract_entries(root, input, check_space)?
+    };
+    if let Some((mode, (uid, gid))) = root_attributes {
+        chown(root, Some(uid), Some(gid))?;
+        fs::set_permissions(root, Permissions::from_mode(mode & 0o7777))?;
+    }
+    // The caller may delete the original data as soon as the copy has succeeded.
+    Ok(rustix::fs::syncfs(&directory)?)
+}
+
+/// Moves the files of a complete import into the volume's `root`, and removes `staging`.
+fn move_entries(staging: &Path, root: &Path) -> io::Result<()> {
+    remove_all(&staging.join(STAGING_DIR))?; // the archive's own volume had one
+    for entry in fs::read_dir(staging)? {
+        let entry = entry?;
+        fs::rename(entry.path(), root.join(entry.file_name()))?;
+    }
+    fs::remove_dir(staging)
+}
+
+/// Extracts the entries of an archive into `root`. Returns the mode and the owner for the volume's root.
+fn extract_entries(
+    root: &Path,
+    input: impl Read,
+    check_space: impl Fn(u64) -> io::Result<()>,
+) -> io::Result<Option<(u32, (u32, u32))>> {
     let mut archive = Archive::new(TruncationDetectingReader(input));
     archive.set_preserve_permissions(true);
     archive.set_preserve_ownerships(true);
@@ -198,12 +242,7 @@ fn extract_all(root: &Path, input: impl Read, check_space: impl Fn(u64) -> io::R
             return Err(io::Error::other("the archive has a path with '..'"));
         }
     }
-    if let Some((mode, (uid, gid))) = root_attributes {
-        chown(root, Some(uid), Some(gid))?;
-        fs::set_permissions(root, Permissions::from_mode(mode & 0o7777))?;
-    }
-    // The caller may delete the original data as soon as the copy has succeeded.
-    Ok(rustix::fs::syncfs(File::open(root)?)?)
+    Ok(root_attributes)
 }
 
 #[cfg(test)]
@@ -261,8 +300,13 @@ mod tests {
             crate::sandbox::mounts::UNINITIALIZED_MODE,
             "the volume still counts as new"
         );
+        let entries = || fs::read_dir(&volume).expect("a directory").count();
+        assert_eq!(entries(), 0, "no file is left");
+        fs::create_dir_all(volume.join(STAGING_DIR).join("killed")).expect("create the directory");
         extract_all(&volume, &archive[..], |_| Ok(())).expect("the archive is complete");
-        assert_eq!(mode(&volume), 0o755);
+        assert_eq!((mode(&volume), entries()), (0o755, 1));
+        extract_all(&volume, cut, |_| Ok(())).expect_err("the archive is truncated");
+        assert!(volume.join("from/file").exists(), "earlier files are kept");
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Runs a user's command in a task, or copies the files of a volume. Before a command starts, the audit log
 //! records the user, the command and the target.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_proto::permission::Permission;
@@ -8,20 +9,24 @@ use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::exec_input::Message;
 use bulkhead_proto::wire::{
     AuditAction, DesiredState, ExecCommand, ExecInput, ExecStart, Kind, Service, Task, TaskState, Volume,
+    exec_output,
 };
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::State;
+use futures::TryStreamExt as _;
 use prost::Message as _;
 use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
 use crate::api::control::change::{PlannedTransaction, conflict_error};
 use crate::api::control::object::{StateObject as _, find, node_name};
 use crate::api::control::{ControlService, check, ids};
 use crate::auth::authz::Principal;
+use crate::context::ManagerContext;
 use crate::queries;
 use crate::volumes::replacement;
-use crate::workers::execs::{ExecOutputStream, ExecTarget};
+use crate::workers::execs::{ExecOutputStream, ExecTarget, with_guard};
 use crate::workers::routing::{manager_of_target, open_exec};
 
 /// Time limit for receiving the first message of an exec stream, which specifies the command.
@@ -200,8 +205,44 @@ impl ControlService {
             audit_detail(&state, target, &command),
         )
         .await?;
-        open_exec(&self.context, &self.peers, &state, target, command, input).await
+        let is_import = is_import(&command);
+        let output = open_exec(&self.context, &self.peers, &state, target, command, input).await?;
+        Ok(match target {
+            ExecTarget::Volume(volume) if is_import && !volume.replaces.is_empty() => abandon_unless_filled(
+                output,
+                self.context.clone(),
+                caller.actor.clone(),
+                volume.id.clone(),
+            ),
+            ExecTarget::Volume(_) | ExecTarget::Task(_) => output,
+        })
     }
+}
+
+/// Returns the output of an import into a replacement. Removes the replacement if the output is dropped before it has
+/// reported success, because a client that is lost cannot do that.
+fn abandon_unless_filled(
+    output: ExecOutputStream,
+    context: Arc<ManagerContext>,
+    actor: String,
+    replacement_id: Vec<u8>,
+) -> ExecOutputStream {
+    let (filled, dropped) = (CancellationToken::new(), CancellationToken::new());
+    let (on_success, on_drop) = (filled.clone(), dropped.clone().drop_guard());
+    // The task ends with the stream, or after one commit.
+    tokio::spawn(async move {
+        dropped.cancelled().await;
+        if let Some(request) = context.request_id().filter(|_| !filled.is_cancelled()) {
+            let decide = |state: &State| Ok(replacement::abandon(state, &replacement_id));
+            drop(context.change(&actor, request, decide).await); // otherwise the next attempt removes it
+        }
+    });
+    let watched = output.inspect_ok(move |part| {
+        if matches!(&part.message, Some(exec_output::Message::End(end)) if end.exit_code == Some(0)) {
+            on_success.cancel();
+        }
+    });
+    with_guard(watched, on_drop)
 }
 
 #[cfg(test)]
