@@ -16,7 +16,7 @@ use bulkhead_tests::{CommandOutput, DEFAULT_TIMEOUT, TestCluster, eventually, ha
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use self::table::{Ending, NEW_TEXT, ROWS, Row, Underway, payload};
+use self::table::{DRAIN, Ending, NEW_TEXT, ROWS, Row, Underway, payload};
 
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time after a fault within which a command must fail, unless it succeeds.
@@ -398,15 +398,39 @@ fn run_table(fault: Fault) {
     );
     until_nothing_is_left(&cluster);
 
+    finish_or_repeat(&cluster, ROWS, runs);
+    interrupt_drain(&cluster, fault);
+}
+
+/// Waits for the outcome of each run, and repeats the rows that have not succeeded.
+fn finish_or_repeat(cluster: &TestCluster, rows: &'static [Row], mut runs: Vec<Run<'_>>) {
     let finish = |run: &mut Run<'_>| eventually(run.row.line, || run.outcome().ok_or_else(|| run.describe()));
     runs.retain_mut(finish);
-    for row in ROWS
+    for row in rows
         .iter()
         .filter(|row| runs.iter().all(|run| run.row.name != row.name))
     {
-        let mut again = Run::start(&cluster, row);
+        let mut again = Run::start(cluster, row);
         assert!(finish(&mut again), "repeated: {}", again.describe());
     }
+}
+
+fn interrupt_drain(cluster: &TestCluster, fault: Fault) {
+    let rows = std::slice::from_ref(&DRAIN);
+    let victims = choose_victim(cluster, fault).map(|node| daemons(cluster, &node));
+    let mut runs = start_and_stop(cluster, rows.iter());
+    match victims {
+        Some(pids) => {
+            let _silent: Vec<Stopped> = pids.into_iter().map(Stopped::new).collect();
+            let injected = Instant::now();
+            resume_and_wait(&mut runs);
+            until_all(&mut runs, "end", |run| {
+                run.has_exited() || injected.elapsed() > FAILURE_LIMIT
+            });
+        }
+        None => runs.clear(), // kills the client
+    }
+    finish_or_repeat(cluster, rows, runs);
 }
 
 #[test]

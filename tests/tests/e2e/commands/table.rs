@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 
 use bulkhead_proto::{CallerClass, Method};
-use bulkhead_tests::{CommandOutput, TestCluster};
+use bulkhead_tests::{CommandOutput, TestCluster, eventually};
 
 use super::until_ok;
 
@@ -214,6 +214,24 @@ pub(super) const ROWS: &[Row] = &[
         ending: Ending::Waits(|cluster, _| drop(cluster.until_running("shop_front", 2))),
     },
 ];
+
+/// This row runs after the others, because it stops their tasks.
+pub(super) static DRAIN: Row = Row {
+    name: "drain",
+    method: Method::ControlUpdateNode,
+    line: "node drain worker-1",
+    input: "empty",
+    underway: Underway::Printed("app."),
+    ending: Ending::Waits(|cluster, _| {
+        eventually("only the other worker runs tasks", || {
+            let tasks = ["app", "web", "site"]
+                .map(|service| cluster.running(service))
+                .concat();
+            let has_moved = tasks.len() == 3 && tasks.iter().all(|task| task["node"] == "worker-2");
+            has_moved.then_some(()).ok_or_else(|| format!("{tasks:?}"))
+        });
+    }),
+};
 
 /// Returns the data that the commands transfer, in numbered lines of 1 KiB.
 pub(super) fn payload() -> String {
