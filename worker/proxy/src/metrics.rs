@@ -6,6 +6,7 @@
 use crate::stats::ServiceGraphEdge;
 use bulkhead_platform::metrics::{Scrape, latency_histogram};
 use bulkhead_platform::sync::lock;
+use bulkhead_proto::stack_name;
 use prometheus_client::encoding::{EncodeLabelSet, EncodeMetric, MetricEncoder};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::Counter;
@@ -16,7 +17,8 @@ use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-/// Maximum number of pairs of source and destination. Further pairs are counted as [`OVERFLOW`].
+/// Maximum number of pairs of source and destination. The further pairs of the stacks that have the most are
+/// counted as [`OVERFLOW`].
 const MAX_PAIRS: usize = 256;
 /// The label for clients and destinations that are not services of the cluster.
 const OUTSIDE: &str = "(outside)";
@@ -29,6 +31,17 @@ const STATUS_CLASSES: [&str; 6] = ["1xx", "2xx", "3xx", "4xx", "5xx", "error"];
 struct ServicePair {
     source: String,
     destination: String,
+}
+
+impl ServicePair {
+    /// Returns the key of the stack whose share the pair uses: that of its source, unless that is an external client.
+    fn owner(&self) -> &str {
+        stack_name::owner(if self.source == OUTSIDE {
+            &self.destination
+        } else {
+            &self.source
+        })
+    }
 }
 
 /// The metrics of the traffic from one source to one destination.
@@ -88,6 +101,34 @@ struct PairTable {
     /// The services in the routing table.
     services: BTreeSet<String>,
     pairs: BTreeMap<ServicePair, Arc<PairMetrics>>,
+    /// The number of `pairs` of each owner.
+    counts: BTreeMap<String, usize>,
+}
+
+impl PairTable {
+    fn recount(&mut self) {
+        self.counts.clear();
+        for pair in self.pairs.keys() {
+            *self.counts.entry(pair.owner().to_owned()).or_default() += 1;
+        }
+    }
+
+    /// Removes the least used pair of the owner that has the most, unless that would leave it with fewer than `owner`.
+    /// Returns whether it has removed one.
+    fn make_room_for(&mut self, owner: &str) -> bool {
+        let wanted = self.counts.get(owner).copied().unwrap_or(0) + 1;
+        let largest = self.counts.iter().max_by_key(|(_, count)| **count);
+        let Some((largest, _)) = largest.filter(|(_, count)| **count > wanted) else {
+            return false;
+        };
+        let candidates = self
+            .pairs
+            .iter()
+            .filter(|(pair, _)| pair.owner() == largest.as_str());
+        let least_used = candidates.min_by_key(|(_, metrics)| metrics.connections.get());
+        let least_used = least_used.map(|(pair, _)| pair.clone());
+        least_used.is_some_and(|pair| self.pairs.remove(&pair).is_some())
+    }
 }
 
 impl TrafficMetrics {
@@ -99,6 +140,7 @@ impl TrafficMetrics {
             .pairs
             .retain(|pair, _| is_known(&pair.source) || is_known(&pair.destination));
         table.services = services;
+        table.recount();
     }
 
     /// Returns the metrics under which the traffic of `edge` is counted.
@@ -111,10 +153,18 @@ impl TrafficMetrics {
             source: source.unwrap_or(OUTSIDE).to_owned(),
             destination: destination.unwrap_or(OUTSIDE).to_owned(),
         };
-        if table.pairs.len() >= MAX_PAIRS && !table.pairs.contains_key(&pair) {
+        if table.pairs.len() >= MAX_PAIRS
+            && !table.pairs.contains_key(&pair)
+            && !table.make_room_for(pair.owner())
+        {
             (pair.source, pair.destination) = (OVERFLOW.to_owned(), OVERFLOW.to_owned());
         }
-        table.pairs.entry(pair).or_default().clone()
+        if let Some(metrics) = table.pairs.get(&pair) {
+            return metrics.clone();
+        }
+        let metrics = table.pairs.entry(pair).or_default().clone();
+        table.recount();
+        metrics
     }
 
     /// Adds the metrics to a scrape.
@@ -254,6 +304,23 @@ mod tests {
         metrics.set_services(BTreeSet::new());
         let failures = samples(&metrics, "bulkhead_proxy_connection_failures_total");
         assert_eq!(failures, ["{source=(other),destination=(other)} 10"]);
+    }
+
+    #[test]
+    fn stack_that_has_filled_the_table_leaves_an_equal_share_to_another() {
+        let metrics = knowing(&["blog_db", "shop_db"]);
+        for stack in ["blog", "shop", "blog"] {
+            for number in 0..2 * MAX_PAIRS {
+                let (source, destination) = (format!("{stack}_s{number}"), format!("{stack}_db"));
+                metrics.pair(&ServiceGraphEdge::new(&source, &destination, 80));
+            }
+        }
+        let lines = samples(&metrics, "bulkhead_proxy_denied_total");
+        let count = |source: &str| lines.iter().filter(|line| line.contains(source)).count();
+        assert_eq!(
+            ["source=blog_", "source=shop_", "source=(other)"].map(count),
+            [MAX_PAIRS / 2, MAX_PAIRS / 2, 1]
+        );
     }
 
     #[test]
