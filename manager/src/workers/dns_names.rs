@@ -31,15 +31,19 @@ enum DnsNamePrecedence {
     ForeignAlias,
 }
 
+/// The host names of the numbered replicas of each service, so that they are expanded once for all clients of a node.
+pub(super) type HostnameCache<'a> = BTreeMap<&'a str, Vec<String>>;
+
 /// Returns the additional DNS names of each service that shares a network with `client`, in the order of `members`. A
 /// service without additional names gets its full name.
 ///
 /// Each name resolves to one service. An alias cannot shadow an egress destination or an upstream that the client
-/// declares.
-pub(super) fn aliases(
+/// declares. The time grows with the number of names, and not with its square.
+pub(super) fn aliases<'a>(
     state: &State,
     client: &ServiceSpec,
-    members: &[(&Service, &ServiceSpec)],
+    members: &[(&Service, &'a ServiceSpec)],
+    cache: &mut HostnameCache<'a>,
 ) -> Vec<Vec<String>> {
     let hosts = client.egress.iter().filter_map(|egress| egress.host.parse().ok());
     let (any, hosts): (Vec<EgressHost>, Vec<EgressHost>) = hosts.partition(|host| *host == EgressHost::Any);
@@ -66,17 +70,14 @@ pub(super) fn aliases(
         hosts.iter().any(|host| host.matches_name(name))
             || upstreams.any(|upstream| upstream.service == name || upstream.alias == name)
     };
-    let names_tasks = |name: &str, owner: &ServiceSpec| {
-        let mut others = members.iter().filter(|(_, member)| member.name != owner.name);
-        name.starts_with(dns::TASKS_PREFIX) || others.any(|(_, member)| is_slot_name(client, member, name))
-    };
+    let replica_names = ReplicaNames::new(client, members, cache);
     let mut owners: BTreeMap<String, (DnsNamePrecedence, usize)> = BTreeMap::new();
     for (index, (_, member)) in members.iter().enumerate() {
         for (rank, name) in claims[index].iter().cloned() {
             if rank == DnsNamePrecedence::ForeignAlias && may_capture(&name, member) {
                 continue;
             }
-            if rank < DnsNamePrecedence::ForeignWithStack || !names_tasks(&name, member) {
+            if rank < DnsNamePrecedence::ForeignWithStack || !replica_names.is_taken(&name, member) {
                 let owner = owners.entry(name).or_insert((rank, index));
                 *owner = (rank, index).min(*owner);
             }
@@ -181,23 +182,73 @@ fn claimed_names(client: &ServiceSpec, upstream: &ServiceSpec) -> Vec<(DnsNamePr
         .collect()
 }
 
-/// Returns whether the DNS name `name` refers to a replica of the service `upstream`, or is a host name in
-/// the stack of `client`.
-fn is_slot_name(client: &ServiceSpec, upstream: &ServiceSpec, name: &str) -> bool {
-    let last_number = name.rsplit_once('-').and_then(|(_, slot)| slot.parse().ok());
-    let has_hostname = |slot| {
+/// The DNS names of replicas that a service in another stack than the client's cannot claim.
+#[derive(Default)]
+struct ReplicaNames<'a> {
+    /// The name of each service as it appears in the names of its slots, and as it is.
+    services: BTreeSet<(String, &'a str)>,
+    /// The host names in the client's stack.
+    hostnames: BTreeSet<&'a str>,
+}
+
+impl<'a> ReplicaNames<'a> {
+    fn new<'spec: 'a>(
+        client: &ServiceSpec,
+        members: &[(&Service, &'spec ServiceSpec)],
+        cache: &'a mut HostnameCache<'spec>,
+    ) -> Self {
+        let mut names = Self::default();
+        let specs = || members.iter().map(|&(_, spec)| spec);
+        if specs().all(|spec| is_own(client, spec)) {
+            return names;
+        }
+        let with_hostname = || specs().filter(|spec| is_own(client, spec) && !spec.hostname.is_empty());
+        for spec in with_hostname() {
+            cache
+                .entry(spec.name.as_str())
+                .or_insert_with(|| numbered_hostnames(spec));
+        }
+        let cache: &'a HostnameCache<'spec> = cache;
+        for spec in with_hostname() {
+            names
+                .hostnames
+                .extend(cache[spec.name.as_str()].iter().map(String::as_str));
+        }
+        for spec in specs() {
+            names
+                .services
+                .insert((spec.name.replace('_', "-"), spec.name.as_str()));
+        }
+        names
+    }
+
+    /// Returns whether `name` refers to the replicas of a service other than `claimant`.
+    fn is_taken(&self, name: &str, claimant: &ServiceSpec) -> bool {
+        let is_slot_name = |(prefix, slot): (&str, &str)| {
+            // A slot's name can have a truncated prefix. If any service matches, the first from that prefix on does.
+            let mut from_prefix = self.services.range((prefix.to_owned(), "")..);
+            let first = from_prefix.find(|(_, service)| *service != claimant.name.as_str());
+            first
+                .zip(slot.parse::<u32>().ok())
+                .is_some_and(|((_, service), slot)| dns::slot_name(service, slot) == name)
+        };
+        name.starts_with(dns::TASKS_PREFIX)
+            || self.hostnames.contains(name)
+            || name.rsplit_once('-').is_some_and(is_slot_name)
+    }
+}
+
+/// Returns those host names of a service's replicas that do not depend on their tasks.
+fn numbered_hostnames(spec: &ServiceSpec) -> Vec<String> {
+    let environment = hostname_environment(spec);
+    let of_slot = |slot: u32| {
         let values = TemplateValues {
             slot,
-            ..service_values(upstream)
+            ..service_values(spec, &environment)
         };
-        hostnames(upstream, &values)
-            .iter()
-            .any(|hostname| hostname == name)
+        hostnames(spec, &values)
     };
-    last_number.is_some_and(|slot| dns::slot_name(&upstream.name, slot) == name)
-        || (is_own(client, upstream)
-            && !upstream.hostname.is_empty()
-            && numbered_slots(upstream).any(has_hostname))
+    numbered_slots(spec).flat_map(of_slot).collect()
 }
 
 /// Returns the DNS names of a service's slots (replica positions). `tasks` are the tasks that the node can
@@ -207,11 +258,15 @@ pub(super) fn slots(state: &State, service: &Service, spec: &ServiceSpec, tasks:
     for &task in tasks {
         slots.entry(task.slot).or_default().get_or_insert(task);
     }
+    let mut environments: BTreeMap<Option<u64>, Vec<String>> = BTreeMap::new();
     let names = |(slot, task): (u32, Option<&Task>)| {
         // During an update, a task has the host name of its own version.
         let spec = task
             .and_then(|task| service.spec(task.spec_version))
             .unwrap_or(spec);
+        let environment = environments
+            .entry(task.map(|task| task.spec_version))
+            .or_insert_with(|| hostname_environment(spec));
         let node = task.and_then(|task| state.by_id::<Node>(&task.node_id));
         let values = TemplateValues {
             slot,
@@ -220,7 +275,7 @@ pub(super) fn slots(state: &State, service: &Service, spec: &ServiceSpec, tasks:
             node_id: node.and_then(|node| node.id[..].try_into().ok()),
             // The managers chose the node's name. With the host name that it reports, a node could claim any DNS name.
             node_hostname: node.map(|node| &*node.name),
-            ..service_values(spec)
+            ..service_values(spec, environment)
         };
         // A task from before the lease has another address than its slot, if an older service has kept that address.
         let task_id = task.and_then(|task| TaskId::try_from(&task.id[..]).ok());
@@ -246,10 +301,26 @@ fn numbered_slots(spec: &ServiceSpec) -> impl Iterator<Item = u32> {
     }
 }
 
-fn service_values(spec: &ServiceSpec) -> TemplateValues<'_> {
+/// Returns the variables that the template of the host name refers to. Otherwise each replica would index the whole
+/// environment.
+fn hostname_environment(spec: &ServiceSpec) -> Vec<String> {
+    let mut quoted: BTreeSet<&str> = spec.hostname.split('"').skip(1).step_by(2).collect();
+    let mut used = Vec::new();
+    for entry in &spec.environment {
+        if quoted.is_empty() {
+            break;
+        }
+        if entry.split_once('=').is_some_and(|(name, _)| quoted.remove(name)) {
+            used.push(entry.clone());
+        }
+    }
+    used
+}
+
+fn service_values<'a>(spec: &'a ServiceSpec, environment: &'a [String]) -> TemplateValues<'a> {
     TemplateValues {
         service_name: &spec.name,
-        environment: &spec.environment,
+        environment,
         ..TemplateValues::default()
     }
 }
@@ -306,7 +377,7 @@ mod tests {
         let intruder = member("aaa", "intruder", "", &claims);
         let service = Service::default();
         let members = [&intruder, &db, &client].map(|spec| (&service, spec));
-        let names: Vec<String> = aliases(&State::default(), &client, &members)
+        let names: Vec<String> = aliases(&State::default(), &client, &members, &mut HostnameCache::new())
             .iter()
             .map(|names| names.join(" "))
             .collect();
@@ -325,7 +396,7 @@ mod tests {
             let intruder = member(stack, name, "", &[]);
             let members = [&intruder, &db, &client].map(|spec| (&service, spec));
             assert_eq!(
-                aliases(&State::default(), &client, &members)[0],
+                aliases(&State::default(), &client, &members, &mut HostnameCache::new())[0],
                 [format!("{stack}_{name}")]
             );
         }
@@ -342,7 +413,7 @@ mod tests {
         let victim = member("billing", "api", "", &["pay"]);
         let service = Service::default();
         let members = [&intruder, &victim, &client].map(|spec| (&service, spec));
-        let names = aliases(&State::default(), &client, &members);
+        let names = aliases(&State::default(), &client, &members, &mut HostnameCache::new());
         assert_eq!(names[0], ["intruder.aaa", "unclaimed"]);
         assert_eq!(names[1], ["api.billing"]);
     }
@@ -374,7 +445,7 @@ mod tests {
         let service = Service::default();
         let members = [&intruder, &client].map(|spec| (&service, spec));
         assert_eq!(
-            aliases(&state, &client, &members)[0],
+            aliases(&state, &client, &members, &mut HostnameCache::new())[0],
             ["aaa_db", "intruder.aaa", "unclaimed"]
         );
         let slots = [SlotNames {
@@ -382,6 +453,50 @@ mod tests {
             ..Default::default()
         }];
         assert_eq!(hidden_hostnames(&state, &client, &intruder, &slots), taken);
+    }
+
+    #[test]
+    fn alias_in_another_stack_cannot_take_the_name_of_a_slot_even_if_that_is_truncated() {
+        let client = member("shop", "web", "", &[]);
+        let long = member("wiki", &"x".repeat(58), "", &[]);
+        let [db, db2] = ["db", "db2"].map(|name| member("wiki", name, "", &[]));
+        let truncated = dns::slot_name(&long.name, 12);
+        let claims = [
+            truncated.as_str(),
+            "wiki-db-7",
+            "wiki-db2-1",
+            "wiki-d-1",
+            "wiki-db-07",
+            "aaa-own-1",
+        ];
+        let intruder = member("aaa", "own", "", &claims);
+        let service = Service::default();
+        let members = [&intruder, &client, &db, &db2, &long].map(|spec| (&service, spec));
+        assert_eq!(
+            aliases(&State::default(), &client, &members, &mut HostnameCache::new())[0],
+            ["aaa-own-1", "own.aaa", "wiki-d-1", "wiki-db-07"]
+        );
+    }
+
+    #[test]
+    fn host_names_are_expanded_once_for_all_clients_and_only_with_their_own_variables() {
+        let db = ServiceSpec {
+            environment: ["OTHER=1", "ROLE=pg", "ROLE=ignored"].map(str::to_owned).to_vec(),
+            ..member("shop", "db", "{{env \"ROLE\"}}-{{.Task.Slot}}", &[])
+        };
+        assert_eq!(hostname_environment(&db), ["ROLE=pg"]);
+        let intruder = member("aaa", "intruder", "", &["pg-1", "pg-3"]);
+        let (state, service, mut cache) = (State::default(), Service::default(), HostnameCache::new());
+        let members = [&intruder, &db].map(|spec| (&service, spec));
+        assert_eq!(
+            aliases(&state, &db, &members, &mut cache)[0],
+            ["intruder.aaa", "pg-3"]
+        );
+        cache.insert("shop_db", vec!["pg-3".to_owned()]);
+        assert_eq!(
+            aliases(&state, &db, &members, &mut cache)[0],
+            ["intruder.aaa", "pg-1"]
+        );
     }
 
     #[test]

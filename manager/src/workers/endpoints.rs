@@ -43,9 +43,16 @@ pub(crate) fn services_for_node(node_tasks: &NodeTasks<'_>) -> UpstreamServices 
         (group.newest_spec, task_count)
     }));
     let routed = routed_members(&clients, |client| network_members(state, client).collect());
-    for (group, members) in groups().zip(routed) {
+    let mut hostnames = dns_names::HostnameCache::new();
+    let (mut seen_clients, mut seen_upstreams) = (BTreeSet::new(), BTreeSet::new());
+    for (group, mut members) in groups().zip(routed) {
         let (spec, local) = (group.spec, group.newest_spec);
-        if has_inbound_rules(local) {
+        // The groups of a service are adjacent, and differ only in the upstreams that they declare.
+        let is_first_group = seen_clients.insert(local.name.as_str());
+        if !is_first_group {
+            members.clear();
+        }
+        if is_first_group && has_inbound_rules(local) {
             let entry = services.entry(&local.name).or_insert_with(|| empty_entry(local));
             let names = members.iter().map(|(_, spec)| &*spec.name);
             entry.allow_from = policy::allowed_clients(local, names);
@@ -55,10 +62,11 @@ pub(crate) fn services_for_node(node_tasks: &NodeTasks<'_>) -> UpstreamServices 
         let declared = spec
             .upstreams
             .iter()
+            .filter(|&upstream| seen_upstreams.insert((local.name.as_str(), upstream.service.as_str())))
             .filter_map(|upstream| service_by_name(state, &upstream.service));
         let declared = declared.filter(|(_, upstream_spec)| may_connect(local, upstream_spec));
         let declared = declared.map(|(upstream, upstream_spec)| (upstream, upstream_spec, Vec::new()));
-        let aliases = dns_names::aliases(state, local, &members)
+        let aliases = dns_names::aliases(state, local, &members, &mut hostnames)
             .into_iter()
             .zip(members);
         let members = aliases.map(|(aliases, (member, member_spec))| (member, member_spec, aliases));
@@ -66,7 +74,7 @@ pub(crate) fn services_for_node(node_tasks: &NodeTasks<'_>) -> UpstreamServices 
             let entry = services
                 .entry(&upstream_spec.name)
                 .or_insert_with(|| empty_entry(upstream_spec));
-            if !aliases.is_empty() && entry.aliases.iter().all(|entry| entry.service != local.name) {
+            if !aliases.is_empty() {
                 entry.aliases.push(ServiceAliases {
                     service: local.name.clone(),
                     names: aliases,
@@ -85,7 +93,7 @@ pub(crate) fn services_for_node(node_tasks: &NodeTasks<'_>) -> UpstreamServices 
                     .collect();
                 entry.tasks.sort_unstable_by(|a, b| a.task_id.cmp(&b.task_id));
             }
-            if !entry.local_sources.contains(&local.name) {
+            if entry.local_sources.last() != Some(&local.name) {
                 entry.local_sources.push(local.name.clone());
                 let names = dns_names::hidden_hostnames(state, local, upstream_spec, &entry.slots);
                 if !names.is_empty() {
