@@ -64,6 +64,12 @@ pub const MAX_STACK_SERVICES: usize = 256;
 /// Number of replicas up to which a stack's deployers can grow it, unless its limits give another number. Each replica is a
 /// task in the replicated state, even if no node can run it.
 pub const DEFAULT_STACK_REPLICAS: u64 = 1_000;
+/// Number of services, network memberships and aliases up to which a stack's deployers can grow it. Each service gets the
+/// names of all others in its networks, so the routes of a node grow with the square of this number.
+pub const MAX_STACK_NAMES: usize = 1_024;
+/// Number of upstreams and allowed clients up to which a stack's deployers can grow it. A manager looks each of them up
+/// whenever it computes the routes of a node.
+pub const MAX_STACK_CONNECTION_RULES: usize = 8_192;
 /// Maximum number of tasks on one node, which is what its launcher accepts.
 pub const MAX_NODE_TASKS: usize = 2_000;
 /// Maximum size of the specs, secrets, configs and image descriptions of the tasks on one node. Together with the node's

@@ -2,7 +2,8 @@
 //! tasks and routes of `shop`.
 
 use bulkhead_proto::wire::{
-    Assignments, Constraint, DeployStackRequest, DesiredState, Image, NetworkMember, ServiceSpec, UserRole,
+    Assignments, Constraint, CreateServiceRequest, DeployStackRequest, DesiredState, Image, NetworkMember,
+    ServiceSpec, UserRole,
 };
 use bulkhead_proto::{ImageId, limits};
 use bulkhead_raft::state::create;
@@ -21,11 +22,18 @@ const SLACK_BYTES: usize = 256 << 10;
 
 /// Deploys the victim and then `services`, and returns the messages with which a new session of the worker starts.
 async fn first_update(cluster: &mut TwoStackCluster, services: Vec<ServiceSpec>) -> Vec<Assignments> {
+    Box::pin(first_update_in_scope(cluster, ATTACKER, services)).await
+}
+
+/// Like [`first_update`], with a deployer of the stack `scope`, or of all stacks if that is empty.
+async fn first_update_in_scope(
+    cluster: &mut TwoStackCluster,
+    scope: &str,
+    services: Vec<ServiceSpec>,
+) -> Vec<Assignments> {
     let mut victim = cluster.client("victim", &[(UserRole::Deployer, VICTIM)]).await;
     victim.deploy_stack(victim_stack()).await.expect("a valid stack");
-    let mut attacker = cluster
-        .client("attacker", &[(UserRole::Deployer, ATTACKER)])
-        .await;
+    let mut attacker = cluster.client("attacker", &[(UserRole::Deployer, scope)]).await;
     let request = DeployStackRequest {
         request_id: new_id(),
         stack: ATTACKER.into(),
@@ -104,7 +112,54 @@ async fn routes_of_a_large_network_are_split_and_do_not_displace_those_of_anothe
         }],
         ..service(ATTACKER, &format!("blog_s{number}"))
     };
-    Box::pin(first_update(&mut cluster, (0..68).map(with_aliases).collect())).await;
+    Box::pin(first_update_in_scope(
+        &mut cluster,
+        "",
+        (0..68).map(with_aliases).collect(),
+    ))
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn largest_stack_that_a_confined_deployer_may_deploy_fits_in_the_messages_of_one_worker() {
+    let mut cluster = Box::pin(TwoStackCluster::start()).await;
+    // The routes are largest with a full network, the longest names, and the rest of the limit in aliases.
+    let count = limits::MAX_NETWORK_SERVICES;
+    let (aliases, clients) = (
+        limits::MAX_STACK_NAMES / count - 2,
+        limits::MAX_STACK_CONNECTION_RULES / count,
+    );
+    let name = |number: usize| format!("blog_s{number:03}-{}", "x".repeat(53));
+    let largest = |number: usize| ServiceSpec {
+        networks: vec![NetworkMember {
+            aliases: (0..aliases)
+                .map(|alias| format!("a{number:03}-{alias:058}"))
+                .collect(),
+            ..member("blog_back")
+        }],
+        allow_from: (0..clients).map(name).collect(),
+        ..service(ATTACKER, &name(number))
+    };
+    let messages = Box::pin(first_update(&mut cluster, (0..count).map(largest).collect())).await;
+    let tasks = messages.iter().flat_map(|message| &message.put);
+    assert_eq!(tasks.count(), count + 2);
+
+    let mut attacker = cluster.client("second", &[(UserRole::Deployer, ATTACKER)]).await;
+    let one_more = CreateServiceRequest {
+        request_id: new_id(),
+        spec: Some(service(ATTACKER, "blog_more")),
+        ..Default::default()
+    };
+    let error = attacker
+        .create_service(one_more)
+        .await
+        .expect_err("the stack is full");
+    assert!(
+        error
+            .message()
+            .contains("would have 1025 services, network memberships and aliases"),
+        "{error}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -15,7 +15,10 @@ pub(super) fn render(cx: &PageContext<'_>, name: &str) -> Page {
     let is_member = |service: &&Service| current_spec(service).is_some_and(|spec| spec.stack == name);
     let members = cx.cluster.sorted::<Service>().filter(is_member);
     let services = Vec::from_iter(members.filter_map(|service| ServiceHealth::of(cx.cluster, service)));
-    let settings = cx.cluster.named::<Stack>(name);
+    let settings = cx
+        .cluster
+        .named::<Stack>(name)
+        .filter(|stack| stack.limits.is_some());
     if services.is_empty() && settings.is_none() {
         return Page::not_found("stack", name);
     }

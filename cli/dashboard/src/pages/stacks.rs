@@ -14,10 +14,11 @@ use crate::ui::{self, Column, Tone};
 const STACKS_PER_PAGE: usize = 50;
 
 pub(super) fn render(cx: &PageContext<'_>) -> Page {
-    // A stack has an object only if it has limits.
+    // A stack without services is listed only if it has limits.
     let limited = cx
         .cluster
         .sorted::<Stack>()
+        .filter(|stack| stack.limits.is_some())
         .map(|stack| (stack.name.as_str(), Vec::new()));
     let mut stacks: BTreeMap<&str, Vec<ServiceHealth<'_>>> = limited.collect();
     for health in ServiceHealth::all(cx.cluster).filter(|health| !health.spec.stack.is_empty()) {

@@ -1,6 +1,6 @@
 //! Stores the limits of a stack, and applies them to each plan before it is committed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bulkhead_proto::constraint::{NodeAttribute, PlacementConstraint};
 use bulkhead_proto::feature::GatedFeature;
@@ -99,7 +99,8 @@ fn validate(limits: &StackLimits) -> Result<(), Status> {
 /// preconditions that keep this true until it is committed.
 ///
 /// A plan that changes services, or that adds to a limited disk space, also rewrites their stack's object. Two
-/// concurrent plans therefore conflict, and the second is checked again against the result of the first. A plan that
+/// concurrent plans therefore conflict, and the second is checked again against the result of the first. The plan of a
+/// confined deployer creates that object if necessary, because the built-in limits apply without one. A plan that
 /// publishes or grants a port also depends on the object of each other stack that may publish it, so that no stack's
 /// deployer gets the port as well.
 pub(crate) fn enforce(
@@ -117,7 +118,11 @@ pub(crate) fn enforce(
     stacks.retain(|_, changes| changes.values().any(Option::is_some));
     let mut names = stack_limits::disk::growing_stacks(state.unrestricted(), &plan.changes);
     names.extend(stacks.into_keys());
-    let mut keys: BTreeSet<ObjectKey> = names.into_iter().map(stack_key).collect();
+    let mut keys: BTreeMap<ObjectKey, String> = names
+        .into_iter()
+        .map(|name| (stack_key(name), name.to_owned()))
+        .collect();
+    let is_confined = !access.allows(Permission::Deploy, "");
     let claimed = claimed_ports(state, &plan.changes);
     let may_claim = |stack: &&Stack| {
         let allowed = stack.limits.as_ref().and_then(|limits| limits.ports.as_ref());
@@ -127,18 +132,27 @@ pub(crate) fn enforce(
         let key = stack_key(&rival.name);
         // A confined deployer's claim already rewrites an object on which its rivals depend. If it rewrote theirs, it
         // could make all their requests conflict.
-        if access.allows(Permission::Deploy, "") {
-            keys.insert(key);
-        } else if !keys.contains(&key) {
+        if !is_confined {
+            keys.insert(key, rival.name.clone());
+        } else if !keys.contains_key(&key) {
             plan = plan.unless_changed(rival);
         }
     }
-    for key in keys {
-        match state.one::<Stack>(key) {
-            Some(stack) => plan = plan.unless_changed(stack).replace(stack.clone()),
-            None => plan.preconditions.push(Precondition {
-                precondition: Some(Condition::Absent(key.to_wire())),
-            }),
+    for (key, name) in keys {
+        if let Some(stack) = state.one::<Stack>(key) {
+            plan = plan.unless_changed(stack).replace(stack.clone());
+            continue;
+        }
+        plan.preconditions.push(Precondition {
+            precondition: Some(Condition::Absent(key.to_wire())),
+        });
+        if is_confined && state.named::<Stack>(&name).is_none() {
+            plan = plan.create(Stack {
+                meta: None,
+                id: key.id().to_vec(),
+                name,
+                limits: None,
+            });
         }
     }
     Ok(plan)
@@ -159,6 +173,10 @@ pub(crate) fn violations(state: &State, access: &UserAccess, changes: &[Change])
     }
     for (stack, violation) in stack_limits::disk::check(state.unrestricted(), changes, scope) {
         errors.push((violation.service.clone(), violation_error(&stack, &violation)));
+    }
+    if scope == DeployPermissionScope::Stack {
+        let exceeded = stack_limits::routes::check(state.unrestricted(), changes);
+        errors.extend(exceeded.into_iter().map(|error| (String::new(), error)));
     }
     if scope == DeployPermissionScope::Stack
         && let Some(stack) = stack_limits::oversized_stack(state.unrestricted(), changes)
@@ -376,6 +394,22 @@ mod tests {
         };
         assert_eq!(others().map(|other| conflicts(&state, own(), other)), [true; 3]);
         assert_eq!(others().map(|other| conflicts(&state, other, own())), [true; 3]);
+    }
+
+    #[test]
+    fn concurrent_requests_of_a_confined_deployer_conflict_even_if_its_stack_has_no_limits() {
+        let mut state = state([]);
+        let plan = |state: &State, id: u8| {
+            let service = service(id, &format!("shop_s{id}"), 1, |spec| spec.stack = "shop".into());
+            let access = UserAccess::new("ci", &[RoleBinding::new(UserRole::Deployer, "shop")]);
+            let plan = PlannedTransaction::default().with(Step::Create(service));
+            enforce(state, &access, plan).expect("within the limits")
+        };
+        for id in [1, 2] {
+            let (first, second) = (plan(&state, id), plan(&state, 9));
+            apply_plan(&mut state, &[id; 16], first);
+            assert!(is_stale(&state, second));
+        }
     }
 
     #[test]

@@ -390,7 +390,9 @@ fn foreign_objects(state: &State) -> BTreeMap<ObjectKey, Object> {
     let all = kinds.flat_map(|about| state.list(about.kind));
     let foreign = all.filter_map(|stored| {
         let object = stored.object.as_ref()?;
-        (owner_stack(state, object) != Some(OWN_STACK)).then_some((object.key()?, Object::clone(stored)))
+        let is_own = owner_stack(state, object) == Some(OWN_STACK)
+            || matches!(object, bulkhead_proto::wire::object::Object::Stack(stack) if stack.name == OWN_STACK && stack.limits.is_none());
+        (!is_own).then_some((object.key()?, Object::clone(stored)))
     });
     foreign.collect()
 }
