@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 
 use bulkhead_proto::mount::SLOT_PLACEHOLDER;
 use bulkhead_proto::wire::change::Change as Step;
-use bulkhead_proto::wire::{Change, DesiredState, Object, Service, Task};
+use bulkhead_proto::wire::{Change, DesiredState, Image, Object, Service, Task};
 use bulkhead_raft::state::{State, StateObject as _, current_spec};
 use prost::Message as _;
 
 use super::replica_count;
 use crate::ownership::{OWNED_KINDS, owner_stack};
 
-/// Maximum encoded size of all objects of a stack, except for the tasks of its replicas. The terminated tasks that remain after a
+/// Maximum size of all objects of a stack, except for the tasks of its replicas. The terminated tasks that remain after a
 /// scale-down count, because the limit on replicas does not bound them.
 pub(crate) const MAX_STACK_BYTES: usize = 64 << 20;
 /// The number of bytes by which a stack may always grow, even at its size limit. This is needed because
@@ -20,6 +20,8 @@ pub(crate) const MAX_STACK_BYTES: usize = 64 << 20;
 const FREE_GROWTH_BYTES: usize = 256;
 /// The size that counts for a volume that the scheduler has yet to create.
 const VOLUME_BYTES: usize = 320;
+/// The memory that an entry of a list takes beyond its encoded size. An empty argument has only two bytes on the wire.
+const LIST_ENTRY_BYTES: usize = 48;
 
 /// Returns a stack whose objects would exceed [`MAX_STACK_BYTES`] because of `changes`, if there is one.
 /// `state` must be the unfiltered cluster state.
@@ -31,7 +33,7 @@ pub(crate) fn oversized_stack<'a>(state: &'a State, changes: &'a [Change]) -> Op
             && let Some(stack) = owner(new)
         {
             let old = new.object.as_ref().and_then(|new| state.get(new.key()?));
-            let old_bytes = old.map_or(0, |old| old.encoded_len());
+            let old_bytes = old.map_or(0, |old| object_bytes(old));
             let known = old.map(|old| volume_counts(state, old)).unwrap_or_default();
             let added = volume_counts(state, new)
                 .into_iter()
@@ -41,7 +43,7 @@ pub(crate) fn oversized_stack<'a>(state: &'a State, changes: &'a [Change]) -> Op
             let scales_up = replicas(state, new) > old.map_or(0, |old| replicas(state, old));
             let task_bytes = if scales_up { FREE_GROWTH_BYTES + 1 } else { 0 };
             *growth.entry(stack).or_default() +=
-                new.encoded_len().saturating_sub(old_bytes) + volume_bytes + task_bytes;
+                object_bytes(new).saturating_sub(old_bytes) + volume_bytes + task_bytes;
         }
     }
     let stored_bytes = |stack: &str| -> usize {
@@ -51,13 +53,31 @@ pub(crate) fn oversized_stack<'a>(state: &'a State, changes: &'a [Change]) -> Op
             .map(|stored| &**stored);
         let owned = objects.filter(|&object| owner(object) == Some(stack));
         owned
-            .map(|object| object.encoded_len() + retained_task_bytes(state, object))
+            .map(|object| object_bytes(object) + retained_task_bytes(state, object))
             .sum()
     };
     let is_oversized = |&(stack, bytes): &(&str, usize)| {
         bytes > FREE_GROWTH_BYTES && stored_bytes(stack) + bytes > MAX_STACK_BYTES
     };
     growth.into_iter().find(is_oversized).map(|(stack, _)| stack)
+}
+
+/// Returns the size that counts for an object: its encoded size, and the memory of the lists that can have hundreds of
+/// entries.
+fn object_bytes(object: &Object) -> usize {
+    let versions = Service::of(object)
+        .into_iter()
+        .flat_map(|service| &service.versions);
+    let of_specs = versions.filter_map(|version| version.spec.as_ref()).map(|spec| {
+        let check = spec.health.as_ref().map_or(0, |health| health.command.len());
+        spec.command.len() + spec.arguments.len() + spec.environment.len() + check
+    });
+    let images = Image::of(object).into_iter().flat_map(Image::platform_images);
+    let of_images = images.filter_map(|image| image.config.as_ref()).map(|config| {
+        let check = config.health.as_ref().map_or(0, |health| health.command.len());
+        config.entrypoint.len() + config.command.len() + config.environment.len() + check
+    });
+    object.encoded_len() + LIST_ENTRY_BYTES * of_specs.chain(of_images).sum::<usize>()
 }
 
 /// Returns the number of replicas of a service, or 0 for any other object.

@@ -98,6 +98,18 @@ fn volumes_that_the_scheduler_would_create_count_toward_the_size_of_the_stack() 
 }
 
 #[test]
+fn empty_arguments_count_with_their_memory_toward_the_size_of_the_stack() {
+    let spec = ServiceSpec {
+        arguments: vec![String::new(); MAX_STACK_BYTES / 48],
+        ..spec("web", 1, 1)
+    };
+    assert_eq!(
+        oversized_stack(&State::default(), &[create(service(1, spec))]),
+        Some("shop")
+    );
+}
+
+#[test]
 fn stack_may_reach_each_resource_limit_but_not_exceed_it() {
     let limits = limits(|limits| {
         (limits.memory_bytes, limits.cpu_millis, limits.replicas) = (Some(400 * MIB), Some(4_000), Some(4));
