@@ -37,8 +37,9 @@ use crate::queries::newest_spec_of;
 use crate::replication::peers::PeerManagers;
 use crate::ticker::watch_state;
 
-/// Number of log chunks queued for a reader. A slow reader slows down only the worker's log stream.
-const LOG_QUEUE_CAPACITY: usize = 8;
+/// Number of log chunks queued for a reader. A slow reader slows down only the worker's log stream. A chunk can have
+/// more than 1 MiB, and one stack can stall hundreds of streams.
+const LOG_QUEUE_CAPACITY: usize = 1;
 /// Capacity of a session's queue of log and exec requests.
 const REQUEST_QUEUE_CAPACITY: usize = 64;
 /// Poll interval while checking whether a session is still in use.

@@ -65,7 +65,8 @@ pub(super) fn watch(
                 .events_since(after)
                 .map_err(|error| compacted_error(&error))?;
             events.truncate(events.partition_point(|event| event.index <= reached));
-            let messages = batches(readable_events(&state, &access, &events, &kinds), reached);
+            let readable = readable_events(&state, &events, &kinds);
+            let (messages, reached) = next_messages(&state, &access, &readable, reached);
             let messages = iter(messages).map(Ok::<_, Status>);
             Ok::<_, Status>(Some((messages, (replica, reached))))
         }
@@ -82,14 +83,13 @@ fn compacted_error(error: &EventsCompactedError) -> Status {
     )
 }
 
-/// Returns the events of the given kinds that the calling user may see, with hidden fields removed. `state`
-/// is the user's view of the cluster state, and `events` must end at its index.
-fn readable_events(
+/// Returns the events of the given kinds that the calling user may see. `state` is the user's view of the cluster state,
+/// and `events` must end at its index.
+fn readable_events<'a>(
     state: &State,
-    access: &UserAccess,
-    events: &[Arc<ObjectEvent>],
+    events: &'a [Arc<ObjectEvent>],
     kinds: &[Kind],
-) -> Vec<Event> {
+) -> Vec<&'a ObjectEvent> {
     // A task is readable if its service is. The service may have been deleted since, and its id may have been used again.
     // The service of a task event is therefore the one in the next service event, or else the one in the state.
     let mut is_service_readable: BTreeMap<&[u8], bool> = BTreeMap::new();
@@ -109,12 +109,36 @@ fn readable_events(
                 && by_service.copied().unwrap_or_else(|| state.shows(event.object()))
         };
         let wanted = transaction.iter().rev().filter(is_wanted);
-        readable.extend(wanted.map(|event| redacted(state, access, event)));
+        readable.extend(wanted.map(Arc::as_ref));
     }
     readable.reverse();
     readable
 }
 
+/// Returns the messages for the first transactions of `events`, and the index up to which they are complete.
+///
+/// It takes as many transactions as fit in one message, and at least one. A copy of the whole backlog would stay in
+/// memory for each stream whose client does not read.
+fn next_messages(
+    state: &State,
+    access: &UserAccess,
+    events: &[&ObjectEvent],
+    mut reached: u64,
+) -> (Vec<WatchResponse>, u64) {
+    let (mut shown, mut bytes) = (Vec::new(), 0);
+    for transaction in events.chunk_by(|first, second| first.index == second.index) {
+        let copies = Vec::from_iter(transaction.iter().map(|event| redacted(state, access, event)));
+        bytes += copies.iter().map(|event| event.encoded_len()).sum::<usize>();
+        if !shown.is_empty() && bytes > MAX_BATCH_BYTES {
+            reached = transaction[0].index - 1;
+            break;
+        }
+        shown.extend(copies);
+    }
+    (batches(shown, reached), reached)
+}
+
+/// Returns the event without the fields that are hidden from the user.
 fn redacted(state: &State, access: &UserAccess, event: &ObjectEvent) -> Event {
     let mut shown = event.to_redacted_wire();
     if let Some(Change::Put(Object { object: Some(object) })) = &mut shown.change {
@@ -182,11 +206,30 @@ mod tests {
     }
 
     fn admin_batches(events: &[Arc<ObjectEvent>], kinds: &[Kind], reached: u64) -> Vec<WatchResponse> {
-        let access = UserAccess::admin("admin");
-        batches(
-            readable_events(&State::default(), &access, events, kinds),
-            reached,
-        )
+        let (state, access) = (State::default(), UserAccess::admin("admin"));
+        let (mut readable, mut all) = (readable_events(&state, events, kinds), Vec::new());
+        loop {
+            let (messages, index) = next_messages(&state, &access, &readable, reached);
+            all.extend(messages);
+            if index == reached {
+                return all;
+            }
+            readable.retain(|event| event.index > index);
+        }
+    }
+
+    #[test]
+    fn watch_stream_copies_only_one_message_of_its_backlog_at_a_time() {
+        let events = Vec::from_iter((1..=8).map(|index| secret(index, MAX_BATCH_BYTES / 3)));
+        let (state, access) = (State::default(), UserAccess::admin("admin"));
+        let (messages, reached) = next_messages(&state, &access, &readable_events(&state, &events, &[]), 9);
+        assert_eq!((messages.len(), messages[0].events.len(), reached), (1, 2, 2));
+        let all = admin_batches(&events, &[], 9);
+        let indexes = all
+            .iter()
+            .flat_map(|message| &message.events)
+            .map(|event| event.index);
+        assert!(indexes.eq(1..=8));
     }
 
     #[test]
@@ -212,7 +255,7 @@ mod tests {
         for (stack, expected) in [("billing", &[1, 2, 2][..]), ("shop", &[3, 4])] {
             let access = UserAccess::new("ci", &[RoleBinding::new(UserRole::Viewer, stack)]);
             let state = visibility::view(testing::state([service("shop")]), &access);
-            let readable = readable_events(&state, &access, &events, &[]);
+            let readable = readable_events(&state, &events, &[]);
             let indexes: Vec<u64> = readable.iter().map(|event| event.index).collect();
             assert_eq!(indexes, expected, "{stack}");
         }

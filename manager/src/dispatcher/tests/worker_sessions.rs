@@ -35,6 +35,10 @@ async fn log_stream_is_accepted_only_from_the_requested_worker_and_ends_when_the
         ..Default::default()
     };
     sender.send(part.clone()).await.expect("read");
+    assert!(
+        sender.try_send(part.clone()).is_err(),
+        "only one chunk waits for the reader"
+    );
     assert_eq!(parts.next().await, Some(part));
     drop(parts);
     assert!(sender.is_closed());
