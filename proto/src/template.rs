@@ -86,6 +86,18 @@ fn expand(text: &str, value: impl Fn(TemplatePlaceholder<'_>) -> Option<String>)
     filled + rest
 }
 
+/// Returns whether `text` has a placeholder that a worker would replace.
+pub fn has_placeholder(text: &str) -> bool {
+    let mut rest = text;
+    while let Some((_, written, after)) = split_at_placeholder(rest) {
+        if parse_placeholder(written).is_some() {
+            return true;
+        }
+        rest = after;
+    }
+    false
+}
+
 /// Returns the first unknown placeholder.
 pub fn find_unknown(text: &str) -> Option<&str> {
     let mut rest = text;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use bulkhead_client::connection::{ApiConnection, Control};
-use bulkhead_client::trust::uploads::{UploadName, UploadRecord};
+use bulkhead_client::trust::uploads::{UploadName, UploadRecord, config_kind_digest};
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{Config, CreateConfigRequest, Kind, Label, ListItem};
 use bulkhead_proto::{Digest, limits};
@@ -135,7 +135,12 @@ async fn store_and_record(
     new: CreateConfigRequest,
 ) -> Result<Vec<u8>, CliError> {
     let (config, digest) = (app.environment.client_config(), Digest::of(&new.value));
+    // A rotation takes the flag from a manager.
+    let kind = (!new.replace).then_some(config_kind_digest(new.template));
     let id = Box::pin(store(connection, new)).await?;
+    if let Some(kind) = kind {
+        Box::pin(UploadRecord::add(&config, connection, UploadName::ConfigKind(name), kind)).await;
+    }
     Box::pin(UploadRecord::add(
         &config,
         connection,

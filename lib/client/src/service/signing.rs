@@ -4,6 +4,7 @@
 //! The client builds each definition itself. A digest that it cannot verify comes from a manager. The review says so, and
 //! such a digest is signed only if a person confirms it.
 
+mod configs;
 mod stack_key;
 #[cfg(test)]
 mod tests;
@@ -11,12 +12,13 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_oci::ImageReference;
-use bulkhead_proto::wire::{Config, DeployStackRequest, Image, Service, ServiceSpec, UpdateState};
+use bulkhead_proto::wire::{Config, ConfigReference, DeployStackRequest, Image, Service, ServiceSpec, UpdateState};
 use bulkhead_proto::{Digest, stack_name};
 use bulkhead_trust::{
     ContentDigests, DefinitionSalt, ServiceDefinition, Target, TrustLevel, TrustPolicy, cosign, path,
 };
 
+use self::configs::{DefinitionVouchesFor, ReportedConfig};
 use super::{apply, newest};
 use crate::connection::{ApiConnection, Control};
 use crate::error::{ClientError, Code, ResultExt as _};
@@ -35,6 +37,16 @@ pub struct LocallyComputedDigests {
     pub files: Option<Digest>,
     /// The digests of config values, by the name of the config.
     pub configs: BTreeMap<String, Digest>,
+    /// For an update, the configs of the current spec with their signed digests. The user has added any other.
+    pub(crate) current_configs: Option<Vec<(ConfigReference, Digest)>>,
+}
+
+impl LocallyComputedDigests {
+    fn config(&self, reference: &ConfigReference) -> Option<Digest> {
+        let mut current = self.current_configs.iter().flatten();
+        let kept = current.find(|(kept, _)| kept == reference).map(|(_, digest)| digest);
+        kept.or_else(|| self.configs.get(&reference.name)).copied()
+    }
 }
 
 /// Collects the images and service definitions that a deployment needs to have signed, and signs them all in
@@ -295,19 +307,6 @@ impl ServiceDefinitionSigner {
         Ok(is_signed.then_some(definition))
     }
 
-    /// Returns the digests of the configs in the definition of `current`, if that definition is signed.
-    async fn signed_configs(
-        &mut self,
-        spec: &ServiceSpec,
-        current: Option<&ServiceSpec>,
-    ) -> Result<Vec<(String, Digest)>, ClientError> {
-        let Some(definition) = Box::pin(self.signed_definition(spec, current)).await? else {
-            return Ok(Vec::new());
-        };
-        let names = definition.spec().configs.iter().map(|config| config.name.clone());
-        Ok(names.zip(definition.content().configs.iter().copied()).collect())
-    }
-
     /// Attaches the definition to `spec`, and adds it to the targets to sign. Fails if its image would be denied.
     async fn prepare_definition(
         &mut self,
@@ -319,12 +318,16 @@ impl ServiceDefinitionSigner {
         keep_secret_names(spec);
         let connection = &mut self.session.remote.connection;
         let (content, mut reported_configs) = content_digests(connection, spec, known).await?;
-        reported_configs.retain(|(name, digest)| !self.uploads.contains(UploadName::Config(name), *digest));
+        let vouches_for = match known.current_configs {
+            Some(_) => DefinitionVouchesFor::KindOnly,
+            None => DefinitionVouchesFor::ValueAndKind,
+        };
+        reported_configs.retain(|config| !config.is_verified(&self.uploads, None, vouches_for));
         if !reported_configs.is_empty() {
-            let signed = Box::pin(self.signed_configs(spec, current)).await?;
-            reported_configs.retain(|config| !signed.contains(config));
+            let signed = Box::pin(self.signed_definition(spec, current)).await?;
+            reported_configs.retain(|config| !config.is_verified(&self.uploads, signed.as_ref(), vouches_for));
         }
-        let mut reported = Vec::from_iter(reported_configs.iter().map(|(name, _)| format!("config {name}")));
+        let mut reported = Vec::from_iter(reported_configs.iter().map(|config| format!("config {}", config.name)));
         if content.files != known.files {
             reported.push("its uploaded files".to_owned());
         }
@@ -373,6 +376,7 @@ impl ServiceDefinitionSigner {
             check_named(selector, current)?;
             return self.prepare(spec, None, &LocallyComputedDigests::default()).await;
         }
+        configs::check_ids(current)?;
         let signed = ServiceDefinition::of_spec(current).ok();
         let changes_nothing = |signed: &ServiceDefinition| {
             let config_ids =
@@ -399,9 +403,7 @@ impl ServiceDefinitionSigner {
         check_named(selector, signed.spec())?;
         check_not_revoked(self.session.policy(), &signed)?;
         Box::pin(stack_key::check_update(&mut self.session, &signed, spec)).await?;
-        let is_kept = |id: &[u8]| spec.configs.iter().any(|config| config.config_id == id);
-        let configs = current.configs.iter().zip(&signed.content().configs);
-        let configs = configs.filter(|(config, _)| is_kept(&config.config_id));
+        let signed_digests = signed.content().configs.iter().copied();
         let image = signed.spec().image_digest[..]
             .try_into()
             .ok()
@@ -409,9 +411,8 @@ impl ServiceDefinitionSigner {
         let known = LocallyComputedDigests {
             image: None,
             files: signed.content().files,
-            configs: configs
-                .map(|(config, digest)| (config.name.clone(), *digest))
-                .collect(),
+            configs: BTreeMap::new(),
+            current_configs: Some(current.configs.iter().cloned().zip(signed_digests).collect()),
         };
         let image = match keeps_image {
             true => Box::pin(self.keep_image(spec, image)).await?,
@@ -629,7 +630,7 @@ async fn content_digests(
     connection: &mut ApiConnection,
     spec: &mut ServiceSpec,
     known: &LocallyComputedDigests,
-) -> Result<(ContentDigests, Vec<(String, Digest)>), ClientError> {
+) -> Result<(ContentDigests, Vec<ReportedConfig>), ClientError> {
     let (mut content, mut unverified) = (ContentDigests::default(), Vec::new());
     content.files = known.files;
     if known.files.is_none() && !spec.files_id.is_empty() {
@@ -643,22 +644,17 @@ async fn content_digests(
         content.files = Some(Digest::from_bytes(digest));
     }
     for reference in &mut spec.configs {
-        if let Some(digest) = known.configs.get(&reference.name) {
-            content.configs.push(*digest);
+        if let Some(digest) = known.config(reference) {
+            content.configs.push(digest);
             continue;
         }
         let config: Config = match &reference.config_id[..] {
             [] => connection.get(&reference.name).await?,
             id => connection.get(&text::id(id)).await?,
         };
-        let digest = Digest::of(&config.value);
-        content.configs.push(digest);
-        // The name may decide where the file is mounted, so a config with another name is never a known one.
-        let shown = match config.name == reference.name {
-            true => config.name.clone(),
-            false => format!("{} with the name {}", reference.name, config.name),
-        };
-        unverified.push((shown, digest));
+        let reported = ReportedConfig::new(&reference.name, &config);
+        content.configs.push(reported.digest);
+        unverified.push(reported);
         (reference.config_id, reference.name, reference.template) = (config.id, config.name, config.template);
     }
     Ok((content, unverified))

@@ -53,6 +53,7 @@ impl LoadedStack {
                 image: staged.and_then(|staged| staged.local_digest).or(pinned),
                 files: self.files_digests.get(&number).copied(),
                 configs: configs.clone(),
+                current_configs: None,
             };
             let current = deployed.iter().find(|current| current.name == spec.name);
             Box::pin(signer.prepare(spec, current, &known)).await?;

@@ -21,6 +21,13 @@ pub enum UploadName<'a> {
     Image { stack: &'a str, name: &'a str },
     /// A config.
     Config(&'a str),
+    /// Whether a config was created as a template. It is recorded as its [`config_kind_digest`].
+    ConfigKind(&'a str),
+}
+
+/// Returns the digest that stands for the template flag of a config.
+pub fn config_kind_digest(is_template: bool) -> Digest {
+    Digest::of(&[u8::from(is_template)])
 }
 
 /// The last digest that this machine has uploaded to one cluster under each name.
@@ -60,7 +67,7 @@ impl UploadRecord {
         }
     }
 
-    fn store(&self, name: UploadName<'_>, digest: Digest) {
+    pub(crate) fn store(&self, name: UploadName<'_>, digest: Digest) {
         let created = DirBuilder::new()
             .mode(0o700)
             .recursive(true)
@@ -86,6 +93,7 @@ impl UploadRecord {
                 path::image_tag(stack, &name.parse::<ImageReference>().ok()?)
             }
             UploadName::Config(name) => format!("configs/{name}"),
+            UploadName::ConfigKind(name) => format!("config-kinds/{name}"),
         };
         Some(self.directory.join(Digest::of(key.as_bytes()).hex()))
     }

@@ -158,3 +158,22 @@ fn revoked_definition_vouches_for_no_image_or_config() {
     policy.revoked.insert(definition.target().digest.to_string());
     assert!(earlier_definition(&policy, &spec, &spec).is_none());
 }
+
+#[test]
+fn update_keeps_the_signed_digest_only_for_the_mount_that_it_leaves_alone() {
+    let mount = |id: &[u8], path: &str| ConfigReference {
+        config_id: id.to_vec(),
+        name: "site".into(),
+        path: path.into(),
+        ..ConfigReference::default()
+    };
+    let (kept, digest) = (mount(&[1; 16], "/a"), Digest::of(b"old"));
+    let known = LocallyComputedDigests {
+        current_configs: Some(vec![(kept.clone(), digest)]),
+        ..LocallyComputedDigests::default()
+    };
+    assert_eq!(known.config(&kept), Some(digest));
+    for added in [mount(&[], "/a"), mount(&[], "/b")] {
+        assert_eq!(known.config(&added), None, "{}", added.path);
+    }
+}
