@@ -145,7 +145,7 @@ impl ServiceDefinitionSigner {
         // A valid signature does not say that the image is the one with this name. That needs a signature of its own.
         let is_signed_by_others = is_signed_unseen
             && self.signs_definitions()
-            && !Box::pin(self.has_own_tag(spec)).await?
+            && Box::pin(self.own_digests(spec)).await?.is_empty()
             && Box::pin(self.is_signed_under_name(spec, current, &image)).await?;
         Ok(ReviewedImage {
             image,
@@ -187,6 +187,12 @@ impl ServiceDefinitionSigner {
             return Ok(DigestOrigin::Reported);
         };
         let (_, target, _) = image_targets(image, &DigestOrigin::Reported)?.swap_remove(0);
+        if self.signs_definitions() && image.stack != spec.stack {
+            let own = Box::pin(self.own_digests(spec)).await?;
+            if displaces_own_image(&own, target.digest) {
+                return Ok(DigestOrigin::Reported);
+            }
+        }
         let name = UploadName::Image {
             stack: &image.stack,
             name: stack_name::split_image_name(&spec.image_name).1,
@@ -216,18 +222,21 @@ impl ServiceDefinitionSigner {
         Ok(!self.signs_definitions() || stack_key::may_vouch(&mut self.session, path, spec).await?)
     }
 
-    /// Returns whether this machine has uploaded an image to the stack under the tag in `spec`, or the stack's role lists
-    /// that tag. No other image may then take its place, even if someone else has signed that image.
-    async fn has_own_tag(&mut self, spec: &ServiceSpec) -> Result<bool, ClientError> {
+    /// Returns the digests that this machine has uploaded to the stack under the tag in `spec`, or that are signed for the
+    /// stack under that tag. No other image may take their place, even if someone else has signed that image.
+    async fn own_digests(&mut self, spec: &ServiceSpec) -> Result<Vec<Digest>, ClientError> {
+        // A name with an owner does not parse, and cannot stand for an image of another owner.
         let Ok(reference) = spec.image_name.parse::<ImageReference>() else {
-            return Ok(false);
+            return Ok(Vec::new());
         };
         let name = UploadName::Image {
             stack: &spec.stack,
             name: &spec.image_name,
         };
         let tag_path = path::image_tag(&spec.stack, &reference);
-        Ok(self.uploads.digest_of(name).is_some() || self.session.find(&tag_path).await?.is_some())
+        let signed = Box::pin(self.session.find_own(&spec.stack, &tag_path)).await?;
+        let uploaded = self.uploads.digest_of(name);
+        Ok(uploaded.into_iter().chain(signed.map(|target| target.digest)).collect())
     }
 
     /// Returns the reason why the managers would deny an image that no readable role lists.
@@ -432,6 +441,12 @@ impl ServiceDefinitionSigner {
     pub async fn sign(&mut self, frontend: &mut dyn Frontend, stack: &str) -> Result<(), ClientError> {
         Box::pin(self.session.sign_targets(frontend, stack, &self.targets)).await
     }
+}
+
+/// Returns whether a cluster-wide image with `digest` would take the place of a stack's image with one of the digests `own`.
+/// An honest manager prefers the stack's image.
+fn displaces_own_image(own: &[Digest], digest: Digest) -> bool {
+    !own.is_empty() && !own.contains(&digest)
 }
 
 /// Returns whether the user's update from `current` to `spec` leaves the image alone. A missing image ID does not show that

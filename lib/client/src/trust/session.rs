@@ -143,6 +143,24 @@ impl SigningSession {
         let Some((stack, _)) = path.strip_prefix("stacks/").and_then(|rest| rest.split_once('/')) else {
             return Ok(None);
         };
+        match Box::pin(self.read_stack_role(stack, path)).await {
+            Err(error) if error.code() == Code::NotFound => Ok(None),
+            found => found,
+        }
+    }
+
+    /// Like [`Self::find`], for a path of `stack` whose absence matters. Fails if a manager withholds the role of that
+    /// stack from a holder of its key.
+    pub(crate) async fn find_own(&mut self, stack: &str, path: &str) -> Result<Option<Target>, ClientError> {
+        let found = Box::pin(self.find(path)).await?;
+        if found.is_none() && self.has_hidden_roles && self.holds_key_of(&role::for_stack(stack))? {
+            return Box::pin(self.read_stack_role(stack, path)).await;
+        }
+        Ok(found)
+    }
+
+    /// Returns the target at `path` in the delegated role of `stack`, unless that role has expired.
+    async fn read_stack_role(&mut self, stack: &str, path: &str) -> Result<Option<Target>, ClientError> {
         let name = role::for_stack(stack);
         let found = self.remote.read(|repository, files| {
             let is_current = repository.role_status(&name, files)?.expires_at_ms > text::now_ms();
@@ -150,10 +168,7 @@ impl SigningSession {
                 .target(&name, path)?
                 .filter(|_| is_current))
         });
-        match Box::pin(found).await {
-            Err(error) if error.code() == Code::NotFound => Ok(None),
-            found => found,
-        }
+        Box::pin(found).await
     }
 
     /// Signs the TUF targets that are not signed yet. Signs in the delegated role of `stack` if this machine has one

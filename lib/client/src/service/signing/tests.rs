@@ -177,3 +177,11 @@ fn update_keeps_the_signed_digest_only_for_the_mount_that_it_leaves_alone() {
         assert_eq!(known.config(&added), None, "{}", added.path);
     }
 }
+
+#[test]
+fn cluster_wide_image_does_not_take_the_place_of_the_image_of_a_stack() {
+    let (own, shared) = (Digest::of(b"own"), Digest::of(b"shared"));
+    assert!(displaces_own_image(&[own], shared));
+    assert!(!displaces_own_image(&[], shared));
+    assert!(!displaces_own_image(&[own, shared], shared));
+}
