@@ -88,6 +88,22 @@ pub fn image_targets(image: &Image, origin: &DigestOrigin) -> Result<Vec<TargetT
         .collect())
 }
 
+/// Like [`image_targets`], for the image that a manager has returned for the user's name `requested`. A name with a digest
+/// and without a tag says nothing about any tag, not even `latest`.
+pub fn requested_image_targets(
+    requested: &str,
+    image: &Image,
+    origin: &DigestOrigin,
+) -> Result<Vec<TargetToSign>, ClientError> {
+    let mut targets = image_targets(image, origin)?;
+    if let Some((name, _digest)) = requested.split_once('@')
+        && !name.rsplit('/').next().unwrap_or(name).contains(':')
+    {
+        targets.truncate(1);
+    }
+    Ok(targets)
+}
+
 /// Fails if `image` is revoked. A signature would not allow it to run.
 pub fn check_image_not_revoked(policy: &TrustPolicy, image: &Image) -> Result<(), ClientError> {
     let digest = image_targets(image, &DigestOrigin::Reported)?[0].1.digest;
@@ -188,6 +204,25 @@ mod tests {
     };
 
     use super::*;
+
+    #[test]
+    fn digest_without_a_tag_is_not_signed_as_latest() {
+        let digest = Digest::of(b"debug");
+        let image = Image {
+            name: "host:5000/web:latest".into(),
+            manifest_digest: digest.as_bytes().to_vec(),
+            ..Image::default()
+        };
+        for (requested, signs_tag) in [
+            ("host:5000/web".to_owned(), true),
+            (format!("host:5000/web:latest@{digest}"), true),
+            (format!("host:5000/web@{digest}"), false),
+        ] {
+            let targets = requested_image_targets(&requested, &image, &DigestOrigin::LOCAL).expect("a valid image");
+            let has_tag = targets.iter().any(|(path, ..)| path.ends_with("/latest"));
+            assert_eq!(has_tag, signs_tag, "{requested}");
+        }
+    }
 
     #[test]
     fn root_of_key_holders_yields_a_pin_even_without_a_policy() {

@@ -26,7 +26,7 @@ use crate::image;
 use crate::text;
 use crate::trust::settings::VariableValues;
 use crate::trust::uploads::{UploadName, UploadRecord};
-use crate::trust::{DigestOrigin, SigningSession, TargetToSign, check_image_not_revoked, image_targets};
+use crate::trust::{DigestOrigin, SigningSession, TargetToSign, check_image_not_revoked, image_targets, requested_image_targets};
 use crate::{Client, Frontend};
 
 /// The digests of a service's image, uploaded files and configs that the client knows without trusting a
@@ -140,7 +140,7 @@ impl ServiceDefinitionSigner {
                 Some(_) => origin,
                 None => DigestOrigin::Reported,
             };
-            self.targets.extend(image_targets(&image, &origin)?);
+            self.targets.extend(requested_image_targets(&spec.image_name, &image, &origin)?);
         }
         // A valid signature does not say that the image is the one with this name. That needs a signature of its own.
         let is_signed_by_others = is_signed_unseen
