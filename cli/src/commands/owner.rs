@@ -35,6 +35,11 @@ impl StackScopedName {
 }
 
 impl OwnerStackArgs {
+    /// Returns whether the user has named the stack.
+    pub(crate) fn is_given(&self) -> bool {
+        self.stack.is_some()
+    }
+
     /// Returns the stack that will own a new image, or an empty string for a cluster-wide image.
     pub(crate) async fn image_stack(&self, connection: &mut ApiConnection) -> Result<String, CliError> {
         match &self.stack {

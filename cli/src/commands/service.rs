@@ -189,9 +189,13 @@ async fn create(create: spec::CreateServiceArgs, app: &mut CliInvocation<'_>) ->
     let mut spec = create.spec()?;
     let mut connection = app.connect()?;
     let owned = owner.qualify(app, &mut connection, &spec.name).await?;
+    let is_stack_reported = !owner.is_given() && owned.name != spec.name;
     (spec.stack, spec.name) = (owned.prefix(), owned.name);
     image::resolve(app, &mut connection, &spec.stack, &spec.image_name, pull_policy).await?;
     if let Some(mut signer) = ServiceDefinitionSigner::open(&app.client()?).await? {
+        if is_stack_reported {
+            signer.check_reported_stack(&spec.stack)?;
+        }
         Box::pin(signer.prepare(&mut spec, None, &LocallyComputedDigests::default())).await?;
         signer.sign(app, &spec.stack).await?;
     }

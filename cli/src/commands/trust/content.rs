@@ -92,14 +92,17 @@ pub(super) async fn sign(app: &mut CliInvocation<'_>, args: TrustSignArgs) -> Re
         });
     }
     let policy = session.policy().clone();
-    let connection = &mut session.remote.connection;
-    let stack = args.owner.image_stack(connection).await?;
+    let stack = args.owner.image_stack(&mut session.remote.connection).await?;
+    if !args.owner.is_given() && !stack.is_empty() {
+        session.check_reported_stack(&stack)?;
+    }
     if let Some(volume) = &args.volume {
         let digest = Box::pin(sign_access(&mut session, app, &stack, volume))
             .await?
             .to_string();
         return app.show_item(|| format!("{digest}\n"), || SignedContent { digest: &digest });
     }
+    let connection = &mut session.remote.connection;
     let mut targets = Vec::new();
     for name in &args.images {
         Box::pin(image::resolve(app, connection, &stack, name, None)).await?;

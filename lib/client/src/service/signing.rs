@@ -93,6 +93,11 @@ impl ServiceDefinitionSigner {
         self.session.policy().level >= TrustLevel::Services
     }
 
+    /// See [`SigningSession::check_reported_stack`].
+    pub fn check_reported_stack(&mut self, stack: &str) -> Result<(), ClientError> {
+        self.session.check_reported_stack(stack)
+    }
+
     /// Pins `spec` to its image's digest. If the trust level requires signed specs, also attaches the service
     /// definition to sign. An unchanged service keeps the definition of its `current` spec.
     pub async fn prepare(

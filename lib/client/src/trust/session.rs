@@ -237,6 +237,21 @@ impl SigningSession {
             .any(|(name, signers)| name == role && keys.count_of(&signers.keys) > 0))
     }
 
+    /// Fails unless this machine's keys confirm `stack`, which a manager has reported as the only stack of the user.
+    pub fn check_reported_stack(&mut self, stack: &str) -> Result<(), ClientError> {
+        let (roles, keys) = (self.roles()?, self.keys()?);
+        let held = roles.iter().filter(|(_, signers)| keys.count_of(&signers.keys) > 0);
+        if !held.map(|(name, _)| name).any(|name| signs_outside(name, stack)) {
+            return Ok(());
+        }
+        Err(ClientError::new(
+            Code::NotSigned,
+            format!("stack {stack}"),
+            "a manager reports that you may deploy only this stack, but the keys of this machine can also sign for others",
+            "name the stack with --stack; if you may deploy other stacks, that manager may be compromised",
+        ))
+    }
+
     fn role_for(&mut self, stack: &str, targets: &[(String, Target)]) -> Result<String, ClientError> {
         let own_role = role::for_stack(stack);
         let (has_own_key, has_cluster_key) =
@@ -461,6 +476,11 @@ fn report_pending(frontend: &mut dyn Frontend, id: &[u8]) -> TrustChangeOutcome 
     TrustChangeOutcome::Pending(id)
 }
 
+/// Returns whether a key of the role `name` signs images and services that do not belong to `stack`.
+fn signs_outside(name: &str, stack: &str) -> bool {
+    name == role::CLUSTER || role::stack_of(name).is_some_and(|other| other != stack)
+}
+
 fn is_in_stack(path: &str, stack: &str) -> bool {
     path.starts_with(&format!("stacks/{stack}/"))
 }
@@ -495,4 +515,16 @@ pub fn no_key(requirements: &[SignatureRequirement], manager_key: Option<&Public
         role::without_hash_bin(&needed.role)
     );
     ClientError::new(Code::NoSigningKey, format!("role {}", needed.role), reason, help)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn manager_chooses_no_stack_for_a_machine_that_can_sign_for_several() {
+        assert!(!signs_outside(&role::for_stack("shop"), "shop"));
+        assert!(signs_outside(&role::for_stack("blog"), "shop"));
+        assert!(signs_outside(role::CLUSTER, "shop"));
+    }
 }
