@@ -176,9 +176,12 @@ async fn chosen_volumes(
 async fn write_state(
     connection: &mut ApiConnection,
     volumes: u32,
-    mut output: &File,
+    output: &File,
     path: &Path,
 ) -> Result<(BackupHeader, Option<BackupAuthenticationKey>), CliError> {
+    let output = output.try_clone().map_err(|error| unwritable(path, &error))?;
+    // A manager decides how much it sends.
+    let mut output = FreeSpaceCheckingWriter(output);
     let request = CreateBackupRequest { volumes };
     let cluster = connection.credential().map(|credential| credential.cluster_id());
     let mut chunks = connection
