@@ -139,7 +139,13 @@ async fn store_and_record(
     let kind = (!new.replace).then_some(config_kind_digest(new.template));
     let id = Box::pin(store(connection, new)).await?;
     if let Some(kind) = kind {
-        Box::pin(UploadRecord::add(&config, connection, UploadName::ConfigKind(name), kind)).await;
+        Box::pin(UploadRecord::add(
+            &config,
+            connection,
+            UploadName::ConfigKind(name),
+            kind,
+        ))
+        .await;
     }
     Box::pin(UploadRecord::add(
         &config,

@@ -218,7 +218,8 @@ mod tests {
             (format!("host:5000/web:latest@{digest}"), true),
             (format!("host:5000/web@{digest}"), false),
         ] {
-            let targets = requested_image_targets(&requested, &image, &DigestOrigin::LOCAL).expect("a valid image");
+            let targets =
+                requested_image_targets(&requested, &image, &DigestOrigin::LOCAL).expect("a valid image");
             let has_tag = targets.iter().any(|(path, ..)| path.ends_with("/latest"));
             assert_eq!(has_tag, signs_tag, "{requested}");
         }

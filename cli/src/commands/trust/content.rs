@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use bulkhead_client::connection::ApiConnection;
 use bulkhead_client::trust::settings::VariableValues;
 use bulkhead_client::trust::{
-    DigestOrigin, SigningSession, TrustChangeOutcome, check_image_not_revoked, image_targets, requested_image_targets,
+    DigestOrigin, SigningSession, TrustChangeOutcome, check_image_not_revoked, image_targets,
+    requested_image_targets,
 };
 use bulkhead_client::volume::signing::sign_access;
 use bulkhead_proto::Digest;
@@ -109,7 +110,11 @@ pub(super) async fn sign(app: &mut CliInvocation<'_>, args: TrustSignArgs) -> Re
         let image = image::find(connection, &stack, name).await?;
         check_image_name(&stack, name, &image)?;
         check_image_not_revoked(&policy, &image)?;
-        targets.extend(requested_image_targets(name, &image, &digest_origin(name, &image)?)?);
+        targets.extend(requested_image_targets(
+            name,
+            &image,
+            &digest_origin(name, &image)?,
+        )?);
     }
     session.sign_targets(app, &stack, &targets).await?;
     args.images

@@ -12,7 +12,9 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_oci::ImageReference;
-use bulkhead_proto::wire::{Config, ConfigReference, DeployStackRequest, Image, Service, ServiceSpec, UpdateState};
+use bulkhead_proto::wire::{
+    Config, ConfigReference, DeployStackRequest, Image, Service, ServiceSpec, UpdateState,
+};
 use bulkhead_proto::{Digest, stack_name};
 use bulkhead_trust::{
     ContentDigests, DefinitionSalt, ServiceDefinition, Target, TrustLevel, TrustPolicy, cosign, path,
@@ -26,7 +28,10 @@ use crate::image;
 use crate::text;
 use crate::trust::settings::VariableValues;
 use crate::trust::uploads::{UploadName, UploadRecord};
-use crate::trust::{DigestOrigin, SigningSession, TargetToSign, check_image_not_revoked, image_targets, requested_image_targets};
+use crate::trust::{
+    DigestOrigin, SigningSession, TargetToSign, check_image_not_revoked, image_targets,
+    requested_image_targets,
+};
 use crate::{Client, Frontend};
 
 /// The digests of a service's image, uploaded files and configs that the client knows without trusting a
@@ -44,7 +49,9 @@ pub struct LocallyComputedDigests {
 impl LocallyComputedDigests {
     fn config(&self, reference: &ConfigReference) -> Option<Digest> {
         let mut current = self.current_configs.iter().flatten();
-        let kept = current.find(|(kept, _)| kept == reference).map(|(_, digest)| digest);
+        let kept = current
+            .find(|(kept, _)| kept == reference)
+            .map(|(_, digest)| digest);
         kept.or_else(|| self.configs.get(&reference.name)).copied()
     }
 }
@@ -145,7 +152,8 @@ impl ServiceDefinitionSigner {
                 Some(_) => origin,
                 None => DigestOrigin::Reported,
             };
-            self.targets.extend(requested_image_targets(&spec.image_name, &image, &origin)?);
+            self.targets
+                .extend(requested_image_targets(&spec.image_name, &image, &origin)?);
         }
         // A valid signature does not say that the image is the one with this name. That needs a signature of its own.
         let is_signed_by_others = is_signed_unseen
@@ -241,7 +249,10 @@ impl ServiceDefinitionSigner {
         let tag_path = path::image_tag(&spec.stack, &reference);
         let signed = Box::pin(self.session.find_own(&spec.stack, &tag_path)).await?;
         let uploaded = self.uploads.digest_of(name);
-        Ok(uploaded.into_iter().chain(signed.map(|target| target.digest)).collect())
+        Ok(uploaded
+            .into_iter()
+            .chain(signed.map(|target| target.digest))
+            .collect())
     }
 
     /// Returns the reason why the managers would deny an image that no readable role lists.
@@ -339,9 +350,14 @@ impl ServiceDefinitionSigner {
         reported_configs.retain(|config| !config.is_verified(&self.uploads, None, vouches_for));
         if !reported_configs.is_empty() {
             let signed = Box::pin(self.signed_definition(spec, current)).await?;
-            reported_configs.retain(|config| !config.is_verified(&self.uploads, signed.as_ref(), vouches_for));
+            reported_configs
+                .retain(|config| !config.is_verified(&self.uploads, signed.as_ref(), vouches_for));
         }
-        let mut reported = Vec::from_iter(reported_configs.iter().map(|config| format!("config {}", config.name)));
+        let mut reported = Vec::from_iter(
+            reported_configs
+                .iter()
+                .map(|config| format!("config {}", config.name)),
+        );
         if content.files != known.files {
             reported.push("its uploaded files".to_owned());
         }

@@ -240,7 +240,9 @@ impl SigningSession {
     /// Fails unless this machine's keys confirm `stack`, which a manager has reported as the only stack of the user.
     pub fn check_reported_stack(&mut self, stack: &str) -> Result<(), ClientError> {
         let (roles, keys) = (self.roles()?, self.keys()?);
-        let held = roles.iter().filter(|(_, signers)| keys.count_of(&signers.keys) > 0);
+        let held = roles
+            .iter()
+            .filter(|(_, signers)| keys.count_of(&signers.keys) > 0);
         if !held.map(|(name, _)| name).any(|name| signs_outside(name, stack)) {
             return Ok(());
         }

@@ -62,7 +62,8 @@ impl ReportedConfig {
             Some(created) => created == config_kind_digest(self.is_template),
             None => !signed_values.is_empty(),
         };
-        uploads.contains(UploadName::Config(&self.name), self.digest) && (has_known_kind || !self.has_placeholder)
+        uploads.contains(UploadName::Config(&self.name), self.digest)
+            && (has_known_kind || !self.has_placeholder)
     }
 }
 
@@ -146,7 +147,8 @@ mod tests {
         let uploads = UploadRecord::of_cluster(directory.path(), ClusterId::from_bytes([1; 16]));
         uploads.store(UploadName::Config("site"), Digest::of(NEW.as_bytes()));
         let signed = signed();
-        let accepted = [OLD, NEW].map(|value| reported(value, true).is_verified(&uploads, Some(&signed), KindOnly));
+        let accepted =
+            [OLD, NEW].map(|value| reported(value, true).is_verified(&uploads, Some(&signed), KindOnly));
         assert_eq!(accepted, [false, true]);
 
         let mut current = signed.spec().clone();
