@@ -9,13 +9,11 @@ use rustix::fs::{
 use rustix::io::Errno;
 use std::ffi::{CStr, CString};
 use std::fs::File;
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd};
 
 const READ: OFlags = OFlags::RDONLY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
-/// Maximum number of directory entries to read and remove in one batch. A task may have created more entries
-/// than fit in memory.
-const NAME_BATCH_SIZE: usize = 4_096;
 /// Maximum depth of a tree that is measured. Each level holds a descriptor.
 const MAX_MEASURED_DEPTH: usize = 256;
 /// The unit of `st_blocks`.
@@ -129,34 +127,64 @@ pub(crate) fn disk_usage(root: BorrowedFd<'_>, max_entries: u64) -> io::Result<D
 /// Removes everything in a directory, which a task may have nested arbitrarily deep. Each subdirectory's
 /// children are moved up before it is removed, so that neither the stack nor the number of descriptors grows
 /// with the depth.
+///
+/// The time is linear in the size of the tree. The moved directories are found by their numbers, because ext4 never shrinks a
+/// directory: a task could make each listing of `directory` take seconds, and need one for each level.
 pub(crate) fn remove_contents(directory: BorrowedFd<'_>) -> io::Result<()> {
-    let mut moved = 0_u64;
-    let mut move_up = |inner: BorrowedFd<'_>, name: &CStr| loop {
-        moved += 1;
-        let new = format!(".moved-{moved}");
-        match renameat_with(inner, name, directory, new, RenameFlags::NOREPLACE) {
-            Err(Errno::EXIST) => {} // a task has already used this name
-            result => return Ok(result?),
+    drain(directory, &mut |name| remove_tree(directory, name))
+}
+
+/// Removes the subdirectory `name` of `top`.
+fn remove_tree(top: BorrowedFd<'_>, name: &CStr) -> io::Result<()> {
+    let moved_name = |number: u64| CString::new(format!(".moved-{number}"));
+    // The numbers are random, so that neither a task nor an interrupted removal has used them.
+    let first = RandomState::new().hash_one(name) / 2;
+    let (mut removed, mut moved) = (first, first);
+    let mut current = name.to_owned();
+    loop {
+        let inner = open_directory(top, &current)?;
+        drain(inner.as_fd(), &mut |child| {
+            moved += 1;
+            let new_name = moved_name(moved)?;
+            Ok(renameat_with(
+                &inner,
+                child,
+                top,
+                new_name,
+                RenameFlags::NOREPLACE,
+            )?)
+        })?;
+        unlinkat(top, &current, AtFlags::REMOVEDIR)?;
+        if removed == moved {
+            return Ok(());
         }
-    };
-    drain(directory, &mut |_, name| {
-        drain(open_directory(directory, name)?.as_fd(), &mut move_up)?;
-        Ok(unlinkat(directory, name, AtFlags::REMOVEDIR)?)
-    })
+        removed += 1;
+        current = moved_name(removed)?;
+    }
 }
 
 /// Removes the entries of a directory until the directory is empty. `remove_subdirectory` must remove each subdirectory
 /// or move it elsewhere.
 fn drain(
     directory: BorrowedFd<'_>,
-    remove_subdirectory: &mut impl FnMut(BorrowedFd<'_>, &CStr) -> io::Result<()>,
+    remove_subdirectory: &mut impl FnMut(&CStr) -> io::Result<()>,
 ) -> io::Result<()> {
-    while let found @ [_, ..] = &read_names(directory, NAME_BATCH_SIZE)?[..] {
-        for name in found {
+    // A listing may skip entries of a directory that changes, so the last one must find nothing.
+    let mut is_empty = false;
+    while !is_empty {
+        is_empty = true;
+        for entry in Dir::read_from(directory)? {
+            let entry = entry?;
+            let name = entry.file_name();
+            if matches!(name.to_bytes(), b"." | b"..") {
+                continue;
+            }
             match unlinkat(directory, name, AtFlags::empty()) {
-                Err(Errno::ISDIR) => remove_subdirectory(directory, name)?,
+                Err(Errno::NOENT) => continue,
+                Err(Errno::ISDIR) => remove_subdirectory(name)?,
                 result => result?,
             }
+            is_empty = false;
         }
     }
     Ok(())
@@ -203,17 +231,15 @@ pub(crate) fn copy(from: BorrowedFd<'_>, to: BorrowedFd<'_>) -> io::Result<bool>
 }
 
 fn sorted_names(directory: BorrowedFd<'_>) -> io::Result<Vec<CString>> {
-    let mut names = read_names(directory, usize::MAX)?;
+    let mut names = Vec::new();
+    for entry in Dir::read_from(directory)? {
+        let name = entry?.file_name().to_owned();
+        if !matches!(name.to_bytes(), b"." | b"..") {
+            names.push(name);
+        }
+    }
     names.sort();
     Ok(names)
-}
-
-/// Returns at most `limit` names from a directory, in arbitrary order.
-fn read_names(directory: BorrowedFd<'_>, limit: usize) -> io::Result<Vec<CString>> {
-    let names = Dir::read_from(directory)?.map(|entry| Ok(entry?.file_name().to_owned()));
-    let is_child =
-        |name: &io::Result<CString>| !matches!(name.as_deref().map(CStr::to_bytes), Ok(b"." | b".."));
-    names.filter(is_child).take(limit).collect()
 }
 
 #[cfg(test)]
@@ -238,5 +264,24 @@ mod tests {
         assert!(disk_usage(root.as_fd(), 4).is_err());
         fs::create_dir_all(path(&"d/".repeat(MAX_MEASURED_DEPTH))).expect("writable");
         assert!(disk_usage(root.as_fd(), u64::MAX).is_err());
+    }
+
+    #[test]
+    fn deep_tree_is_removed_without_listing_its_parent() {
+        let tree = tempfile::tempdir().expect("a temporary directory");
+        for path in [
+            "d/".repeat(500),
+            "d/d/other/inner".to_owned(),
+            ".moved-1/d".to_owned(),
+        ] {
+            fs::create_dir_all(tree.path().join(&path)).expect("writable");
+            fs::write(tree.path().join(&path).join("file"), "").expect("writable");
+        }
+        let top = File::open(tree.path()).expect("readable");
+        let names = || sorted_names(top.as_fd()).expect("readable");
+        remove_tree(top.as_fd(), c"d").expect("removable");
+        assert_eq!(names(), [c".moved-1".to_owned()]);
+        remove_contents(top.as_fd()).expect("removable");
+        assert!(names().is_empty());
     }
 }

@@ -111,6 +111,13 @@ const ARGUMENT_RULES: &[SyscallArgumentRule] = &[
         1,
         SyscallArgumentCondition::NoneOf(&[0x5412, 0x541c]),
     ),
+    // FS_IOC_SET_ENCRYPTION_POLICY, and BTRFS_IOC_SNAP_CREATE and BTRFS_IOC_SUBVOL_CREATE in both versions. Nothing can be
+    // moved out of a directory without its key or out of a subvolume, so the launcher could not remove the task's volume.
+    rule(
+        libc::SYS_ioctl,
+        1,
+        SyscallArgumentCondition::NoneOf(&[0x800c_6613, 0x5000_9401, 0x5000_940e, 0x5000_9417, 0x5000_9418]),
+    ),
     // Unix, IPv4, IPv6 and netlink routing. Every other family is kernel code that few applications need and
     // many escapes have used (AF_ALG, AF_PACKET, AF_VSOCK).
     rule(
@@ -500,6 +507,14 @@ mod tests {
         check(libc::SYS_clone, [0x1000_0000, 0, 0], DENY);
         check(libc::SYS_personality, [0xffff_ffff, 0, 0], ALLOW);
         check(libc::SYS_personality, [0x0040_0000, 0, 0], DENY);
+    }
+
+    #[test]
+    fn task_cannot_create_an_encrypted_directory_or_a_subvolume() {
+        let program = compile_arguments(ARGUMENT_RULES);
+        for request in [0x800c_6613, 0x5000_9401, 0x5000_940e, 0x5000_9417, 0x5000_9418] {
+            assert_eq!(run(&program, libc::SYS_ioctl, [3, request]), DENY);
+        }
     }
 
     #[test]
