@@ -78,7 +78,8 @@ pub(crate) fn run(channel: SeqpacketConnection) -> io::Result<()> {
     let worker = descriptors.next().ok_or(io::ErrorKind::InvalidInput)?;
     let worker = SeqpacketConnection::from_descriptor(worker)?;
     match start(&request, descriptors) {
-        Ok((process, ends)) => {
+        // The broker exits with this process.
+        Ok(((process, ends), _broker)) => {
             let theirs: Vec<_> = ends.iter().map(AsFd::as_fd).collect();
             worker.send(&ExecEvent::Started, &theirs)?; // on error this process exits, which kills the command
             drop(ends);
@@ -90,9 +91,13 @@ pub(crate) fn run(channel: SeqpacketConnection) -> io::Result<()> {
 
 /// The result of starting an exec command. On success, it holds the process and the descriptors through which
 /// the worker accesses the command's stdin, stdout and stderr.
-type StartResult = Result<(PidfdProcess, Vec<OwnedFd>), LauncherError>;
+type StartResult = Result<StartedCommand, LauncherError>;
+type StartedCommand = (PidfdProcess, Vec<OwnedFd>);
 
-fn start(request: &ExecRequest, mut descriptors: impl Iterator<Item = OwnedFd>) -> StartResult {
+fn start(
+    request: &ExecRequest,
+    mut descriptors: impl Iterator<Item = OwnedFd>,
+) -> Result<(StartedCommand, Option<SyscallBroker>), LauncherError> {
     let task_filters = SeccompFilters::read(next_descriptor(&mut descriptors)?)?;
     let own_filters = SeccompFilters::read(next_descriptor(&mut descriptors)?)?;
     let target = next_descriptor(&mut descriptors)?;
@@ -107,14 +112,19 @@ fn start(request: &ExecRequest, mut descriptors: impl Iterator<Item = OwnedFd>) 
                 chmod: *writes_to_host,
                 fallocate: *can_fill_disk,
             };
+            raise_oom_score()?;
             let broker = SyscallBroker::start(calls, groups).step("start the broker for system calls")?;
-            start_in_task(spec, groups, &target, &task_filters, broker.as_ref())?
+            let started = start_in_task(spec, groups, &target, &task_filters, broker.as_ref())?;
+            (started, broker)
         }
         ExecRequest::Volume { copy, pauses_tasks } => {
             let launcher = pauses_tasks
                 .then(|| next_descriptor(&mut descriptors))
                 .transpose()?;
-            start_copy(copy, &target, launcher, descriptors, &task_filters)?
+            (
+                start_copy(copy, &target, launcher, descriptors, &task_filters)?,
+                None,
+            )
         }
     };
     let kept = match request {
@@ -136,7 +146,6 @@ fn start_in_task(
     filters: &SeccompFilters,
     broker: Option<&SyscallBroker>,
 ) -> StartResult {
-    raise_oom_score()?;
     let enter_groups = groups.open_for_attach()?;
     // This directory keeps showing the current namespaces after the process has joined others.
     let namespace_dir = File::open("/proc/self/ns").step("inspect the network namespace")?;

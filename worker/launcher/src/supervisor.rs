@@ -75,6 +75,8 @@ struct TaskSupervisor {
     /// The task's freezer, if the host has one. Only the launcher freezes a task.
     freezer: Option<CgroupThawHandle>,
     network: Option<TaskNetwork>,
+    /// The task's broker exits when this is dropped.
+    _broker: Option<SyscallBroker>,
     /// The supervisor's connections to launchers. There is normally one, but after a launcher restart the old
     /// connection may stay open briefly.
     connections: Vec<SeqpacketConnection>,
@@ -226,6 +228,7 @@ fn start(
         pids_events,
         freezer,
         network: calls,
+        _broker: broker,
         spec: assignment.spec,
         connections: Vec::new(),
         kill_at: None,

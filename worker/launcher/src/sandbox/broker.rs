@@ -43,7 +43,8 @@ pub(crate) struct SyscallBroker {
 
 impl SyscallBroker {
     /// Forks a broker for a task in `groups`, unless it has no `calls`. The caller must be root, and must still see the
-    /// host's file system. The broker exits with the last process that it serves.
+    /// host's file system. The broker exits with the last process that it serves, or when the result is dropped. It is outside
+    /// the task's limits, so a task must not be able to keep one for each process that a health check leaves behind.
     pub(crate) fn start(calls: BrokeredCalls, groups: &CgroupSet) -> io::Result<Option<SyscallBroker>> {
         if !calls.chmod && !calls.fallocate {
             return Ok(None);
@@ -62,8 +63,8 @@ impl SyscallBroker {
         let namespace = File::open("/proc/self/ns/user")?;
         match seccomp::load_broker_filter(self.calls)? {
             Some(listener) => self.connection.send(&(), &[listener.as_fd(), namespace.as_fd()]),
-            // The broker exits when its connection is closed.
-            None => Ok(()),
+            // The broker exits if it receives no listener.
+            None => self.connection.send(&(), &[]),
         }
     }
 }
@@ -75,7 +76,7 @@ fn serve(connection: &SeqpacketConnection, calls: BrokeredCalls, groups: &Cgroup
     };
     let [listener, namespace] = <[OwnedFd; 2]>::try_from(descriptors).map_err(|_| Errno::INVAL)?;
     // Most processes never make such a call, and are spared the cost of the following steps.
-    if !wait_for_call(&listener)? {
+    if !wait_for_call(&listener, connection)? {
         return Ok(());
     }
     if calls.fallocate {
@@ -96,7 +97,7 @@ fn serve(connection: &SeqpacketConnection, calls: BrokeredCalls, groups: &Cgroup
     };
     capabilities::drop_all_except(permitted)?;
     filters.load()?;
-    while wait_for_call(&listener)? {
+    while wait_for_call(&listener, connection)? {
         let call = match sys::receive_notification(listener.as_fd()) {
             // A signal has interrupted the call.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
@@ -119,9 +120,27 @@ fn serve(connection: &SeqpacketConnection, calls: BrokeredCalls, groups: &Cgroup
     Ok(())
 }
 
-/// Waits for a notification. Returns `false` once no process has the filter.
-fn wait_for_call(listener: &OwnedFd) -> io::Result<bool> {
-    let mut sources = [PollFd::new(listener, PollFlags::IN)];
+/// Waits for a notification. Returns `false` once no process has the filter, or `parent` is closed.
+fn wait_for_call(listener: &OwnedFd, parent: &SeqpacketConnection) -> io::Result<bool> {
+    let mut sources =
+        [listener.as_fd(), parent.as_fd()].map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN));
     clock::wait(&mut sources, None)?;
-    Ok(!sources[0].revents().contains(PollFlags::HUP))
+    Ok(!sources[0].revents().contains(PollFlags::HUP) && sources[1].revents().is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn broker_does_not_outlive_its_parent_for_a_process_that_was_left_behind() {
+        let (listener, left_behind) = io::pipe().expect("a pipe");
+        let listener = OwnedFd::from(listener);
+        let (parent, connection) = SeqpacketConnection::pair().expect("a socket pair");
+        rustix::io::write(&left_behind, b"c").expect("writable");
+        assert!(wait_for_call(&listener, &connection).expect("pollable"));
+        rustix::io::read(&listener, &mut [0; 1]).expect("readable");
+        drop(parent);
+        assert!(!wait_for_call(&listener, &connection).expect("pollable"));
+    }
 }
