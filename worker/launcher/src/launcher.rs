@@ -232,6 +232,7 @@ fn open_server(
         boot_id: boot_id()?,
         tasks: BTreeMap::new(),
         jobs: JobQueue::default(),
+        exec_monitors: crate::server::ExecMonitors::default(),
         pending_starts: Vec::new(),
         pauses: Vec::new(),
         faults: crate::server::InjectedFaults::default(),

@@ -46,6 +46,7 @@ const REQUEST_BATCH_SIZE: usize = 64;
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(20);
 
 mod disk_guard;
+mod exec_monitors;
 mod faults;
 mod handover;
 mod pauses;
@@ -57,6 +58,7 @@ mod usage;
 mod work;
 
 pub(crate) use disk_guard::DiskGuard;
+pub(crate) use exec_monitors::ExecMonitors;
 pub(crate) use faults::InjectedFaults;
 pub(crate) use handover::ProxyUpgradeDeadlines;
 use pauses::{TaskPauseDuration, VolumeWritePause};
@@ -147,6 +149,7 @@ pub(crate) struct LauncherServer {
     pub(crate) host_info: HostInfo,
     pub(crate) tasks: BTreeMap<TaskId, TrackedTask>,
     pub(crate) jobs: JobQueue,
+    pub(crate) exec_monitors: ExecMonitors,
     pub(crate) pending_starts: Vec<PendingTaskStart>,
     /// The copies in progress during which no task may write to a volume.
     pub(crate) pauses: Vec<VolumeWritePause>,
@@ -184,6 +187,7 @@ impl LauncherServer {
             {
                 let pid = pid.as_raw().cast_unsigned();
                 self.children.iter_mut().for_each(|child| child.handle_exit(pid));
+                self.exec_monitors.handle_exit(pid);
             }
             self.children
                 .iter_mut()

@@ -160,10 +160,12 @@ impl LauncherServer {
     }
 
     /// Starts a command in a running task. Its events are reported over the socket attached to the request.
-    pub(super) fn exec(&self, spec: ExecSpec, descriptors: Vec<OwnedFd>) -> HandlerResult {
+    pub(super) fn exec(&mut self, spec: ExecSpec, descriptors: Vec<OwnedFd>) -> HandlerResult {
         spec::validate(&spec.process)?;
         let id = spec.process.task.clone();
         let (record, _) = self.running(&id)?;
+        let owner = record.owner().to_owned();
+        self.exec_monitors.admit(&id, &owner)?;
         let task = record.process().ok_or_else(|| not_running(&id))?.pidfd;
         let exec_request = ExecRequest::Command {
             // The record of a task that an earlier release has started does not say it.
@@ -172,7 +174,9 @@ impl LauncherServer {
             spec: Box::new(spec),
             groups: record.groups.clone(),
         };
-        self.start_exec(&exec_request, id.as_str(), descriptors, vec![task])
+        let monitor = self.start_exec(&exec_request, id.as_str(), descriptors, vec![task])?;
+        self.exec_monitors.insert(monitor, id, owner);
+        Ok(Some(LauncherReply::Done))
     }
 
     /// Starts a copy from or to a volume. Its events are reported like those of an exec.
@@ -201,20 +205,20 @@ impl LauncherServer {
             copy,
             pauses_tasks: pause.is_some(),
         };
-        let reply = self.start_exec(&request, name, descriptors, target)?;
+        self.start_exec(&request, name, descriptors, target)?;
         self.pauses.extend(pause);
-        Ok(reply)
+        Ok(Some(LauncherReply::Done))
     }
 
     /// Starts the helper process that runs and monitors one exec command or file copy. `target` holds the
-    /// descriptors of the task or volume to operate on.
+    /// descriptors of the task or volume to operate on. Returns the pid of the process.
     fn start_exec(
         &self,
         exec_request: &ExecRequest,
         name: &str,
         worker: Vec<OwnedFd>,
         target: Vec<OwnedFd>,
-    ) -> HandlerResult {
+    ) -> Result<u32, LauncherError> {
         let Ok([worker]) = <[OwnedFd; 1]>::try_from(worker) else {
             return Err(LauncherError::invalid(
                 "an exec or copy request must have exactly one socket attached",
@@ -226,7 +230,7 @@ impl LauncherServer {
             .roles
             .spawn("bulkhead-exec", Some(name), exec_request, attached);
         spawned
-            .map(|_| Some(LauncherReply::Done))
+            .map(|(_, process)| process.pid)
             .step("start the helper process for an exec or copy request")
     }
 
