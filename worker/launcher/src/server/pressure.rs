@@ -8,6 +8,7 @@ use super::{LauncherServer, TrackedTask};
 use crate::allocatable::MemoryAndPidCapacity;
 use crate::clock;
 use crate::sandbox::cgroup::SharedCgroupResource;
+use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
@@ -17,6 +18,8 @@ const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The assumed maximum rate at which tasks allocate memory. The next measurement is due before they could use up the
 /// free memory at this rate.
 const MAX_BYTES_PER_MS: u64 = 4 << 20;
+/// A task that exceeds its guaranteed amount by more than one part in this many of the node is killed first.
+const LEAK_DIVISOR: u64 = 3;
 /// The minimum time between two warnings about a cgroup whose usage cannot be read.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -40,8 +43,9 @@ impl CgroupReadErrorLogger {
 }
 
 /// One task's usage, limit and reservation of memory or pids. A limit or reservation of 0 means none.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 struct TaskUsage {
+    owner: String,
     used: u64,
     limit: u64,
     reserved: u64,
@@ -107,9 +111,11 @@ fn measure(
     let requested = &task.record.requested_limits;
     let (limit, reserved) = match resource {
         SharedCgroupResource::Memory => (requested.memory_bytes, requested.reserved_memory_bytes),
-        SharedCgroupResource::Pids => (requested.pids.into(), 0),
+        // Nothing bounds the process limits of a stack, so they must not guarantee anything.
+        SharedCgroupResource::Pids => (0, 0),
     };
     TaskUsage {
+        owner: task.record.owner().to_owned(),
         used: used.unwrap_or(0),
         limit,
         reserved,
@@ -117,7 +123,9 @@ fn measure(
 }
 
 /// Chooses the task to kill if all tasks together use more than `allocatable`. Returns the index of the task
-/// whose usage is furthest above its guaranteed amount.
+/// whose usage is furthest above its guaranteed amount, among those of the owner whose tasks together are furthest above
+/// theirs. An owner therefore gains nothing by spreading its usage over many small tasks. The exception is a task that is far
+/// above its amount by itself. It has probably leaked, and must not get the tasks of a large, healthy stack killed.
 ///
 /// A task is guaranteed its reservation. It is guaranteed its whole limit if the node can guarantee that to every
 /// task with a limit.
@@ -135,19 +143,28 @@ fn choose_victim(tasks: &[TaskUsage], allocatable: u64) -> Option<usize> {
         };
         (task.used.saturating_sub(guaranteed), task.used)
     };
-    (0..tasks.len()).max_by_key(|index| excess(&tasks[*index]))
+    let mut of_owner: BTreeMap<&str, u64> = BTreeMap::new();
+    for task in tasks {
+        let total = of_owner.entry(task.owner.as_str()).or_default();
+        *total = total.saturating_add(excess(task).0);
+    }
+    (0..tasks.len()).max_by_key(|index| {
+        let task = &tasks[*index];
+        let leaked = Some(excess(task).0).filter(|amount| *amount > allocatable / LEAK_DIVISOR);
+        (leaked, of_owner[task.owner.as_str()], excess(task))
+    })
 }
 
 /// Returns the exit message of a task that was killed to free a resource.
 pub(super) fn exit_message(resource: SharedCgroupResource, allocatable: MemoryAndPidCapacity) -> String {
     match resource {
         SharedCgroupResource::Memory => format!(
-            "out of memory: the tasks of its node needed more than {} MiB, and it was furthest above its reservation; \
+            "out of memory: the tasks of its node needed more than {} MiB, and it or its stack was furthest above its reservation; \
              set 'mem_reservation' (--reserve-memory) to protect it, or 'mem_limit' (--limit-memory) to contain it",
             allocatable.memory_bytes >> 20
         ),
         SharedCgroupResource::Pids => format!(
-            "killed: the tasks of its node had more than {} processes, and it had the most; set 'pids_limit' \
+            "killed: the tasks of its node had more than {} processes, and it or its stack had the most; set 'pids_limit' \
              (--limit-pids) to contain it",
             allocatable.pids
         ),
@@ -196,12 +213,41 @@ mod tests {
         ];
         for (name, tasks, expected) in cases {
             let usage = |&[used, limit, reserved]: &[u64; 3]| TaskUsage {
+                owner: String::new(),
                 used,
                 limit,
                 reserved,
             };
             let tasks: Vec<TaskUsage> = tasks.iter().map(usage).collect();
             assert_eq!(choose_victim(&tasks, 100), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn stack_with_many_small_tasks_cannot_get_the_larger_task_of_another_stack_killed() {
+        let task = |owner: &str, used| TaskUsage {
+            owner: owner.to_owned(),
+            used,
+            limit: 0,
+            reserved: 0,
+        };
+        let mut tasks = vec![task("shop", 30), task("blog", 2)];
+        tasks.extend((0..70).map(|_| task("blog", 1)));
+        assert_eq!(choose_victim(&tasks, 100), Some(1));
+    }
+
+    #[test]
+    fn leaking_task_is_killed_instead_of_the_tasks_of_a_larger_stack_unless_it_has_reserved_its_memory() {
+        let task = |owner: &str, used, reserved| TaskUsage {
+            owner: owner.to_owned(),
+            used,
+            limit: 0,
+            reserved,
+        };
+        for (reserved, victim) in [(0, 0), (41, 10)] {
+            let mut tasks = vec![task("blog", 41, reserved)];
+            tasks.extend((0..10).map(|_| task("shop", 6, 0)));
+            assert_eq!(choose_victim(&tasks, 100), Some(victim));
         }
     }
 }
