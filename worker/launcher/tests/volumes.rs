@@ -432,6 +432,16 @@ fn task_that_fills_the_disk_is_stopped_and_other_stacks_keep_writing() {
         node.start_task(&again).unwrap_err().code,
         LauncherErrorCode::NoSpace
     );
+    // The start of this task would copy files from its image.
+    let mut reader = spec(&mut node, "reader", "blog", &["sleep"]);
+    reader.volumes = vec![TaskVolumeMount {
+        read_only: true,
+        ..at(Some("new"), "/data")
+    }];
+    assert_eq!(
+        node.start_task(&reader).unwrap_err().code,
+        LauncherErrorCode::NoSpace
+    );
     let writer = spec(&mut node, "writer", "shop", &["keep", "/data", "order"]);
     let output = node.run(&writer).1;
     assert!(output.contains("644 order"), "{output}");

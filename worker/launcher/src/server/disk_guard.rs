@@ -12,7 +12,7 @@ use crate::sandbox::disk;
 use crate::storage::headroom::{DiskObservation, DiskTurn, HeadroomLedger};
 use crate::storage::reserve::{DiskReserve, FreeSpace};
 use crate::tasks::{LAYER_FILE, TaskRecord};
-use bulkhead_launcher_protocol::message::{LauncherError, LauncherErrorCode, TaskId, TaskSpec};
+use bulkhead_launcher_protocol::message::{LauncherError, LauncherErrorCode, TaskId, TaskState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;
@@ -42,6 +42,8 @@ pub(crate) struct DiskGuard {
     writers: BTreeMap<TaskId, DiskWriter>,
     /// The allocated bytes of each writable layer that is stored in a file.
     layer_bytes: BTreeMap<TaskId, u64>,
+    /// The allocated bytes of each task's log at the end of the last turn.
+    log_bytes: BTreeMap<TaskId, u64>,
     next_release_at: Duration,
 }
 
@@ -59,6 +61,7 @@ impl DiskGuard {
             ledger: HeadroomLedger::default(),
             writers: BTreeMap::new(),
             layer_bytes: BTreeMap::new(),
+            log_bytes: BTreeMap::new(),
             next_release_at: Duration::ZERO,
         }
     }
@@ -73,14 +76,10 @@ impl DiskGuard {
         self.writers.contains_key(&task.task) && !self.ledger.turn().includes(task.owner())
     }
 
-    /// Fails if a task would write to a volume without a size or to a layer on the disk, and its owner has filled the
-    /// disk. Otherwise allocates the reserve before such a task can.
-    pub(super) fn admit(&mut self, spec: &TaskSpec, has_layer_on_disk: bool) -> Result<(), LauncherError> {
-        let mut mounts = spec.volumes.iter();
-        if !has_layer_on_disk && mounts.all(|mount| mount.read_only || mount.bytes > 0) {
-            return Ok(());
-        }
-        if self.ledger.is_stopped(&spec.owner) {
+    /// Admits a task that would write to a volume without a size or to a layer on the disk. Fails if its owner has filled the
+    /// disk. Otherwise allocates the reserve before the task can.
+    pub(super) fn admit(&mut self, owner: &str) -> Result<(), LauncherError> {
+        if self.ledger.is_stopped(owner) {
             return Err(LauncherError::new(LauncherErrorCode::NoSpace, FILLED_DISK));
         }
         if let Err(error) = self.reserve.refill() {
@@ -129,12 +128,19 @@ impl LauncherServer {
         let needs_turns = had_turns || self.disk.ledger.needs_turns(available, free.headroom);
         let mut writers: Vec<TaskId> = Vec::new();
         if needs_turns || !self.disk.ledger.is_idle() {
-            let tasks = self.tasks.values().filter(|task| self.can_fill_disk(task));
+            // A task that was paused while it filled a new volume needs its turns, even if it cannot write anymore.
+            let takes_turns =
+                |task: &TrackedTask| task.is_alive() && self.disk.writers.contains_key(&task.record.task);
+            let tasks = self
+                .tasks
+                .values()
+                .filter(|task| self.can_fill_disk(task) || takes_turns(task));
             writers.extend(tasks.map(|task| task.record.task.clone()));
         }
         let mut ran = BTreeMap::new();
         if needs_turns {
             ran = self.pause_writers(&writers);
+            self.exclude_logs(&ran);
             free = self.disk.reserve.free_space()?;
         }
         let layer_growth = self.measure_layers();
@@ -168,10 +174,28 @@ impl LauncherServer {
         Ok(Duration::from_millis(bytes_ms.min(inodes_ms)))
     }
 
-    /// Returns whether a task can write to a volume without a size.
+    /// Returns whether a task can write to a volume without a size, or its start can fill one from its image.
     pub(super) fn can_fill_disk(&self, task: &TrackedTask) -> bool {
-        let is_unlimited = |name: &String| task.record.can_write_to(name) && self.volumes.is_unlimited(name);
+        let can_write = |name: &str| {
+            task.record.can_write_to(name) || (task.state == TaskState::Starting && self.volumes.is_new(name))
+        };
+        let is_unlimited = |name: &String| can_write(name) && self.volumes.is_unlimited(name);
         task.is_alive() && task.record.volumes.iter().any(is_unlimited)
+    }
+
+    /// Keeps the tasks' logs out of the charge for the turn that has ended, in which the owners in `ran` could run.
+    fn exclude_logs(&mut self, ran: &BTreeMap<String, u64>) {
+        let previous = std::mem::take(&mut self.disk.log_bytes);
+        for (id, task) in self.tasks.iter().filter(|(_, task)| task.is_alive()) {
+            let directory = self.directories.path(id);
+            let files = ["current", "previous"].map(|name| fs::metadata(directory.join(name)));
+            let blocks: u64 = files.iter().flatten().map(MetadataExt::blocks).sum();
+            let bytes = blocks.saturating_mul(BLOCK_BYTES);
+            let before = previous.get(id).copied().unwrap_or(0);
+            let has_run = ran.contains_key(task.record.owner());
+            self.disk.ledger.exclude_log([before, bytes], has_run);
+            self.disk.log_bytes.insert(id.clone(), bytes);
+        }
     }
 
     /// Returns the tasks that may have a writable layer in a file.

@@ -58,8 +58,12 @@ impl LauncherServer {
                 self.volumes.check_exists(volume, &subject)?;
             }
         }
-        self.disk
-            .admit(&spec, spec.writable && !self.host_info.tmpfs_xattrs)?;
+        let mut mounts = spec.volumes.iter().zip(volumes::names(&spec));
+        let writes_to_volume =
+            mounts.any(|(mount, name)| mount.bytes == 0 && (!mount.read_only || self.volumes.is_new(&name)));
+        if writes_to_volume || (spec.writable && !self.host_info.tmpfs_xattrs) {
+            self.disk.admit(&spec.owner)?;
+        }
         for diff_id in &spec.layers {
             if !self.layers.contains(diff_id) {
                 let message = format!("layer {diff_id} not found; unpack it first");

@@ -126,6 +126,17 @@ impl HeadroomLedger {
         self.available = available;
     }
 
+    /// Charges nobody for the change of a log's size during this turn. A task without a volume is never paused, and could
+    /// write only during the turns of another owner.
+    ///
+    /// A log that has shrunk counts only if its owner `has_run`, which must not get credit for it. During another turn, a
+    /// reader could hold the deleted file, so that the space would seem to be taken again.
+    pub(crate) fn exclude_log(&mut self, [before, after]: [u64; 2], has_run: bool) {
+        let freed = if has_run { before.saturating_sub(after) } else { 0 };
+        let bytes = self.available.bytes.saturating_sub(after.saturating_sub(before));
+        self.available.bytes = bytes.saturating_add(freed);
+    }
+
     /// Lets everybody run until the next observation.
     pub(crate) fn end_turns(&mut self) {
         self.turn = DiskTurn::Everybody;
@@ -270,6 +281,19 @@ mod tests {
                 layer_growth: self.layer_growth.clone(),
             };
             self.ledger.observe(&seen);
+        }
+    }
+
+    #[test]
+    fn logs_that_grow_only_during_the_turns_of_another_stack_do_not_get_it_stopped() {
+        let mut disk = Disk::new(HEADROOM - 1, false);
+        while disk.available > HEADROOM / 4 {
+            if disk.may_run("shop") {
+                disk.available -= BANDWIDTH;
+                disk.ledger.exclude_log([0, BANDWIDTH], false);
+            }
+            disk.step(&[("shop", 1)], None);
+            assert!(!disk.ledger.is_stopped("shop"));
         }
     }
 

@@ -17,6 +17,7 @@ use rustix::io::Errno;
 use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
 /// The file that backs a volume's own file system.
@@ -78,6 +79,15 @@ impl VolumeStore {
     pub(crate) fn is_unlimited(&self, name: &str) -> bool {
         let path = self.path(name);
         path.exists() && !path.join(DISK_FILE).exists()
+    }
+
+    /// Returns whether the start of a task would copy files from its image into a volume without a size. That also
+    /// happens for a read-only mount.
+    pub(crate) fn is_new(&self, name: &str) -> bool {
+        match fs::metadata(self.path(name).join("root")) {
+            Ok(root) => root.mode() & 0o7777 == UNINITIALIZED_MODE,
+            Err(_) => true,
+        }
     }
 
     /// Fails if a volume does not exist. `subject` names the volume in the error.
