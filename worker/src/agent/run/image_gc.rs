@@ -12,6 +12,10 @@ use bulkhead_proto::wire::DesiredState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
+/// Maximum number of layers that are removed at once. A removal can wait minutes for an unpacker, and holds one of the
+/// launcher's 64 requests meanwhile. Without a free request, the health checks of all stacks time out.
+const MAX_LAYER_REMOVALS: usize = 2;
+
 /// The assumed ratio of a layer's unpacked size to the size of its blob. An image manifest gives only the
 /// blob's size.
 const UNPACKED_SIZE_FACTOR: u64 = 2;
@@ -82,6 +86,14 @@ impl ImageGarbageCollector {
         if !world.in_flight.iter().any(is_layer_removal) {
             garbage.extend(self.choose_evictions(world, blobs, actions)?);
         }
+        limit_layer_removals(
+            &mut garbage,
+            world
+                .in_flight
+                .iter()
+                .filter(|action| is_layer_removal(action))
+                .count(),
+        );
         for content in garbage {
             tracing::info!(?content, "deleting an image blob or layer that no task uses");
             match content {
@@ -159,6 +171,17 @@ fn space_needed(action: &AgentAction) -> Option<u64> {
     }
 }
 
+/// Leaves the layers that exceed [`MAX_LAYER_REMOVALS`] to a later pass.
+fn limit_layer_removals(garbage: &mut BTreeSet<StoredBlobOrLayer>, mut removals: usize) {
+    garbage.retain(|content| match content {
+        StoredBlobOrLayer::Blob(_) => true,
+        StoredBlobOrLayer::Layer(_) => {
+            removals += 1;
+            removals <= MAX_LAYER_REMOVALS
+        }
+    });
+}
+
 fn is_layer_removal(action: &AgentAction) -> bool {
     matches!(action, AgentAction::RemoveLayer(_))
 }
@@ -216,6 +239,17 @@ mod tests {
                 .collect(&world, &blobs, &mut actions)
                 .expect("collected");
             assert_eq!(actions, [expected], "{desired:?} {state:?}");
+        }
+    }
+
+    #[test]
+    fn removal_of_many_layers_leaves_launcher_requests_for_other_stacks() {
+        for (in_flight, expected_layers) in [(0, 2), (1, 1), (2, 0)] {
+            let layers = (0..128).map(|n| StoredBlobOrLayer::Layer(Digest::from_bytes([n; 32])));
+            let mut garbage = BTreeSet::from_iter(layers);
+            garbage.insert(StoredBlobOrLayer::Blob(Digest::of(b"blob")));
+            limit_layer_removals(&mut garbage, in_flight);
+            assert_eq!(garbage.len(), expected_layers + 1);
         }
     }
 }

@@ -21,7 +21,7 @@ enum ActionPool {
 }
 
 impl ActionPool {
-    /// Returns the pool of an action, or `None` if it finishes quickly or only waits.
+    /// Returns the pool of an action, or `None` if it finishes quickly, only waits, or has a limit of its own.
     fn of(action: &AgentAction) -> Option<Self> {
         match action {
             AgentAction::Derive(_) => Some(Self::Derive),
