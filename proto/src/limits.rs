@@ -312,6 +312,8 @@ pub const MAX_NODE_CONNECTIONS: usize = 16_384;
 
 /// Default interval between health checks once a task has passed one.
 pub const HEALTH_INTERVAL: Duration = Duration::from_secs(30);
+/// The shortest interval between two health checks, in milliseconds.
+pub const MIN_HEALTH_INTERVAL_MS: u64 = 100;
 /// Default timeout of a health check.
 pub const HEALTH_TIMEOUT: Duration = Duration::from_secs(30);
 /// Default number of consecutive health check failures after which a task fails.

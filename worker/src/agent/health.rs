@@ -56,15 +56,18 @@ impl HealthCheckConfig {
             [number(spec), number(image)].into_iter().find(|value| *value > 0)
         };
         let time = |number, default| configured(number).map_or(default, Duration::from_millis);
+        // The managers validate the intervals of a service, but not those of an image.
+        let min_interval = Duration::from_millis(limits::MIN_HEALTH_INTERVAL_MS);
         Some(HealthCheckConfig {
             probe: probe(spec).or_else(|| probe(image))?,
             timeout: time(|check| check.timeout_ms, limits::HEALTH_TIMEOUT),
-            interval: time(|check| check.interval_ms, limits::HEALTH_INTERVAL),
+            interval: time(|check| check.interval_ms, limits::HEALTH_INTERVAL).max(min_interval),
             retries: configured(|check| check.retries.into())
                 .and_then(|count| u32::try_from(count).ok())
                 .unwrap_or(limits::HEALTH_RETRIES),
             start_period: time(|check| check.start_period_ms, Duration::ZERO),
-            start_interval: time(|check| check.start_interval_ms, limits::HEALTH_START_INTERVAL),
+            start_interval: time(|check| check.start_interval_ms, limits::HEALTH_START_INTERVAL)
+                .max(min_interval),
         })
     }
 
@@ -295,5 +298,18 @@ mod tests {
         }
         let reason = "its health check failed 3 times in a row: refused";
         assert_eq!(health.unhealthy_reason(&check, soon).as_deref(), Some(reason));
+    }
+
+    #[test]
+    fn image_cannot_have_its_health_check_run_in_a_tight_loop() {
+        let image = health_check(|health| {
+            health.command = vec!["/ok".into()];
+            (health.interval_ms, health.start_interval_ms) = (1, 1);
+        });
+        let check = resolve(None, image).expect("the image's");
+        assert_eq!(
+            [check.interval, check.start_interval],
+            [Duration::from_millis(100); 2]
+        );
     }
 }

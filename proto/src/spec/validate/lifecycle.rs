@@ -2,11 +2,9 @@
 
 use super::{FieldValidator, MAX_PATH_BYTES, quoted};
 use crate::cron::CronSchedule;
-use crate::limits;
+use crate::limits::{self, MIN_HEALTH_INTERVAL_MS};
 use crate::wire::{self, ServiceSpec};
 
-/// The shortest time between two health checks.
-const MIN_HEALTH_INTERVAL_MS: u64 = 100;
 const MAX_HEALTH_RETRIES: u32 = 1_000;
 /// One day in milliseconds: the upper limit for a delay, grace period or monitor period in a service spec.
 pub(super) const DAY_MS: u64 = 86_400_000;
