@@ -58,6 +58,8 @@ pub(crate) enum ExecRequest {
         writes_to_host: bool,
         /// Whether the task can write to a volume without a size.
         can_fill_disk: bool,
+        /// Whether the monitor stays, and keeps the broker, for the processes that the command leaves behind.
+        may_linger: bool,
     },
     /// Copies files to or from a volume.
     Volume {
@@ -79,11 +81,16 @@ pub(crate) fn run(channel: SeqpacketConnection) -> io::Result<()> {
     let worker = SeqpacketConnection::from_descriptor(worker)?;
     match start(&request, descriptors) {
         // The broker exits with this process.
-        Ok(((process, ends), _broker)) => {
+        Ok(((process, ends), broker)) => {
             let theirs: Vec<_> = ends.iter().map(AsFd::as_fd).collect();
             worker.send(&ExecEvent::Started, &theirs)?; // on error this process exits, which kills the command
             drop(ends);
-            watch(&process, &worker)
+            watch(&process, &worker)?;
+            drop(worker);
+            match (broker, &request) {
+                (Some(broker), ExecRequest::Command { may_linger: true, .. }) => broker.wait_for_exit(),
+                _ => Ok(()),
+            }
         }
         Err(error) => worker.send(&ExecEvent::Failed(error), &[]),
     }
@@ -107,6 +114,7 @@ fn start(
             groups,
             writes_to_host,
             can_fill_disk,
+            ..
         } => {
             let calls = BrokeredCalls {
                 chmod: *writes_to_host,

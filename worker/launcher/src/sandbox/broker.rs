@@ -57,6 +57,11 @@ impl SyscallBroker {
         Ok(Some(SyscallBroker { connection, calls }))
     }
 
+    /// Waits until the broker has exited with the last process that it serves. It sends nothing.
+    pub(crate) fn wait_for_exit(&self) -> io::Result<()> {
+        clock::wait_readable(&self.connection, None).map(drop)
+    }
+
     /// Installs the filter on the current process, which must be privileged in the task's namespaces, and has the broker
     /// serve it and its descendants.
     pub(crate) fn attach(&self) -> io::Result<()> {

@@ -164,18 +164,18 @@ impl LauncherServer {
         spec::validate(&spec.process)?;
         let id = spec.process.task.clone();
         let (record, _) = self.running(&id)?;
-        let owner = record.owner().to_owned();
-        self.exec_monitors.admit(&id, &owner)?;
+        let monitor = self.exec_monitors.admit(&id, record.owner())?;
         let task = record.process().ok_or_else(|| not_running(&id))?.pidfd;
         let exec_request = ExecRequest::Command {
             // The record of a task that an earlier release has started does not say it.
             writes_to_host: record.writes_to_host || spec.process.writes_to_host(),
             can_fill_disk: self.can_fill_disk(&self.tasks[&id]),
+            may_linger: monitor.may_linger,
             spec: Box::new(spec),
             groups: record.groups.clone(),
         };
-        let monitor = self.start_exec(&exec_request, id.as_str(), descriptors, vec![task])?;
-        self.exec_monitors.insert(monitor, id, owner);
+        let pid = self.start_exec(&exec_request, id.as_str(), descriptors, vec![task])?;
+        self.exec_monitors.insert(pid, monitor);
         Ok(Some(LauncherReply::Done))
     }
 
