@@ -1,6 +1,7 @@
 //! Selects the role of a process from the name under which the launcher binary was executed.
 
 use crate::child_daemon::drop_privileges_and_exec;
+use crate::storage::formatter;
 use crate::{exec, supervisor, unpack};
 use bulkhead_launcher_protocol::connection::{SeqpacketConnection, take_channel};
 use nix::sys::signal::SigSet;
@@ -15,6 +16,7 @@ pub fn run_role(name: &OsStr) -> Option<io::Result<()>> {
         b"bulkhead-supervisor" => || supervisor::run(channel()?),
         b"bulkhead-exec" => || exec::run(channel()?),
         b"bulkhead-unpacker" => || unpack::run(channel()?),
+        b"bulkhead-formatter" => || formatter::run(channel()?),
         b"bulkhead-run-worker" => || drop_privileges_and_exec(CapabilitySet::empty()),
         // The proxy binds published ports.
         b"bulkhead-run-proxy" => || drop_privileges_and_exec(CapabilitySet::NET_BIND_SERVICE),

@@ -1,6 +1,6 @@
 //! The queue of jobs that unpack, verify, measure and remove layers and volumes, and of the requests that wait for them.
 //!
-//! Each job runs in a confined process; nothing else touches files that come from images or tasks. Each layer
+//! A job that touches files from images or tasks runs in a confined process, and nothing else touches them. Each layer
 //! or volume has at most one running job, and a few jobs run concurrently.
 
 use crate::child_daemon::RequestReplyAddress;
@@ -47,7 +47,7 @@ impl StorageJobTarget {
 pub(crate) struct JobRequest {
     pub target: StorageJobTarget,
     pub job: ImageLayerJob,
-    /// The blob to unpack.
+    /// The blob to unpack, or the file to fill.
     pub blob: Option<OwnedFd>,
     pub requesters: Vec<RequestReplyAddress>,
 }
@@ -96,6 +96,13 @@ impl JobQueue {
         let running = self.running.iter().map(|entry| &entry.job_request);
         let mut all = running.chain(&self.waiting);
         all.any(|request| request.target == *job_target && request.job == ImageLayerJob::Remove)
+    }
+
+    /// Returns whether the creation of `job_target` is running or queued.
+    pub(crate) fn is_formatting(&self, job_target: &StorageJobTarget) -> bool {
+        let running = self.running.iter().map(|entry| &entry.job_request);
+        let mut all = running.chain(&self.waiting);
+        all.any(|request| request.target == *job_target && matches!(request.job, ImageLayerJob::Format { .. }))
     }
 
     fn is_busy(&self, job_target: &StorageJobTarget) -> bool {
@@ -150,9 +157,11 @@ impl JobQueue {
     /// Removes and returns a queued job that can start now.
     pub(crate) fn next_runnable(&mut self) -> Option<JobRequest> {
         let is_due = |job_request: &JobRequest| {
-            let is_same_kind =
-                |entry: &&RunningJob| entry.job_request.target.is_layer() == job_request.target.is_layer();
-            self.running.iter().filter(is_same_kind).count() < MAX_CONCURRENT_JOBS
+            let kind = |request: &JobRequest| (request.target.is_layer(), request.job.needs_formatter());
+            let is_same_kind = |entry: &&RunningJob| kind(&entry.job_request) == kind(job_request);
+            // Two formatters could both count on the same free space.
+            let limit = if job_request.job.needs_formatter() { 1 } else { MAX_CONCURRENT_JOBS };
+            self.running.iter().filter(is_same_kind).count() < limit
                 && !self.is_busy(&job_request.target)
         };
         let number = self.waiting.iter().position(is_due)?;
@@ -211,6 +220,35 @@ mod tests {
         for name in ["next", "stuck"] {
             let due = jobs.next_runnable().expect("a job waits");
             assert_eq!(due.target, StorageJobTarget::Volume(name.to_owned()));
+        }
+    }
+
+    /// Starts the next job, with this process in the place of its helper.
+    fn start_next(jobs: &mut JobQueue) -> bool {
+        let Some(job_request) = jobs.next_runnable() else {
+            return false;
+        };
+        let (channel, _) = SeqpacketConnection::pair().expect("a socket pair");
+        let process = PidfdProcess::open(std::process::id()).expect("this process exists");
+        jobs.mark_started(job_request, (channel, process));
+        true
+    }
+
+    #[test]
+    fn volumes_are_formatted_one_at_a_time_without_waiting_for_removals() {
+        let mut jobs = JobQueue::default();
+        for name in ["a", "b"] {
+            jobs.submit(removal(name)).expect("the queue is not full");
+            assert!(start_next(&mut jobs));
+        }
+        for (name, starts) in [("c", true), ("d", false)] {
+            let format = JobRequest {
+                job: ImageLayerJob::Format { bytes: 1 << 30 },
+                ..removal(name)
+            };
+            jobs.submit(format).expect("the queue is not full");
+            assert_eq!(start_next(&mut jobs), starts);
+            assert!(jobs.is_formatting(&removal(name).target));
         }
     }
 }

@@ -234,6 +234,7 @@ fn open_server(
         jobs: JobQueue::default(),
         exec_monitors: crate::server::ExecMonitors::default(),
         pending_starts: Vec::new(),
+        pending_copies: Vec::new(),
         pauses: Vec::new(),
         faults: crate::server::InjectedFaults::default(),
         children,

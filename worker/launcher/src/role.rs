@@ -1,4 +1,4 @@
-//! The roles in which the launcher binary runs under other names: supervisor, unpacker, exec monitor, and
+//! The roles in which the launcher binary runs under other names: supervisor, unpacker, formatter, exec monitor, and
 //! first stage of the worker and the proxy.
 //!
 //! The launcher starts each role from a sealed in-memory copy of itself, with an empty environment and one

@@ -64,6 +64,7 @@ pub(crate) use handover::ProxyUpgradeDeadlines;
 use pauses::{TaskPauseDuration, VolumeWritePause};
 use shutdown::LauncherPhase;
 use starts::PendingTaskStart;
+use work::PendingVolumeCopy;
 
 /// The result of handling a request to the launcher. `Ok(None)` means that the reply is deferred or was already sent.
 type HandlerResult = Result<Option<LauncherReply>, LauncherError>;
@@ -151,6 +152,7 @@ pub(crate) struct LauncherServer {
     pub(crate) jobs: JobQueue,
     pub(crate) exec_monitors: ExecMonitors,
     pub(crate) pending_starts: Vec<PendingTaskStart>,
+    pub(crate) pending_copies: Vec<PendingVolumeCopy>,
     /// The copies in progress during which no task may write to a volume.
     pub(crate) pauses: Vec<VolumeWritePause>,
     pub(crate) faults: InjectedFaults,
@@ -253,10 +255,11 @@ impl LauncherServer {
         self.advance_handover();
         self.poll_supervisors();
         self.relieve_pressure();
-        self.run_jobs();
+        self.finish_jobs();
         self.advance_pauses();
         self.end_faults(clock::monotonic());
         self.start_verified_tasks();
+        self.start_jobs();
         self.clean_up();
         self.children.iter_mut().for_each(ChildDaemon::flush);
     }
@@ -280,6 +283,16 @@ impl LauncherServer {
     ) -> HandlerResult {
         if !is_permitted(requester.kind, &request) {
             return Err(LauncherError::invalid("only the worker may send this request"));
+        }
+        if let Request::CopyVolume { volume, bytes, must_exist: false, .. } = &request
+            && self.awaits_format(volume, *bytes)?
+        {
+            if self.pending_copies.len() >= REQUEST_BATCH_SIZE {
+                return Err(LauncherError::busy("too many volumes of this node are being created; try again later"));
+            }
+            let volume = volume.to_string();
+            self.pending_copies.push(PendingVolumeCopy { volume, requester, request, descriptors });
+            return Ok(None);
         }
         match request {
             Request::Probe => {
@@ -320,7 +333,7 @@ impl LauncherServer {
                 task,
                 fault,
                 duration_ms,
-            } => self.inject_fault(&task, fault, duration_ms),
+            } => self.inject_fault(requester, &task, fault, duration_ms),
             Request::EndFaults => {
                 self.end_faults(Duration::MAX);
                 Ok(Some(LauncherReply::Done))

@@ -1,5 +1,6 @@
 //! Image layers and volumes on disk.
 
+pub(crate) mod formatter;
 pub(crate) mod headroom;
 pub(crate) mod layers;
 pub(crate) mod reserve;

@@ -56,6 +56,23 @@ pub enum ImageLayerJob {
     Remove,
     /// Computes the disk space of a volume's files.
     Measure,
+    /// Creates a volume with its own file system. The formatter does that.
+    Format {
+        /// The size of the volume.
+        bytes: u64,
+    },
+    /// Allocates the free space of a volume's own file system to a file. The formatter does that.
+    Fill {
+        /// The size of the volume.
+        bytes: u64,
+    },
+}
+
+impl ImageLayerJob {
+    /// Returns whether the formatter runs this job, rather than the unpacker.
+    pub(crate) fn needs_formatter(&self) -> bool {
+        matches!(self, ImageLayerJob::Format { .. } | ImageLayerJob::Fill { .. })
+    }
 }
 
 /// The result of successfully unpacking, verifying or removing a layer.

@@ -4,9 +4,12 @@
 //! file that fills a volume. Unlike the pause for a volume copy, an injected pause counts against the task's health check.
 
 use super::{HandlerResult, LauncherServer, not_running, unknown_task};
+use crate::child_daemon::RequestReplyAddress;
 use crate::clock;
 use crate::error::LauncherErrorContext;
+use crate::jobs::StorageJobTarget;
 use crate::sandbox::cgroup::CgroupFreezer;
+use crate::unpack::ImageLayerJob;
 use bulkhead_launcher_protocol::message::{
     LauncherError, LauncherErrorCode, LauncherReply, MAX_FAULT_DURATION_MS, TaskFault, TaskId, TaskState,
 };
@@ -50,7 +53,13 @@ impl InjectedFaults {
 
 impl LauncherServer {
     /// Injects a fault. If it is already in effect, it lasts until the later of the two ends.
-    pub(super) fn inject_fault(&mut self, id: &TaskId, fault: TaskFault, duration_ms: u64) -> HandlerResult {
+    pub(super) fn inject_fault(
+        &mut self,
+        requester: RequestReplyAddress,
+        id: &TaskId,
+        fault: TaskFault,
+        duration_ms: u64,
+    ) -> HandlerResult {
         if duration_ms > MAX_FAULT_DURATION_MS {
             return Err(LauncherError::invalid("a fault may last at most 10 minutes"));
         }
@@ -77,7 +86,7 @@ impl LauncherServer {
                 frozen.step_as(LauncherErrorCode::Internal, "pause the task")?;
             }
             TaskFault::FillVolumes => {
-                let mut has_filled = false;
+                let mut jobs = Vec::new();
                 for volume in task
                     .record
                     .volumes
@@ -89,10 +98,14 @@ impl LauncherServer {
                             "too many volumes of this node are being filled",
                         ));
                     }
-                    let filled = self.volumes.fill(volume);
-                    let Some(file) = filled.step_as(LauncherErrorCode::Internal, "fill a volume")? else {
+                    let filled = self.volumes.create_filler(volume);
+                    let Some((file, bytes)) = filled.step_as(LauncherErrorCode::Internal, "fill a volume")?
+                    else {
                         continue;
                     };
+                    let copy = file
+                        .try_clone()
+                        .step_as(LauncherErrorCode::Internal, "fill a volume")?;
                     // The earlier files hold most of the space.
                     for earlier in self
                         .faults
@@ -107,14 +120,23 @@ impl LauncherServer {
                         until,
                         _file: file,
                     });
-                    has_filled = true;
+                    jobs.push((
+                        StorageJobTarget::Volume(volume.clone()),
+                        ImageLayerJob::Fill { bytes },
+                        copy,
+                    ));
                 }
-                if !has_filled {
+                let Some((target, job, file)) = jobs.pop() else {
                     return Err(unsupported(
                         "the task has no writable volume with a size, and any other would fill the node's disk; \
                          set `driver_opts: {size: 256m}` on a new volume",
                     ));
+                };
+                for (target, job, file) in jobs {
+                    self.submit_job(target, job, Some(file), None)?;
                 }
+                // The formatter works in order, so the last job replies.
+                return self.submit_job(target, job, Some(file), Some(requester));
             }
         }
         Ok(Some(LauncherReply::Done))

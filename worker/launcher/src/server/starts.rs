@@ -5,8 +5,8 @@ use super::*;
 use crate::sandbox::mounts::WritableLayer;
 use bulkhead_launcher_protocol::message::{MAX_TASKS, Ulimit};
 
-/// A request to start a task, which waits until the task's image layers are verified and no copy of its volumes
-/// is in progress.
+/// A request to start a task, which waits until the task's image layers are verified, its volumes are formatted,
+/// and no copy of them is in progress.
 #[derive(Debug)]
 pub(crate) struct PendingTaskStart {
     pub(super) requester: RequestReplyAddress,
@@ -94,6 +94,17 @@ impl LauncherServer {
                 self.pending_starts.push(start);
                 continue;
             };
+            match self.awaits_volumes(&start.spec) {
+                Ok(false) => {}
+                Ok(true) => {
+                    self.pending_starts.push(start);
+                    continue;
+                }
+                Err(error) => {
+                    self.send_reply(start.requester, Err(error), Vec::new());
+                    continue;
+                }
+            }
             match self
                 .ids
                 .as_mut()
@@ -103,6 +114,18 @@ impl LauncherServer {
                 Err(error) => self.send_reply(start.requester, Err(error), Vec::new()),
             }
         }
+    }
+
+    /// Returns whether a task must wait for the formatter. It queues one volume at a time, so that tasks take turns.
+    fn awaits_volumes(&mut self, spec: &TaskSpec) -> Result<bool, LauncherError> {
+        for mount in &spec.volumes {
+            if let Some(volume) = &mount.volume
+                && self.awaits_format(volume, mount.bytes)?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Records the task, creates its cgroups and starts its supervisor.

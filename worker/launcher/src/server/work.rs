@@ -2,6 +2,15 @@
 
 use super::*;
 
+/// A request to copy files that waits until its volume has been created.
+#[derive(Debug)]
+pub(crate) struct PendingVolumeCopy {
+    pub(super) volume: String,
+    pub(super) requester: RequestReplyAddress,
+    pub(super) request: Request,
+    pub(super) descriptors: Vec<OwnedFd>,
+}
+
 impl LauncherServer {
     pub(super) fn unpack_layer(
         &mut self,
@@ -85,6 +94,9 @@ impl LauncherServer {
         if self.tasks.values().any(uses) {
             return Err(LauncherError::busy("a task uses this volume"));
         }
+        if self.jobs.is_formatting(&StorageJobTarget::Volume(id.to_string())) {
+            return Err(LauncherError::busy("the volume is being created"));
+        }
         self.discard_volume(id.as_str(), Some(requester))
     }
 
@@ -117,11 +129,51 @@ impl LauncherServer {
         }
     }
 
-    /// Completes the finished background jobs on layers and volumes, and starts queued ones.
-    pub(super) fn run_jobs(&mut self) {
+    /// Has a volume with a size created if it does not exist. Returns whether the volume's users must wait for that.
+    pub(super) fn awaits_format(&mut self, volume: &VolumeId, bytes: u64) -> Result<bool, LauncherError> {
+        let target = StorageJobTarget::Volume(volume.to_string());
+        if self.jobs.is_formatting(&target) {
+            return Ok(true);
+        }
+        if bytes == 0 || self.volumes.exists(volume.as_str()) {
+            return Ok(false);
+        }
+        self.submit_job(target, ImageLayerJob::Format { bytes }, None, None)?;
+        Ok(true)
+    }
+
+    /// Continues the copies that have waited for the creation of a volume. If it has failed, so do they and the starts.
+    fn finish_format(&mut self, name: &str, outcome: JobResult) {
+        let copies = self.pending_copies.extract_if(.., |copy| copy.volume == name);
+        let copies: Vec<PendingVolumeCopy> = copies.collect();
+        let Err(error) = outcome else {
+            for copy in copies {
+                if let Some(result) = self.handle(copy.requester, copy.request, copy.descriptors).transpose() {
+                    self.send_reply(copy.requester, result, Vec::new());
+                }
+            }
+            return;
+        };
+        tracing::warn!(volume = name, reason = ?error.to_string(), "could not create a volume");
+        if let Err(error) = self.volumes.discard_draft(name) {
+            tracing::warn!(volume = name, %error, "could not remove an unfinished volume");
+        }
+        let waits = |start: &mut PendingTaskStart| volumes::names(&start.spec).iter().any(|other| other == name);
+        let starts = self.pending_starts.extract_if(.., waits);
+        let mut requesters: Vec<RequestReplyAddress> = starts.map(|start| start.requester).collect();
+        requesters.extend(copies.iter().map(|copy| copy.requester));
+        self.send_reply_to_all(requesters, &Err(error));
+    }
+
+    /// Completes the finished background jobs on layers and volumes.
+    pub(super) fn finish_jobs(&mut self) {
         while let Some((job_request, outcome)) = self.jobs.next_finished() {
             self.finish_job(job_request, outcome);
         }
+    }
+
+    /// Starts the queued jobs that can run now.
+    pub(super) fn start_jobs(&mut self) {
         // Requeue afterward, so that a job that cannot start does not block the others.
         let mut postponed = Vec::new();
         while let Some(mut job_request) = self.jobs.next_runnable() {
@@ -140,6 +192,12 @@ impl LauncherServer {
             };
             let blob = job_request.blob.take();
             let started = directory.and_then(|directory| {
+                if let StorageJobTarget::Volume(name) = &job_request.target
+                    && job_request.job.needs_formatter()
+                {
+                    let request = (&job_request.job, &self.volumes, name);
+                    return self.roles.spawn("bulkhead-formatter", None, &request, &blob);
+                }
                 let directory = OwnedFd::from(File::open(directory)?);
                 let descriptors = [&directory, &self.roles.unpacker_filters]
                     .into_iter()
@@ -147,7 +205,7 @@ impl LauncherServer {
                 self.roles
                     .spawn("bulkhead-unpacker", None, &job_request.job, descriptors)
             });
-            match started.step_as(LauncherErrorCode::Internal, "start the unpacker") {
+            match started.step_as(LauncherErrorCode::Internal, "start a helper process") {
                 Ok(process) => self.jobs.mark_started(job_request, process),
                 // Retry, because nothing else would request the removal of an anonymous volume again.
                 Err(error) if !job_request.target.is_layer() && job_request.job == ImageLayerJob::Remove => {
@@ -163,6 +221,12 @@ impl LauncherServer {
     fn finish_job(&mut self, mut job_request: JobRequest, outcome: JobResult) {
         let result = match &job_request.target {
             StorageJobTarget::Layer(diff_id) => self.layers.finish_job(diff_id, &job_request.job, outcome),
+            StorageJobTarget::Volume(name) if matches!(job_request.job, ImageLayerJob::Format { .. }) => {
+                return self.finish_format(name, outcome);
+            }
+            StorageJobTarget::Volume(_) if matches!(job_request.job, ImageLayerJob::Fill { .. }) => {
+                outcome.map(|_| LauncherReply::Done)
+            }
             // The worker logs a failed measurement.
             StorageJobTarget::Volume(_) if job_request.job == ImageLayerJob::Measure => {
                 let space = outcome.map(|totals| VolumeSpace {

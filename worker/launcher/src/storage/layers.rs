@@ -156,7 +156,9 @@ impl LayerStore {
                 removed.step_as(LauncherErrorCode::Internal, "remove a layer")?;
                 Ok(LauncherReply::Done)
             }
-            ImageLayerJob::Measure => Err(LauncherError::invalid("only volumes can be measured")),
+            ImageLayerJob::Measure | ImageLayerJob::Format { .. } | ImageLayerJob::Fill { .. } => {
+                Err(LauncherError::invalid("this job works only on volumes"))
+            }
         }
     }
 

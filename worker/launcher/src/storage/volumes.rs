@@ -12,8 +12,8 @@ use crate::sandbox::mounts::UNINITIALIZED_MODE;
 use crate::storage::layers::create_image_owned_dirs;
 use crate::storage::reserve::check_reserve;
 use bulkhead_launcher_protocol::message::{LauncherError, TaskId, TaskSpec, VolumeId, VolumeSpace};
-use rustix::fs::{FallocateFlags, Mode, OFlags};
-use rustix::io::Errno;
+use rustix::fs::{Mode, OFlags};
+use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -24,7 +24,7 @@ use std::path::PathBuf;
 const DISK_FILE: &str = "disk";
 
 /// The store of volumes in the launcher's data directory.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct VolumeStore {
     directory: PathBuf,
 }
@@ -92,7 +92,7 @@ impl VolumeStore {
 
     /// Fails if a volume does not exist. `subject` names the volume in the error.
     pub(crate) fn check_exists(&self, volume: &VolumeId, subject: &str) -> Result<(), LauncherError> {
-        if self.path(volume.as_str()).join("root").is_dir() {
+        if self.exists(volume.as_str()) {
             return Ok(());
         }
         Err(LauncherError::invalid(format!(
@@ -114,30 +114,47 @@ impl VolumeStore {
         Ok(())
     }
 
+    /// Returns whether a volume is complete.
+    pub(crate) fn exists(&self, name: &str) -> bool {
+        self.path(name).join("root").is_dir()
+    }
+
+    /// Deletes what an unfinished creation of a volume has left.
+    pub(crate) fn discard_draft(&self, name: &str) -> io::Result<()> {
+        safe_fs::remove_all(&self.draft(name))
+    }
+
+    fn draft(&self, name: &str) -> PathBuf {
+        self.path(&format!("{name}.draft"))
+    }
+
+    /// Creates a volume that does not exist. With a size, that is slow, and a job for the [`super::formatter`].
+    pub(crate) fn create(&self, name: &str, bytes: u64) -> io::Result<()> {
+        let draft = self.draft(name);
+        self.discard_draft(name)?;
+        if bytes > 0 {
+            check_reserve(&rustix::fs::statvfs(&self.directory)?, bytes)?;
+        }
+        create_image_owned_dirs(&draft, &["root"], UNINITIALIZED_MODE)?;
+        // On failure, free the allocated space immediately, because the next attempt may be much later.
+        let clean_up = |_: &io::Error| drop(fs::remove_dir_all(&draft));
+        if bytes > 0 {
+            disk::create(&draft.join(DISK_FILE), bytes).inspect_err(clean_up)?;
+        }
+        // The managers will expect this volume to exist, also after a power cut.
+        fs::File::open(&draft)?.sync_all()?;
+        fs::rename(&draft, self.path(name))?;
+        fs::File::open(&self.directory)?.sync_all()
+    }
+
     /// Creates a volume if it does not exist. `bytes` is the volume's size limit, and 0 means no limit. A
     /// size-limited volume has its own file system. For such a volume, returns the mount to attach over the
     /// volume's `root` subdirectory.
     pub(crate) fn create_or_open(&self, name: &str, bytes: u64) -> io::Result<Option<OwnedFd>> {
-        let path = self.path(name);
-        // `root` exists only once the volume is complete.
-        if !path.join("root").is_dir() {
-            let draft = self.path(&format!("{name}.draft"));
-            safe_fs::remove_all(&draft)?;
-            if bytes > 0 {
-                check_reserve(&rustix::fs::statvfs(&self.directory)?, bytes)?;
-            }
-            create_image_owned_dirs(&draft, &["root"], UNINITIALIZED_MODE)?;
-            // On failure, free the allocated space immediately, because the next attempt may be much later.
-            let clean_up = |_: &io::Error| drop(fs::remove_dir_all(&draft));
-            if bytes > 0 {
-                disk::create(&draft.join(DISK_FILE), bytes).inspect_err(clean_up)?;
-            }
-            // The managers will expect this volume to exist, also after a power cut.
-            fs::File::open(&draft)?.sync_all()?;
-            fs::rename(&draft, &path)?;
-            fs::File::open(&self.directory)?.sync_all()?;
+        if !self.exists(name) {
+            self.create(name, bytes)?;
         }
-        let file = path.join(DISK_FILE);
+        let file = self.path(name).join(DISK_FILE);
         if file.exists() != (bytes > 0) {
             let message =
                 "a volume keeps the size that it was created with; a size cannot be added or changed later";
@@ -160,9 +177,9 @@ impl VolumeStore {
         }))
     }
 
-    /// Allocates all free space of a volume's own file system to an unlinked file, and returns that file. The node's disk
-    /// is not affected, because the volume is preallocated. Returns `None` if the volume has no size limit.
-    pub(crate) fn fill(&self, name: &str) -> io::Result<Option<OwnedFd>> {
+    /// Returns an unlinked file in a volume's own file system, and the size of the volume. Filling the file does not affect the
+    /// node's disk, because the volume is preallocated. Returns `None` if the volume has no size limit.
+    pub(crate) fn create_filler(&self, name: &str) -> io::Result<Option<(OwnedFd, u64)>> {
         let file = self.path(name).join(DISK_FILE);
         if !file.exists() {
             return Ok(None);
@@ -170,11 +187,7 @@ impl VolumeStore {
         let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
         let root = disk::mount(&file)?;
         let filler = rustix::fs::openat(&root, ".", flags, Mode::RUSR | Mode::WUSR)?;
-        // ext4 keeps the blocks that it has allocated when it runs out of space.
-        match rustix::fs::fallocate(&filler, FallocateFlags::empty(), 0, fs::metadata(&file)?.len()) {
-            Ok(()) | Err(Errno::NOSPC) => Ok(Some(filler)),
-            Err(error) => Err(error.into()),
-        }
+        Ok(Some((filler, fs::metadata(&file)?.len())))
     }
 
     /// Removes what remains of a volume's directory after its content, in the subdirectory `root`, has been deleted.
