@@ -262,6 +262,11 @@ impl ChildDaemon {
         self.running.is_none().then_some(self.start_at)
     }
 
+    /// Returns the pid of the process, if it is running.
+    pub(crate) fn pid(&self) -> Option<u32> {
+        self.running.as_ref().map(|(process, _)| process.pid)
+    }
+
     /// Schedules a restart of this child if `pid`, which has exited, was its process.
     pub(crate) fn handle_exit(&mut self, pid: u32) {
         if let Some((_, since)) = self.running.take_if(|(process, _)| process.pid == pid) {

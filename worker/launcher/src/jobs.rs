@@ -9,7 +9,7 @@ use crate::sandbox::process::PidfdProcess;
 use crate::unpack::{ImageLayerJob, JobResult};
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{DiffId, LauncherError, LauncherErrorCode};
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process_group};
 use std::collections::VecDeque;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -58,6 +58,34 @@ struct RunningJob {
     channel: SeqpacketConnection,
     process: PidfdProcess,
     deadline: Duration,
+    paused_at: Option<Duration>,
+}
+
+impl RunningJob {
+    fn takes_space(&self) -> bool {
+        matches!(
+            self.job_request.job,
+            ImageLayerJob::Unpack(_) | ImageLayerJob::Format { .. }
+        )
+    }
+
+    /// Stops or continues the job's processes. A pause does not count toward its time limit.
+    fn set_paused(&mut self, is_paused: bool) {
+        if self.paused_at.is_some() == is_paused {
+            return;
+        }
+        let now = clock::monotonic();
+        self.deadline += now.saturating_sub(self.paused_at.unwrap_or(now));
+        self.paused_at = is_paused.then_some(now);
+        let signal = if is_paused { Signal::STOP } else { Signal::CONT };
+        self.process.signal(signal);
+        // Only the launcher reaps the process, so its pid is not reused unless it has exited.
+        if matches!(self.process.exits_within(Duration::ZERO), Ok(false))
+            && let Some(group) = i32::try_from(self.process.pid).ok().and_then(Pid::from_raw)
+        {
+            let _ = kill_process_group(group, signal); // there is no group before `setsid`
+        }
+    }
 }
 
 /// The queued and running jobs that unpack, verify or remove layers and volumes.
@@ -102,13 +130,27 @@ impl JobQueue {
     pub(crate) fn is_formatting(&self, job_target: &StorageJobTarget) -> bool {
         let running = self.running.iter().map(|entry| &entry.job_request);
         let mut all = running.chain(&self.waiting);
-        all.any(|request| request.target == *job_target && matches!(request.job, ImageLayerJob::Format { .. }))
+        all.any(|request| {
+            request.target == *job_target && matches!(request.job, ImageLayerJob::Format { .. })
+        })
     }
 
     fn is_busy(&self, job_target: &StorageJobTarget) -> bool {
         self.running
             .iter()
             .any(|entry| entry.job_request.target == *job_target)
+    }
+
+    /// Returns whether a running job takes disk space.
+    pub(crate) fn has_disk_writers(&self) -> bool {
+        self.running.iter().any(RunningJob::takes_space)
+    }
+
+    /// Stops or continues the running jobs that take disk space.
+    pub(crate) fn pause_disk_writers(&mut self, is_paused: bool) {
+        for running in self.running.iter_mut().filter(|running| running.takes_space()) {
+            running.set_paused(is_paused);
+        }
     }
 
     /// Returns the descriptors on which the running jobs report their results.
@@ -149,7 +191,9 @@ impl JobQueue {
                     })
                 }
             };
-            return Some((self.running.swap_remove(number).job_request, outcome));
+            let mut finished = self.running.swap_remove(number);
+            finished.set_paused(false); // so that its processes can exit
+            return Some((finished.job_request, outcome));
         }
         None
     }
@@ -160,9 +204,12 @@ impl JobQueue {
             let kind = |request: &JobRequest| (request.target.is_layer(), request.job.needs_formatter());
             let is_same_kind = |entry: &&RunningJob| kind(&entry.job_request) == kind(job_request);
             // Two formatters could both count on the same free space.
-            let limit = if job_request.job.needs_formatter() { 1 } else { MAX_CONCURRENT_JOBS };
-            self.running.iter().filter(is_same_kind).count() < limit
-                && !self.is_busy(&job_request.target)
+            let limit = if job_request.job.needs_formatter() {
+                1
+            } else {
+                MAX_CONCURRENT_JOBS
+            };
+            self.running.iter().filter(is_same_kind).count() < limit && !self.is_busy(&job_request.target)
         };
         let number = self.waiting.iter().position(is_due)?;
         self.waiting.remove(number)
@@ -179,6 +226,7 @@ impl JobQueue {
             channel,
             process,
             deadline: clock::monotonic() + JOB_TIMEOUT,
+            paused_at: None,
         });
     }
 }

@@ -95,6 +95,7 @@ pub type JobResult = Result<ImageLayerJobResult, LauncherError>;
 /// for unpacking, the blob.
 pub(crate) fn run(channel: SeqpacketConnection) -> io::Result<()> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
+    rustix::process::setsid()?; // the launcher pauses the process group
     match channel.wait::<ImageLayerJob>()? {
         Some((job, descriptors)) => run_isolated(&channel, &job, descriptors)
             .or_else(|error| channel.send(&JobResult::Err(error), &[])),

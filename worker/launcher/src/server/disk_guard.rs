@@ -7,6 +7,7 @@
 //! Before Linux 6.6, a writable layer is a sparse file. The launcher measures that file instead of pausing its task.
 
 use super::{LauncherServer, TrackedTask};
+use crate::child_daemon::ChildDaemonKind;
 use crate::clock;
 use crate::sandbox::disk;
 use crate::storage::headroom::{DiskObservation, DiskTurn, HeadroomLedger};
@@ -44,6 +45,8 @@ pub(crate) struct DiskGuard {
     layer_bytes: BTreeMap<TaskId, u64>,
     /// The allocated bytes of each task's log at the end of the last turn.
     log_bytes: BTreeMap<TaskId, u64>,
+    /// The bytes that the worker had written at the end of the last turn.
+    worker_bytes: u64,
     next_release_at: Duration,
 }
 
@@ -62,6 +65,7 @@ impl DiskGuard {
             writers: BTreeMap::new(),
             layer_bytes: BTreeMap::new(),
             log_bytes: BTreeMap::new(),
+            worker_bytes: 0,
             next_release_at: Duration::ZERO,
         }
     }
@@ -74,6 +78,11 @@ impl DiskGuard {
     /// Returns whether a task must stay frozen until its owner's turn, which thaws it.
     pub(super) fn holds(&self, task: &TaskRecord) -> bool {
         self.writers.contains_key(&task.task) && !self.ledger.turn().includes(task.owner())
+    }
+
+    /// Returns whether the jobs that take space may run in this turn.
+    pub(super) fn lets_jobs_run(&self) -> bool {
+        self.ledger.turn().includes_jobs()
     }
 
     /// Admits a task that would write to a volume without a size or to a layer on the disk. Fails if its owner has filled the
@@ -137,10 +146,12 @@ impl LauncherServer {
                 .filter(|task| self.can_fill_disk(task) || takes_turns(task));
             writers.extend(tasks.map(|task| task.record.task.clone()));
         }
-        let mut ran = BTreeMap::new();
+        let (mut ran, mut downloaded) = (BTreeMap::new(), 0);
         if needs_turns {
+            self.jobs.pause_disk_writers(true);
             ran = self.pause_writers(&writers);
             self.exclude_logs(&ran);
+            downloaded = self.measure_downloads();
             free = self.disk.reserve.free_space()?;
         }
         let layer_growth = self.measure_layers();
@@ -151,6 +162,8 @@ impl LauncherServer {
             owners: owners.collect(),
             ran,
             layer_growth,
+            downloaded,
+            has_jobs: self.jobs.has_disk_writers(),
         };
         if let Some(owner) = self.disk.ledger.observe(&seen) {
             tracing::warn!(?owner, "stopping an owner that has used up its share of the disk");
@@ -196,6 +209,15 @@ impl LauncherServer {
             self.disk.ledger.exclude_log([before, bytes], has_run);
             self.disk.log_bytes.insert(id.clone(), bytes);
         }
+    }
+
+    /// Returns the bytes that the worker has written to files since the last call.
+    fn measure_downloads(&mut self) -> u64 {
+        let worker = self.children[ChildDaemonKind::Worker as usize].pid();
+        let total = worker
+            .and_then(|pid| written_by_process(&pid.to_string()))
+            .unwrap_or(0);
+        total.saturating_sub(std::mem::replace(&mut self.disk.worker_bytes, total))
     }
 
     /// Returns the tasks that may have a writable layer in a file.
@@ -324,15 +346,16 @@ fn written_bytes(record: &TaskRecord) -> u64 {
     let cgroup = record.groups.directories().next();
     let members = cgroup.and_then(|cgroup| fs::read_to_string(cgroup.join("cgroup.procs")).ok());
     let members = members.unwrap_or_default();
-    let of_process = |pid: &str| -> Option<u64> {
-        let counters = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
-        let value = counters
-            .lines()
-            .find_map(|line| line.strip_prefix("write_bytes: "))?;
-        value.parse().ok()
-    };
     members
         .lines()
-        .filter_map(of_process)
+        .filter_map(written_by_process)
         .fold(0, u64::saturating_add)
+}
+
+fn written_by_process(pid: &str) -> Option<u64> {
+    let counters = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
+    let value = counters
+        .lines()
+        .find_map(|line| line.strip_prefix("write_bytes: "))?;
+    value.parse().ok()
 }

@@ -148,7 +148,10 @@ impl LauncherServer {
         let copies: Vec<PendingVolumeCopy> = copies.collect();
         let Err(error) = outcome else {
             for copy in copies {
-                if let Some(result) = self.handle(copy.requester, copy.request, copy.descriptors).transpose() {
+                if let Some(result) = self
+                    .handle(copy.requester, copy.request, copy.descriptors)
+                    .transpose()
+                {
                     self.send_reply(copy.requester, result, Vec::new());
                 }
             }
@@ -158,7 +161,8 @@ impl LauncherServer {
         if let Err(error) = self.volumes.discard_draft(name) {
             tracing::warn!(volume = name, %error, "could not remove an unfinished volume");
         }
-        let waits = |start: &mut PendingTaskStart| volumes::names(&start.spec).iter().any(|other| other == name);
+        let waits =
+            |start: &mut PendingTaskStart| volumes::names(&start.spec).iter().any(|other| other == name);
         let starts = self.pending_starts.extract_if(.., waits);
         let mut requesters: Vec<RequestReplyAddress> = starts.map(|start| start.requester).collect();
         requesters.extend(copies.iter().map(|copy| copy.requester));
@@ -216,6 +220,7 @@ impl LauncherServer {
             }
         }
         self.jobs.postpone(postponed);
+        self.jobs.pause_disk_writers(!self.disk.lets_jobs_run());
     }
 
     fn finish_job(&mut self, mut job_request: JobRequest, outcome: JobResult) {

@@ -3,6 +3,7 @@
 //! No file is measured, because a task can hide files. Instead the owners run one at a time while the disk is short of
 //! space, and each is charged what the file system loses during its turn. An owner may take half as much as it leaves.
 //! What it held before does not count. Each round has a turn in which nobody runs, and the loss of that turn is the host's.
+//! The unpackers and the formatter have a turn of their own, and the worker's downloads are subtracted.
 //!
 //! Turns slow every owner down, so they last only while the disk keeps losing space. An owner that writes only between them
 //! is not charged, and therefore they do not end in the last quarter of the headroom.
@@ -31,6 +32,10 @@ pub(crate) struct DiskObservation {
     /// The owners with a writable layer in a file, and the bytes by which these files have grown. The kernel writes them in
     /// the background, so their growth belongs to no turn.
     pub layer_growth: BTreeMap<String, u64>,
+    /// The bytes that the worker has written, which are mostly downloads.
+    pub downloaded: u64,
+    /// Whether a job of the launcher takes space, and needs a turn.
+    pub has_jobs: bool,
 }
 
 /// The owners that may run until the next observation.
@@ -39,6 +44,8 @@ pub(crate) enum DiskTurn {
     #[default]
     Everybody,
     Owner(String),
+    /// The launcher's jobs that unpack layers and format volumes.
+    Jobs,
     Nobody,
 }
 
@@ -47,8 +54,12 @@ impl DiskTurn {
         match self {
             DiskTurn::Everybody => true,
             DiskTurn::Owner(name) => name == owner,
-            DiskTurn::Nobody => false,
+            DiskTurn::Jobs | DiskTurn::Nobody => false,
         }
+    }
+
+    pub(crate) fn includes_jobs(&self) -> bool {
+        matches!(self, DiskTurn::Everybody | DiskTurn::Jobs)
     }
 }
 
@@ -161,11 +172,12 @@ impl HeadroomLedger {
             taken.bytes = taken.bytes.saturating_add(*bytes);
             expected.bytes = expected.bytes.saturating_sub(*bytes);
         }
-        let lost = combine(expected, seen.available, u64::saturating_sub);
+        let mut lost = combine(expected, seen.available, u64::saturating_sub);
+        lost.bytes = lost.bytes.saturating_sub(seen.downloaded);
         let gained = combine(seen.available, expected, u64::saturating_sub);
         for (owner, written) in &seen.ran {
             let taken = self.taken.entry(owner.clone()).or_default();
-            if seen.ran.len() == 1 {
+            if seen.ran.len() == 1 && self.turn != DiskTurn::Jobs {
                 let with_loss = combine(*taken, lost, u64::saturating_add);
                 *taken = combine(with_loss, gained, u64::saturating_sub);
             } else {
@@ -176,7 +188,7 @@ impl HeadroomLedger {
         // A file system may report freed space in a later turn. The charges of an owner that replaces its files must not add up.
         let missing = combine(self.available_at_first_turn, seen.available, u64::saturating_sub);
         for taken in self.taken.values_mut() {
-            if seen.ran.is_empty() {
+            if seen.ran.is_empty() && self.turn != DiskTurn::Jobs {
                 // The host has presumably taken as much during each of the other turns.
                 *taken = combine(*taken, lost, u64::saturating_sub);
             }
@@ -206,8 +218,14 @@ impl HeadroomLedger {
         let next = match &self.turn {
             DiskTurn::Owner(last) => owners.find(|owner| owner.as_str() > last.as_str()),
             DiskTurn::Everybody | DiskTurn::Nobody => owners.next(),
+            DiskTurn::Jobs => return DiskTurn::Nobody,
         };
-        next.cloned().map_or(DiskTurn::Nobody, DiskTurn::Owner)
+        let after_owners = if seen.has_jobs {
+            DiskTurn::Jobs
+        } else {
+            DiskTurn::Nobody
+        };
+        next.cloned().map_or(after_owners, DiskTurn::Owner)
     }
 }
 
@@ -240,6 +258,9 @@ mod tests {
         lacks_inodes: bool,
         /// The growth of writable layers in each turn.
         layer_growth: BTreeMap<String, u64>,
+        /// What the worker downloads in the next turn, and what the unpackers take in each turn in which they may run.
+        downloaded: u64,
+        unpacked: u64,
     }
 
     impl Disk {
@@ -249,6 +270,8 @@ mod tests {
                 available,
                 lacks_inodes,
                 layer_growth: BTreeMap::new(),
+                downloaded: 0,
+                unpacked: 0,
             }
         }
 
@@ -269,6 +292,7 @@ mod tests {
             self.layer_growth
                 .retain(|owner, _| !self.ledger.is_stopped(owner));
             self.available -= self.layer_growth.values().sum::<u64>();
+            self.available -= self.downloaded + self.unpacked * u64::from(self.ledger.turn().includes_jobs());
             let amount = |scarce: u64, other: u64| DiskUse {
                 bytes: if self.lacks_inodes { other } else { scarce },
                 inodes: if self.lacks_inodes { scarce } else { other },
@@ -279,6 +303,8 @@ mod tests {
                 owners: wishes.iter().map(|(owner, _)| (*owner).to_owned()).collect(),
                 ran,
                 layer_growth: self.layer_growth.clone(),
+                downloaded: self.downloaded,
+                has_jobs: self.unpacked > 0,
             };
             self.ledger.observe(&seen);
         }
@@ -402,6 +428,19 @@ mod tests {
                 disk.step(&[("blog", 0), ("shop", 0)], None);
             }
             assert!(disk.ledger.stopped.is_empty());
+        }
+    }
+
+    #[test]
+    fn layers_that_are_downloaded_or_unpacked_neither_stop_a_stack_nor_excuse_one() {
+        for (wish, is_stopped) in [(1, false), (BANDWIDTH, true)] {
+            let mut disk = Disk::new(HEADROOM - 1, false);
+            disk.unpacked = BANDWIDTH / 4;
+            while disk.available > HEADROOM / 8 {
+                disk.downloaded = BANDWIDTH * u64::from(disk.may_run("shop"));
+                disk.step(&[("shop", wish)], None);
+            }
+            assert_eq!(disk.ledger.is_stopped("shop"), is_stopped);
         }
     }
 }
