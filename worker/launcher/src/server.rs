@@ -45,6 +45,7 @@ const REQUEST_BATCH_SIZE: usize = 64;
 /// The interval for checking whether a killed cgroup is empty. cgroup v1 has no notification for that.
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(20);
 
+mod cpu_shares;
 mod disk_guard;
 mod exec_monitors;
 mod faults;
@@ -87,6 +88,8 @@ pub(crate) struct TrackedTask {
     killed_for: Option<SharedCgroupResource>,
     /// Whether the launcher has killed the task because the volumes of its owner have filled the disk.
     filled_disk: bool,
+    /// The CPU weight that this launcher has last set.
+    cpu_weight: Option<u32>,
 }
 
 impl TrackedTask {
@@ -105,6 +108,7 @@ impl TrackedTask {
             paused: TaskPauseDuration::default(),
             killed_for: None,
             filled_disk: false,
+            cpu_weight: None,
         }
     }
 
@@ -284,14 +288,26 @@ impl LauncherServer {
         if !is_permitted(requester.kind, &request) {
             return Err(LauncherError::invalid("only the worker may send this request"));
         }
-        if let Request::CopyVolume { volume, bytes, must_exist: false, .. } = &request
+        if let Request::CopyVolume {
+            volume,
+            bytes,
+            must_exist: false,
+            ..
+        } = &request
             && self.awaits_format(volume, *bytes)?
         {
             if self.pending_copies.len() >= REQUEST_BATCH_SIZE {
-                return Err(LauncherError::busy("too many volumes of this node are being created; try again later"));
+                return Err(LauncherError::busy(
+                    "too many volumes of this node are being created; try again later",
+                ));
             }
             let volume = volume.to_string();
-            self.pending_copies.push(PendingVolumeCopy { volume, requester, request, descriptors });
+            self.pending_copies.push(PendingVolumeCopy {
+                volume,
+                requester,
+                request,
+                descriptors,
+            });
             return Ok(None);
         }
         match request {

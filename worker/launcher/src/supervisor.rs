@@ -6,6 +6,7 @@
 //! sealed in-memory copy that no task can write to (CVE-2019-5736).
 
 mod diagnosis;
+mod output_budget;
 pub(crate) mod protocol;
 mod watch;
 
@@ -29,6 +30,7 @@ use bulkhead_launcher_protocol::message::{LauncherError, TaskSpec, TaskVolumeMou
 use diagnosis::TaskOutputTail;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
+use output_budget::OutputBudget;
 use protocol::{SupervisorMessage, SupervisorStartMessage};
 use rustix::event::{EventfdFlags, eventfd};
 use rustix::fs::Mode;
@@ -65,6 +67,7 @@ struct TaskSupervisor {
     streams: [Option<PipeReader>; 2],
     log: LogWriter,
     output_tail: TaskOutputTail,
+    output_budget: OutputBudget,
     /// Whether the task has its own memory limit. If not, the limit in `spec` is the node's allocatable
     /// memory.
     has_memory_limit: bool,
@@ -221,6 +224,7 @@ fn start(
         streams: [Some(output), Some(error)],
         log,
         output_tail: TaskOutputTail::default(),
+        output_budget: OutputBudget::default(),
         has_memory_limit: record.requested_limits.memory_bytes > 0,
         directory,
         listener,

@@ -144,6 +144,22 @@ impl CgroupSet {
         Ok(())
     }
 
+    /// Changes the CPU weight, unless the cgroups no longer exist.
+    pub(crate) fn set_cpu_weight(&self, cpu_weight: u32) -> io::Result<()> {
+        let limits = TaskResourceLimits {
+            cpu_weight,
+            ..TaskResourceLimits::default()
+        };
+        for group in &self.0 {
+            for setting in settings(group.version, &group.controllers, &limits) {
+                if matches!(setting.file, "cpu.shares" | "cpu.weight") {
+                    ignore_not_found(fs::write(group.directory.join(setting.file), &setting.value))?;
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Opens the cgroups and returns a function that moves a waiting child into them. The function still
     /// works after the caller has left the host's mount namespace. It is slower than a [`CgroupEntry`], but
     /// succeeds even if the cgroups have reached their pids limit.
@@ -406,6 +422,8 @@ mod tests {
             ..TaskResourceLimits::default()
         };
         task.create(&limits).expect("create");
+        task.set_cpu_weight(7).expect("writable");
+        assert_eq!(read("bulkhead-0/t1/cpu.weight"), "7");
         assert_eq!(read("bulkhead-0/t1/memory.max"), "268435456");
         assert_eq!(read("bulkhead-0/t1/cpu.max"), "max 100000");
         assert!(

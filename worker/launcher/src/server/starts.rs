@@ -153,9 +153,11 @@ impl LauncherServer {
         let spawned = self
             .spawn_supervisor(&mut task, start, layers)
             .step("prepare the task");
+        let owner = task.record.owner().to_owned();
         self.tasks.insert(id.clone(), task);
-        if let Err(error) = spawned {
-            self.abort_start(&id, error);
+        match spawned {
+            Ok(()) => self.share_cpu(&owner),
+            Err(error) => self.abort_start(&id, error),
         }
     }
 

@@ -97,6 +97,8 @@ impl LauncherServer {
         if let Err(error) = task.record.kill().and_then(|_| task.record.groups.remove()) {
             tracing::warn!(task.id = %id, %error, "could not remove the cgroups of an exited task");
         }
+        let owner = task.record.owner().to_owned();
+        self.share_cpu(&owner);
         self.discard_anonymous_volumes(id);
         for requester in requesters {
             self.send_reply(requester, Err(not_running(id)), Vec::new());

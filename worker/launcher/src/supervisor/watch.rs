@@ -63,7 +63,10 @@ impl TaskSupervisor {
         }
         for stream in [0, 1] {
             if self.streams[stream].as_ref().is_some_and(|pipe| is_ready(pipe)) {
+                let before = clock::cpu_time();
                 self.copy_to_log(stream);
+                let spent = clock::cpu_time().saturating_sub(before);
+                self.output_budget.spend(spent, clock::monotonic());
             }
         }
         if is_ready(&self.listener) {
@@ -80,7 +83,10 @@ impl TaskSupervisor {
             self.listener.as_fd(),
             self.signals.as_fd(),
         ];
-        sources.extend(self.streams.iter().flatten().map(AsFd::as_fd));
+        let read_at = self.output_budget.exhausted_until(clock::monotonic());
+        if read_at.is_none() {
+            sources.extend(self.streams.iter().flatten().map(AsFd::as_fd));
+        }
         sources.extend(self.memory.alarm.iter().map(AsFd::as_fd));
         sources.extend(self.connections.iter().map(AsFd::as_fd));
         let mut waiting: Vec<_> = sources.iter().map(|fd| PollFd::new(fd, PollFlags::IN)).collect();
@@ -88,7 +94,10 @@ impl TaskSupervisor {
             .memory
             .recheck
             .then(|| clock::monotonic() + OOM_RECHECK_DELAY);
-        clock::wait(&mut waiting, self.kill_at.into_iter().chain(recheck_at).min())?;
+        clock::wait(
+            &mut waiting,
+            [self.kill_at, recheck_at, read_at].into_iter().flatten().min(),
+        )?;
         let ready = waiting.iter().filter(|poll_fd| !poll_fd.revents().is_empty());
         Ok(ready.map(|poll_fd| poll_fd.as_fd().as_raw_fd()).collect())
     }
