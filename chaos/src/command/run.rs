@@ -6,12 +6,12 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 
 use super::cluster::ClusterArgs;
-use super::stack::StackArgs;
+use super::stack::{StackArgs, scenario_value};
 use super::{minutes, runtime};
-use crate::live::stack::{Probe, is_stack_scenario, load_scenario};
+use crate::live::stack::{Probe, StackExploration, is_stack_scenario, load_scenario};
 use crate::live::{
-    ChaosScenario, ClusterSize, FaultInjectionCampaign, RandomFaultPlan, Workload, default_journal_dir,
-    load_cluster_scenario,
+    ChaosScenario, ClusterSize, FaultInjectionCampaign, RandomFaultPlan, ScenarioDuration, Workload,
+    default_journal_dir, load_cluster_scenario,
 };
 use crate::report::ChaosRunVerdict;
 
@@ -48,6 +48,11 @@ Exit codes:
 pub(super) struct RunArgs {
     /// Name of a built-in scenario, or path of a scenario file [default for a stack: failover]
     scenario: Option<String>,
+    /// Instead of running a scenario, search this long for faults that break the stack, and write the smallest
+    /// scenario that reproduces the failure. The stack is deployed and removed for each trial
+    #[arg(long, value_name = "DURATION", value_parser = scenario_value::<ScenarioDuration>)]
+    #[arg(conflicts_with_all = ["scenario", "plan", "minutes"])]
+    explore: Option<ScenarioDuration>,
     /// File for the report of a stack [default: chaos-report.html], or directory for any other [default: chaos-report]
     #[arg(long, value_name = "PATH")]
     report: Option<PathBuf>,
@@ -70,7 +75,7 @@ struct RandomScenarioArgs {
     /// Duration of the run, in minutes
     #[arg(long, value_name = "N", default_value_t = 5.0, value_parser = minutes)]
     minutes: f64,
-    /// Seed for the fault schedule [default: a new seed for each run]
+    /// Seed for the fault schedule, also with --explore [default: a new seed for each run]
     #[arg(long, value_name = "SEED")]
     seed: Option<u64>,
 }
@@ -78,6 +83,10 @@ struct RandomScenarioArgs {
 impl RunArgs {
     /// Returns the scenario that the arguments select, and what it tests. Adds a new seed to `replay`.
     fn scenario(&self, replay: &mut Vec<String>) -> anyhow::Result<(ChaosScenario, Workload)> {
+        if self.explore.is_some() {
+            // Each trial has its own scenario, whose faults every cluster can inject.
+            return Ok((ChaosScenario::default(), Workload::Stack));
+        }
         let has_stack = self.stack.is_some();
         match (&self.random, self.scenario.as_deref()) {
             (Some(random), None) if !has_stack => {
@@ -94,7 +103,9 @@ impl RunArgs {
                 Ok((scenario, Workload::Services))
             }
             (Some(_), _) => {
-                bail!("--plan, --minutes and --seed cannot be combined with a scenario or a stack")
+                bail!(
+                    "--plan, --minutes and --seed cannot be combined with a scenario or a stack; for a stack, use --explore"
+                )
             }
             (None, None) if has_stack => Ok((load_scenario(DEFAULT_STACK_SCENARIO)?, Workload::Stack)),
             (None, None) => bail!(
@@ -111,6 +122,9 @@ impl RunArgs {
         let arguments = std::env::args_os().skip(2);
         let words = arguments.map(|word| word.to_string_lossy().into_owned());
         let mut replay = Vec::from_iter(words.map(|word| Probe::redact_argument(&word).unwrap_or(word)));
+        if self.explore.is_some() {
+            replay = without_exploration_flags(replay);
+        }
         let (mut scenario, workload) = self.scenario(&mut replay)?;
         // This may enter a network namespace, so it must precede the runtime's threads.
         let target = self.cluster.select(&scenario, workload, &mut replay)?;
@@ -130,7 +144,16 @@ impl RunArgs {
                 let report = self.report.unwrap_or_else(|| "chaos-report.html".into());
                 let stack = self.stack.unwrap_or_default();
                 let test = stack.into_test(target, scenario, report, self.state, replay);
-                runtime.block_on(Box::pin(test.run()))
+                let Some(time_limit) = self.explore else {
+                    return runtime.block_on(Box::pin(test.run()));
+                };
+                let seed = self.random.and_then(|random| random.seed);
+                let exploration = StackExploration {
+                    test,
+                    time_limit,
+                    seed: seed.unwrap_or_else(|| std::process::id().into()),
+                };
+                runtime.block_on(Box::pin(exploration.run()))
             }
             Workload::Services => {
                 let campaign = FaultInjectionCampaign {
@@ -155,6 +178,23 @@ impl RunArgs {
     }
 }
 
+/// Returns the arguments without `--explore` and `--seed`, so that a scenario file can follow them.
+fn without_exploration_flags(arguments: Vec<String>) -> Vec<String> {
+    const FLAGS: [&str; 2] = ["--explore", "--seed"];
+    let (mut kept, mut words) = (Vec::new(), arguments.into_iter());
+    while let Some(word) = words.next() {
+        if FLAGS.contains(&word.as_str()) {
+            words.next();
+        } else if !word
+            .split_once('=')
+            .is_some_and(|(flag, _)| FLAGS.contains(&flag))
+        {
+            kept.push(word);
+        }
+    }
+    kept
+}
+
 #[cfg(test)]
 mod tests {
     use clap::Parser as _;
@@ -175,6 +215,8 @@ mod tests {
         for (line, expected) in [
             ("-c docker-compose.yml", Some("Stack")),
             ("lose-leader", Some("Stack")),
+            ("--explore 10m", Some("Stack")),
+            ("-c docker-compose.yml --explore 10m --seed 1", Some("Stack")),
             ("--check true rotate-root", Some("Stack")),
             ("--driver compose rotation-under-partition", Some("Services")),
             ("--minutes 1", Some("Services")),
@@ -186,6 +228,24 @@ mod tests {
             let selected = parse(line).scenario(&mut Vec::new());
             let workload = selected.ok().map(|(_, workload)| format!("{workload:?}"));
             assert_eq!(workload.as_deref(), expected, "{line}");
+        }
+    }
+
+    #[test]
+    fn exploration_takes_neither_a_scenario_nor_a_plan() {
+        for other in ["failover", "--plan=mixed", "--minutes=1"] {
+            ChaosArgs::try_parse_from(["bulkhead-chaos", "run", "--explore=1m", other]).expect_err(other);
+        }
+    }
+
+    #[test]
+    fn command_that_reproduces_a_failure_does_not_explore() {
+        for line in [
+            "--explore 1m -c a --seed=7 --check=b",
+            "-c a --seed 7 --check=b --explore=1m",
+        ] {
+            let words = line.split(' ').map(str::to_owned).collect();
+            assert_eq!(without_exploration_flags(words).join(" "), "-c a --check=b");
         }
     }
 

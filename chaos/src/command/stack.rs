@@ -44,6 +44,9 @@ pub(super) struct StackArgs {
     /// Fail if the 99th percentile of the response times exceeds this
     #[arg(long, value_name = "DURATION", value_parser = scenario_value::<ScenarioDuration>)]
     max_latency: Option<ScenarioDuration>,
+    /// Fail if the stack takes longer than this to recover after the faults [default: 90s]
+    #[arg(long, value_name = "DURATION", value_parser = scenario_value::<ScenarioDuration>)]
+    max_recovery: Option<ScenarioDuration>,
     /// Fail if fewer requests succeed, for example 99.5%
     #[arg(long, value_name = "PERCENT", value_parser = scenario_value::<Percent>)]
     min_success_rate: Option<Percent>,
@@ -62,6 +65,7 @@ impl StackArgs {
         let expect = &mut scenario.expect;
         expect.downtime = self.max_downtime.or(expect.downtime);
         expect.latency = self.max_latency.or(expect.latency);
+        expect.recovery = self.max_recovery.or(expect.recovery);
         expect.success_rate = self.min_success_rate.or(expect.success_rate);
         let mut file_flags = Vec::new();
         for (flag, values) in [
@@ -88,6 +92,6 @@ impl StackArgs {
 }
 
 /// Parses the value of a flag in the same way as a value in a scenario file.
-fn scenario_value<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, ValueError> {
+pub(super) fn scenario_value<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, ValueError> {
     T::deserialize(StrDeserializer::new(text))
 }

@@ -37,11 +37,17 @@ pub(crate) struct ScenarioDuration(pub(crate) Duration);
 
 impl Serialize for ScenarioDuration {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.serialize_str(&match self.0.subsec_nanos() {
-            0 => format!("{}s", self.0.as_secs()),
-            nanos if nanos.is_multiple_of(1_000_000) => format!("{}ms", self.0.as_millis()),
-            nanos => format!("{}.{nanos:09}s", self.0.as_secs()),
-        })
+        serializer.collect_str(self)
+    }
+}
+
+impl fmt::Display for ScenarioDuration {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0.subsec_nanos() {
+            0 => write!(f, "{}s", self.0.as_secs()),
+            nanos if nanos.is_multiple_of(1_000_000) => write!(f, "{}ms", self.0.as_millis()),
+            nanos => write!(f, "{}.{nanos:09}s", self.0.as_secs()),
+        }
     }
 }
 
@@ -73,6 +79,8 @@ impl Serialize for Percent {
 }
 
 impl Percent {
+    pub(super) const ZERO: Self = Self(0.0);
+
     /// Returns the value as a fraction from 0 to 1.
     pub(super) fn share(self) -> f64 {
         self.0 / 100.0
@@ -367,21 +375,26 @@ impl ScenarioFaultEntry {
 pub(crate) struct ScenarioExpectations {
     /// The minimum share of successful requests to the services.
     pub(crate) success_rate: Option<Percent>,
-    /// The maximum time for which a fault may block writes.
-    pub(super) recovery: Option<ScenarioDuration>,
+    /// The maximum time for which a fault may block writes, or that a stack may take to recover after the faults.
+    pub(crate) recovery: Option<ScenarioDuration>,
     /// The maximum number of tasks that may stop during the run.
     pub(super) restarts: Option<u64>,
     /// The maximum time for which one fault may make the test requests to a stack fail.
     pub(crate) downtime: Option<ScenarioDuration>,
     /// The maximum 99th percentile of the response times of the test requests to a stack.
     pub(crate) latency: Option<ScenarioDuration>,
+    /// The maximum number of test requests to a stack that get no response within their timeout.
+    pub(super) hangs: Option<u64>,
 }
 
 impl ScenarioExpectations {
     /// Returns whether the scenario sets any threshold on the requests that probe a stack, such as a success
     /// rate or a latency.
     pub(super) fn limits_requests(&self) -> bool {
-        self.success_rate.is_some() || self.downtime.is_some() || self.latency.is_some()
+        self.success_rate.is_some()
+            || self.downtime.is_some()
+            || self.latency.is_some()
+            || self.hangs.is_some()
     }
 }
 
@@ -620,11 +633,7 @@ expect: {success_rate: 99.5%, downtime: 2s}
                 Workload::Services,
                 Workload::Stack,
             ),
-            (
-                "expect: {recovery: 1s}".into(),
-                Workload::Services,
-                Workload::Stack,
-            ),
+            ("expect: {hangs: 0}".into(), Workload::Stack, Workload::Services),
             (
                 "expect: {downtime: 1s}".into(),
                 Workload::Stack,

@@ -8,6 +8,7 @@ mod advice;
 mod chart;
 mod check;
 mod discovery;
+mod explore;
 mod page;
 mod probe;
 mod report;
@@ -27,6 +28,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
+pub(crate) use explore::StackExploration;
 pub(crate) use probe::Probe;
 pub(crate) use scenarios::{is_stack_scenario, load_scenario};
 
@@ -88,13 +90,7 @@ impl StackChaosTest {
         journal.end().context(NOT_REVERTED)?;
         let result = result?;
 
-        let report = StackReport::new(&result, &self.replay);
-        report.write(&self.report)?;
-        for line in page::summary(&report) {
-            progress(&printable(&line));
-        }
-        let paths = report::paths(&self.report).map(|path| path.display().to_string());
-        progress(&format!("report: {}", paths.join(", ")));
+        self.publish(&StackReport::new(&result, &self.replay))?;
         if !self.target.is_temporary() {
             progress(&format!(
                 "the stack is still deployed; `bulkhead stack rm {}` removes it",
@@ -106,6 +102,17 @@ impl StackChaosTest {
         } else {
             ChaosRunVerdict::Violation
         })
+    }
+
+    /// Writes the report, and prints its summary.
+    fn publish(&self, report: &StackReport<'_>) -> anyhow::Result<()> {
+        report.write(&self.report)?;
+        for line in page::summary(report) {
+            progress(&printable(&line));
+        }
+        let paths = report::paths(&self.report).map(|path| path.display().to_string());
+        progress(&format!("report: {}", paths.join(", ")));
+        Ok(())
     }
 
     /// Checks the run's settings up front, to catch mistakes that would otherwise appear only at the end of
@@ -138,19 +145,42 @@ impl StackChaosTest {
     }
 
     async fn test(&self, journal: &mut FaultUndoJournal, stop: &StopFlag) -> anyhow::Result<StackRunResult> {
+        let mut cluster = Box::pin(self.open_cluster(journal, stop)).await?;
+        self.deploy(&cluster).await?;
+        let stack = self.stack_name(&cluster).await?;
+        Box::pin(self.test_deployed(&mut cluster, stack, InjectionFailure::Abort, journal, stop)).await
+    }
+
+    /// Starts the cluster or connects to it, and checks that it can run the scenario.
+    async fn open_cluster(
+        &self,
+        journal: &mut FaultUndoJournal,
+        stop: &StopFlag,
+    ) -> anyhow::Result<LiveCluster> {
         // Only a cluster in namespaces uses the run's directory.
-        let mut cluster = LiveCluster::open(&self.target, &std::env::temp_dir(), journal, stop).await?;
+        let cluster = LiveCluster::open(&self.target, &std::env::temp_dir(), journal, stop).await?;
         test_cluster_timeouts(&mut cluster.client()?).await?;
         self.validate_faults(&cluster)?;
-        let stack = self.deploy(&cluster).await?;
-        let services = read_specs(&cluster, &stack).await?;
+        Ok(cluster)
+    }
+
+    /// Runs the scenario and the check against a stack that has been deployed.
+    async fn test_deployed(
+        &self,
+        cluster: &mut LiveCluster,
+        stack: String,
+        on_failure: InjectionFailure,
+        journal: &mut FaultUndoJournal,
+        stop: &StopFlag,
+    ) -> anyhow::Result<StackRunResult> {
+        let services = read_specs(cluster, &stack).await?;
         self.validate_services(&stack, &services)?;
 
         let record = Arc::new(ChaosRunRecorder::begin(&cluster.nodes));
         let mut watchers = JoinSet::new();
         let names = services.iter().map(|spec| spec.name.clone()).collect();
-        watch::start(&cluster, names, &record, &mut watchers)?;
-        let (balancer, _tasks) = start_load_balancer(&cluster, &services, &record).await;
+        watch::start(cluster, names, &record, &mut watchers)?;
+        let (balancer, _tasks) = start_load_balancer(cluster, &services, &record).await;
         let ports = published_ports(&services);
         let mut probes = self.probes.clone();
         if self.discovers_probes() {
@@ -169,10 +199,9 @@ impl StackChaosTest {
         );
 
         let seed = self.scenario.seed;
-        let mut driver =
-            LiveFaultInjector::new(&mut cluster, journal, &record, seed, InjectionFailure::Abort)?;
+        let mut driver = LiveFaultInjector::new(cluster, journal, &record, seed, on_failure)?;
         driver.stack.clone_from(&stack);
-        if let Some(problem) = wait_until_ready(&driver, &stack, &prober, stop).await? {
+        if let Some(problem) = wait_until_ready(&driver, &stack, &prober, CONVERGENCE_TIMEOUT, stop).await? {
             anyhow::bail!("the stack is not ready, so no fault was injected: {problem}");
         }
         let ready_us = record.now_us();
@@ -244,8 +273,8 @@ impl StackChaosTest {
         Ok(())
     }
 
-    /// Runs `bulkhead stack deploy` in the user's terminal, and returns the stack's name.
-    async fn deploy(&self, cluster: &LiveCluster) -> anyhow::Result<String> {
+    /// Runs `bulkhead stack deploy` in the user's terminal.
+    async fn deploy(&self, cluster: &LiveCluster) -> anyhow::Result<()> {
         let mut deploy = tokio::process::Command::new(&cluster.cli_command[0]);
         deploy.args(&cluster.cli_command[1..]).args(["stack", "deploy"]);
         deploy.args(&self.file_flags).args(&self.stack).kill_on_drop(true);
@@ -254,6 +283,10 @@ impl StackChaosTest {
             .await
             .context("could not run `bulkhead stack deploy`")?;
         anyhow::ensure!(status.success(), "the stack was not deployed ({status})");
+        Ok(())
+    }
+
+    async fn stack_name(&self, cluster: &LiveCluster) -> anyhow::Result<String> {
         if let Some(name) = &self.stack {
             return Ok(name.clone());
         }
@@ -278,6 +311,11 @@ impl StackChaosTest {
     ) -> anyhow::Result<Option<String>> {
         let rounds = scenarios::rounds(&self.scenario.schedule, &driver.cluster.nodes);
         let length = self.scenario.length.0;
+        let recovery = self
+            .scenario
+            .expect
+            .recovery
+            .map_or(CONVERGENCE_TIMEOUT, |limit| limit.0);
         for (number, round) in (1..).zip(&rounds) {
             progress(&format!(
                 "{}: round {number} of {}, {} s",
@@ -288,7 +326,7 @@ impl StackChaosTest {
             driver.run(round, Instant::now(), length, stop).await?;
             stop.check()?;
             driver.record.event(ChaosRunEventKind::FaultsReverted);
-            if let Some(problem) = wait_until_ready(driver, stack, prober, stop).await? {
+            if let Some(problem) = wait_until_ready(driver, stack, prober, recovery, stop).await? {
                 return Ok(Some(problem));
             }
         }
@@ -358,14 +396,15 @@ async fn start_load_balancer(
 }
 
 /// Waits until all nodes are ready, all replicas run and the test requests succeed. Returns the remaining
-/// problem if that takes too long.
+/// problem if that takes longer than `time_limit`.
 async fn wait_until_ready(
     driver: &LiveFaultInjector<'_>,
     stack: &str,
     prober: &Prober,
+    time_limit: Duration,
     stop: &StopFlag,
 ) -> anyhow::Result<Option<String>> {
-    let (deadline, since_us) = (Instant::now() + CONVERGENCE_TIMEOUT, driver.record.now_us());
+    let (start, since_us) = (Instant::now(), driver.record.now_us());
     let mut managers = driver.cluster.client()?;
     loop {
         sleep(READY_POLL_INTERVAL).await;
@@ -373,11 +412,8 @@ async fn wait_until_ready(
         let problem = cluster_problem(&mut managers, stack).await;
         match problem.or_else(|| prober.problem(since_us)) {
             None => return Ok(None),
-            Some(problem) if Instant::now() >= deadline => {
-                return Ok(Some(format!(
-                    "after {} s, {problem}",
-                    CONVERGENCE_TIMEOUT.as_secs()
-                )));
+            Some(problem) if start.elapsed() >= time_limit => {
+                return Ok(Some(format!("after {} s, {problem}", time_limit.as_secs())));
             }
             Some(_) => {}
         }

@@ -74,8 +74,8 @@ pub(super) fn validate_workload(file: &ChaosScenario, workload: Workload) -> Vec
                 "expect: success_rate counts requests to published ports, and no service publishes one",
             ),
             (
-                expect.downtime.is_some() || expect.latency.is_some(),
-                "expect: downtime and latency apply only to a stack; name its file with -c",
+                expect.downtime.is_some() || expect.latency.is_some() || expect.hangs.is_some(),
+                "expect: downtime, latency and hangs apply only to a stack; name its file with -c",
             ),
             (
                 each_worker || each_node,
@@ -86,10 +86,6 @@ pub(super) fn validate_workload(file: &ChaosScenario, workload: Workload) -> Vec
             (
                 !file.services.is_empty(),
                 "services: remove this key, because the services come from the stack file",
-            ),
-            (
-                expect.recovery.is_some(),
-                "expect: recovery limits the outage of the cluster's API; use downtime for a stack",
             ),
             (
                 each_worker && each_node,

@@ -36,6 +36,8 @@ pub(super) const MAX_PROBES: usize = 8;
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum length of the output that explains a failed command.
 const MAX_ERROR_CHARS: usize = 200;
+/// The start of the error of a request that has timed out.
+pub(super) const NO_RESPONSE: &str = "no response within";
 
 impl Probe {
     /// Returns whether the probe starts a request in the interval with this number.
@@ -73,7 +75,7 @@ pub(super) fn validate(
     );
     anyhow::ensure!(
         !probes.is_empty() || !expect.limits_requests(),
-        "a threshold for downtime, latency or success rate needs requests: add --probe URL"
+        "a threshold for downtime, latency, hangs or success rate needs requests: add --probe URL"
     );
     Ok(())
 }
@@ -88,6 +90,15 @@ pub(super) struct ProbeRequest {
     pub(super) latency_us: u64,
     /// The reason why the request failed, if it did.
     pub(super) error: Option<String>,
+}
+
+impl ProbeRequest {
+    /// Returns whether the request got neither a response nor an error within its timeout.
+    pub(super) fn has_hung(&self) -> bool {
+        self.error
+            .as_ref()
+            .is_some_and(|error| error.starts_with(NO_RESPONSE))
+    }
 }
 
 /// The state shared by all requests with which a run probes the stack.
@@ -192,7 +203,7 @@ impl ProbeClient {
         let error = match timeout(self.time_limit, attempt).await {
             Ok(Ok(())) => None,
             Ok(Err(error)) => Some(error.root_cause().to_string()),
-            Err(_) => Some(format!("no response within {:?}", self.time_limit)),
+            Err(_) => Some(format!("{NO_RESPONSE} {:?}", self.time_limit)),
         };
         let request = ProbeRequest {
             probe,

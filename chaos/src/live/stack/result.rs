@@ -152,6 +152,15 @@ impl StackRunResult {
             expect
                 .latency
                 .map(|limit| at_most("Latency (p99)", stats.p99_us, limit.0)),
+            expect.hangs.map(|limit| {
+                let hung = self.requests.iter().filter(|request| request.has_hung()).count() as u64;
+                PassCriterion {
+                    name: "Hung requests",
+                    measured: hung.to_string(),
+                    required: format!("at most {limit}"),
+                    is_met: hung <= limit,
+                }
+            }),
             expect.restarts.map(|limit| {
                 let stopped = self
                     .live
@@ -225,6 +234,7 @@ pub(super) mod tests {
     use super::*;
     use crate::live::cluster::TargetClusterNode;
     use crate::live::fault::{FaultSettings, FaultTarget, LiveFault};
+    use crate::live::stack::probe::NO_RESPONSE;
 
     pub(in crate::live::stack) const SECOND: u64 = 1_000_000;
 
@@ -334,6 +344,15 @@ pub(super) mod tests {
                 result.criteria()
             );
         }
+    }
+
+    #[test]
+    fn limit_on_hangs_accepts_errors_but_not_timeouts() {
+        let mut result = run(&[("kill", "worker-1", 10..20)], 10..20);
+        result.expect.hangs = Some(0);
+        assert!(result.has_passed());
+        result.requests[200].error = Some(format!("{NO_RESPONSE} 5s"));
+        assert!(!result.has_passed());
     }
 
     #[test]
