@@ -7,7 +7,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 # The suites with debug binaries come first, because the optimized build takes half an hour on two CPUs.
-SUITES=(test lint upgrade rotation commands chaos groups interop tuf applications monitoring dashboard kernels mutants fuzz compose hosts os soak)
+SUITES=(test lint upgrade rotation commands chaos explore groups interop tuf applications monitoring dashboard kernels mutants fuzz compose hosts os soak)
 # The exit code of a suite that cannot run, as in Automake.
 SKIPPED=77
 
@@ -69,6 +69,13 @@ suite_chaos() {
     "$debug/bulkhead" chaos run --driver netns --minutes "${MINUTES:-3}" --report chaos-report/live
     "$debug/bulkhead" chaos run --driver netns --plan tolerated --minutes 2 --report chaos-report/tolerated
     "$debug/bulkhead-sim" attack
+}
+
+suite_explore() {
+    need_root
+    setup applications
+    build
+    BULKHEAD_BIN=$debug bash tests/explore/explore.sh
 }
 
 suite_groups() {

@@ -15,6 +15,7 @@ mod idle;
 mod inspect;
 mod json;
 mod keep;
+mod ledger;
 mod serve;
 mod setuid;
 mod sha256;
@@ -27,7 +28,7 @@ use std::time::Duration;
 const USAGE: &str = "usage: bulkhead-probe serve [--port N | --dual-stack] | accept | download | call NAME:PORT[/PATH]... | inspect | syscalls | env | copy | show PATH... | fail PATH | exit CODE | crash |
        keep DIR [WORD] | deep DIR LEVELS | dial ABSTRACT-SOCKET | sleep [SECONDS] | hog-memory | fork-bomb [SECONDS] | log LINES | lines LENGTH COUNT | reopen | ignore-term |
        threads COUNT | replace-directory PATH | hold-memory MIB | load MIB | leak PATH | tamper PATH... | chown ID PATH | setuid DIR | hog-disk DIR
-       grow PATH KIB";
+       grow PATH KIB | ledger-store FILE | ledger-web NAME:PORT FLAW";
 
 fn main() {
     // Record the inherited descriptors before opening anything else.
@@ -86,6 +87,8 @@ fn main() {
             std::thread::spawn(move || keep::count(Path::new(&directory), mebibytes));
             serve::serve(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 80, &descriptors);
         }
+        Some("ledger-store") => ledger::run_store(Path::new(&text(2))),
+        Some("ledger-web") => ledger::run_web(&text(2), &text(3)),
         Some("fill") => keep::fill(Path::new(&text(2))),
         Some("deep") => keep::deep(Path::new(&text(2)), number(3, 1)),
         Some("dial") => println!("{}", call::dial(&text(2))),

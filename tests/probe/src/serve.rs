@@ -17,9 +17,7 @@ pub fn serve(address: IpAddr, port: u16, descriptors: &[i32]) {
             std::process::exit(1)
         }
     };
-    // As PID 1 of a namespace, the process gets SIGTERM only if it installs a handler.
-    // SAFETY: `end` only calls _exit, which is async-signal-safe.
-    unsafe { libc::signal(libc::SIGTERM, end as *const () as libc::sighandler_t) };
+    exit_on_sigterm();
     if let Ok(socket) = UdpSocket::bind((address, port)) {
         std::thread::spawn(move || echo(&socket));
     }
@@ -39,6 +37,12 @@ fn echo(socket: &UdpSocket) {
         let payload = String::from_utf8_lossy(&payload[..length]);
         let _ = socket.send_to(format!("{payload} from {}", from.ip()).as_bytes(), from); // the client may be gone
     }
+}
+
+/// Installs a handler for SIGTERM, without which PID 1 of a namespace does not get that signal.
+pub fn exit_on_sigterm() {
+    // SAFETY: `end` only calls _exit, which is async-signal-safe.
+    unsafe { libc::signal(libc::SIGTERM, end as *const () as libc::sighandler_t) };
 }
 
 extern "C" fn end(_: libc::c_int) {
