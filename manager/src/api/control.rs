@@ -30,6 +30,7 @@ mod testing;
 mod tests;
 mod watch;
 pub(crate) mod workloads;
+pub(crate) mod write_turns;
 
 use std::sync::Arc;
 
@@ -81,6 +82,8 @@ pub(crate) struct ControlService {
     /// A lock that a request holds while it checks its images and commits the TUF metadata that it signed for
     /// them. Concurrent commits of TUF metadata would conflict with each other.
     pub(crate) signing_turn: Arc<tokio::sync::Mutex<()>>,
+    /// The queues in which the writes of confined users wait for each other.
+    pub(crate) write_turns: Arc<write_turns::WriteTurns>,
     /// The CPU time for the requests of users, who take turns to plan and to scan the cluster state.
     pub(crate) cpu: Arc<CpuBudget>,
     /// The limits on the writes that providers cause.

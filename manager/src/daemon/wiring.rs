@@ -130,6 +130,7 @@ impl ManagerComponents {
             registry: self.registry.clone(),
             ca: self.ca.clone(),
             signing_turn: Arc::default(),
+            write_turns: Arc::default(),
             cpu: Arc::default(),
             provider_limits: Arc::default(),
             peers: self.peers.clone(),

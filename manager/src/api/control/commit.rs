@@ -8,7 +8,7 @@ use bulkhead_proto::{Code, RequestId};
 use bulkhead_raft::state::{ObjectKey, State};
 use tonic::{Request, Response, Status};
 
-use super::change::{MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, meta, rejected, request_id};
+use super::change::{PlannedTransaction, conflict_error, meta, rejected, request_id};
 use super::images::admission::{ImageAdmissionDecision, admit_images, starts_images};
 use super::object::id_text;
 use super::{ControlResult, ControlService, cluster, ids, split};
@@ -102,7 +102,8 @@ impl ControlService {
         decide: impl Fn(State) -> F,
     ) -> Result<ChangeResponse, Status> {
         let request = request_id(request)?;
-        for attempt in 0..MAX_PLAN_ATTEMPTS {
+        let turn = self.write_turns.acquire(&caller.access).await;
+        for attempt in 0..turn.max_attempts() {
             let state = self.view(caller);
             let plan = match decide(state.clone()).await {
                 Ok(plan) => plan,

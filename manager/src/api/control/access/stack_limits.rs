@@ -140,7 +140,11 @@ pub(crate) fn enforce(
     }
     for (key, name) in keys {
         if let Some(stack) = state.one::<Stack>(key) {
-            plan = plan.unless_changed(stack).replace(stack.clone());
+            plan = plan.unless_changed(stack);
+            // The built-in limits do not apply to other users, so their requests need not conflict with each other.
+            if is_confined || stack.limits.is_some() {
+                plan = plan.replace(stack.clone());
+            }
             continue;
         }
         plan.preconditions.push(Precondition {
@@ -410,6 +414,10 @@ mod tests {
             apply_plan(&mut state, &[id; 16], first);
             assert!(is_stale(&state, second));
         }
+
+        let [first, second] = [3, 4].map(|id| plan_service(&state, id).expect("there are no limits"));
+        apply_plan(&mut state, &[3; 16], first);
+        assert!(!is_stale(&state, second), "those of an administrator do not");
     }
 
     #[test]

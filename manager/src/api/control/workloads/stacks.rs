@@ -21,7 +21,7 @@ use tonic::Status;
 
 use super::services::{self, ServiceSpecResolutionContext, check_port_conflicts, in_use, revised};
 use crate::api::control::access::stack_limits;
-use crate::api::control::change::{MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error, request_id};
+use crate::api::control::change::{PlannedTransaction, conflict_error, request_id};
 use crate::api::control::images::admission;
 use crate::api::control::object::{StateObject, current_spec};
 use crate::api::control::{ControlService, check, ids};
@@ -80,7 +80,8 @@ impl ControlService {
             ));
         }
         let id = request_id(&request.request_id)?;
-        for _ in 0..MAX_PLAN_ATTEMPTS {
+        let turn = self.write_turns.acquire(&caller.access).await;
+        for _ in 0..turn.max_attempts() {
             let state = self.view(caller);
             let context = DeployContext {
                 access: &caller.access,
