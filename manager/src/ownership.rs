@@ -10,7 +10,7 @@ pub(crate) mod ports;
 
 use bulkhead_proto::stack_name;
 use bulkhead_proto::wire::object::Object as Any;
-use bulkhead_proto::wire::{Kind, Service, Stack, User};
+use bulkhead_proto::wire::{Kind, Service, User};
 use bulkhead_raft::state::{State, current_spec};
 
 pub(crate) use changes::{check_changes, check_may_change, other_owner_error};
@@ -82,7 +82,7 @@ fn stack_exists(state: &State, stack: &str) -> bool {
     let objects = OWNED_KINDS.into_iter().flat_map(|kind| state.list(kind));
     let mut owners = objects.filter_map(|stored| recorded_owner(stored.object.as_ref()?));
     let mut bindings = state.all::<User>().flat_map(|user| &user.bindings);
-    state.named::<Stack>(stack).is_some()
+    crate::stack_limits::limits_of(state, stack).is_some()
         || bindings.any(|binding| binding.stack == stack)
         || owners.any(|owner| owner == stack)
 }

@@ -432,6 +432,18 @@ mod tests {
     }
 
     #[test]
+    fn object_without_limits_reserves_no_names_for_a_removed_stack() {
+        let mut state = state([]);
+        let left_behind = PlannedTransaction::default().create(Stack {
+            id: vec![1; 16],
+            name: "shop".into(),
+            ..Default::default()
+        });
+        apply_plan(&mut state, &[1; 16], left_behind);
+        assert_eq!(crate::ownership::reserving_stack(&state, "shop_password"), None);
+    }
+
+    #[test]
     fn invalid_stack_limits_are_rejected() {
         let ranges = vec![PortRange { first: 90, last: 80 }];
         let reversed = StackLimits {
