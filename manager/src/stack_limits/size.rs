@@ -26,40 +26,68 @@ const LIST_ENTRY_BYTES: usize = 48;
 /// Returns a stack whose objects would exceed [`MAX_STACK_BYTES`] because of `changes`, if there is one.
 /// `state` must be the unfiltered cluster state.
 pub(crate) fn oversized_stack<'a>(state: &'a State, changes: &'a [Change]) -> Option<&'a str> {
-    let owner = |object: &'a Object| owner_stack(state, object.object.as_ref()?);
+    let mut growing = growing_stacks(state, changes).into_iter();
+    let oversized = growing.find(|&(stack, bytes)| stored_bytes(state, stack) + bytes > MAX_STACK_BYTES);
+    oversized.map(|(stack, _)| stack)
+}
+
+/// Returns the bytes that `changes` add to each stack that grows by more than [`FREE_GROWTH_BYTES`].
+pub(crate) fn growing_stacks<'a>(state: &'a State, changes: &'a [Change]) -> BTreeMap<&'a str, usize> {
     let mut growth: BTreeMap<&str, usize> = BTreeMap::new();
+    for (stack, new) in owned_objects(state, changes) {
+        *growth.entry(stack).or_default() += added_bytes(state, new);
+    }
+    growth.retain(|_, bytes| *bytes > FREE_GROWTH_BYTES);
+    growth
+}
+
+/// Returns the objects that `changes` create or replace, with their stacks. The cluster's own objects are omitted.
+fn owned_objects<'a>(state: &'a State, changes: &'a [Change]) -> Vec<(&'a str, &'a Object)> {
+    let mut objects = Vec::new();
     for change in changes {
         if let Some(Step::Create(new) | Step::Replace(new)) = &change.change
-            && let Some(stack) = owner(new)
+            && let Some(stack) = owner(state, new)
         {
-            let old = new.object.as_ref().and_then(|new| state.get(new.key()?));
-            let old_bytes = old.map_or(0, |old| object_bytes(old));
-            let known = old.map(|old| volume_counts(state, old)).unwrap_or_default();
-            let added = volume_counts(state, new)
-                .into_iter()
-                .map(|(source, count)| count.saturating_sub(known.get(source).copied().unwrap_or(0)));
-            let volume_bytes = VOLUME_BYTES * added.sum::<usize>();
-            // Each scale-up can leave tasks behind, so it is never free.
-            let scales_up = replicas(state, new) > old.map_or(0, |old| replicas(state, old));
-            let task_bytes = if scales_up { FREE_GROWTH_BYTES + 1 } else { 0 };
-            *growth.entry(stack).or_default() +=
-                object_bytes(new).saturating_sub(old_bytes) + volume_bytes + task_bytes;
+            objects.push((stack, new));
         }
     }
-    let stored_bytes = |stack: &str| -> usize {
-        let objects = OWNED_KINDS
-            .into_iter()
-            .flat_map(|kind| state.list(kind))
-            .map(|stored| &**stored);
-        let owned = objects.filter(|&object| owner(object) == Some(stack));
-        owned
-            .map(|object| object_bytes(object) + retained_task_bytes(state, object))
-            .sum()
-    };
-    let is_oversized = |&(stack, bytes): &(&str, usize)| {
-        bytes > FREE_GROWTH_BYTES && stored_bytes(stack) + bytes > MAX_STACK_BYTES
-    };
-    growth.into_iter().find(is_oversized).map(|(stack, _)| stack)
+    objects
+}
+
+fn owner<'a>(state: &'a State, object: &'a Object) -> Option<&'a str> {
+    owner_stack(state, object.object.as_ref()?)
+}
+
+/// Returns the stored version of `object`.
+fn stored<'a>(state: &'a State, object: &Object) -> Option<&'a Object> {
+    let key = object.object.as_ref()?.key()?;
+    state.get(key).map(|stored| &**stored)
+}
+
+/// Returns the bytes by which writing `new` lets its stack grow.
+fn added_bytes(state: &State, new: &Object) -> usize {
+    let old = stored(state, new);
+    let known = old.map(|old| volume_counts(state, old)).unwrap_or_default();
+    let added = volume_counts(state, new)
+        .into_iter()
+        .map(|(source, count)| count.saturating_sub(known.get(source).copied().unwrap_or(0)));
+    let volume_bytes = VOLUME_BYTES * added.sum::<usize>();
+    // Each scale-up can leave tasks behind, so it is never free.
+    let scales_up = replicas(state, new) > old.map_or(0, |old| replicas(state, old));
+    let task_bytes = if scales_up { FREE_GROWTH_BYTES + 1 } else { 0 };
+    object_bytes(new).saturating_sub(old.map_or(0, object_bytes)) + volume_bytes + task_bytes
+}
+
+/// Returns the size of a stack. This reads every object of the cluster that a stack can own.
+fn stored_bytes(state: &State, stack: &str) -> usize {
+    let objects = OWNED_KINDS
+        .into_iter()
+        .flat_map(|kind| state.list(kind))
+        .map(|stored| &**stored);
+    let owned = objects.filter(|&object| owner(state, object) == Some(stack));
+    owned
+        .map(|object| object_bytes(object) + retained_task_bytes(state, object))
+        .sum()
 }
 
 /// Returns the size that counts for an object: its encoded size, and the memory of the lists that can have hundreds of

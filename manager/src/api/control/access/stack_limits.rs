@@ -98,7 +98,7 @@ fn validate(limits: &StackLimits) -> Result<(), Status> {
 /// Checks that `plan` stays within the resource limits of each stack that it changes. Returns the plan with
 /// preconditions that keep this true until it is committed.
 ///
-/// A plan that changes services, or that adds to a limited disk space, also rewrites their stack's object. Two
+/// A plan that changes services, or that adds to a limited size or disk space, also rewrites their stack's object. Two
 /// concurrent plans therefore conflict, and the second is checked again against the result of the first. The plan of a
 /// confined deployer creates that object if necessary, because the built-in limits apply without one. A plan that
 /// publishes or grants a port also depends on the object of each other stack that may publish it, so that no stack's
@@ -118,11 +118,14 @@ pub(crate) fn enforce(
     stacks.retain(|_, changes| changes.values().any(Option::is_some));
     let mut names = stack_limits::disk::growing_stacks(state.unrestricted(), &plan.changes);
     names.extend(stacks.into_keys());
+    let is_confined = !access.allows(Permission::Deploy, "");
+    if is_confined {
+        names.extend(stack_limits::growing_stacks(state.unrestricted(), &plan.changes).into_keys());
+    }
     let mut keys: BTreeMap<ObjectKey, String> = names
         .into_iter()
         .map(|name| (stack_key(name), name.to_owned()))
         .collect();
-    let is_confined = !access.allows(Permission::Deploy, "");
     let claimed = claimed_ports(state, &plan.changes);
     let may_claim = |stack: &&Stack| {
         let allowed = stack.limits.as_ref().and_then(|limits| limits.ports.as_ref());
@@ -418,6 +421,24 @@ mod tests {
         let [first, second] = [3, 4].map(|id| plan_service(&state, id).expect("there are no limits"));
         apply_plan(&mut state, &[3; 16], first);
         assert!(!is_stale(&state, second), "those of an administrator do not");
+    }
+
+    #[test]
+    fn concurrent_configs_of_a_confined_deployer_are_checked_one_after_the_other() {
+        let mut state = state([]);
+        let access = UserAccess::new("ci", &[RoleBinding::new(UserRole::Deployer, "shop")]);
+        let [first, second] = [1_u8, 2].map(|id| {
+            let plan = PlannedTransaction::default().create(bulkhead_proto::wire::Config {
+                id: vec![id; 16],
+                name: format!("shop_c{id}"),
+                stack: "shop".into(),
+                value: vec![0; 1 << 10],
+                ..Default::default()
+            });
+            enforce(&state, &access, plan).expect("each fits on its own")
+        });
+        apply_plan(&mut state, &[1; 16], first);
+        assert!(is_stale(&state, second));
     }
 
     #[test]
