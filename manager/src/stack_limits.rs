@@ -25,7 +25,7 @@ use bulkhead_proto::wire::{
 use bulkhead_raft::state::State;
 use tonic::Status;
 
-pub(crate) use self::size::{MAX_STACK_BYTES, growing_stacks, oversized_stack};
+pub(crate) use self::size::{MAX_STACK_BYTES, check_quota, growing_stacks, oversized_stack};
 use self::usage::LimitedResource;
 pub(crate) use self::usage::replica_count;
 

@@ -25,6 +25,7 @@ use bulkhead_proto::wire::{Kind, Node, Object, Service};
 use bulkhead_proto::{KeyId, StateDigest};
 use imbl::OrdSet;
 use imbl::ordmap::{DiffItem, OrdMap};
+use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
 pub use apply::{ApplyResult, FatalApplyError};
@@ -49,6 +50,8 @@ pub struct State {
     /// An index from a public key to the node that owns it.
     keys: OrdSet<(KeyId, ObjectKey)>,
     digest: StateDigest,
+    /// The encoded size of `objects`. It is derived, and no transaction depends on it.
+    object_bytes: usize,
     /// The audit log. It is in an `Arc` because most transactions write no audit record.
     audit: Arc<AuditLog>,
     /// The key of the cluster object, cached because every request needs it.
@@ -64,6 +67,8 @@ pub struct State {
 struct ObjectWithHash {
     object: Arc<Object>,
     hash: [u8; 32],
+    /// The encoded size of `object`.
+    bytes: usize,
 }
 
 /// Compares objects by pointer. This works because every change allocates a new object. It makes the cost of
@@ -133,6 +138,11 @@ impl State {
     /// Returns the number of objects.
     pub fn count(&self) -> u64 {
         self.objects.len() as u64
+    }
+
+    /// Returns the encoded size of all objects, including hidden ones, in constant time.
+    pub fn object_bytes(&self) -> usize {
+        self.object_bytes
     }
 
     /// Returns the audit log.
@@ -235,10 +245,13 @@ impl State {
         let held = ObjectWithHash {
             object: object.clone(),
             hash,
+            bytes: object.encoded_len(),
         };
+        self.object_bytes += held.bytes;
         let before = self.objects.insert(key, held);
         if let Some(before) = &before {
             self.digest.mix(&before.hash);
+            self.object_bytes -= before.bytes;
         }
         if key.kind() == Kind::Cluster {
             self.cluster = Some(key);
@@ -250,6 +263,7 @@ impl State {
     fn remove(&mut self, key: ObjectKey) -> Option<Arc<Object>> {
         let held = self.objects.remove(&key)?;
         self.digest.mix(&held.hash);
+        self.object_bytes -= held.bytes;
         self.cluster.take_if(|cluster| *cluster == key); // only a rollback removes it
         self.update_indexes(key, Some(&held.object), None);
         Some(held.object)

@@ -44,7 +44,7 @@ const MIN_BYTES_PER_SECOND: u32 = 32 << 10;
 /// Time after which a snapshot transfer is aborted if the next chunk is not received or consumed.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum total size of a snapshot, which a manager has to hold decoded in memory.
-const MAX_SNAPSHOT_BYTES: usize = 1 << 30;
+pub const MAX_SNAPSHOT_BYTES: usize = 1 << 30;
 
 /// The incoming messages of an RPC. An error ends the stream.
 pub type Messages = BoxStream<'static, Result<RaftMessage, Status>>;

@@ -1,13 +1,17 @@
-//! Limits the share of the replicated state that the deployers of one stack can fill. Every manager keeps the whole state
-//! in memory.
+//! Limits the share of the replicated state that the deployers of one stack can fill, and that all stacks can fill
+//! together. Every manager keeps the whole state in memory, and a new manager must receive it in one snapshot.
 
 use std::collections::BTreeMap;
 
+use bulkhead_proto::Code;
 use bulkhead_proto::mount::SLOT_PLACEHOLDER;
+use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::change::Change as Step;
 use bulkhead_proto::wire::{Change, DesiredState, Image, Object, Service, Task};
 use bulkhead_raft::state::{State, StateObject as _, current_spec};
+use bulkhead_raft::transport::MAX_SNAPSHOT_BYTES;
 use prost::Message as _;
+use tonic::Status;
 
 use super::replica_count;
 use crate::ownership::{OWNED_KINDS, owner_stack};
@@ -22,6 +26,56 @@ const FREE_GROWTH_BYTES: usize = 256;
 const VOLUME_BYTES: usize = 320;
 /// The memory that an entry of a list takes beyond its encoded size. An empty argument has only two bytes on the wire.
 const LIST_ENTRY_BYTES: usize = 48;
+
+/// The size of the cluster's state up to which every stack may grow.
+const LARGE_STACK_QUOTA_BYTES: usize = MAX_SNAPSHOT_BYTES / 8 * 4;
+/// The same for a stack of at most [`SMALL_STACK_BYTES`].
+const SMALL_STACK_QUOTA_BYTES: usize = MAX_SNAPSHOT_BYTES / 8 * 5;
+/// The same for the requests of administrators. The rest of a snapshot is for what is never rejected: tasks, the cluster's
+/// own objects, the audit log, and the requests that were admitted concurrently.
+const ADMIN_QUOTA_BYTES: usize = MAX_SNAPSHOT_BYTES / 8 * 6;
+/// Maximum size of a stack that may grow after the large ones have used up their quota.
+const SMALL_STACK_BYTES: usize = 4 << 20;
+
+/// Checks that `changes` let no stack grow beyond the quota of the cluster's state, which has `used_bytes`. Removals and
+/// changes to the cluster's own objects always pass. `state` must be the unfiltered cluster state.
+pub(crate) fn check_quota(
+    state: &State,
+    used_bytes: usize,
+    access: &UserAccess,
+    changes: &[Change],
+) -> Result<(), Status> {
+    if used_bytes < LARGE_STACK_QUOTA_BYTES {
+        return Ok(());
+    }
+    let mut growth: BTreeMap<&str, usize> = BTreeMap::new();
+    for (stack, new) in owned_objects(state, changes) {
+        // The allowance is for each object, because one request can mark hundreds of services for removal.
+        let bytes = added_bytes(state, new);
+        if bytes > FREE_GROWTH_BYTES || stored(state, new).is_none() {
+            *growth.entry(stack).or_default() += bytes;
+        }
+    }
+    for (stack, bytes) in growth {
+        let (quota, applies_to) = if access.allows(Permission::Admin, "") {
+            (ADMIN_QUOTA_BYTES, "administrators")
+        } else if stored_bytes(state, stack) + bytes <= SMALL_STACK_BYTES {
+            (SMALL_STACK_QUOTA_BYTES, "small stacks")
+        } else {
+            (LARGE_STACK_QUOTA_BYTES, "large stacks")
+        };
+        if used_bytes >= quota {
+            return Err(Code::OverLimit.to_status(
+                format!(
+                    "the request would add to the cluster's state, which has reached the quota of {} MiB for {applies_to}",
+                    quota >> 20
+                ),
+                "remove the configs, secrets, services and images that are no longer needed, in any stack",
+            ));
+        }
+    }
+    Ok(())
+}
 
 /// Returns a stack whose objects would exceed [`MAX_STACK_BYTES`] because of `changes`, if there is one.
 /// `state` must be the unfiltered cluster state.
@@ -142,4 +196,44 @@ fn volume_counts<'a>(state: &State, object: &'a Object) -> BTreeMap<&'a str, usi
     };
     let named = sources.filter(|source| !source.is_empty());
     named.map(|source| (source, count(source))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::{Config, RoleBinding, User, UserRole};
+    use bulkhead_raft::state::{create, delete, replace};
+
+    use super::*;
+
+    fn config(id: u8, stack: &str, bytes: usize) -> Config {
+        Config {
+            id: vec![id; 16],
+            name: format!("{stack}_c{id}"),
+            stack: stack.into(),
+            value: vec![0; bytes],
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn full_cluster_stops_large_stacks_first_and_administrators_last_but_never_a_cleanup() {
+        let state = crate::testing::state([create(config(1, "large", SMALL_STACK_BYTES))]);
+        let deployer = UserAccess::new("ci", &[RoleBinding::new(UserRole::Deployer, "")]);
+        let admin = UserAccess::admin("root");
+        for (used, expected) in [
+            (LARGE_STACK_QUOTA_BYTES - 1, [true, true, true]),
+            (LARGE_STACK_QUOTA_BYTES, [false, true, true]),
+            (SMALL_STACK_QUOTA_BYTES, [false, false, true]),
+            (ADMIN_QUOTA_BYTES, [false, false, false]),
+        ] {
+            let allows = |access: &UserAccess, change: Change| check_quota(&state, used, access, &[change]).is_ok();
+            let requests = [(&deployer, "large"), (&deployer, "small"), (&admin, "large")];
+            let allowed = requests.map(|(access, stack)| allows(access, create(config(2, stack, 1))));
+            assert_eq!(allowed, expected, "{used}");
+
+            assert!(allows(&deployer, delete(&config(1, "large", 0))));
+            assert!(allows(&deployer, replace(config(1, "large", SMALL_STACK_BYTES + 8))));
+            assert!(allows(&admin, create(User::default())));
+        }
+    }
 }

@@ -197,6 +197,9 @@ pub(crate) fn violations(state: &State, access: &UserAccess, changes: &[Change])
         );
         errors.push((String::new(), error));
     }
+    if let Err(error) = stack_limits::check_quota(state.unrestricted(), state.object_bytes(), access, changes) {
+        errors.push((String::new(), error));
+    }
     errors
 }
 
