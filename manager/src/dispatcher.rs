@@ -226,7 +226,7 @@ impl Dispatcher for DispatcherService {
         // Accept only a stream that this manager requested from this worker.
         let context = &self.context;
         let requested = context.sessions.requested_log(subject.node, stream);
-        let (task, reader) = requested.ok_or_else(unrequested_stream)?;
+        let (task, reader, memory) = requested.ok_or_else(unrequested_stream)?;
         let _registration = context.sessions.close_on_drop(stream);
         let mut violation = None;
         while let Some(part) = next.filter(|part| part.stream == stream) {
@@ -238,7 +238,11 @@ impl Dispatcher for DispatcherService {
                 });
             ownership::retain_own_traffic(&context.replica.state(), subject.node, &mut part.stats);
             // The reader may have disconnected.
-            if reader.send(part).await.is_err() || violation.is_some() {
+            if reader.send(memory.admit(part)).await.is_err() || violation.is_some() {
+                break;
+            }
+            // The next chunk is not decoded until there is room for it.
+            if reader.reserve().await.is_err() {
                 break;
             }
             next = tokio::select! {

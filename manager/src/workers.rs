@@ -11,6 +11,7 @@ pub mod execs;
 mod heartbeats;
 mod host_ports;
 pub(crate) mod liveness;
+mod log_memory;
 pub mod node_tasks;
 pub(crate) mod ownership;
 pub(crate) mod published;

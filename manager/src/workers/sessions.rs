@@ -27,6 +27,7 @@ use tonic::Status;
 use super::assignments::task_intent;
 use super::endpoints;
 use super::execs::{PendingExec, with_guard};
+use super::log_memory::{LogMemory, LogMemoryShares};
 use super::published::PublishedPortsCache;
 use super::rate_limit::StatusReportRateLimiter;
 use super::revocation::ValidIdentityFeed;
@@ -60,6 +61,7 @@ struct SessionTableState {
     open: Mutex<BTreeMap<NodeId, Arc<SharedSessionState>>>,
     logs: Mutex<BTreeMap<u64, LogStream>>,
     log_shares: LogStreamShares,
+    log_memory: LogMemoryShares,
     execs: Mutex<BTreeMap<u64, PendingExec>>,
     /// The stacks' shares of the commands on each worker that runs any.
     exec_shares: Mutex<BTreeMap<NodeId, SharedBudget>>,
@@ -96,6 +98,7 @@ struct LogStream {
     /// `None` for a query about the node.
     task: Option<TaskId>,
     parts: mpsc::Sender<LogUp>,
+    memory: LogMemory,
 }
 
 impl fmt::Debug for WorkerSessionTable {
@@ -219,30 +222,32 @@ impl WorkerSessionTable {
         let logged_task = task
             .filter(|_| !request.traffic_stats)
             .and_then(|task| state.task(task));
-        let permit = match logged_task.and_then(|task| newest_spec_of(state, task)) {
-            Some(spec) if !spec.stack.is_empty() => Some(self.0.log_shares.0.try_acquire(&spec.stack)?),
-            Some(_) | None => None,
+        let spec = logged_task.and_then(|task| newest_spec_of(state, task));
+        let stack = spec.map_or("", |spec| spec.stack.as_str());
+        let permit = match stack {
+            "" => None,
+            stack => Some(self.0.log_shares.0.try_acquire(stack)?),
         };
+        let memory = self.0.log_memory.lease(stack);
         let (stream, guard) = self.allocate_stream();
         let (parts, receiver) = mpsc::channel(LOG_QUEUE_CAPACITY);
         match lock(&self.0.logs) {
             logs if logs.len() >= MAX_LOG_STREAMS => return None,
-            mut logs => logs.insert(stream, LogStream { node, task, parts }),
+            mut logs => logs.insert(stream, LogStream { node, task, parts, memory: memory.clone() }),
         };
         let sent = self.try_send(node, Down::Logs(LogRequest { stream, ..request }));
-        sent.then(|| with_guard(ReceiverStream::new(receiver), (guard, permit)))
+        sent.then(|| with_guard(ReceiverStream::new(receiver), (guard, permit, memory)))
     }
 
-    /// Counts a log that another manager relays against the share of its stack, until the returned lease is dropped. Its
+    /// Counts a log that another manager relays against the shares of its stack, until the returned leases are dropped. Its
     /// unread lines stay here after its stream has ended there. Tasks outside any stack have one share together.
-    pub(crate) fn admit_relayed_log(&self, state: &State, task_id: &[u8]) -> Option<BudgetLease> {
+    pub(crate) fn admit_relayed_log(&self, state: &State, task_id: &[u8]) -> Option<(BudgetLease, LogMemory)> {
         let spec = state
             .by_id::<Task>(task_id)
             .and_then(|task| newest_spec_of(state, task));
-        self.0
-            .log_shares
-            .0
-            .try_acquire(spec.map_or("", |spec| &spec.stack))
+        let stack = spec.map_or("", |spec| spec.stack.as_str());
+        let permit = self.0.log_shares.0.try_acquire(stack)?;
+        Some((permit, self.0.log_memory.lease(stack)))
     }
 
     /// Counts an exec command or a file copy against the share of `stack` on a worker, until the returned
@@ -283,16 +288,16 @@ impl WorkerSessionTable {
         lock(&self.0.execs)
     }
 
-    /// Returns the task of a log stream, if it has one, and the channel to the client that reads it. Returns `None` unless
-    /// this manager requested the stream from this worker.
+    /// Returns the task of a log stream, if it has one, the channel to the client that reads it, and its memory. Returns
+    /// `None` unless this manager requested the stream from this worker.
     pub(crate) fn requested_log(
         &self,
         node: NodeId,
         stream: u64,
-    ) -> Option<(Option<TaskId>, mpsc::Sender<LogUp>)> {
+    ) -> Option<(Option<TaskId>, mpsc::Sender<LogUp>, LogMemory)> {
         let logs = lock(&self.0.logs);
         let log = logs.get(&stream).filter(|log| log.node == node)?;
-        Some((log.task, log.parts.clone()))
+        Some((log.task, log.parts.clone(), log.memory.clone()))
     }
 
     /// Returns a guard that closes a requested stream when it is dropped, which signals the end to the reader.

@@ -26,7 +26,7 @@ async fn log_stream_is_accepted_only_from_the_requested_worker_and_ends_when_the
     };
     assert!(sessions.requested_log(OTHER, requested.stream).is_none());
     assert!(sessions.requested_log(NODE, requested.stream + 1).is_none());
-    let (of, sender) = sessions
+    let (of, sender, _) = sessions
         .requested_log(NODE, requested.stream)
         .expect("the stream was requested");
     assert_eq!(of, Some(task));

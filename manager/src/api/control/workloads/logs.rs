@@ -15,8 +15,8 @@ use bulkhead_proto::wire::{
     TaskState,
 };
 use bulkhead_raft::state::State;
-use futures::StreamExt as _;
 use futures::stream::{BoxStream, FuturesUnordered, iter, once, unfold};
+use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
@@ -62,7 +62,7 @@ impl WorkerLogClient for ControlService {
             return Some(parts.map(Ok).boxed());
         }
         // Queries and traffic statistics are read at once.
-        let permit = if request.query.is_none() && !request.traffic_stats {
+        let leases = if request.query.is_none() && !request.traffic_stats {
             Some(
                 self.context
                     .sessions
@@ -83,7 +83,11 @@ impl WorkerLogClient for ControlService {
             self.peers.for_relays().others().into_iter().map(relay).collect();
         while let Some(response) = relays.next().await {
             if let Ok(Ok(parts)) = response {
-                return Some(with_guard(parts.into_inner(), permit));
+                let Some((permit, memory)) = leases else {
+                    return Some(parts.into_inner().boxed());
+                };
+                let parts = parts.into_inner().map_ok(move |part| memory.admit(part));
+                return Some(with_guard(parts, permit));
             }
         }
         None
@@ -188,6 +192,7 @@ pub(crate) fn logs(
             workers: workers.clone(),
             query,
             parts: None,
+            ended: None,
             attempts: 0,
             progress: LogProgress::Requested,
             is_loss_reported: false,
@@ -225,6 +230,8 @@ struct TaskLog<W> {
     query: LogQuery,
     /// The log stream from the worker. `None` before the request is sent and after the stream has ended.
     parts: Option<LogStream>,
+    /// A stream that has ended with lines. It keeps them counted against their stack until they are passed on.
+    ended: Option<LogStream>,
     attempts: u64,
     /// Whether the task had not started at the time of the request, and has sent no line since. It has no log to miss.
     is_unstarted: bool,
@@ -241,6 +248,7 @@ impl<W: WorkerLogClient> TaskLog<W> {
     /// Returns the task's next log lines, or the reason why they are unavailable. Returns `None` at the end
     /// of the log.
     async fn next(&mut self) -> Option<LogsResponse> {
+        drop(self.ended.take());
         loop {
             if self.parts.is_none() && !self.connect().await {
                 if self.progress != LogProgress::Complete {
@@ -310,6 +318,8 @@ impl<W: WorkerLogClient> TaskLog<W> {
         };
         if part.error.is_empty() && !part.complete {
             self.parts = Some(parts);
+        } else if !part.lines.is_empty() {
+            self.ended = Some(parts);
         }
         Ok(Some(part))
     }
