@@ -226,13 +226,17 @@ mod tests {
             (SMALL_STACK_QUOTA_BYTES, [false, false, true]),
             (ADMIN_QUOTA_BYTES, [false, false, false]),
         ] {
-            let allows = |access: &UserAccess, change: Change| check_quota(&state, used, access, &[change]).is_ok();
+            let allows =
+                |access: &UserAccess, change: Change| check_quota(&state, used, access, &[change]).is_ok();
             let requests = [(&deployer, "large"), (&deployer, "small"), (&admin, "large")];
             let allowed = requests.map(|(access, stack)| allows(access, create(config(2, stack, 1))));
             assert_eq!(allowed, expected, "{used}");
 
             assert!(allows(&deployer, delete(&config(1, "large", 0))));
-            assert!(allows(&deployer, replace(config(1, "large", SMALL_STACK_BYTES + 8))));
+            assert!(allows(
+                &deployer,
+                replace(config(1, "large", SMALL_STACK_BYTES + 8))
+            ));
             assert!(allows(&admin, create(User::default())));
         }
     }

@@ -35,7 +35,10 @@ pub(crate) struct LogMemory(Arc<Mutex<BudgetLease>>);
 impl LogMemory {
     /// Returns `part` if it fits in its stack's share, and otherwise an error that ends the log as incomplete.
     pub(crate) fn admit(&self, part: LogUp) -> LogUp {
-        let sizes = part.lines.iter().map(|line| size_of::<LogLine>() + line.text.len());
+        let sizes = part
+            .lines
+            .iter()
+            .map(|line| size_of::<LogLine>() + line.text.len());
         if lock(&self.0).try_grow_to(CHUNKS_PER_STREAM * sizes.sum::<usize>()) {
             return part;
         }

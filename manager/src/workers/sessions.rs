@@ -233,7 +233,15 @@ impl WorkerSessionTable {
         let (parts, receiver) = mpsc::channel(LOG_QUEUE_CAPACITY);
         match lock(&self.0.logs) {
             logs if logs.len() >= MAX_LOG_STREAMS => return None,
-            mut logs => logs.insert(stream, LogStream { node, task, parts, memory: memory.clone() }),
+            mut logs => logs.insert(
+                stream,
+                LogStream {
+                    node,
+                    task,
+                    parts,
+                    memory: memory.clone(),
+                },
+            ),
         };
         let sent = self.try_send(node, Down::Logs(LogRequest { stream, ..request }));
         sent.then(|| with_guard(ReceiverStream::new(receiver), (guard, permit, memory)))
@@ -241,7 +249,11 @@ impl WorkerSessionTable {
 
     /// Counts a log that another manager relays against the shares of its stack, until the returned leases are dropped. Its
     /// unread lines stay here after its stream has ended there. Tasks outside any stack have one share together.
-    pub(crate) fn admit_relayed_log(&self, state: &State, task_id: &[u8]) -> Option<(BudgetLease, LogMemory)> {
+    pub(crate) fn admit_relayed_log(
+        &self,
+        state: &State,
+        task_id: &[u8],
+    ) -> Option<(BudgetLease, LogMemory)> {
         let spec = state
             .by_id::<Task>(task_id)
             .and_then(|task| newest_spec_of(state, task));

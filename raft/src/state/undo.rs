@@ -127,7 +127,9 @@ mod tests {
         assert_eq!(state.objects, original.objects);
         assert_eq!(state.names, original.names);
         assert_eq!(state.digest(), original.digest());
-        let sizes = state.list(Kind::Network).map(|object| prost::Message::encoded_len(&**object));
+        let sizes = state
+            .list(Kind::Network)
+            .map(|object| prost::Message::encoded_len(&**object));
         assert_eq!(state.object_bytes(), sizes.sum::<usize>());
     }
 }

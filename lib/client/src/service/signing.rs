@@ -300,7 +300,7 @@ impl ServiceDefinitionSigner {
     }
 
     /// Returns whether the signed definition of `current` has `image` under the name in `spec`, or a key holder has signed
-    /// it under that name in the role `cluster`.
+    /// it under that name in the role `cluster`, and no other image for the stack.
     async fn is_signed_under_name(
         &mut self,
         spec: &ServiceSpec,
@@ -315,7 +315,12 @@ impl ServiceDefinitionSigner {
             return Ok(true);
         }
         let (_, target, _) = image_targets(image, &DigestOrigin::Reported)?.swap_remove(0);
-        Ok(Box::pin(self.session.remote.find_shared(&tag_path)).await? == Some(target))
+        // A name with an owner does not parse, and stands for only one image.
+        let own_path = match spec.image_name.parse::<ImageReference>() {
+            Ok(reference) => path::image_tag(&spec.stack, &reference),
+            Err(_) => tag_path.clone(),
+        };
+        Ok(Box::pin(self.session.remote.find_shared(&tag_path, &own_path)).await? == Some(target))
     }
 
     /// Returns the definition of `current`, if it is signed and belongs to the service `spec`.

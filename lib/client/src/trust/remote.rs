@@ -9,8 +9,8 @@ use bulkhead_proto::wire::{
     ChangeTrustRequest, ChangedTrustFile, GetTrustMetadataRequest, PendingTrustChange,
 };
 use bulkhead_trust::{
-    ChangedMetadataFile, ExpiryCheck, MetadataChange, MetadataFiles, PublicKey, RollbackCheck, Target,
-    TrustError, TrustedRepository, VerifiedTarget, role,
+    ChangedMetadataFile, ExpiryCheck, MetadataChange, MetadataFiles, PublicKey, RepositoryEditor,
+    RollbackCheck, Target, TrustError, TrustedRepository, VerifiedTarget, role,
 };
 use bytes::Bytes;
 
@@ -141,8 +141,13 @@ impl RemoteTufRepository {
     }
 
     /// Returns the target that the role `cluster` lists at `path`, for a user who may read that role only while it lists
-    /// nothing of other stacks. Returns `None` if the target cannot be verified.
-    pub(crate) async fn find_shared(&mut self, path: &str) -> Result<Option<Target>, ClientError> {
+    /// nothing of other stacks. Returns `None` if the target cannot be verified, or if the role lists another target at
+    /// `preferred`. Both come from one response, so that a manager cannot withhold the role for only one of them.
+    pub(crate) async fn find_shared(
+        &mut self,
+        path: &str,
+        preferred: &str,
+    ) -> Result<Option<Target>, ClientError> {
         self.refresh(vec![role::CLUSTER.to_owned()]).await?;
         let shared = MetadataFiles(
             [(
@@ -153,11 +158,17 @@ impl RemoteTufRepository {
         );
         // The role stays out of this session, in which the user still cannot sign or search it.
         let mut repository = self.repository.clone();
-        let found = repository.find(path, &(&shared, &self.files), ExpiryCheck::Skip);
+        let source = (&shared, &self.files);
+        let found = repository.find(path, &source, ExpiryCheck::Skip);
         let is_valid =
             |entry: &VerifiedTarget| entry.role == role::CLUSTER && entry.expires_at_ms > text::now_ms();
         let entry = found.ok().flatten().filter(is_valid);
-        Ok(entry.and_then(|entry| entry.target()))
+        let Ok(other) = RepositoryEditor::new(&mut repository, &source).target(role::CLUSTER, preferred)
+        else {
+            return Ok(None);
+        };
+        let target = entry.and_then(|entry| entry.target());
+        Ok(target.filter(|target| other.is_none_or(|other| other == *target)))
     }
 
     /// Returns whether the credential comes from `BULKHEAD_CREDENTIAL` and pins no TUF root, so that each

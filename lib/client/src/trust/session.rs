@@ -143,27 +143,44 @@ impl SigningSession {
         let Some((stack, _)) = path.strip_prefix("stacks/").and_then(|rest| rest.split_once('/')) else {
             return Ok(None);
         };
-        match Box::pin(self.read_stack_role(stack, path)).await {
+        match Box::pin(self.read_stack_role(stack, path, text::now_ms())).await {
             Err(error) if error.code() == Code::NotFound => Ok(None),
             found => found,
         }
     }
 
-    /// Like [`Self::find`], for a path of `stack` whose absence matters. Fails if a manager withholds the role of that
-    /// stack from a holder of its key.
+    /// Like [`Self::find`], for a path of `stack` whose absence matters. An expired signature counts, and this fails if a
+    /// manager withholds the role of that stack from a holder of its key.
     pub(crate) async fn find_own(&mut self, stack: &str, path: &str) -> Result<Option<Target>, ClientError> {
-        let found = Box::pin(self.find(path)).await?;
-        if found.is_none() && self.has_hidden_roles && self.holds_key_of(&role::for_stack(stack))? {
-            return Box::pin(self.read_stack_role(stack, path)).await;
+        let found = self
+            .remote
+            .read(|repository, files| repository.find(path, files, ExpiryCheck::Skip));
+        match Box::pin(found).await {
+            Err(error) if error.code() == Code::NotFound => {}
+            found => return Ok(found?.and_then(|entry| entry.target())),
         }
-        Ok(found)
+        self.has_hidden_roles = true;
+        if stack.is_empty() {
+            return Ok(None);
+        }
+        let found = Box::pin(self.read_stack_role(stack, path, i64::MIN)).await;
+        let is_hidden = found.as_ref().is_err_and(|error| error.code() == Code::NotFound);
+        if is_hidden && !self.holds_key_of(&role::for_stack(stack))? {
+            return Ok(None);
+        }
+        found
     }
 
-    /// Returns the target at `path` in the delegated role of `stack`, unless that role has expired.
-    async fn read_stack_role(&mut self, stack: &str, path: &str) -> Result<Option<Target>, ClientError> {
+    /// Returns the target at `path` in the delegated role of `stack`, unless that role had expired at `at_ms`.
+    async fn read_stack_role(
+        &mut self,
+        stack: &str,
+        path: &str,
+        at_ms: i64,
+    ) -> Result<Option<Target>, ClientError> {
         let name = role::for_stack(stack);
         let found = self.remote.read(|repository, files| {
-            let is_current = repository.role_status(&name, files)?.expires_at_ms > text::now_ms();
+            let is_current = repository.role_status(&name, files)?.expires_at_ms > at_ms;
             Ok(RepositoryEditor::new(repository, files)
                 .target(&name, path)?
                 .filter(|_| is_current))

@@ -48,7 +48,11 @@ impl WriteTurns {
 impl WriteTurn {
     /// Returns how often the request may be planned.
     pub(crate) fn max_attempts(&self) -> usize {
-        if self.0.is_some() { MAX_QUEUED_ATTEMPTS } else { MAX_PLAN_ATTEMPTS }
+        if self.0.is_some() {
+            MAX_QUEUED_ATTEMPTS
+        } else {
+            MAX_PLAN_ATTEMPTS
+        }
     }
 }
 

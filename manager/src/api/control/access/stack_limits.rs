@@ -197,7 +197,8 @@ pub(crate) fn violations(state: &State, access: &UserAccess, changes: &[Change])
         );
         errors.push((String::new(), error));
     }
-    if let Err(error) = stack_limits::check_quota(state.unrestricted(), state.object_bytes(), access, changes) {
+    if let Err(error) = stack_limits::check_quota(state.unrestricted(), state.object_bytes(), access, changes)
+    {
         errors.push((String::new(), error));
     }
     errors
