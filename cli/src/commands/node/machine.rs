@@ -4,7 +4,7 @@ use bulkhead_client::machine::ClusterHost;
 use bulkhead_proto::wire::ClusterStatus;
 use serde::Serialize;
 
-use super::NodeJson;
+use super::json::{NodeJson, json};
 use crate::error::{CliError, Code};
 
 /// Applies the flags and the output format of the `node` commands to a [`ClusterHost`].
@@ -34,12 +34,12 @@ impl ClusterHostExt for ClusterHost {
     }
 
     fn json(&self, status: &ClusterStatus) -> MachineJson {
-        let mut node = super::json(&self.node, status);
+        let mut node = json(&self.node, status);
         self.state().clone_into(&mut node.state);
         let manager = self
             .companion
             .as_ref()
-            .map(|companion| Box::new(super::json(companion, status)));
+            .map(|companion| Box::new(json(companion, status)));
         if let Some(manager) = &manager {
             node.role = manager.role;
             node.address.clone_from(&manager.address);
