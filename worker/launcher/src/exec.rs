@@ -16,6 +16,7 @@ use crate::sandbox::confine::{self, SandboxedCommand};
 use crate::sandbox::disk::EncryptedDisk;
 use crate::sandbox::landlock::LandlockIpcScope;
 use crate::sandbox::namespaces::{TASK_NAMESPACES, map_ids};
+use crate::sandbox::options::set_limit;
 use crate::sandbox::process::PidfdProcess;
 use crate::sandbox::seccomp::SeccompFilters;
 use crate::sandbox::{capabilities, child, mounts, snapshot, sys};
@@ -26,7 +27,7 @@ use bulkhead_launcher_protocol::message::{CopyOperation, ExecEvent, ExecSpec, La
 use nix::sched::{CloneFlags, setns};
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, openat, statat};
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Pid, Resource, Signal, kill_process_group};
 use rustix::termios::tcsetwinsize;
 use rustix::thread::CapabilitySet;
 use serde::{Deserialize, Serialize};
@@ -40,6 +41,9 @@ use std::time::Duration;
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time from SIGHUP to SIGKILL after the worker disconnects.
 const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
+/// The heap of a process that copies a volume. It runs outside the limits of any task, dozens can run at once, and the
+/// headers of an archive may have any size. An export needs about 40 KiB for each level of directories.
+const MAX_COPY_MEMORY_BYTES: u64 = 16 << 20;
 
 /// The launcher's request to the exec monitor, the helper process that runs one exec command or file copy.
 /// The attached descriptors are, in order: the socket to the worker, the task's seccomp filters, the
@@ -108,6 +112,7 @@ fn start(
     let task_filters = SeccompFilters::read(next_descriptor(&mut descriptors)?)?;
     let own_filters = SeccompFilters::read(next_descriptor(&mut descriptors)?)?;
     let target = next_descriptor(&mut descriptors)?;
+    raise_oom_score()?;
     let started = match request {
         ExecRequest::Command {
             spec,
@@ -120,7 +125,6 @@ fn start(
                 chmod: *writes_to_host,
                 fallocate: *can_fill_disk,
             };
-            raise_oom_score()?;
             let broker = SyscallBroker::start(calls, groups).step("start the broker for system calls")?;
             let started = start_in_task(spec, groups, &target, &task_filters, broker.as_ref())?;
             (started, broker)
@@ -199,6 +203,10 @@ fn start_copy(
     mut disk: impl Iterator<Item = OwnedFd>,
     filters: &SeccompFilters,
 ) -> StartResult {
+    // Only the import of a whole archive checks the free space of the node's disk.
+    if matches!(copy, CopyOperation::In { .. }) {
+        return Err(LauncherError::invalid("only a whole archive can be imported into a volume"));
+    }
     let disk = disk.next().zip(disk.next());
     let disk = disk.map(|(mount, key)| EncryptedDisk::new("root".to_owned(), mount, File::from(key)));
     let disk = disk.transpose().step("receive the volume's key")?;
@@ -217,9 +225,7 @@ fn start_copy(
         rustix::process::setsid().step("create a process session with setsid")?;
         confine::redirect_stdio(theirs.each_ref().map(AsFd::as_fd))?;
         sys::close_all_but(report).step("close descriptors")?;
-        if matches!(copy, CopyOperation::All) {
-            unpack::limit_memory()?;
-        }
+        set_limit(Resource::Data, MAX_COPY_MEMORY_BYTES, MAX_COPY_MEMORY_BYTES).step("set resource limits")?;
         unpack::confine(filters, None)?;
         sys::close(report);
         sys::exit_now(match copy {

@@ -128,7 +128,7 @@ fn run_isolated(
 }
 
 /// Makes the current directory the root of the file system, then drops privileges. `limits` is `None` when
-/// the process works on user data, such as a volume, and then size, CPU and memory are not limited.
+/// the process works on user data, such as a volume, and then size and CPU are not limited, and the caller limits memory.
 pub(crate) fn confine(filters: &SeccompFilters, limits: Option<&LayerLimits>) -> Result<(), LauncherError> {
     become_namespace_root()?;
     let directory = clone_tree(".").step("enter the layer or volume directory")?;
@@ -140,7 +140,7 @@ pub(crate) fn confine(filters: &SeccompFilters, limits: Option<&LayerLimits>) ->
     if let Some(limits) = limits {
         limit(Resource::Fsize, limits.bytes)?;
         limit(Resource::Cpu, MAX_CPU_SECONDS)?;
-        limit_memory()?;
+        limit(Resource::As, MAX_MEMORY_BYTES)?;
     }
     limit(Resource::Core, 0)?;
     // These are needed to set owners and modes and to read owner-only files. They apply only inside this
@@ -150,11 +150,6 @@ pub(crate) fn confine(filters: &SeccompFilters, limits: Option<&LayerLimits>) ->
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
         .step("set the parent-death signal")?;
     filters.load().step("load the seccomp filters")
-}
-
-/// Limits the memory of a process that extracts an untrusted archive, whose headers may have any size.
-pub(crate) fn limit_memory() -> Result<(), LauncherError> {
-    set_limit(Resource::As, MAX_MEMORY_BYTES, MAX_MEMORY_BYTES).step("set resource limits")
 }
 
 fn run_job(job: &ImageLayerJob, blob: Option<File>, limits: &LayerLimits) -> JobResult {

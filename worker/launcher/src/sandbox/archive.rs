@@ -2,11 +2,11 @@
 //! the sandbox can. Files may change while they are read.
 
 use crate::error::error_chain;
-use crate::safe_fs::{ignore_not_found, remove_all};
+use crate::safe_fs::remove_all;
 use crate::storage::reserve::check_reserve;
 use bulkhead_launcher_protocol::message::CopyOperation;
 use rustix::fs::{FlockOperation, flock, fstatvfs};
-use std::fs::{self, DirBuilder, File, Metadata, Permissions};
+use std::fs::{self, DirBuilder, File, Metadata, Permissions, ReadDir};
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt, chown};
@@ -72,10 +72,14 @@ pub(super) fn write_archive(path: &Path, output: impl Write) -> io::Result<bool>
     let name = path.file_name().map_or_else(|| PathBuf::from("."), PathBuf::from);
     let mut archive = Builder::new(output);
     let mut complete = true;
-    let mut pending = vec![(path.to_owned(), name, metadata)];
-    while let Some((path, name, metadata)) = pending.pop() {
-        let item = match open(&path, &metadata) {
-            Ok(item) => item,
+    let mut walk = TreeWalk {
+        first: Some((path.to_owned(), name, Ok(metadata))),
+        directories: Vec::new(),
+    };
+    while let Some((path, name, metadata)) = walk.next_entry() {
+        let opened = metadata.and_then(|metadata| Ok((open(&path, &metadata)?, metadata)));
+        let (item, metadata) = match opened {
+            Ok(opened) => opened,
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue, // removed concurrently
             Err(error) => {
                 eprintln!("{}: skipped: {error}", path.display());
@@ -89,10 +93,7 @@ pub(super) fn write_archive(path: &Path, output: impl Write) -> io::Result<bool>
         match item {
             ArchiveEntryContent::Directory(items) => {
                 archive.append_data(&mut header, &name, io::empty())?;
-                pending.extend(items.into_iter().map(|(path, metadata)| {
-                    let name = name.join(path.file_name().unwrap_or_default());
-                    (path, name, metadata)
-                }));
+                walk.directories.push((path, name, items));
             }
             ArchiveEntryContent::Link(to) => archive.append_link(&mut header, name, to)?,
             // Pad or truncate to the size in the header, so that a file that changes size cannot corrupt the
@@ -107,9 +108,37 @@ pub(super) fn write_archive(path: &Path, output: impl Write) -> io::Result<bool>
     Ok(complete)
 }
 
+/// A depth-first walk whose memory does not grow with the number of files, which a task chooses.
+struct TreeWalk {
+    first: Option<(PathBuf, PathBuf, io::Result<Metadata>)>,
+    /// The open directories from the top down, each with its path and its name in the archive.
+    directories: Vec<(PathBuf, PathBuf, ReadDir)>,
+}
+
+impl TreeWalk {
+    /// Returns the path of the next entry, its name in the archive, and its metadata.
+    fn next_entry(&mut self) -> Option<(PathBuf, PathBuf, io::Result<Metadata>)> {
+        if let Some(first) = self.first.take() {
+            return Some(first);
+        }
+        loop {
+            let (path, name, mut entries) = self.directories.pop()?;
+            match entries.next() {
+                Some(Ok(entry)) => {
+                    let next = (entry.path(), name.join(entry.file_name()), entry.metadata());
+                    self.directories.push((path, name, entries));
+                    return Some(next);
+                }
+                Some(Err(error)) => return Some((path, name, Err(error))),
+                None => {}
+            }
+        }
+    }
+}
+
 /// The content of an archive entry.
 enum ArchiveEntryContent {
-    Directory(Vec<(PathBuf, Metadata)>),
+    Directory(ReadDir),
     Link(PathBuf),
     File(File),
     /// A socket, pipe or device, which is not archived. Applications recreate these, and archives cannot represent them
@@ -128,13 +157,7 @@ fn open(path: &Path, metadata: &Metadata) -> io::Result<ArchiveEntryContent> {
     if !kind.is_dir() {
         return Ok(ArchiveEntryContent::Special);
     }
-    let mut items = Vec::new();
-    for entry in fs::read_dir(path)? {
-        let entry = entry?;
-        // Skip entries that were removed concurrently.
-        items.extend(ignore_not_found(entry.metadata())?.map(|metadata| (entry.path(), metadata)));
-    }
-    Ok(ArchiveEntryContent::Directory(items))
+    Ok(ArchiveEntryContent::Directory(fs::read_dir(path)?))
 }
 
 /// A reader that treats EOF as an error. A complete archive has an end-of-archive marker, so reaching EOF
@@ -268,6 +291,27 @@ mod tests {
         assert!(!to.join("socket").exists());
         extract(&to, &archive[..]).expect("extract into a directory");
         assert!(to.join("from/sub/file").exists());
+    }
+
+    #[test]
+    fn export_does_not_hold_the_entries_of_a_directory_in_memory() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        for name in ["a", "b", "c"] {
+            fs::write(directory.path().join(name), "").expect("write the file");
+        }
+        let entries = fs::read_dir(directory.path()).expect("a directory");
+        let mut walk = TreeWalk {
+            first: None,
+            directories: vec![(directory.path().to_owned(), "top".into(), entries)],
+        };
+        let mut names = Vec::new();
+        while let Some((_, name, metadata)) = walk.next_entry() {
+            assert!(metadata.expect("the file exists").is_file());
+            assert_eq!(walk.directories.len(), 1);
+            names.push(name);
+        }
+        names.sort();
+        assert_eq!(names, ["top/a", "top/b", "top/c"].map(PathBuf::from));
     }
 
     #[test]

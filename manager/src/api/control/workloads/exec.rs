@@ -76,6 +76,9 @@ pub(crate) fn target<'a>(
     if name.is_empty() {
         return task(state, &requested.task).map(ExecTarget::Task);
     }
+    if command.copy.as_ref().is_some_and(|copy| matches!(copy.way, Some(Way::In(_)))) {
+        return Err(check::invalid("copy", "only a whole archive can be imported into a volume"));
+    }
     let volume = find::<Volume>(state, name)?;
     if volume.node_id.is_empty() {
         let why = format!("volume {name} is not on any node yet and has no content");
@@ -330,6 +333,8 @@ mod tests {
             target(&state, &requested, &command).map(|found| found.node_id().to_vec())
         };
         assert_eq!(resolve("free", Way::All(true)).expect("free"), [4; 16]);
+        let to_path = resolve("free", Way::In("/".into())).expect_err("it would have no limits");
+        assert_error(&to_path, Code::BadField, "copy", "");
         assert_eq!(resolve("soon", Way::Out("/".into())).expect("only read"), [4; 16]);
         assert_error(
             &resolve("soon", Way::All(true)).expect_err("in use"),
