@@ -176,6 +176,20 @@ impl<R: Read> Read for TruncationDetectingReader<R> {
     }
 }
 
+/// A reader that fails once the disk has no room for what it reads. Concurrent imports would otherwise each count on the
+/// space that was free at the start of a file.
+struct SpaceCheckingReader<R, F> {
+    input: R,
+    check_space: F,
+}
+
+impl<R: Read, F: Fn(u64) -> io::Result<()>> Read for SpaceCheckingReader<R, F> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.input.read(buffer)?;
+        (self.check_space)(read as u64).map(|()| read)
+    }
+}
+
 /// Extracts one file or directory into the directory `path`, or as `path` if that is not a directory. The
 /// current user owns the extracted files, so they lose their setuid and setgid bits.
 fn extract(path: &Path, input: impl Read) -> io::Result<()> {
@@ -202,7 +216,7 @@ fn extract(path: &Path, input: impl Read) -> io::Result<()> {
 /// Extracts a whole archive into `root`, preserving owners and times. `root` gets the mode and owner of the
 /// archive's root entry. If the archive has no root entry, `root` gets the owner of the first entry. The mode
 /// and owner of `root` are set last, because the mode marks a volume as initialized. An interrupted copy
-/// therefore starts over. `check_space` gets the size of each entry before it is extracted.
+/// therefore starts over. `check_space` gets the size of each entry and of each read before it is extracted.
 ///
 /// An empty `root` stays empty unless the archive is complete. Otherwise the files are overwritten in place, because the
 /// volume may have no room for both versions.
@@ -245,7 +259,10 @@ fn extract_entries(
     input: impl Read,
     check_space: impl Fn(u64) -> io::Result<()>,
 ) -> io::Result<Option<(u32, (u32, u32))>> {
-    let mut archive = Archive::new(TruncationDetectingReader(input));
+    let mut archive = Archive::new(SpaceCheckingReader {
+        input: TruncationDetectingReader(input),
+        check_space: &check_space,
+    });
     archive.set_preserve_permissions(true);
     archive.set_preserve_ownerships(true);
     let mut root_attributes = None;
@@ -373,5 +390,11 @@ mod tests {
             assert_eq!(imported.map_err(|error| error.kind()), expected, "{free:?}");
             assert_eq!(to.join("from/file").exists(), expected.is_ok(), "{free:?}");
         }
+
+        // Another import takes the space once this one has started to write its file.
+        fs::remove_file(to.join("from/file")).expect("the file was imported");
+        let is_taken = || to.join("from/file").exists();
+        let check = |_: u64| if is_taken() { Err(io::Error::from(io::ErrorKind::StorageFull)) } else { Ok(()) };
+        extract_all(&to, &archive[..], check).expect_err("the disk is full");
     }
 }

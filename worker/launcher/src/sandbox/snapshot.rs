@@ -7,6 +7,7 @@
 
 use super::archive::{exit_code, stream, write_archive};
 use crate::clock;
+use crate::storage::reserve::FreeSpace;
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::LauncherError;
 use rustix::fs::{Mode, OFlags};
@@ -36,6 +37,7 @@ fn write_snapshot(path: &Path) -> io::Result<bool> {
     let file = (paused_tasks > 0).then(|| create_spool_file().ok()).flatten();
     let mut spool = TempFileBufferedWriter {
         file,
+        has_space: leaves_headroom,
         output: stream(io::stdout().as_fd())?,
     };
     let output = PausedVolumeExportWriter {
@@ -71,6 +73,15 @@ fn create_spool_file() -> io::Result<(File, u64)> {
     Ok((file.into(), space.f_bavail.saturating_mul(space.f_frsize) / 2))
 }
 
+/// Returns whether the headroom of the disk stays free after `bytes` are added to `file`. Concurrent exports would
+/// otherwise each take half of the same free space.
+fn leaves_headroom(file: &File, bytes: u64) -> bool {
+    rustix::fs::fstatvfs(file).is_ok_and(|disk| {
+        let free = FreeSpace::of(&disk);
+        free.bytes.saturating_sub(bytes) >= free.headroom.bytes
+    })
+}
+
 /// A writer for a volume export that fails as soon as the launcher has resumed the tasks that use the volume.
 struct PausedVolumeExportWriter<'a, W> {
     launcher: &'a SeqpacketConnection,
@@ -95,6 +106,8 @@ impl<W: Write> Write for PausedVolumeExportWriter<'_, W> {
 struct TempFileBufferedWriter<W> {
     /// The temporary file, and the number of bytes that may still be written to it.
     file: Option<(File, u64)>,
+    /// Returns whether the disk has room for this many more bytes in the file.
+    has_space: fn(&File, u64) -> bool,
     output: W,
 }
 
@@ -113,6 +126,7 @@ impl<W: Write> Write for TempFileBufferedWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         if let Some((file, room)) = &mut self.file
             && let Some(left) = room.checked_sub(bytes.len() as u64)
+            && (self.has_space)(file, bytes.len() as u64)
         {
             *room = left;
             return file.write_all(bytes).map(|()| bytes.len());
@@ -135,6 +149,7 @@ mod tests {
         let file = tempfile::tempfile().expect("a temporary file");
         let mut spool = TempFileBufferedWriter {
             file: Some((file, 5)),
+            has_space: |_, _| true,
             output: Vec::new(),
         };
         spool.write_all(b"one ").expect("the file has room");
@@ -143,6 +158,20 @@ mod tests {
         spool.write_all(b"3").expect("write to memory");
         spool.drain().expect("the file is already drained");
         assert_eq!(spool.output, b"one two 3");
+    }
+
+    #[test]
+    fn export_releases_its_temporary_file_once_others_have_taken_the_free_space() {
+        let mut spool = TempFileBufferedWriter {
+            file: Some((tempfile::tempfile().expect("a temporary file"), u64::MAX)),
+            has_space: |_, _| true,
+            output: Vec::new(),
+        };
+        spool.write_all(b"one ").expect("the disk has room");
+        spool.has_space = |_, _| false;
+        spool.write_all(b"two").expect("write to memory");
+        assert!(spool.file.is_none());
+        assert_eq!(spool.output, b"one two");
     }
 
     #[test]
