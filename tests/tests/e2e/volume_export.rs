@@ -94,11 +94,18 @@ fn export_of_a_volume_in_use_is_consistent_and_does_not_wait_for_the_client() {
 
     // The process that copies a volume runs outside the limits of any task, and holds a header in memory.
     let import = |header_bytes: usize| {
-        cluster.run_with_input(&format!("volume import v{header_bytes} --node worker-1"), &archive_with_comment(header_bytes))
+        cluster.run_with_input(
+            &format!("volume import v{header_bytes} --node worker-1"),
+            &archive_with_comment(header_bytes),
+        )
     };
     import(1 << 10).success();
     let oversized = import(17 << 20);
-    assert!(oversized.code != 0 && oversized.err.contains("out of memory"), "{}", oversized.err);
+    assert!(
+        oversized.code != 0 && oversized.err.contains("out of memory"),
+        "{}",
+        oversized.err
+    );
 }
 
 /// Returns an archive of one file with a PAX comment of `bytes` bytes, a multiple of 512.
@@ -112,7 +119,18 @@ fn archive_with_comment(bytes: usize) -> Vec<u8> {
     let mut record = format!("{bytes} comment=").into_bytes();
     record.resize(bytes - 1, b'a');
     record.push(b'\n');
-    let file = Command::new("tar").args(["--format=ustar", "--owner=0", "--group=0", "-cf", "-", "-C", env!("CARGO_MANIFEST_DIR"), "Cargo.toml"]).output();
+    let file = Command::new("tar")
+        .args([
+            "--format=ustar",
+            "--owner=0",
+            "--group=0",
+            "-cf",
+            "-",
+            "-C",
+            env!("CARGO_MANIFEST_DIR"),
+            "Cargo.toml",
+        ])
+        .output();
     [header, record, file.expect("run tar").stdout].concat()
 }
 

@@ -205,7 +205,9 @@ fn start_copy(
 ) -> StartResult {
     // Only the import of a whole archive checks the free space of the node's disk.
     if matches!(copy, CopyOperation::In { .. }) {
-        return Err(LauncherError::invalid("only a whole archive can be imported into a volume"));
+        return Err(LauncherError::invalid(
+            "only a whole archive can be imported into a volume",
+        ));
     }
     let disk = disk.next().zip(disk.next());
     let disk = disk.map(|(mount, key)| EncryptedDisk::new("root".to_owned(), mount, File::from(key)));
@@ -225,7 +227,8 @@ fn start_copy(
         rustix::process::setsid().step("create a process session with setsid")?;
         confine::redirect_stdio(theirs.each_ref().map(AsFd::as_fd))?;
         sys::close_all_but(report).step("close descriptors")?;
-        set_limit(Resource::Data, MAX_COPY_MEMORY_BYTES, MAX_COPY_MEMORY_BYTES).step("set resource limits")?;
+        set_limit(Resource::Data, MAX_COPY_MEMORY_BYTES, MAX_COPY_MEMORY_BYTES)
+            .step("set resource limits")?;
         unpack::confine(filters, None)?;
         sys::close(report);
         sys::exit_now(match copy {

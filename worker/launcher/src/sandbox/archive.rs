@@ -394,7 +394,13 @@ mod tests {
         // Another import takes the space once this one has started to write its file.
         fs::remove_file(to.join("from/file")).expect("the file was imported");
         let is_taken = || to.join("from/file").exists();
-        let check = |_: u64| if is_taken() { Err(io::Error::from(io::ErrorKind::StorageFull)) } else { Ok(()) };
+        let check = |_: u64| {
+            if is_taken() {
+                Err(io::Error::from(io::ErrorKind::StorageFull))
+            } else {
+                Ok(())
+            }
+        };
         extract_all(&to, &archive[..], check).expect_err("the disk is full");
     }
 }

@@ -76,8 +76,15 @@ pub(crate) fn target<'a>(
     if name.is_empty() {
         return task(state, &requested.task).map(ExecTarget::Task);
     }
-    if command.copy.as_ref().is_some_and(|copy| matches!(copy.way, Some(Way::In(_)))) {
-        return Err(check::invalid("copy", "only a whole archive can be imported into a volume"));
+    if command
+        .copy
+        .as_ref()
+        .is_some_and(|copy| matches!(copy.way, Some(Way::In(_))))
+    {
+        return Err(check::invalid(
+            "copy",
+            "only a whole archive can be imported into a volume",
+        ));
     }
     let volume = find::<Volume>(state, name)?;
     if volume.node_id.is_empty() {
