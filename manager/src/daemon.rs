@@ -460,8 +460,12 @@ async fn serve_local(
     mut incoming: impl Stream<Item = io::Result<LocalConnection>> + Unpin + Send + 'static,
 ) {
     let (waiting, connections) = mpsc::channel(BACKLOG);
+    let reporting = daemon.clone();
+    let report_lock =
+        move |response: http::Response<tonic::body::Body>| local::report_lock(&reporting, response);
     let server = traced_server()
         .layer(UnaryRequestCheckLayer)
+        .layer(tower::util::MapResponseLayer::new(report_lock))
         .add_service(local::server(&daemon))
         .serve_with_incoming_shutdown(
             ReceiverStream::new(connections).map(Ok::<_, io::Error>),

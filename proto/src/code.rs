@@ -195,7 +195,7 @@ codes! {
     /// The address could not be listened on.
     CannotListen = "BH-E0089", Failed, "cannot listen";
     /// The daemon is waiting for its unlock key.
-    Locked = "BH-E0090", Failed, "locked";
+    Locked = "BH-E0090", NoQuorum, "locked";
     /// The unlock key is wrong or mistyped.
     WrongUnlockKey = "BH-E0091", Denied, "wrong unlock key";
     /// An imported certificate or its key is not usable as the cluster's root CA.

@@ -55,7 +55,10 @@ pub(crate) async fn run(options: HealthArgs, app: &mut CliInvocation<'_>) -> Res
         return Ok(Exit::Done);
     }
     let (code, help) = match status.phase() {
-        Phase::Locked => (Code::Locked, "unlock it with 'bulkhead cluster unlock'"),
+        Phase::Locked => (
+            Code::Locked,
+            "unlock it with 'bulkhead cluster unlock --socket PATH', with the same socket",
+        ),
         _ => (
             Code::NotReady,
             "wait, or check the daemon's log; a daemon without a cluster needs 'bulkhead init' or \

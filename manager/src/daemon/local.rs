@@ -15,6 +15,7 @@ use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::body::Body;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 use zeroize::Zeroizing;
 
@@ -32,6 +33,17 @@ pub(super) struct UnixSocketService(Arc<ManagerDaemon>);
 
 pub(super) fn server(daemon: &Arc<ManagerDaemon>) -> LocalServer<UnixSocketService> {
     LocalServer::new(UnixSocketService(daemon.clone())).max_decoding_message_size(limits::MAX_MESSAGE_BYTES)
+}
+
+/// Replaces the response to a request that only a member serves, if the cause is that this manager is locked.
+pub(super) fn report_lock(daemon: &ManagerDaemon, response: http::Response<Body>) -> http::Response<Body> {
+    let status = Status::from_header_map(response.headers());
+    if status.is_some_and(|status| status.code() == tonic::Code::Unimplemented)
+        && let stage @ DaemonStage::Locked(_) = daemon.stage()
+    {
+        return stage.conflict_error().into_http();
+    }
+    response
 }
 
 type RpcResult<T> = Result<Response<T>, Status>;
@@ -317,13 +329,15 @@ fn unlock_error(error: &KeyFileError, given_generation: u32) -> Status {
                 "this is unlock key {given_generation}; the manager is locked with unlock key {generation}"
             ),
             format!(
-                "run this against another manager: `bulkhead cluster unlock-key show --generation {generation}`"
+                "enter the key that `unlock-key rotate` or enabling autolock printed as key {generation}; or run this \
+                 against another manager: `bulkhead cluster unlock-key show --generation {generation}`"
             ),
         ),
         KeyFileError::WrongUnlockKey { .. } => denied(
             Code::WrongUnlockKey,
             "this is another cluster's unlock key, or the key file is corrupt",
-            "run this against another manager: `bulkhead cluster unlock-key show`",
+            "enter the key that you stored for this cluster; or run this against another manager: `bulkhead cluster \
+             unlock-key show`",
         ),
         error => internal("cannot read its key file", error),
     }

@@ -32,8 +32,8 @@ impl DaemonStage {
             DaemonStage::Locked(_) => failed_precondition(
                 Code::Locked,
                 "this manager is waiting for its unlock key",
-                "run `bulkhead cluster unlock`; if the key is lost permanently, run `bulkhead cluster \
-                 leave --force` and join again",
+                "run `bulkhead cluster unlock --socket PATH` with the same socket; if the key is lost permanently, \
+                 run `bulkhead cluster leave --force` and join again",
             ),
             DaemonStage::Entering(_) => failed_precondition(
                 Code::NotReady,

@@ -156,10 +156,11 @@ async fn autolocked_manager_has_no_plaintext_keys_and_waits_for_unlock() {
         .expect_err("locked");
     assert_eq!(code(&error), Some(Code::Locked));
     let mut control = ControlClient::new(unix_socket::connect(&manager.socket));
-    control
+    let error = control
         .get_cluster_status(GetClusterStatusRequest {})
         .await
         .expect_err("a locked manager does not serve the control API");
+    assert_eq!(code(&error), Some(Code::Locked));
     unlock(&manager, &first).await.expect("its own key");
     manager.wait_for_status(|status| status.ready).await;
 

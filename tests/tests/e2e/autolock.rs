@@ -45,10 +45,7 @@ fn open(cluster: &TestCluster, node: &str, unlock: Option<&UnlockKey>) -> Result
 }
 
 fn parse(printed: &str) -> UnlockKey {
-    let key = printed.lines().find(|line| line.starts_with("BULKHEAD-UNLOCK-"));
-    key.expect("an unlock key is printed")
-        .parse()
-        .expect("an unlock key")
+    printed.parse().expect("only an unlock key is printed")
 }
 
 /// Succeeds if the managers have a quorum.
@@ -101,8 +98,9 @@ fn locked_managers_wait_for_the_unlock_key_and_then_catch_up_with_the_cluster() 
     let socket = cluster.socket("manager-2");
     let health = cluster.run(&format!("health --socket {}", socket.display()));
     health
-        .assert_error(1, "BH-E0090")
-        .assert_contains("waiting for unlock key 1");
+        .assert_error(9, "BH-E0090")
+        .assert_contains("waiting for unlock key 1")
+        .assert_contains("cluster unlock --socket");
     unlock(&cluster, "manager-2", &second);
     cluster.until("manager-2", "ready");
     eventually("the manager has switched to the newest key", || {

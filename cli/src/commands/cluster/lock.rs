@@ -101,7 +101,8 @@ fn show_key(app: &mut CliInvocation<'_>, key: &GetUnlockKeyResponse) -> Result<(
     )
 }
 
-/// Prints the object that a command has changed, and then the unlock key if the command has turned autolock on.
+/// Prints the object that a command has changed. If the command has turned autolock on, the text is only the unlock key,
+/// so that it can be redirected to a key file.
 pub(crate) fn show_with_key(
     app: &mut CliInvocation<'_>,
     object: &ObjectName,
@@ -113,7 +114,7 @@ pub(crate) fn show_with_key(
         object: &'a ObjectName,
         unlock_key: Option<&'a str>,
     }
-    let lines = app.name_line(object) + &unlock_key.map(|key| format!("{key}\n")).unwrap_or_default();
+    let lines = unlock_key.map_or_else(|| app.name_line(object), |key| format!("{key}\n"));
     app.show(|| lines, || ObjectWithKey { object, unlock_key })
 }
 
@@ -127,7 +128,7 @@ async fn fetch_key(
         .await
 }
 
-/// Prints the cluster and its latest unlock key, and waits until all running managers use that key.
+/// Prints the cluster's latest unlock key, and waits until all running managers use that key.
 pub(crate) async fn show_new(
     connection: &mut ApiConnection,
     cluster: &ObjectName,
@@ -285,8 +286,8 @@ fn from_file(path: &Path) -> Result<UnlockKey, CliError> {
 }
 
 fn parse(text: &str, subject: &str) -> Result<UnlockKey, CliError> {
-    let help =
-        "copy the complete key; 'bulkhead cluster unlock-key show' prints it if another manager is running";
+    let help = "enter the complete key that you stored, and nothing else; a locked manager cannot show it, but \
+         'bulkhead cluster unlock-key show' against an unlocked one can";
     text.parse().or_error(Code::WrongUnlockKey, subject, help)
 }
 

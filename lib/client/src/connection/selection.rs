@@ -112,7 +112,8 @@ impl ApiConnection {
         {
             return Err(error);
         }
-        let help = "check that the managers are running and that their ports are reachable from this machine; if their \
+        let help = "check that the managers are running and that their ports are reachable from this machine; a \
+             locked manager refuses connections until 'bulkhead cluster unlock' runs on its host; if their \
              addresses have changed, run 'bulkhead context update NAME --manager ADDRESS'";
         Err(ClientError::new(Code::Unreachable, "managers", reason, help))
     }
