@@ -83,6 +83,15 @@ pub async fn find_or_create(
     }
 }
 
+fn replacement_request(original: &Volume, node: String) -> CreateVolumeRequest {
+    let name = format!("replacement-{}", text::id(&text::new_id()));
+    CreateVolumeRequest {
+        size_bytes: original.size_bytes,
+        replaces: original.id.clone(),
+        ..create_request(name, Some(node))
+    }
+}
+
 /// Replaces a volume with a new one on `node`. The callback `fill` receives an import request for the new
 /// volume, and must run it to copy the data.
 pub async fn replace(
@@ -93,12 +102,9 @@ pub async fn replace(
     fill: impl AsyncFnOnce(&mut ApiConnection, CopyRequest) -> Result<CopyWarnings, ClientError>,
 ) -> Result<CopyWarnings, ClientError> {
     let subject = format!("volume {}", original.name);
-    let name = format!("replacement-{}", text::id(&text::new_id()));
     let request = CreateVolumeRequest {
-        size_bytes: original.size_bytes,
-        replaces: original.id.clone(),
         provisional: lifetime == VolumeLifetime::Provisional,
-        ..create_request(name, Some(node))
+        ..replacement_request(original, node)
     };
     let id = connection
         .change(&subject, request, Control::create_volume)

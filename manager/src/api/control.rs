@@ -439,15 +439,16 @@ impl Service for ControlService {
         &self,
         request: Request<wire::CreateVolumeRequest>,
     ) -> ControlResult<ChangeResponse> {
+        let caller = Principal::of(&request)?;
         let key = NewVolumeEncryptionKey::generate(&*self.context.entropy)?;
         let plan_new = |state: &_, request: &wire::CreateVolumeRequest| {
             let cluster = cluster(state)?;
             // A replacement has a temporary name, so its key is labeled with the name of the original.
             let original = state.by_id::<wire::Volume>(&request.replaces);
             let name = original.map_or(&request.name, |original| &original.name);
-            volumes::create(state, request, self.now(), || {
-                key.seal(name, cluster, &self.context.key_ring)
-            })
+            let seal = || key.seal(name, cluster, &self.context.key_ring);
+            let plan = volumes::create(state, request, self.now(), seal)?;
+            volumes::unless_dry_run(state, &caller.access, request, plan)
         };
         self.create(request, Kind::Volume, |request| &mut request.volume_id, plan_new)
             .await

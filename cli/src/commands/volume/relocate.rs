@@ -50,6 +50,7 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, args: MoveVolumeArgs) -> Re
     }
     let request = MoveVolumeRequest {
         permit,
+        dry_run: false,
         request_id: text::new_id().to_vec(),
         selector: text::id(&volume.id),
         node: destination

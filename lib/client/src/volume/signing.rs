@@ -1,12 +1,17 @@
 //! Signs what a worker needs at the trust level `services` before it lets anything use a volume.
 
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::mount::may_use;
 use bulkhead_proto::object::{StateObject as _, current_spec};
-use bulkhead_proto::wire::{Node, Service, SignedArchive, Volume, VolumeMount, VolumePermit};
+use bulkhead_proto::wire::{
+    CreateVolumeRequest, MoveVolumeRequest, Node, Service, SignedArchive, Volume, VolumeMount, VolumePermit,
+};
 use bulkhead_proto::{Digest, NodeId, stack_name};
 use bulkhead_trust::{SignedContent, Target, TrustLevel};
 
-use crate::error::{ClientError, Code};
+use super::replacement_request;
+use crate::connection::Control;
+use crate::error::{ClientError, Code, from_status};
 use crate::trust::{DigestOrigin, SigningSession};
 use crate::{Client, Frontend, text};
 
@@ -47,7 +52,7 @@ impl VolumePermitSigner {
     }
 
     /// Permits `node` to fill one replacement of `volume`, with the archive that has the digest `archive`, or else with any
-    /// archive. `name` is what the user has called the volume.
+    /// archive. `name` is what the user has called the volume. Signs nothing if the managers would deny the operation.
     pub async fn sign(
         mut self,
         frontend: &mut dyn Frontend,
@@ -65,6 +70,7 @@ impl VolumePermitSigner {
             let help = "specify the name instead of an ID; if you did, that manager may be compromised";
             return Err(ClientError::new(Code::NotSigned, subject, reason, help));
         }
+        Box::pin(self.dry_run(&subject, volume, node, archive)).await?;
         let signed = SignedArchive {
             stack: volume.stack.clone(),
             digest: archive.map_or_else(Vec::new, |digest| digest.as_bytes().to_vec()),
@@ -96,6 +102,41 @@ impl VolumePermitSigner {
         ))
         .await?;
         Ok(signed)
+    }
+
+    /// Fails if the managers would deny the restore of `archive`, or the move if there is no archive.
+    async fn dry_run(
+        &mut self,
+        subject: &str,
+        volume: &Volume,
+        node: &Node,
+        archive: Option<Digest>,
+    ) -> Result<(), ClientError> {
+        let connection = &mut self.0.remote.connection;
+        // An older manager would ignore `dry_run`.
+        GatedFeature::VolumePermits
+            .require(connection.status().await?.feature_version)
+            .map_err(|error| from_status(&error.into(), subject))?;
+        let node = text::id(&node.id);
+        if archive.is_some() {
+            let request = CreateVolumeRequest {
+                dry_run: true,
+                ..replacement_request(volume, node)
+            };
+            connection
+                .change(subject, request, Control::create_volume)
+                .await?;
+        } else {
+            let request = MoveVolumeRequest {
+                request_id: text::new_id().to_vec(),
+                selector: text::id(&volume.id),
+                node,
+                permit: None,
+                dry_run: true,
+            };
+            connection.change(subject, request, Control::move_volume).await?;
+        }
+        Ok(())
     }
 }
 

@@ -12,6 +12,7 @@ use bulkhead_proto::{Code, limits, stack_name};
 use bulkhead_raft::state::{State, current_spec};
 use tonic::Status;
 
+use crate::api::control::access::stack_limits;
 use crate::api::control::change::PlannedTransaction;
 use crate::api::control::check;
 use crate::api::control::object::{describe, find, find_if_named, label};
@@ -56,6 +57,24 @@ pub(crate) fn create(
     Ok(PlannedTransaction::about(&volume.id).with_all(volumes::create(state, volume, key)?))
 }
 
+/// Returns `plan`, which creates the volume of `request`. For a dry run, checks it as its commit would, and plans nothing.
+pub(crate) fn unless_dry_run(
+    state: &State,
+    access: &UserAccess,
+    request: &CreateVolumeRequest,
+    plan: PlannedTransaction,
+) -> Result<PlannedTransaction, Status> {
+    if !request.dry_run {
+        return Ok(plan);
+    }
+    access.require(
+        Permission::Deploy,
+        &volumes::existing(state, &request.replaces)?.stack,
+    )?;
+    stack_limits::enforce(state, access, plan)?;
+    Ok(PlannedTransaction::default())
+}
+
 /// Fails unless a volume can have this size. 0 means none.
 pub(crate) fn check_size(size_bytes: u64) -> Result<(), Status> {
     let sizes = limits::VOLUME_BYTES_MIN..=limits::VOLUME_BYTES_MAX;
@@ -94,6 +113,19 @@ pub(crate) fn replace(state: &State, request: &ReplaceVolumeRequest) -> Result<P
 
 /// Plans to store or to cancel a move, which the leader's [`volume_mover`] carries out.
 pub(crate) fn request_move(
+    state: &State,
+    access: &UserAccess,
+    request: &MoveVolumeRequest,
+) -> Result<PlannedTransaction, Status> {
+    let plan = plan_move(state, access, request)?;
+    Ok(if request.dry_run {
+        PlannedTransaction::default()
+    } else {
+        plan
+    })
+}
+
+fn plan_move(
     state: &State,
     access: &UserAccess,
     request: &MoveVolumeRequest,
@@ -278,7 +310,39 @@ mod tests {
             selector: volume.into(),
             node: node.into(),
             permit: None,
+            dry_run: false,
         }
+    }
+
+    #[test]
+    fn dry_run_of_a_move_or_a_replacement_is_checked_and_changes_nothing() {
+        let state = state([
+            node(4, "old", Role::Worker),
+            node(5, "new", Role::Worker),
+            node(6, "boss", Role::Manager),
+            volume(20, "data", 4),
+        ]);
+        let admin = UserAccess::admin("root");
+        let check_move = |node: &str| {
+            let request = MoveVolumeRequest {
+                dry_run: true,
+                ..move_request(1, "data", node)
+            };
+            request_move(&state, &admin, &request)
+        };
+        assert!(check_move("new").is_ok_and(|checked| checked.changes.is_empty()));
+        assert!(check_move("boss").is_err());
+
+        let request = CreateVolumeRequest {
+            volume_id: vec![9; 16],
+            name: "restored".into(),
+            replaces: vec![20; 16],
+            dry_run: true,
+            ..Default::default()
+        };
+        let planned = create(&state, &request, 0, key).expect("planned");
+        let checked = unless_dry_run(&state, &admin, &request, planned);
+        assert!(checked.is_ok_and(|checked| checked.changes.is_empty()));
     }
 
     #[test]
