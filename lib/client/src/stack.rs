@@ -54,8 +54,10 @@ pub struct LoadedStack {
     /// The images that were uploaded for this deployment and have no name yet, by their future name without
     /// the default tag.
     staged_images: BTreeMap<String, StagedImage>,
-    /// The digests that the lock file pins for images that were loaded into the cluster, by the image's name.
+    /// The digests that the lock file pins for images that are used under their tag, by the image's name.
     pinned_digests: BTreeMap<String, Digest>,
+    /// The names in `pinned_digests` whose tag has moved to another image.
+    superseded_pins: BTreeSet<String>,
     /// The digests of the signed archives that fill new volumes, by the volume's name.
     archive_digests: BTreeMap<String, Digest>,
     /// The index after which a change to the stack makes a deployment fail; 0 makes it unconditional.
@@ -87,6 +89,7 @@ impl LoadedStack {
             files_digests: BTreeMap::new(),
             staged_images: BTreeMap::new(),
             pinned_digests: BTreeMap::new(),
+            superseded_pins: BTreeSet::new(),
             archive_digests: BTreeMap::new(),
             if_index: 0,
             application,
@@ -112,6 +115,7 @@ impl LoadedStack {
         let services = self.specs.services.iter().zip(&self.application.services);
         services
             .filter(|(spec, _)| !self.is_built(&spec.image_name))
+            .filter(|(spec, _)| !self.superseded_pins.contains(&spec.image_name))
             .map(|(spec, service)| (spec.image_name.clone(), wanted.pull.or(service.pull_policy)))
             .collect()
     }

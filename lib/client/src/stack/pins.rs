@@ -7,6 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use bulkhead_compose::LocalFileError;
+use bulkhead_proto::wire::Image;
 use bulkhead_proto::{Digest, stack_name};
 use serde::Serialize;
 use tempfile::NamedTempFile;
@@ -99,8 +100,22 @@ impl LoadedStack {
             // An image that was loaded, or that another stack shares, cannot be pulled by its digest.
             let is_shared = !stack_name::split_image_name(&name).0.is_empty();
             let stored = image::find_stored(connection, &self.name, &name).await?;
-            let kept = stored
+            let mut kept = stored
                 .filter(|image| (is_shared || !image.pulled) && image.manifest_digest == digest.as_bytes());
+            let by_digest = format!("{name}@{digest}");
+            if kept.is_none()
+                && image::find_stored(connection, &self.name, &by_digest)
+                    .await?
+                    .is_none()
+            {
+                let images: Vec<Image> = connection.all().await?;
+                kept = images
+                    .into_iter()
+                    .find(|image| is_superseded_pin(image, &self.name, &name, digest));
+                if kept.is_some() {
+                    self.superseded_pins.insert(name.clone());
+                }
+            }
             for spec in self
                 .specs
                 .services
@@ -109,7 +124,7 @@ impl LoadedStack {
             {
                 match &kept {
                     Some(image) => spec.image_id.clone_from(&image.id),
-                    None => spec.image_name = format!("{name}@{digest}"),
+                    None => spec.image_name.clone_from(&by_digest),
                 }
             }
             if kept.is_some() {
@@ -118,6 +133,14 @@ impl LoadedStack {
         }
         Ok(())
     }
+}
+
+/// Returns whether `image` has `digest`, and had the name `name` for the services of `stack` until its tag moved.
+fn is_superseded_pin(image: &Image, stack: &str, name: &str, digest: Digest) -> bool {
+    let is_named = |wanted: &str| image.name == wanted || image.name.strip_suffix(":latest") == Some(wanted);
+    image.superseded
+        && image.manifest_digest == digest.as_bytes()
+        && (is_named(name) || is_named(&stack_name::stored_image_name(stack, name)))
 }
 
 /// Parses a lock file: a JSON object that maps image names to digests.
@@ -144,6 +167,30 @@ fn write_pins(path: &Path, pins: &BTreeMap<String, Digest>) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn pin_finds_a_superseded_image_only_with_its_name_stack_and_digest() {
+        let pinned = Digest::from_bytes([1; 32]);
+        for (name, byte, expected) in [
+            ("web:latest", 1, true),
+            ("shop//web:latest", 1, true),
+            ("blog//web:latest", 1, false),
+            ("web:2", 1, false),
+            ("web:latest", 2, false),
+        ] {
+            let image = Image {
+                name: name.into(),
+                manifest_digest: vec![byte; 32],
+                superseded: true,
+                ..Image::default()
+            };
+            assert_eq!(
+                is_superseded_pin(&image, "shop", "web", pinned),
+                expected,
+                "{name}"
+            );
+        }
+    }
 
     #[test]
     fn lock_file_round_trips_and_one_with_an_invalid_digest_is_rejected() {

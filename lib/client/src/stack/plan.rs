@@ -318,13 +318,15 @@ pub(super) fn image_conflict(subject: String, reason: &str) -> ClientError {
 }
 
 impl LoadedStack {
-    /// Gives each service whose tag has moved the new digest, for a dry run. Returns whether there is such a service.
+    /// Gives each service whose tag has moved, or whose image will be pulled by its digest, that digest for a dry run.
+    /// Returns whether there is such a service.
     fn set_moved_digests(&mut self, pulls: &[PlannedPull]) -> bool {
         let mut has_moved = false;
         for pull in pulls {
-            let is_moved = pull
-                .describe()
-                .is_some_and(|image| image.action == ImageAction::Update);
+            let is_moved = pull.describe().is_some_and(|image| {
+                image.action == ImageAction::Update
+                    || (image.action == ImageAction::Pull && image.name.contains('@'))
+            });
             if is_moved && let Some((_, digest)) = pull.planned.as_ref().and_then(ResolvedImage::identity) {
                 let users = self
                     .specs
