@@ -67,6 +67,8 @@ pub(crate) struct StackLimitViolation {
     pub(crate) service: String,
     pub(crate) rule: StackLimitRule,
     detail: String,
+    /// A value of the limit that would allow the service, if one is known.
+    sufficient_value: Option<String>,
 }
 
 impl fmt::Display for StackLimitViolation {
@@ -82,9 +84,10 @@ impl fmt::Display for StackLimitViolation {
 
 pub(crate) fn violation_error(stack: &str, violation: &StackLimitViolation) -> Status {
     let flag = violation.rule.name();
+    let value = violation.sufficient_value.as_deref().unwrap_or("VALUE");
     Code::StackLimit.to_status(
         violation.to_string(),
-        format!("stay within the limit, or ask an administrator to change it: bulkhead stack limit {stack} --{flag} VALUE"),
+        format!("stay within the limit, or ask an administrator to run: bulkhead stack limit {stack} --{flag} {value}"),
     )
 }
 
@@ -190,6 +193,7 @@ pub(crate) fn check_node(state: &State, stack: &str, node: &Node) -> Option<Stac
     Some(StackLimitViolation {
         service: String::new(),
         rule: StackLimitRule::Constraint,
+        sufficient_value: None,
         detail: format!(
             "node {} does not meet the constraint {}",
             node.name,

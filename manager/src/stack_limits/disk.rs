@@ -107,7 +107,7 @@ fn abandoned_volumes<'a>(state: &'a State, changes: &[Change]) -> Vec<&'a Volume
 /// Returns the violation if `used` bytes exceed the limit of `stack`.
 pub(super) fn total_violation(state: &State, stack: &str, used: u64) -> Option<StackLimitViolation> {
     let limit = limit_of(state, stack).filter(|limit| used > *limit)?;
-    let (used, limit) = (format_bytes(used), format_bytes(limit));
+    let (used, limit) = (format_bytes(used, limit), format_bytes(limit, limit));
     let detail =
         format!("its volumes and images, including unused ones, need {used}, and the limit is {limit}");
     Some(violation("", detail))
@@ -163,6 +163,7 @@ fn violation(service: &str, detail: String) -> StackLimitViolation {
     StackLimitViolation {
         service: service.to_owned(),
         rule: StackLimitRule::Disk,
+        sufficient_value: None,
         detail,
     }
 }
@@ -243,6 +244,12 @@ mod tests {
         );
         let sharing = [create(image(6, 1, 30)), create(volume(5, "shop_new", 30))];
         assert!(check(&limited(), &sharing, DeployPermissionScope::Stack).is_empty());
+    }
+
+    #[test]
+    fn usage_is_rounded_up_to_the_unit_of_its_limit() {
+        assert_eq!(format_bytes((200 << 20) + 1, 200 << 20), "201 MiB");
+        assert_eq!(format_bytes(1 << 20, 100), "1048576 bytes");
     }
 
     #[test]

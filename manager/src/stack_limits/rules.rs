@@ -25,6 +25,7 @@ pub(super) fn violations(limits: &StackLimits, spec: &ServiceSpec) -> Vec<StackL
             service,
             rule,
             detail,
+            sufficient_value: None,
         });
     };
     for resource in LimitedResource::ALL {
@@ -85,9 +86,16 @@ pub(super) fn violations(limits: &StackLimits, spec: &ServiceSpec) -> Vec<StackL
 /// Returns a violation for each port that `spec` publishes outside of the `allowed` ranges.
 pub(super) fn port_violations(allowed: &PortRanges, spec: &ServiceSpec) -> Vec<StackLimitViolation> {
     let denied = spec.ports.iter().filter(|port| !allowed.contains(port.host));
+    // `--ports` replaces the limit, so its value repeats the allowed ranges.
+    let added = BTreeSet::from_iter(denied.clone().map(|port| port.host));
+    let sufficient_value = (allowed.ranges.len() + added.len() <= MAX_SPEC_LIST_ENTRIES).then(|| {
+        let kept = allowed.ranges.iter().map(PortRange::to_string);
+        Vec::from_iter(kept.chain(added.iter().map(ToString::to_string))).join(",")
+    });
     let violations = denied.map(|port| StackLimitViolation {
         service: spec.name.clone(),
         rule: StackLimitRule::Ports,
+        sufficient_value: sufficient_value.clone(),
         detail: format!(
             "the service publishes port {}, and may publish {}",
             port.host,

@@ -107,26 +107,28 @@ impl LimitedResource {
         (total > limit).then(|| StackLimitViolation {
             service: String::new(),
             rule: self.rule(),
+            sufficient_value: None,
             detail: format!(
                 "its services and their remaining tasks need {}, and the limit is {}",
-                self.format(total),
-                self.format(limit)
+                self.format(total, limit),
+                self.format(limit, limit)
             ),
         })
     }
 
-    fn format(self, amount: u64) -> String {
+    fn format(self, amount: u64, limit: u64) -> String {
         match self {
-            Self::Memory => format_bytes(amount),
+            Self::Memory => format_bytes(amount, limit),
             Self::Cpu => format!("{} CPUs", amount as f64 / 1_000.0),
             Self::Replicas => format!("{amount} replicas"),
         }
     }
 }
 
-pub(super) fn format_bytes(bytes: u64) -> String {
-    if bytes.is_multiple_of(1 << 20) {
-        format!("{} MiB", bytes >> 20)
+/// Formats `bytes` in the unit of `limit`. Rounds up, so that an excess stays visible.
+pub(super) fn format_bytes(bytes: u64, limit: u64) -> String {
+    if limit.is_multiple_of(1 << 20) {
+        format!("{} MiB", bytes.div_ceil(1 << 20))
     } else {
         format!("{bytes} bytes")
     }
