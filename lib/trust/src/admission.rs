@@ -66,7 +66,10 @@ impl AdmissionDenial {
     /// Returns a hint that tells an administrator or the owner of a signing key how to resolve the denial.
     pub fn hint(&self) -> String {
         match self {
-            Self::Unsigned { command, .. } => format!("a key holder can sign it with `{command}`"),
+            Self::Unsigned { command, .. } => format!(
+                "a key holder can sign it with `{command}`; to sign your own deployments, send a key holder the output of \
+                 `bulkhead trust keygen`, for `bulkhead trust signer add FILE --stack STACK`"
+            ),
             Self::Revoked { digest, .. } => {
                 format!("use another version, or run `bulkhead trust revoke {digest} --undo`")
             }

@@ -102,7 +102,8 @@ pub(crate) fn check_signed(state: &State, changes: &[Change], now_ms: i64) -> Re
             // The usual hint, `trust sign --running`, signs only the definitions that services already have.
             AdmissionDenial::Unsigned { .. } if !is_current => Code::NotSigned.to_status(
                 denial.to_string(),
-                "deploy this version with a key that may sign the service; `bulkhead trust signer ls` lists the keys",
+                "deploy this version with a key that may sign the service; `bulkhead trust signer ls` lists the keys; to add \
+                 yours, send a key holder the output of `bulkhead trust keygen`, for `bulkhead trust signer add FILE --stack STACK`",
             ),
             denial => denial_status(&denial),
         })?;
@@ -152,7 +153,8 @@ fn unsigned_error(spec: &ServiceSpec, error: &DefinitionError) -> Status {
     Code::NotSigned.to_status(
         format!("service {} cannot run at the trust level 'services': {error}", spec.name),
         "have a key holder make this change with `bulkhead stack deploy`, `service create` or `service update`, which sign \
-         it; the Docker API cannot sign",
+         it; the Docker API cannot sign; to sign yourself, send a key holder the output of `bulkhead trust keygen`, for \
+         `bulkhead trust signer add FILE --stack STACK`",
     )
 }
 
