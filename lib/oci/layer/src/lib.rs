@@ -263,6 +263,8 @@ impl<'a> LayerReader<'a> {
         let Some((implied, path, before, kind)) = self.tree.insert(&path, kind)? else {
             return Ok(None); // a hard link to itself
         };
+        // A path through a symlink can be longer and deeper than its name in the archive.
+        let path = normalize(&path, self.limits)?;
         self.count(implied.len() as u64)?;
         Ok(Some(TarExtractOperation {
             implied,

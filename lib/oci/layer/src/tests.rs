@@ -151,6 +151,25 @@ fn image_layer_with_too_many_entries_or_too_many_bytes_of_file_names_is_rejected
 }
 
 #[test]
+fn links_do_not_evade_the_limits_on_names_and_depth() {
+    let limits = LayerLimits { name_bytes: 25, depth: 3, ..LayerLimits::default() };
+    let read = |entries: &[&str]| -> Result<(), LayerError> {
+        let archive = archive(entries);
+        let mut layer = LayerReader::open(&archive[..], LayerCompression::None, DigestComputationMode::Skip, &limits)?;
+        while layer.next_step()?.is_some() {}
+        Ok(())
+    };
+    for (allowed, excess, expected) in [
+        (["s s 0123456789", "h a s", "f b"], "h c s", "total length"),
+        (["d a/b", "s s a/b", "d s/c"], "d s/c/d", "too deep"),
+    ] {
+        read(&allowed).expect("within the limits");
+        let error = read(&[&allowed[..], &[excess][..]].concat()).expect_err(excess);
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+}
+
+#[test]
 fn parent_directories_of_whiteouts_have_the_limit_of_the_entries() {
     let limits = LayerLimits {
         entries: 3,

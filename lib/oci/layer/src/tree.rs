@@ -82,6 +82,10 @@ impl LayerFileTree {
                 if from.starts_with(&path) && from.get(path.len()) == Some(&b'/') {
                     return Err(NO_TARGET);
                 }
+                // The node is a copy, so each hard link to a symlink stores its target again.
+                if let FileTreeNode::Symlink(target) = &node {
+                    self.charge_name(target.len())?;
+                }
                 (EntryKind::Hardlink(from), node)
             }
         };
