@@ -17,9 +17,10 @@ use crate::sandbox::namespaces::{TASK_NAMESPACES, map_ids};
 use crate::sandbox::options::set_limit;
 use crate::sandbox::seccomp::SeccompFilters;
 use crate::sandbox::{capabilities, child, sys};
+use crate::supervisor::raise_oom_score;
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{
-    DISK_FULL, LauncherError, LauncherErrorCode, UnpackLayerRequest, is_disk_full,
+    DISK_FULL, ExitCause, LauncherError, LauncherErrorCode, UnpackLayerRequest, is_disk_full,
 };
 use bulkhead_layer::{DigestComputationMode, LayerError, LayerLimits, LayerReader};
 use rustix::fs::{CWD, Mode};
@@ -115,16 +116,38 @@ fn run_isolated(
     let filters = SeccompFilters::read(next_descriptor(&mut descriptors)?)?;
     let blob = descriptors.next().map(File::from);
     rustix::process::fchdir(&directory).step("enter the layer's directory")?;
+    raise_oom_score()?;
+    let is_unpacking = matches!(job, ImageLayerJob::Unpack(_));
+    let cause = run_confined(&filters, |limits| {
+        let outcome = run_job(job, blob, limits);
+        if outcome.is_err() && is_unpacking {
+            remove_unfinished(limits);
+        }
+        let _ = channel.send(&outcome, &[]); // fails only if the launcher has exited
+    })?;
+    // The child has exceeded a limit. The launcher learns that when this process closes the channel.
+    if cause != ExitCause::Code(0) && is_unpacking {
+        run_confined(&filters, remove_unfinished)?;
+    }
+    Ok(())
+}
+
+/// Runs `work` in a child process that is confined to the current directory, and waits for it to exit.
+fn run_confined(filters: &SeccompFilters, work: impl FnOnce(&LayerLimits)) -> Result<ExitCause, LauncherError> {
     let map_ids = |process: &_| map_ids(process, IMAGE_RANGE);
     let (process, ()) = child::start(TASK_NAMESPACES, None, map_ids, |report| {
         let limits = LayerLimits::default();
-        confine(&filters, Some(&limits))?;
+        confine(filters, Some(&limits))?;
         sys::close(report);
-        let outcome = run_job(job, blob, &limits);
-        let _ = channel.send(&outcome, &[]); // fails only if the launcher has exited
+        work(&limits);
         sys::exit_now(0)
     })?;
-    process.reap().map(drop).step("wait for the unpacker to exit")
+    process.reap().step("wait for the unpacker to exit")
+}
+
+/// Empties a layer that could not be unpacked. Otherwise the launcher would do that, as root and on its only thread.
+fn remove_unfinished(limits: &LayerLimits) {
+    let _ = run_job(&ImageLayerJob::Remove, None, limits); // the launcher removes the rest, or logs why it cannot
 }
 
 /// Makes the current directory the root of the file system, then drops privileges. `limits` is `None` when
@@ -181,15 +204,7 @@ fn run_job(job: &ImageLayerJob, blob: Option<File>, limits: &LayerLimits) -> Job
     if let ImageLayerJob::Unpack(request) = job {
         let blob =
             blob.ok_or_else(|| LauncherError::invalid("the unpack request has no layer blob attached"))?;
-        let unpacked = unpack(blob, request, [root.as_fd(), mask.as_fd()], limits);
-        if unpacked.is_err() {
-            // Clean up here rather than as root, so that only ids of the image range touch files from an
-            // image.
-            for directory in [&root, &mask] {
-                tree::remove_contents(directory.as_fd()).step("remove the layer")?;
-            }
-        }
-        totals = unpacked?;
+        totals = unpack(blob, request, [root.as_fd(), mask.as_fd()], limits)?;
     }
     let digest = tree::digest(&[root.as_fd(), mask.as_fd()], limits.depth);
     totals.tree_digest = digest.step("compute the digest of the unpacked layer")?;
