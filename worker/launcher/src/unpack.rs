@@ -133,7 +133,10 @@ fn run_isolated(
 }
 
 /// Runs `work` in a child process that is confined to the current directory, and waits for it to exit.
-fn run_confined(filters: &SeccompFilters, work: impl FnOnce(&LayerLimits)) -> Result<ExitCause, LauncherError> {
+fn run_confined(
+    filters: &SeccompFilters,
+    work: impl FnOnce(&LayerLimits),
+) -> Result<ExitCause, LauncherError> {
     let map_ids = |process: &_| map_ids(process, IMAGE_RANGE);
     let (process, ()) = child::start(TASK_NAMESPACES, None, map_ids, |report| {
         let limits = LayerLimits::default();

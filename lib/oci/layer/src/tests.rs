@@ -152,10 +152,19 @@ fn image_layer_with_too_many_entries_or_too_many_bytes_of_file_names_is_rejected
 
 #[test]
 fn links_do_not_evade_the_limits_on_names_and_depth() {
-    let limits = LayerLimits { name_bytes: 25, depth: 3, ..LayerLimits::default() };
+    let limits = LayerLimits {
+        name_bytes: 25,
+        depth: 3,
+        ..LayerLimits::default()
+    };
     let read = |entries: &[&str]| -> Result<(), LayerError> {
         let archive = archive(entries);
-        let mut layer = LayerReader::open(&archive[..], LayerCompression::None, DigestComputationMode::Skip, &limits)?;
+        let mut layer = LayerReader::open(
+            &archive[..],
+            LayerCompression::None,
+            DigestComputationMode::Skip,
+            &limits,
+        )?;
         while layer.next_step()?.is_some() {}
         Ok(())
     };

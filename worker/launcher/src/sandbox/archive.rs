@@ -277,12 +277,39 @@ fn extract_entries(
             continue;
         }
         root_attributes.get_or_insert((0o755, owner));
+        create_parents(root, &entry.path()?, &check_space)?;
         check_space(entry.size())?;
         if !entry.unpack_in(root)? {
             return Err(io::Error::other("the archive has a path with '..'"));
         }
     }
     Ok(root_attributes)
+}
+
+/// Creates the missing parents of the entry `name`, and checks the space for each, because one name can imply thousands.
+/// Does nothing for a name that leaves `root`, which the extraction rejects.
+fn create_parents(root: &Path, name: &Path, check_space: impl Fn(u64) -> io::Result<()>) -> io::Result<()> {
+    let mut path = root.to_owned();
+    for part in name.components() {
+        match part {
+            Component::Normal(part) => path.push(part),
+            Component::ParentDir => return Ok(()),
+            _ => {}
+        }
+    }
+    let parents = path.ancestors().skip(1);
+    let missing: Vec<&Path> = parents
+        .take_while(|parent| parent.symlink_metadata().is_err())
+        .collect();
+    if let Some(existing) = missing.last().and_then(|top| top.parent())
+        && existing.canonicalize()?.starts_with(root.canonicalize()?)
+    {
+        for directory in missing.iter().rev() {
+            check_space(0)?;
+            fs::create_dir(directory)?;
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -368,6 +395,31 @@ mod tests {
         assert_eq!((mode(&volume), entries()), (0o755, 1));
         extract_all(&volume, cut, |_| Ok(())).expect_err("the archive is truncated");
         assert!(volume.join("from/file").exists(), "earlier files are kept");
+    }
+
+    #[test]
+    fn import_checks_the_space_for_each_directory_that_a_name_implies() {
+        let volume = tempfile::tempdir().expect("a temporary directory");
+        let mut header = Header::new_gnu();
+        header.set_metadata(&fs::metadata(volume.path()).expect("it exists"));
+        header.set_size(0);
+        let mut archive = Builder::new(Vec::new());
+        archive
+            .append_data(&mut header, "a/b/c/d", io::empty())
+            .expect("write to memory");
+        let archive = archive.into_inner().expect("write to memory");
+        let exists = |name: &str| volume.path().join(name).exists();
+        let check = |_: u64| {
+            if exists("a") {
+                Err(io::Error::from(io::ErrorKind::StorageFull))
+            } else {
+                Ok(())
+            }
+        };
+        extract_entries(volume.path(), &archive[..], check).expect_err("the disk is full");
+        assert!(!exists("a/b"));
+        extract_entries(volume.path(), &archive[..], |_| Ok(())).expect("the disk has room");
+        assert!(exists("a/b/c/d"));
     }
 
     #[test]
