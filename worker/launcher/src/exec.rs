@@ -16,7 +16,7 @@ use crate::sandbox::confine::{self, SandboxedCommand};
 use crate::sandbox::disk::EncryptedDisk;
 use crate::sandbox::landlock::LandlockIpcScope;
 use crate::sandbox::namespaces::{TASK_NAMESPACES, map_ids};
-use crate::sandbox::options::set_limit;
+use crate::sandbox::options::{limit_core_dumps, set_limit};
 use crate::sandbox::process::PidfdProcess;
 use crate::sandbox::seccomp::SeccompFilters;
 use crate::sandbox::{capabilities, child, mounts, snapshot, sys};
@@ -113,6 +113,7 @@ fn start(
     let own_filters = SeccompFilters::read(next_descriptor(&mut descriptors)?)?;
     let target = next_descriptor(&mut descriptors)?;
     raise_oom_score()?;
+    limit_core_dumps().step("limit core dumps")?;
     let started = match request {
         ExecRequest::Command {
             spec,

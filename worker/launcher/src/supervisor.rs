@@ -20,6 +20,7 @@ use crate::sandbox::disk::EncryptedDisk;
 use crate::sandbox::mounts::{StagedMounts, TaskMounts};
 use crate::sandbox::namespaces;
 use crate::sandbox::network::{self, TaskNetwork};
+use crate::sandbox::options::limit_core_dumps;
 use crate::sandbox::process::PidfdProcess;
 use crate::sandbox::seccomp::SeccompFilters;
 use crate::sandbox::{capabilities, child};
@@ -149,6 +150,7 @@ fn start(
     rustix::process::umask(Mode::empty());
     rustix::process::setsid().step("create a process session with setsid")?;
     raise_oom_score()?;
+    limit_core_dumps().step("limit core dumps")?;
     let is_unlimited = |mount: &TaskVolumeMount| !mount.read_only && mount.bytes == 0;
     // A volume beyond those of the spec holds the writable layer.
     let can_fill_disk = spec.volumes.iter().any(is_unlimited) || record.volumes.len() > spec.volumes.len();

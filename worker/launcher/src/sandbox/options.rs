@@ -131,6 +131,22 @@ pub(super) fn set_limits(options: &ProcessOptions) -> io::Result<()> {
     Ok(())
 }
 
+/// Sets the limit for core dumps of this process and its descendants to 0 if the host passes them to a handler. The handler
+/// would store them on the host's disk, outside the limits of the task and its stack.
+pub(crate) fn limit_core_dumps() -> io::Result<()> {
+    // A kernel without core dumps has no such file.
+    let pattern = std::fs::read("/proc/sys/kernel/core_pattern").unwrap_or_default();
+    if is_core_file_pattern(&pattern) {
+        return Ok(());
+    }
+    set_limit(Resource::Core, 0, 0)
+}
+
+/// Returns whether `kernel.core_pattern` names a file in the task's own tree, rather than a program or a socket.
+fn is_core_file_pattern(pattern: &[u8]) -> bool {
+    !matches!(pattern.first(), None | Some(b'|' | b'@'))
+}
+
 /// Sets a resource limit, capped at this process's hard limit. `u64::MAX` means unlimited.
 pub(crate) fn set_limit(resource: Resource, soft: u64, hard: u64) -> io::Result<()> {
     let max = getrlimit(resource).maximum.unwrap_or(u64::MAX);
@@ -147,6 +163,20 @@ pub(crate) fn set_limit(resource: Resource, soft: u64, hard: u64) -> io::Result<
 mod tests {
     use super::*;
     use bulkhead_launcher_protocol::message::Ulimit;
+
+    #[test]
+    fn core_dumps_are_allowed_only_if_they_stay_in_the_task() {
+        for pattern in ["core\n", "/tmp/core.%p\n"] {
+            assert!(is_core_file_pattern(pattern.as_bytes()), "{pattern}");
+        }
+        for pattern in [
+            "|/usr/lib/systemd/systemd-coredump %P %c\n",
+            "@/run/coredump\n",
+            "",
+        ] {
+            assert!(!is_core_file_pattern(pattern.as_bytes()), "{pattern}");
+        }
+    }
 
     #[test]
     fn only_allowed_sysctls_capabilities_and_ulimits_are_accepted() {
