@@ -2,7 +2,8 @@
 //!
 //! Services of different stacks can share a network. An alias from another stack never takes over a name that the client
 //! would otherwise resolve to a service, a slot or a declared egress destination. Neither an alias nor a host name takes
-//! over the name of a service that the client cannot reach, or that was removed and still has its lease.
+//! over the name of a service that the client cannot reach, or that was removed and still has its lease. An alias or a
+//! host name that two stacks claim resolves to neither for the clients in other stacks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,6 +14,7 @@ use bulkhead_proto::wire::{AddressLease, NetworkMember, Node, Service, ServiceSp
 use bulkhead_proto::{TaskId, dns, limits, stack_name};
 use bulkhead_raft::state::{State, current_spec};
 
+use super::endpoints::{may_connect, service_by_name, serving_tasks};
 use crate::queries;
 
 /// Precedence of a DNS name. If several services claim a name, the earliest variant wins.
@@ -34,6 +36,53 @@ enum DnsNamePrecedence {
 /// The host names of the numbered replicas of each service, so that they are expanded once for all clients of a node.
 pub(super) type HostnameCache<'a> = BTreeMap<&'a str, Vec<String>>;
 
+/// All host names that each service claims, so that they are expanded once for all clients of a node.
+pub(super) type ClaimedHostnames<'a> = BTreeMap<&'a str, BTreeSet<String>>;
+
+/// Returns the DNS names and host names that several stacks claim, among the network `members` and the upstreams of
+/// `client`.
+pub(super) fn contested_names<'a>(
+    state: &'a State,
+    client: &ServiceSpec,
+    members: &[(&'a Service, &'a ServiceSpec)],
+    cache: &mut ClaimedHostnames<'a>,
+) -> BTreeSet<String> {
+    let declared = client.upstreams.iter();
+    let declared = declared.filter_map(|upstream| service_by_name(state, &upstream.service));
+    let mut peers = members.to_vec();
+    peers.extend(declared.filter(|(_, spec)| may_connect(client, spec)));
+    let mut contested = BTreeSet::new();
+    if peers.iter().all(|(_, spec)| spec.stack == client.stack) {
+        return contested;
+    }
+    let mut first_claimants: BTreeMap<String, &str> = BTreeMap::new();
+    for (service, spec) in peers {
+        let hostnames = cache
+            .entry(spec.name.as_str())
+            .or_insert_with(|| claimed_hostnames(state, service, spec));
+        let names = claimed_names(client, spec).into_iter().map(|(_, name)| name);
+        for name in names.chain(hostnames.iter().cloned()) {
+            if *first_claimants.entry(name.clone()).or_insert(spec.stack.as_str()) != spec.stack.as_str() {
+                contested.insert(name);
+            }
+        }
+    }
+    contested
+}
+
+/// Returns the host names that a service's spec sets, and those that its serving tasks have.
+fn claimed_hostnames(state: &State, service: &Service, spec: &ServiceSpec) -> BTreeSet<String> {
+    if spec.hostname.is_empty() && spec.domainname.is_empty() {
+        return BTreeSet::new();
+    }
+    let tasks = Vec::from_iter(serving_tasks(state, service).take(limits::MAX_UPSTREAM_ENDPOINTS));
+    let of_tasks = slots(state, service, spec, &tasks).into_iter();
+    of_tasks
+        .flat_map(|slot| slot.hostnames)
+        .chain(numbered_hostnames(spec))
+        .collect()
+}
+
 /// Returns the additional DNS names of each service that shares a network with `client`, in the order of `members`. A
 /// service without additional names gets its full name.
 ///
@@ -43,6 +92,7 @@ pub(super) fn aliases<'a>(
     state: &State,
     client: &ServiceSpec,
     members: &[(&Service, &'a ServiceSpec)],
+    contested: &BTreeSet<String>,
     cache: &mut HostnameCache<'a>,
 ) -> Vec<Vec<String>> {
     let hosts = client.egress.iter().filter_map(|egress| egress.host.parse().ok());
@@ -51,19 +101,11 @@ pub(super) fn aliases<'a>(
         .iter()
         .map(|(_, member)| claimed_names(client, member))
         .collect();
-    let mut claiming_stacks: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
-    for ((_, member), claims) in members.iter().zip(&claims) {
-        for (_, name) in claims {
-            claiming_stacks.entry(name).or_default().insert(&member.stack);
-        }
-    }
     // A stack's deployer chooses its aliases, so they must not attract traffic for the internet or for a third stack.
     let may_capture = |name: &str, owner: &ServiceSpec| {
         let is_external = !any.is_empty() && name.contains('.');
         !owner.stack.is_empty()
-            && (is_external
-                || claiming_stacks[name].len() > 1
-                || names_other_stack(state, client, owner, name))
+            && (is_external || contested.contains(name) || names_other_stack(state, client, owner, name))
     };
     let is_declared = |name: &str| {
         let mut upstreams = client.upstreams.iter();
@@ -103,14 +145,19 @@ pub(super) fn hidden_hostnames(
     client: &ServiceSpec,
     upstream: &ServiceSpec,
     slots: &[SlotNames],
+    contested: &BTreeSet<String>,
 ) -> Vec<String> {
     if upstream.stack.is_empty() || is_own(client, upstream) {
         return Vec::new();
     }
     let hostnames: BTreeSet<&String> = slots.iter().flat_map(|slot| &slot.hostnames).collect();
     let hostnames = hostnames.into_iter();
+    let is_contested = |name: &str| {
+        let service = name.strip_prefix(dns::TASKS_PREFIX);
+        contested.contains(name) || service.is_some_and(|service| contested.contains(service))
+    };
     hostnames
-        .filter(|name| names_other_stack(state, client, upstream, name))
+        .filter(|name| is_contested(name.as_str()) || names_other_stack(state, client, upstream, name))
         .cloned()
         .collect()
 }
@@ -248,7 +295,9 @@ fn numbered_hostnames(spec: &ServiceSpec) -> Vec<String> {
         };
         hostnames(spec, &values)
     };
-    numbered_slots(spec).flat_map(of_slot).collect()
+    // A service without numbered slots keeps its host name too.
+    let slots = numbered_slots(spec).skip(1).chain([1]);
+    slots.flat_map(of_slot).collect()
 }
 
 /// Returns the DNS names of a service's slots (replica positions). `tasks` are the tasks that the node can
@@ -346,6 +395,16 @@ mod tests {
 
     use super::*;
     use crate::workers::endpoints::testing::{commit, node, task};
+
+    fn aliases<'a>(
+        state: &State,
+        client: &ServiceSpec,
+        members: &[(&Service, &'a ServiceSpec)],
+        cache: &mut HostnameCache<'a>,
+    ) -> Vec<Vec<String>> {
+        let contested = contested_names(state, client, members, &mut ClaimedHostnames::new());
+        super::aliases(state, client, members, &contested, cache)
+    }
 
     fn member(stack: &str, name: &str, hostname: &str, aliases: &[&str]) -> ServiceSpec {
         ServiceSpec {
@@ -452,7 +511,39 @@ mod tests {
             hostnames: claims.iter().map(|name| (*name).to_owned()).collect(),
             ..Default::default()
         }];
-        assert_eq!(hidden_hostnames(&state, &client, &intruder, &slots), taken);
+        assert_eq!(
+            hidden_hostnames(&state, &client, &intruder, &slots, &BTreeSet::new()),
+            taken
+        );
+    }
+
+    #[test]
+    fn alias_or_host_name_cannot_take_the_alias_or_host_name_of_a_third_stack() {
+        let client = member("edge", "proxy", "", &[]);
+        let api = member("shop", "a", "pay", &["api"]);
+        let auth = ServiceSpec {
+            global: true,
+            ..member("shop", "b", "auth", &[])
+        };
+        let (state, service) = (State::default(), Service::default());
+        for (hostname, is_hidden) in [
+            ("api", true),
+            ("tasks.api", true),
+            ("auth", true),
+            ("free", false),
+        ] {
+            let intruder = member("aaa", "x", hostname, &["api", "pay", "unclaimed"]);
+            let members = [&intruder, &client, &api, &auth].map(|spec| (&service, spec));
+            let names = aliases(&state, &client, &members, &mut HostnameCache::new());
+            assert_eq!(names[0], ["unclaimed", "x.aaa"]);
+            let contested = contested_names(&state, &client, &members, &mut ClaimedHostnames::new());
+            let slots = [SlotNames {
+                hostnames: vec![hostname.to_owned()],
+                ..Default::default()
+            }];
+            let hidden = hidden_hostnames(&state, &client, &intruder, &slots, &contested);
+            assert_eq!(hidden == [hostname], is_hidden, "{hostname}");
+        }
     }
 
     #[test]
@@ -494,7 +585,7 @@ mod tests {
         );
         cache.insert("shop_db", vec!["pg-3".to_owned()]);
         assert_eq!(
-            aliases(&state, &db, &members, &mut cache)[0],
+            super::aliases(&state, &db, &members, &BTreeSet::new(), &mut cache)[0],
             ["intruder.aaa", "pg-1"]
         );
     }

@@ -44,6 +44,7 @@ pub(crate) fn services_for_node(node_tasks: &NodeTasks<'_>) -> UpstreamServices 
     }));
     let routed = routed_members(&clients, |client| network_members(state, client).collect());
     let mut hostnames = dns_names::HostnameCache::new();
+    let mut claimed_hostnames = dns_names::ClaimedHostnames::new();
     let (mut seen_clients, mut seen_upstreams) = (BTreeSet::new(), BTreeSet::new());
     for (group, mut members) in groups().zip(routed) {
         let (spec, local) = (group.spec, group.newest_spec);
@@ -66,7 +67,8 @@ pub(crate) fn services_for_node(node_tasks: &NodeTasks<'_>) -> UpstreamServices 
             .filter_map(|upstream| service_by_name(state, &upstream.service));
         let declared = declared.filter(|(_, upstream_spec)| may_connect(local, upstream_spec));
         let declared = declared.map(|(upstream, upstream_spec)| (upstream, upstream_spec, Vec::new()));
-        let aliases = dns_names::aliases(state, local, &members, &mut hostnames)
+        let contested = dns_names::contested_names(state, local, &members, &mut claimed_hostnames);
+        let aliases = dns_names::aliases(state, local, &members, &contested, &mut hostnames)
             .into_iter()
             .zip(members);
         let members = aliases.map(|(aliases, (member, member_spec))| (member, member_spec, aliases));
@@ -95,7 +97,8 @@ pub(crate) fn services_for_node(node_tasks: &NodeTasks<'_>) -> UpstreamServices 
             }
             if entry.local_sources.last() != Some(&local.name) {
                 entry.local_sources.push(local.name.clone());
-                let names = dns_names::hidden_hostnames(state, local, upstream_spec, &entry.slots);
+                let names =
+                    dns_names::hidden_hostnames(state, local, upstream_spec, &entry.slots, &contested);
                 if !names.is_empty() {
                     let service = local.name.clone();
                     entry.hidden_hostnames.push(ServiceAliases { service, names });
@@ -157,7 +160,7 @@ fn empty_entry(spec: &ServiceSpec) -> ServiceEndpoints {
     }
 }
 
-fn service_by_name<'a>(state: &'a State, name: &str) -> Option<(&'a Service, &'a ServiceSpec)> {
+pub(super) fn service_by_name<'a>(state: &'a State, name: &str) -> Option<(&'a Service, &'a ServiceSpec)> {
     let service = state.named(name)?;
     Some((service, current_spec(service)?))
 }
