@@ -15,8 +15,9 @@ use std::sync::Arc;
 
 use bulkhead_identity::{Certificate, CertificateSubject, PeerIdentity};
 use bulkhead_proto::permission::UserAccess;
+use bulkhead_proto::wire::Precondition;
 use bulkhead_proto::{CallerClass, Code, KeyId, Role};
-use bulkhead_raft::state::State;
+use bulkhead_raft::state::{State, unchanged};
 use tonic::Status;
 
 use super::users;
@@ -93,16 +94,20 @@ impl Principal {
     }
 
     /// Checks that a user is still authenticated in `state`, and still has the permissions with which its request was
-    /// authorized. Other callers always pass.
-    pub(crate) fn check_user_access(&self, state: &State, now_ms: i64) -> Result<(), Status> {
+    /// authorized. Returns the precondition that keeps this true until a transaction is applied. Other callers always pass.
+    pub(crate) fn check_user_access(
+        &self,
+        state: &State,
+        now_ms: i64,
+    ) -> Result<Option<Precondition>, Status> {
         if self.caller != CallerClass::User {
-            return Ok(());
+            return Ok(None);
         }
         let (subject, key) = self.node_and_key()?;
         let (user, _) =
             users::authenticate(state, subject.node, key, now_ms).map_err(|error| error.status())?;
         if users::access(user).includes(self.access.bindings()) {
-            Ok(())
+            Ok(Some(unchanged(user)))
         } else {
             Err(binding_removed_error(&self.access))
         }

@@ -105,6 +105,8 @@ impl ControlService {
         let turn = self.write_turns.acquire(&caller.access).await;
         for attempt in 0..turn.max_attempts() {
             let state = self.view(caller);
+            // Even a request that changes nothing reveals something about the state.
+            self.check_access(caller, kind)?;
             let plan = match decide(state.clone()).await {
                 Ok(plan) => plan,
                 // The client may know of a commit that this follower has not applied yet.
@@ -234,11 +236,8 @@ impl ControlService {
             if let Some((_, denial)) = admission.denials.into_iter().next() {
                 return Err(denial);
             }
-            // The request may have waited in a queue since it was authorized. Requests about users never wait, and a
-            // user that removes itself must still revoke what it has issued.
-            if kind != Kind::User {
-                caller.check_user_access(&self.state(), self.now())?;
-            }
+            // The transaction may yet wait for a leader, or be submitted again.
+            let user_is_unchanged = self.check_access(caller, kind)?;
             let signs = !admission.signing.changes.is_empty();
             if !signs {
                 turn = None;
@@ -247,6 +246,7 @@ impl ControlService {
                 preconditions: plan.preconditions.clone(),
                 changes: plan.changes.clone(),
             };
+            step.preconditions.extend(user_is_unchanged);
             step.preconditions.extend(admission.signing.preconditions);
             step.preconditions
                 .extend(super::observability::audit::quota(&self.state(), &caller.access));
@@ -266,6 +266,15 @@ impl ControlService {
             }
         }
         Err(conflict_error("the trust metadata"))
+    }
+
+    /// Checks the caller's access again, because its request may have waited in a queue since it was authorized.
+    fn check_access(&self, caller: &Principal, kind: Kind) -> Result<Option<wire::Precondition>, Status> {
+        // Requests about users never wait, and a user that removes itself must still revoke what it has issued.
+        if kind == Kind::User {
+            return Ok(None);
+        }
+        caller.check_user_access(&self.state(), self.now())
     }
 
     /// Returns the request id for an attempt to store a token's secret. A later attempt replaces a secret that was lost,
@@ -324,6 +333,17 @@ mod tests {
     use super::*;
     use crate::testing::TestManager;
 
+    fn admitted_as_admin(user: &Identity) -> Principal {
+        Principal {
+            caller: CallerClass::User,
+            certificate: Some(user.current().certificate.clone().into()),
+            actor: format!("user/{}", user.subject().node),
+            access: UserAccess::admin("alice"),
+            address: None,
+            opened_ms: 0,
+        }
+    }
+
     /// Handles a write that the authorization layer admitted while `user` was an administrator.
     async fn write_as_admin(manager: &TestManager, user: &Identity, name: &str) -> Result<(), Option<Code>> {
         let new_id = || manager.request_id().expect("random").to_wire();
@@ -334,14 +354,7 @@ mod tests {
             value: b"value".to_vec(),
             ..Default::default()
         });
-        request.extensions_mut().insert(Principal {
-            caller: CallerClass::User,
-            certificate: Some(user.current().certificate.clone().into()),
-            actor: format!("user/{}", user.subject().node),
-            access: UserAccess::admin("alice"),
-            address: None,
-            opened_ms: 0,
-        });
+        request.extensions_mut().insert(admitted_as_admin(user));
         let response = manager.control_service().create_config(request).await;
         response.map(drop).map_err(|status| code(&status))
     }
@@ -353,6 +366,9 @@ mod tests {
         let alice = manager.add_user("alice", bindings(UserRole::Admin)).await;
         assert_eq!(write_as_admin(&manager, &alice, "first").await, Ok(()));
 
+        let (control, caller) = (manager.control_service(), admitted_as_admin(&alice));
+        let checked_early = control.check_access(&caller, Kind::Config).expect("allowed");
+
         let state = manager.replica.state();
         let user = state.by_id::<User>(alice.subject().node.as_bytes());
         let viewer = User {
@@ -362,6 +378,31 @@ mod tests {
         manager.commit(vec![replace(viewer)]).await;
         let demoted = write_as_admin(&manager, &alice, "second").await;
         assert_eq!(demoted, Err(Some(Code::Denied)));
+
+        let dry_run = wire::DeployStackRequest {
+            request_id: vec![7; 16],
+            stack: "shop".into(),
+            dry_run: true,
+            ..Default::default()
+        };
+        let planned = Box::pin(control.deploy(&caller, &dry_run)).await;
+        assert_eq!(planned.err().as_ref().and_then(code), Some(Code::Denied));
+
+        // This transaction reaches the log only after the demotion.
+        let late = AtomicChangeSet {
+            preconditions: Vec::from_iter(checked_early),
+            changes: vec![replace(user.expect("the user exists").clone())],
+        };
+        let request = control.own_request().expect("random");
+        let proposed = control
+            .context
+            .proposer
+            .propose_for_client(&caller.actor, request, late);
+        let rejection = Box::pin(proposed).await.expect("an outcome").rejection;
+        assert_eq!(
+            rejection.map(|rejection| rejection.code()),
+            Some(RejectionCode::Stale)
+        );
 
         manager.remove_user(&alice).await;
         let removed = write_as_admin(&manager, &alice, "third").await;

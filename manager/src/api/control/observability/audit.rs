@@ -13,7 +13,7 @@ use bulkhead_raft::state::State;
 use tonic::Status;
 
 use crate::api::control::ControlService;
-use crate::api::control::change::PlannedTransaction;
+use crate::api::control::change::{MAX_PLAN_ATTEMPTS, PlannedTransaction, conflict_error};
 use crate::auth::authz::Principal;
 
 impl ControlService {
@@ -43,9 +43,14 @@ impl ControlService {
         if repeats_recent_read(&self.state(), &note, self.now()) {
             return Ok(());
         }
-        let plan = PlannedTransaction::default().with(Change::Note(note));
-        self.commit(caller, request, Kind::Cluster, plan).await?;
-        Ok(())
+        // The commit conflicts with a concurrent change of the caller's user.
+        for _ in 0..MAX_PLAN_ATTEMPTS {
+            let plan = PlannedTransaction::default().with(Change::Note(note.clone()));
+            if self.commit(caller, request, Kind::Cluster, plan).await?.is_some() {
+                return Ok(());
+            }
+        }
+        Err(conflict_error("the user"))
     }
 }
 

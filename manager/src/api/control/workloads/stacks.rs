@@ -83,6 +83,8 @@ impl ControlService {
         let turn = self.write_turns.acquire(&caller.access).await;
         for _ in 0..turn.max_attempts() {
             let state = self.view(caller);
+            // A dry run that has waited for its turn never reaches the check of a commit.
+            caller.check_user_access(&self.state(), self.now())?;
             let context = DeployContext {
                 access: &caller.access,
                 ring: &self.context.key_ring,
