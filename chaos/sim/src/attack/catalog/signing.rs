@@ -7,7 +7,7 @@ use super::AttackCase;
 use crate::attack::{AttackBlockReason, lying_manager, pipeline};
 
 const ALL_MANAGER_KEYS: &str = "all keys of the managers, at the trust level 'services'";
-const STACK_KEY: &str = "all keys of the managers, and the signing key of one stack";
+const STACK_KEY: &str = "all keys of the managers, and one stack's signing key";
 
 /// Each of these attacks starts its own cluster.
 pub(super) const SIGNING_ATTACKS: &[AttackCase] = &[
