@@ -11,10 +11,10 @@ use bulkhead_proto::egress::EgressHost;
 use bulkhead_proto::slot::ReplicaSlotKey;
 use bulkhead_proto::template::TemplateValues;
 use bulkhead_proto::wire::{AddressLease, NetworkMember, Node, Service, ServiceSpec, SlotNames, Task};
-use bulkhead_proto::{TaskId, dns, limits, stack_name};
+use bulkhead_proto::{NodeId, TaskId, dns, limits, stack_name};
 use bulkhead_raft::state::{State, current_spec};
 
-use super::endpoints::{may_connect, service_by_name, serving_tasks};
+use super::endpoints::{may_connect, reachable_tasks, service_by_name};
 use crate::queries;
 
 /// Precedence of a DNS name. If several services claim a name, the earliest variant wins.
@@ -40,9 +40,10 @@ pub(super) type HostnameCache<'a> = BTreeMap<&'a str, Vec<String>>;
 pub(super) type ClaimedHostnames<'a> = BTreeMap<&'a str, BTreeSet<String>>;
 
 /// Returns the DNS names and host names that several stacks claim, among the network `members` and the upstreams of
-/// `client`.
+/// `client` on `node`.
 pub(super) fn contested_names<'a>(
     state: &'a State,
+    node: NodeId,
     client: &ServiceSpec,
     members: &[(&'a Service, &'a ServiceSpec)],
     cache: &mut ClaimedHostnames<'a>,
@@ -59,7 +60,7 @@ pub(super) fn contested_names<'a>(
     for (service, spec) in peers {
         let hostnames = cache
             .entry(spec.name.as_str())
-            .or_insert_with(|| claimed_hostnames(state, service, spec));
+            .or_insert_with(|| claimed_hostnames(state, node, service, spec));
         let names = claimed_names(client, spec).into_iter().map(|(_, name)| name);
         for name in names.chain(hostnames.iter().cloned()) {
             if *first_claimants.entry(name.clone()).or_insert(spec.stack.as_str()) != spec.stack.as_str() {
@@ -70,12 +71,14 @@ pub(super) fn contested_names<'a>(
     contested
 }
 
-/// Returns the host names that a service's spec sets, and those that its serving tasks have.
-fn claimed_hostnames(state: &State, service: &Service, spec: &ServiceSpec) -> BTreeSet<String> {
-    if spec.hostname.is_empty() && spec.domainname.is_empty() {
+/// Returns the host names that a service's spec sets, and all that `node` receives for its tasks. A task can have
+/// the host name of an older version.
+fn claimed_hostnames(state: &State, node: NodeId, service: &Service, spec: &ServiceSpec) -> BTreeSet<String> {
+    let versions = service.versions.iter().filter_map(|version| version.spec.as_ref());
+    if versions.chain([spec]).all(|spec| spec.hostname.is_empty() && spec.domainname.is_empty()) {
         return BTreeSet::new();
     }
-    let tasks = Vec::from_iter(serving_tasks(state, service).take(limits::MAX_UPSTREAM_ENDPOINTS));
+    let tasks = reachable_tasks(state, service, &node);
     let of_tasks = slots(state, service, spec, &tasks).into_iter();
     of_tasks
         .flat_map(|slot| slot.hostnames)
@@ -240,7 +243,7 @@ struct ReplicaNames<'a> {
 
 impl<'a> ReplicaNames<'a> {
     fn new<'spec: 'a>(
-        client: &ServiceSpec,
+        client: &'a ServiceSpec,
         members: &[(&Service, &'spec ServiceSpec)],
         cache: &'a mut HostnameCache<'spec>,
     ) -> Self {
@@ -265,6 +268,11 @@ impl<'a> ReplicaNames<'a> {
             names
                 .services
                 .insert((spec.name.replace('_', "-"), spec.name.as_str()));
+        }
+        for upstream in &client.upstreams {
+            names
+                .services
+                .insert((upstream.service.replace('_', "-"), upstream.service.as_str()));
         }
         names
     }
@@ -390,11 +398,13 @@ fn hostnames(spec: &ServiceSpec, values: &TemplateValues<'_>) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{Egress, TaskState};
+    use bulkhead_proto::wire::{Egress, TaskState, Upstream};
     use bulkhead_raft::state::create;
 
     use super::*;
-    use crate::workers::endpoints::testing::{commit, node, task};
+    use crate::workers::endpoints::testing::{self, commit, node, task};
+
+    const NODE: NodeId = NodeId::from_bytes([1; 16]);
 
     fn aliases<'a>(
         state: &State,
@@ -402,7 +412,7 @@ mod tests {
         members: &[(&Service, &'a ServiceSpec)],
         cache: &mut HostnameCache<'a>,
     ) -> Vec<Vec<String>> {
-        let contested = contested_names(state, client, members, &mut ClaimedHostnames::new());
+        let contested = contested_names(state, NODE, client, members, &mut ClaimedHostnames::new());
         super::aliases(state, client, members, &contested, cache)
     }
 
@@ -536,7 +546,7 @@ mod tests {
             let members = [&intruder, &client, &api, &auth].map(|spec| (&service, spec));
             let names = aliases(&state, &client, &members, &mut HostnameCache::new());
             assert_eq!(names[0], ["unclaimed", "x.aaa"]);
-            let contested = contested_names(&state, &client, &members, &mut ClaimedHostnames::new());
+            let contested = contested_names(&state, NODE, &client, &members, &mut ClaimedHostnames::new());
             let slots = [SlotNames {
                 hostnames: vec![hostname.to_owned()],
                 ..Default::default()
@@ -544,6 +554,37 @@ mod tests {
             let hidden = hidden_hostnames(&state, &client, &intruder, &slots, &contested);
             assert_eq!(hidden == [hostname], is_hidden, "{hostname}");
         }
+    }
+
+    #[test]
+    fn host_name_of_a_task_of_an_older_version_is_contested_too() {
+        let (client, victim) = (member("edge", "proxy", "", &[]), member("shop", "a", "auth", &[]));
+        let newest = member("aaa", "x", "", &[]);
+        for task_state in [TaskState::Starting, TaskState::Running] {
+            let mut intruder = testing::service(11, "aaa_x", &[], &[]);
+            intruder.versions[0].spec.as_mut().expect("one").hostname = "auth".into();
+            let mut state = State::default();
+            let changes = vec![create(node(1)), create(intruder.clone()), create(task(21, 11, 1, task_state))];
+            commit(&mut state, changes);
+            let other = Service::default();
+            let members = [(&intruder, &newest), (&other, &client), (&other, &victim)];
+            let contested = contested_names(&state, NODE, &client, &members, &mut ClaimedHostnames::new());
+            assert_eq!(Vec::from_iter(contested), ["auth"], "{task_state:?}");
+        }
+    }
+
+    #[test]
+    fn alias_in_another_stack_cannot_take_the_name_of_a_slot_of_a_declared_upstream() {
+        let mut client = member("edge", "proxy", "", &[]);
+        client.upstreams = vec![Upstream {
+            service: "shop_db".into(),
+            ..Default::default()
+        }];
+        let intruder = member("aaa", "x", "", &["shop-db-1", "unclaimed"]);
+        let service = Service::default();
+        let members = [&intruder, &client].map(|spec| (&service, spec));
+        let names = aliases(&State::default(), &client, &members, &mut HostnameCache::new());
+        assert_eq!(names[0], ["unclaimed", "x.aaa"]);
     }
 
     #[test]

@@ -67,7 +67,7 @@ pub(crate) fn services_for_node(node_tasks: &NodeTasks<'_>) -> UpstreamServices 
             .filter_map(|upstream| service_by_name(state, &upstream.service));
         let declared = declared.filter(|(_, upstream_spec)| may_connect(local, upstream_spec));
         let declared = declared.map(|(upstream, upstream_spec)| (upstream, upstream_spec, Vec::new()));
-        let contested = dns_names::contested_names(state, local, &members, &mut claimed_hostnames);
+        let contested = dns_names::contested_names(state, node, local, &members, &mut claimed_hostnames);
         let aliases = dns_names::aliases(state, local, &members, &contested, &mut hostnames)
             .into_iter()
             .zip(members);
@@ -167,7 +167,7 @@ pub(super) fn service_by_name<'a>(state: &'a State, name: &str) -> Option<(&'a S
 
 /// Returns the tasks of a service to which a node's tasks may connect: the serving ones, followed by the starting
 /// ones. The members of a quorum must reach each other before any of them is healthy.
-fn reachable_tasks<'a>(state: &'a State, service: &'a Service, node: &'a NodeId) -> Vec<&'a Task> {
+pub(super) fn reachable_tasks<'a>(state: &'a State, service: &'a Service, node: &'a NodeId) -> Vec<&'a Task> {
     let scan = || scan_tasks(state, service, node.as_bytes());
     let serving = scan().filter(|task| task.is_serving());
     let starting = scan().filter(|task| task.is_starting());
