@@ -12,6 +12,7 @@ mod heartbeats;
 mod host_ports;
 pub(crate) mod liveness;
 mod log_memory;
+mod lost_access;
 pub mod node_tasks;
 pub(crate) mod ownership;
 pub(crate) mod published;

@@ -74,8 +74,14 @@ pub(super) fn contested_names<'a>(
 /// Returns the host names that a service's spec sets, and all that `node` receives for its tasks. A task can have
 /// the host name of an older version.
 fn claimed_hostnames(state: &State, node: NodeId, service: &Service, spec: &ServiceSpec) -> BTreeSet<String> {
-    let versions = service.versions.iter().filter_map(|version| version.spec.as_ref());
-    if versions.chain([spec]).all(|spec| spec.hostname.is_empty() && spec.domainname.is_empty()) {
+    let versions = service
+        .versions
+        .iter()
+        .filter_map(|version| version.spec.as_ref());
+    if versions
+        .chain([spec])
+        .all(|spec| spec.hostname.is_empty() && spec.domainname.is_empty())
+    {
         return BTreeSet::new();
     }
     let tasks = reachable_tasks(state, service, &node);
@@ -564,7 +570,11 @@ mod tests {
             let mut intruder = testing::service(11, "aaa_x", &[], &[]);
             intruder.versions[0].spec.as_mut().expect("one").hostname = "auth".into();
             let mut state = State::default();
-            let changes = vec![create(node(1)), create(intruder.clone()), create(task(21, 11, 1, task_state))];
+            let changes = vec![
+                create(node(1)),
+                create(intruder.clone()),
+                create(task(21, 11, 1, task_state)),
+            ];
             commit(&mut state, changes);
             let other = Service::default();
             let members = [(&intruder, &newest), (&other, &client), (&other, &victim)];

@@ -13,12 +13,13 @@ use bulkhead_proto::policy::{InboundPolicy, PortAccess};
 use bulkhead_proto::slot::ReplicaSlotKey;
 use bulkhead_proto::spec::InboundSpec;
 use bulkhead_proto::wire::{
-    AddressLease, Kind, Node, Service, ServiceAliases, ServiceEndpoints, ServiceSpec, Task, TaskEndpoint,
-    TaskKey, TaskState, UpstreamCheck, UpstreamServices,
+    AddressLease, Kind, Network, Node, Service, ServiceAliases, ServiceEndpoints, ServiceSpec, Task,
+    TaskEndpoint, TaskKey, TaskState, UpstreamCheck, UpstreamServices,
 };
 use bulkhead_proto::{NodeId, TaskId, limits, policy};
 use bulkhead_raft::state::{ChangedObject, ObjectKey, State, StateObject as _, current_spec};
 
+use super::lost_access::has_consent;
 use super::node_tasks::NodeTasks;
 use super::stack_shares::routed_members;
 use super::{declared_ports, dns_names, host_ports, ownership};
@@ -131,15 +132,20 @@ pub(crate) fn may_connect(client: &ServiceSpec, upstream: &ServiceSpec) -> bool 
     policy::callers(upstream).any(|name| name == client.name) || policy::share_network(client, upstream)
 }
 
-/// Returns the services on the networks of `spec`, without duplicates. They include the service itself.
+/// Returns the services on the networks of `spec`, without duplicates. They include the service itself. A network that
+/// was withdrawn from a stack connects none of that stack's services, although their specs still name it.
 fn network_members<'a>(
     state: &'a State,
     spec: &'a ServiceSpec,
 ) -> impl Iterator<Item = (&'a Service, &'a ServiceSpec)> {
     let networks = spec.networks.iter();
     let keys = networks.filter_map(|network| ObjectKey::parse(Kind::Network, &network.network_id));
-    let services = keys.flat_map(|key| state.users::<Service>(key));
-    let members = services.filter_map(|service| Some((service, current_spec(service)?)));
+    let keys = keys.filter(|key| has_consent(state, *key, &spec.stack));
+    let members = keys.flat_map(|key| {
+        let services = state.users::<Service>(key);
+        let members = services.filter_map(|service| Some((service, current_spec(service)?)));
+        members.filter(move |(_, member)| has_consent(state, key, &member.stack))
+    });
     let members: BTreeMap<&str, _> = members.map(|member| (&*member.1.name, member)).collect();
     members.into_values()
 }
@@ -292,6 +298,12 @@ pub(crate) fn task_changed<'a>(
 /// Returns the names of the services whose workers need new routing data or a new restart policy after a state change.
 /// If a service's endpoints or inbound rules change, the services that connect to it are included.
 pub(crate) fn affected_services<'a>(state: &'a State, difference: &ChangedObject<'a>) -> Vec<&'a str> {
+    if let Some((Some(old), Some(new))) = difference.of::<Network>()
+        && old.shared_with != new.shared_with
+    {
+        let members = state.users_of::<Service>(new).filter_map(current_spec);
+        return members.map(|spec| &*spec.name).collect();
+    }
     let mut upstreams = Vec::from_iter(
         task_changed(state, difference, Task::is_serving)
             .or_else(|| task_changed(state, difference, Task::is_starting)),

@@ -11,8 +11,8 @@ use bulkhead_platform::fair_share::{BudgetLease, SharedBudget};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{
-    Cluster, HasSessionRequest, Kind, LogRequest, LogUp, Managers, Node, Published, Task, TrustFile, Volume,
-    session_down::Message as Down,
+    Cluster, Grant, HasSessionRequest, Kind, LogRequest, LogUp, Managers, Node, Published, Task, TrustFile,
+    Volume, session_down::Message as Down,
 };
 use bulkhead_proto::{Code, KeyId, NodeId, TaskId};
 use bulkhead_raft::RaftReplica;
@@ -365,10 +365,10 @@ impl WorkerSessionTable {
             affected.extend(super::declared_ports::affected_services(state, &difference));
             published_cache.observe(state, &difference);
         }
-        if differences
-            .iter()
-            .any(|difference| difference.of::<TrustFile>().is_some())
-        {
+        let affects_all = |difference: &ChangedObject<'_>| {
+            difference.of::<TrustFile>().is_some() || matches!(difference.of::<Grant>(), Some((_, None)))
+        };
+        if differences.iter().any(affects_all) {
             open.keys().for_each(wake);
         } else {
             endpoints::nodes_of(state, &affected).iter().for_each(wake);
@@ -414,8 +414,10 @@ fn affected_workers<'a>(difference: &ChangedObject<'a>) -> Vec<&'a [u8]> {
             (old, new) => old.into_iter().chain(new).map(|task| &task.node_id[..]).collect(),
         };
     }
-    if let Some((_, Some(volume))) = difference.of::<Volume>() {
-        return Vec::from_iter(volume.removing.then_some(&volume.node_id[..])); // the node must delete the volume
+    if let Some((old, Some(volume))) = difference.of::<Volume>() {
+        // The node must delete the volume, or may have to kill a task that has lost it.
+        let is_affected = volume.removing || old.is_some_and(|old| old.shared_with != volume.shared_with);
+        return Vec::from_iter(is_affected.then_some(&volume.node_id[..]));
     }
     // The node's current session may have changed.
     let node = difference.of::<Node>().and_then(|(old, new)| new.or(old));

@@ -294,6 +294,11 @@ fn plan_launched_task(
     }
     if stop {
         plan.actions.push(AgentAction::Stop(status.task.clone()));
+        match assignment.kill_at_ms {
+            Some(at_ms) if at_ms > agent_state.now_ms => plan.wake_at(at_ms),
+            Some(_) => plan.actions.push(AgentAction::Kill(status.task.clone())),
+            None => {}
+        }
     }
 }
 

@@ -187,6 +187,25 @@ fn worker_kills_no_task_until_it_has_received_its_first_assignments() {
 }
 
 #[test]
+fn stopping_task_is_killed_at_the_time_that_the_managers_set() {
+    let mut task = wire_task(1, Wanted::Shutdown);
+    task.kill_at = 500;
+    let mut agent_state =
+        AgentState::default()
+            .with_observed(1, State::Running)
+            .launched(1, 1, TaskState::Running);
+    agent_state
+        .assignments
+        .apply(complete(1, vec![task]))
+        .expect("assignments");
+    agent_state.in_flight.insert(AgentAction::Stop(launch(1)));
+    let waiting = agent_state.plan();
+    assert_eq!((waiting.actions, waiting.wake_at_ms), (vec![], Some(500)));
+    agent_state.now_ms = 500;
+    assert_eq!(agent_state.plan().actions, [AgentAction::Kill(launch(1))]);
+}
+
+#[test]
 fn task_stop_is_requested_once_and_the_resulting_exit_is_not_a_failure() {
     let mut agent_state = AgentState::with(&[(1, Wanted::Shutdown)])
         .ready()

@@ -1,0 +1,152 @@
+//! Decides when a stopping task is killed because it has lost the right to something that it still holds.
+//!
+//! A deployer chooses the stop grace period of its tasks, which can be a day. It must not delay the withdrawal of a
+//! network or a volume, or the removal of a grant.
+
+use bulkhead_platform::environment::millis;
+use bulkhead_proto::wire::{DesiredState, Grant, Kind, Task};
+use bulkhead_proto::{grant, limits};
+use bulkhead_raft::state::{ObjectKey, State};
+
+use crate::queries;
+
+/// Returns whether the object exists, and is not private to another stack than `stack`.
+pub(super) fn has_consent(state: &State, key: ObjectKey, stack: &str) -> bool {
+    let object = state
+        .unrestricted()
+        .get(key)
+        .and_then(|stored| stored.object.as_ref());
+    object.is_some_and(|object| !object.is_withheld_from(stack))
+}
+
+/// Returns the time at which the worker must kill `task`, or `None` if the task gets its whole stop grace period.
+pub(super) fn kill_at(state: &State, task: &Task) -> Option<i64> {
+    if !task.is_live() || task.desired() < DesiredState::Shutdown {
+        return None;
+    }
+    let spec = queries::spec_of(state, task)?;
+    if u128::from(spec.stop_grace_ms) <= limits::STOP_GRACE.as_millis() {
+        return None;
+    }
+    let networks = queries::newest_spec_of(state, task)?.networks.iter();
+    let networks = networks.filter_map(|network| ObjectKey::parse(Kind::Network, &network.network_id));
+    let volumes = task
+        .volumes
+        .iter()
+        .filter_map(|id| ObjectKey::parse(Kind::Volume, id));
+    let is_withdrawn = networks
+        .chain(volumes)
+        .any(|key| !has_consent(state, key, &spec.stack));
+    let is_for_node = |grant: &&Grant| grant.node_id.is_empty() || grant.node_id == task.node_id;
+    let grants = Vec::from_iter(state.all::<Grant>().filter(is_for_node));
+    (is_withdrawn || grant::missing(&grants, spec).is_some())
+        .then(|| task.desired_since.saturating_add(millis(limits::STOP_GRACE)))
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::NodeId;
+    use bulkhead_proto::wire::{Network, NetworkMember, TaskState, Volume};
+    use bulkhead_raft::state::{create, replace};
+
+    use super::*;
+    use crate::workers::endpoints::testing::{commit, node, service, task};
+    use crate::workers::endpoints::{affected_services, services_for_node};
+    use crate::workers::node_tasks::NodeTasks;
+
+    fn network(shared_with: &[&str]) -> Network {
+        Network {
+            id: vec![31; 16],
+            name: "shop_front".into(),
+            stack: "shop".into(),
+            shared_with: shared_with.iter().map(|stack| (*stack).to_owned()).collect(),
+            ..Default::default()
+        }
+    }
+
+    fn volume(shared_with: &[&str]) -> Volume {
+        Volume {
+            id: vec![32; 16],
+            name: "shop_data".into(),
+            stack: "shop".into(),
+            shared_with: shared_with.iter().map(|stack| (*stack).to_owned()).collect(),
+            ..Default::default()
+        }
+    }
+
+    fn stopping_task() -> Task {
+        Task {
+            desired: DesiredState::Shutdown.into(),
+            desired_since: 1_000,
+            ..task(22, 12, 1, TaskState::Running)
+        }
+    }
+
+    /// `shop` shares a network and a volume with `blog`, whose task is stopping.
+    fn fixture(blog_has_host_network: bool) -> State {
+        let member = |n: u8, stack: &str, host_network: bool| {
+            let mut service = service(n, &format!("{stack}_web"), &[], &[]);
+            let spec = service.versions[0].spec.as_mut().expect("one");
+            spec.stack = stack.into();
+            spec.stop_grace_ms = 3_600_000;
+            spec.host_network = host_network;
+            spec.networks = vec![NetworkMember {
+                network_id: vec![31; 16],
+                ..Default::default()
+            }];
+            service
+        };
+        let mut state = State::default();
+        let changes = vec![
+            create(node(1)),
+            create(network(&["blog"])),
+            create(volume(&["blog"])),
+            create(member(11, "shop", false)),
+            create(member(12, "blog", blog_has_host_network)),
+            create(task(21, 11, 1, TaskState::Running)),
+            create(stopping_task()),
+        ];
+        commit(&mut state, changes);
+        state
+    }
+
+    #[test]
+    fn long_stop_grace_period_does_not_delay_a_withdrawal_or_the_removal_of_a_grant() {
+        let stopping = Task {
+            volumes: vec![vec![32; 16]],
+            ..stopping_task()
+        };
+        assert_eq!(kill_at(&fixture(false), &stopping), None);
+        assert_eq!(
+            kill_at(&fixture(true), &stopping),
+            Some(11_000),
+            "it has no grant"
+        );
+        for withdrawal in [replace(network(&[])), replace(volume(&[]))] {
+            let mut state = fixture(false);
+            commit(&mut state, vec![withdrawal]);
+            assert_eq!(kill_at(&state, &stopping), Some(11_000));
+        }
+    }
+
+    #[test]
+    fn withdrawn_network_no_longer_connects_the_services_of_that_stack() {
+        let clients_of_shop = |state: &State| {
+            let sent = services_for_node(&NodeTasks::read(state, NodeId::from_bytes([1; 16])));
+            let shop = sent.services.into_iter().find(|entry| entry.name == "shop_web");
+            let shop = shop.expect("the service has a task on the node");
+            [shop.allow_from.join(","), shop.local_sources.join(",")]
+        };
+        let before = fixture(false);
+        assert_eq!(
+            clients_of_shop(&before),
+            ["blog_web,shop_web", "shop_web,blog_web"]
+        );
+        let mut after = before.clone();
+        commit(&mut after, vec![replace(network(&[]))]);
+        assert_eq!(clients_of_shop(&after), ["shop_web", "shop_web"]);
+        let differences = after.since_of_kinds(&before, |kind| kind == Kind::Network);
+        let affected = differences.flat_map(|difference| affected_services(&after, &difference));
+        assert_eq!(Vec::from_iter(affected), ["shop_web", "blog_web"]);
+    }
+}
