@@ -5,6 +5,7 @@
 //! such a digest is signed only if a person confirms it.
 
 mod configs;
+mod shared_image;
 mod stack_key;
 #[cfg(test)]
 mod tests;
@@ -200,7 +201,8 @@ impl ServiceDefinitionSigner {
             return Ok(DigestOrigin::Reported);
         };
         let (_, target, _) = image_targets(image, &DigestOrigin::Reported)?.swap_remove(0);
-        if self.signs_definitions() && image.stack != spec.stack {
+        let could_displace_own = self.signs_definitions() && image.stack != spec.stack;
+        if could_displace_own {
             let own = Box::pin(self.own_digests(spec)).await?;
             if displaces_own_image(&own, target.digest) {
                 return Ok(DigestOrigin::Reported);
@@ -215,7 +217,11 @@ impl ServiceDefinitionSigner {
         }
         // The managers can sign the tags of a publisher's repositories.
         let is_for_key_holders = !has_publisher(self.session.policy(), &spec.image_name);
-        if is_for_key_holders && Box::pin(self.vouches_for(spec, &tag_path, target)).await? {
+        if is_for_key_holders
+            && Box::pin(self.vouches_for(spec, &tag_path, target)).await?
+            && (!could_displace_own
+                || Box::pin(shared_image::may_vouch(&mut self.session, spec, target.digest)).await?)
+        {
             return Ok(DigestOrigin::Verified("signed before under this tag"));
         }
         Ok(DigestOrigin::Reported)
