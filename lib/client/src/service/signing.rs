@@ -153,8 +153,7 @@ impl ServiceDefinitionSigner {
                 Some(_) => origin,
                 None => DigestOrigin::Reported,
             };
-            self.targets
-                .extend(requested_image_targets(&spec.image_name, &image, &origin)?);
+            self.targets.extend(service_image_targets(spec, &image, &origin)?);
         }
         // A valid signature does not say that the image is the one with this name. That needs a signature of its own.
         let is_signed_by_others = is_signed_unseen
@@ -473,6 +472,20 @@ impl ServiceDefinitionSigner {
     pub async fn sign(&mut self, frontend: &mut dyn Frontend, stack: &str) -> Result<(), ClientError> {
         Box::pin(self.session.sign_targets(frontend, stack, &self.targets)).await
     }
+}
+
+/// Returns the targets to sign for the image of `spec`. A digest from a build, a lock file or the image's name says what the
+/// tag means for this stack only. A manager chooses the owner of `image`, so the tag of another owner is left alone.
+fn service_image_targets(
+    spec: &ServiceSpec,
+    image: &Image,
+    origin: &DigestOrigin,
+) -> Result<Vec<TargetToSign>, ClientError> {
+    let mut targets = requested_image_targets(&spec.image_name, image, origin)?;
+    if *origin == DigestOrigin::LOCAL && image.stack != spec.stack {
+        targets.truncate(1);
+    }
+    Ok(targets)
 }
 
 /// Returns whether a cluster-wide image with `digest` would take the place of a stack's image with one of the digests `own`.

@@ -87,6 +87,9 @@ mod tests {
         assert_eq!(check(&files, UNUSED_TAG, b"shared"), Ok(true));
         files.0.remove(role::CLUSTER);
         let withheld = check(&files, OWN_TAG, b"shared");
-        assert!(matches!(withheld, Err(TrustError::Missing { .. })), "{withheld:?}");
+        assert!(
+            matches!(withheld, Err(TrustError::Missing { .. })),
+            "{withheld:?}"
+        );
     }
 }

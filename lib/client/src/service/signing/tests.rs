@@ -185,3 +185,29 @@ fn cluster_wide_image_does_not_take_the_place_of_the_image_of_a_stack() {
     assert!(!displaces_own_image(&[], shared));
     assert!(!displaces_own_image(&[own, shared], shared));
 }
+
+#[test]
+fn image_that_a_stack_builds_or_pins_does_not_move_a_cluster_wide_tag() {
+    let uploaded = DigestOrigin::Verified("uploaded from this machine");
+    for (stack, owner, origin, signs_tag) in [
+        ("shop", "shop", DigestOrigin::LOCAL, true),
+        ("", "", DigestOrigin::LOCAL, true),
+        ("shop", "", uploaded, true),
+        ("shop", "", DigestOrigin::LOCAL, false),
+    ] {
+        let spec = ServiceSpec {
+            stack: stack.into(),
+            image_name: "web:1".into(),
+            ..ServiceSpec::default()
+        };
+        let image = Image {
+            name: "web:1".into(),
+            stack: owner.into(),
+            manifest_digest: vec![1; 32],
+            ..Image::default()
+        };
+        let targets = service_image_targets(&spec, &image, &origin).expect("a valid image");
+        let has_tag = targets.iter().any(|(path, ..)| path.ends_with("/1"));
+        assert_eq!(has_tag, signs_tag, "{stack} {owner} {origin}");
+    }
+}
