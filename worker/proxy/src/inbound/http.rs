@@ -19,7 +19,7 @@ use bulkhead_proto::policy::{self, PortAccess};
 use bulkhead_proto::text;
 use bytes::Bytes;
 use futures::FutureExt as _;
-use futures::future::{BoxFuture, Shared};
+use futures::future::{BoxFuture, FusedFuture as _, Shared};
 use http::header::{CONNECTION, CONTENT_LENGTH, HOST, TRANSFER_ENCODING, UPGRADE};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
 use http_body_util::combinators::UnsyncBoxBody;
@@ -58,6 +58,7 @@ const DETECT_BYTES: usize = 24;
 const HTTP2_PREFIX: &[u8] = b"PRI";
 
 type ProxyRequest = Request<MeteredBody<Incoming>>;
+type AllowedRequestBody = AuthorizedHttpBody<MeteredBody<Incoming>>;
 type ProxyResponse = Response<UnsyncBoxBody<Bytes, io::Error>>;
 
 /// A failure to forward a request. The client sees what it would see on a direct connection to the
@@ -324,13 +325,19 @@ impl HttpProxy {
         }
         let authorizer = self.authorizer.clone();
         let open = self.authorizer.stats.record_allowed(edge, listed);
-        let mut forbidden: Revocation = Box::pin(async move {
+        let revoked = async move {
             let _open = open;
             authorizer
                 .request_revoked(check, method.as_str(), &resource)
                 .await;
-        });
+        };
+        let mut forbidden: Revocation = revoked.boxed().shared();
         let from_client = hyper::upgrade::on(&mut request);
+        // The request's body can outlive the response, and a response that the client does not read is not polled.
+        let request = request.map(|body| AuthorizedHttpBody {
+            body,
+            forbidden: forbidden.clone(),
+        });
         let started = tokio::time::Instant::now();
         let response = tokio::select! {
             biased;
@@ -348,13 +355,13 @@ impl HttpProxy {
             *lock(&self.upgraded) = Some(Box::pin(proxy_upgraded(ends, forbidden)));
             return Ok(response.map(|body| body.map_err(io::Error::other).boxed_unsync()));
         }
-        Ok(response.map(|body| AuthorizedHttpResponseBody { body, forbidden }.boxed_unsync()))
+        Ok(response.map(|body| AuthorizedHttpBody { body, forbidden }.boxed_unsync()))
     }
 
     /// Sends an allowed request to the application.
     async fn send(
         &self,
-        request: ProxyRequest,
+        request: Request<AllowedRequestBody>,
         wants_upgrade: bool,
     ) -> Result<Response<Incoming>, ForwardError> {
         lock(&self.unused_permit).take();
@@ -503,8 +510,8 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Cancell
 
 enum UpstreamRequestSender {
     /// Sends requests one at a time, in order.
-    Http1(tokio::sync::Mutex<http1::SendRequest<MeteredBody<Incoming>>>),
-    Http2(http2::SendRequest<MeteredBody<Incoming>>),
+    Http1(tokio::sync::Mutex<http1::SendRequest<AllowedRequestBody>>),
+    Http2(http2::SendRequest<AllowedRequestBody>),
 }
 
 impl UpstreamConnection {
@@ -583,7 +590,7 @@ impl UpstreamConnection {
 
     async fn send(
         &self,
-        mut request: ProxyRequest,
+        mut request: Request<AllowedRequestBody>,
         wants_upgrade: bool,
     ) -> Result<Response<Incoming>, ForwardError> {
         match &self.sender {
@@ -618,22 +625,22 @@ impl UpstreamConnection {
     }
 }
 
-/// A future that completes when the policy no longer allows an HTTP request. The request counts as open while this
-/// future exists.
-type Revocation = BoxFuture<'static, ()>;
+/// A future that completes when the policy no longer allows an HTTP request. The request counts as open while a
+/// clone of this future exists.
+type Revocation = Shared<BoxFuture<'static, ()>>;
 
-/// A response body that fails as soon as its request is no longer allowed.
-struct AuthorizedHttpResponseBody {
-    body: Incoming,
+/// The body of a request or of its response, which fails as soon as the request is no longer allowed.
+struct AuthorizedHttpBody<B> {
+    body: B,
     forbidden: Revocation,
 }
 
-impl Body for AuthorizedHttpResponseBody {
+impl<B: Body<Data = Bytes, Error = hyper::Error> + Unpin> Body for AuthorizedHttpBody<B> {
     type Data = Bytes;
     type Error = io::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        if self.forbidden.as_mut().poll(cx).is_ready() {
+        if self.forbidden.is_terminated() || self.forbidden.poll_unpin(cx).is_ready() {
             return Poll::Ready(Some(Err(io::ErrorKind::PermissionDenied.into())));
         }
         Pin::new(&mut self.body).poll_frame(cx).map_err(io::Error::other)

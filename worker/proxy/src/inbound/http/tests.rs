@@ -343,6 +343,37 @@ async fn revoked_permission_aborts_streaming_response() {
 }
 
 #[tokio::test]
+async fn revoked_permission_aborts_a_request_body_that_outlives_its_response() {
+    /// Returns whether the application receives `text` before its connection closes.
+    async fn receives(application: &mut TcpStream, text: &str) -> bool {
+        let mut received = Vec::new();
+        while !String::from_utf8_lossy(&received).contains(text) {
+            if application.read_buf(&mut received).await.unwrap_or(0) == 0 {
+                return false;
+            }
+        }
+        true
+    }
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let mut fixture = HttpProxyFixture::new(listener.local_addr().expect("an address"), false).await;
+    let (mut application, _) = listener.accept().await.expect("a connection");
+    fixture
+        .send("POST /public/events HTTP/1.1\r\nhost: api\r\ntransfer-encoding: chunked\r\n\r\n5\r\nfirst\r\n")
+        .await;
+    assert!(receives(&mut application, "first").await);
+    application
+        .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n")
+        .await
+        .expect("the write succeeds");
+    fixture.read_until("\r\n\r\n").await;
+    fixture.send("6\r\nsecond\r\n").await;
+    assert!(receives(&mut application, "second").await);
+    fixture.table.send_replace(Arc::default());
+    fixture.send("5\r\nthird\r\n").await;
+    assert!(!receives(&mut application, "third").await);
+}
+
+#[tokio::test]
 async fn websocket_upgrade_is_forwarded_and_h2c_is_stripped() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address");
