@@ -4,7 +4,7 @@
 //! network or a volume, or the removal of a grant.
 
 use bulkhead_platform::environment::millis;
-use bulkhead_proto::wire::{DesiredState, Grant, Kind, Task};
+use bulkhead_proto::wire::{DesiredState, Grant, Kind, Task, TaskState};
 use bulkhead_proto::{grant, limits};
 use bulkhead_raft::state::{ObjectKey, State};
 
@@ -21,7 +21,9 @@ pub(super) fn has_consent(state: &State, key: ObjectKey, stack: &str) -> bool {
 
 /// Returns the time at which the worker must kill `task`, or `None` if the task gets its whole stop grace period.
 pub(super) fn kill_at(state: &State, task: &Task) -> Option<i64> {
-    if !task.is_live() || task.desired() < DesiredState::Shutdown {
+    // A lost task may still run, and its worker starts the grace period only when it reconnects.
+    let may_run = task.is_live() || task.state() == TaskState::Lost;
+    if !may_run || task.desired() < DesiredState::Shutdown {
         return None;
     }
     let spec = queries::spec_of(state, task)?;
@@ -46,7 +48,7 @@ pub(super) fn kill_at(state: &State, task: &Task) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::NodeId;
-    use bulkhead_proto::wire::{Network, NetworkMember, TaskState, Volume};
+    use bulkhead_proto::wire::{Network, NetworkMember, Service, Volume};
     use bulkhead_raft::state::{create, replace};
 
     use super::*;
@@ -116,7 +118,12 @@ mod tests {
             volumes: vec![vec![32; 16]],
             ..stopping_task()
         };
+        let lost = Task {
+            status: task(22, 12, 1, TaskState::Lost).status,
+            ..stopping.clone()
+        };
         assert_eq!(kill_at(&fixture(false), &stopping), None);
+        assert_eq!(kill_at(&fixture(false), &lost), None);
         assert_eq!(
             kill_at(&fixture(true), &stopping),
             Some(11_000),
@@ -126,7 +133,28 @@ mod tests {
             let mut state = fixture(false);
             commit(&mut state, vec![withdrawal]);
             assert_eq!(kill_at(&state, &stopping), Some(11_000));
+            assert_eq!(kill_at(&state, &lost), Some(11_000));
         }
+    }
+
+    #[test]
+    fn task_keeps_its_stop_grace_period_if_its_service_is_removed_or_leaves_a_network() {
+        let stopping = Task {
+            volumes: vec![vec![32; 16]],
+            ..stopping_task()
+        };
+        let mut state = fixture(false);
+        let mut blog = state.by_id::<Service>(&[12; 16]).expect("the service").clone();
+        blog.removing = true;
+        commit(&mut state, vec![replace(blog.clone())]);
+        assert_eq!(kill_at(&state, &stopping), None);
+        let mut newest = blog.versions[0].clone();
+        newest.number = 2;
+        newest.spec.as_mut().expect("one").networks.clear();
+        blog.versions.push(newest);
+        blog.removing = false;
+        commit(&mut state, vec![replace(blog), replace(network(&[]))]);
+        assert_eq!(kill_at(&state, &stopping), None);
     }
 
     #[test]
