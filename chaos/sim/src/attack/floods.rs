@@ -178,10 +178,10 @@ pub(super) async fn unread_responses(fixture: &mut AttackFixture) -> AttackResul
 /// them at the proxy's expense.
 pub(super) async fn unread_sockets(fixture: &mut AttackFixture) -> AttackResult {
     const PORT: u16 = 18_084;
-    /// The proxy's estimates for this many connections fit into its budget, but their send buffers exceed its limit.
-    const CONNECTIONS: u8 = 128;
-    /// An emulated CPU needs minutes to forward as much data as the budget holds.
-    const FILL_TIMEOUT: Duration = Duration::from_secs(600);
+    /// The proxy's estimates for this many connections fit into its budget, but 170 KiB of buffers for each exceed it.
+    const CONNECTIONS: u16 = 384;
+    /// An emulated CPU is slow to forward as much data as the budget holds.
+    const FILL_TIMEOUT: Duration = Duration::from_secs(300);
     fixture.vault().await?;
     let worker = &mut fixture.cluster.workers[0];
     worker.stop().await?;
@@ -196,8 +196,8 @@ pub(super) async fn unread_sockets(fixture: &mut AttackFixture) -> AttackResult 
     let proxy = fixture.cluster.workers[0].pid_of("bulkhead-proxy")?;
     let mut flood = Vec::new();
     // Each address stays below the amount of unread data that has a deadline.
-    for host in 1..=CONNECTIONS {
-        let mut connection = connect_from(fixture, Ipv4Addr::new(127, 9, 9, host), PORT).await?;
+    for [high, low] in (1..=CONNECTIONS).map(u16::to_be_bytes) {
+        let mut connection = connect_from(fixture, Ipv4Addr::new(127, 9, high, low), PORT).await?;
         let _ = connection.write_all(&http2_requests(1)).await; // the proxy may have closed it already
         flood.push(connection);
     }
@@ -209,10 +209,11 @@ pub(super) async fn unread_sockets(fixture: &mut AttackFixture) -> AttackResult 
     {
         return Ok(AttackOutcome::Succeeded("the proxy kept all unread data".into()));
     }
-    // The connections would also be reset if the task had crashed.
-    let status = timeout(RESPONSE_TIMEOUT, http2_status(fixture, PORT, "/")).await;
+    // The connections would also be reset if the task had crashed. It is still busy with the remaining downloads.
+    let status = timeout(STEP_TIMEOUT, http2_status(fixture, PORT, "/")).await;
     if !matches!(status, Ok(Ok(200))) {
-        return Ok(AttackOutcome::Succeeded("the port served no other client".into()));
+        let reason = format!("the port served no other client: {status:?}");
+        return Ok(AttackOutcome::Succeeded(reason));
     }
     let outcome = check_other_service(fixture, true).await;
     if fixture.cluster.workers[0].pid_of("bulkhead-proxy").ok() != Some(proxy) {
