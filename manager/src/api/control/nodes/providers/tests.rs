@@ -489,6 +489,13 @@ async fn hostile_provider_cannot_flood_the_raft_log_or_the_audit_log() {
         tokens += u64::from(claim(&cluster.cloud).await.is_ok());
     }
     assert!((1..ATTEMPTS / 2).contains(&tokens), "{tokens}");
+    // The record of the repeated claims is written in the background.
+    wait_until(|| {
+        let state = replica.state();
+        let mut records = state.audit().records();
+        records.any(|record| record.detail == "claimed an instance again")
+    })
+    .await;
     let (index, records) = (replica.index(), replica.state().audit().head().sequence);
     for attempt in 0..ATTEMPTS {
         let flapping = report(NAME, MachineState::Running, |status| {
