@@ -220,12 +220,15 @@ fn copy_of_an_interrupted_deployment_is_provisional_until_the_next_one_is_commit
             .then_some(())
             .ok_or_else(|| cluster.ok("volume ls"))
     });
+    assert_eq!(expiries(), [true, true]);
     deployment
         .kill()
         .and_then(|()| deployment.wait())
         .expect("killed");
     kill(worker, Signal::SIGCONT).expect("it is paused");
-    assert_eq!(expiries(), [true, true]);
+    // The manager removes the copy only if its transfer had begun. Otherwise the copy expires with the volume.
+    let left = expiries();
+    assert!(matches!(left[..], [true] | [true, true]), "{left:?}");
 
     cluster.until_all_ready();
     cluster.ok("stack deploy -c shop.yml shop");
