@@ -23,7 +23,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 
 use self::attacker::{Attacker, OWN_VALUE};
-use self::cluster::{HOST, SHARED_NETWORK, TwoStackCluster, member, new_id, port, service};
+use self::cluster::{HOST, SHARED_NETWORK, TwoStackCluster, idle_members, member, new_id, port, service};
 use self::worker::{RunningTask, SimulatedWorker};
 
 const VICTIM: &str = "shop";
@@ -293,7 +293,9 @@ async fn attack(seed: u64) {
             .found
             .insert(Violation::LearnsAValue, "a response contains the secret".into());
     }
-    if let Err(status) = victim.deploy_stack(victim_stack()).await {
+    let mut grown = victim_stack();
+    grown.services.extend(idle_members(VICTIM, 16));
+    if let Err(status) = victim.deploy_stack(grown).await {
         observer
             .found
             .insert(Violation::BlocksADeployment, status.to_string());

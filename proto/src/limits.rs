@@ -359,7 +359,7 @@ pub const KEEP_IMAGES_FOREVER_MS: u64 = u64::MAX;
 /// Size of the log that a worker keeps per task, split over two files.
 pub const TASK_LOG_BYTES: u64 = 16 << 20;
 /// Maximum number of services in a network. Every node that runs one of these services receives the endpoints
-/// of all of them.
+/// of all of them. A full network still admits a few services of each stack that it is shared with.
 pub const MAX_NETWORK_SERVICES: usize = 256;
 /// Maximum size of a log line. Longer lines are split.
 pub const MAX_LOG_LINE_BYTES: usize = 1 << 20;

@@ -11,7 +11,7 @@ use prost::Message;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use super::cluster::{SHARED_NETWORK, member, new_id, port, service};
+use super::cluster::{SHARED_NETWORK, idle_members, member, new_id, port, service};
 use super::{ATTACKER, ATTACKER_PORT, COLLIDING_NAMES, NAMES, VICTIM};
 use crate::queries::id_text;
 
@@ -47,6 +47,8 @@ pub(super) enum Attack {
     Alias(&'static str),
     Hostname(&'static str),
     Publish(u16, PublishMode),
+    /// Adds as many services to the shared network as the manager accepts.
+    FillNetwork,
 }
 
 pub(super) struct Attacker {
@@ -81,7 +83,7 @@ impl Attacker {
 
     /// Returns every attack on the victim's objects and names, and on `ports`.
     pub(super) async fn attacks(&mut self, ports: &[u16]) -> Vec<Attack> {
-        let mut attacks = Vec::new();
+        let mut attacks = vec![Attack::FillNetwork];
         for kind in KINDS {
             let targets = self.targets(kind).await;
             assert!(!targets.is_empty(), "the victim has no {kind:?}");
@@ -168,6 +170,11 @@ impl Attacker {
             Attack::Alias(name) => spec.networks[0].aliases.push((*name).to_owned()),
             Attack::Hostname(name) => (*name).clone_into(&mut spec.hostname),
             Attack::Publish(number, mode) => spec.ports.push(port(*number, *mode)),
+            Attack::FillNetwork => {
+                for count in [128, 64, 32, 16, 8, 4, 2, 1] {
+                    self.deploy_all(idle_members(ATTACKER, count)).await;
+                }
+            }
         }
         if spec != self.spec && self.deploy(&spec).await {
             self.spec = spec;
@@ -287,10 +294,15 @@ impl Attacker {
 
     /// Returns whether the manager accepts the spec.
     async fn deploy(&mut self, spec: &ServiceSpec) -> bool {
+        self.deploy_all(vec![spec.clone()]).await
+    }
+
+    /// Returns whether the manager accepts the services. The stack keeps its other services.
+    async fn deploy_all(&mut self, services: Vec<ServiceSpec>) -> bool {
         let request = DeployStackRequest {
             request_id: new_id(),
             stack: ATTACKER.into(),
-            services: vec![spec.clone()],
+            services,
             ..Default::default()
         };
         let deployed = self.client.deploy_stack(request).await;

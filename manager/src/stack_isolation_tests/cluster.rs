@@ -50,6 +50,16 @@ pub(super) fn member(network: &str) -> NetworkMember {
     }
 }
 
+/// Returns `count` services without replicas in the shared network. Their names differ for each `count`.
+pub(super) fn idle_members(stack: &str, count: usize) -> Vec<ServiceSpec> {
+    let idle = |number: usize| ServiceSpec {
+        replicas: 0,
+        networks: vec![member(SHARED_NETWORK)],
+        ..service(stack, &format!("{stack}_idle{number}of{count}"))
+    };
+    (0..count).map(idle).collect()
+}
+
 pub(super) fn port(number: u16, mode: PublishMode) -> PublishedPort {
     PublishedPort {
         host: number.into(),

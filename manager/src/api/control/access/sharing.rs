@@ -11,6 +11,7 @@ use tonic::Status;
 use crate::api::control::change::PlannedTransaction;
 use crate::api::control::check;
 use crate::api::control::object::find_any;
+use crate::api::control::workloads::networks;
 use crate::ownership::{check_may_change, is_used_by, owner_stack, shared_with};
 
 /// Maximum number of stacks with which one object is shared.
@@ -42,6 +43,9 @@ pub(crate) fn share(
     let versions =
         all.filter(|version| stored_name(version) == Some(name) && owner_stack(state, version) == owner);
     check_is_shared(object, request)?;
+    if let Any::Network(network) = object {
+        networks::check_sharing(state, network, &stacks)?;
+    }
     let mut plan = PlannedTransaction::about(object.id());
     for version in versions.filter(|version| shared_with(version) != stacks) {
         let withdrawn = shared_with(version)

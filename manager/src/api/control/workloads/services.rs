@@ -133,7 +133,12 @@ fn resolve_one(
     let all = || state.unrestricted().services().filter_map(current_spec);
     let others = || all().filter(|other| other.name != requested.name);
     check_port_conflicts(state, others(), &spec, own_ports)?;
-    networks::check_capacity(others(), std::slice::from_ref(&spec))?;
+    let kept = state
+        .unrestricted()
+        .services()
+        .filter_map(crate::stack_limits::desired_spec);
+    let of_stack = kept.filter(|other| other.stack == spec.stack && other.name != spec.name);
+    networks::check_capacity(state, &spec.stack, of_stack.chain([&spec]))?;
     Ok(spec)
 }
 

@@ -291,8 +291,9 @@ fn plan_services<'a>(
         });
     }
     with.collect(super::networks::check_capacity(
-        other_stacks(state, &request.stack),
-        &specs,
+        state,
+        &request.stack,
+        specs.iter(),
     ))?;
     Ok((changes, written))
 }
