@@ -40,16 +40,20 @@ pub(super) type HostnameCache<'a> = BTreeMap<&'a str, Vec<String>>;
 pub(super) type ClaimedHostnames<'a> = BTreeMap<&'a str, BTreeSet<String>>;
 
 /// Returns the DNS names and host names that several stacks claim, among the network `members` and the upstreams of
-/// `client` on `node`.
+/// `client` on `node`. `task_upstreams` are the upstreams of its tasks there, which can have older versions.
 pub(super) fn contested_names<'a>(
     state: &'a State,
     node: NodeId,
     client: &ServiceSpec,
+    task_upstreams: &[&str],
     members: &[(&'a Service, &'a ServiceSpec)],
     cache: &mut ClaimedHostnames<'a>,
 ) -> BTreeSet<String> {
-    let declared = client.upstreams.iter();
-    let declared = declared.filter_map(|upstream| service_by_name(state, &upstream.service));
+    let newest = client.upstreams.iter().map(|upstream| upstream.service.as_str());
+    let declared: BTreeSet<&str> = newest.chain(task_upstreams.iter().copied()).collect();
+    let declared = declared
+        .into_iter()
+        .filter_map(|name| service_by_name(state, name));
     let mut peers = members.to_vec();
     peers.extend(declared.filter(|(_, spec)| may_connect(client, spec)));
     let mut contested = BTreeSet::new();
@@ -404,11 +408,13 @@ fn hostnames(spec: &ServiceSpec, values: &TemplateValues<'_>) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{Egress, TaskState, Upstream};
+    use bulkhead_proto::wire::{Egress, Network, ServiceVersion, TaskState, Upstream};
     use bulkhead_raft::state::create;
 
     use super::*;
+    use crate::workers::endpoints::services_for_node;
     use crate::workers::endpoints::testing::{self, commit, node, task};
+    use crate::workers::node_tasks::NodeTasks;
 
     const NODE: NodeId = NodeId::from_bytes([1; 16]);
 
@@ -418,7 +424,7 @@ mod tests {
         members: &[(&Service, &'a ServiceSpec)],
         cache: &mut HostnameCache<'a>,
     ) -> Vec<Vec<String>> {
-        let contested = contested_names(state, NODE, client, members, &mut ClaimedHostnames::new());
+        let contested = contested_names(state, NODE, client, &[], members, &mut ClaimedHostnames::new());
         super::aliases(state, client, members, &contested, cache)
     }
 
@@ -552,7 +558,8 @@ mod tests {
             let members = [&intruder, &client, &api, &auth].map(|spec| (&service, spec));
             let names = aliases(&state, &client, &members, &mut HostnameCache::new());
             assert_eq!(names[0], ["unclaimed", "x.aaa"]);
-            let contested = contested_names(&state, NODE, &client, &members, &mut ClaimedHostnames::new());
+            let contested =
+                contested_names(&state, NODE, &client, &[], &members, &mut ClaimedHostnames::new());
             let slots = [SlotNames {
                 hostnames: vec![hostname.to_owned()],
                 ..Default::default()
@@ -578,9 +585,58 @@ mod tests {
             commit(&mut state, changes);
             let other = Service::default();
             let members = [(&intruder, &newest), (&other, &client), (&other, &victim)];
-            let contested = contested_names(&state, NODE, &client, &members, &mut ClaimedHostnames::new());
+            let contested =
+                contested_names(&state, NODE, &client, &[], &members, &mut ClaimedHostnames::new());
             assert_eq!(Vec::from_iter(contested), ["auth"], "{task_state:?}");
         }
+    }
+
+    #[test]
+    fn upstream_that_only_an_older_version_of_the_client_declares_contests_names_too() {
+        let in_front = |mut spec: ServiceSpec| {
+            spec.networks[0].network_id = vec![31; 16];
+            spec
+        };
+        let stored = |id: u8, specs: Vec<ServiceSpec>| {
+            let version = |(number, spec): (u64, ServiceSpec)| ServiceVersion {
+                number,
+                spec: Some(spec),
+                created_at: 0,
+            };
+            create(Service {
+                id: vec![id; 16],
+                versions: (1..).zip(specs).map(version).collect(),
+                ..Default::default()
+            })
+        };
+        let newest = in_front(member("edge", "proxy", "", &[]));
+        let mut older = newest.clone();
+        older.upstreams.push(Upstream {
+            service: "shop_a".into(),
+            ..Default::default()
+        });
+        let victim = ServiceSpec {
+            allow_from: vec!["edge_proxy".into()],
+            networks: Vec::new(),
+            ..member("shop", "a", "auth", &[])
+        };
+        let front = Network {
+            id: vec![31; 16],
+            name: "front".into(),
+            ..Default::default()
+        };
+        let mut state = State::default();
+        let changes = vec![
+            create(node(1)),
+            create(front),
+            stored(11, vec![older, newest]),
+            stored(12, vec![victim]),
+            stored(13, vec![in_front(member("aaa", "x", "", &["auth"]))]),
+            create(task(21, 11, 1, TaskState::Running)),
+        ];
+        commit(&mut state, changes);
+        let sent = services_for_node(&NodeTasks::read(&state, NODE));
+        assert_eq!(sent.services[0].aliases[0].names, ["x.aaa"]);
     }
 
     #[test]

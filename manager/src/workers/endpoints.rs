@@ -46,12 +46,29 @@ pub(crate) fn services_for_node(node_tasks: &NodeTasks<'_>) -> UpstreamServices 
     let routed = routed_members(&clients, |client| network_members(state, client).collect());
     let mut hostnames = dns_names::HostnameCache::new();
     let mut claimed_hostnames = dns_names::ClaimedHostnames::new();
+    let mut task_upstreams: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+    for group in groups() {
+        let names = group
+            .spec
+            .upstreams
+            .iter()
+            .map(|upstream| upstream.service.as_str());
+        task_upstreams
+            .entry(&group.newest_spec.name)
+            .or_default()
+            .extend(names);
+    }
+    let mut contested = BTreeSet::new();
     let (mut seen_clients, mut seen_upstreams) = (BTreeSet::new(), BTreeSet::new());
     for (group, mut members) in groups().zip(routed) {
         let (spec, local) = (group.spec, group.newest_spec);
         // The groups of a service are adjacent, and differ only in the upstreams that they declare.
         let is_first_group = seen_clients.insert(local.name.as_str());
-        if !is_first_group {
+        if is_first_group {
+            let upstreams = &task_upstreams[local.name.as_str()];
+            contested =
+                dns_names::contested_names(state, node, local, upstreams, &members, &mut claimed_hostnames);
+        } else {
             members.clear();
         }
         if is_first_group && has_inbound_rules(local) {
@@ -68,7 +85,6 @@ pub(crate) fn services_for_node(node_tasks: &NodeTasks<'_>) -> UpstreamServices 
             .filter_map(|upstream| service_by_name(state, &upstream.service));
         let declared = declared.filter(|(_, upstream_spec)| may_connect(local, upstream_spec));
         let declared = declared.map(|(upstream, upstream_spec)| (upstream, upstream_spec, Vec::new()));
-        let contested = dns_names::contested_names(state, node, local, &members, &mut claimed_hostnames);
         let aliases = dns_names::aliases(state, local, &members, &contested, &mut hostnames)
             .into_iter()
             .zip(members);
