@@ -316,6 +316,47 @@ async fn attack(seed: u64) {
     assert_eq!(worker.proxy.publishers(ATTACKER_PORT), [own.id]);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replica_name_that_two_stacks_have_resolves_only_within_each_of_them() {
+    let mut cluster = Box::pin(TwoStackCluster::start()).await;
+    let mut deployer = cluster.client("deployer", &[(UserRole::Deployer, "")]).await;
+    for (stack, name, replicas) in [
+        ("shop", "shop_eu-db", 2),
+        ("shop-eu", "shop-eu_db", 1),
+        ("shop-eu", "shop-eu_web", 1),
+        ("blog", "blog_web", 1),
+    ] {
+        let spec = ServiceSpec {
+            replicas,
+            networks: vec![member(SHARED_NETWORK)],
+            ..service(stack, name)
+        };
+        let request = DeployStackRequest {
+            request_id: new_id(),
+            stack: stack.into(),
+            services: vec![spec],
+            ..Default::default()
+        };
+        deployer.deploy_stack(request).await.expect("a valid stack");
+    }
+    Box::pin(cluster.settle()).await;
+    let mut worker = SimulatedWorker::default();
+    worker.synchronize(&cluster);
+    for (client, name, expected) in [
+        ("shop-eu_web", "shop-eu-db-1", Some("shop-eu_db")),
+        ("shop-eu_web", "shop-eu-db-2", None),
+        ("blog_web", "shop-eu-db-1", None),
+        ("blog_web", "db.shop-eu", Some("shop-eu_db")),
+        ("blog_web", "shop-eu-web-1", Some("shop-eu_web")),
+    ] {
+        let task = worker.task(client);
+        let addresses = worker.proxy.resolve(task.id, name).into_iter();
+        let reached = Vec::from_iter(addresses.map(|address| connect(&worker, task, address)));
+        let expected = expected.map(|service| ProbedDestination::Service(service.into()));
+        assert_eq!(reached, Vec::from_iter(expected), "{name} in {client}");
+    }
+}
+
 proptest! {
     // Each case tries every attack. A seed has no simpler form, so shrinking would not help.
     #![proptest_config(ProptestConfig { max_shrink_iters: 0, ..ProptestConfig::with_cases(2) })]

@@ -35,6 +35,13 @@ pub fn slot_name(service: &str, slot: u32) -> String {
     prefix + &suffix
 }
 
+/// Returns the part of the name of `service` that starts each [`slot_name`], however long the slot's number is. Only
+/// services with the same prefix can have slots with the same name.
+pub fn slot_name_prefix(service: &str) -> String {
+    let kept = limits::MAX_NAME_CHARS - "-4294967295".len();
+    service.replace('_', "-").chars().take(kept).collect()
+}
+
 /// Returns the fully qualified name of a host, or `None` if `domainname` is empty.
 pub fn qualified_name(hostname: &str, domainname: &str) -> Option<String> {
     (!domainname.is_empty()).then(|| format!("{hostname}.{domainname}"))

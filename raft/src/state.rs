@@ -11,6 +11,7 @@ mod object;
 mod restriction;
 #[cfg(test)]
 mod rules_tests;
+mod slot_names;
 mod snapshot;
 #[cfg(test)]
 mod tests;
@@ -49,6 +50,8 @@ pub struct State {
     references: OrdSet<(ObjectKey, ObjectKey)>,
     /// An index from a public key to the node that owns it.
     keys: OrdSet<(KeyId, ObjectKey)>,
+    /// An index of the services and leases by the names of their slots, and by their stack.
+    slot_names: OrdSet<(slot_names::SlotOwner, ObjectKey)>,
     digest: StateDigest,
     /// The encoded size of `objects`. It is derived, and no transaction depends on it.
     object_bytes: usize,
@@ -269,7 +272,7 @@ impl State {
         Some(held.object)
     }
 
-    /// Updates the name, reference and key indexes after a change. Most changes affect none of them.
+    /// Updates the indexes after a change. Most changes affect none of them.
     fn update_indexes(&mut self, key: ObjectKey, old: Option<&Object>, new: Option<&Object>) {
         let [was, is] = [old, new].map(|object| object.and_then(object::name));
         if was != is {
@@ -281,6 +284,7 @@ impl State {
         relink(&mut self.references, key, &was, &is);
         let [was, is] = [old, new].map(|object| object.and_then(Node::of).map_or_else(Vec::new, keys));
         relink(&mut self.keys, key, &was, &is);
+        self.update_slot_names(key, old, new);
     }
 }
 

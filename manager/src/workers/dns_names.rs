@@ -179,19 +179,17 @@ pub(super) fn hidden_hostnames(
 /// replicas. That service need not be reachable, and counts for as long as it has a lease.
 fn names_other_stack(state: &State, client: &ServiceSpec, claimant: &ServiceSpec, name: &str) -> bool {
     let name = name.strip_prefix(dns::TASKS_PREFIX).unwrap_or(name);
-    let of_slot = || {
-        let (service, slot) = name.rsplit_once('-')?;
-        let short = service.strip_prefix(client.stack.as_str())?.strip_prefix('-')?;
-        slot.parse::<u32>()
-            .is_ok()
-            .then(|| format!("{}_{short}", client.stack))
-    };
+    if let Some((service, slot)) = name.rsplit_once('-')
+        && slot.parse::<u32>().is_ok()
+        && state.has_slots_outside(&claimant.stack, service)
+    {
+        return true;
+    }
     let services = [
         Some(stack_name::with_prefix(&client.stack, name)),
         stack_name::prefix(name).map(|_| name.to_owned()),
         name.split_once('.')
             .map(|(short, stack)| format!("{stack}_{short}")),
-        of_slot(),
     ];
     services.iter().flatten().any(|service| {
         let spec = state.named::<Service>(service).and_then(current_spec);
@@ -199,6 +197,14 @@ fn names_other_stack(state: &State, client: &ServiceSpec, claimant: &ServiceSpec
         let stack = spec.map(|spec| &spec.stack).or(lease.map(|lease| &lease.stack));
         stack.is_some_and(|stack| *stack != claimant.stack)
     })
+}
+
+/// Returns whether `client` must not resolve the names of the slots of `upstream`, because the slots of another stack have
+/// them too.
+pub(super) fn hides_slot_names(state: &State, client: &ServiceSpec, upstream: &ServiceSpec) -> bool {
+    !upstream.stack.is_empty()
+        && !is_own(client, upstream)
+        && state.has_slots_outside(&upstream.stack, &upstream.name)
 }
 
 /// Returns whether the service `upstream` is the service `client` itself, or belongs to the same stack.
@@ -516,6 +522,7 @@ mod tests {
             "shop-db-1",
             "shop_db",
             "tasks.db",
+            "wiki-db-3",
             "wiki_db",
         ];
         let claims = [&taken[..], &["aaa_db", "unclaimed"][..]].concat();

@@ -114,6 +114,7 @@ pub(crate) fn services_for_node(node_tasks: &NodeTasks<'_>) -> UpstreamServices 
             }
             if entry.local_sources.last() != Some(&local.name) {
                 entry.local_sources.push(local.name.clone());
+                entry.hides_slot_names |= dns_names::hides_slot_names(state, local, upstream_spec);
                 let names =
                     dns_names::hidden_hostnames(state, local, upstream_spec, &entry.slots, &contested);
                 if !names.is_empty() {
@@ -179,6 +180,7 @@ fn empty_entry(spec: &ServiceSpec) -> ServiceEndpoints {
         declared_ports: Vec::new(),
         key: None,
         hidden_hostnames: Vec::new(),
+        hides_slot_names: false,
     }
 }
 

@@ -520,6 +520,7 @@ proptest! {
         prop_assert_eq!(objects(&restored), objects(&one));
         prop_assert_eq!(&restored.names, &one.names);
         prop_assert_eq!(&restored.references, &one.references);
+        prop_assert_eq!(&restored.slot_names, &one.slot_names);
     }
 
     /// Checks the diff against every older state, both when it is computed from the recent changes and from a

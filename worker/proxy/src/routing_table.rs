@@ -56,6 +56,8 @@ pub struct ServiceRoutes {
     pub(crate) aliases: BTreeMap<String, Vec<String>>,
     /// The host names in `slots` that a client must not resolve, keyed by client service.
     pub(crate) hidden_hostnames: BTreeMap<String, Vec<String>>,
+    /// Whether the slots of another stack have the same names, so that only clients in this stack may resolve them.
+    pub(crate) hides_slot_names: bool,
 }
 
 impl ServiceRoutes {
@@ -108,6 +110,7 @@ pub fn parse_services(message: &UpstreamServices) -> Services {
             declared_ports,
             key,
             hidden_hostnames,
+            hides_slot_names,
         } = service;
         let starting = tasks.iter().filter(|endpoint| endpoint.starting);
         let routes = ServiceRoutes {
@@ -132,6 +135,7 @@ pub fn parse_services(message: &UpstreamServices) -> Services {
                 .collect(),
             aliases: by_client(aliases),
             hidden_hostnames: by_client(hidden_hostnames),
+            hides_slot_names: *hides_slot_names,
         };
         (name.clone(), routes)
     };

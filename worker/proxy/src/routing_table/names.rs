@@ -71,6 +71,7 @@ impl RoutingTable {
             let group = peers.iter().filter(|(foreign, _)| *foreign == of_others);
             let by_slot_name = group
                 .clone()
+                .filter(|(_, peer)| !(of_others && peer.hides_slot_names))
                 .map(|(_, peer)| slots_where(peer, |slot| slot.name == name));
             let by_hostname = group
                 .filter(|(_, peer)| !(of_others && is_hidden(peer)))
