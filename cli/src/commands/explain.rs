@@ -98,6 +98,7 @@ pub(crate) fn format_explanation(response: &ExplainResponse) -> String {
 /// requests the upstream's policy allows.
 fn format_upstream(upstream: &UpstreamCheck) -> String {
     let destination = format_service_port(&upstream.service, upstream.port);
+    let omitted = upstream.omitted_permissions;
     let all = upstream.permissions.iter();
     let all: Vec<_> = all
         .map(|permission| match permission.port {
@@ -105,6 +106,7 @@ fn format_upstream(upstream: &UpstreamCheck) -> String {
             port => format!("{} {} on port {port}", permission.method, permission.resource),
         })
         .chain(upstream.ports.iter().map(|port| format!("port {port}")))
+        .chain((omitted > 0).then(|| format!("unlisted permissions ({omitted})")))
         .collect();
     let only = if all.is_empty() {
         String::new()
@@ -177,6 +179,8 @@ struct UpstreamCheckJson<'a> {
     denial_reason: &'a str,
     fix: &'a str,
     permissions: Vec<PolicyFileEntry>,
+    /// The number of further permissions, which did not fit in the response.
+    omitted_permissions: u32,
     allowed_ports: &'a [u32],
 }
 
@@ -213,6 +217,7 @@ fn json(response: &ExplainResponse) -> Explanation<'_> {
                 denial_reason: &check.denial_reason,
                 fix: &check.fix,
                 permissions: check.permissions.iter().map(PolicyFileEntry::of).collect(),
+                omitted_permissions: check.omitted_permissions,
                 allowed_ports: &check.ports,
             })
             .collect(),

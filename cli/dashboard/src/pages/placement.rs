@@ -76,6 +76,7 @@ fn upstream_row(upstream: &UpstreamCheck) -> [Markup; 3] {
         let details = html! {
             (ui::count(upstream.ready_tasks, "replica")) " available "
             (ui::tags(upstream.permissions.iter().map(|allowed| format!("{} {}", allowed.method, allowed.resource))))
+            @if upstream.omitted_permissions > 0 { " " (ui::count(upstream.omitted_permissions, "unlisted permission")) }
         };
         [name, ui::badge(Tone::Good, "allowed"), details]
     } else {

@@ -1,10 +1,15 @@
 //! Lists tasks with the names of their service and image, and explains why a task has no node.
 
+use std::collections::BTreeMap;
+
+use bulkhead_platform::fair_share::fair_limit;
 use bulkhead_proto::wire::{
     DesiredState, ExplainRequest, ExplainResponse, Image, Kind, ListItem, ListRequest, Node, Service,
     ServiceSpec, Task, UpstreamCheck, object::Object as Any,
 };
+use bulkhead_proto::{limits, stack_name};
 use bulkhead_raft::state::{ObjectKey, State};
+use prost::Message as _;
 use tonic::Status;
 
 use crate::api::control::check;
@@ -13,6 +18,9 @@ use crate::api::control::object::{StateObject, current_spec, find, find_if_named
 use crate::controllers::scheduler::{self, SchedulerCache};
 use crate::queries::is_on_down_node;
 use crate::workers::endpoints;
+
+/// Maximum size of the permissions in an explanation. Its pending tasks can take half of a message.
+const MAX_PERMISSION_BYTES: usize = limits::MAX_MESSAGE_BYTES / 8;
 
 /// Returns the tasks that match the request, ordered by id.
 pub(crate) fn matching_tasks<'a>(
@@ -71,7 +79,30 @@ fn check_upstreams(state: &State, spec: &ServiceSpec) -> Vec<UpstreamCheck> {
             }
         }
     }
+    limit_permissions(&mut checks);
     checks
+}
+
+/// Omits the permissions beyond [`MAX_PERMISSION_BYTES`], at the cost of the stacks that have the most.
+fn limit_permissions(checks: &mut [UpstreamCheck]) {
+    let mut demands: BTreeMap<String, usize> = BTreeMap::new();
+    let mut running_totals: Vec<Vec<usize>> = Vec::new();
+    for check in checks.iter() {
+        let demand = demands
+            .entry(stack_name::owner(&check.service).to_owned())
+            .or_default();
+        let totals = check.permissions.iter().map(|permission| {
+            *demand += permission.encoded_len();
+            *demand
+        });
+        running_totals.push(totals.collect());
+    }
+    let limit = fair_limit(MAX_PERMISSION_BYTES, demands.into_values());
+    for (check, totals) in checks.iter_mut().zip(running_totals) {
+        let kept = totals.partition_point(|bytes| *bytes <= limit);
+        check.omitted_permissions = u32::try_from(totals.len() - kept).unwrap_or(u32::MAX);
+        check.permissions.truncate(kept);
+    }
 }
 
 /// Reports which nodes could run one more task, and why the other nodes could not.
@@ -135,7 +166,8 @@ pub(crate) fn explain(state: &State, request: &ExplainRequest) -> Result<Explain
 mod tests {
     use bulkhead_proto::Code;
     use bulkhead_proto::wire::{
-        Availability, NodeDescription, NodeStatus, Resources, Role, TaskState, TaskStatus,
+        AccessPolicy, Availability, NodeDescription, NodeStatus, Permission, Resources, Role, TaskState,
+        TaskStatus, Upstream,
     };
 
     use super::*;
@@ -151,7 +183,7 @@ mod tests {
                 spec.allow_from = vec!["shop_web".into()];
             }),
         ]);
-        let upstream = |name: &str| bulkhead_proto::wire::Upstream {
+        let upstream = |name: &str| Upstream {
             service: name.into(),
             ..Default::default()
         };
@@ -172,6 +204,39 @@ mod tests {
         assert_eq!(of_stack[0], of_stack[1]);
         assert_ne!(of_cluster[0], of_cluster[1]);
         assert_eq!(of_stack[2], of_cluster[2]);
+    }
+
+    #[test]
+    fn large_policies_of_one_stack_fit_in_an_explanation_and_displace_no_others() {
+        let name = |id: u8| format!("{}_s{id}", if id == 100 { "wiki" } else { "blog" });
+        let permission = Permission {
+            resource: "x".repeat(1_000),
+            allow: vec!["shop_web".into()],
+            ..Default::default()
+        };
+        let with_policy = |id: u8| {
+            service(id, &name(id), 1, |spec| {
+                spec.policy = Some(AccessPolicy {
+                    permissions: vec![permission.clone(); 50],
+                    audit: false,
+                });
+            })
+        };
+        let upstream = |id: u8| Upstream {
+            service: name(id),
+            ..Default::default()
+        };
+        let client = ServiceSpec {
+            name: "shop_web".into(),
+            upstreams: (1..=100).map(upstream).collect(),
+            ..Default::default()
+        };
+        let checks = check_upstreams(&state((1..=100).map(with_policy)), &client);
+        let bytes: usize = checks.iter().map(|check| check.encoded_len()).sum();
+        assert!(bytes < limits::MAX_MESSAGE_BYTES / 4, "{bytes}");
+        let counts =
+            [0, 98, 99].map(|at: usize| (checks[at].permissions.len(), checks[at].omitted_permissions));
+        assert_eq!(counts, [(50, 0), (0, 50), (50, 0)]);
     }
 
     fn fixture() -> State {
