@@ -70,7 +70,7 @@ pub enum GatedFeature {
     /// The field `SealedUnlockKey.digest`, and the method `Peer.GetWithheldUnlockKey`.
     WithheldUnlockKeys,
     /// Deleting an object that only the services of stacks refer to with which it is no longer shared, and
-    /// `AssignedTask.kill_at`.
+    /// `AssignedTask.has_short_grace`.
     WithdrawnReferences,
     /// `Assignments.upstreams` in several messages of one update. Release 0.1 would keep only the last.
     SplitRoutes,

@@ -40,11 +40,11 @@ pub struct SentAssignments {
     upstreams: UpstreamServices,
 }
 
-/// The form in which a task was sent, and the time at which it must be killed.
+/// The form in which a task was sent, and whether its stop grace period is cut short.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum SentTask {
-    WithSpec(DesiredTaskState, Option<RestartPolicy>, i64),
-    Withheld(DesiredTaskState, i64),
+    WithSpec(DesiredTaskState, Option<RestartPolicy>, bool),
+    Withheld(DesiredTaskState, bool),
 }
 
 /// The task fields that the worker acts on. The other fields change with the worker's own reports.
@@ -220,8 +220,11 @@ pub fn plan(node_tasks: &NodeTasks<'_>, sent: &SentAssignments) -> AssignmentUpd
             let Ok(id) = TaskId::try_from(task.id.as_slice()) else {
                 continue;
             };
-            let entry =
-                SentTask::WithSpec(task_intent(task), group.newest_spec.restart, kill_at(state, task));
+            let entry = SentTask::WithSpec(
+                task_intent(task),
+                group.newest_spec.restart,
+                has_short_grace(state, task),
+            );
             update.sent.tasks.insert(id, entry);
             if may_still_run(task) {
                 update.sent.secrets.extend(secrets(state, task, group.spec));
@@ -240,7 +243,7 @@ pub fn plan(node_tasks: &NodeTasks<'_>, sent: &SentAssignments) -> AssignmentUpd
             // It must not keep running without its spec and its inbound rules.
             intent.desired = intent.desired.max(DesiredState::Shutdown.into());
         }
-        let entry = SentTask::Withheld(intent, kill_at(state, task));
+        let entry = SentTask::Withheld(intent, has_short_grace(state, task));
         update.sent.tasks.insert(id, entry);
         if sent.tasks.get(&id) != Some(&entry) {
             update.put.extend(to_withheld_task(state, task, intent));
@@ -373,7 +376,7 @@ pub(crate) fn to_assigned_task(state: &State, task: &Task) -> Option<AssignedTas
         })
     };
     Some(AssignedTask {
-        kill_at: kill_at(state, task),
+        has_short_grace: has_short_grace(state, task),
         has_disk_limit: disk::limit_of(state, &spec.stack).is_some(),
         volumes: volumes(state, task).map(volume).collect(),
         task: Some(strip_manager_fields(task, task_intent(task))),
@@ -401,14 +404,14 @@ fn to_withheld_task(state: &State, task: &Task, intent: DesiredTaskState) -> Opt
         service_name: newest.name.clone(),
         volumes: Vec::new(),
         has_disk_limit: false, // it has no image
-        kill_at: kill_at(state, task),
+        has_short_grace: has_short_grace(state, task),
     })
 }
 
-/// Returns the value of `AssignedTask.kill_at`.
-fn kill_at(state: &State, task: &Task) -> i64 {
-    let is_enabled = |_: &i64| GatedFeature::WithdrawnReferences.is_enabled(queries::feature_version(state));
-    lost_access::kill_at(state, task).filter(is_enabled).unwrap_or(0)
+/// Returns the value of `AssignedTask.has_short_grace`.
+fn has_short_grace(state: &State, task: &Task) -> bool {
+    lost_access::has_short_grace(state, task)
+        && GatedFeature::WithdrawnReferences.is_enabled(queries::feature_version(state))
 }
 
 /// Returns the desired state to send to the task's worker.

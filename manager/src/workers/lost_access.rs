@@ -1,9 +1,8 @@
-//! Decides when a stopping task is killed because it has lost the right to something that it still holds.
+//! Decides whether a stopping task is killed early, because it has lost the right to something that it still holds.
 //!
 //! A deployer chooses the stop grace period of its tasks, which can be a day. It must not delay the withdrawal of a
 //! network or a volume, or the removal of a grant.
 
-use bulkhead_platform::environment::millis;
 use bulkhead_proto::wire::{DesiredState, Grant, Kind, Task, TaskState};
 use bulkhead_proto::{grant, limits};
 use bulkhead_raft::state::{ObjectKey, State};
@@ -19,18 +18,23 @@ pub(super) fn has_consent(state: &State, key: ObjectKey, stack: &str) -> bool {
     object.is_some_and(|object| !object.is_withheld_from(stack))
 }
 
-/// Returns the time at which the worker must kill `task`, or `None` if the task gets its whole stop grace period.
-pub(super) fn kill_at(state: &State, task: &Task) -> Option<i64> {
+/// Returns whether the worker must kill `task` after [`limits::STOP_GRACE`], although its stop grace period is longer.
+pub(super) fn has_short_grace(state: &State, task: &Task) -> bool {
     // A lost task may still run, and its worker starts the grace period only when it reconnects.
     let may_run = task.is_live() || task.state() == TaskState::Lost;
     if !may_run || task.desired() < DesiredState::Shutdown {
-        return None;
+        return false;
     }
-    let spec = queries::spec_of(state, task)?;
+    let (Some(spec), Some(newest)) = (
+        queries::spec_of(state, task),
+        queries::newest_spec_of(state, task),
+    ) else {
+        return false;
+    };
     if u128::from(spec.stop_grace_ms) <= limits::STOP_GRACE.as_millis() {
-        return None;
+        return false;
     }
-    let networks = queries::newest_spec_of(state, task)?.networks.iter();
+    let networks = newest.networks.iter();
     let networks = networks.filter_map(|network| ObjectKey::parse(Kind::Network, &network.network_id));
     let volumes = task
         .volumes
@@ -41,8 +45,7 @@ pub(super) fn kill_at(state: &State, task: &Task) -> Option<i64> {
         .any(|key| !has_consent(state, key, &spec.stack));
     let is_for_node = |grant: &&Grant| grant.node_id.is_empty() || grant.node_id == task.node_id;
     let grants = Vec::from_iter(state.all::<Grant>().filter(is_for_node));
-    (is_withdrawn || grant::missing(&grants, spec).is_some())
-        .then(|| task.desired_since.saturating_add(millis(limits::STOP_GRACE)))
+    is_withdrawn || grant::missing(&grants, spec).is_some()
 }
 
 #[cfg(test)]
@@ -79,7 +82,6 @@ mod tests {
     fn stopping_task() -> Task {
         Task {
             desired: DesiredState::Shutdown.into(),
-            desired_since: 1_000,
             ..task(22, 12, 1, TaskState::Running)
         }
     }
@@ -122,18 +124,14 @@ mod tests {
             status: task(22, 12, 1, TaskState::Lost).status,
             ..stopping.clone()
         };
-        assert_eq!(kill_at(&fixture(false), &stopping), None);
-        assert_eq!(kill_at(&fixture(false), &lost), None);
-        assert_eq!(
-            kill_at(&fixture(true), &stopping),
-            Some(11_000),
-            "it has no grant"
-        );
+        assert!(!has_short_grace(&fixture(false), &stopping));
+        assert!(!has_short_grace(&fixture(false), &lost));
+        assert!(has_short_grace(&fixture(true), &stopping), "it has no grant");
         for withdrawal in [replace(network(&[])), replace(volume(&[]))] {
             let mut state = fixture(false);
             commit(&mut state, vec![withdrawal]);
-            assert_eq!(kill_at(&state, &stopping), Some(11_000));
-            assert_eq!(kill_at(&state, &lost), Some(11_000));
+            assert!(has_short_grace(&state, &stopping));
+            assert!(has_short_grace(&state, &lost));
         }
     }
 
@@ -147,14 +145,14 @@ mod tests {
         let mut blog = state.by_id::<Service>(&[12; 16]).expect("the service").clone();
         blog.removing = true;
         commit(&mut state, vec![replace(blog.clone())]);
-        assert_eq!(kill_at(&state, &stopping), None);
+        assert!(!has_short_grace(&state, &stopping));
         let mut newest = blog.versions[0].clone();
         newest.number = 2;
         newest.spec.as_mut().expect("one").networks.clear();
         blog.versions.push(newest);
         blog.removing = false;
         commit(&mut state, vec![replace(blog), replace(network(&[]))]);
-        assert_eq!(kill_at(&state, &stopping), None);
+        assert!(!has_short_grace(&state, &stopping));
     }
 
     #[test]

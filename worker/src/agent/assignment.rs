@@ -38,8 +38,8 @@ pub struct TaskAssignment {
     pub files: Option<ImageId>,
     /// Whether the task's stack has a disk limit.
     pub has_disk_limit: bool,
-    /// The time at which a stopping task is killed even within its grace period, in milliseconds since the Unix epoch.
-    pub kill_at_ms: Option<i64>,
+    /// Whether the task is stopping, and must be killed after [`limits::STOP_GRACE`] even if its grace period is longer.
+    pub has_short_grace: bool,
     /// The secrets and configs that are mounted as files.
     pub file_mounts: Vec<FileMount>,
     /// The secrets that the proxy uses to terminate TLS, each with its published port. The task itself does
@@ -227,7 +227,7 @@ impl TryFrom<wire::AssignedTask> for TaskAssignment {
             service_name,
             volumes: assigned_volumes,
             has_disk_limit,
-            kill_at,
+            has_short_grace,
         } = assigned;
         let task = task.ok_or_else(|| malformed("no task"))?;
         let spec = spec.ok_or_else(|| malformed("no spec"))?;
@@ -315,7 +315,7 @@ impl TryFrom<wire::AssignedTask> for TaskAssignment {
                 files => Some(id(files)?),
             },
             has_disk_limit,
-            kill_at_ms: (kill_at != 0).then_some(kill_at),
+            has_short_grace,
             file_mounts: secrets.chain(configs).collect::<Result<_, _>>()?,
             tls_secrets: sites.collect::<Result<_, MalformedAssignmentError>>()?,
             volumes: volumes.collect::<Result<_, MalformedAssignmentError>>()?,

@@ -355,7 +355,7 @@ pub(crate) mod tests {
             service_name: "web".into(),
             volumes: Vec::new(),
             has_disk_limit: false,
-            kill_at: 0,
+            has_short_grace: false,
         }
     }
 

@@ -11,6 +11,7 @@ use super::health::{HealthCheckConfig, TaskHealthState};
 use super::restart;
 use crate::agent::task_state::{self, Observed, State, TaskLifecycleEvent};
 use bulkhead_launcher_protocol::message::{MAX_TASKS, TaskId as LaunchId, TaskState, TaskStatus};
+use bulkhead_platform::environment::millis;
 use bulkhead_platform::fair_share::interleave;
 use bulkhead_proto::wire::DesiredState;
 use bulkhead_proto::{Digest, ImageId, TaskId, VolumeId, limits};
@@ -76,11 +77,31 @@ pub struct AgentState {
     pub managers_unreachable: bool,
     /// The tasks that lack a valid signature. They wait, and start once they have one.
     pub denied: BTreeSet<TaskId>,
+    /// The time at which each task with a short grace period is killed, by this worker's clock.
+    pub kill_at_ms: BTreeMap<TaskId, i64>,
     /// Unix time in milliseconds.
     pub now_ms: i64,
 }
 
 impl AgentState {
+    /// Sets the time, and starts the short grace periods that the managers have ordered since the last call.
+    pub(super) fn advance_to(&mut self, now_ms: i64) {
+        self.now_ms = now_ms;
+        let latest_ms = now_ms.saturating_add(millis(limits::STOP_GRACE));
+        let known = std::mem::take(&mut self.kill_at_ms);
+        for assignment in self
+            .assignments
+            .tasks()
+            .filter(|assignment| assignment.has_short_grace)
+        {
+            // A clock that is set back must not postpone the kill by more than one period.
+            let at_ms = known
+                .get(&assignment.task)
+                .map_or(latest_ms, |at_ms| latest_ms.min(*at_ms));
+            self.kill_at_ms.insert(assignment.task, at_ms);
+        }
+    }
+
     /// Returns the last observed state of a task.
     pub(super) fn state_of(&self, task: TaskId) -> State {
         self.observed.get(&task).map_or(State::Assigned, Observed::state)
@@ -294,7 +315,7 @@ fn plan_launched_task(
     }
     if stop {
         plan.actions.push(AgentAction::Stop(status.task.clone()));
-        match assignment.kill_at_ms {
+        match agent_state.kill_at_ms.get(&task).copied() {
             Some(at_ms) if at_ms > agent_state.now_ms => plan.wake_at(at_ms),
             Some(_) => plan.actions.push(AgentAction::Kill(status.task.clone())),
             None => {}

@@ -362,7 +362,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         self.publish_inventory();
         self.publish_disk_state();
         let now_ms = (self.now_ms)();
-        self.world.now_ms = now_ms;
+        self.world.advance_to(now_ms);
         self.admit_tasks()?;
         let mut plan = plan(&self.world);
         let again = !plan.events.is_empty(); // recording an exit may allow a removal

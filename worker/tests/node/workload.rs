@@ -104,7 +104,7 @@ pub(crate) fn assignments(image: &wire::Image, port: u16, desired: wire::Desired
             service_name: "web".into(),
             volumes: Vec::new(),
             has_disk_limit: false,
-            kill_at: 0,
+            has_short_grace: false,
         }],
         secrets: vec![wire::AssignedSecret {
             id: PASSWORD.into(),

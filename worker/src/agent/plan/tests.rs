@@ -187,9 +187,9 @@ fn worker_kills_no_task_until_it_has_received_its_first_assignments() {
 }
 
 #[test]
-fn stopping_task_is_killed_at_the_time_that_the_managers_set() {
+fn short_grace_period_starts_when_the_worker_learns_of_it() {
     let mut task = wire_task(1, Wanted::Shutdown);
-    task.kill_at = 500;
+    task.has_short_grace = true;
     let mut agent_state =
         AgentState::default()
             .with_observed(1, State::Running)
@@ -199,9 +199,12 @@ fn stopping_task_is_killed_at_the_time_that_the_managers_set() {
         .apply(complete(1, vec![task]))
         .expect("assignments");
     agent_state.in_flight.insert(AgentAction::Stop(launch(1)));
-    let waiting = agent_state.plan();
-    assert_eq!((waiting.actions, waiting.wake_at_ms), (vec![], Some(500)));
-    agent_state.now_ms = 500;
+    for now_ms in [500_000, 509_999] {
+        agent_state.advance_to(now_ms);
+        let waiting = agent_state.plan();
+        assert_eq!((waiting.actions, waiting.wake_at_ms), (vec![], Some(510_000)));
+    }
+    agent_state.advance_to(510_000);
     assert_eq!(agent_state.plan().actions, [AgentAction::Kill(launch(1))]);
 }
 

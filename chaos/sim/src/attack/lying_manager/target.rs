@@ -141,7 +141,7 @@ impl TargetWorker {
             spec: Some(spec),
             volumes: vec![AssignedVolume::default(); volume_count],
             has_disk_limit: false,
-            kill_at: 0,
+            has_short_grace: false,
         };
         self.assignments.put.push(task.clone());
         self.manager.replace_session(self.session(None));
