@@ -74,6 +74,8 @@ pub enum GatedFeature {
     WithdrawnReferences,
     /// `Assignments.upstreams` in several messages of one update. Release 0.1 would keep only the last.
     SplitRoutes,
+    /// The field `Service.removal_forced`.
+    ForcedRemoval,
 }
 
 impl GatedFeature {
@@ -112,6 +114,7 @@ impl GatedFeature {
             Self::WithheldUnlockKeys => (2, "keeping a new unlock key out of the Raft log"),
             Self::WithdrawnReferences => (2, "removing an object that was withdrawn from another stack"),
             Self::SplitRoutes => (2, "splitting the routes of a node into several messages"),
+            Self::ForcedRemoval => (2, "forcing the removal of a service"),
         }
     }
 

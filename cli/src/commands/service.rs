@@ -14,9 +14,11 @@ use std::collections::BTreeMap;
 
 use bulkhead_client::connection::{ApiConnection, removal};
 use bulkhead_client::spec::{SpecJson, spec_json};
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::spec::with_task_template;
 use bulkhead_proto::wire::{
-    Config, Kind, ListItem, ListRequest, Secret, Service, ServiceSpec, ServiceVersion, UpdateState,
+    Config, Kind, ListItem, ListRequest, RemoveRequest, Secret, Service, ServiceSpec, ServiceVersion,
+    UpdateState,
 };
 use clap::{Args, Subcommand};
 use serde::Serialize;
@@ -120,6 +122,9 @@ pub(crate) enum ServiceCommand {
         /// Names or IDs of services; the first 12 characters of an ID are enough
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<String>,
+        /// Kill the tasks after 10 s, even if their stop grace period is longer
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         waiting: WaitOptions,
     },
@@ -173,7 +178,11 @@ pub(crate) async fn run(command: ServiceCommand, app: &mut CliInvocation<'_>) ->
         ServiceCommand::Inspect { services } => resource::inspect::<Service>(app, &services).await?,
         ServiceCommand::Logs(logs) => return logs::run(logs, app).await,
         ServiceCommand::Exec(exec) => return crate::commands::exec::run(exec, app).await,
-        ServiceCommand::Rm { services, waiting } => return rm(app, services, waiting).await,
+        ServiceCommand::Rm {
+            services,
+            force,
+            waiting,
+        } => return rm(app, services, force, waiting).await,
         ServiceCommand::Explain { service } => explain::show(app, service, String::new()).await?,
     }
     Ok(Exit::Done)
@@ -517,14 +526,22 @@ pub(crate) async fn ps(
 pub(crate) async fn rm(
     app: &mut CliInvocation<'_>,
     services: Vec<String>,
+    force: bool,
     waiting: WaitOptions,
 ) -> Result<Exit, CliError> {
     let mut connection = app.connect()?;
+    if force {
+        // An older manager would ignore the flag.
+        Box::pin(connection.require_feature(GatedFeature::ForcedRemoval, "--force")).await?;
+    }
     let mut ids = Vec::new();
     for selector in services {
         let subject = format!("service {selector}");
         let service: Service = connection.get(&selector).await?;
-        let request = removal(Kind::Service, &service.id);
+        let request = RemoveRequest {
+            force,
+            ..removal(Kind::Service, &service.id)
+        };
         connection.remove(&subject, request).await?;
         ids.push(text::id(&service.id));
         app.show_item_name(&ObjectName::new(&service.id, newest(&service).name))?;

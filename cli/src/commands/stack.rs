@@ -91,6 +91,9 @@ pub(crate) enum StackCommand {
         /// Names of the stacks
         #[arg(required = true, value_name = "STACK")]
         stacks: Vec<String>,
+        /// Kill the tasks after 10 s, even if their stop grace period is longer
+        #[arg(long)]
+        force: bool,
         #[command(flatten)]
         waiting: WaitOptions,
     },
@@ -203,10 +206,14 @@ pub(crate) async fn run(command: StackCommand, app: &mut CliInvocation<'_>) -> R
         StackCommand::Share(args) => share::run(args, app).await?,
         StackCommand::Limit(args) => limit::run(app, args).await?,
         StackCommand::Logs(logs) => return service::logs::of_stack(logs, app).await,
-        StackCommand::Rm { stacks, waiting } => {
+        StackCommand::Rm {
+            stacks,
+            force,
+            waiting,
+        } => {
             let names = member_names(app, &stacks).await?;
             report_kept_volumes(app, &stacks).await?;
-            return service::rm(app, names, waiting).await;
+            return service::rm(app, names, force, waiting).await;
         }
     }
     Ok(Exit::Done)

@@ -313,8 +313,8 @@ pub(crate) fn task_changed<'a>(
     queries::newest_spec_of(state, old.or(new).filter(|_| changed)?)
 }
 
-/// Returns the names of the services whose workers need new routing data or a new restart policy after a state change.
-/// If a service's endpoints or inbound rules change, the services that connect to it are included.
+/// Returns the names of the services whose workers need new routing data, a new restart policy or a shorter grace period
+/// after a state change. If a service's endpoints or inbound rules change, the services that connect to it are included.
 pub(crate) fn affected_services<'a>(state: &'a State, difference: &ChangedObject<'a>) -> Vec<&'a str> {
     if let Some((Some(old), Some(new))) = difference.of::<Network>()
         && old.shared_with != new.shared_with
@@ -326,7 +326,7 @@ pub(crate) fn affected_services<'a>(state: &'a State, difference: &ChangedObject
         task_changed(state, difference, Task::is_serving)
             .or_else(|| task_changed(state, difference, Task::is_starting)),
     );
-    let mut new_restart_policy = None;
+    let mut with_new_assignments = None;
     if let Some((old, new)) = difference.of::<Node>() {
         let route = |node: &Node| (mesh_address(node), node.is_silent());
         if old.is_some() && old.map(route) != new.map(route) {
@@ -336,8 +336,10 @@ pub(crate) fn affected_services<'a>(state: &'a State, difference: &ChangedObject
             upstreams.extend(services.into_values());
         }
     } else if let Some((old, new)) = difference.of::<Service>() {
+        let is_forced = new.is_some_and(|service| service.removal_forced);
         let [old, new] = [old, new].map(|service| service.and_then(current_spec));
-        new_restart_policy = new.filter(|new| old.is_some_and(|old| old.restart != new.restart));
+        with_new_assignments =
+            new.filter(|new| is_forced || old.is_some_and(|old| old.restart != new.restart));
         if old.map(InboundSpec::of) != new.map(InboundSpec::of) {
             upstreams.extend(old.into_iter().chain(new));
         }
@@ -349,8 +351,8 @@ pub(crate) fn affected_services<'a>(state: &'a State, difference: &ChangedObject
         let members = network_members(state, spec).map(|(_, peer)| &*peer.name);
         policy::callers(spec).chain([&*spec.name]).chain(members)
     };
-    let restartable = new_restart_policy.map(|spec| &*spec.name);
-    reachable.flat_map(affected).chain(restartable).collect()
+    let reassigned = with_new_assignments.map(|spec| &*spec.name);
+    reachable.flat_map(affected).chain(reassigned).collect()
 }
 
 /// Returns the nodes that have tasks of these services.

@@ -1,9 +1,9 @@
 //! Decides whether a stopping task is killed early, because it has lost the right to something that it still holds.
 //!
 //! A deployer chooses the stop grace period of its tasks, which can be a day. It must not delay the withdrawal of a
-//! network or a volume, or the removal of a grant.
+//! network or a volume, the removal of a grant, or the forced removal of its service.
 
-use bulkhead_proto::wire::{DesiredState, Grant, Kind, Task, TaskState};
+use bulkhead_proto::wire::{DesiredState, Grant, Kind, Service, Task, TaskState};
 use bulkhead_proto::{grant, limits};
 use bulkhead_raft::state::{ObjectKey, State};
 
@@ -45,13 +45,16 @@ pub(super) fn has_short_grace(state: &State, task: &Task) -> bool {
         .any(|key| !has_consent(state, key, &spec.stack));
     let is_for_node = |grant: &&Grant| grant.node_id.is_empty() || grant.node_id == task.node_id;
     let grants = Vec::from_iter(state.all::<Grant>().filter(is_for_node));
-    is_withdrawn || grant::missing(&grants, spec).is_some()
+    let service = state.by_id::<Service>(&task.service_id);
+    service.is_some_and(|service| service.removal_forced)
+        || is_withdrawn
+        || grant::missing(&grants, spec).is_some()
 }
 
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::NodeId;
-    use bulkhead_proto::wire::{Network, NetworkMember, Service, Volume};
+    use bulkhead_proto::wire::{Network, NetworkMember, Volume};
     use bulkhead_raft::state::{create, replace};
 
     use super::*;
@@ -153,6 +156,23 @@ mod tests {
         blog.removing = false;
         commit(&mut state, vec![replace(blog), replace(network(&[]))]);
         assert!(!has_short_grace(&state, &stopping));
+    }
+
+    #[test]
+    fn long_stop_grace_period_does_not_delay_a_forced_removal() {
+        let before = fixture(false);
+        let blog = Service {
+            removing: true,
+            removal_forced: true,
+            ..before.by_id::<Service>(&[12; 16]).expect("the service").clone()
+        };
+        let mut after = before.clone();
+        commit(&mut after, vec![replace(blog)]);
+        assert!(has_short_grace(&after, &stopping_task()));
+        // The task was already stopping, so only the service's change can wake its worker.
+        let differences = after.since_of_kinds(&before, |kind| kind == Kind::Service);
+        let affected = differences.flat_map(|difference| affected_services(&after, &difference));
+        assert_eq!(Vec::from_iter(affected), ["blog_web"]);
     }
 
     #[test]

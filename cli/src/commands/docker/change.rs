@@ -381,7 +381,8 @@ async fn remove(
     }
     let request = RemoveRequest {
         selector: url_decode(selector),
-        force: query.is_enabled("force"),
+        // Docker ignores this parameter for a service, so a client that sets it expects the whole stop grace period.
+        force: query.is_enabled("force") && object_kind != Kind::Service,
         ..removal(object_kind, &[])
     };
     let target = format!("{} {}", kind.trim_end_matches('s'), request.selector);

@@ -26,6 +26,7 @@ pub(super) fn remove(
 ) -> Result<PlannedTransaction, Status> {
     let what = resolve_kind(request.kind())?;
     match find_any(state, what, &request.selector)? {
+        Any::Service(service) if request.force => services::remove_by_force(state, service),
         Any::Service(service) => Ok(services::remove(service)),
         Any::Volume(volume) => volumes::remove(state, volume, request.force),
         Any::Registry(registry) => Ok(registries::remove(state, registry)),

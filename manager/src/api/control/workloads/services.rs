@@ -104,6 +104,16 @@ pub(crate) fn remove(service: &Service) -> PlannedTransaction {
     PlannedTransaction::change(service, revision::remove(service))
 }
 
+/// Like [`remove`], but the tasks get at most [`limits::STOP_GRACE`] to stop. This also applies to a removal in progress.
+pub(crate) fn remove_by_force(state: &State, service: &Service) -> Result<PlannedTransaction, Status> {
+    GatedFeature::ForcedRemoval.require(crate::queries::feature_version(state))?;
+    let forced = Service {
+        removal_forced: true,
+        ..revision::remove(service)
+    };
+    Ok(PlannedTransaction::change(service, forced))
+}
+
 /// Validates and resolves the spec of a single service, outside of a stack deployment.
 fn resolve_one(
     state: &State,
@@ -653,6 +663,19 @@ mod tests {
         assert!(marked.removing);
         assert_eq!(summarize(&state, marked, 0).desired, 0);
         assert!(remove(marked).changes.is_empty());
+    }
+
+    #[test]
+    fn removal_in_progress_can_be_forced_and_stays_forced() {
+        let mut state = state([service(9, "shop", 2, |_| {})]);
+        let removal = plan(remove(find(&state, "shop").expect("there")));
+        apply_plan(&mut state, &[4; 16], removal);
+        let forced = remove_by_force(&state, find(&state, "shop").expect("there")).expect("enabled");
+        apply_plan(&mut state, &[5; 16], plan(forced));
+        let marked = find::<Service>(&state, "shop").expect("still there");
+        assert!(marked.removal_forced && remove(marked).changes.is_empty());
+        let not_upgraded = crate::testing::objects::state_at_version(1, []);
+        assert!(remove_by_force(&not_upgraded, marked).is_err());
     }
 
     #[test]
