@@ -207,7 +207,8 @@ pub fn check_image(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::{DAY, NOW, TestRepository};
+    use crate::testing::{NOW, TestRepository};
+    use crate::tests::DAY;
     use crate::{Target, role};
 
     fn image(name: &str, manifest: &[u8]) -> wire::Image {

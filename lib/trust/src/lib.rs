@@ -31,6 +31,8 @@ mod publish;
 mod repository;
 pub mod role;
 mod source;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
 #[cfg(test)]
 mod tests;
 mod volume_access;

@@ -73,7 +73,8 @@ pub fn check_os_image(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::tests::{DAY, NOW, TestRepository, signers};
+    use crate::testing::{NOW, TestRepository};
+    use crate::tests::{DAY, signers};
     use crate::{Target, TrustPolicy, role};
 
     fn image(name: &str, descriptor: &[u8]) -> Result<SignedContent, AdmissionDenial> {

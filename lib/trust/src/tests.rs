@@ -2,15 +2,11 @@
 
 mod attacks;
 
+use crate::testing::{NOW, TestRepository, signer};
 use crate::*;
 
-pub(crate) const NOW: i64 = 1_800_000_000_000;
 pub(crate) const DAY: i64 = 86_400_000;
 const PATH: &str = "images/docker.io/library+nginx/latest";
-
-pub(crate) fn signer(number: u8) -> Ed25519Signer {
-    Ed25519Signer::from_seed(&[number; 32])
-}
 
 pub(crate) fn signers(numbers: &[u8], threshold: usize) -> RoleSigners {
     let keys = numbers
@@ -20,63 +16,7 @@ pub(crate) fn signers(numbers: &[u8], threshold: usize) -> RoleSigners {
     RoleSigners { keys, threshold }
 }
 
-/// The metadata files of a TUF repository for tests. The managers sign with test key 0.
-#[derive(Clone)]
-pub(crate) struct TestRepository {
-    pub(crate) files: MetadataFiles,
-    pub(crate) now_ms: i64,
-}
-
 impl TestRepository {
-    pub(crate) fn new() -> Self {
-        Self {
-            files: create_repository(&signer(0), NOW).expect("created"),
-            now_ms: NOW,
-        }
-    }
-
-    /// Returns a TUF client that has pinned the first root metadata and is up to date.
-    pub(crate) fn client(&self) -> TrustedRepository {
-        let root = self.files.0["1.root"].clone();
-        let mut client = TrustedRepository::from_root(root, RollbackCheck::EveryRole).expect("a valid root");
-        client
-            .refresh(&self.files, ExpiryCheck::Skip)
-            .expect("valid metadata");
-        client
-    }
-
-    pub(crate) fn prepare(
-        &self,
-        keys: &[u8],
-        edit: impl FnOnce(&mut RepositoryEditor<'_>) -> Result<(), TrustError>,
-    ) -> MetadataChange {
-        let mut client = self.client();
-        let mut editor = RepositoryEditor::new(&mut client, &self.files);
-        edit(&mut editor).expect("a valid edit");
-        let mut change = editor.finish(self.now_ms);
-        let requirements = change
-            .requirements(&mut client, &self.files)
-            .expect("known roles");
-        for &key in keys {
-            change.sign(&requirements, &signer(key)).expect("signed");
-        }
-        change
-    }
-
-    pub(crate) fn publish(&mut self, change: &MetadataChange) -> Result<(), TrustError> {
-        let files = publish(&self.client(), &self.files, change, &signer(0), self.now_ms)?;
-        self.files.0.extend(files.0);
-        Ok(())
-    }
-
-    pub(crate) fn change(
-        &mut self,
-        keys: &[u8],
-        edit: impl FnOnce(&mut RepositoryEditor<'_>) -> Result<(), TrustError>,
-    ) -> Result<(), TrustError> {
-        self.publish(&self.prepare(keys, edit))
-    }
-
     /// Transfers the TUF roles `root`, `targets` and `cluster` from the managers' key to the test keys 1 to
     /// 3, with a threshold of two.
     pub(crate) fn move_to_key_holders(&mut self) {

@@ -465,7 +465,7 @@ pub(super) async fn check(app: &mut CliInvocation<'_>, level: TrustLevel) -> Res
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_trust::{Ed25519Signer, RollbackCheck, create_repository, publish};
+    use bulkhead_trust::testing::TestRepository;
 
     use super::*;
 
@@ -551,28 +551,14 @@ mod tests {
 
     #[test]
     fn revocation_by_name_accepts_only_the_digest_that_is_signed_under_that_name() {
-        let (key, now_ms) = (Ed25519Signer::from_seed(&[0; 32]), 1_800_000_000_000);
-        let mut files = create_repository(&key, now_ms).expect("a repository");
-        let mut repository =
-            TrustedRepository::from_root(files.0["1.root"].clone(), RollbackCheck::EveryRole)
-                .expect("a root");
-        repository.refresh(&files, ExpiryCheck::Skip).expect("valid");
         let (new, old) = (Target::of(b"new"), Target::of(b"old"));
-        let mut editor = RepositoryEditor::new(&mut repository, &files);
-        for (listed, target) in [("images/a/web/1", new), ("images/a/web/@old", old)] {
-            editor
-                .add_target(role::CLUSTER, listed, target)
-                .expect("a valid edit");
-        }
-        let mut change = editor.finish(now_ms);
-        let requirements = change.requirements(&mut repository, &files).expect("known roles");
-        change.sign(&requirements, &key).expect("signed");
-        let published = publish(&repository, &files, &change, &key, now_ms).expect("published");
-        files.0.extend(published.0);
-        let mut repository =
-            TrustedRepository::from_root(files.0["1.root"].clone(), RollbackCheck::EveryRole)
-                .expect("a root");
-        repository.refresh(&files, ExpiryCheck::Skip).expect("valid");
+        let mut signed = TestRepository::new();
+        let published = signed.change(&[0], |editor| {
+            editor.add_target(role::CLUSTER, "images/a/web/1", new)?;
+            editor.add_target(role::CLUSTER, "images/a/web/@old", old)
+        });
+        published.expect("published");
+        let (mut repository, files) = (signed.client(), signed.files);
 
         for (paths, target, expected) in [
             (["images/a/web/1", "images/a/web/@new"], new, true),

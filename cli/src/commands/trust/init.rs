@@ -255,47 +255,26 @@ fn apply_level(
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_trust::{
-        Ed25519Signer, ExpiryCheck, MetadataFiles, RollbackCheck, Signer as _, TargetsDocument,
-        TrustedRepository, create_repository, publish,
-    };
+    use bulkhead_trust::testing::{NOW, TestRepository, signer};
+    use bulkhead_trust::{Signer as _, TargetsDocument};
 
     use super::*;
 
-    const NOW: i64 = 1_800_000_000_000;
-
-    fn verify(files: &MetadataFiles) -> TrustedRepository {
-        let root = files.0["1.root"].clone();
-        let mut repository = TrustedRepository::from_root(root, RollbackCheck::EveryRole).expect("a root");
-        repository
-            .refresh(files, ExpiryCheck::Skip)
-            .expect("valid metadata");
-        repository
-    }
-
     #[test]
     fn trust_init_does_not_sign_the_unused_images_of_a_stack_or_what_a_manager_has_planted() {
-        let managers = Ed25519Signer::from_seed(&[0; 32]);
-        let mut files = create_repository(&managers, NOW).expect("a repository");
-        let mut repository = verify(&files);
-        let mut editor = RepositoryEditor::new(&mut repository, &files);
         let of_stack = |number: u32| format!("stacks/shop/images/a/web/{number}");
-        let planted = editor.add_target(role::TARGETS, "services/web/@a", Target::of(b"definition"));
-        planted.expect("a valid edit");
         let others = ["images/a/db/1", "os/base/@a", "services/db/@a", "volumes/data/@a"];
-        for listed in (0..300).map(of_stack).chain(others.map(str::to_owned)) {
-            let added = editor.add_target(role::CLUSTER, &listed, Target::of(b"image"));
-            added.expect("a valid edit");
-        }
-        let mut change = editor.finish(NOW);
-        let requirements = change.requirements(&mut repository, &files).expect("known roles");
-        change.sign(&requirements, &managers).expect("signed");
-        let published = publish(&repository, &files, &change, &managers, NOW).expect("published");
-        files.0.extend(published.0);
+        let mut repository = TestRepository::new();
+        let planted = repository.change(&[0], |editor| {
+            editor.add_target(role::TARGETS, "services/web/@a", Target::of(b"definition"))?;
+            let mut paths = (0..300).map(of_stack).chain(others.map(str::to_owned));
+            paths.try_for_each(|listed| editor.add_target(role::CLUSTER, &listed, Target::of(b"image")))
+        });
+        planted.expect("published");
 
-        let mut repository = verify(&files);
-        let mut editor = RepositoryEditor::new(&mut repository, &files);
-        let people = RoleSigners::any_of([Ed25519Signer::from_seed(&[1; 32]).public_key().clone()]);
+        let mut client = repository.client();
+        let mut editor = RepositoryEditor::new(&mut client, &repository.files);
+        let people = RoleSigners::any_of([signer(1).public_key().clone()]);
         take_over_cluster_role(&mut editor, &people, &BTreeSet::from([of_stack(7)])).expect("a valid edit");
         let change = editor.finish(NOW);
         assert_eq!(change.files.len(), 2, "no hash bin is signed again");

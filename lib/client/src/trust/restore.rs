@@ -180,63 +180,43 @@ fn add_rotation(change: &mut MetadataChange, rotation: MetadataChange, restored:
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_trust::{Ed25519Signer, Signer as _, create_repository, path, publish};
+    use bulkhead_trust::testing::{TestRepository, signer};
+    use bulkhead_trust::{Signer as _, path};
 
     use super::*;
 
+    fn apply(
+        repository: &mut TestRepository,
+        change: &MetadataChange,
+        managers: u8,
+    ) -> Result<(), TrustError> {
+        repository.now_ms = text::now_ms();
+        repository.publish_with(managers, change)
+    }
+
     /// Test key 0 is the managers' first key, which also signs as the key holder. Key 1 is their key after the backup.
-    fn signer(number: u8) -> Ed25519Signer {
-        Ed25519Signer::from_seed(&[number; 32])
-    }
-
-    fn verify(files: &MetadataFiles) -> TrustedRepository {
-        let root = files.0["1.root"].clone();
-        let mut repository = TrustedRepository::from_root(root, RollbackCheck::EveryRole).expect("a root");
-        repository
-            .refresh(files, ExpiryCheck::Skip)
-            .expect("valid metadata");
-        repository
-    }
-
-    fn sign(files: &MetadataFiles, change: &mut MetadataChange, number: u8) {
-        let requirements = change
-            .requirements(&mut verify(files), files)
-            .expect("known roles");
-        change.sign(&requirements, &signer(number)).expect("signed");
-    }
-
-    fn apply(files: &mut MetadataFiles, change: &MetadataChange, managers: u8) -> Result<(), TrustError> {
-        let published = publish(&verify(files), &*files, change, &signer(managers), text::now_ms())?;
-        files.0.extend(published.0);
-        Ok(())
-    }
-
     #[test]
     fn pinned_metadata_is_republished_although_the_backup_lacks_the_managers_key() {
-        let backup = create_repository(&signer(0), text::now_ms() - 60_000).expect("a repository");
-        let (mut later, mut repository) = (backup.clone(), verify(&backup));
+        let backup = TestRepository::created_at(text::now_ms() - 60_000);
+        let mut later = backup.clone();
+        later.now_ms += 30_000;
         let lost = RoleSigners::any_of([signer(1).public_key().clone()]);
-        let mut editor = RepositoryEditor::new(&mut repository, &backup);
-        for name in [role::SNAPSHOT, role::TIMESTAMP] {
-            editor.set_top_level_signers(name, &lost).expect("a valid edit");
-        }
         let patterns = path::repository_patterns("acme/*").expect("a pattern");
-        editor
-            .delegate(role::PUBLISHERS, &lost, patterns)
-            .expect("a valid edit");
-        let mut rotated = editor.finish(text::now_ms() - 30_000);
-        sign(&backup, &mut rotated, 0);
-        sign(&backup, &mut rotated, 1);
+        let rotated = later.prepare(&[0, 1], |editor| {
+            editor.set_top_level_signers(role::SNAPSHOT, &lost)?;
+            editor.set_top_level_signers(role::TIMESTAMP, &lost)?;
+            editor.delegate(role::PUBLISHERS, &lost, patterns)
+        });
         apply(&mut later, &rotated, 1).expect("published");
 
-        let mut pinned = later.0.clone();
-        pinned.insert(role::ROOT.to_owned(), later.0["2.root"].clone());
-        pinned.insert("stack-removed".to_owned(), later.0[role::CLUSTER].clone());
+        let mut pinned = later.files.0.clone();
+        pinned.insert(role::ROOT.to_owned(), later.files.0["2.root"].clone());
+        pinned.insert("stack-removed".to_owned(), later.files.0[role::CLUSTER].clone());
         let mut restored = RestoredVersions::from([(role::ROOT.to_owned(), 1)]);
         for name in pinned.keys().filter(|name| is_in_use(&pinned, name)) {
             restored.insert(
                 name.clone(),
-                backup.0.get(name).map_or(0, |file| version_of(file)),
+                backup.files.0.get(name).map_or(0, |file| version_of(file)),
             );
         }
         let mut change = newer_files(&pinned, &restored);
@@ -247,13 +227,15 @@ mod tests {
         assert!(apply(&mut backup.clone(), &change, 0).is_err());
 
         let key = signer(0).public_key().clone();
-        let mut rotation = prepare_rotation(&mut verify(&later), &later, &key).expect("a valid edit");
-        sign(&later, &mut rotation, 0);
+        let mut rotation = prepare_rotation(&mut later.client(), &later.files, &key).expect("a valid edit");
+        later.sign(&[0], &mut rotation);
         add_rotation(&mut change, rotation, &restored);
         let mut repaired = backup;
         apply(&mut repaired, &change, 0).expect("published");
-        let mut worker = verify(&later);
-        worker.refresh(&repaired, ExpiryCheck::Skip).expect("accepted");
+        let mut worker = later.client();
+        worker
+            .refresh(&repaired.files, ExpiryCheck::Skip)
+            .expect("accepted");
         assert_eq!(worker.root_version(), 3);
     }
 }

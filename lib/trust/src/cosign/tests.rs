@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::Signer as _;
-use crate::tests::signer;
+use crate::testing::signer;
 
 const NAME: &str = "127.0.0.1:5000/acme/web:1";
 const DIGEST: &str = "sha256:c0961e5f915e0a1246329642339891de589ec845ae7afde51740f6cfc70b2879";

@@ -45,48 +45,36 @@ fn lists_no_other_image(
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_trust::{
-        Ed25519Signer, RepositoryEditor, RollbackCheck, Target, create_repository, publish, role,
-    };
+    use bulkhead_trust::testing::TestRepository;
+    use bulkhead_trust::{Target, role};
 
     use super::*;
 
-    const NOW: i64 = 1_800_000_000_000;
     const OWN_TAG: &str = "stacks/shop/images/docker.io/library+web/1";
     const UNUSED_TAG: &str = "stacks/shop/images/docker.io/library+web/2";
 
-    fn verify(files: &MetadataFiles) -> TrustedRepository {
-        let root = files.0["1.root"].clone();
-        let mut repository = TrustedRepository::from_root(root, RollbackCheck::EveryRole).expect("a root");
-        repository
-            .refresh(files, ExpiryCheck::Skip)
-            .expect("valid metadata");
-        repository
-    }
-
     #[test]
     fn withheld_role_does_not_show_that_a_stack_has_no_image_of_its_own() {
-        let key = Ed25519Signer::from_seed(&[0; 32]);
-        let mut files = create_repository(&key, NOW).expect("a repository");
-        let mut repository = verify(&files);
-        let mut editor = RepositoryEditor::new(&mut repository, &files);
-        editor
-            .add_target(role::CLUSTER, OWN_TAG, Target::of(b"own"))
-            .expect("a valid edit");
-        let mut change = editor.finish(NOW);
-        let requirements = change.requirements(&mut repository, &files).expect("known roles");
-        change.sign(&requirements, &key).expect("signed");
-        let published = publish(&repository, &files, &change, &key, NOW).expect("published");
-        files.0.extend(published.0);
+        let mut repository = TestRepository::new();
+        repository
+            .change(&[0], |editor| {
+                editor.add_target(role::CLUSTER, OWN_TAG, Target::of(b"own"))
+            })
+            .expect("published");
 
-        let check = |files: &MetadataFiles, path: &str, image: &[u8]| {
-            lists_no_other_image(&mut verify(files), files, path, Digest::of(image))
+        let check = |repository: &TestRepository, path: &str, image: &[u8]| {
+            lists_no_other_image(
+                &mut repository.client(),
+                &repository.files,
+                path,
+                Digest::of(image),
+            )
         };
-        assert_eq!(check(&files, OWN_TAG, b"own"), Ok(true));
-        assert_eq!(check(&files, OWN_TAG, b"shared"), Ok(false));
-        assert_eq!(check(&files, UNUSED_TAG, b"shared"), Ok(true));
-        files.0.remove(role::CLUSTER);
-        let withheld = check(&files, OWN_TAG, b"shared");
+        assert_eq!(check(&repository, OWN_TAG, b"own"), Ok(true));
+        assert_eq!(check(&repository, OWN_TAG, b"shared"), Ok(false));
+        assert_eq!(check(&repository, UNUSED_TAG, b"shared"), Ok(true));
+        repository.files.0.remove(role::CLUSTER);
+        let withheld = check(&repository, OWN_TAG, b"shared");
         assert!(
             matches!(withheld, Err(TrustError::Missing { .. })),
             "{withheld:?}"

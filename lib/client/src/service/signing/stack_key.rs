@@ -131,43 +131,23 @@ fn reason_of(denial: AdmissionDenial) -> Result<Option<String>, TrustError> {
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::wire::VolumeMount;
-    use bulkhead_trust::{
-        ContentDigests, Ed25519Signer, RepositoryEditor, RoleSigners, RollbackCheck, Signer as _, Target,
-        create_repository, path, publish,
-    };
+    use bulkhead_trust::testing::{TestRepository, signer};
+    use bulkhead_trust::{ContentDigests, RoleSigners, Signer as _, Target, path};
 
     use super::*;
 
-    const NOW: i64 = 1_800_000_000_000;
-
-    fn verify(files: &MetadataFiles) -> TrustedRepository {
-        let root = files.0["1.root"].clone();
-        let mut repository = TrustedRepository::from_root(root, RollbackCheck::EveryRole).expect("a root");
-        repository
-            .refresh(files, ExpiryCheck::Skip)
-            .expect("valid metadata");
-        repository
-    }
-
     /// Returns a repository in which `signer_role` lists `base`, and the stack `blog` may use the volume `shop_uploads`.
-    fn repository_with(signer_role: &str, base: &ServiceDefinition) -> MetadataFiles {
-        let key = Ed25519Signer::from_seed(&[0; 32]);
-        let mut files = create_repository(&key, NOW).expect("a repository");
-        let mut repository = verify(&files);
-        let mut editor = RepositoryEditor::new(&mut repository, &files);
-        let signers = RoleSigners::any_of([key.public_key().clone()]);
+    fn repository_with(signer_role: &str, base: &ServiceDefinition) -> TestRepository {
+        let signers = RoleSigners::any_of([signer(0).public_key().clone()]);
         let access = SignedContent::of_volume_access("blog", "shop_uploads");
-        editor
-            .delegate("stack-blog", &signers, path::stack_patterns("blog"))
-            .and_then(|()| editor.add_target(signer_role, &base.path(), base.target()))
-            .and_then(|()| editor.add_target(role::CLUSTER, &access.path, Target::of_digest(access.digest)))
-            .expect("a valid edit");
-        let mut change = editor.finish(NOW);
-        let requirements = change.requirements(&mut repository, &files).expect("known roles");
-        change.sign(&requirements, &key).expect("signed");
-        let published = publish(&repository, &files, &change, &key, NOW).expect("published");
-        files.0.extend(published.0);
-        files
+        let mut repository = TestRepository::new();
+        let published = repository.change(&[0], |editor| {
+            editor.delegate("stack-blog", &signers, path::stack_patterns("blog"))?;
+            editor.add_target(signer_role, &base.path(), base.target())?;
+            editor.add_target(role::CLUSTER, &access.path, Target::of_digest(access.digest))
+        });
+        published.expect("published");
+        repository
     }
 
     #[test]
@@ -193,8 +173,9 @@ mod tests {
             };
             let base = ServiceDefinition::new(&spec, ContentDigests::default(), [7; 16]);
             spec.volumes.retain(|_| is_kept);
-            let files = repository_with(signer_role, &base);
-            let excess = find_excess(&mut verify(&files), &files, &base, &spec).expect("valid metadata");
+            let signed = repository_with(signer_role, &base);
+            let excess =
+                find_excess(&mut signed.client(), &signed.files, &base, &spec).expect("valid metadata");
             assert_eq!(excess.is_none(), is_signed, "{name} {volume}: {excess:?}");
         }
     }
@@ -219,8 +200,8 @@ mod tests {
                 source: added_volume.into(),
                 ..VolumeMount::default()
             });
-            let files = repository_with(signer_role, &base);
-            let mut repository = verify(&files);
+            let signed = repository_with(signer_role, &base);
+            let (mut repository, files) = (signed.client(), signed.files);
             let vouches =
                 signer_may_use_volumes(&mut repository, &files, &base.path(), &spec).expect("valid metadata");
             let excess = find_excess(&mut repository, &files, &base, &spec).expect("valid metadata");
