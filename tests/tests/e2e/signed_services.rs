@@ -186,6 +186,22 @@ fn pipeline_fills_a_volume_and_signs_its_own_image_but_not_that_of_another_deplo
     deploy_shared("other", 2)
         .assert_error(8, "BH-E0330")
         .assert_contains("stack pin");
+
+    // The machine that has uploaded a cluster-wide image also needs the role `cluster`, which could list the stack's own.
+    // It is not the key holder's machine, which has stored that role.
+    let probe = bin_dir().join("bulkhead-probe");
+    let upload = format!("image pack {} -t shared:2", probe.display());
+    run_on("uploader", &cluster.ok("context export"), &upload).success();
+    sign(&cluster, "trust sign -y shared:2");
+    let stack = "services: {other: {image: 'shared:2'}}";
+    fs::write(cluster.directory().join("shop/compose.yml"), stack).expect("write the stack file");
+    run_on(
+        "uploader",
+        &credential,
+        "stack deploy -d -c shop/compose.yml shop",
+    )
+    .assert_error(8, "BH-E0330")
+    .assert_contains("stack pin");
 }
 
 #[test]

@@ -211,19 +211,22 @@ impl ServiceDefinitionSigner {
             stack: &image.stack,
             name: stack_name::split_image_name(&spec.image_name).1,
         };
-        if self.uploads.contains(name, target.digest) {
-            return Ok(DigestOrigin::Verified("uploaded from this machine"));
-        }
+        let is_uploaded = self.uploads.contains(name, target.digest);
         // The managers can sign the tags of a publisher's repositories.
         let is_for_key_holders = !has_publisher(self.session.policy(), &spec.image_name);
-        if is_for_key_holders
-            && Box::pin(self.vouches_for(spec, &tag_path, target)).await?
-            && (!could_displace_own
-                || Box::pin(shared_image::may_vouch(&mut self.session, spec, target.digest)).await?)
+        let evidence = if is_uploaded {
+            "uploaded from this machine"
+        } else if is_for_key_holders && Box::pin(self.vouches_for(spec, &tag_path, target)).await? {
+            "signed before under this tag"
+        } else {
+            return Ok(DigestOrigin::Reported);
+        };
+        if could_displace_own
+            && !Box::pin(shared_image::may_vouch(&mut self.session, spec, target.digest)).await?
         {
-            return Ok(DigestOrigin::Verified("signed before under this tag"));
+            return Ok(DigestOrigin::Reported);
         }
-        Ok(DigestOrigin::Reported)
+        Ok(DigestOrigin::Verified(evidence))
     }
 
     /// Returns whether `target` is signed at `path`, by a key that may choose the content of the service `spec`.

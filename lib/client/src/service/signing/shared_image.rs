@@ -8,9 +8,9 @@ use bulkhead_trust::{ExpiryCheck, MetadataFiles, TrustError, TrustedRepository, 
 use crate::error::{ClientError, Code};
 use crate::trust::SigningSession;
 
-/// Returns whether the signed tag of a cluster-wide image with `digest` counts for `spec`. It does only if the managers send
-/// every role that could list another image for the stack. Call this after the lookup of the cluster-wide tag, because a
-/// manager can withhold a role from one lookup and send it for the next.
+/// Returns whether the upload or the signed tag of a cluster-wide image with `digest` counts for `spec`. It does only if the
+/// managers send every role that could list another image for the stack. Call this after the lookup of the cluster-wide tag,
+/// because a manager can withhold a role from one lookup and send it for the next.
 pub(super) async fn may_vouch(
     session: &mut SigningSession,
     spec: &ServiceSpec,
