@@ -41,6 +41,8 @@ pub enum DigestOrigin {
 impl DigestOrigin {
     /// The origin of a digest that this machine has computed, or has read from the user's files.
     pub const LOCAL: Self = Self::Verified("verified on this machine");
+    /// The origin of an image's digest in a lock file or in the image's name.
+    pub(crate) const PINNED: Self = Self::Verified("pinned by your files or your command line");
 
     fn is_verified(&self) -> bool {
         match self {
@@ -88,20 +90,19 @@ pub fn image_targets(image: &Image, origin: &DigestOrigin) -> Result<Vec<TargetT
         .collect())
 }
 
-/// Like [`image_targets`], for the image that a manager has returned for the user's name `requested`. A name with a digest
-/// and without a tag says nothing about any tag, not even `latest`.
+/// Like [`image_targets`], for the image that a manager has returned for the user's name `requested`. Only that name decides
+/// whether a tag is signed. A name with a digest says nothing about any tag, not even `latest`.
 pub fn requested_image_targets(
     requested: &str,
     image: &Image,
     origin: &DigestOrigin,
 ) -> Result<Vec<TargetToSign>, ClientError> {
-    let mut targets = image_targets(image, origin)?;
-    if let Some((name, _digest)) = requested.split_once('@')
-        && !name.rsplit('/').next().unwrap_or(name).contains(':')
-    {
-        targets.truncate(1);
-    }
-    Ok(targets)
+    let named = Image {
+        name: requested.to_owned(),
+        superseded: false,
+        ..image.clone()
+    };
+    image_targets(&named, origin)
 }
 
 /// Fails if `image` is revoked. A signature would not allow it to run.
@@ -208,20 +209,27 @@ mod tests {
     #[test]
     fn digest_without_a_tag_is_not_signed_as_latest() {
         let digest = Digest::of(b"debug");
-        let image = Image {
-            name: "host:5000/web:latest".into(),
-            manifest_digest: digest.as_bytes().to_vec(),
-            ..Image::default()
-        };
         for (requested, signs_tag) in [
             ("host:5000/web".to_owned(), true),
-            (format!("host:5000/web:latest@{digest}"), true),
+            (format!("host:5000/web:latest@{digest}"), false),
             (format!("host:5000/web@{digest}"), false),
         ] {
-            let targets =
-                requested_image_targets(&requested, &image, &DigestOrigin::LOCAL).expect("a valid image");
-            let has_tag = targets.iter().any(|(path, ..)| path.ends_with("/latest"));
-            assert_eq!(has_tag, signs_tag, "{requested}");
+            for (name, superseded) in [
+                ("host:5000/web:latest".to_owned(), false),
+                ("host:5000/web:latest".to_owned(), true),
+                (format!("host:5000/web:latest@{digest}"), false),
+            ] {
+                let image = Image {
+                    name,
+                    superseded,
+                    manifest_digest: digest.as_bytes().to_vec(),
+                    ..Image::default()
+                };
+                let targets =
+                    requested_image_targets(&requested, &image, &DigestOrigin::LOCAL).expect("a valid image");
+                let has_tag = targets.iter().any(|(path, ..)| path.ends_with("/latest"));
+                assert_eq!(has_tag, signs_tag, "{requested} {} {superseded}", image.name);
+            }
         }
     }
 

@@ -168,6 +168,12 @@ fn pipeline_fills_a_volume_and_signs_its_own_image_but_not_that_of_another_deplo
     run_on("job", &credential, "trust sign -y --stack shop web:1").assert_error(8, "BH-E0330");
     assert_eq!(cluster.pids("shop_web"), pids);
 
+    // Once the tag is signed for a newer image, the job's old upload does not count, although the managers offer it again.
+    let create = "service create -y -d --replicas 0 --name shop_newer web:1";
+    run_on("thief", &credential, create).success();
+    pack("other", "serve");
+    deploy().assert_error(8, "BH-E0330").assert_contains("stack pin");
+
     // The pipeline signs a key holder's image only if it can verify the tag, or has signed the same image before.
     cluster.pack("shared:1");
     sign(&cluster, "trust sign -y shared:1");

@@ -10,7 +10,7 @@ mod stack_key;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bulkhead_oci::ImageReference;
 use bulkhead_proto::wire::{
@@ -29,17 +29,17 @@ use crate::image;
 use crate::text;
 use crate::trust::settings::VariableValues;
 use crate::trust::uploads::{UploadName, UploadRecord};
-use crate::trust::{
-    DigestOrigin, SigningSession, TargetToSign, check_image_not_revoked, image_targets,
-    requested_image_targets,
-};
+use crate::trust::{DigestOrigin, SigningSession, TargetToSign, check_image_not_revoked, image_targets};
 use crate::{Client, Frontend};
 
 /// The digests of a service's image, uploaded files and configs that the client knows without trusting a
 /// manager.
 #[derive(Debug, Clone, Default)]
 pub struct LocallyComputedDigests {
-    pub image: Option<Digest>,
+    /// The digest of the image, if this command has built it.
+    pub built_image: Option<Digest>,
+    /// The digest that a lock file has for the image.
+    pub pinned_image: Option<Digest>,
     pub files: Option<Digest>,
     /// The digests of config values, by the name of the config.
     pub configs: BTreeMap<String, Digest>,
@@ -64,8 +64,6 @@ pub struct ServiceDefinitionSigner {
     session: SigningSession,
     uploads: UploadRecord,
     targets: Vec<TargetToSign>,
-    /// The IDs of the images that get their tag in this deployment.
-    pub(crate) staged_image_ids: BTreeSet<Vec<u8>>,
 }
 
 /// What a signer has found out about the image of a service.
@@ -91,7 +89,6 @@ impl ServiceDefinitionSigner {
                 uploads: UploadRecord::of_cluster(&client.config.directory, session.remote.cluster()),
                 session,
                 targets: Vec::new(),
-                staged_image_ids: BTreeSet::new(),
             })
         }))
     }
@@ -114,7 +111,7 @@ impl ServiceDefinitionSigner {
         current: Option<&ServiceSpec>,
         known: &LocallyComputedDigests,
     ) -> Result<(), ClientError> {
-        let image = Box::pin(self.prepare_image(spec, current, known.image)).await?;
+        let image = Box::pin(self.prepare_image(spec, current, known)).await?;
         if !self.signs_definitions() {
             return Ok(());
         }
@@ -126,15 +123,15 @@ impl ServiceDefinitionSigner {
         &mut self,
         spec: &mut ServiceSpec,
         current: Option<&ServiceSpec>,
-        known: Option<Digest>,
+        known: &LocallyComputedDigests,
     ) -> Result<ReviewedImage, ClientError> {
-        let (mut image, is_known) = pin_image(&mut self.session.remote.connection, spec, known).await?;
-        // The managers mark a staged image as superseded until the deployment gives it its tag.
-        image.superseded &= !self.staged_image_ids.contains(&image.id);
+        let digest = known.built_image.or(known.pinned_image);
+        let (image, is_known) = pin_image(&mut self.session.remote.connection, spec, digest).await?;
         let is_listed = Box::pin(self.is_listed(&image)).await?;
-        let origin = match is_known {
-            true => DigestOrigin::LOCAL,
-            false => Box::pin(self.origin_of(spec, &image)).await?,
+        let origin = match (known.built_image, is_known) {
+            (Some(_), _) => DigestOrigin::LOCAL,
+            (None, true) => DigestOrigin::PINNED,
+            (None, false) => Box::pin(self.origin_of(spec, &image)).await?,
         };
         let is_verified = origin != DigestOrigin::Reported;
         let has_publisher = has_publisher(self.session.policy(), &image.name);
@@ -149,10 +146,6 @@ impl ServiceDefinitionSigner {
         let is_signed_unseen =
             is_confined && !has_publisher && !is_listed && !is_verified && denial.is_none();
         if !has_publisher && !is_signed_unseen {
-            let origin = match requested_tag_path(&spec.stack, &spec.image_name, &image) {
-                Some(_) => origin,
-                None => DigestOrigin::Reported,
-            };
             self.targets.extend(service_image_targets(spec, &image, &origin)?);
         }
         // A valid signature does not say that the image is the one with this name. That needs a signature of its own.
@@ -211,7 +204,15 @@ impl ServiceDefinitionSigner {
             stack: &image.stack,
             name: stack_name::split_image_name(&spec.image_name).1,
         };
-        let is_uploaded = self.uploads.contains(name, target.digest);
+        // Once an upload was signed, another digest under its tag is newer, and only a manager says that the upload is current.
+        let is_uploaded = self.uploads.contains(name, target.digest)
+            && (self.uploads.awaits_signature(&tag_path)
+                || Box::pin(shared_image::has_no_other_image(
+                    &mut self.session,
+                    &tag_path,
+                    target.digest,
+                ))
+                .await?);
         // The managers can sign the tags of a publisher's repositories.
         let is_for_key_holders = !has_publisher(self.session.policy(), &spec.image_name);
         let evidence = if is_uploaded {
@@ -452,14 +453,15 @@ impl ServiceDefinitionSigner {
             .ok()
             .map(Digest::from_bytes);
         let known = LocallyComputedDigests {
-            image: None,
+            built_image: None,
+            pinned_image: None,
             files: signed.content().files,
             configs: BTreeMap::new(),
             current_configs: Some(current.configs.iter().cloned().zip(signed_digests).collect()),
         };
         let image = match keeps_image {
             true => Box::pin(self.keep_image(spec, image)).await?,
-            false => Box::pin(self.prepare_image(spec, Some(current), None)).await?,
+            false => Box::pin(self.prepare_image(spec, Some(current), &known)).await?,
         };
         Box::pin(self.prepare_definition(spec, Some(current), &known, image)).await
     }
@@ -473,20 +475,34 @@ impl ServiceDefinitionSigner {
     /// Shows the images and service definitions that are not signed yet, asks for confirmation, and signs
     /// them.
     pub async fn sign(&mut self, frontend: &mut dyn Frontend, stack: &str) -> Result<(), ClientError> {
-        Box::pin(self.session.sign_targets(frontend, stack, &self.targets)).await
+        Box::pin(self.session.sign_targets(frontend, stack, &self.targets)).await?;
+        // No lookup confirms the signature, because a manager could withhold it to keep the upload valid.
+        for (path, ..) in &self.targets {
+            if self.uploads.awaits_signature(path) && !self.session.leaves_to_others(stack, path)? {
+                self.uploads.mark_signed(path);
+            }
+        }
+        Ok(())
     }
 }
 
-/// Returns the targets to sign for the image of `spec`. A digest from a build, a lock file or the image's name says what the
-/// tag means for this stack only. A manager chooses the owner of `image`, so the tag of another owner is left alone.
+/// Returns the targets to sign for the image of `spec`: its digest, and possibly the tag that `spec` names.
+///
+/// A manager chooses the owner of `image` and whether it is superseded, so neither may cause a tag to move. A pin says
+/// what to run, and not what the tag means now. A build says what the tag means for this stack only.
 fn service_image_targets(
     spec: &ServiceSpec,
     image: &Image,
     origin: &DigestOrigin,
 ) -> Result<Vec<TargetToSign>, ClientError> {
-    let mut targets = requested_image_targets(&spec.image_name, image, origin)?;
-    if *origin == DigestOrigin::LOCAL && image.stack != spec.stack {
-        targets.truncate(1);
+    let (digest_path, target, _) = image_targets(image, origin)?.swap_remove(0);
+    let Some(tag_path) = requested_tag_path(&spec.stack, &spec.image_name, image) else {
+        return Ok(vec![(digest_path, target, DigestOrigin::Reported)]);
+    };
+    let mut targets = vec![(digest_path, target, origin.clone())];
+    let is_built_for_other_owner = *origin == DigestOrigin::LOCAL && image.stack != spec.stack;
+    if *origin != DigestOrigin::PINNED && !is_built_for_other_owner {
+        targets.push((tag_path, target, origin.clone()));
     }
     Ok(targets)
 }

@@ -38,7 +38,6 @@ impl LoadedStack {
                 .get(spec.image_name.trim_end_matches(":latest"));
             if let Some(staged) = staged {
                 spec.image_id.clone_from(&staged.id);
-                signer.staged_image_ids.insert(staged.id.clone());
             }
             // A stack file stores only templates as configs.
             for reference in spec
@@ -48,9 +47,9 @@ impl LoadedStack {
             {
                 reference.template = true;
             }
-            let pinned = self.pinned_digests.get(&spec.image_name).copied();
             let known = LocallyComputedDigests {
-                image: staged.and_then(|staged| staged.local_digest).or(pinned),
+                built_image: staged.and_then(|staged| staged.local_digest),
+                pinned_image: self.pinned_digests.get(&spec.image_name).copied(),
                 files: self.files_digests.get(&number).copied(),
                 configs: configs.clone(),
                 current_configs: None,

@@ -234,6 +234,15 @@ impl SigningSession {
         }
     }
 
+    /// Returns whether [`Self::sign_targets`] skips `path`, because the user of one stack cannot sign it.
+    pub(crate) fn leaves_to_others(&mut self, stack: &str, path: &str) -> Result<bool, ClientError> {
+        if !self.has_hidden_roles {
+            return Ok(false);
+        }
+        let has_key = self.holds_key_of(&role::for_stack(stack))?;
+        Ok(!(has_key && is_in_stack(path, stack)))
+    }
+
     /// Returns the TUF targets that are not signed yet, and remembers where their digests came from for the
     /// signing prompt.
     pub async fn unsigned(&mut self, targets: &[TargetToSign]) -> Result<Vec<(String, Target)>, ClientError> {

@@ -14,6 +14,9 @@ use bulkhead_trust::path;
 use crate::ClientConfig;
 use crate::connection::ApiConnection;
 
+/// The extension of the empty file that marks the upload of an image as signed.
+const SIGNED_EXTENSION: &str = "signed";
+
 /// The name under which content was uploaded.
 #[derive(Debug, Clone, Copy)]
 pub enum UploadName<'a> {
@@ -73,8 +76,24 @@ impl UploadRecord {
             .recursive(true)
             .create(&self.directory);
         if let (Ok(()), Some(file)) = (created, self.file(name)) {
-            drop(fs::write(file, digest.to_string()));
+            drop(fs::write(&file, digest.to_string()));
+            drop(fs::remove_file(file.with_extension(SIGNED_EXTENSION)));
         }
+    }
+
+    /// Returns whether an image was uploaded under the tag with this TUF target path, and no deployment on this machine has
+    /// signed that tag or found it signed since.
+    pub(crate) fn awaits_signature(&self, tag_path: &str) -> bool {
+        let file = self.file_of_key(tag_path);
+        file.exists() && !file.with_extension(SIGNED_EXTENSION).exists()
+    }
+
+    /// Records that the tag with this TUF target path is signed, until the next upload under that tag.
+    pub(crate) fn mark_signed(&self, tag_path: &str) {
+        drop(fs::write(
+            self.file_of_key(tag_path).with_extension(SIGNED_EXTENSION),
+            "",
+        ));
     }
 
     /// Returns whether the last upload under `name` had this digest.
@@ -95,7 +114,11 @@ impl UploadRecord {
             UploadName::Config(name) => format!("configs/{name}"),
             UploadName::ConfigKind(name) => format!("config-kinds/{name}"),
         };
-        Some(self.directory.join(Digest::of(key.as_bytes()).hex()))
+        Some(self.file_of_key(&key))
+    }
+
+    fn file_of_key(&self, key: &str) -> PathBuf {
+        self.directory.join(Digest::of(key.as_bytes()).hex())
     }
 }
 
@@ -122,5 +145,26 @@ mod tests {
         ] {
             assert!(!record.contains(other, new), "{other:?}");
         }
+    }
+
+    #[test]
+    fn upload_may_move_a_signed_tag_only_once() {
+        let config = tempfile::tempdir().expect("a directory");
+        let record = UploadRecord::of_cluster(config.path(), ClusterId::from_bytes([1; 16]));
+        let name = UploadName::Image {
+            stack: "shop",
+            name: "web:1",
+        };
+        let (tag_path, digest) = ("stacks/shop/images/docker.io/library+web/1", Digest::of(b"web"));
+        assert!(!record.awaits_signature(tag_path));
+        record.store(name, digest);
+        assert!(record.awaits_signature(tag_path));
+        record.mark_signed(tag_path);
+        assert!(!record.awaits_signature(tag_path) && record.contains(name, digest));
+        record.store(name, digest);
+        assert!(
+            record.awaits_signature(tag_path),
+            "the user rolls back on purpose"
+        );
     }
 }

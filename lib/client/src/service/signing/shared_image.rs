@@ -1,4 +1,4 @@
-//! Keeps a manager from hiding the image of a stack, so that a cluster-wide image with the same tag takes its place.
+//! Keeps a manager from hiding a signed image, so that a cluster-wide or an older image with the same tag takes its place.
 
 use bulkhead_oci::ImageReference;
 use bulkhead_proto::Digest;
@@ -21,9 +21,18 @@ pub(super) async fn may_vouch(
         return Ok(true);
     };
     let own_path = path::image_tag(&spec.stack, &reference);
+    Box::pin(has_no_other_image(session, &own_path, digest)).await
+}
+
+/// Returns whether the managers send enough roles to show that no other digest than `digest` is signed at `tag_path`.
+pub(super) async fn has_no_other_image(
+    session: &mut SigningSession,
+    tag_path: &str,
+    digest: Digest,
+) -> Result<bool, ClientError> {
     let found = session
         .remote
-        .read(|repository, files| lists_no_other_image(repository, files, &own_path, digest));
+        .read(|repository, files| lists_no_other_image(repository, files, tag_path, digest));
     match Box::pin(found).await {
         Err(error) if error.code() == Code::NotFound => Ok(false),
         found => found,

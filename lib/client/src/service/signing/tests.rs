@@ -194,6 +194,7 @@ fn image_that_a_stack_builds_or_pins_does_not_move_a_cluster_wide_tag() {
         ("", "", DigestOrigin::LOCAL, true),
         ("shop", "", uploaded, true),
         ("shop", "", DigestOrigin::LOCAL, false),
+        ("shop", "", DigestOrigin::PINNED, false),
     ] {
         let spec = ServiceSpec {
             stack: stack.into(),
@@ -209,5 +210,33 @@ fn image_that_a_stack_builds_or_pins_does_not_move_a_cluster_wide_tag() {
         let targets = service_image_targets(&spec, &image, &origin).expect("a valid image");
         let has_tag = targets.iter().any(|(path, ..)| path.ends_with("/1"));
         assert_eq!(has_tag, signs_tag, "{stack} {owner} {origin}");
+    }
+}
+
+#[test]
+fn manager_does_not_decide_whether_a_deployment_moves_a_tag() {
+    let spec = ServiceSpec {
+        stack: "shop".into(),
+        image_name: "web:1".into(),
+        ..ServiceSpec::default()
+    };
+    for (name, origin, signs_tag) in [
+        ("shop//web:1", DigestOrigin::PINNED, false),
+        ("shop//web:1", DigestOrigin::LOCAL, true),
+        ("shop//web:1", DigestOrigin::Reported, true),
+        ("shop//db:1", DigestOrigin::Reported, false),
+    ] {
+        for superseded in [false, true] {
+            let image = Image {
+                name: name.into(),
+                stack: "shop".into(),
+                manifest_digest: vec![1; 32],
+                superseded,
+                ..Image::default()
+            };
+            let targets = service_image_targets(&spec, &image, &origin).expect("a valid image");
+            let has_tag = targets.iter().any(|(path, ..)| path.ends_with("/1"));
+            assert_eq!(has_tag, signs_tag, "{name} {origin} {superseded}");
+        }
     }
 }
