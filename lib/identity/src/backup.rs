@@ -264,6 +264,63 @@ pub fn find_part_end(mut file: impl Read + Seek, start: u64) -> io::Result<Optio
     }
 }
 
+/// Checks that a stream has exactly one part of a backup file. Like [`find_part_end`], it needs no key.
+#[derive(Debug, Default)]
+pub struct BackupPartScanner {
+    buffer: Vec<u8>,
+    /// Number of bytes of the stream that precede the buffered data.
+    offset: u64,
+    /// Number of bytes up to the next chunk.
+    remaining_bytes: usize,
+    header: Option<BackupHeader>,
+    has_last_chunk: bool,
+}
+
+impl BackupPartScanner {
+    /// Consumes the next bytes of the stream.
+    ///
+    /// # Errors
+    /// Fails if the header is invalid, or if data follows the last chunk.
+    pub fn push(&mut self, bytes: &[u8]) -> Result<(), BackupError> {
+        self.buffer.extend_from_slice(bytes);
+        loop {
+            let skipped = self.remaining_bytes.min(self.buffer.len());
+            self.buffer.drain(..skipped);
+            self.remaining_bytes -= skipped;
+            self.offset += skipped as u64;
+            if self.buffer.is_empty() {
+                return Ok(());
+            }
+            if self.has_last_chunk {
+                return Err(BackupError::TrailingData { offset: self.offset });
+            }
+            if self.header.is_none() {
+                let Some(head) = parse_preamble(&self.buffer)? else {
+                    return Ok(());
+                };
+                (self.header, self.remaining_bytes) = (Some(head.header), head.bytes);
+            } else {
+                let Some(frame) = self.buffer.get(..FRAME_BYTES) else {
+                    return Ok(());
+                };
+                self.has_last_chunk = frame[0] != 0;
+                self.remaining_bytes = FRAME_BYTES.saturating_add(read_length(&frame[1..]));
+            }
+        }
+    }
+
+    /// Signals the end of the stream, and returns the part's header.
+    ///
+    /// # Errors
+    /// Fails with [`BackupError::Truncated`] if the last chunk is incomplete.
+    pub fn finish(self) -> Result<BackupHeader, BackupError> {
+        let is_complete = self.has_last_chunk && self.remaining_bytes == 0;
+        let offset = self.offset + self.buffer.len() as u64;
+        let header = self.header.filter(|_| is_complete);
+        header.ok_or(BackupError::Truncated { offset })
+    }
+}
+
 type Context = AeadCtxR<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>;
 
 /// What the reader expects a part to hold. It selects the authentication key, so the file must not decide it: the
@@ -635,6 +692,25 @@ mod tests {
         assert_eq!(end(&two_parts, part_bytes), Some(two_parts.len() as u64));
         for length in part_bytes..two_parts.len() {
             assert_eq!(end(&two_parts[..length], part_bytes), None, "cut at {length}");
+        }
+    }
+
+    #[test]
+    fn manager_cannot_append_a_volume_to_the_state_of_a_backup() {
+        let scan = |bytes: &[u8], step: usize| {
+            let mut scanner = BackupPartScanner::default();
+            bytes.chunks(step).try_for_each(|bytes| scanner.push(bytes))?;
+            scanner.finish()
+        };
+        let (state, two_parts) = (file(), [file(), file()].concat());
+        let offset = state.len() as u64;
+        for step in [1, 7, two_parts.len()] {
+            assert_eq!(scan(&state, step), Ok(header(1)));
+            assert_eq!(scan(&two_parts, step), Err(BackupError::TrailingData { offset }));
+        }
+        for length in 0..state.len() {
+            let offset = length as u64;
+            assert_eq!(scan(&state[..length], 64), Err(BackupError::Truncated { offset }));
         }
     }
 

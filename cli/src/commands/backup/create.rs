@@ -9,11 +9,11 @@ use std::time::Duration;
 use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_client::error::from_status;
 use bulkhead_client::{copy, volume};
-use bulkhead_identity::backup::read_header;
+use bulkhead_identity::backup::{BackupError, BackupPartScanner};
 use bulkhead_identity::keys::recovery_key::BackupAuthenticationKey;
+use bulkhead_proto::ClusterId;
 use bulkhead_proto::permission::Permission;
 use bulkhead_proto::wire::{BackupHeader, CreateBackupRequest, Kind, ListItem, ListRequest, Volume};
-use bulkhead_proto::{ClusterId, limits};
 use clap::Args;
 use tokio::time::timeout;
 
@@ -164,12 +164,28 @@ async fn chosen_volumes(
                 .cloned(),
         );
     }
-    for selector in &args.volumes {
-        volumes.push(volume::find(connection, selector).await?);
+    for name in &args.volumes {
+        let found = volume::find(connection, name).await?;
+        check_volume_name(name, &found)?;
+        volumes.push(found);
     }
     volumes.sort_by_key(|volume| volume.name.clone());
     volumes.dedup_by_key(|volume| volume.name.clone());
     Ok(volumes)
+}
+
+/// Fails unless `volume` has the requested `name`. A restore replaces the volumes that a backup names, and signs their
+/// content, so a manager must not add a name of its choice.
+fn check_volume_name(name: &str, volume: &Volume) -> Result<(), CliError> {
+    if volume.name == name {
+        return Ok(());
+    }
+    Err(CliError::new(
+        Code::UnexpectedResponse,
+        format!("volume {name}"),
+        format!("a manager returned the volume {}", volume.name),
+        "specify the name instead of an ID; if you did, that manager may be compromised",
+    ))
 }
 
 /// Downloads the encrypted cluster state to `output`. Returns its header, and the key that authenticates the volumes.
@@ -187,7 +203,8 @@ async fn write_state(
     let mut chunks = connection
         .query("backup", request, Control::create_backup)
         .await?;
-    let (mut start, mut volume_key) = (Vec::new(), None);
+    // A manager has the key of the volumes, so it could otherwise append volumes of its choice to the state.
+    let (mut scanner, mut volume_key) = (BackupPartScanner::default(), None);
     loop {
         let Ok(chunk) = timeout(CHUNK_TIMEOUT, chunks.message()).await else {
             let reason = format!(
@@ -199,27 +216,26 @@ async fn write_state(
         let Some(chunk) = chunk.map_err(|status| from_status(&status, "backup"))? else {
             break;
         };
-        if start.is_empty() {
-            volume_key = BackupAuthenticationKey::from_bytes(&chunk.volume_key);
-        }
-        if start.len() < 2 * limits::MAX_BACKUP_HEADER_BYTES {
-            start.extend(&chunk.data);
-        }
+        volume_key = volume_key.or_else(|| BackupAuthenticationKey::from_bytes(&chunk.volume_key));
+        scanner.push(&chunk.data).map_err(invalid_state)?;
         output
             .write_all(&chunk.data)
             .map_err(|error| unwritable(path, &error))?;
     }
-    let header = read_header(&start).ok().flatten();
-    let header = header.filter(|header| is_requested(header, cluster, volumes));
-    header.map(|header| (header, volume_key)).ok_or_else(|| {
-        let help = "use a client of the same version as the cluster";
-        CliError::new(
-            Code::CorruptBackup,
-            "backup",
-            "the manager sent a backup with an invalid header",
-            help,
-        )
-    })
+    let header = scanner.finish().map_err(invalid_state)?;
+    if !is_requested(&header, cluster, volumes) {
+        return Err(invalid_state(BackupError::Header));
+    }
+    Ok((header, volume_key))
+}
+
+fn invalid_state(error: BackupError) -> CliError {
+    CliError::new(
+        Code::CorruptBackup,
+        "backup",
+        format!("the manager sent an invalid backup: {error}"),
+        "use a client of the same version as the cluster",
+    )
 }
 
 /// Returns whether `header` belongs to the requested backup. Its cluster decides which files `--keep` deletes, so it must
@@ -241,5 +257,15 @@ mod tests {
         let cluster = |number: u8| Some(ClusterId::from_bytes([number; 16]));
         assert!(is_requested(&header, cluster(1), 0) && is_requested(&header, None, 0));
         assert!(!is_requested(&header, cluster(2), 0) && !is_requested(&header, cluster(1), 1));
+    }
+
+    #[test]
+    fn manager_cannot_add_a_volume_that_the_user_has_not_named_to_a_backup() {
+        let returned = Volume {
+            name: "shop_db".into(),
+            ..Volume::default()
+        };
+        assert!(check_volume_name("shop_db", &returned).is_ok());
+        assert!(check_volume_name("blog_db", &returned).is_err());
     }
 }
