@@ -4,6 +4,7 @@ use std::path::Path;
 
 use bulkhead_client::error::ResultExt as _;
 use bulkhead_client::trust::SigningSession;
+use bulkhead_client::trust::pin::check_root_chain;
 use bulkhead_trust::{RepositoryEditor, TargetsDocument, path, role};
 use serde::Serialize;
 
@@ -26,7 +27,9 @@ pub(super) async fn export(app: &mut CliInvocation<'_>, directory: &Path) -> Res
     let mut roles = Box::pin(roles).await?;
     // A role's name becomes a file name.
     roles.retain(|name| role::is_valid_name(name));
-    let mut files = session.remote.verified_files().0;
+    let verified = session.remote.verified_files();
+    check_root_chain(&verified)?;
+    let mut files = verified.0;
     let is_numbered_root = |name: &str| {
         name.strip_suffix(".root")
             .is_some_and(|version| version.parse::<u64>().is_ok())

@@ -13,6 +13,7 @@ use bulkhead_trust::{
 };
 use bytes::Bytes;
 
+use super::review::version_of;
 use crate::context::{replace, unwritable};
 use crate::credential::ClientCredential;
 use crate::error::{ClientError, Code, ResultExt as _};
@@ -112,13 +113,7 @@ impl PinnedTrustMetadata {
         let is_expected = |file: &&Bytes| RootDocument::digest_of(file) == Ok(expected.root_digest);
         let root = files.0.values().find(is_expected).ok_or_else(other_root)?;
         // A manager can put the expected root among the older roots of its own, so the later ones are verified again.
-        let mut repository = TrustedRepository::from_root(root.clone(), RollbackCheck::EveryRole)?;
-        repository.refresh(files, ExpiryCheck::Skip)?;
-        let digest_in =
-            |files: &BTreeMap<String, Bytes>| RootDocument::digest_of(files.get(role::ROOT)?).ok();
-        if digest_in(repository.accepted_files()) != digest_in(&files.0) {
-            return Err(other_root());
-        }
+        let repository = follow_roots(root, files)?.ok_or_else(other_root)?;
         if repository.policy_version() < expected.policy_version {
             return Err(TrustError::Rollback {
                 role: role::TARGETS.to_owned(),
@@ -224,8 +219,37 @@ impl PinnedTrustMetadata {
     }
 }
 
+/// Fails unless the numbered roots in `files` lead to its current root, each signed with the keys of the one before. A
+/// machine has not verified the roots that are older than the first one that it has pinned.
+pub fn check_root_chain(files: &MetadataFiles) -> Result<(), ClientError> {
+    let current = files.0.get(role::ROOT).map_or(0, |root| version_of(root));
+    let numbered = |version: u64| Some((version, files.0.get(&MetadataFiles::root_name(version))?));
+    let Some((version, oldest)) = (1..=current).find_map(numbered) else {
+        return Ok(());
+    };
+    if version_of(oldest) == version && follow_roots(oldest, files)?.is_some() {
+        return Ok(());
+    }
+    Err(ClientError::new(
+        Code::UnverifiedMetadata,
+        "trust metadata",
+        "the earlier roots that the managers have sent do not lead to the pinned root",
+        "run the command again; if this error remains, that manager may be compromised",
+    ))
+}
+
+/// Verifies `files` from `root` on. Returns `None` if that ends at another root than the current one in `files`.
+fn follow_roots(root: &Bytes, files: &MetadataFiles) -> Result<Option<TrustedRepository>, TrustError> {
+    let mut repository = TrustedRepository::from_root(root.clone(), RollbackCheck::EveryRole)?;
+    repository.refresh(files, ExpiryCheck::Skip)?;
+    let digest_in = |files: &BTreeMap<String, Bytes>| RootDocument::digest_of(files.get(role::ROOT)?).ok();
+    let is_current = digest_in(repository.accepted_files()) == digest_in(&files.0);
+    Ok(is_current.then_some(repository))
+}
+
 #[cfg(test)]
 mod tests {
+    use bulkhead_trust::testing::{NOW, TestRepository, signer};
     use bulkhead_trust::{Ed25519Signer, create_repository};
 
     use super::*;
@@ -264,5 +288,31 @@ mod tests {
         let mut stored = load();
         stored.forget_expected().expect("writable");
         assert_eq!(load().expected, None);
+    }
+
+    #[test]
+    fn earlier_roots_must_lead_to_the_pinned_root() {
+        let mut repository = TestRepository::new();
+        for _ in 0..2 {
+            let renewed = repository.change(&[0], |editor| editor.renew(role::ROOT));
+            renewed.expect("published");
+        }
+        let mut real = repository.files;
+        let current = real.0["3.root"].clone();
+        real.0.insert(role::ROOT.to_owned(), current.clone());
+        assert!(check_root_chain(&real).is_ok());
+
+        let forged = create_repository(&signer(1), NOW).expect("a repository").0["1.root"].clone();
+        for (name, content, is_accepted) in [
+            ("1.root", None, true),
+            ("2.root", None, false),
+            ("1.root", Some(forged), false),
+            ("1.root", Some(current), false),
+        ] {
+            let mut files = real.clone();
+            files.0.remove(name);
+            files.0.extend(content.map(|content| (name.to_owned(), content)));
+            assert_eq!(check_root_chain(&files).is_ok(), is_accepted, "{name}");
+        }
     }
 }
