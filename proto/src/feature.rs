@@ -67,7 +67,7 @@ pub enum GatedFeature {
     HostKeyReports,
     /// A worker encrypts its key file with its host key. Release 0.1 could not read that file after a rollback.
     SealedWorkerKeys,
-    /// The field `SealedUnlockKey.digest`, and the method `Peer.GetWithheldUnlockKey`.
+    /// The fields `SealedUnlockKey.digest` and `copies`, and the method `Peer.GetWithheldUnlockKey`.
     WithheldUnlockKeys,
     /// Deleting an object that only the services of stacks refer to with which it is no longer shared, and
     /// `AssignedTask.has_short_grace`.

@@ -684,7 +684,7 @@ mod tests {
                 keys: vec![SealedUnlockKey {
                     generation: 1,
                     key: sealed(),
-                    digest: Vec::new(),
+                    ..Default::default()
                 }],
                 ..Default::default()
             }),

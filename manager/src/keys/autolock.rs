@@ -10,7 +10,8 @@
 //! A new key is *withheld* at first: the state has only its digest, and the managers pass it to each other in memory. The
 //! Raft log is still encrypted with data keys that were on disk in plaintext, or under an older unlock key. Deleted key
 //! files and log segments would therefore reveal the new key, and with it everything that follows. The leader stores the
-//! key once every manager uses it and has replaced its data key.
+//! key once every manager uses it and has replaced its data key. If the key is replaced before then, the state gets a copy
+//! that is encrypted with the new key. The copy survives a restart, and reveals nothing without that key.
 //!
 //! If `init` enabled autolock because its host has a host key, nobody has agreed to unlock managers after each restart.
 //! A manager without a host key is then not locked, until an administrator turns autolock on.
@@ -61,7 +62,7 @@ pub(crate) fn with_new_key(
     ring: &KeyRing,
     entropy: &dyn Entropy,
 ) -> Result<Autolock, AutolockError> {
-    with_entry(cluster, entropy, |key| stored_entry(cluster, ring, &key))
+    with_entry(cluster, ring, entropy, |key| stored_entry(cluster, ring, &key))
 }
 
 /// Like [`with_new_key`], but only `ring` has the key, in memory.
@@ -69,11 +70,11 @@ pub(crate) fn with_new_key(
 /// # Errors
 /// Returns [`AutolockError`] if too many keys are kept.
 pub(crate) fn with_withheld_key(cluster: &Cluster, ring: &KeyRing) -> Result<Autolock, AutolockError> {
-    with_entry(cluster, ring.entropy(), |key| {
+    with_entry(cluster, ring, ring.entropy(), |key| {
         let entry = SealedUnlockKey {
             generation: key.generation(),
-            key: None,
             digest: digest(&key),
+            ..SealedUnlockKey::default()
         };
         ring.hold_unlock_key(key);
         Ok(entry)
@@ -82,6 +83,7 @@ pub(crate) fn with_withheld_key(cluster: &Cluster, ring: &KeyRing) -> Result<Aut
 
 fn with_entry(
     cluster: &Cluster,
+    ring: &KeyRing,
     entropy: &dyn Entropy,
     to_entry: impl FnOnce(UnlockKey) -> Result<SealedUnlockKey, KeyRingError>,
 ) -> Result<Autolock, AutolockError> {
@@ -92,6 +94,12 @@ fn with_entry(
     lock.on = true;
     lock.generation += 1;
     let key = UnlockKey::generate(lock.generation, entropy).map_err(KeyRingError::from)?;
+    for entry in &mut lock.keys {
+        if let Some(earlier) = withheld_key(cluster, ring, entry.generation) {
+            let copy = key.seal(&copy_context(entry.generation), earlier.expose(), entropy);
+            entry.copies.push(copy.map_err(KeyRingError::from)?);
+        }
+    }
     lock.keys.push(to_entry(key)?);
     Ok(lock)
 }
@@ -100,7 +108,7 @@ fn stored_entry(cluster: &Cluster, ring: &KeyRing, key: &UnlockKey) -> Result<Se
     Ok(SealedUnlockKey {
         generation: key.generation(),
         key: Some(ring.seal_in_cluster(cluster, key.expose())?),
-        digest: Vec::new(),
+        ..SealedUnlockKey::default()
     })
 }
 
@@ -108,20 +116,48 @@ fn digest(key: &UnlockKey) -> Vec<u8> {
     Sha256::digest(key.expose()).to_vec()
 }
 
-fn withheld(cluster: &Cluster) -> impl Iterator<Item = &SealedUnlockKey> {
-    let kept = cluster.autolock.iter().flat_map(|lock| &lock.keys);
-    kept.filter(|entry| entry.key.is_none())
+fn copy_context(generation: u32) -> Vec<u8> {
+    format!("copy of unlock key {generation}").into_bytes()
 }
 
-/// Returns whether the unlock key of a generation is only in the managers' memory.
+fn entries(cluster: &Cluster) -> impl Iterator<Item = &SealedUnlockKey> {
+    cluster.autolock.iter().flat_map(|lock| &lock.keys)
+}
+
+fn withheld(cluster: &Cluster) -> impl Iterator<Item = &SealedUnlockKey> {
+    entries(cluster).filter(|entry| entry.key.is_none())
+}
+
+/// Returns the key of `entry` from the state, or from this manager's memory if it is withheld.
+fn read_entry(
+    cluster: &Cluster,
+    ring: &KeyRing,
+    entry: &SealedUnlockKey,
+) -> Result<Option<UnlockKey>, KeyRingError> {
+    let Some(sealed) = &entry.key else {
+        return Ok(ring.held_unlock_key(|key| digest(key) == entry.digest));
+    };
+    let opened = ring.open(cluster, cluster_object_key(cluster)?, sealed)?;
+    Ok(UnlockKey::from_bytes(entry.generation, &opened))
+}
+
+/// Returns whether the unlock key of a generation is withheld, so that the state and the key ring do not reveal it.
 pub(crate) fn is_withheld(cluster: &Cluster, generation: u32) -> bool {
     withheld(cluster).any(|entry| entry.generation == generation)
 }
 
-/// Returns the unlock key of a generation, if it is withheld and this manager has it.
+/// Returns the unlock key of a generation, if it is withheld and this manager has it, or a later key that decrypts a copy.
 pub(crate) fn withheld_key(cluster: &Cluster, ring: &KeyRing, generation: u32) -> Option<UnlockKey> {
     let entry = withheld(cluster).find(|entry| entry.generation == generation)?;
-    ring.held_unlock_key(|key| digest(key) == entry.digest)
+    let read = |entry: &SealedUnlockKey| read_entry(cluster, ring, entry).ok().flatten();
+    read(entry).or_else(|| {
+        let context = copy_context(generation);
+        let opened = entries(cluster)
+            .filter(|later| later.generation > generation)
+            .filter_map(read)
+            .find_map(|key| entry.copies.iter().find_map(|copy| key.open(&context, copy).ok()))?;
+        UnlockKey::from_bytes(generation, &opened)
+    })
 }
 
 /// Returns the generations of the withheld keys that this manager should request from the others.
@@ -134,23 +170,26 @@ pub(crate) fn missing_keys(cluster: &Cluster, ring: &KeyRing) -> Vec<u32> {
 }
 
 /// Plans to store the active key if it is withheld, once no manager would write it under a data key that an older key file has.
+/// With autolock off, the key files reveal everything, so every withheld key is stored for the managers that are down.
 pub(crate) fn plan_storage(state: &State, ring: &KeyRing) -> Option<(AtomicChangeSet, &'static str)> {
     let cluster = state.cluster()?;
-    let active = generation(cluster);
-    if !is_withheld(cluster, active) || pending(cluster) != 0 {
-        return None;
-    }
+    let (is_on, active) = (cluster.autolock.as_ref()?.on, generation(cluster));
     let is_ready = |node: &Node| {
         let is_exempt = node.unlock_key_generation == 0 && is_only_with_host_key(cluster);
         let has_switched = node.unlock_key_generation == active && node.resealed >= cluster.reseal;
         has_switched || is_exempt || node.quarantined_at != 0
     };
-    if !queries::managers(state).all(is_ready) {
-        return None;
-    }
-    let key = withheld_key(cluster, ring, active)?;
+    let is_in_use = |generation: u32| {
+        generation == active && pending(cluster) == 0 && queries::managers(state).all(is_ready)
+    };
+    let key = withheld(cluster)
+        .filter(|entry| !is_on || is_in_use(entry.generation))
+        .find_map(|entry| withheld_key(cluster, ring, entry.generation))?;
     let mut new = cluster.clone();
-    let entry = new.autolock.as_mut()?.keys.last_mut()?;
+    let kept = &mut new.autolock.as_mut()?.keys;
+    let entry = kept
+        .iter_mut()
+        .find(|entry| entry.generation == key.generation())?;
     *entry = stored_entry(cluster, ring, &key).ok()?;
     Some((AtomicChangeSet::replacing(cluster, new), "storing the unlock key"))
 }
@@ -225,13 +264,10 @@ pub(crate) fn key(
     ring: &KeyRing,
     generation: u32,
 ) -> Result<Option<UnlockKey>, KeyRingError> {
-    let mut kept = cluster.autolock.iter().flat_map(|lock| &lock.keys);
-    let sealed = kept.find_map(|entry| entry.key.as_ref().filter(|_| entry.generation == generation));
-    let Some(sealed) = sealed else {
-        return Ok(withheld_key(cluster, ring, generation));
-    };
-    let opened = ring.open(cluster, cluster_object_key(cluster)?, sealed)?;
-    Ok(UnlockKey::from_bytes(generation, &opened))
+    match entries(cluster).find(|entry| entry.generation == generation && entry.key.is_some()) {
+        Some(stored) => read_entry(cluster, ring, stored),
+        None => Ok(withheld_key(cluster, ring, generation)),
+    }
 }
 
 /// Plans the removal of unlock keys that no manager needs anymore. The key that a manager last reported using
@@ -416,5 +452,46 @@ mod tests {
         };
         let stored = active_key(&new, &other).expect("decrypts").expect("stored");
         assert_eq!(stored.expose(), secret.expose());
+    }
+
+    /// Activates a new withheld key, and returns it.
+    fn withhold(cluster: &mut Cluster, holder: &KeyRing) -> UnlockKey {
+        cluster.autolock = Some(with_withheld_key(cluster, holder).expect("random"));
+        cluster.autolock = confirm(cluster, pending(cluster));
+        active_key(cluster, holder).expect("no decryption").expect("held")
+    }
+
+    #[test]
+    fn replaced_withheld_key_survives_a_restart_but_only_a_later_key_reveals_it() {
+        let (mut cluster, holder) = (cluster(), ring());
+        let [first, second, newest] = [(); 3].map(|()| withhold(&mut cluster, &holder));
+        assert!(plan_storage(&state(&cluster, &[1, 3, 3]), &holder).is_none());
+
+        // After a restart, a manager has only the key that has unlocked it.
+        let restarted = ring();
+        assert_eq!(missing_keys(&cluster, &restarted), [1, 2, 3]);
+        restarted.hold_unlock_key(newest);
+        for earlier in [first, second] {
+            let found = key(&cluster, &restarted, earlier.generation()).expect("no decryption");
+            assert_eq!(found.expect("kept").expose(), earlier.expose());
+        }
+    }
+
+    #[test]
+    fn withheld_key_is_stored_once_autolock_is_off() {
+        let (mut cluster, holder) = (cluster(), ring());
+        let secret = withhold(&mut cluster, &holder);
+        cluster.autolock = disable(&cluster);
+        let (mut step, _) =
+            plan_storage(&state(&cluster, &[1, 0, 0]), &holder).expect("one manager needs it");
+        let Some(Change::Replace(object)) = step.changes.remove(0).change else {
+            panic!("it replaces")
+        };
+        let Some(Any::Cluster(new)) = object.object else {
+            panic!("the cluster")
+        };
+        let stored = key(&new, &ring(), 1).expect("decrypts").expect("stored");
+        assert_eq!(stored.expose(), secret.expose());
+        assert!(plan_storage(&state(&new, &[1, 0, 0]), &holder).is_none());
     }
 }
