@@ -458,6 +458,31 @@ fn task_that_fills_the_disk_is_stopped_and_other_stacks_keep_writing() {
 }
 
 #[test]
+fn import_allocates_the_reserve_of_the_disk_even_if_no_task_has_started() {
+    use bulkhead_launcher_protocol::connection::SeqpacketConnection;
+    use bulkhead_launcher_protocol::message::{CopyOperation, ExecEvent};
+    if !has_root() {
+        return;
+    }
+    let mut node = TestLauncher::start();
+    let import = Request::CopyVolume {
+        volume: volume("data"),
+        bytes: 0,
+        must_exist: false,
+        copy: CopyOperation::All,
+        pause_timeout_ms: None,
+    };
+    let (events, far) = SeqpacketConnection::pair().unwrap();
+    let request_id = node.send(import, &[&far.into()]);
+    node.reply(request_id).unwrap();
+    // This closes the streams of the copy, which then ends.
+    while events.wait::<ExecEvent>().unwrap().is_some() {}
+    let reserve = node.data().join("launcher/reserve");
+    let is_in_memory = rustix::fs::statfs(&reserve).unwrap().f_type == libc::TMPFS_MAGIC;
+    assert_eq!(reserve.join("0").exists(), !is_in_memory);
+}
+
+#[test]
 fn uploaded_directory_can_be_mounted_inside_another_mount_and_can_be_read_only() {
     if !has_root() {
         return;

@@ -91,10 +91,15 @@ impl DiskGuard {
         if self.ledger.is_stopped(owner) {
             return Err(LauncherError::new(LauncherErrorCode::NoSpace, FILLED_DISK));
         }
+        self.allocate_reserve();
+        Ok(())
+    }
+
+    /// Allocates the reserve. A helper process that takes space leaves only the other half of the headroom free.
+    pub(super) fn allocate_reserve(&mut self) {
         if let Err(error) = self.reserve.refill() {
             tracing::warn!(%error, "could not reserve disk space");
         }
-        Ok(())
     }
 
     /// Releases half of the reserve if the disk is nearly full.

@@ -202,6 +202,8 @@ impl LauncherServer {
         let mut target: Vec<OwnedFd> = target.collect();
         if bytes > 0 {
             target.extend(descriptors.pop()); // the volume's key
+        } else {
+            self.disk.allocate_reserve();
         }
         let request = ExecRequest::Volume {
             copy,

@@ -138,6 +138,7 @@ impl LauncherServer {
         if bytes == 0 || self.volumes.exists(volume.as_str()) {
             return Ok(false);
         }
+        self.disk.allocate_reserve();
         self.submit_job(target, ImageLayerJob::Format { bytes }, None, None)?;
         Ok(true)
     }
