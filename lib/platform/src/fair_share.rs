@@ -179,10 +179,10 @@ impl Drop for BudgetLease {
 /// the units themselves.
 ///
 /// The rule is that of [`SharedBudget`], but an owner may hold four times as much as it leaves free. One owner alone then gets
-/// three fifths of the total, for a resource of which an ordinary owner may need half.
+/// three fifths of the total, for a resource of which an ordinary owner may need half. However small the total is, its last unit is reserved.
 pub fn may_take_another(total: usize, used: usize, held: usize) -> bool {
     let (ledger, free) = (ShareLedger::new(total), total.saturating_sub(used));
-    let limit = free.saturating_sub(ledger.reserve()).saturating_mul(4);
+    let limit = free.saturating_sub(ledger.reserve().max(1)).saturating_mul(4);
     free > 0 && held < limit.max(ledger.guaranteed())
 }
 

@@ -15,10 +15,9 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
-/// Maximum number of concurrent background jobs on image layers. Jobs on volumes have a separate limit of the
-/// same size. The limit is low because decompression uses one CPU per job, removal is disk-bound, and the
-/// node also runs tasks.
-const MAX_CONCURRENT_JOBS: usize = 2;
+/// Maximum number of concurrent jobs in a [`JobPool`]. The limit is low because decompression uses one CPU per job, removal
+/// is disk-bound, and the node also runs tasks.
+const MAX_CONCURRENT_JOBS: usize = 3;
 /// Maximum number of queued layer jobs. A worker requests the layers of a few images at a time.
 const MAX_QUEUED_LAYER_JOBS: usize = 512;
 /// Maximum duration of a job that unpacks, verifies or removes a layer or volume. Only a stuck job reaches
@@ -50,6 +49,46 @@ pub(crate) struct JobRequest {
     /// The blob to unpack, or the file to fill.
     pub blob: Option<OwnedFd>,
     pub requesters: Vec<RequestReplyAddress>,
+    /// The owner of an anonymous volume's task. All other jobs have the empty owner.
+    pub owner: String,
+}
+
+impl JobRequest {
+    fn pool(&self) -> JobPool {
+        match self.job {
+            ImageLayerJob::Unpack(_) => JobPool::Unpackers,
+            ImageLayerJob::Format { .. } | ImageLayerJob::Fill { .. } => JobPool::Formatter,
+            ImageLayerJob::Verify | ImageLayerJob::Remove | ImageLayerJob::Measure => match self.target {
+                StorageJobTarget::Layer(_) => JobPool::Layers,
+                StorageJobTarget::Volume(_) => JobPool::Volumes,
+            },
+        }
+    }
+}
+
+/// The jobs that count toward the same limit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum JobPool {
+    Unpackers,
+    Formatter,
+    /// The other jobs on layers.
+    Layers,
+    /// The other jobs on volumes.
+    Volumes,
+}
+
+impl JobPool {
+    /// Returns how many jobs may run, including a new one whose owner may already have a running job in this pool.
+    fn limit(self, has_running_job: bool) -> usize {
+        match self {
+            // The worker divides them between the stacks.
+            JobPool::Unpackers => MAX_CONCURRENT_JOBS,
+            // Two formatters could both count on the same free space.
+            JobPool::Formatter => 1,
+            // The last place is reserved, so that one owner cannot delay the others.
+            JobPool::Layers | JobPool::Volumes => MAX_CONCURRENT_JOBS - usize::from(has_running_job),
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -201,15 +240,13 @@ impl JobQueue {
     /// Removes and returns a queued job that can start now.
     pub(crate) fn next_runnable(&mut self) -> Option<JobRequest> {
         let is_due = |job_request: &JobRequest| {
-            let kind = |request: &JobRequest| (request.target.is_layer(), request.job.needs_formatter());
-            let is_same_kind = |entry: &&RunningJob| kind(&entry.job_request) == kind(job_request);
-            // Two formatters could both count on the same free space.
-            let limit = if job_request.job.needs_formatter() {
-                1
-            } else {
-                MAX_CONCURRENT_JOBS
-            };
-            self.running.iter().filter(is_same_kind).count() < limit && !self.is_busy(&job_request.target)
+            let pool = job_request.pool();
+            let running = self.running.iter().map(|entry| &entry.job_request);
+            let in_pool = running.filter(|other| other.pool() == pool);
+            let has_running_job = in_pool.clone().any(|other| other.owner == job_request.owner);
+            in_pool.count() < pool.limit(has_running_job)
+                && !self.is_busy(&job_request.target)
+                && !(pool == JobPool::Unpackers && self.is_removing(&job_request.target))
         };
         let number = self.waiting.iter().position(is_due)?;
         self.waiting.remove(number)
@@ -241,6 +278,7 @@ mod tests {
             job: ImageLayerJob::Remove,
             blob: None,
             requesters: Vec::new(),
+            owner: String::new(),
         }
     }
 
@@ -280,6 +318,27 @@ mod tests {
         let process = PidfdProcess::open(std::process::id()).expect("this process exists");
         jobs.mark_started(job_request, (channel, process));
         true
+    }
+
+    #[test]
+    fn removals_of_one_owner_do_not_delay_those_of_another() {
+        let mut jobs = JobQueue::default();
+        for (name, owner, starts) in [
+            ("a.0", "blog", true),
+            ("b.0", "blog", true),
+            ("c.0", "blog", false),
+            ("d.0", "shop", true),
+            ("e.0", "wiki", false),
+        ] {
+            let owner = owner.to_owned();
+            jobs.submit(JobRequest {
+                owner,
+                ..removal(name)
+            })
+            .expect("the queue is not full");
+            assert_eq!(start_next(&mut jobs), starts, "{name}");
+        }
+        assert!(jobs.is_busy(&removal("d.0").target));
     }
 
     #[test]

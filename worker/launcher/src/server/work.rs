@@ -54,11 +54,17 @@ impl LauncherServer {
         blob: Option<OwnedFd>,
         requester: Option<RequestReplyAddress>,
     ) -> HandlerResult {
+        let task = match &job_target {
+            StorageJobTarget::Volume(name) => volumes::task_of(name).and_then(|id| self.tasks.get(&id)),
+            StorageJobTarget::Layer(_) => None,
+        };
+        let owner = task.map_or("", |task| task.record.owner()).to_owned();
         self.jobs.submit(JobRequest {
             target: job_target,
             job,
             blob,
             requesters: requester.into_iter().collect(),
+            owner,
         })?;
         Ok(None)
     }

@@ -41,9 +41,9 @@ impl ActionPool {
     fn total(self) -> usize {
         match self {
             Self::Derive => 16,
-            // One stack alone gets all four of the fetcher's downloads, and both of the launcher's unpackers.
+            // One stack alone gets all four of the fetcher's downloads, and two of the launcher's three unpackers.
             Self::Fetch => 5,
-            Self::Unpack => 2,
+            Self::Unpack => 3,
             // A start holds a copy of the task's secrets and configs.
             Self::Start => 48,
             Self::DropVolume => 8,
@@ -208,9 +208,11 @@ mod tests {
     }
 
     #[test]
-    fn single_stack_uses_all_unpackers_and_downloads() {
+    fn single_stack_uses_all_downloads_and_leaves_one_unpacker_to_the_others() {
         let mut assignments = NodeAssignments::default();
-        let mut update = complete(1, vec![wire_task(1, DesiredState::Running)]);
+        let mut task = wire_task(1, DesiredState::Running);
+        task.spec.as_mut().expect("a spec").stack = "blog".into();
+        let mut update = complete(1, vec![task]);
         let base = update.images[0].layers[0].clone();
         for n in 3..9 {
             let mut layer = base.clone();
@@ -223,6 +225,13 @@ mod tests {
         let mut shares = StackShares::default();
         let unpacks = layers.iter().copied().map(AgentAction::Unpack).collect();
         assert_eq!(shares.admit(&assignments, unpacks).len(), 2);
+        // No task of the first stack needs this layer.
+        let mut other = layers[0];
+        other.size += 1;
+        assert_eq!(
+            shares.admit(&assignments, vec![AgentAction::Unpack(other)]).len(),
+            1
+        );
         let fetches = layers.into_iter().map(AgentAction::Fetch).collect();
         assert_eq!(shares.admit(&assignments, fetches).len(), 4);
     }
