@@ -26,6 +26,8 @@ const MAX_QUEUED_LAYER_JOBS: usize = 512;
 const JOB_TIMEOUT: Duration = Duration::from_secs(900);
 /// The delay before retrying a job that could not start.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The delay before a removal continues after its process was stopped.
+const RESUME_DELAY: Duration = Duration::from_secs(10);
 
 /// The image layer or volume that one of the launcher's background jobs operates on.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,6 +53,8 @@ pub(crate) struct JobRequest {
     pub requesters: Vec<RequestReplyAddress>,
     /// The owner of an anonymous volume's task. All other jobs have the empty owner.
     pub owner: String,
+    /// The earliest time at which the job may start.
+    pub not_before: Duration,
 }
 
 impl JobRequest {
@@ -210,6 +214,8 @@ impl JobQueue {
     }
 
     /// Removes and returns a finished job and its outcome. Kills a job that has timed out.
+    ///
+    /// If the removal of an anonymous volume has exceeded a limit, it is queued again, because nothing else would repeat it.
     pub(crate) fn next_finished(&mut self) -> Option<(JobRequest, JobResult)> {
         let now = clock::monotonic();
         for (number, running) in self.running.iter().enumerate() {
@@ -218,6 +224,14 @@ impl JobQueue {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock && now < running.deadline => continue,
                 _ => {
                     running.process.signal(Signal::KILL);
+                    let request = &running.job_request;
+                    if request.job == ImageLayerJob::Remove && request.requesters.is_empty() {
+                        tracing::warn!(on = ?request.target, "the removal of a volume was stopped; it will continue");
+                        let mut stopped = self.running.swap_remove(number).job_request;
+                        stopped.not_before = now + RESUME_DELAY;
+                        self.waiting.push_back(stopped);
+                        return self.next_finished();
+                    }
                     let over =
                         "the unpacker process was stopped: the image layer exceeds its resource limits";
                     Err(match running.job_request.target {
@@ -239,12 +253,14 @@ impl JobQueue {
 
     /// Removes and returns a queued job that can start now.
     pub(crate) fn next_runnable(&mut self) -> Option<JobRequest> {
+        let now = clock::monotonic();
         let is_due = |job_request: &JobRequest| {
             let pool = job_request.pool();
             let running = self.running.iter().map(|entry| &entry.job_request);
             let in_pool = running.filter(|other| other.pool() == pool);
             let has_running_job = in_pool.clone().any(|other| other.owner == job_request.owner);
-            in_pool.count() < pool.limit(has_running_job)
+            now >= job_request.not_before
+                && in_pool.count() < pool.limit(has_running_job)
                 && !self.is_busy(&job_request.target)
                 && !(pool == JobPool::Unpackers && self.is_removing(&job_request.target))
         };
@@ -279,6 +295,7 @@ mod tests {
             blob: None,
             requesters: Vec::new(),
             owner: String::new(),
+            not_before: Duration::ZERO,
         }
     }
 
@@ -339,6 +356,25 @@ mod tests {
             assert_eq!(start_next(&mut jobs), starts, "{name}");
         }
         assert!(jobs.is_busy(&removal("d.0").target));
+    }
+
+    #[test]
+    fn removal_of_an_anonymous_volume_continues_after_its_process_was_stopped() {
+        let mut jobs = JobQueue::default();
+        let mut helper = std::process::Command::new("sleep")
+            .arg("3600")
+            .spawn()
+            .expect("a process");
+        let process = PidfdProcess::open(helper.id()).expect("it is not reaped yet");
+        let (channel, _far) = SeqpacketConnection::pair().expect("a socket pair");
+        jobs.mark_started(removal("task.0"), (channel, process));
+        jobs.running[0].deadline = Duration::ZERO;
+        assert!(jobs.next_finished().is_none());
+        helper.wait().expect("it was killed");
+        assert!(jobs.running.is_empty() && jobs.deadline().is_some());
+        assert!(jobs.waiting[0].not_before >= RESUME_DELAY);
+        jobs.waiting[0].not_before = Duration::ZERO;
+        assert!(start_next(&mut jobs));
     }
 
     #[test]

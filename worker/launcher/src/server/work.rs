@@ -65,6 +65,7 @@ impl LauncherServer {
             blob,
             requesters: requester.into_iter().collect(),
             owner,
+            not_before: Duration::ZERO,
         })?;
         Ok(None)
     }
