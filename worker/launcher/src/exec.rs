@@ -20,7 +20,7 @@ use crate::sandbox::options::{limit_core_dumps, set_limit};
 use crate::sandbox::process::PidfdProcess;
 use crate::sandbox::seccomp::SeccompFilters;
 use crate::sandbox::{capabilities, child, mounts, snapshot, sys};
-use crate::supervisor::raise_oom_score;
+use crate::supervisor::{maximize_oom_score, raise_oom_score};
 use crate::unpack;
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{CopyOperation, ExecEvent, ExecSpec, LauncherError, WindowSize};
@@ -44,6 +44,9 @@ const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// The heap of a process that copies a volume. It runs outside the limits of any task, dozens can run at once, and the
 /// headers of an archive may have any size. An export needs about 40 KiB for each level of directories.
 const MAX_COPY_MEMORY_BYTES: u64 = 16 << 20;
+/// The nice value of such a process, relative to the launcher's. Three copies together get the CPU weight of one process.
+/// A higher value would let busy tasks prolong the pause of another stack's export.
+const COPY_NICE_INCREMENT: i32 = 5;
 
 /// The launcher's request to the exec monitor, the helper process that runs one exec command or file copy.
 /// The attached descriptors are, in order: the socket to the worker, the task's seccomp filters, the
@@ -112,7 +115,7 @@ fn start(
     let task_filters = SeccompFilters::read(next_descriptor(&mut descriptors)?)?;
     let own_filters = SeccompFilters::read(next_descriptor(&mut descriptors)?)?;
     let target = next_descriptor(&mut descriptors)?;
-    raise_oom_score()?;
+    raise_oom_score();
     limit_core_dumps().step("limit core dumps")?;
     let started = match request {
         ExecRequest::Command {
@@ -210,6 +213,8 @@ fn start_copy(
             "only a whole archive can be imported into a volume",
         ));
     }
+    maximize_oom_score();
+    let _ = rustix::process::nice(COPY_NICE_INCREMENT); // the copy also works at the launcher's priority
     let disk = disk.next().zip(disk.next());
     let disk = disk.map(|(mount, key)| EncryptedDisk::new("root".to_owned(), mount, File::from(key)));
     let disk = disk.transpose().step("receive the volume's key")?;

@@ -48,6 +48,8 @@ use std::time::Duration;
 /// The `oom_score_adj` of tasks, so that the OOM killer prefers them to host processes. The kernel adds each
 /// process's memory use to this score.
 const OOM_SCORE: &str = "500";
+/// The `oom_score_adj` of the processes that work on layers and volumes. No task's limit covers them, so they are killed first.
+const STORAGE_HELPER_OOM_SCORE: &str = "1000";
 /// Maximum time a supervisor waits for a task's secrets to arrive from the worker. The worker already has the
 /// secrets in memory.
 const SECRETS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -149,7 +151,7 @@ fn start(
 
     rustix::process::umask(Mode::empty());
     rustix::process::setsid().step("create a process session with setsid")?;
-    raise_oom_score()?;
+    raise_oom_score();
     limit_core_dumps().step("limit core dumps")?;
     let is_unlimited = |mount: &TaskVolumeMount| !mount.read_only && mount.bytes == 0;
     // A volume beyond those of the spec holds the writable layer.
@@ -269,8 +271,18 @@ fn receive_disks(
 }
 
 /// Makes the OOM killer prefer this process and its children to host processes.
-pub(crate) fn raise_oom_score() -> Result<(), LauncherError> {
-    fs::write("/proc/self/oom_score_adj", OOM_SCORE).step("set the OOM score")
+pub(crate) fn raise_oom_score() {
+    try_set_oom_score(OOM_SCORE);
+}
+
+/// Makes the OOM killer prefer this process and its children to tasks too.
+pub(crate) fn maximize_oom_score() {
+    try_set_oom_score(STORAGE_HELPER_OOM_SCORE);
+}
+
+/// Keeps the launcher's score if the host denies the change, as it does in a container whose own score is higher.
+fn try_set_oom_score(score: &str) {
+    let _ = fs::write("/proc/self/oom_score_adj", score);
 }
 
 impl OomMonitor {

@@ -17,7 +17,7 @@ use crate::sandbox::namespaces::{TASK_NAMESPACES, map_ids};
 use crate::sandbox::options::set_limit;
 use crate::sandbox::seccomp::SeccompFilters;
 use crate::sandbox::{capabilities, child, sys};
-use crate::supervisor::raise_oom_score;
+use crate::supervisor::maximize_oom_score;
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{
     DISK_FULL, ExitCause, LauncherError, LauncherErrorCode, UnpackLayerRequest, is_disk_full,
@@ -116,7 +116,7 @@ fn run_isolated(
     let filters = SeccompFilters::read(next_descriptor(&mut descriptors)?)?;
     let blob = descriptors.next().map(File::from);
     rustix::process::fchdir(&directory).step("enter the layer's directory")?;
-    raise_oom_score()?;
+    maximize_oom_score();
     let is_unpacking = matches!(job, ImageLayerJob::Unpack(_));
     let cause = run_confined(&filters, |limits| {
         let outcome = run_job(job, blob, limits);

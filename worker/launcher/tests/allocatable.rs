@@ -155,3 +155,42 @@ fn write_to_a_read_only_root_file_system_produces_a_hint_with_the_setting_to_cha
     let (exit, ..) = node.run(&spec);
     assert!(exit.message.contains("'read_only: false'"), "{exit:?}");
 }
+
+#[test]
+fn tasks_and_helpers_run_on_a_host_that_denies_changes_of_their_priority() {
+    use bulkhead_launcher_protocol::connection::SeqpacketConnection;
+    use bulkhead_launcher_protocol::message::{CopyOperation, ExecEvent, Request, VolumeId};
+    use libseccomp::{ScmpAction, ScmpFilterContext, ScmpSyscall};
+    if !has_root() || !bulkhead_test_requirements::has_tool("setpriv") {
+        return;
+    }
+    // The filter applies only to this thread and its children.
+    let filtered = std::thread::spawn(|| {
+        let mut filter = ScmpFilterContext::new(ScmpAction::Allow).unwrap();
+        let call = ScmpSyscall::from_name("setpriority").unwrap();
+        filter.add_rule(ScmpAction::Errno(libc::EPERM), call).unwrap();
+        filter.load().unwrap();
+        // A score that was set with CAP_SYS_RESOURCE cannot be lowered without it.
+        let script = r#"echo 1000 >/proc/self/oom_score_adj &&
+            exec setpriv --bounding-set=-sys_resource --inh-caps=-sys_resource "$@""#;
+        let mut node = TestLauncher::start_with(&["sh", "-c", script, "sh"]);
+        let spec = node.spec("task", vec![LayerArchiveBuilder::scratch()], &["sleep"]);
+        node.start_task(&spec).unwrap();
+
+        let export = Request::CopyVolume {
+            volume: VolumeId::try_from("data".to_owned()).unwrap(),
+            bytes: 0,
+            must_exist: false,
+            copy: CopyOperation::Out { path: "/".into() },
+            pause_timeout_ms: None,
+        };
+        let (events, far) = SeqpacketConnection::pair().unwrap();
+        let request_id = node.send(export, &[&far.into()]);
+        node.reply(request_id).unwrap();
+        let (started, _streams) = events.wait::<ExecEvent>().unwrap().unwrap();
+        assert!(matches!(started, ExecEvent::Started), "{started:?}");
+        let (ended, _) = events.wait::<ExecEvent>().unwrap().unwrap();
+        assert!(matches!(ended, ExecEvent::Ended(ExitCause::Code(0))), "{ended:?}");
+    });
+    filtered.join().unwrap();
+}
