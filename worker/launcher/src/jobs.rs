@@ -18,8 +18,9 @@ use std::time::Duration;
 /// Maximum number of concurrent jobs in a [`JobPool`]. The limit is low because decompression uses one CPU per job, removal
 /// is disk-bound, and the node also runs tasks.
 const MAX_CONCURRENT_JOBS: usize = 3;
-/// Maximum number of queued layer jobs. A worker requests the layers of a few images at a time.
-const MAX_QUEUED_LAYER_JOBS: usize = 512;
+/// Maximum number of layers that wait for an unpacker. Each holds a descriptor. The stored layers and volumes bound the
+/// number of other jobs.
+const MAX_QUEUED_UNPACKS: usize = 512;
 /// Maximum duration of a job that unpacks, verifies or removes a layer or volume. Only a stuck job reaches
 /// this timeout, because the limits on bytes and CPU time stop other jobs much earlier. If a removal times
 /// out, the files that it has deleted stay deleted.
@@ -51,13 +52,25 @@ pub(crate) struct JobRequest {
     /// The blob to unpack, or the file to fill.
     pub blob: Option<OwnedFd>,
     pub requesters: Vec<RequestReplyAddress>,
-    /// The owner of an anonymous volume's task. All other jobs have the empty owner.
+    /// The owner of the task that waits for a verification, or of an anonymous volume's task. Otherwise empty.
     pub owner: String,
     /// The earliest time at which the job may start.
     pub not_before: Duration,
 }
 
 impl JobRequest {
+    /// Returns a job without a blob, for which no request waits.
+    pub(crate) fn new(target: StorageJobTarget, job: ImageLayerJob, owner: &str) -> JobRequest {
+        JobRequest {
+            target,
+            job,
+            blob: None,
+            requesters: Vec::new(),
+            owner: owner.to_owned(),
+            not_before: Duration::ZERO,
+        }
+    }
+
     fn pool(&self) -> JobPool {
         match self.job {
             ImageLayerJob::Unpack(_) => JobPool::Unpackers,
@@ -144,16 +157,18 @@ impl JobQueue {
     pub(crate) fn submit(&mut self, job_request: JobRequest) -> Result<(), LauncherError> {
         let running = self.running.iter_mut().map(|entry| &mut entry.job_request);
         let mut all = running.chain(&mut self.waiting);
-        if let Some(same) =
-            all.find(|existing| existing.target == job_request.target && existing.job == job_request.job)
-        {
+        // A layer that two owners need is verified in the first turn of either. The launcher skips the other job.
+        if let Some(same) = all.find(|existing| {
+            existing.target == job_request.target
+                && existing.job == job_request.job
+                && (existing.job != ImageLayerJob::Verify || existing.owner == job_request.owner)
+        }) {
             same.requesters.extend(job_request.requesters);
             return Ok(());
         }
-        // Removals are always accepted: a task's anonymous volumes are removed when it exits, and nothing
-        // would retry that.
-        let layers = self.waiting.iter().filter(|queued| queued.target.is_layer());
-        if layers.count() >= MAX_QUEUED_LAYER_JOBS && job_request.job != ImageLayerJob::Remove {
+        let is_unpack = |request: &JobRequest| request.pool() == JobPool::Unpackers;
+        let unpacks = self.waiting.iter().filter(|queued| is_unpack(queued));
+        if is_unpack(&job_request) && unpacks.count() >= MAX_QUEUED_UNPACKS {
             return Err(LauncherError::busy(
                 "too many image layers are waiting to be unpacked; try again later",
             ));
@@ -251,7 +266,7 @@ impl JobQueue {
         None
     }
 
-    /// Removes and returns a queued job that can start now.
+    /// Removes and returns a queued job that can start now. The owners in a pool take turns.
     pub(crate) fn next_runnable(&mut self) -> Option<JobRequest> {
         let now = clock::monotonic();
         let is_due = |job_request: &JobRequest| {
@@ -265,7 +280,11 @@ impl JobQueue {
                 && !(pool == JobPool::Unpackers && self.is_removing(&job_request.target))
         };
         let number = self.waiting.iter().position(is_due)?;
-        self.waiting.remove(number)
+        let next = self.waiting.remove(number)?;
+        // The sort is stable, so the jobs of one owner keep their order.
+        let has_had_turn = |other: &JobRequest| other.pool() == next.pool() && other.owner == next.owner;
+        self.waiting.make_contiguous().sort_by_key(has_had_turn);
+        Some(next)
     }
 
     /// Records that a job has started.
@@ -356,6 +375,35 @@ mod tests {
             assert_eq!(start_next(&mut jobs), starts, "{name}");
         }
         assert!(jobs.is_busy(&removal("d.0").target));
+    }
+
+    #[test]
+    fn owners_take_turns_in_verifying_layers_however_many_the_others_have_queued() {
+        let verification = |owner: &str, layer: usize| JobRequest {
+            target: StorageJobTarget::Layer(
+                DiffId::try_from(format!("sha256:{layer:064x}")).expect("a digest"),
+            ),
+            job: ImageLayerJob::Verify,
+            owner: owner.to_owned(),
+            ..removal("")
+        };
+        let mut jobs = JobQueue::default();
+        let owners = ["a", "b", "c"];
+        let last = owners.len() * MAX_QUEUED_UNPACKS - 1;
+        for layer in 0..=last {
+            let request = verification(owners[layer / MAX_QUEUED_UNPACKS], layer);
+            jobs.submit(request).expect("verifications are always accepted");
+        }
+        // This layer is also at the end of another owner's jobs.
+        jobs.submit(verification("shop", last))
+            .expect("verifications are always accepted");
+        while start_next(&mut jobs) {}
+        // Each of the others gets one turn.
+        for _ in owners {
+            jobs.running.remove(0);
+            while start_next(&mut jobs) {}
+        }
+        assert!(jobs.is_busy(&verification("shop", last).target));
     }
 
     #[test]

@@ -70,12 +70,9 @@ impl LauncherServer {
                 return Err(LauncherError::new(LauncherErrorCode::UnknownLayer, message));
             }
             if self.layers.verified(diff_id).is_none() {
-                self.submit_job(
-                    StorageJobTarget::Layer(diff_id.clone()),
-                    ImageLayerJob::Verify,
-                    None,
-                    None,
-                )?;
+                let layer = StorageJobTarget::Layer(diff_id.clone());
+                self.jobs
+                    .submit(JobRequest::new(layer, ImageLayerJob::Verify, &spec.owner))?;
             }
         }
         self.pending_starts.push(PendingTaskStart {

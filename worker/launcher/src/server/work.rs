@@ -58,14 +58,11 @@ impl LauncherServer {
             StorageJobTarget::Volume(name) => volumes::task_of(name).and_then(|id| self.tasks.get(&id)),
             StorageJobTarget::Layer(_) => None,
         };
-        let owner = task.map_or("", |task| task.record.owner()).to_owned();
+        let owner = task.map_or("", |task| task.record.owner());
         self.jobs.submit(JobRequest {
-            target: job_target,
-            job,
             blob,
             requesters: requester.into_iter().collect(),
-            owner,
-            not_before: Duration::ZERO,
+            ..JobRequest::new(job_target, job, owner)
         })?;
         Ok(None)
     }
