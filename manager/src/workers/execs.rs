@@ -10,8 +10,8 @@ use bulkhead_proto::mount::may_use;
 use bulkhead_proto::object::current_spec;
 use bulkhead_proto::wire::node_operation::Operation;
 use bulkhead_proto::wire::{
-    ExecCommand, ExecInput, ExecOutput, ExecRequest, Kind, NodeOperation, Task, TrustMetadataFile, Volume,
-    VolumeMount, session_down::Message as Down,
+    ExecCommand, ExecInput, ExecOutput, ExecRequest, Kind, Node, NodeOperation, Task, TrustMetadataFile,
+    Volume, VolumeMount, session_down::Message as Down,
 };
 use bulkhead_proto::{Code, NodeId, limits};
 use bulkhead_raft::state::{ObjectKey, State};
@@ -169,9 +169,21 @@ impl WorkerSessionTable {
     ) -> Result<ExecOutputStream, Status> {
         let node = NodeId::try_from(target.node_id()).map_err(|_| worker_unreachable())?;
         let permit = self.admit_exec(node, target.stack(state))?;
+        let copy_permit = match target {
+            ExecTarget::Task(_) => None,
+            ExecTarget::Volume(volume) => {
+                let worker = state.by_id::<Node>(&volume.node_id);
+                let description = worker.and_then(|worker| worker.description.as_ref());
+                let memory_bytes = description.map_or(0, |description| description.memory_bytes);
+                self.admit_copy(node, &volume.stack, memory_bytes)?
+            }
+        };
         let request = build_request(state, ring, target, command).ok_or_else(worker_unreachable)?;
         let output = self.request_stream(node, request, input).await;
-        Ok(with_guard(output.ok_or_else(worker_unreachable)?, permit))
+        Ok(with_guard(
+            output.ok_or_else(worker_unreachable)?,
+            (permit, copy_permit),
+        ))
     }
 
     /// Asks a worker to pass an operation to its `bulkhead-init`. Returns `None` if the worker has no session with this

@@ -50,6 +50,10 @@ const MAX_LOG_STREAMS: usize = 1_024;
 /// Maximum number of concurrent exec commands and file copies that all stacks may run on one worker. It is the worker's
 /// own limit.
 const MAX_EXECS_PER_WORKER: usize = 64;
+/// The allocatable memory of a worker for each concurrent copy of a volume. A copy can take 16 MiB outside the limits of its stack.
+const WORKER_MEMORY_BYTES_PER_COPY: u64 = 512 << 20;
+/// The number of concurrent copies on the smallest worker. One stack gets three of them.
+const MIN_COPIES_PER_WORKER: usize = 8;
 
 /// The table of this manager's sessions. Clones share the table.
 #[derive(Clone, Default)]
@@ -64,13 +68,43 @@ struct SessionTableState {
     log_memory: LogMemoryShares,
     execs: Mutex<BTreeMap<u64, PendingExec>>,
     /// The stacks' shares of the commands on each worker that runs any.
-    exec_shares: Mutex<BTreeMap<NodeId, SharedBudget>>,
+    exec_shares: WorkerShares,
+    /// The same for the copies of volumes, which also count as commands.
+    copy_shares: WorkerShares,
     rate_limiter: Mutex<StatusReportRateLimiter>,
     peers: OnceLock<PeerManagers>,
     managers: Mutex<Option<Arc<Managers>>>,
     published_cache: Mutex<PublishedPortsCache>,
     identities: Arc<ValidIdentityFeed>,
     delegations: DelegationCache,
+}
+
+/// The stacks' shares of a resource of each worker.
+#[derive(Default)]
+struct WorkerShares(Mutex<BTreeMap<NodeId, SharedBudget>>);
+
+impl WorkerShares {
+    /// Takes one of the `total` units of a worker, which `units` names. Tasks and volumes outside any stack need no lease.
+    fn admit(
+        &self,
+        node: NodeId,
+        stack: &str,
+        total: usize,
+        units: &str,
+    ) -> Result<Option<BudgetLease>, Status> {
+        if stack.is_empty() {
+            return Ok(None);
+        }
+        let mut budgets = lock(&self.0);
+        budgets.retain(|_, budget| !budget.is_unused());
+        let budget = budgets.entry(node).or_insert_with(|| SharedBudget::new(total));
+        budget.try_acquire(stack).map(Some).ok_or_else(|| {
+            Code::Busy.to_status(
+                format!("stack {stack} already uses its share of the {total} {units} on this worker"),
+                "wait until one of them has finished",
+            )
+        })
+    }
 }
 
 /// The stacks' shares of the log streams.
@@ -265,20 +299,21 @@ impl WorkerSessionTable {
     /// Counts an exec command or a file copy against the share of `stack` on a worker, until the returned
     /// lease is dropped. Tasks and volumes outside any stack need no lease.
     pub(super) fn admit_exec(&self, node: NodeId, stack: &str) -> Result<Option<BudgetLease>, Status> {
-        if stack.is_empty() {
-            return Ok(None);
-        }
-        let mut budgets = lock(&self.0.exec_shares);
-        budgets.retain(|_, budget| !budget.is_unused());
-        let budget = budgets
-            .entry(node)
-            .or_insert_with(|| SharedBudget::new(MAX_EXECS_PER_WORKER));
-        budget.try_acquire(stack).map(Some).ok_or_else(|| {
-            Code::Busy.to_status(
-                format!("stack {stack} already uses its share of the {MAX_EXECS_PER_WORKER} commands and copies on this worker"),
-                "wait until one of them has finished",
-            )
-        })
+        self.0
+            .exec_shares
+            .admit(node, stack, MAX_EXECS_PER_WORKER, "commands and copies")
+    }
+
+    /// Like [`Self::admit_exec`], for the copies of volumes. Their total follows the worker's allocatable `memory_bytes`.
+    pub(super) fn admit_copy(
+        &self,
+        node: NodeId,
+        stack: &str,
+        memory_bytes: u64,
+    ) -> Result<Option<BudgetLease>, Status> {
+        let total = usize::try_from(memory_bytes / WORKER_MEMORY_BYTES_PER_COPY).unwrap_or(usize::MAX);
+        let total = total.clamp(MIN_COPIES_PER_WORKER, MAX_EXECS_PER_WORKER);
+        self.0.copy_shares.admit(node, stack, total, "copies of volumes")
     }
 
     /// Allocates an id for a stream that a worker will open, and a guard that cancels the request when
@@ -487,5 +522,16 @@ mod tests {
         }
         assert!(execs.len() < MAX_EXECS_PER_WORKER);
         assert!(sessions.admit_exec(node, "billing").is_ok());
+    }
+
+    #[test]
+    fn share_of_the_copies_of_volumes_follows_the_memory_of_the_worker() {
+        let (sessions, node) = (WorkerSessionTable::default(), NodeId::from_bytes([9; 16]));
+        for (memory_gib, share) in [(0_u64, 3), (4, 3), (16, 12), (1_024, 24)] {
+            let admit = |stack: &str| sessions.admit_copy(node, stack, memory_gib << 30);
+            let copies: Vec<_> = (0..100).flat_map(|_| admit("shop")).collect();
+            assert_eq!(copies.len(), share, "{memory_gib} GiB");
+            assert!(admit("billing").is_ok());
+        }
     }
 }

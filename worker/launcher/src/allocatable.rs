@@ -14,6 +14,11 @@ const MAX_WITHHELD_MEMORY_BYTES: u64 = 4 << 30;
 /// The amount by which the kernel's memory limit for all tasks exceeds the allocatable memory. This margin
 /// gives the launcher time to kill a task of its choice before the OOM killer acts.
 const MEMORY_MARGIN_BYTES: u64 = 128 << 20;
+/// An unpacker may allocate the memory that is reserved for the system, divided by this number. Three unpack layers and three
+/// verify them, which leaves a quarter for the copies of volumes.
+const UNPACKER_MEMORY_SHARES: u64 = 8;
+/// The lowest default. It suffices for a layer with 100,000 files and the usual zstd window of 8 MiB.
+const MIN_UNPACKER_MEMORY_BYTES: u64 = 32 << 20;
 /// A task without its own process limit may use the process IDs that the node provides for tasks, divided by
 /// this number.
 const PID_SHARES: u64 = 4;
@@ -32,6 +37,10 @@ pub(crate) struct AllocatableResourcesArgs {
     /// at least 384m and at most 4g]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     proxy_memory: Option<NonZeroU64>,
+    /// Memory limit of each process that unpacks or verifies an image layer [default: an eighth of the
+    /// default reserve, at least 32m]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    unpacker_memory: Option<NonZeroU64>,
     /// Number of workers on this host, between which the default allocatable amounts are divided
     #[arg(long, value_name = "COUNT", default_value = "1")]
     workers_on_host: NonZeroU32,
@@ -60,6 +69,13 @@ impl AllocatableResourcesArgs {
     pub(crate) fn proxy_memory_of(&self, total: MemoryAndPidCapacity) -> u64 {
         let share = total.memory_bytes / u64::from(self.workers_on_host.get());
         self.proxy_memory.map_or(withheld_memory(share), u64::from)
+    }
+
+    /// Returns the bytes that each unpacker may allocate.
+    pub(crate) fn unpacker_memory_of(&self, total: MemoryAndPidCapacity) -> u64 {
+        let share = total.memory_bytes / u64::from(self.workers_on_host.get());
+        let bytes = (withheld_memory(share) / UNPACKER_MEMORY_SHARES).max(MIN_UNPACKER_MEMORY_BYTES);
+        self.unpacker_memory.map_or(bytes, u64::from)
     }
 }
 
@@ -160,6 +176,29 @@ mod tests {
             };
             assert_eq!(
                 line.allocatable.proxy_memory_of(total) >> 20,
+                expected_mib,
+                "{flags}"
+            );
+        }
+    }
+
+    #[test]
+    fn unpacker_memory_limit_follows_the_memory_of_the_host() {
+        for (flags, total_mib, expected_mib) in [
+            ("", 256, 32),
+            ("", 1_024, 48),
+            ("", 10_000, 125),
+            ("", 100_000, 512),
+            ("--workers-on-host 2", 20_000, 125),
+            ("--unpacker-memory 200m", 1_024, 200),
+        ] {
+            let line = CommandLine::parse_from(["launcher"].into_iter().chain(flags.split_whitespace()));
+            let total = MemoryAndPidCapacity {
+                memory_bytes: total_mib << 20,
+                pids: 32_768,
+            };
+            assert_eq!(
+                line.allocatable.unpacker_memory_of(total) >> 20,
                 expected_mib,
                 "{flags}"
             );

@@ -220,7 +220,7 @@ fn unpack(
     let started = roles.spawn(
         "bulkhead-unpacker",
         None,
-        &job,
+        &(&job, u64::MAX), // the layer is part of the OS image, so its memory needs no lower limit
         [&target, &roles.unpacker_filters, &blob],
     );
     let (connection, unpacker) = started.context("could not start the unpacker")?;

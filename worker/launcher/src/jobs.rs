@@ -247,8 +247,8 @@ impl JobQueue {
                         self.waiting.push_back(stopped);
                         return self.next_finished();
                     }
-                    let over =
-                        "the unpacker process was stopped: the image layer exceeds its resource limits";
+                    let over = "the unpacker process was stopped: the image layer exceeds its resource limits, \
+                         such as the launcher's --unpacker-memory";
                     Err(match running.job_request.target {
                         StorageJobTarget::Layer(_) => {
                             LauncherError::new(LauncherErrorCode::HostileLayer, over)

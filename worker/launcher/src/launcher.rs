@@ -226,6 +226,7 @@ fn open_server(
         cgroups,
         supervisor_cgroups,
         allocatable,
+        unpacker_memory_bytes: options.allocatable.unpacker_memory_of(total),
         pressure_check_at: Duration::ZERO,
         usage_errors: Default::default(),
         ids,

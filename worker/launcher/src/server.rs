@@ -144,6 +144,8 @@ pub(crate) struct LauncherServer {
     pub(crate) supervisor_cgroups: Vec<PathBuf>,
     /// The memory and the pids that all tasks share.
     pub(crate) allocatable: MemoryAndPidCapacity,
+    /// The memory that each unpacker may allocate.
+    pub(crate) unpacker_memory_bytes: u64,
     /// The time at which the launcher next measures how much memory, pids and disk space the tasks use.
     pub(crate) pressure_check_at: Duration,
     pub(crate) usage_errors: pressure::CgroupReadErrorLogger,

@@ -41,7 +41,7 @@ pub const SYSTEM_CALLS: &str = "brk clock_gettime close exit exit_group fchmod f
 /// The CPU time limit for one layer, in seconds.
 const MAX_CPU_SECONDS: u64 = 300;
 /// The address space limit of the process that unpacks layers. It leaves room for the largest zstd window,
-/// I/O buffers and file names.
+/// I/O buffers and file names. The launcher sets a lower limit on the heap, which depends on the host's memory.
 const MAX_MEMORY_BYTES: u64 = 1 << 30;
 /// Maximum number of files and directories in a volume that is measured. Visiting them takes a few seconds.
 const MAX_MEASURED_ENTRIES: u64 = 1_000_000;
@@ -92,13 +92,13 @@ pub struct ImageLayerJobResult {
 /// The result of unpacking, verifying or removing a layer: a summary or an error.
 pub type JobResult = Result<ImageLayerJobResult, LauncherError>;
 
-/// Receives and runs one job. The attached descriptors are the layer's directory, the seccomp filters and,
-/// for unpacking, the blob.
+/// Receives one job and the bytes that it may allocate, and runs it. The attached descriptors are the layer's directory, the
+/// seccomp filters and, for unpacking, the blob.
 pub(crate) fn run(channel: SeqpacketConnection) -> io::Result<()> {
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
     rustix::process::setsid()?; // the launcher pauses the process group
-    match channel.wait::<ImageLayerJob>()? {
-        Some((job, descriptors)) => run_isolated(&channel, &job, descriptors)
+    match channel.wait::<(ImageLayerJob, u64)>()? {
+        Some(((job, memory_bytes), descriptors)) => run_isolated(&channel, &job, memory_bytes, descriptors)
             .or_else(|error| channel.send(&JobResult::Err(error), &[])),
         None => Ok(()),
     }
@@ -109,6 +109,7 @@ pub(crate) fn run(channel: SeqpacketConnection) -> io::Result<()> {
 fn run_isolated(
     channel: &SeqpacketConnection,
     job: &ImageLayerJob,
+    memory_bytes: u64,
     descriptors: Vec<OwnedFd>,
 ) -> Result<(), LauncherError> {
     let mut descriptors = descriptors.into_iter();
@@ -117,6 +118,7 @@ fn run_isolated(
     let blob = descriptors.next().map(File::from);
     rustix::process::fchdir(&directory).step("enter the layer's directory")?;
     maximize_oom_score();
+    set_limit(Resource::Data, memory_bytes, memory_bytes).step("set resource limits")?;
     let is_unpacking = matches!(job, ImageLayerJob::Unpack(_));
     let cause = run_confined(&filters, |limits| {
         let outcome = run_job(job, blob, limits);

@@ -281,6 +281,37 @@ fn decompression_bomb_is_rejected() {
 }
 
 #[test]
+fn layer_that_needs_more_memory_than_an_unpacker_has_is_rejected_and_cleaned_up() {
+    if !has_root() {
+        return;
+    }
+    let mut node = TestLauncher::start_with(&["sh", "-c", r#"exec "$@" --unpacker-memory 8m"#, "sh"]);
+    let small = LayerArchiveBuilder::new().file("a", b"content", 0o644).bytes();
+    let mut large_window = zstd::Encoder::new(Vec::new(), 1).unwrap();
+    large_window.window_log(24).unwrap();
+    large_window.write_all(&small).unwrap();
+    let large_window = large_window.finish().unwrap();
+    // The unpacker needs about 700 bytes for each of these 20,000 directories.
+    let mut directories = LayerArchiveBuilder::new();
+    for number in 0..500 {
+        directories = directories.file(&format!("{number}/{}a", "d/".repeat(39)), b"", 0o644);
+    }
+    let directories = directories.bytes();
+    for (blob, tar, compression) in [
+        (&large_window, &small, LayerCompression::Zstd),
+        (&directories, &directories, LayerCompression::None),
+    ] {
+        let error = node.unpack_as(blob, diff_id(tar), compression).unwrap_err();
+        assert_eq!(error.code, LauncherErrorCode::HostileLayer, "{error}");
+        assert!(error.message.contains("memory"), "{error}");
+    }
+    let layers = std::fs::read_dir(node.data().join("launcher/layers")).unwrap();
+    assert_eq!(layers.count(), 0);
+    node.unpack_as(&small, diff_id(&small), LayerCompression::None)
+        .unwrap();
+}
+
+#[test]
 fn layer_of_a_stack_with_a_disk_limit_may_take_only_a_multiple_of_its_blob() {
     if !has_root() {
         return;

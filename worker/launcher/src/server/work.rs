@@ -211,8 +211,8 @@ impl LauncherServer {
                 let descriptors = [&directory, &self.roles.unpacker_filters]
                     .into_iter()
                     .chain(&blob);
-                self.roles
-                    .spawn("bulkhead-unpacker", None, &job_request.job, descriptors)
+                let request = (&job_request.job, self.unpacker_memory_bytes);
+                self.roles.spawn("bulkhead-unpacker", None, &request, descriptors)
             });
             match started.step_as(LauncherErrorCode::Internal, "start a helper process") {
                 Ok(process) => self.jobs.mark_started(job_request, process),
