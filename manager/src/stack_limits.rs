@@ -4,6 +4,7 @@
 //! lowering a limit stops nothing. Its services may then shrink or stay as they are, but may not grow.
 
 pub(crate) mod disk;
+pub(crate) mod locks;
 pub(crate) mod routes;
 mod rules;
 mod size;

@@ -53,6 +53,8 @@ pub enum GatedFeature {
     ManagerPorts,
     /// The object kind `AddressLease`, and the task IDs and routes that are derived from it.
     AddressLeases,
+    /// The object kind `StackLock`.
+    StackLocks,
     /// The field `AuditRecord.origin`, and the archive of the audit log.
     AuditArchive,
     /// The field `User.audit_quota`.
@@ -104,6 +106,7 @@ impl GatedFeature {
             Self::ServiceFaults => (2, "injecting a fault into a service"),
             Self::ManagerPorts => (2, "storing the ports of a manager"),
             Self::AddressLeases => (2, "allocating virtual addresses"),
+            Self::StackLocks => (2, "locking a stack without rewriting its limits"),
             Self::AuditArchive => (2, "archiving audit records"),
             Self::UserAuditQuota => (2, "changing a user's audit quota"),
             Self::SharedForwardingHealth => (2, "asking all managers about audit log forwarding"),

@@ -405,6 +405,11 @@ objects! {
         refers: |_| Vec::new(), // a lease outlives its service
         hides: |_| {}
     }
+    StackLock "stack lock" {
+        name: |_| None,
+        refers: |_| Vec::new(),
+        hides: |_| {}
+    }
 }
 
 const LAST: Kind = STORED_KINDS[STORED_KINDS.len() - 1].kind;

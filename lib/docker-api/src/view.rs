@@ -87,6 +87,7 @@ pub fn object(
         | StoredObject::Group(_)
         | StoredObject::Instance(_)
         | StoredObject::AddressLease(_)
+        | StoredObject::StackLock(_)
         | StoredObject::TrustFile(_)
         | StoredObject::PendingTrustChange(_) => None,
     }

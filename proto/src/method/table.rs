@@ -67,7 +67,9 @@ impl Kind {
                 (READ, ADMIN)
             }
             Kind::Group | Kind::Instance => (RequiredPermission::InCluster(Permission::Read), ADMIN),
-            Kind::JoinToken | Kind::User | Kind::AddressLease | Kind::Unspecified => (ADMIN, ADMIN),
+            Kind::JoinToken | Kind::User | Kind::AddressLease | Kind::StackLock | Kind::Unspecified => {
+                (ADMIN, ADMIN)
+            }
         }
     }
 }

@@ -208,6 +208,7 @@ fn page_of(object: &Any) -> Option<Link> {
         | Any::Registry(_)
         | Any::Network(_)
         | Any::AddressLease(_)
+        | Any::StackLock(_)
         | Any::Config(_) => {
             return None;
         }

@@ -1,6 +1,6 @@
 //! Queues the writes of each user who may deploy only specific stacks.
 //!
-//! Such writes rewrite the object of their stack, so only one of several concurrent ones can commit. Without a queue, a
+//! Such writes take a lock of their stack, so only one of several concurrent ones can commit. Without a queue, a
 //! pipeline that creates services in parallel would use up the attempts of most of its requests.
 
 use std::collections::BTreeMap;

@@ -7,13 +7,9 @@ use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::spec::validate::PRIORITY_RANGE;
 use bulkhead_proto::wire::change::Change as Step;
-use bulkhead_proto::wire::precondition::Precondition as Condition;
-use bulkhead_proto::wire::{
-    Change, Kind, ListItem, Precondition, Sandbox, Service, SetStackLimitsRequest, Stack, StackLimits,
-};
+use bulkhead_proto::wire::{Change, ListItem, Sandbox, Service, SetStackLimitsRequest, Stack, StackLimits};
 use bulkhead_proto::{Code, limits, selector};
-use bulkhead_raft::state::{ObjectKey, State};
-use sha2::{Digest as _, Sha256};
+use bulkhead_raft::state::State;
 use tonic::Status;
 
 use crate::api::control::change::{PlannedTransaction, conflict_error};
@@ -21,6 +17,7 @@ use crate::api::control::check;
 use crate::api::control::object::{StateObject as _, current_spec};
 use crate::api::control::workloads::stacks::{MAX_PROBLEMS, to_problem};
 use crate::ownership::ports::claimed_ports;
+use crate::stack_limits::locks::{Lock, LockMode, LockSet};
 use crate::stack_limits::{
     self, DeployPermissionScope, SpecChanges, StackLimitViolation, desired_spec, violation_error,
 };
@@ -46,7 +43,7 @@ pub(crate) fn set(state: &State, request: &SetStackLimitsRequest) -> Result<Plan
         Some(old) if limits.is_none() => PlannedTransaction::done(old).unless_changed(old).delete(old),
         Some(old) => PlannedTransaction::edit(old, |stack| stack.limits = limits),
         None => {
-            let key = stack_key(&request.stack);
+            let key = Lock::Limits.key(&request.stack);
             PlannedTransaction::about(key.id()).create(Stack {
                 meta: None,
                 id: key.id().to_vec(),
@@ -98,15 +95,12 @@ fn validate(limits: &StackLimits) -> Result<(), Status> {
 /// Checks that `plan` stays within the resource limits of each stack that it changes. Returns the plan with
 /// preconditions that keep this true until it is committed.
 ///
-/// A plan that changes services, or that adds to a limited size or disk space, also rewrites their stack's object. Two
-/// concurrent plans therefore conflict, and the second is checked again against the result of the first. The plan of a
-/// confined deployer creates that object if necessary, because the built-in limits apply without one. A plan that
-/// publishes or grants a port also depends on the object of each other stack that may publish it, so that no stack's
-/// deployer gets the port as well.
+/// Two plans conflict if one takes a [`Lock`] exclusively that the other takes too. The second is then checked again against
+/// the result of the first. An administrator takes only locks that the ordinary writes of a deployer do not take exclusively.
 pub(crate) fn enforce(
     state: &State,
     access: &UserAccess,
-    mut plan: PlannedTransaction,
+    plan: PlannedTransaction,
 ) -> Result<PlannedTransaction, Status> {
     if let Some(violation) = violations(state, access, &plan.changes).into_iter().next() {
         return Err(match violation {
@@ -122,47 +116,36 @@ pub(crate) fn enforce(
     if is_confined {
         names.extend(stack_limits::growing_stacks(state.unrestricted(), &plan.changes).into_keys());
     }
-    let mut keys: BTreeMap<ObjectKey, String> = names
-        .into_iter()
-        .map(|name| (stack_key(name), name.to_owned()))
-        .collect();
     let claimed = claimed_ports(state, &plan.changes);
+    let mut locks = LockSet::new(state.unrestricted());
+    for name in names {
+        locks.take(name, Lock::Limits, LockMode::Shared);
+        // The built-in limits apply only to confined deployers, so the requests of others need not conflict with each other.
+        if is_confined || stack_limits::limits_of(state, name).is_some() {
+            let lock = match access.allows(Permission::Admin, "") {
+                true => Lock::Limits,
+                false => Lock::Usage,
+            };
+            locks.take(name, lock, LockMode::Exclusive);
+        }
+        if is_confined && !claimed.is_empty() {
+            locks.take(name, Lock::Ports, LockMode::Exclusive);
+        }
+    }
     let may_claim = |stack: &&Stack| {
         let allowed = stack.limits.as_ref().and_then(|limits| limits.ports.as_ref());
         allowed.is_some_and(|allowed| claimed.iter().any(|port| allowed.contains(*port)))
     };
+    // The rivals of a confined deployer depend on the lock of its own stack. If it took theirs exclusively, it could make
+    // their claims of any other port conflict.
+    let mode = match is_confined {
+        true => LockMode::Shared,
+        false => LockMode::Exclusive,
+    };
     for rival in state.all::<Stack>().filter(may_claim) {
-        let key = stack_key(&rival.name);
-        // A confined deployer's claim already rewrites an object on which its rivals depend. If it rewrote theirs, it
-        // could make all their requests conflict.
-        if !is_confined {
-            keys.insert(key, rival.name.clone());
-        } else if !keys.contains_key(&key) {
-            plan = plan.unless_changed(rival);
-        }
+        locks.take(&rival.name, Lock::Ports, mode);
     }
-    for (key, name) in keys {
-        if let Some(stack) = state.one::<Stack>(key) {
-            plan = plan.unless_changed(stack);
-            // The built-in limits do not apply to other users, so their requests need not conflict with each other.
-            if is_confined || stack.limits.is_some() {
-                plan = plan.replace(stack.clone());
-            }
-            continue;
-        }
-        plan.preconditions.push(Precondition {
-            precondition: Some(Condition::Absent(key.to_wire())),
-        });
-        if is_confined && state.named::<Stack>(&name).is_none() {
-            plan = plan.create(Stack {
-                meta: None,
-                id: key.id().to_vec(),
-                name,
-                limits: None,
-            });
-        }
-    }
-    Ok(plan)
+    Ok(plan.with_all(locks.into_changes()))
 }
 
 /// Returns an error for each stack limit that `changes` violate, with the service's name if the violation
@@ -237,20 +220,11 @@ fn changes_by_stack(changes: &[Change]) -> BTreeMap<&str, SpecChanges<'_>> {
     stacks
 }
 
-/// Returns the key of the object that stores a stack's limits. The key depends only on the stack's name, so
-/// that a transaction can require that the object does not exist.
-fn stack_key(stack: &str) -> ObjectKey {
-    let digest = Sha256::new_with_prefix(b"bulkhead stack 1\0limits")
-        .chain_update(stack)
-        .finalize();
-    let id = *digest.first_chunk().expect("a SHA-256 digest has 32 bytes");
-    ObjectKey::new(Kind::Stack, id)
-}
-
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::wire::{
-        Grant, PortRange, PortRanges, PublishedPort, RejectionCode, RoleBinding, Transaction, UserRole,
+        Grant, PortRange, PortRanges, PublishedPort, RejectionCode, RoleBinding, StackLock, Transaction,
+        UserRole,
     };
     use bulkhead_raft::state::FEATURE_VERSION;
     use prost::Message as _;
@@ -454,6 +428,67 @@ mod tests {
             claim,
             plan_ports(&state, 2, "shop", "shop", &[])
         ));
+    }
+
+    #[test]
+    fn writes_of_a_deployer_make_neither_an_administrator_nor_a_claim_of_a_port_conflict() {
+        let state = state_with_shared_ports();
+        let restriction = SetStackLimitsRequest {
+            version: state.named::<Stack>("shop").expect("it has limits").version(),
+            ..request(StackLimits {
+                replicas: Some(1),
+                ..Default::default()
+            })
+        };
+        for scope in ["shop", ""] {
+            let mut after = state.clone();
+            apply_plan(&mut after, &[1; 16], plan_ports(&state, 1, "shop", scope, &[]));
+            let later_plans = [
+                set(&state, &restriction).expect("valid limits"),
+                set(&after, &restriction).expect("the limits have not changed"),
+                plan_service(&state, 2).expect("within the limits"),
+                plan_ports(&state, 2, "blog", "blog", &[5432]),
+                plan_ports(&state, 2, "billing", "", &[5432]),
+            ];
+            assert_eq!(
+                later_plans.map(|plan| is_stale(&after, plan)),
+                [false; 5],
+                "{scope}"
+            );
+
+            let write = || plan_ports(&state, 1, "shop", scope, &[]);
+            assert!(conflicts(
+                &state,
+                set(&state, &restriction).expect("valid limits"),
+                write()
+            ));
+            assert!(conflicts(
+                &state,
+                plan_service(&state, 2).expect("within the limits"),
+                write()
+            ));
+            assert!(is_stale(&after, plan_ports(&state, 2, "shop", "shop", &[])));
+        }
+    }
+
+    #[test]
+    fn deployers_conflict_without_a_lock_object_at_feature_version_1() {
+        let mut state = crate::testing::objects::state_at_version(1, []);
+        let [first, second] = [1, 2].map(|id| plan_ports(&state, id, "shop", "shop", &[]));
+        apply_plan(&mut state, &[1; 16], first);
+        assert_eq!(state.all::<StackLock>().count(), 0);
+        assert!(is_stale(&state, second));
+    }
+
+    #[test]
+    fn requests_before_and_after_raising_the_feature_version_conflict() {
+        let mut state = crate::testing::objects::state_at_version(1, []);
+        let before = plan_ports(&state, 1, "shop", "shop", &[]);
+        let cluster = state.cluster().expect("initialized");
+        let raise = PlannedTransaction::edit(cluster, |cluster| cluster.feature_version = 2);
+        apply_plan(&mut state, &[2; 16], raise);
+        let after = plan_ports(&state, 2, "shop", "shop", &[]);
+        assert!(conflicts(&state, after, before));
     }
 
     #[test]
