@@ -194,6 +194,11 @@ impl RemoteRegistry {
         }
     }
 
+    /// Returns whether this client was created with [`Self::public`].
+    pub(crate) fn is_anonymous_and_public(&self) -> bool {
+        self.addresses != AllowedAddresses::Any
+    }
+
     /// Checks that the registry responds and accepts the credentials (OCI Distribution Specification,
     /// "Determining Support").
     ///

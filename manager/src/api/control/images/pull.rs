@@ -1,15 +1,19 @@
 //! `PullImage` and `PushImage`: this manager copies an image from or to an external registry, and reports its
 //! progress.
 
+use std::future::poll_fn;
+use std::task::Poll;
 use std::time::Duration;
 
 use bulkhead_oci::ImageReference;
-use bulkhead_proto::permission::Permission;
+use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::{
-    AuditAction, ChangeResponse, CreateImageRequest, Image, PullImageRequest, PullImageResponse,
+    AuditAction, ChangeResponse, CreateImageRequest, Image, Kind, PullImageRequest, PullImageResponse,
     PushImageRequest, Registry,
 };
-use bulkhead_proto::{Digest, stack_name};
+use bulkhead_proto::{Code, Digest, stack_name};
+use bulkhead_raft::state::State;
+use futures::FutureExt as _;
 use futures::stream::{BoxStream, StreamExt as _, try_unfold};
 use tokio::time::interval;
 use tonic::Status;
@@ -47,6 +51,23 @@ pub(crate) fn pull(
     let exchange = exchange(&control, &caller, &request.stack, &request.reference)?;
     let publishers = admission::expected_publishers(&control.state(), &name)?;
     Ok(stream_progress(exchange.progress.clone(), async move {
+        let registry = &exchange.reference.registry;
+        let check_sharing = || {
+            let has_access = || may_use_settings(&control.state(), &caller.access, &request.stack, registry);
+            if exchange.remote.is_anonymous_and_public() || has_access() {
+                return Ok(());
+            }
+            Err(Code::NotShared.to_status(
+                format!(
+                    "registry {registry} is no longer shared with stack {}",
+                    request.stack
+                ),
+                format!(
+                    "ask an administrator to run `{}`",
+                    stack_name::share_command(Kind::Registry, registry, &request.stack)
+                ),
+            ))
+        };
         let resolved = async {
             let root = exchange.resolve().await?;
             match &publishers {
@@ -54,8 +75,8 @@ pub(crate) fn pull(
                 None => Ok((root, Vec::new())),
             }
         };
-        let (root, signatures) = resolved
-            .await
+        let (root, signatures) = while_allowed(check_sharing, Box::pin(resolved))
+            .await?
             .map_err(|error| transfer_error(&exchange, &name, error))?;
         let digest = Digest::of(&root);
         let state = control.state();
@@ -77,7 +98,7 @@ pub(crate) fn pull(
             };
             return Ok((response, digest));
         }
-        let imported = exchange.import(&root).await;
+        let imported = while_allowed(check_sharing, Box::pin(exchange.import(&root))).await?;
         let create_request = CreateImageRequest {
             architectures: imported.map_err(|error| transfer_error(&exchange, &name, error))?,
             request_id: request.request_id,
@@ -136,10 +157,7 @@ fn exchange(
     let reference = reference.parse::<ImageReference>();
     let reference = reference.map_err(|error| check::invalid("image", &error.to_string()))?;
     let state = control.state();
-    let registry = state.named::<Registry>(&reference.registry);
-    let is_shared =
-        registry.is_some_and(|registry| registry.shared_with.iter().any(|shared| shared == stack));
-    let remote = if is_shared || caller.access.allows(Permission::Deploy, "") {
+    let remote = if may_use_settings(&state, &caller.access, stack, &reference.registry) {
         registries::remote(
             &state,
             &reference.registry,
@@ -154,6 +172,25 @@ fn exchange(
         remote,
         reference,
         progress: TransferProgress::default(),
+    })
+}
+
+/// Returns whether a user may pull for `stack` with the stored settings and credentials of `registry`.
+fn may_use_settings(state: &State, access: &UserAccess, stack: &str, registry: &str) -> bool {
+    let stored = state.named::<Registry>(registry);
+    access.allows(Permission::Deploy, "")
+        || stored.is_some_and(|stored| stored.shared_with.iter().any(|shared| shared == stack))
+}
+
+/// Runs `work` until `check` fails. The check precedes each poll, so `work` starts no request after that. A transfer is polled at
+/// least every [`PROGRESS_INTERVAL`] while its client reads.
+fn while_allowed<F: Future + Unpin>(
+    check: impl Fn() -> Result<(), Status>,
+    mut work: F,
+) -> impl Future<Output = Result<F::Output, Status>> {
+    poll_fn(move |context| match check() {
+        Ok(()) => work.poll_unpin(context).map(Ok),
+        Err(denial) => Poll::Ready(Err(denial)),
     })
 }
 
@@ -191,4 +228,56 @@ fn stream_progress(
         }
     });
     reports.boxed()
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::{RoleBinding, UserRole};
+    use bulkhead_proto::{CallerClass, status_error};
+    use bulkhead_raft::state::{create, replace};
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::testing::TestManager;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn running_pull_ends_when_its_registry_is_withdrawn_from_the_stack() {
+        let manager = TestManager::start().await;
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let registry = Registry {
+            id: vec![1; 16],
+            name: listener.local_addr().expect("bound").to_string(),
+            plain_http: true,
+            shared_with: vec!["shop".into()],
+            ..Default::default()
+        };
+        manager.commit(vec![create(registry.clone())]).await;
+        let caller = Principal {
+            caller: CallerClass::User,
+            certificate: None,
+            actor: "user/ci".into(),
+            access: UserAccess::new("ci", &[RoleBinding::new(UserRole::Deployer, "shop")]),
+            address: None,
+            opened_ms: 0,
+        };
+        let request = PullImageRequest {
+            request_id: vec![7; 16],
+            reference: format!("{}/web:1", registry.name),
+            stack: "shop".into(),
+            ..Default::default()
+        };
+        let mut reports = pull(manager.control_service(), caller, request).expect("a valid request");
+        let _connection = tokio::select! {
+            accepted = listener.accept() => accepted.expect("a connection"),
+            report = reports.next() => panic!("{report:?}"),
+        };
+
+        let withdrawn = Registry {
+            shared_with: Vec::new(),
+            ..registry
+        };
+        manager.commit(vec![replace(withdrawn)]).await;
+        let denial = reports.next().await.expect("a report").expect_err("withdrawn");
+        assert_eq!(status_error::code(&denial), Some(Code::NotShared));
+    }
 }
