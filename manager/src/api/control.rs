@@ -666,7 +666,7 @@ impl Service for ControlService {
         }
         let remote = registries::remote_from_request(&request, &password)?;
         let tried = remote.check().await;
-        tried.map_err(|error| registries::registry_error_status(&request.name, &error))?;
+        tried.map_err(|error| registries::registry_error_status(&request.name, "", &error))?;
         let new_id = |kind| ids::derive(&self.state(), &request.request_id, kind, "").to_vec();
         let (registry_id, secret_id) = (new_id(Kind::Registry), new_id(Kind::Secret));
         (request.registry_id, request.secret_id) = (registry_id, secret_id);

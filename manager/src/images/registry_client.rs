@@ -8,6 +8,8 @@ mod exchange;
 mod http;
 mod signatures;
 
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -86,8 +88,8 @@ pub(crate) enum RemoteRegistryError {
     /// A redirect is insecure, or there are too many.
     #[error("refused to follow an unsafe redirect from the registry to {0}")]
     Redirect(String),
-    /// The registry's host has no public IP address, and this client may connect only to public addresses.
-    #[error("{0} does not resolve to a public address")]
+    /// This client may connect only to public HTTPS servers outside the cluster, and the address is not one.
+    #[error("{0} is not port 443 of a public host outside the cluster")]
     NotPublic(String),
     /// A document exceeds the size limit.
     #[error("the registry sent a JSON response of more than {0} bytes")]
@@ -184,12 +186,12 @@ impl RemoteRegistry {
         })
     }
 
-    /// Creates an anonymous registry client that connects only to public IP addresses, even after a redirect.
-    /// A user who chooses `registry` therefore cannot reach the manager's own host or network.
-    pub(crate) fn public(registry: &str) -> Self {
+    /// Creates an anonymous registry client that connects only to port 443 of public IP addresses, even after a redirect.
+    /// A user who chooses `registry` therefore cannot reach the manager's own host or network, or the `cluster_hosts`.
+    pub(crate) fn public(registry: &str, cluster_hosts: BTreeSet<IpAddr>) -> Self {
         let client = Self::new(registry, &[], false, None);
         Self {
-            addresses: AllowedAddresses::Public,
+            addresses: AllowedAddresses::PublicExcept(cluster_hosts),
             ..client.expect("a client without a CA certificate is valid")
         }
     }
@@ -229,7 +231,7 @@ impl RemoteRegistry {
             let own = self.is_own(&url);
             let authorization = lock(&self.authorization).clone().filter(|_| own);
             let mut reply =
-                http::send_request(&url, self.anchor(&url), self.addresses, options, authorization).await?;
+                http::send_request(&url, self.anchor(&url), &self.addresses, options, authorization).await?;
             match reply.response.status() {
                 status if status.is_success() => return Ok(reply),
                 StatusCode::UNAUTHORIZED if own && !challenged => {
@@ -308,7 +310,7 @@ impl RemoteRegistry {
             ..RequestOptions::default()
         };
         let mut reply =
-            http::send_request(&url, self.anchor(&url), self.addresses, &options, self.basic()).await?;
+            http::send_request(&url, self.anchor(&url), &self.addresses, &options, self.basic()).await?;
         match reply.response.status() {
             StatusCode::OK => bearer(&reply.read_to_end(MAX_DOCUMENT_BYTES).await?),
             _ => Err(error_from_response(&mut reply).await),

@@ -1,6 +1,7 @@
 //! Sends one HTTP request to a registry. The size and duration of the response are bounded.
 
-use std::net::{IpAddr, SocketAddr};
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,32 +31,54 @@ use crate::images::{BlobError, BlobStore};
 const MAX_HEADER_BYTES: usize = 64 << 10;
 /// Timeout for the start of a response and between its chunks.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const HTTPS_PORT: u16 = 443;
 const MALFORMED: RemoteRegistryError = RemoteRegistryError::Format("a malformed address");
 
-/// The IP addresses that a registry client may connect to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The addresses that a registry client may connect to.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum AllowedAddresses {
-    /// Only public addresses: loopback, link-local and private addresses are denied.
-    Public,
+    /// Only the HTTPS port of public addresses, other than those of this host and the listed ones. The other ports are denied
+    /// everywhere, because the cluster's hosts can have addresses that no manager knows.
+    PublicExcept(BTreeSet<IpAddr>),
     Any,
 }
 
 impl AllowedAddresses {
     /// Resolves `host:port` and returns the IP addresses that the client may connect to. The caller must
     /// connect to exactly these addresses, which prevents DNS rebinding.
-    async fn resolve(self, address: &str) -> Result<Vec<SocketAddr>, RemoteRegistryError> {
+    async fn resolve(&self, address: &str) -> Result<Vec<SocketAddr>, RemoteRegistryError> {
         let found = dial::resolve(address).await;
-        if self == Self::Any {
+        let Self::PublicExcept(cluster_hosts) = self else {
             return Ok(found?);
-        }
+        };
         // A name that does not exist gets the same error, so that internal names cannot be enumerated.
         let mut found = found.unwrap_or_default();
-        found.retain(|socket| is_public(socket.ip()));
+        found.retain(|socket| is_external_https(*socket, cluster_hosts) && !is_own_address(socket.ip()));
         if found.is_empty() {
             return Err(RemoteRegistryError::NotPublic(address.to_owned()));
         }
         Ok(found)
     }
+}
+
+fn is_external_https(socket: SocketAddr, cluster_hosts: &BTreeSet<IpAddr>) -> bool {
+    socket.port() == HTTPS_PORT
+        && is_public(socket.ip())
+        && !cluster_hosts.contains(&socket.ip().to_canonical())
+}
+
+/// Returns whether `address` belongs to this host, in which case the kernel chooses it as the source too. No packet is sent.
+fn is_own_address(address: IpAddr) -> bool {
+    let address = address.to_canonical();
+    let unspecified: IpAddr = match address {
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let source = UdpSocket::bind((unspecified, 0)).and_then(|socket| {
+        socket.connect((address, HTTPS_PORT))?;
+        socket.local_addr()
+    });
+    source.is_ok_and(|source| source.ip() == address)
 }
 
 fn is_public(address: IpAddr) -> bool {
@@ -108,7 +131,7 @@ impl HttpUrl {
             Some("http") => false,
             _ => return Err(MALFORMED),
         };
-        let port = authority.port_u16().unwrap_or(if tls { 443 } else { 80 });
+        let port = authority.port_u16().unwrap_or(if tls { HTTPS_PORT } else { 80 });
         Ok(Self {
             address: format!("{}:{port}", authority.host()),
             path,
@@ -202,7 +225,7 @@ pub(super) struct RegistryResponse {
 pub(super) async fn send_request(
     url: &HttpUrl,
     anchor: &TrustAnchor,
-    addresses: AllowedAddresses,
+    addresses: &AllowedAddresses,
     options: &RequestOptions<'_>,
     authorization: Option<HeaderValue>,
 ) -> Result<RegistryResponse, RemoteRegistryError> {
@@ -303,6 +326,22 @@ mod tests {
             assert!(!is_public(address), "{address}");
         }
         assert!(is_public("192.0.2.1") && is_public("2001:db8::1"));
+    }
+
+    #[test]
+    fn anonymous_pull_reaches_neither_a_host_of_the_cluster_nor_another_port_than_https() {
+        let cluster_hosts = BTreeSet::from([IpAddr::from([192, 0, 2, 1])]);
+        for (socket, expected) in [
+            ("192.0.2.2:443", true),
+            ("192.0.2.2:7443", false),
+            ("192.0.2.1:443", false),
+            ("[::ffff:192.0.2.1]:443", false),
+            ("10.0.0.1:443", false),
+        ] {
+            let is_allowed = is_external_https(socket.parse().expect("an address"), &cluster_hosts);
+            assert_eq!(is_allowed, expected, "{socket}");
+        }
+        assert!(is_own_address(Ipv4Addr::LOCALHOST.into()));
     }
 
     #[test]

@@ -108,7 +108,9 @@ async fn import(remote: RemoteRegistry) -> Result<(Digest, u64), RemoteRegistryE
 #[tokio::test]
 async fn registry_client_restricted_to_public_addresses_does_not_connect_to_localhost() {
     let (remote, _serving) = serve(|_, _| reply(200, &[], "")).await;
-    let refused = RemoteRegistry::public(&remote.base_url.address).check().await;
+    let refused = RemoteRegistry::public(&remote.base_url.address, BTreeSet::new())
+        .check()
+        .await;
     assert!(
         matches!(refused, Err(RemoteRegistryError::NotPublic(_))),
         "{refused:?}"

@@ -25,6 +25,7 @@ use crate::api::control::object::{StateObject as _, find};
 use crate::api::control::{ControlService, check, cluster};
 use crate::auth::authz::Principal;
 use crate::images::registry_client::{ImageTransfer, RemoteRegistry, RemoteRegistryError, TransferProgress};
+use crate::workers::published::host_address;
 
 /// Interval between progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -77,7 +78,7 @@ pub(crate) fn pull(
         };
         let (root, signatures) = while_allowed(check_sharing, Box::pin(resolved))
             .await?
-            .map_err(|error| transfer_error(&exchange, &name, error))?;
+            .map_err(|error| transfer_error(&exchange, &request.stack, &name, error))?;
         let digest = Digest::of(&root);
         let state = control.state();
         super::check_name(&state, &stored_name, digest, origin)?;
@@ -100,7 +101,8 @@ pub(crate) fn pull(
         }
         let imported = while_allowed(check_sharing, Box::pin(exchange.import(&root))).await?;
         let create_request = CreateImageRequest {
-            architectures: imported.map_err(|error| transfer_error(&exchange, &name, error))?,
+            architectures: imported
+                .map_err(|error| transfer_error(&exchange, &request.stack, &name, error))?,
             request_id: request.request_id,
             image_id: Vec::new(),
             name,
@@ -137,7 +139,7 @@ pub(crate) fn push(
             .record(&caller, AuditAction::Export, Some(image.reference()), detail)
             .await?;
         let pushed = exchange.export(&image).await;
-        let digest = pushed.map_err(|error| transfer_error(&exchange, &image.name, error))?;
+        let digest = pushed.map_err(|error| transfer_error(&exchange, "", &image.name, error))?;
         let response = ChangeResponse {
             id: image.id,
             ..ChangeResponse::default()
@@ -165,7 +167,8 @@ fn exchange(
             &control.context.key_ring,
         )?
     } else {
-        RemoteRegistry::public(&reference.registry)
+        let cluster_hosts = state.nodes().filter_map(host_address).collect();
+        RemoteRegistry::public(&reference.registry, cluster_hosts)
     };
     Ok(ImageTransfer {
         local: control.blob_store(caller),
@@ -194,10 +197,10 @@ fn while_allowed<F: Future + Unpin>(
     })
 }
 
-fn transfer_error(exchange: &ImageTransfer, name: &str, error: RemoteRegistryError) -> Status {
+fn transfer_error(exchange: &ImageTransfer, stack: &str, name: &str, error: RemoteRegistryError) -> Status {
     match error {
         RemoteRegistryError::Image(error) => super::image_error_status(name, error),
-        error => registries::registry_error_status(&exchange.reference.registry, &error),
+        error => registries::registry_error_status(&exchange.reference.registry, stack, &error),
     }
 }
 

@@ -122,13 +122,14 @@ pub(crate) fn remote(
         .map_err(|error| internal("has a malformed CA certificate stored for this registry", &error))
 }
 
-/// Converts a registry error to a gRPC status for the administrator.
-pub(crate) fn registry_error_status(registry: &str, error: &RemoteRegistryError) -> Status {
+/// Converts a registry error to a gRPC status for the administrator. `stack` is that of a pull, and otherwise empty.
+pub(crate) fn registry_error_status(registry: &str, stack: &str, error: &RemoteRegistryError) -> Status {
     // Include only the first cause; deeper ones repeat it.
     let cause = std::error::Error::source(error).map_or_else(String::new, |source| format!(": {source}"));
     let message = format!("registry {registry}: {error}{cause}");
     let login = format!("bulkhead registry login {registry}");
-    let share = share_command(Kind::Registry, registry, "STACK");
+    let stack = if stack.is_empty() { "STACK" } else { stack };
+    let share = share_command(Kind::Registry, registry, stack);
     let hint = match error {
         RemoteRegistryError::Login => format!(
             "run `{login} -u USER`; if the credentials are correct, check the image's name; a stack's deployers also need `{share}`"
@@ -138,7 +139,7 @@ pub(crate) fn registry_error_status(registry: &str, error: &RemoteRegistryError)
             format!("for a registry with a private CA, run `{login} --ca FILE`; for one without TLS, use --plain-http")
         }
         RemoteRegistryError::NotPublic(_) => format!(
-            "check the name; for a registry in a private network, an administrator must run `{login}` and `{share}`"
+            "check the name; for a registry in a private network, in the cluster or on another port, an administrator must run `{login}` and `{share}`"
         ),
         RemoteRegistryError::RateLimited(_) => "wait until the rate limit ends, or log in to get a higher limit".into(),
         _ => "the managers connect to registries: check their outbound network, or load an archive with `bulkhead image load`".into(),
@@ -156,6 +157,18 @@ pub(crate) fn registry_error_status(registry: &str, error: &RemoteRegistryError)
 mod tests {
     use super::*;
     use crate::api::control::testing::assert_error as is_refused;
+
+    #[test]
+    fn denied_pull_names_the_command_that_shares_the_registry() {
+        let error = RemoteRegistryError::NotPublic("r.example:5000".into());
+        let status = registry_error_status("r.example:5000", "shop", &error);
+        is_refused(
+            &status,
+            Code::RegistryFailed,
+            "port 443",
+            "r.example:5000 --with shop",
+        );
+    }
 
     #[test]
     fn registry_name_must_be_host_with_optional_port() {
