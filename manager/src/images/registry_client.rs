@@ -65,7 +65,7 @@ pub(crate) enum RemoteRegistryError {
     /// The body was shorter than the blob's size.
     #[error("the registry's response was truncated")]
     Truncated,
-    /// A blob transfer is below the minimum rate.
+    /// A download is below the minimum rate.
     #[error("the download from the registry is too slow: less than 64 KiB per second")]
     Slow,
     /// The image does not exist, or this user may not see it.

@@ -263,16 +263,17 @@ pub(super) async fn send_request(
         };
         Ok::<_, RemoteRegistryError>(http_client::send_request(stream, request, MAX_HEADER_BYTES).await?)
     };
-    let sent = timeout(
-        IDLE_TIMEOUT + Duration::from_secs(size / MIN_BYTES_PER_SECOND),
-        sent,
-    )
-    .await;
+    let sent = timeout(transfer_timeout(size), sent).await;
     let (response, connection) = sent.map_err(|_| RemoteRegistryError::Timeout)??;
     Ok(RegistryResponse {
         response,
         _connection: connection,
     })
+}
+
+/// Returns the time within which a body of this size must be transferred.
+fn transfer_timeout(bytes: u64) -> Duration {
+    IDLE_TIMEOUT + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND)
 }
 
 impl RegistryResponse {
@@ -289,16 +290,20 @@ impl RegistryResponse {
         }
     }
 
-    /// Reads the whole body, which may have at most `limit` bytes.
+    /// Reads the whole body, which may have at most `limit` bytes. It gets the time that this size takes at the minimum rate.
     pub(super) async fn read_to_end(&mut self, limit: usize) -> Result<Vec<u8>, RemoteRegistryError> {
-        let mut all = Vec::new();
-        while let Some(data) = self.chunk().await? {
-            if all.len() + data.len() > limit {
-                return Err(RemoteRegistryError::TooLarge(limit));
+        let read = async {
+            let mut all = Vec::new();
+            while let Some(data) = self.chunk().await? {
+                if all.len() + data.len() > limit {
+                    return Err(RemoteRegistryError::TooLarge(limit));
+                }
+                all.extend_from_slice(&data);
             }
-            all.extend_from_slice(&data);
-        }
-        Ok(all)
+            Ok(all)
+        };
+        let read = timeout(transfer_timeout(limit as u64), read).await;
+        read.unwrap_or(Err(RemoteRegistryError::Slow))
     }
 
     /// Returns a header's value if it is valid text.
@@ -309,7 +314,32 @@ impl RegistryResponse {
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+    use tokio::time::sleep;
+
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn document_that_a_registry_sends_byte_by_byte_times_out() {
+        let (client, mut server) = duplex(1 << 10);
+        let _serving = AbortOnDropHandle::new(tokio::spawn(async move {
+            server.read_u8().await.expect("a request");
+            let head = b"HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\n";
+            server.write_all(head).await.expect("sent");
+            while server.write_all(b" ").await.is_ok() {
+                sleep(IDLE_TIMEOUT / 4).await;
+            }
+        }));
+        let request = Request::new(full_body(Bytes::new()));
+        let sent = http_client::send_request(client, request, MAX_HEADER_BYTES).await;
+        let (response, connection) = sent.expect("a response");
+        let mut reply = RegistryResponse {
+            response,
+            _connection: connection,
+        };
+        let read = reply.read_to_end(100).await;
+        assert!(matches!(read, Err(RemoteRegistryError::Slow)), "{read:?}");
+    }
 
     #[test]
     fn loopback_link_local_and_private_addresses_are_not_public() {
