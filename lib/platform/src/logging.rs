@@ -4,6 +4,8 @@
 //! field is truncated and escaped, and each call site is rate-limited. Suppressed lines are counted and the
 //! count is logged. The cluster's audit log has the complete record of denied requests.
 //!
+//! A statement with the field `stack` has a limit for each stack, so that one stack cannot hide the lines of another.
+//!
 //! Each RPC and each reconciliation has a span, whose fields prefix the lines that are logged in it. Spans have the
 //! level `debug` and the target `spans`, so they cost nothing unless the filter enables them, as `info,spans=debug` does.
 
@@ -36,6 +38,8 @@ const MAX_FIELD_CHARS: usize = 1_024;
 /// Maximum number of log lines that one logging statement may write in each [`RATE_WINDOW`]. At 300 bytes per
 /// line, a statement that logs continuously writes about 10 MB per day.
 const MAX_LINES_PER_WINDOW: u64 = 100;
+/// Maximum number of counters for single stacks. Beyond it, further stacks share the limit of their statement.
+const MAX_STACK_COUNTERS: usize = 256;
 const RATE_WINDOW: Duration = Duration::from_secs(300);
 /// Interval at which the number of log lines that the rate limit suppressed is reported.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
@@ -126,11 +130,14 @@ struct LogCallSiteCounter {
     message: String,
 }
 
+/// The counters by call site and stack. The stack is empty for the lines that share the limit of their call site.
+type LogCounters = BTreeMap<(&'static str, String), LogCallSiteCounter>;
+
 /// Limits the number of log lines per call site and counts the suppressed ones.
 #[derive(Debug, Clone)]
 pub struct LogRateLimiter {
     clock: Arc<dyn Clock>,
-    kinds: Arc<Mutex<BTreeMap<&'static str, LogCallSiteCounter>>>,
+    kinds: Arc<Mutex<LogCounters>>,
 }
 
 impl LogRateLimiter {
@@ -170,9 +177,20 @@ impl LogRateLimiter {
     }
 
     /// Counts a log line from `call_site` against its rate limit, and returns whether to write the line.
-    fn count(&self, call_site: &'static str, now: Duration, get_message: impl FnOnce() -> String) -> bool {
+    fn count(
+        &self,
+        call_site: &'static str,
+        stack: String,
+        now: Duration,
+        get_message: impl FnOnce() -> String,
+    ) -> bool {
         let mut kinds = self.kinds();
-        let kind = kinds.entry(call_site).or_insert_with(|| LogCallSiteCounter {
+        let mut key = (call_site, stack);
+        let stack_counters = || kinds.keys().filter(|(_, stack)| !stack.is_empty()).count();
+        if !kinds.contains_key(&key) && stack_counters() >= MAX_STACK_COUNTERS {
+            key.1.clear();
+        }
+        let kind = kinds.entry(key).or_insert_with(|| LogCallSiteCounter {
             since: now,
             ..LogCallSiteCounter::default()
         });
@@ -183,7 +201,7 @@ impl LogRateLimiter {
         kind.lines <= MAX_LINES_PER_WINDOW
     }
 
-    fn kinds(&self) -> MutexGuard<'_, BTreeMap<&'static str, LogCallSiteCounter>> {
+    fn kinds(&self) -> MutexGuard<'_, LogCounters> {
         lock(&self.kinds)
     }
 }
@@ -192,20 +210,23 @@ impl<S: Subscriber> Layer<S> for LogRateLimiter {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         let metadata = event.metadata();
         // Debug and trace output is not rate-limited.
-        *metadata.level() > Level::INFO
-            || self.count(metadata.name(), self.clock.monotonic(), || message(event))
+        if *metadata.level() > Level::INFO {
+            return true;
+        }
+        let (stack, now) = (field_text(event, "stack"), self.clock.monotonic());
+        self.count(metadata.name(), stack, now, || field_text(event, "message"))
     }
 }
 
-/// Returns an event's message without its fields.
-fn message(event: &Event<'_>) -> String {
-    let mut message = String::new();
+/// Returns the value of an event's field, or an empty text if the event has no such field.
+fn field_text(event: &Event<'_>, name: &str) -> String {
+    let mut text = String::new();
     event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
-        if field.name() == "message" {
-            message = format!("{value:?}");
+        if field.name() == name {
+            text = format!("{value:?}");
         }
     });
-    message
+    text
 }
 
 #[cfg(test)]
@@ -286,6 +307,23 @@ mod tests {
         };
         assert!(line.contains("it's \"refused\""), "{line}");
         assert!(!line.contains(['\u{1b}', '\u{202e}']), "{line}");
+    }
+
+    #[test]
+    fn log_flood_of_one_stack_does_not_hide_the_lines_of_another() {
+        let deny = |stack: &str| tracing::warn!(stack, "call denied");
+        let lines = logged(|_, _| {
+            (0..2 * MAX_LINES_PER_WINDOW).for_each(|_| deny("flood"));
+            deny("shop");
+        });
+        assert_eq!(lines.len() as u64, MAX_LINES_PER_WINDOW + 1);
+        assert!(lines.last().is_some_and(|line| line.contains("shop")));
+
+        let lines = logged(|_, _| (0..4 * MAX_STACK_COUNTERS).for_each(|n| deny(&n.to_string())));
+        assert_eq!(
+            lines.len() as u64,
+            MAX_STACK_COUNTERS as u64 + MAX_LINES_PER_WINDOW
+        );
     }
 
     #[test]

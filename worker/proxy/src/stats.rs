@@ -57,7 +57,7 @@ impl ServiceGraphEdge {
     }
 
     /// Returns the service whose share of the table the entry uses: its source, unless that is an external client.
-    fn owner(&self) -> &str {
+    pub(crate) fn owner(&self) -> &str {
         if self.source.is_empty() {
             &self.destination
         } else {

@@ -20,10 +20,10 @@ use crate::routing_table::RoutingTable;
 use crate::threads;
 use bulkhead_identity::x509::workload::{self, SpiffeIdPath, WorkloadIdentity};
 use bulkhead_platform::net::limiter::{Client, ConnectionPermit, RemotelyClosableStream, WatchedStream};
-use bulkhead_proto::TaskId;
 use bulkhead_proto::limits::HANDSHAKE_TIMEOUT;
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::port::HostPort;
+use bulkhead_proto::{TaskId, stack_name};
 use bytes::Bytes;
 use futures::future::Either;
 use futures::{FutureExt as _, TryFutureExt as _};
@@ -324,7 +324,8 @@ async fn serve_tunnel(
         .ok_or(io::ErrorKind::InvalidData)?;
     if let SpiffeIdPath::Application { service } = &caller.path {
         if !is_injected(Bug::AcceptsWorkloadCertificateAsTask) {
-            tracing::warn!(target: "audit", %caller, "connection denied: Workload API certificates are not accepted by the mesh");
+            let stack = stack_name::prefix(service);
+            tracing::warn!(target: "audit", stack, %caller, "connection denied: Workload API certificates are not accepted by the mesh");
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         let service = service.clone();
@@ -426,7 +427,13 @@ async fn serve_stream(
         Some(io::ErrorKind::InvalidInput) => StatusCode::BAD_REQUEST,
         Some(io::ErrorKind::PermissionDenied) => {
             let port = request.uri.port_u16();
-            tracing::warn!(target: "audit", caller = %caller, task.id = %destination, port, "connection denied by the destination service's policy");
+            let table = mesh.table();
+            let service = match &caller.path {
+                SpiffeIdPath::Task { service, .. } | SpiffeIdPath::Application { service } => Some(service),
+                SpiffeIdPath::Ingress(_) => table.task_routes(destination).ok().map(|routes| &routes.service),
+            };
+            let stack = service.and_then(|service| stack_name::prefix(service));
+            tracing::warn!(target: "audit", stack, caller = %caller, task.id = %destination, port, "connection denied by the destination service's policy");
             StatusCode::FORBIDDEN
         }
         Some(LAUNCHER_RESTARTING) => StatusCode::SERVICE_UNAVAILABLE,

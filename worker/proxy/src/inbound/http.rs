@@ -16,7 +16,7 @@ use bulkhead_platform::net::DuplexIo;
 use bulkhead_platform::net::limiter::{ConnectionPermit, HeapAccount, WatchedStream};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::policy::{self, PortAccess};
-use bulkhead_proto::text;
+use bulkhead_proto::{stack_name, text};
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, FusedFuture as _, Shared};
@@ -385,7 +385,8 @@ impl HttpProxy {
             destination: destination_task,
             ..
         } = &*self.authorizer;
-        tracing::warn!(target: "audit", caller, task.id = %destination_task, method, path, reference, "request denied: the destination service's policy does not allow it");
+        let stack = stack_name::prefix(edge.owner());
+        tracing::warn!(target: "audit", stack, caller, task.id = %destination_task, method, path, reference, "request denied: the destination service's policy does not allow it");
         self.authorizer.stats.record_denied(edge, 1, &reference);
         let reason = format!(
             "the policy of '{}' does not allow this request ({reference})",
