@@ -184,7 +184,7 @@ pub(super) fn routed_members<'a>(
     let limit = fair_limit(MAX_ROUTE_BYTES, demands.values().copied());
     for (pair, _) in demands.iter().filter(|(_, bytes)| **bytes > limit) {
         tracing::warn!(
-            client.stack = pair.0,
+            stack = pair.0,
             destination.stack = pair.1,
             "a node gets only some of the routes between these stacks; use smaller networks or fewer aliases"
         );

@@ -183,14 +183,20 @@ pub(crate) fn share_compiled_policies(services: &mut Services) {
         let policies = by_stack.entry(stack_name::owner(name)).or_default();
         policies.push(&mut service.inbound_policy);
     }
-    let demands = by_stack.values().map(|policies| {
+    let demands = Vec::from_iter(by_stack.values().map(|policies| {
         policies
             .iter()
             .map(|policy| policy.compiled_bytes())
             .sum::<usize>()
-    });
-    let limit = fair_limit(COMPILED_POLICY_BYTES, demands);
-    for policies in by_stack.into_values() {
+    }));
+    let limit = fair_limit(COMPILED_POLICY_BYTES, demands.iter().copied());
+    for ((owner, policies), demand) in by_stack.into_iter().zip(demands) {
+        if demand > limit {
+            tracing::warn!(
+                stack = owner.trim_end_matches('_'),
+                "the stack exceeds its share of compiled policies, so some paths are slow and some ports may be denied; use fewer expressions"
+            );
+        }
         InboundPolicy::limit_compiled_bytes(policies, limit);
     }
 }
