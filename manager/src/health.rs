@@ -14,6 +14,7 @@ mod ports;
 pub(crate) mod replica;
 mod security;
 mod services;
+mod stacks;
 #[cfg(test)]
 mod tests;
 mod volumes;
@@ -95,6 +96,7 @@ pub(crate) fn evaluate(observed: &Observation, access: &UserAccess) -> ClusterHe
     conditions.extend(security::conditions(observed, access));
     conditions.extend(services::conditions(observed, &view));
     conditions.extend(ports::conditions(observed, &view));
+    conditions.extend(stacks::conditions(&view));
     conditions.extend(volumes::conditions(&view));
     ClusterHealth {
         index: observed.state.index(),

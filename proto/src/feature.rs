@@ -35,6 +35,8 @@ pub enum GatedFeature {
     TrustRootTracking,
     /// The field `Node.disk_low_since`.
     LowDiskReports,
+    /// The field `Node.stacks_over_share`.
+    StackShareReports,
     /// Changing the priority of a spec version. The scheduler of release 0.1 relies on it being constant.
     PriorityInPlace,
     /// Keeping a `Volume.move` that the leader has given up. Release 0.1 would take it for a pending move.
@@ -94,6 +96,7 @@ impl GatedFeature {
             Self::NamedTrustMetadata => (2, "naming the cluster in its trust metadata"),
             Self::TrustRootTracking => (2, "tracking the trust root of each worker"),
             Self::LowDiskReports => (2, "storing which workers have a nearly full disk"),
+            Self::StackShareReports => (2, "storing which stacks exceed their share of a worker"),
             Self::PriorityInPlace => (2, "changing a priority within a spec version"),
             Self::AbandonedMoves => (2, "storing why a volume's move was given up"),
             Self::VolumePermits => (2, "moving a volume with a signed permit"),

@@ -75,6 +75,8 @@ pub const MAX_NODE_TASKS: usize = 2_000;
 /// Maximum size of the specs, secrets, configs and image descriptions of the tasks on one node. Together with the node's
 /// routes, they must fit in the 64 MiB that a worker accepts.
 pub const MAX_NODE_TASK_BYTES: usize = 44 << 20;
+/// Maximum estimated memory that the compiled expressions of all policies on one node may keep.
+pub const MAX_NODE_POLICY_BYTES: usize = 64 << 20;
 /// Maximum size of the secret and config files of one task.
 pub const MAX_TASK_FILE_BYTES: usize = 16 << 20;
 /// Maximum length of each of a service's lists of secrets, published ports, constraints and tmpfs paths.

@@ -156,9 +156,13 @@ impl ConnectedWorker {
         }
     }
 
-    /// Plans the update of the worker's node object, if its TUF root has become outdated or current, or its disk has become
-    /// nearly full or has room again.
-    pub(super) fn plan_heartbeat(&self, heartbeat: &Heartbeat) -> Option<AtomicChangeSet> {
+    /// Plans the update of the worker's node object, if its TUF root has become outdated or current, its disk has become
+    /// nearly full or has room again, or other stacks exceed their share of it.
+    pub(super) fn plan_heartbeat(
+        &self,
+        heartbeat: &Heartbeat,
+        stacks_over_share: Option<&[String]>,
+    ) -> Option<AtomicChangeSet> {
         let (state, now_ms) = (self.context.replica.state(), self.context.now_ms());
         let record = state.node(self.node)?;
         let with_disk = || {
@@ -168,9 +172,17 @@ impl ConnectedWorker {
                 ..record.clone()
             })
         };
+        let with_stacks = || {
+            let is_stored = GatedFeature::StackShareReports.is_enabled(state.cluster()?.feature_version);
+            let stacks = stacks_over_share?;
+            (is_stored && record.stacks_over_share != stacks).then(|| Node {
+                stacks_over_share: stacks.to_vec(),
+                ..record.clone()
+            })
+        };
         let with_root =
             crate::trust::with_reported_root(&state, record, &heartbeat.trust_root_digest, now_ms);
-        let new = with_root.or_else(with_disk)?;
+        let new = with_root.or_else(with_disk).or_else(with_stacks)?;
         self.spend(new.encoded_len());
         Some(AtomicChangeSet::replacing(record, new))
     }

@@ -73,6 +73,8 @@ conditions! {
     JobOverrunning: Service, Anyone;
     JobMissedRun: Service, Anyone;
 
+    StackOverShare: Stack, Anyone;
+
     VolumeMoveFailed: Volume, Anyone;
 
     RootCertificateExpiring: Cluster, Operators;

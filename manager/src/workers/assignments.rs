@@ -78,6 +78,8 @@ pub struct AssignmentUpdate {
     pub trust_files: Vec<TrustMetadataFile>,
     /// The record of everything that the worker will have received once this assignment update is delivered.
     pub sent: SentAssignments,
+    /// The value for `Node.stacks_over_share`. It is not sent, and can change while the update is empty.
+    pub stacks_over_share: Vec<String>,
     /// Whether the worker can receive `upstreams` in several messages.
     splits_upstreams: bool,
 }
@@ -277,7 +279,7 @@ pub fn plan(node_tasks: &NodeTasks<'_>, sent: &SentAssignments) -> AssignmentUpd
         .difference(&sent.dropped_volumes)
         .copied()
         .collect();
-    update.sent.upstreams = endpoints::services_for_node(node_tasks);
+    (update.sent.upstreams, update.stacks_over_share) = endpoints::routes_for_node(node_tasks);
     update.upstreams = (update.sent.upstreams != sent.upstreams).then(|| update.sent.upstreams.clone());
     update
 }

@@ -21,17 +21,19 @@ use bulkhead_raft::state::{ChangedObject, ObjectKey, State, StateObject as _, cu
 
 use super::lost_access::has_consent;
 use super::node_tasks::NodeTasks;
-use super::stack_shares::routed_members;
+use super::stack_shares::{routed_members, stacks_with_cut_policies};
 use super::{declared_ports, dns_names, host_ports, ownership};
 use crate::queries;
 
 /// Maximum number of tasks to scan for a service's endpoints. Larger than the endpoint limit, because most
 /// tasks are not ready while a service starts.
 const MAX_SCANNED_TASKS: usize = 16 * limits::MAX_UPSTREAM_ENDPOINTS;
+/// Maximum length of `Node.stacks_over_share`.
+const MAX_REPORTED_STACKS: usize = 64;
 
 /// Returns the routing and access data that a node needs: for the services of its own tasks, and for the services that
-/// those tasks connect to (their upstreams).
-pub(crate) fn services_for_node(node_tasks: &NodeTasks<'_>) -> UpstreamServices {
+/// those tasks connect to (their upstreams). Also returns the value of `Node.stacks_over_share`.
+pub(crate) fn routes_for_node(node_tasks: &NodeTasks<'_>) -> (UpstreamServices, Vec<String>) {
     let NodeTasks { state, node, .. } = *node_tasks;
     // Include stopping tasks, whose connections are still draining, and lost tasks, which may still be
     // running and need their service's inbound policy.
@@ -60,7 +62,7 @@ pub(crate) fn services_for_node(node_tasks: &NodeTasks<'_>) -> UpstreamServices 
     }
     let mut contested = BTreeSet::new();
     let (mut seen_clients, mut seen_upstreams) = (BTreeSet::new(), BTreeSet::new());
-    for (group, mut members) in groups().zip(routed) {
+    for (group, mut members) in groups().zip(routed.members) {
         let (spec, local) = (group.spec, group.newest_spec);
         // The groups of a service are adjacent, and differ only in the upstreams that they declare.
         let is_first_group = seen_clients.insert(local.name.as_str());
@@ -124,10 +126,17 @@ pub(crate) fn services_for_node(node_tasks: &NodeTasks<'_>) -> UpstreamServices 
             }
         }
     }
-    UpstreamServices {
-        services: services.into_values().collect(),
-        host_ports,
-    }
+    let services = Vec::from_iter(services.into_values());
+    let mut over_share = BTreeSet::from_iter(stacks_with_cut_policies(&services));
+    over_share.extend(routed.cut_stacks);
+    let over_share = over_share.into_iter().take(MAX_REPORTED_STACKS);
+    let over_share: Vec<String> = over_share.map(str::to_owned).collect();
+    (UpstreamServices { services, host_ports }, over_share)
+}
+
+#[cfg(test)]
+pub(crate) fn services_for_node(node_tasks: &NodeTasks<'_>) -> UpstreamServices {
+    routes_for_node(node_tasks).0
 }
 
 /// Returns whether the service has any inbound rules: allowed clients, a policy or a network.

@@ -8,8 +8,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_platform::fair_share::{fair_limit, interleave};
-use bulkhead_proto::wire::{Kind, Secret, Service, ServiceSpec, Task, TaskState};
-use bulkhead_proto::{limits, policy};
+use bulkhead_proto::policy::InboundPolicy;
+use bulkhead_proto::wire::{Kind, Secret, Service, ServiceEndpoints, ServiceSpec, Task, TaskState};
+use bulkhead_proto::{limits, policy, stack_name};
 use bulkhead_raft::state::{ObjectKey, State};
 use prost::Message as _;
 
@@ -148,6 +149,14 @@ fn sent_objects(spec: &ServiceSpec) -> impl Iterator<Item = ObjectKey> {
 /// A service in a network, with its newest spec.
 pub(super) type Member<'a> = (&'a Service, &'a ServiceSpec);
 
+/// The routes that fit on a node.
+pub(super) struct RoutedMembers<'a> {
+    /// The members to which each client gets routes.
+    pub(super) members: Vec<Vec<Member<'a>>>,
+    /// The stacks at either end of a route that was left out. Connections fail in both directions.
+    pub(super) cut_stacks: BTreeSet<&'a str>,
+}
+
 /// Returns, for each of the `clients`, those of its network `members` to which it gets routes. A client is the newest spec
 /// of a group of local tasks, and their number.
 ///
@@ -156,8 +165,8 @@ pub(super) type Member<'a> = (&'a Service, &'a ServiceSpec);
 pub(super) fn routed_members<'a>(
     clients: &[(&'a ServiceSpec, usize)],
     members: impl Fn(&'a ServiceSpec) -> Vec<Member<'a>>,
-) -> Vec<Vec<Member<'a>>> {
-    let mut demands: BTreeMap<(&str, &str), usize> = BTreeMap::new();
+) -> RoutedMembers<'a> {
+    let mut demands: BTreeMap<(&'a str, &'a str), usize> = BTreeMap::new();
     // Each route, with the demand of its pair up to that route.
     let mut routes: Vec<Vec<(Member<'a>, usize)>> = Vec::new();
     for &(client, task_count) in clients {
@@ -182,7 +191,9 @@ pub(super) fn routed_members<'a>(
         routes.push(of_client);
     }
     let limit = fair_limit(MAX_ROUTE_BYTES, demands.values().copied());
+    let mut cut_stacks = BTreeSet::new();
     for (pair, _) in demands.iter().filter(|(_, bytes)| **bytes > limit) {
+        cut_stacks.extend([pair.0, pair.1].into_iter().filter(|stack| !stack.is_empty()));
         tracing::warn!(
             stack = pair.0,
             destination.stack = pair.1,
@@ -193,7 +204,20 @@ pub(super) fn routed_members<'a>(
         let kept = of_client.into_iter().filter(|&(_, bytes)| bytes <= limit);
         Vec::from_iter(kept.map(|(member, _)| member))
     };
-    routes.into_iter().map(within_limit).collect()
+    let members = routes.into_iter().map(within_limit).collect();
+    RoutedMembers { members, cut_stacks }
+}
+
+/// Returns the stacks for which a proxy with these `services` does not keep all compiled expressions.
+pub(super) fn stacks_with_cut_policies(services: &[ServiceEndpoints]) -> Vec<&str> {
+    let mut demands: BTreeMap<&str, usize> = BTreeMap::new();
+    for service in services.iter().filter(|service| service.policy.is_some()) {
+        let bytes = InboundPolicy::new(&[], service.policy.as_ref()).compiled_bytes();
+        *demands.entry(stack_name::owner(&service.name)).or_default() += bytes;
+    }
+    let limit = fair_limit(limits::MAX_NODE_POLICY_BYTES, demands.values().copied());
+    demands.retain(|_, bytes| *bytes > limit);
+    demands.into_keys().filter_map(stack_name::prefix).collect()
 }
 
 /// Returns an upper bound on the size of the host names of a member's replicas that `client` must not resolve. Only a
@@ -215,7 +239,7 @@ fn hidden_bytes(client: &ServiceSpec, (service, member): Member<'_>) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{ServiceVersion, TaskStatus};
+    use bulkhead_proto::wire::{AccessPolicy, Permission, ServiceVersion, TaskStatus};
 
     use super::*;
 
@@ -269,7 +293,33 @@ mod tests {
                 ..Default::default()
             };
             let routed = routed_members(&clients, |_| vec![(&service, &member)]);
-            assert_eq!(routed.iter().all(|members| members.len() == 1), is_complete);
+            assert_eq!(
+                routed.members.iter().all(|members| members.len() == 1),
+                is_complete
+            );
+            let expected: &[&str] = if is_complete { &[] } else { &["blog", "shop"] };
+            assert_eq!(Vec::from_iter(routed.cut_stacks), expected);
         }
+    }
+
+    #[test]
+    fn only_the_stack_that_exceeds_its_share_of_compiled_policies_is_reported() {
+        let permission = Permission {
+            method: "GET".into(),
+            resource: "/[a-z]{8}".into(),
+            ..Default::default()
+        };
+        let service = |name: String| ServiceEndpoints {
+            name,
+            policy: Some(AccessPolicy {
+                permissions: vec![permission.clone(); 64],
+                audit: false,
+            }),
+            ..Default::default()
+        };
+        let mut services = vec![service("shop_api".into())];
+        assert!(stacks_with_cut_policies(&services).is_empty());
+        services.extend((0..50).map(|number| service(format!("flood_{number}"))));
+        assert_eq!(stacks_with_cut_policies(&services), ["flood"]);
     }
 }

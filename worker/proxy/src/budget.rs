@@ -8,6 +8,7 @@ use crate::routing_table::{RoutingTable, Services};
 use bulkhead_identity::x509::workload::SpiffeIdPath;
 use bulkhead_platform::fair_share::fair_limit;
 use bulkhead_platform::net::limiter::{Account, Client, ConnectionLimiter, Resources};
+use bulkhead_proto::limits::MAX_NODE_POLICY_BYTES;
 use bulkhead_proto::policy::InboundPolicy;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::{TaskId, stack_name};
@@ -43,9 +44,6 @@ pub(crate) const DISCOVERY_API_BYTES: usize = 1 << 20;
 /// An estimate of the data that accumulates in socket buffers or in a tunnel's flow control window while a
 /// write is blocked.
 pub(crate) const BLOCKED_WRITE_BYTES: usize = 256 << 10;
-
-/// The estimated memory that the compiled expressions of all policies may keep.
-const COMPILED_POLICY_BYTES: usize = 64 << 20;
 
 /// Maximum amount of data that the kernel queues for a socket before it can send it. The default is up to 4 MiB. Data
 /// in flight is not limited, so neither is the throughput.
@@ -189,7 +187,7 @@ pub(crate) fn share_compiled_policies(services: &mut Services) {
             .map(|policy| policy.compiled_bytes())
             .sum::<usize>()
     }));
-    let limit = fair_limit(COMPILED_POLICY_BYTES, demands.iter().copied());
+    let limit = fair_limit(MAX_NODE_POLICY_BYTES, demands.iter().copied());
     for ((owner, policies), demand) in by_stack.into_iter().zip(demands) {
         if demand > limit {
             tracing::warn!(
@@ -320,7 +318,7 @@ mod tests {
                 .map(|service| service.inbound_policy.compiled_bytes())
                 .sum()
         };
-        assert!(total(&unlimited) > COMPILED_POLICY_BYTES && total(&table.services) <= COMPILED_POLICY_BYTES);
+        assert!(total(&unlimited) > MAX_NODE_POLICY_BYTES && total(&table.services) <= MAX_NODE_POLICY_BYTES);
         let of_shop = |services: &Services| services["shop_api"].inbound_policy.compiled_bytes();
         assert_eq!(of_shop(&table.services), of_shop(&unlimited));
     }
