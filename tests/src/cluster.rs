@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use bulkhead_harness::namespace::isolate_thread;
+use nix::mount::{MsFlags, mount};
 use serde_json::Value;
 
 use crate::command_output::CommandOutput;
@@ -115,6 +117,20 @@ impl TestCluster {
             rootless: false,
             has_fast_failover: false,
         }
+    }
+
+    /// Runs `test` on a thread with its own network, mount and UTS namespaces, and removes the cluster there.
+    pub fn run_isolated(self, test: impl FnOnce(&Self) + Send) {
+        std::thread::scope(|scope| {
+            scope.spawn(move || {
+                isolate_thread().expect("root can create namespaces");
+                // Otherwise other tests would see the names of this test's namespaces, and a killed test would leave them.
+                let (names, tmpfs) = ("/run/netns", Some("tmpfs"));
+                std::fs::create_dir_all(names).expect("root can create the directory");
+                mount(tmpfs, names, tmpfs, MsFlags::empty(), None::<&str>).expect("root can mount");
+                test(&self);
+            });
+        });
     }
 
     /// Returns the test's scratch directory, which other users can traverse.

@@ -38,7 +38,7 @@ impl ResourceLeakCheck {
     pub fn leaks(&self, directory: &Path) -> Vec<String> {
         let needle = directory.to_string_lossy().into_owned();
         let mut found = processes_of(&needle);
-        let mounts = fs::read_to_string("/proc/self/mountinfo").expect("mountinfo");
+        let mounts = fs::read_to_string("/proc/thread-self/mountinfo").expect("mountinfo");
         let mounts = mounts.lines().filter(|line| line.contains(&needle));
         found.extend(mounts.map(|line| format!("mount: {line}")));
         let groups = self.groups.iter().filter(|group| group.exists());

@@ -172,6 +172,7 @@ impl LiveCluster {
             ClusterBackend::Namespaces(_) => NodeDeploymentKind::Namespaces,
             ClusterBackend::Compose(_) if geteuid().is_root() => NodeDeploymentKind::Containers,
             ClusterBackend::Compose(_) => NodeDeploymentKind::ContainersWithoutRoot,
+            ClusterBackend::Dev(dev) if dev.network.is_some() => NodeDeploymentKind::LocalNamespaces,
             ClusterBackend::Dev(dev) if dev.directory().is_ok() => NodeDeploymentKind::LocalProcesses,
             ClusterBackend::Dev(_) => NodeDeploymentKind::Remote,
         }
@@ -199,7 +200,7 @@ impl LiveCluster {
         match &self.backend {
             ClusterBackend::Namespaces(_) => Some(OWN_ADDRESS),
             ClusterBackend::Compose(compose) => compose.gateway,
-            ClusterBackend::Dev(_) => None,
+            ClusterBackend::Dev(dev) => dev.network.as_ref().map(|network| network.host_address),
         }
     }
 
@@ -238,6 +239,7 @@ impl LiveCluster {
             (ClusterBackend::Dev(dev), FaultAction::Kill | FaultAction::Stop | FaultAction::LoseStore) => {
                 Some(dev.start(name)?)
             }
+            (ClusterBackend::Dev(dev), FaultAction::Disconnect) => dev.connect(name),
             (_, FaultAction::Drain) => {
                 let mut arguments: Vec<&str> = self.cli_command.iter().map(String::as_str).collect();
                 arguments.extend(["node", "update", "--availability", "active", name]);
@@ -245,6 +247,19 @@ impl LiveCluster {
             }
             _ => None,
         })
+    }
+
+    /// Returns the undo log entries that remove this tool's nftables rules from the network namespaces that outlive it.
+    pub(super) fn undo_rules(&self) -> Vec<UndoAction> {
+        match &self.backend {
+            ClusterBackend::Namespaces(_) => Vec::new(),
+            ClusterBackend::Compose(compose) => compose.rules().collect(),
+            ClusterBackend::Dev(dev) => self
+                .nodes
+                .iter()
+                .filter_map(|node| dev.rules(&node.name))
+                .collect(),
+        }
     }
 
     /// Kills all processes of a node.
@@ -382,7 +397,11 @@ impl LiveCluster {
                 Ok(namespace.try_clone()?)
             }
             ClusterBackend::Compose(compose) => Ok(NetworkNamespace::of(compose.pid(at)?)?),
-            ClusterBackend::Dev(_) => bail!("the nodes of a local cluster share one network"),
+            ClusterBackend::Dev(dev) => {
+                let network = dev.network.as_ref();
+                let network = network.context("the nodes of a loopback cluster share one network")?;
+                Ok(network.namespace(&self.nodes[at].name)?)
+            }
         }
     }
 

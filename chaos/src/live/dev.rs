@@ -1,8 +1,8 @@
 //! An existing cluster, named by a context.
 //!
 //! If it is the local cluster of `bulkhead dev`, its daemons run on this machine and can be killed,
-//! stopped and paused. Any other cluster is reached only through its API, so the only faults are rotating the root and
-//! draining workers.
+//! stopped and paused, and with the driver netns also partitioned. Any other cluster is reached only through its API,
+//! so the only faults are rotating the root and draining workers.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -12,11 +12,13 @@ use anyhow::{Context as _, bail};
 use bulkhead_harness::client::{UserCredentials, poll_until};
 use bulkhead_harness::{nodes, send_signal, system, tool};
 use bulkhead_local_cluster::layout::{ClusterDir, default_dir};
+use bulkhead_local_cluster::netns::DevNetwork;
 use bulkhead_proto::wire::{self, Role};
 use nix::sys::signal::Signal;
 
 use super::cluster::{ClusterBackend, LiveCluster, TargetClusterNode};
 use super::journal::UndoAction;
+use super::links;
 use crate::settled::is_machine;
 
 /// The time that a daemon has to shut down before it is killed.
@@ -30,6 +32,8 @@ pub(super) struct ExistingCluster {
     pub(super) endpoints: Vec<String>,
     /// The data directory, if the cluster is local.
     directory: Option<PathBuf>,
+    /// The network, if the cluster is local and each node has its own network namespace.
+    pub(super) network: Option<DevNetwork>,
     cli_binary: PathBuf,
 }
 
@@ -103,7 +107,7 @@ pub(super) async fn open(access: ClusterAccess) -> anyhow::Result<LiveCluster> {
     let managers = all.iter().filter(|node| node.role() == Role::Manager);
     let endpoints = managers.map(|node| node.address.clone()).collect();
     let nodes: Vec<TargetClusterNode> = all.iter().map(node).collect::<anyhow::Result<_>>()?;
-    let directory = local_directory(&access.dev_dir, &nodes);
+    let (directory, network) = find_local(&access.dev_dir, &nodes).unzip();
     Ok(LiveCluster {
         nodes,
         admin,
@@ -118,13 +122,15 @@ pub(super) async fn open(access: ClusterAccess) -> anyhow::Result<LiveCluster> {
             context,
             endpoints,
             directory,
+            network: network.flatten(),
             cli_binary: access.cli_binary,
         }),
     })
 }
 
-/// Returns the absolute path of `dev_dir` if it holds a loopback cluster with the same managers at the same addresses.
-fn local_directory(dev_dir: &Path, nodes: &[TargetClusterNode]) -> Option<PathBuf> {
+/// Returns the absolute path of `dev_dir` and the network of its cluster, if that has the same managers at the same
+/// addresses, and does not run in containers.
+fn find_local(dev_dir: &Path, nodes: &[TargetClusterNode]) -> Option<(PathBuf, Option<DevNetwork>)> {
     let directory = ClusterDir::at(dev_dir).ok()?;
     let cluster = directory.cluster().ok()?;
     let is_local = |node: &TargetClusterNode| {
@@ -133,7 +139,8 @@ fn local_directory(dev_dir: &Path, nodes: &[TargetClusterNode]) -> Option<PathBu
             .is_ok_and(|local| local.address == node.address)
     };
     let has_managers = nodes.iter().filter(|node| node.manager).all(is_local);
-    (has_managers && cluster.compose_project.is_none()).then(|| directory.path().to_owned())
+    (has_managers && cluster.compose_project.is_none())
+        .then(|| (directory.path().to_owned(), cluster.network))
 }
 
 /// Returns the name, role and address of a manager or worker.
@@ -185,6 +192,30 @@ impl ExistingCluster {
             format!("the shutdown of {name}"),
             &arguments,
             Some("already running"),
+        ))
+    }
+
+    /// Returns the undo log entry that reconnects a node, if it has its own network namespace.
+    pub(super) fn connect(&self, name: &str) -> Option<UndoAction> {
+        let what = format!("the disconnection of {name}");
+        self.undo_in_namespace(what, name, &["ip", "link", "set", "eth0", "up"])
+    }
+
+    /// Returns the undo log entry that removes this tool's nftables rules from a node, if it has its own network
+    /// namespace.
+    pub(super) fn rules(&self, name: &str) -> Option<UndoAction> {
+        let what = format!("the network rules of {name}");
+        self.undo_in_namespace(what, name, &["nft", &links::no_rules()])
+    }
+
+    fn undo_in_namespace(&self, what: String, name: &str, command: &[&str]) -> Option<UndoAction> {
+        let namespace = self.network.as_ref()?.namespace_name(name);
+        let mut words = vec!["ip", "netns", "exec", namespace.as_str()];
+        words.extend_from_slice(command);
+        Some(UndoAction::run(
+            what,
+            &words,
+            Some("Cannot open network namespace"),
         ))
     }
 

@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::campaign::StopFlag;
-use super::cluster::{ClusterBackend, LiveCluster};
+use super::cluster::LiveCluster;
 use super::fault::{FaultAction, FaultScope, FaultSettings, FaultTarget, LiveFault, ScheduledFault};
 use super::journal::{FaultUndoJournal, ProcessStateBeforeFault, UndoAction};
 use super::judge::FaultRecord;
@@ -103,14 +103,11 @@ impl<'a> LiveFaultInjector<'a> {
         on_failure: InjectionFailure,
     ) -> anyhow::Result<Self> {
         (0..cluster.nodes.len()).for_each(|node| record.event(ChaosRunEventKind::Started { node }));
-        // Container networks outlive the harness, so journal the removal of the rules up front. Only root can add rules.
-        if let ClusterBackend::Compose(compose) = &cluster.backend
-            && geteuid().is_root()
-            && super::hosting::check_nft().is_ok()
-        {
-            compose
-                .rules()
-                .try_for_each(|undo| journal.record(undo).map(drop))?;
+        // Journal the removal of the rules up front. Only root can add rules.
+        if geteuid().is_root() && super::hosting::check_nft().is_ok() {
+            for undo in cluster.undo_rules() {
+                journal.record(undo)?;
+            }
         }
         Ok(Self {
             client: ControlApiClient::new(DRIVER_CLIENT_NUMBER, seed, cluster.client()?, &record.history),

@@ -17,6 +17,8 @@ pub(crate) enum NodeDeploymentKind {
     ContainersWithoutRoot,
     /// The nodes are the processes of `bulkhead dev`, which share this machine's network.
     LocalProcesses,
+    /// The nodes are the processes of `bulkhead dev`, each in its own network namespace.
+    LocalNamespaces,
     /// The nodes are other machines, which this tool reaches only through the cluster's API.
     Remote,
 }
@@ -37,7 +39,7 @@ enum FaultInjectionPrerequisite {
 }
 
 impl NodeDeploymentKind {
-    /// Returns how the nodes of a local cluster with this driver run.
+    /// Returns how the nodes of a temporary cluster with this driver run.
     pub(crate) fn of(driver: Driver, is_root: bool) -> Self {
         match driver {
             Driver::Loopback => Self::LocalProcesses,
@@ -87,14 +89,14 @@ impl NodeDeploymentKind {
         match (self, access) {
             (Self::Namespaces, _)
             | (_, Api)
-            | (Self::Containers, Power | Processes | Network)
+            | (Self::Containers | Self::LocalNamespaces, Power | Processes | Network)
             | (Self::ContainersWithoutRoot, Power)
             | (Self::LocalProcesses, Power | Processes) => None,
             (_, Disk) => Some("it needs a temporary cluster from --driver netns"),
             (Self::ContainersWithoutRoot, Processes | Network) => Some("it needs root"),
             (Self::LocalProcesses, Network) => Some(
                 "the nodes of a loopback cluster share this machine's network; use \
-                 --driver compose, here or with `bulkhead dev up`",
+                 --driver compose or netns, here or with `bulkhead dev up`",
             ),
             (Self::Remote, Power | Processes | Network) => Some(
                 "the nodes are neither in the cluster of `bulkhead dev` (check BULKHEAD_DEV_DIR) nor in \
@@ -123,6 +125,10 @@ mod tests {
             (NodeDeploymentKind::Containers, "drain stop pause isolate latency"),
             (NodeDeploymentKind::ContainersWithoutRoot, "drain stop"),
             (NodeDeploymentKind::LocalProcesses, "drain stop pause"),
+            (
+                NodeDeploymentKind::LocalNamespaces,
+                "drain stop pause isolate latency",
+            ),
             (NodeDeploymentKind::Remote, "drain"),
         ] {
             let mut names = vec!["drain", "stop", "pause", "isolate", "latency", "disk-full"];

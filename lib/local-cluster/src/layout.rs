@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::Driver;
 use crate::loopback::group::ProcessGroup;
 use crate::loopback::started::DevClusterProcesses;
+use crate::netns::DevNetwork;
 
 /// The default directory of a development cluster that the root user starts. Every user can traverse the parent
 /// directory, because each manager runs as its own user.
@@ -100,6 +101,8 @@ pub struct DevCluster {
     pub group: Option<PathBuf>,
     /// The name of the Compose project, if the nodes are containers.
     pub compose_project: Option<String>,
+    /// The network, if each node is in its own network namespace.
+    pub network: Option<DevNetwork>,
     pub nodes: Vec<DevNode>,
     /// The number of simulated workers, all in one process.
     pub simulated: u16,
@@ -146,6 +149,7 @@ impl DevCluster {
             context,
             group,
             compose_project: None,
+            network: None,
             nodes: (1..).zip(kinds).map(node).collect(),
             simulated,
             send_logs: None,
@@ -251,9 +255,13 @@ impl ClusterDir {
 
     /// Returns a name for the cluster's cgroup or Compose project that is unique to this directory.
     pub fn unique_name(&self) -> String {
+        format!("bulkhead-dev-{:016x}", self.path_hash())
+    }
+
+    pub(crate) fn path_hash(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         self.root.hash(&mut hasher);
-        format!("bulkhead-dev-{:016x}", hasher.finish())
+        hasher.finish()
     }
 
     /// Returns the process group of the whole cluster.
@@ -420,7 +428,8 @@ pub fn subnet(text: &str) -> Result<[u8; 3], String> {
 pub fn subnet_for(driver: Driver, requested: Option<[u8; 3]>) -> Result<[u8; 3], ClientError> {
     let (default, kind) = match driver {
         Driver::Loopback => ([127, 77, 0], "loopback"),
-        Driver::Netns | Driver::Compose => ([10, 78, 0], "private"),
+        Driver::Netns => ([10, 87, 0], "private"),
+        Driver::Compose => ([10, 78, 0], "private"),
     };
     let chosen = requested.unwrap_or(default);
     if (chosen[0] == 127) == (default[0] == 127) {

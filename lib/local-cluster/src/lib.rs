@@ -2,8 +2,8 @@
 //!
 //! A [`Driver`] determines how the nodes are separated. A cluster has one of two lifetimes:
 //!
-//! - It is described in a directory ([`layout`]), and runs until it is removed. The drivers [`loopback`] and
-//!   [`compose`] support that.
+//! - It is described in a directory ([`layout`]), and runs until it is removed. Every driver supports that.
+//!   The nodes of [`netns`] are the units of [`loopback`], each in its own namespace. Those of [`compose`] are containers.
 //! - Its daemons are children of the caller ([`attached`]), which sees every exit and can replace any daemon. Such a
 //!   cluster uses loopback addresses or [`netns`].
 

@@ -23,6 +23,9 @@ pub async fn remove(directory: &ClusterDir, cluster: &DevCluster) -> Result<(), 
             delete(&data)?;
         }
     }
+    if let Some(network) = &cluster.network {
+        network.remove(&cluster.nodes)?;
+    }
     all.remove().map_err(|e| io_error(directory.path(), &e))
 }
 

@@ -1,6 +1,9 @@
-//! Gives each node its own network namespace. All are connected to one bridge in this process's namespace.
+//! Gives each node its own network namespace. All are connected to one bridge.
 //!
-//! The namespaces are anonymous, so they disappear once this process and the processes in them have exited.
+//! The namespaces on a [`NetworkBridge`] are anonymous, so they disappear once this process and the processes in them
+//! have exited. Those of a [`DevNetwork`] have names, and stay until they are removed.
+
+mod named;
 
 use std::fs::File;
 use std::io;
@@ -9,6 +12,9 @@ use std::net::Ipv4Addr;
 use anyhow::Context as _;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
+use nix::unistd::gettid;
+
+pub use named::DevNetwork;
 
 use crate::tool;
 
@@ -79,47 +85,72 @@ fn on_a_thread<T: Send>(action: impl FnOnce() -> io::Result<T> + Send) -> io::Re
     })
 }
 
-/// A bridge in this process's own namespace, to which the nodes' namespaces are connected.
+/// Moves this thread into new network, mount and UTS namespaces. Threads and processes that it starts later inherit them.
+///
+/// # Errors
+/// Fails without root, or if `ip` is missing or fails.
+pub fn isolate_thread() -> anyhow::Result<()> {
+    unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS)
+        .context("creating network and mount namespaces requires root")?;
+    // Later mounts are visible only to processes started from here, and disappear with them.
+    let private = MsFlags::MS_PRIVATE | MsFlags::MS_REC;
+    mount(None::<&str>, "/", None::<&str>, private, None::<&str>)
+        .context("could not make the mounts of the new mount namespace private")?;
+    run_line("ip link set lo up", "")
+}
+
+/// A bridge in this thread's namespace, to which the nodes' namespaces are connected.
 #[derive(Debug, Clone)]
-pub struct NetworkBridge(());
+pub struct NetworkBridge {
+    name: &'static str,
+    /// The bridge's own address. The nodes are in the same /24 network.
+    pub(crate) address: Ipv4Addr,
+}
 
 impl NetworkBridge {
-    /// Moves this process into new network and mount namespaces, and creates the bridge there. Must be called
-    /// before any other thread exists, because other threads would stay in the old namespaces.
+    /// Calls [`isolate_thread`], and creates a bridge with [`OWN_ADDRESS`]. Must be called before any other thread
+    /// exists, because other threads would stay in the old namespaces.
     ///
     /// # Errors
     /// Fails without root, or if `ip` is missing or fails.
     pub fn create() -> anyhow::Result<Self> {
-        unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS)
-            .context("creating network and mount namespaces requires root")?;
-        // Later mounts are visible only to processes started from here, and disappear with them.
-        let private = MsFlags::MS_PRIVATE | MsFlags::MS_REC;
-        mount(None::<&str>, "/", None::<&str>, private, None::<&str>)
-            .context("could not make the mounts of the new mount namespace private")?;
-        run_line("ip link set lo up", "")?;
-        run_line(&format!("ip link add {BRIDGE} type bridge"), "")?;
-        run_line(&format!("ip addr add {OWN_ADDRESS}/24 dev {BRIDGE}"), "")?;
-        run_line(&format!("ip link set {BRIDGE} up"), "")?;
-        Ok(Self(()))
+        isolate_thread()?;
+        Self::add(BRIDGE, OWN_ADDRESS)
+    }
+
+    /// Creates a bridge in the namespace of this thread, which should have called [`isolate_thread`].
+    ///
+    /// # Errors
+    /// Fails if `ip` is missing or fails.
+    pub fn add(name: &'static str, address: Ipv4Addr) -> anyhow::Result<Self> {
+        run_line(&format!("ip link add {name} type bridge"), "")?;
+        run_line(&format!("ip addr add {address}/24 dev {name}"), "")?;
+        run_line(&format!("ip link set {name} up"), "")?;
+        Ok(Self { name, address })
     }
 
     /// Creates the namespace of a new host and connects it to the bridge. `host` is the last octet of its
-    /// address.
+    /// address, and must differ from that of the hosts on other bridges.
     pub(crate) fn connect(&self, host: u8) -> anyhow::Result<(Ipv4Addr, NetworkNamespace)> {
-        let namespace = NetworkNamespace::new().context("failed to create a network namespace")?;
-        let (own_pid, port) = (std::process::id(), format!("veth{host}"));
-        let [a, b, c, _] = OWN_ADDRESS.octets();
+        let [a, b, c, _] = self.address.octets();
         let address = Ipv4Addr::new(a, b, c, host);
-        namespace.tool("ip link set lo up", "")?;
-        namespace.tool(
-            &format!("ip link add eth0 type veth peer name {port} netns {own_pid}"),
-            "",
-        )?;
-        namespace.tool(&format!("ip addr add {address}/24 dev eth0"), "")?;
-        namespace.tool("ip link set eth0 up", "")?;
-        run_line(&format!("ip link set {port} master {BRIDGE} up"), "")?;
-        Ok((address, namespace))
+        Ok((address, connect_host(self.name, address)?))
     }
+}
+
+/// Creates a namespace whose interface `eth0` has `address`, and is connected to `bridge` in this thread's namespace.
+fn connect_host(bridge: &str, address: Ipv4Addr) -> anyhow::Result<NetworkNamespace> {
+    let namespace = NetworkNamespace::new().context("failed to create a network namespace")?;
+    let (own_thread, port) = (gettid(), format!("veth{}", address.octets()[3]));
+    namespace.tool("ip link set lo up", "")?;
+    namespace.tool(
+        &format!("ip link add eth0 type veth peer name {port} netns {own_thread}"),
+        "",
+    )?;
+    namespace.tool(&format!("ip addr add {address}/24 dev eth0"), "")?;
+    namespace.tool("ip link set eth0 up", "")?;
+    run_line(&format!("ip link set {port} master {bridge} up"), "")?;
+    Ok(namespace)
 }
 
 /// Runs a command line in the namespace of this thread.

@@ -1,9 +1,13 @@
 //! Tests `bulkhead-chaos` against real clusters: a short campaign, a killed driver, and clusters that do not
 //! allow faults.
 
+use std::io::ErrorKind;
+use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
-use bulkhead_tests::{CommandOutput, SpawnedManager, TestCluster, bin_dir, eventually, has_root};
+use bulkhead_harness::namespace::NetworkNamespace;
+use bulkhead_tests::{CommandOutput, SpawnedManager, TestCluster, bin_dir, eventually, has_root, within};
 
 /// Returns a `bulkhead-chaos` command with its own state directory, and without a selected context.
 fn chaos(directory: &std::path::Path, line: &str) -> Command {
@@ -169,6 +173,74 @@ fn cleanup_reverts_changes_of_killed_fault_injector() {
     );
     let again = CommandOutput::run(&mut chaos(directory.path(), "cleanup"), b"").success();
     assert!(again.contains("0 journals done"), "{again}");
+}
+
+#[test]
+fn dev_cluster_in_network_namespaces_is_partitioned_repaired_and_removed() {
+    if !has_root() {
+        return;
+    }
+    TestCluster::empty().run_isolated(|cluster| {
+        cluster.ok("dev up --driver netns --subnet 10.87.0 --managers 1 --workers 1");
+        let description = std::fs::read(cluster.dev().join("cluster.json")).expect("a description");
+        let description: serde_json::Value = serde_json::from_slice(&description).expect("JSON");
+        let network = description["network"]["name"].as_str().expect("a name");
+        cluster
+            .run("dev --dir other up --context other --driver netns --subnet 10.87.0")
+            .assert_contains("10.87.0.0/24");
+        cluster.ok("dev kill worker-1");
+        cluster.until("worker-1", "killed");
+        cluster.ok("dev start worker-1");
+        cluster.until("worker-1", "ready");
+        assert_ne!(cluster.ok("dev logs worker-1"), "");
+
+        let manager = cluster.pid("manager-1", "bulkhead-manager").cast_unsigned();
+        let manager = NetworkNamespace::of(manager).expect("the manager runs");
+        let health_check = SocketAddr::from(([10, 87, 0, 2], 7445));
+        let connect = || manager.run(|| TcpStream::connect_timeout(&health_check, Duration::from_secs(1)));
+        let until_connected = || {
+            eventually("the manager reaches the worker", || {
+                connect().map(drop).map_err(|e| e.to_string())
+            });
+        };
+        until_connected();
+        std::fs::write(
+            cluster.directory().join("scenario.yml"),
+            "name: partitioned\nlength: 5m\nservices: [{name: web, image: probe, replicas: 1}]\n\
+             faults: [{at: 1s, fault: isolate, target: worker-1, for: 4m}]\n",
+        )
+        .expect("written");
+        let mut run = cluster.binary("bulkhead-chaos");
+        run.args(["run", "scenario.yml", "--state", "state", "--dir"])
+            .arg(cluster.directory());
+        let driver = KillOnDrop(run.stdout(Stdio::null()).spawn().expect("it starts"));
+        within(
+            Duration::from_secs(180),
+            "the worker is isolated",
+            || match connect() {
+                Err(error) if error.kind() == ErrorKind::TimedOut => Ok(()),
+                other => Err(format!("{other:?}")),
+            },
+        );
+        // An `nft` that outlives the driver could add its rules after the cleanup.
+        let worker = cluster.pid("worker-1", "bulkhead-launcher").cast_unsigned();
+        let worker = NetworkNamespace::of(worker).expect("the worker runs");
+        for node in [&manager, &worker] {
+            eventually("the node has its rules", || {
+                let listed = node.tool("nft list table inet bulkhead_chaos", "");
+                listed.map_err(|e| e.to_string())
+            });
+        }
+        drop(driver);
+        CommandOutput::run(&mut chaos(cluster.directory(), "cleanup"), b"").success();
+        until_connected();
+
+        cluster.ok("dev down");
+        for kind in ["link", "netns"] {
+            let left = CommandOutput::run(Command::new("ip").arg(kind), b"").success();
+            assert!(!left.contains(network), "{left}");
+        }
+    });
 }
 
 /// A guard that kills the `bulkhead-chaos` process if the test fails before killing it.

@@ -159,7 +159,7 @@ pub(super) async fn start(
             wait_for_node(START_TIMEOUT, node, "the daemon does not respond", responding).await?;
         } else {
             simulated::clear_ready(directory, node);
-            unit::spawn(directory, node)?;
+            unit::spawn(directory, &cluster, node)?;
             wait_until_started(directory, node).await?;
         }
         app.show_item_name(&ObjectName::local(name))?;
@@ -293,7 +293,7 @@ async fn health(directory: &ClusterDir, cluster: &DevCluster, node: &DevNode) ->
     })
 }
 
-/// Returns the status of a loopback node's daemon, or `None` if it does not respond.
+/// Returns the status of a daemon that is not in a container, or `None` if it does not respond.
 pub(super) async fn local_status(directory: &ClusterDir, node: &DevNode) -> Option<LocalStatus> {
     let daemon = ApiConnection::to_socket(&directory.socket(node));
     daemon::local_status(&daemon).await.ok()

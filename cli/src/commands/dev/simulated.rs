@@ -108,7 +108,7 @@ pub(super) async fn start_workers(
     write_owned_by(&data.join(TOKENS_FILE), join_tokens.as_bytes(), node.uid)
         .map_err(|e| io_error(&data, &e))?;
     drop(join_tokens);
-    unit::spawn(directory, node)?;
+    unit::spawn(directory, cluster, node)?;
     let ready = async {
         while !is_ready(directory, node) {
             let entries = std::fs::read_dir(&data).map_or(0, Iterator::count);

@@ -15,10 +15,10 @@ use bulkhead_local_cluster::layout::{
 };
 use bulkhead_local_cluster::loopback::group::cgroup2_mount_point;
 use bulkhead_local_cluster::loopback::unit;
+use bulkhead_local_cluster::netns::DevNetwork;
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::{JoinProgress, JoinRequest, Role, StepState};
-use clap::builder::{PossibleValuesParser, TypedValueParser as _};
-use clap::{Args, ValueEnum as _};
+use clap::Args;
 use futures::future::try_join_all;
 
 use super::{nodes, simulated};
@@ -39,10 +39,8 @@ const MAX_WORKERS: i64 = 100;
 /// Flags of `dev up`.
 #[derive(Debug, Args)]
 pub(super) struct DevUpArgs {
-    /// How the nodes run: as processes with their own loopback addresses, or as containers of a Compose project, whose
-    /// network can be partitioned
-    #[arg(long, default_value = "loopback",
-          value_parser = PossibleValuesParser::new(["loopback", "compose"]).try_map(|name| Driver::from_str(&name, false)))]
+    /// How the nodes run
+    #[arg(long, value_enum, default_value = "loopback")]
     driver: Driver,
     /// Number of managers; an odd number gives the best fault tolerance for its size
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
@@ -70,7 +68,7 @@ pub(super) struct DevUpArgs {
     /// failures
     #[arg(long, env = "BULKHEAD_DEV_FAST_FAILOVER", value_parser = clap::builder::FalseyValueParser::new())]
     fast_failover: bool,
-    /// First three octets of the nodes' network [default: 127.77.0, or 10.78.0 for containers]
+    /// First three octets of the nodes' network [default: 127.77.0; 10.87.0 for netns; 10.78.0 for compose]
     #[arg(long, value_name = "NETWORK", env = "BULKHEAD_DEV_SUBNET", value_parser = subnet)]
     subnet: Option<[u8; 3]>,
 }
@@ -141,13 +139,15 @@ pub(super) async fn run(
     let mut cluster = DevCluster::plan(counts, simulated, network, context, group, user);
     cluster.send_logs = options.send_logs;
     cluster.send_audit = options.send_audit;
-    if is_in_containers {
-        cluster.place_in_containers(directory.unique_name());
-    } else {
-        let managers = cluster.of(DevNodeKind::Manager);
-        managers
-            .chain(cluster.of(DevNodeKind::Standby))
-            .try_for_each(check_free)?;
+    match options.driver {
+        Driver::Loopback => {
+            let managers = cluster.of(DevNodeKind::Manager);
+            managers
+                .chain(cluster.of(DevNodeKind::Standby))
+                .try_for_each(check_free)?;
+        }
+        Driver::Netns => cluster.network = Some(DevNetwork::plan(directory, network)?),
+        Driver::Compose => cluster.place_in_containers(directory.unique_name()),
     }
     directory.create(&cluster)?;
     if let Some(file) = &options.allowlist {
@@ -242,7 +242,7 @@ async fn start_cluster(
     let all = directory.group(cluster);
     all.create().map_err(|e| io_error(directory.path(), &e))?;
     for node in cluster.real_nodes() {
-        unit::spawn(directory, node)?;
+        unit::spawn(directory, cluster, node)?;
     }
     try_join_all(
         cluster

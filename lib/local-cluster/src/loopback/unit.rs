@@ -68,15 +68,15 @@ pub fn binary_path(name: &str) -> Result<PathBuf, ClientError> {
 
 /// Starts a node's unit: the supervisor process that runs and restarts its daemon. The unit outlives this command.
 /// The current executable must be the CLI, whose command `dev unit` calls [`run`].
-pub fn spawn(directory: &ClusterDir, node: &DevNode) -> Result<(), ClientError> {
+pub fn spawn(directory: &ClusterDir, cluster: &DevCluster, node: &DevNode) -> Result<(), ClientError> {
     let log = directory.log(node);
     let output = || {
         let file = std::fs::File::options().create(true).append(true).open(&log);
         file.map_err(|e| io_error(&log, &e))
     };
     let executable = std::env::current_exe().map_err(|e| io_error(directory.path(), &e))?;
-    std::process::Command::new(executable)
-        .args(["dev", "--dir"])
+    let mut unit = std::process::Command::new(executable);
+    unit.args(["dev", "--dir"])
         .arg(directory.path())
         .args(["unit", &node.name])
         .env_clear()
@@ -84,8 +84,12 @@ pub fn spawn(directory: &ClusterDir, node: &DevNode) -> Result<(), ClientError> 
         .current_dir("/")
         .stdin(std::process::Stdio::null())
         .stdout(output()?)
-        .stderr(output()?)
-        .spawn()
+        .stderr(output()?);
+    let spawned = match &cluster.network {
+        Some(network) => network.connect(node)?.run(|| unit.spawn()),
+        None => unit.spawn(),
+    };
+    spawned
         .map(drop) // not awaited: the unit exits with the node
         .map_err(|e| io_error(directory.path(), &e))
 }
