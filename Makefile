@@ -6,7 +6,6 @@ SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 TARGET_DIR := $(if $(CARGO_TARGET_DIR),$(CARGO_TARGET_DIR),target)
 HOST := $(shell rustc -vV | sed -n 's/^host: //p')
-DEBUG := $(TARGET_DIR)/$(HOST)/debug
 CARGO_QUIET := bash tools/scripts/cargo-quiet.sh
 DEMO_BINARIES := bulkhead-manager bulkhead-probe bulkhead bulkhead-worker bulkhead-proxy bulkhead-launcher
 BINARIES := $(DEMO_BINARIES) bulkhead-simulated-worker bulkhead-provider bulkhead-init bulkhead-chaos
@@ -61,9 +60,9 @@ bench: setup
 # Records the API, the data directories and a backup of a new release. See "Releases" in CONTRIBUTING.md. It needs root.
 golden: setup
 	@bash tools/scripts/setup.sh networks
-	cargo build --locked --workspace --bins
+	cargo build --locked --workspace --bins --test e2e
 	UPDATE_GOLDEN=1 cargo test --locked -p bulkhead-proto --lib compatibility::
-	BULKHEAD_BIN="$(DEBUG)" bash tests/hosts/golden.sh create
+	CI=true cargo test --locked --workspace --test e2e -- --ignored hosts::golden::record_release
 
 # Runs the demo on a real cluster; KEEP=1 leaves the cluster running. It builds only the binaries that the demo needs,
 # without optimization. The demo mostly waits, so bulkhead-chaos is compiled meanwhile, at the lowest priority.

@@ -127,6 +127,7 @@ clean_up() {
             bulkhead service ps "$service" --no-trunc
             bulkhead service logs "$service" --tail 30
         done >&2
+        tail -n 15 "$work"/*/*.log "$BULKHEAD_DEV_DIR"/*/log >&2 2>/dev/null
     fi
     [ ! -d "$BULKHEAD_DEV_DIR" ] || bulkhead dev down >/dev/null 2>&1
     jobs -p | xargs -r kill 2>/dev/null

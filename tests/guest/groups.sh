@@ -4,11 +4,11 @@
 # Usage: BULKHEAD_BIN=DIRECTORY tests/guest/groups.sh IMAGE-DIRECTORY
 # Needs: qemu-system-x86 ovmf curl
 image=$(realpath "${1:?usage: BULKHEAD_BIN=DIRECTORY $0 IMAGE-DIRECTORY}")
-. "$(dirname "$0")/../hosts/lib.sh"
+. "$(dirname "$0")/../isolated.sh"
 
 readonly SECRET='correct horse'
 export XDG_STATE_HOME=$work/state
-bin=$(realpath "$bin")
+bin=$(realpath "$BULKHEAD_BIN")
 cd "$work"
 
 destroy_machines() {
@@ -95,6 +95,6 @@ echo "ok: the provider rejects an image with one flipped bit"
 
 bulkhead cluster down --yes
 ! pgrep qemu-system --ns $$ --nslist net >/dev/null || fail "a guest still runs"
-[ "$(ip -brief link | wc -l)" = 2 ] || fail "links are left: $(ip -brief link)"
+[ "$(ip -brief link | wc -l)" = 1 ] || fail "links are left: $(ip -brief link)"
 [ ! -e "$XDG_STATE_HOME/bulkhead/clusters/guests" ] || fail "the state directory is left"
 echo "ok: cluster down leaves nothing behind"

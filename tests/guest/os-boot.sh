@@ -4,11 +4,11 @@
 # Usage: BULKHEAD_BIN=DIRECTORY tests/guest/os-boot.sh IMAGE-DIRECTORY
 # Needs: qemu-system-x86 dnsmasq-base genisoimage mtools busybox-static curl jq
 image=$(realpath "${1:?usage: BULKHEAD_BIN=DIRECTORY $0 IMAGE-DIRECTORY}")
-. "$(dirname "$0")/../hosts/lib.sh"
+. "$(dirname "$0")/../isolated.sh"
 
 # An emulated guest on a busy host is slow.
 readonly TIMEOUT=${TIMEOUT:-600}
-readonly WORKER_ADDRESS=192.0.2.11 MANAGER_ADDRESS=192.0.2.12
+readonly WORKER_ADDRESS=10.87.0.11 MANAGER_ADDRESS=10.87.0.12
 
 # Repeats a command until it succeeds, and fails at once if the guest has stopped: check DESCRIPTION COMMAND...
 check() {
@@ -59,7 +59,7 @@ instance_config() {
 # Answers SNTP requests with the host's time.
 serve_time() {
     exec perl -MIO::Socket::INET -e '
-        my $socket = IO::Socket::INET->new(LocalAddr => "192.0.2.1:123", Proto => "udp") or die $!;
+        my $socket = IO::Socket::INET->new(LocalAddr => "10.87.0.254:123", Proto => "udp") or die $!;
         while ($socket->recv(my $request, 48)) {
             my ($seconds, $nanoseconds) = split " ", `date "+%s %N"`;
             my $now = pack "NN", ($seconds + 2208988800) % 2**32, $nanoseconds * 2**32 / 1e9;
@@ -67,14 +67,20 @@ serve_time() {
         }'
 }
 
+# The guests are on the bridge `lan`, which takes over this machine's interface to the manager.
+bulkhead dev up --driver netns --subnet 10.87.0 --managers 1 --workers 0 >/dev/null
+ip link add lan type bridge
+ip addr flush dev "$(network_name)"
+ip link set "$(network_name)" master lan
+ip addr add 10.87.0.254/24 dev lan
+ip link set lan up
+
 mkdir "$work/servers" "$work/seed"
 serve_time &
 dnsmasq --keep-in-foreground --conf-file=/dev/null --pid-file= --user=root --port=0 --interface=lan --bind-interfaces --no-ping \
     --dhcp-leasefile="$work/servers/leases" --log-facility="$work/servers/dnsmasq.log" \
     --dhcp-range="$WORKER_ADDRESS,$WORKER_ADDRESS,1h" --dhcp-option=option:T1,30 \
-    --dhcp-option=option:ntp-server,192.0.2.1 --dhcp-option=option:dns-server,192.0.2.1 &
-add_host host 192.0.2.2
-init_cluster host
+    --dhcp-option=option:ntp-server,10.87.0.254 --dhcp-option=option:dns-server,10.87.0.254 &
 bulkhead cluster update --node-timeout 2m --election-timeout 5s >/dev/null
 bulkhead image pack "$(command -v busybox)" -t busybox:1 --entrypoint /bin/busybox >/dev/null
 
@@ -113,7 +119,7 @@ check "the launcher stops the tasks before the reboot and the power-off" prints 
 check "the data disk is clean" is_clean
 
 # The manager has fw_cfg, a static address, and a data disk with a serial number next to another blank disk.
-instance_config os-manager manager "network: {address: \"$MANAGER_ADDRESS/24\", gateway: \"192.0.2.1\"}" >"$work/manager.json"
+instance_config os-manager manager "network: {address: \"$MANAGER_ADDRESS/24\", gateway: \"10.87.0.254\"}" >"$work/manager.json"
 truncate -s 8M "$work/other.img"
 boot manager 52:54:00:00:00:12 -fw_cfg "name=opt/bulkhead/config,file=$work/manager.json" -no-reboot \
     -drive "file=$work/other.img,format=raw,if=virtio" -device virtio-blk-pci,drive=data,serial=bulkhead-data

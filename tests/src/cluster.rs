@@ -150,7 +150,11 @@ impl TestCluster {
 
     /// Returns a command for a binary of this build, in the environment of the cluster's administrator.
     pub fn binary(&self, name: &str) -> Command {
-        let binary_dir = bin_dir();
+        self.binary_in(&bin_dir(), name)
+    }
+
+    /// Like [`TestCluster::binary`], for the build in `binary_dir`.
+    pub fn binary_in(&self, binary_dir: &Path, name: &str) -> Command {
         let path = std::env::var("PATH").unwrap_or_default();
         let binary = binary_dir.join(name);
         let mut command = if self.rootless {

@@ -40,7 +40,7 @@ suite_upgrade() {
     build
     local from=${FROM:-$(awk '!/^#/ { commit = $2 } END { print commit }' tests/releases.txt)}
     [ -d "$from" ] || from=$(bash tools/scripts/build-revision.sh "$from" "$target/upgrade")
-    bash tests/hosts/upgrade.sh "$from" "$debug"
+    BULKHEAD_OLD_BIN=$(realpath "$from") ignored_tests e2e hosts::upgrade::
 }
 
 suite_rotation() {

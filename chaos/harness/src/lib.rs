@@ -10,7 +10,7 @@ mod testing;
 pub mod tun;
 
 pub use bulkhead_local_cluster::attached::{
-    PORT, TestCluster, TestClusterConfig, TestMachine, TestNetworkKind, WAIT_TIMEOUT, claims_of,
+    BareHost, PORT, TestCluster, TestClusterConfig, TestMachine, TestNetworkKind, WAIT_TIMEOUT, claims_of,
     launcher_cgroups, nodes, pack_probe, remove_cgroups, remove_claims, status,
 };
 pub use bulkhead_local_cluster::system::{send_signal, supervisors};

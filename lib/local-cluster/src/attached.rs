@@ -2,9 +2,10 @@
 //! always cleaned up.
 //!
 //! Managers run as separate unprivileged users and workers under a root launcher, each on its own address, as
-//! in production. All state is in one directory.
+//! in production. All state is in one directory. A test that forms its own cluster uses [`BareHost`].
 
 mod groups;
+mod host;
 mod machine;
 
 use std::fs;
@@ -24,6 +25,7 @@ use nix::unistd::geteuid;
 use tokio::time::Instant;
 
 pub use groups::{claims_of, launcher_cgroups, remove_cgroups, remove_claims};
+pub use host::BareHost;
 pub use machine::TestMachine;
 
 use crate::client::{self, Control, UserCredentials, poll_until};

@@ -6,14 +6,16 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::{DirBuilderExt as _, chown};
 use std::os::unix::process::CommandExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use bulkhead_proto::wire::Role;
 use nix::mount::{MsFlags, mount};
 use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
+use tokio::time::Instant;
 
 use super::{PORT, TestClusterConfig, TestNetworkKind, WAIT_TIMEOUT};
 use crate::client::poll_until;
@@ -23,6 +25,8 @@ use crate::system::{self, send_signal};
 /// The base of the Unix user IDs for test managers. Manager number N runs as `FIRST_UID + N`, which belongs
 /// to no account.
 const FIRST_UID: u32 = 77_001;
+/// The time limit of [`block_until`], which only ends a test that hangs.
+const BLOCKING_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// One node of a test cluster, with its daemon process, data directory and address.
 #[derive(Debug)]
@@ -40,8 +44,10 @@ pub struct TestMachine {
     pub namespace: Option<NetworkNamespace>,
     /// Extra command-line arguments for a worker's launcher process. They take effect at its next start.
     pub launcher_arguments: Vec<OsString>,
-    binary: PathBuf,
-    uid: Option<u32>,
+    /// The arguments that a launcher passes to its worker.
+    pub(super) worker_arguments: Vec<String>,
+    pub(super) bin_dir: PathBuf,
+    pub(super) uid: Option<u32>,
     child: Option<Child>,
 }
 
@@ -49,13 +55,13 @@ impl TestMachine {
     /// Prepares a node of a test cluster. `number` identifies the node among the nodes with the same role.
     /// `host` is the last octet of its IP address.
     pub(crate) fn new(config: &TestClusterConfig, role: Role, number: u8, host: u8) -> anyhow::Result<Self> {
-        let (name, binary) = match role {
-            Role::Manager => (format!("manager-{number}"), "bulkhead-manager"),
-            _ => (format!("worker-{number}"), "bulkhead-launcher"),
+        let name = match role {
+            Role::Manager => format!("manager-{number}"),
+            _ => format!("worker-{number}"),
         };
         let directory = config.parent_dir.join(&name);
-        let binary = config.binary(binary)?;
-        let (ip, namespace) = match &config.network {
+        config.binary(binary_name(role))?;
+        let (ip, namespace): (Ipv4Addr, _) = match &config.network {
             TestNetworkKind::Loopback(subnet) => (format!("{subnet}.{host}").parse()?, None),
             TestNetworkKind::Namespaces(switch) => switch
                 .connect(host)
@@ -74,7 +80,26 @@ impl TestMachine {
             }
             chown(&directory, uid, uid)?;
         }
-        Ok(Self {
+        let mut machine = Self::stopped(name, role, ip, namespace, directory, &config.bin_dir);
+        machine.uid = uid;
+        if role != Role::Manager {
+            let ip = ip.to_string();
+            let arguments = ["--publish-address", ip.as_str(), "--name", machine.name.as_str()];
+            machine.worker_arguments = arguments.map(String::from).to_vec();
+        }
+        Ok(machine)
+    }
+
+    /// Returns a node whose daemon would run as the current user, with no flag but `--data`.
+    pub(super) fn stopped(
+        name: String,
+        role: Role,
+        ip: Ipv4Addr,
+        namespace: Option<NetworkNamespace>,
+        directory: PathBuf,
+        bin_dir: &Path,
+    ) -> Self {
+        Self {
             name,
             ip,
             address: format!("{ip}:{PORT}"),
@@ -82,10 +107,16 @@ impl TestMachine {
             directory,
             namespace,
             launcher_arguments: Vec::new(),
-            binary,
-            uid,
+            worker_arguments: Vec::new(),
+            bin_dir: bin_dir.to_owned(),
+            uid: None,
             child: None,
-        })
+        }
+    }
+
+    /// Returns the path of the daemon's binary.
+    pub(super) fn binary(&self) -> PathBuf {
+        self.bin_dir.join(binary_name(self.role))
     }
 
     /// Returns the pid of the node's daemon. On a worker node, that daemon is the launcher.
@@ -132,12 +163,11 @@ impl TestMachine {
     /// Fails if it cannot be spawned.
     pub fn start(&mut self) -> anyhow::Result<()> {
         let log = fs::File::options().create(true).append(true).open(self.log())?;
-        let mut command = Command::new(&self.binary);
+        let mut command = Command::new(self.binary());
         command.arg("--data").arg(&self.directory);
         if self.role != Role::Manager {
-            let ip = self.ip.to_string();
             command.args(&self.launcher_arguments);
-            command.args(["--", "--publish-address", &ip, "--name", &self.name]);
+            command.arg("--").args(&self.worker_arguments);
         }
         if let Some(uid) = self.uid {
             command.uid(uid).gid(uid);
@@ -165,6 +195,29 @@ impl TestMachine {
             matches!(self.try_wait(), Ok(Some(_)))
         })
         .await
+    }
+
+    /// Like [`Self::stop`], but blocks the thread, and does nothing if the daemon is not running.
+    ///
+    /// # Errors
+    /// Fails if the daemon does not exit in time, and kills it then.
+    pub fn terminate(&mut self) -> anyhow::Result<()> {
+        let Ok(pid) = self.pid() else { return Ok(()) };
+        send_signal(pid, Signal::SIGTERM);
+        if let Err(error) = self.wait_for_exit() {
+            self.kill()?;
+            return Err(error);
+        }
+        Ok(())
+    }
+
+    /// Blocks the thread until the daemon exits.
+    ///
+    /// # Errors
+    /// Fails if it does not exit in time.
+    pub fn wait_for_exit(&mut self) -> anyhow::Result<ExitStatus> {
+        let what = format!("{} exits", self.name);
+        block_until(&what, || self.try_wait())
     }
 
     /// Returns the daemon's exit status if it has just exited, and marks the node as down.
@@ -200,5 +253,28 @@ impl TestMachine {
             child.wait()?;
         }
         Ok(())
+    }
+}
+
+fn binary_name(role: Role) -> &'static str {
+    match role {
+        Role::Manager => "bulkhead-manager",
+        _ => "bulkhead-launcher",
+    }
+}
+
+/// Blocks the thread until `check` returns a value.
+pub(super) fn block_until<T>(
+    what: &str,
+    mut check: impl FnMut() -> anyhow::Result<Option<T>>,
+) -> anyhow::Result<T> {
+    let end = Instant::now() + BLOCKING_TIMEOUT;
+    loop {
+        if let Some(value) = check()? {
+            return Ok(value);
+        }
+        anyhow::ensure!(Instant::now() < end, "timed out waiting until {what}");
+        #[expect(clippy::disallowed_methods, reason = "the callers have no runtime")]
+        std::thread::sleep(Duration::from_millis(20));
     }
 }
