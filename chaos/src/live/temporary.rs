@@ -45,7 +45,7 @@ impl TemporaryCluster {
 
         // The network differs from that of the user's own local cluster, and from those of concurrent runs.
         let network = if self.driver == Driver::Compose {
-            "10.79"
+            "10.85"
         } else {
             "127.80"
         };

@@ -429,7 +429,7 @@ pub fn subnet_for(driver: Driver, requested: Option<[u8; 3]>) -> Result<[u8; 3],
     let (default, kind) = match driver {
         Driver::Loopback => ([127, 77, 0], "loopback"),
         Driver::Netns => ([10, 87, 0], "private"),
-        Driver::Compose => ([10, 78, 0], "private"),
+        Driver::Compose => ([10, 86, 0], "private"),
     };
     let chosen = requested.unwrap_or(default);
     if (chosen[0] == 127) == (default[0] == 127) {
@@ -443,6 +443,8 @@ pub fn subnet_for(driver: Driver, requested: Option<[u8; 3]>) -> Result<[u8; 3],
 
 #[cfg(test)]
 mod tests {
+    use bulkhead_proto::egress::SERVICE_NETWORK;
+
     use super::*;
 
     fn plan(managers: u8, workers: u8) -> DevCluster {
@@ -492,6 +494,15 @@ mod tests {
             cluster.node("worker-9").map_err(|e| e.code()),
             Err(Code::NotFound)
         );
+    }
+
+    #[test]
+    fn default_subnets_are_outside_the_network_that_tasks_reserve() {
+        for driver in [Driver::Netns, Driver::Compose] {
+            let [a, b, c] = subnet_for(driver, None).expect("the default suits the driver");
+            let node = Ipv4Addr::new(a, b, c, 1);
+            assert!(!SERVICE_NETWORK.matches_address(node), "{driver:?}");
+        }
     }
 
     #[test]

@@ -304,7 +304,7 @@ fn size(value: &Value) -> Result<u64, String> {
 fn subnet(value: &Value) -> Result<Ipv4Net, String> {
     let subnet: Ipv4Net = text(value)?
         .parse()
-        .map_err(|_| "expected an IPv4 subnet, such as 10.79.0.0/24")?;
+        .map_err(|_| "expected an IPv4 subnet, such as 10.84.0.0/24")?;
     if !PREFIX_LENGTHS.contains(&subnet.prefix_len()) {
         let (shortest, longest) = PREFIX_LENGTHS.into_inner();
         return Err(format!("expected a prefix length from {shortest} to {longest}"));

@@ -68,7 +68,7 @@ pub(super) struct DevUpArgs {
     /// failures
     #[arg(long, env = "BULKHEAD_DEV_FAST_FAILOVER", value_parser = clap::builder::FalseyValueParser::new())]
     fast_failover: bool,
-    /// First three octets of the nodes' network [default: 127.77.0; 10.87.0 for netns; 10.78.0 for compose]
+    /// First three octets of the nodes' network [default: 127.77.0; 10.87.0 for netns; 10.86.0 for compose]
     #[arg(long, value_name = "NETWORK", env = "BULKHEAD_DEV_SUBNET", value_parser = subnet)]
     subnet: Option<[u8; 3]>,
 }

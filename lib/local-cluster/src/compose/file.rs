@@ -100,7 +100,7 @@ mod tests {
                 (DevNodeKind::Worker, workers),
                 (DevNodeKind::Standby, 0),
             ];
-            let mut cluster = DevCluster::plan(counts, 0, [10, 78, 0], "dev".into(), None, nix::unistd::ROOT);
+            let mut cluster = DevCluster::plan(counts, 0, [10, 86, 0], "dev".into(), None, nix::unistd::ROOT);
             cluster.place_in_containers("test".into());
             let text = render(&cluster, "localhost/test", HeartbeatTimeouts::DEFAULT);
             assert!(!text.contains(['@', '$']), "{text}");
@@ -115,7 +115,7 @@ mod tests {
             let names: Vec<&String> = cluster.nodes.iter().map(|node| &node.name).collect();
             assert_eq!(services["init"]["depends_on"], json!(names));
             assert!(text.contains(&format!("--token-uses, \"{uses}\"")), "{text}");
-            assert!(text.contains("--advertise, \"10.78.0.101:7443\""), "{text}");
+            assert!(text.contains("--advertise, \"10.86.0.101:7443\""), "{text}");
         }
     }
 }
