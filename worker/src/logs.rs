@@ -131,7 +131,11 @@ impl LogReader {
         self.decoder = TaskLogDecoder::default();
         for file in files {
             let mut header = [0; HEADER_BYTES];
-            file.read_exact_at(&mut header, 0)?;
+            match file.read_exact_at(&mut header, 0) {
+                // The supervisor has only just created the file. It is requested again when it is needed.
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => continue,
+                read => read?,
+            }
             let number = file_number(&header)?;
             if self.next_number.is_none_or(|next| number >= next) {
                 self.files.push_back((number, file));

@@ -78,6 +78,23 @@ async fn log_lines_are_assembled_separately_for_stdout_and_stderr() {
 }
 
 #[tokio::test]
+async fn log_file_whose_header_is_not_written_yet_has_no_lines() {
+    let directory = tempfile::tempdir().expect("directory");
+    let (previous, current) = (
+        directory.path().join("previous"),
+        directory.path().join("current"),
+    );
+    File::create(&current).expect("a new log");
+    assert!(read_log(directory.path(), LogRequest::default()).await.is_empty());
+
+    writer(directory.path()).append(LogRecordKind::Output, 1, b"first\n");
+    std::fs::rename(&current, previous).expect("a rotation begins");
+    File::create(&current).expect("the next file");
+    let lines = read_log(directory.path(), LogRequest::default()).await;
+    assert_eq!(text(&lines), ["first"]);
+}
+
+#[tokio::test]
 async fn tail_and_since_options_filter_log_lines() {
     let directory = tempfile::tempdir().expect("directory");
     let mut log = writer(directory.path());
