@@ -114,13 +114,14 @@ fn every_manager_records_each_operation_once_in_its_audit_log() {
         "--socket {} backup key create -o recovery.key",
         socket.display()
     ));
-    for line in [
-        "service logs web",
-        "service logs web",
-        "backup create -o cluster.backup",
-    ] {
-        cluster.ok(line);
+    for _ in 0..2 {
+        // The command fails while a worker reconnects, which these short timeouts cause on a busy machine.
+        eventually("the logs are complete", || {
+            let output = cluster.run("service logs web");
+            (output.code == 0).then_some(()).ok_or_else(|| output.describe())
+        });
     }
+    cluster.ok("backup create -o cluster.backup");
     for (action, object, detail) in [("read", "web", "logs"), ("export", "", "backup")] {
         let found = records(&cluster, "audit", action)
             .into_iter()

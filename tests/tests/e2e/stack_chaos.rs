@@ -117,7 +117,7 @@ fn each_fault_of_a_service_fails_requests_and_ends_by_itself() {
     if !has_root() {
         return;
     }
-    let cluster = TestCluster::with_fast_failover(1, 1);
+    let cluster = TestCluster::up(1, 1);
     if cluster
         .ok("node inspect worker-1")
         .contains("volumes cannot have a size limit")

@@ -16,8 +16,11 @@ fn start_counter(cluster: &TestCluster, options: &str, mebibytes: u32) -> u64 {
     ));
     cluster.until_running("db", 1);
     eventually("the task has created its files", || {
-        let log = cluster.ok("service logs db");
-        log.contains("counting").then_some(()).ok_or(log)
+        let log = cluster.run("service logs db");
+        log.out
+            .contains("counting")
+            .then_some(())
+            .ok_or_else(|| log.describe())
     });
     cluster.pids("db").pop_first().expect("a task").1
 }
