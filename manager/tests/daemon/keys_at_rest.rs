@@ -30,7 +30,11 @@ fn files(directory: &Path) -> Vec<(PathBuf, Vec<u8>)> {
         if kind.is_dir() {
             found.extend(files(&path));
         } else if kind.is_file() {
-            found.push((path.clone(), std::fs::read(&path).expect("readable")));
+            match std::fs::read(&path) {
+                // A running manager has renamed its temporary file.
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+                content => found.push((path, content.expect("readable"))),
+            }
         }
     }
     found
