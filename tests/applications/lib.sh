@@ -37,6 +37,20 @@ prints() {
     output=$("${@:2}" 2>&1) && [ "$output" = "$1" ] || { echo "expected '$1', got '$output'"; return 1; }
 }
 
+# Sets BULKHEAD_DEV_SUBNET and PORT to a network and a port that no other script has claimed. The claim ends with the script.
+claim_addresses() {
+    local number lock
+    for number in {1..250}; do
+        exec {lock}>"/run/bulkhead-test-addresses.$number"
+        if flock --nonblock "$lock"; then
+            export BULKHEAD_DEV_SUBNET=127.83.$number PORT=$((18500 + number))
+            return
+        fi
+        exec {lock}>&-
+    done
+    fail "all networks are in use"
+}
+
 # Starts a cluster of manager-1, worker-1 and worker-2. It is removed when the script exits: start_cluster [DEV UP FLAGS...]
 start_cluster() {
     bulkhead dev up --managers 1 --workers 2 "$@" >"$work/up.log" 2>&1 || fail "the cluster did not start: $(cat "$work/up.log")"

@@ -7,7 +7,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 # The suites with debug binaries come first, because the optimized build takes half an hour on two CPUs.
-SUITES=(test lint upgrade rotation commands chaos explore groups interop tuf applications monitoring dashboard kernels mutants fuzz compose hosts os soak)
+SUITES=(test lint upgrade rotation commands chaos scenarios explore groups interop tuf applications monitoring dashboard kernels mutants fuzz compose hosts os soak)
 # The exit code of a suite that cannot run, as in Automake.
 SKIPPED=77
 
@@ -71,11 +71,19 @@ suite_chaos() {
     "$debug/bulkhead-sim" attack
 }
 
+suite_scenarios() {
+    need_root
+    need_docker
+    setup networks
+    build
+    BULKHEAD_BIN=$debug REPORTS=$directory/scenarios bash tests/scenarios/scenarios.sh
+}
+
 suite_explore() {
     need_root
     setup applications
     build
-    BULKHEAD_BIN=$debug bash tests/explore/explore.sh
+    BULKHEAD_BIN=$debug REPORTS=$directory/explore bash tests/explore/explore.sh
 }
 
 suite_groups() {
