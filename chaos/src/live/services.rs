@@ -1,13 +1,15 @@
 //! Injects faults into the services of a stack. They need only the cluster's API, so they work on every kind of cluster.
-//! The workers end them, so they need no entry in the undo log.
+//! The workers end them, so they need no entry in the undo log. No fault is injected twice, even if a response is lost.
 
 use std::time::Duration;
 
 use bulkhead_harness::client::{Control, new_id};
 use bulkhead_proto::object::current_spec;
+use bulkhead_proto::status_error;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{
-    FaultKind, InjectFaultRequest, Kind, ListRequest, Service, ServiceFault, UpdateServiceRequest,
+    FaultKind, GetClusterStatusRequest, InjectFaultRequest, Kind, ListRequest, Service, ServiceFault,
+    UpdateServiceRequest,
 };
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
@@ -15,8 +17,10 @@ use tonic::{Code, Status};
 use super::fault::service_name;
 use super::progress;
 
-/// Time limit for one request. A manager waits 5 s for a worker that does not respond.
+/// Time limit for a request that can be repeated.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time limit for an injection. A manager may wait for a new leader, and then 5 s for a worker that does not respond.
+const INJECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time for which requests are retried, because another fault may have caused an election.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -30,7 +34,16 @@ pub(super) async fn inject(managers: Vec<Control>, mut fault: ServiceFault) -> a
     }
     let lasts = Duration::from_millis(fault.duration_ms);
     let request = InjectFaultRequest { fault: Some(fault) };
-    let send = async |control: &mut Control| control.inject_fault(request.clone()).await;
+    let send = async |control: &mut Control| {
+        // This skips a manager that is down. A failed injection would look like one whose response is lost.
+        within(
+            REQUEST_TIMEOUT,
+            control.get_cluster_status(GetClusterStatusRequest {}),
+        )
+        .await?;
+        let response = within(INJECTION_TIMEOUT, control.inject_fault(request.clone())).await;
+        response.map_err(make_final_if_lost)
+    };
     for worker in retry(managers, send).await?.into_inner().unreachable {
         progress(&printable(&format!(
             "warning: a worker was not reached: {worker}"
@@ -55,52 +68,104 @@ pub(super) async fn end_all(managers: Vec<Control>) {
 /// Starts a rolling update that replaces the tasks of a service, as `service update --force` does.
 pub(super) async fn redeploy(managers: Vec<Control>, stack: &str, name: &str) -> anyhow::Result<()> {
     let selector = service_name(stack, name);
-    let update = async |control: &mut Control| {
+    // The value of `force_update` in an attempt that may have been committed.
+    let mut attempted: Option<u64> = None;
+    let update = async |control: &mut Control| -> tonic::Result<()> {
         let list = ListRequest {
             selector: selector.clone(),
             ..ListRequest::of(Kind::Service)
         };
-        let listed = control.list_objects(list).await?.into_inner().objects;
+        let listed = within(REQUEST_TIMEOUT, control.list_objects(list)).await?;
+        let listed = listed.into_inner().objects;
         let service = listed.first().and_then(|item| item.of::<Service>());
         let service = service.ok_or_else(|| Status::not_found("the service was removed"))?;
         let mut spec = current_spec(service).cloned().unwrap_or_default();
-        spec.force_update = spec.force_update.wrapping_add(1);
+        if attempted == Some(spec.force_update) {
+            return Ok(());
+        }
+        let force_update = spec.force_update.wrapping_add(1);
+        spec.force_update = force_update;
         let request = UpdateServiceRequest {
             request_id: new_id().map_err(|error| Status::internal(error.to_string()))?,
             selector: selector.clone(),
             spec: Some(spec),
             version: service.meta.as_ref().map_or(0, |meta| meta.version),
         };
-        control.update_service(request).await
+        let response = within(REQUEST_TIMEOUT, control.update_service(request)).await;
+        let Err(status) = response else {
+            return Ok(());
+        };
+        if status_error::code(&status) != Some(bulkhead_proto::Code::Conflict) {
+            attempted = Some(force_update);
+        }
+        Err(status)
     };
-    retry(managers, update).await.map(drop)
+    retry(managers, update).await
+}
+
+/// Returns the response to a request, or an error if it does not arrive within `limit`.
+async fn within<T>(limit: Duration, request: impl Future<Output = tonic::Result<T>>) -> tonic::Result<T> {
+    let response = timeout(limit, Box::pin(request)).await;
+    response.unwrap_or_else(|_| Err(Status::unavailable("no manager responded")))
+}
+
+/// Prevents the repetition of an injection unless the error is the manager's own response. A manager returns an error that
+/// is not final only before it has sent the fault to a worker.
+fn make_final_if_lost(status: Status) -> Status {
+    if status_error::code(&status).is_some() {
+        return status;
+    }
+    let reason = status.message();
+    Status::failed_precondition(format!(
+        "the manager's response was lost, so the fault may be in effect: {reason}"
+    ))
+}
+
+/// Returns whether a request that has failed with `status` must not be repeated.
+fn is_final(status: &Status) -> bool {
+    matches!(
+        status.code(),
+        Code::FailedPrecondition
+            | Code::InvalidArgument
+            | Code::NotFound
+            | Code::PermissionDenied
+            | Code::Unimplemented
+    )
 }
 
 /// Sends a request to the managers in turn, until one accepts it or rejects it for good.
 async fn retry<T>(
     mut managers: Vec<Control>,
-    send: impl AsyncFn(&mut Control) -> tonic::Result<T>,
+    mut send: impl AsyncFnMut(&mut Control) -> tonic::Result<T>,
 ) -> anyhow::Result<T> {
     let deadline = Instant::now() + RETRY_TIMEOUT;
     while let Some(control) = managers.first_mut() {
-        let status = match timeout(REQUEST_TIMEOUT, send(control)).await {
-            Ok(Ok(response)) => return Ok(response),
-            Ok(Err(status)) => status,
-            Err(_) => Status::unavailable("no manager responded"),
+        let status = match send(control).await {
+            Ok(response) => return Ok(response),
+            Err(status) => status,
         };
-        let is_final = matches!(
-            status.code(),
-            Code::FailedPrecondition
-                | Code::InvalidArgument
-                | Code::NotFound
-                | Code::PermissionDenied
-                | Code::Unimplemented
-        );
-        if is_final || Instant::now() >= deadline {
+        if is_final(&status) || Instant::now() >= deadline {
             anyhow::bail!("{}", printable(status.message()));
         }
         managers.rotate_left(1);
         sleep(RETRY_DELAY).await;
     }
     anyhow::bail!("the cluster has no manager")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn injection_is_repeated_only_if_the_manager_has_responded() {
+        for lost in [
+            Status::unavailable("connection reset"),
+            Status::unknown("transport error"),
+        ] {
+            assert!(is_final(&make_final_if_lost(lost)));
+        }
+        let rejected = bulkhead_proto::Code::Conflict.to_status("the user was changed", "try again");
+        assert!(!is_final(&make_final_if_lost(rejected)));
+    }
 }

@@ -216,7 +216,6 @@ impl StackChaosTest {
         // The check counts every request that reached the application, and the report only those of the ready stack.
         let stats = RequestStats::of(&requests);
         requests.retain(|request| request.sent_us >= ready_us);
-        // The watchers may renew the context's key, so they must not run while the check uses the CLI.
         watchers.shutdown().await;
         let live = ChaosRunResult {
             faults: std::mem::take(&mut driver.done),
