@@ -371,7 +371,8 @@ impl<'a> LiveFaultInjector<'a> {
             }
             FaultAction::Service(kind) => {
                 let fault = active.settings.to_service_fault(kind, lasts, &self.stack);
-                let lasts = Box::pin(services::inject(self.managers_by_health()?, fault)).await?;
+                let required = services::RequiredWorkers::after(self.done.iter().map(|done| done.fault));
+                let lasts = Box::pin(services::inject(self.managers_by_health()?, fault, required)).await?;
                 active.until = Instant::now() + lasts; // by then, the workers have ended it
                 return Ok(());
             }

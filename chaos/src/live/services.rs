@@ -14,7 +14,7 @@ use bulkhead_proto::wire::{
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
-use super::fault::service_name;
+use super::fault::{FaultScope, LiveFault, service_name};
 use super::progress;
 
 /// Time limit for a request that can be repeated.
@@ -27,8 +27,42 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The shortest duration that the cluster accepts. The end of a scenario can leave less of a fault.
 const MIN_DURATION_MS: u64 = 100;
 
+/// The workers that must confirm a fault.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum RequiredWorkers {
+    All,
+    Reachable,
+}
+
+impl RequiredWorkers {
+    /// Returns the requirement after the earlier faults of a run. Only one of nodes explains an unreachable worker.
+    pub(super) fn after(mut earlier: impl Iterator<Item = LiveFault>) -> Self {
+        if earlier.all(|fault| fault.scope == FaultScope::Service) {
+            Self::All
+        } else {
+            Self::Reachable
+        }
+    }
+
+    /// Fails if a required worker has not confirmed the fault, and warns about any other.
+    fn check(self, unreachable: &[String]) -> anyhow::Result<()> {
+        for worker in unreachable {
+            let problem = printable(&format!("a worker was not reached: {worker}"));
+            match self {
+                Self::All => anyhow::bail!("{problem}"),
+                Self::Reachable => progress(&format!("warning: {problem}")),
+            }
+        }
+        Ok(())
+    }
+}
+
 /// Injects a fault, and returns the time after which it has ended.
-pub(super) async fn inject(managers: Vec<Control>, mut fault: ServiceFault) -> anyhow::Result<Duration> {
+pub(super) async fn inject(
+    managers: Vec<Control>,
+    mut fault: ServiceFault,
+    required: RequiredWorkers,
+) -> anyhow::Result<Duration> {
     if fault.kind().lasts() {
         fault.duration_ms = fault.duration_ms.max(MIN_DURATION_MS);
     }
@@ -44,11 +78,8 @@ pub(super) async fn inject(managers: Vec<Control>, mut fault: ServiceFault) -> a
         let response = within(INJECTION_TIMEOUT, control.inject_fault(request.clone())).await;
         response.map_err(make_final_if_lost)
     };
-    for worker in retry(managers, send).await?.into_inner().unreachable {
-        progress(&printable(&format!(
-            "warning: a worker was not reached: {worker}"
-        )));
-    }
+    let response = retry(managers, send).await?.into_inner();
+    required.check(&response.unreachable)?;
     Ok(lasts)
 }
 
@@ -58,7 +89,7 @@ pub(super) async fn end_all(managers: Vec<Control>) {
         kind: FaultKind::EndAll.into(),
         ..ServiceFault::default()
     };
-    if let Err(error) = inject(managers, fault).await {
+    if let Err(error) = inject(managers, fault, RequiredWorkers::Reachable).await {
         progress(&format!(
             "warning: the faults of services last until their scheduled end: {error:#}"
         ));
@@ -156,6 +187,23 @@ async fn retry<T>(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unreachable_worker_fails_an_injection_unless_a_node_has_had_a_fault() {
+        for (earlier, is_accepted) in [
+            ("", false),
+            ("cut-traffic redeploy", false),
+            ("redeploy kill", true),
+        ] {
+            let faults = earlier
+                .split_whitespace()
+                .map(|name| LiveFault::named(name).expect(name));
+            let required = RequiredWorkers::after(faults);
+            required.check(&[]).expect("all workers have confirmed the fault");
+            let checked = required.check(&["worker-1: the node is down".to_owned()]);
+            assert_eq!(checked.is_ok(), is_accepted, "{earlier}");
+        }
+    }
 
     #[test]
     fn injection_is_repeated_only_if_the_manager_has_responded() {
