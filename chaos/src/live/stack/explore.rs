@@ -4,6 +4,7 @@
 //! Each trial is an ordinary scenario on a new deployment with empty volumes. It does not depend on earlier trials, so its
 //! scenario file reproduces it. The search removes only a stack that did not exist before.
 
+mod coverage;
 mod model;
 mod reduction;
 mod trial;
@@ -29,6 +30,7 @@ use crate::live::scenario::{ChaosScenario, ScenarioDuration, ScenarioExpectation
 use crate::live::workload::{list_all, remove_created};
 use crate::report::ChaosRunVerdict;
 use crate::settled::CONVERGENCE_TIMEOUT;
+use coverage::SearchCoverage;
 use model::StackModel;
 use reduction::{Conclusion, Reduction};
 use trial::{Trial, combinations, single_faults};
@@ -89,36 +91,34 @@ impl StackExploration {
             singles.len()
         ));
 
-        let (start, mut tried_singles) = (Instant::now(), 0);
-        let alone = singles.iter().map(|fault| Trial::new(vec![fault.clone()]));
-        for (at, trial) in alone.chain(combinations(&singles, seed)).enumerate() {
-            if start.elapsed() >= time_limit.0 {
-                break;
-            }
-            let Some(result) = Box::pin(runner.run(&trial)).await? else {
+        let (start, mut coverage) = (Instant::now(), SearchCoverage::new(&singles));
+        let mut combined = combinations(&singles, seed);
+        while start.elapsed() < time_limit.0
+            && let Some(trial) = coverage.next_single().or_else(|| combined.next())
+        {
+            let result = Box::pin(runner.run(&trial)).await?;
+            coverage.record(result.is_some());
+            let Some(result) = result else {
                 continue;
             };
-            tried_singles += usize::from(at < singles.len());
             let Some(failed) = first_failure(&result) else {
                 last_passed = result;
                 continue;
             };
+            let description = format!("{} after {trial}", describe(&failed));
             if Box::pin(runner.reduce_and_report(trial, result, failed.name)).await? {
                 return Ok(ChaosRunVerdict::Violation);
             }
+            coverage.record_unconfirmed(description);
         }
 
-        let is_covered = tried_singles == singles.len();
+        let criteria = coverage.criteria();
+        let is_covered = criteria.iter().all(|criterion| criterion.is_met);
         last_passed.scenario = format!("{} ({} trials)", runner.name, runner.trials);
         let replay = format!("{} --explore={time_limit} --seed={seed}", runner.test.replay);
         let mut report = StackReport::new(&last_passed, &replay);
         report.has_passed = is_covered;
-        report.criteria.push(PassCriterion {
-            name: "Single faults",
-            measured: format!("{tried_singles} tried"),
-            required: format!("all {}", singles.len()),
-            is_met: is_covered,
-        });
+        report.criteria.extend(criteria);
         runner.test.publish(&report)?;
         Ok(if is_covered {
             ChaosRunVerdict::Pass
@@ -175,11 +175,11 @@ impl TrialRunner<'_> {
         let traffic = retry_unavailable(CONVERGENCE_TIMEOUT, query).await?.into_inner();
         for reason in &traffic.missing {
             progress(&printable(&format!(
-                "warning: the search may miss connections: {reason}"
+                "warning: the search assumes that all services connect to each other: {reason}"
             )));
         }
         let volumes = self.list_volumes().await?;
-        self.model = StackModel::new(&result, &self.test.probes, &traffic.stats, &volumes);
+        self.model = StackModel::new(&result, &self.test.probes, &traffic, &volumes);
         self.remove_stack().await?;
         Ok(result)
     }

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bulkhead_proto::wire::{ListItem, RestartCondition, ServiceSpec, TrafficStats, Volume};
+use bulkhead_proto::wire::{
+    GetTrafficStatsResponse, ListItem, RestartCondition, ServiceSpec, TrafficStats, Volume,
+};
 
 use crate::live::stack::Probe;
 use crate::live::stack::result::StackRunResult;
@@ -33,7 +35,7 @@ impl StackModel {
     pub(super) fn new(
         run: &StackRunResult,
         probes: &[Probe],
-        traffic: &[TrafficStats],
+        traffic: &GetTrafficStatsResponse,
         volumes: &[ListItem],
     ) -> Self {
         let is_running = |spec: &&ServiceSpec| {
@@ -70,11 +72,14 @@ impl StackModel {
 }
 
 /// Returns whether a connection was observed or is declared. A shared network is no evidence, because all services have one.
-fn connects_to(client: &ServiceSpec, server: &ServiceSpec, traffic: &[TrafficStats]) -> bool {
+/// Incomplete statistics rule out no connection between two services.
+fn connects_to(client: &ServiceSpec, server: &ServiceSpec, traffic: &GetTrafficStatsResponse) -> bool {
+    let is_incomplete = !traffic.missing.is_empty() || traffic.omitted > 0;
     let is_observed = |stats: &TrafficStats| {
         stats.source == client.name && stats.destination == server.name && stats.allowed > 0
     };
-    traffic.iter().any(is_observed)
+    (is_incomplete && client.name != server.name)
+        || traffic.stats.iter().any(is_observed)
         || client
             .upstreams
             .iter()
@@ -142,6 +147,10 @@ mod tests {
             allowed,
             ..TrafficStats::default()
         });
+        let mut traffic = GetTrafficStatsResponse {
+            stats: traffic.into(),
+            ..GetTrafficStatsResponse::default()
+        };
 
         let model = StackModel::new(&result, &[], &traffic, &[]);
         let connections = model
@@ -158,7 +167,10 @@ mod tests {
             [("cache", false, false), ("db", true, false), ("web", true, true)]
         );
 
-        let model = StackModel::new(&result, &[Probe::Command("true".to_owned())], &[], &[]);
+        let model = StackModel::new(&result, &[Probe::Command("true".to_owned())], &traffic, &[]);
         assert!(model.services.values().all(|service| service.is_entry_point));
+
+        traffic.missing.push("node worker-1: no response".to_owned());
+        assert_eq!(StackModel::new(&result, &[], &traffic, &[]).connections.len(), 6);
     }
 }
