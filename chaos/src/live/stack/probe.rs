@@ -7,13 +7,13 @@
 mod definition;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bulkhead_platform::external_tls;
 use bulkhead_platform::net::{Stream, dial};
+use bulkhead_platform::sync::lock;
 use http::Request;
-use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
@@ -54,6 +54,26 @@ impl Probe {
             Self::Http(_) => 10,
             Self::Command(_) => 2,
         }
+    }
+
+    /// Returns why the probe is not available, or `None` if enough consecutive `requests` have succeeded since `since_us` and
+    /// since the last failure. A request in progress interrupts a series, because it may hang.
+    fn problem(&self, requests: &[Option<ProbeRequest>], since_us: u64) -> Option<String> {
+        let mut successes = 0;
+        for request in requests.iter().rev() {
+            match request {
+                None => successes = 0,
+                Some(request) if request.sent_us < since_us => break,
+                Some(ProbeRequest {
+                    error: Some(error), ..
+                }) => return Some(format!("{self} fails: {error}")),
+                Some(_) => successes += 1,
+            }
+            if successes == self.successes_until_ready() {
+                return None;
+            }
+        }
+        Some(format!("{self} does not respond"))
     }
 }
 
@@ -112,8 +132,8 @@ struct ProbeClient {
     /// that it cannot reach another process that listens on that port on this machine.
     ports: BTreeSet<u16>,
     record: Arc<ChaosRunRecorder>,
-    /// The requests, in the order in which they finished.
-    finished: watch::Sender<Vec<ProbeRequest>>,
+    /// The requests of each probe, in the order in which they started. One that is in progress is `None`.
+    requests: Mutex<Vec<Vec<Option<ProbeRequest>>>>,
 }
 
 /// A handle to the async task that sends the requests of the probes.
@@ -140,7 +160,7 @@ impl Prober {
             balancer,
             ports,
             record,
-            finished: watch::Sender::default(),
+            requests: Mutex::new(vec![Vec::new(); probes.len()]),
         });
         let shutdown = CancellationToken::new();
         let task = AbortOnDropHandle::new(tokio::spawn(client.clone().run(shutdown.clone())));
@@ -153,24 +173,17 @@ impl Prober {
 
     /// Returns why a probe is not available, or `None` if the latest requests since `since_us` succeeded for all probes.
     pub(super) fn problem(&self, since_us: u64) -> Option<String> {
-        let finished = self.client.finished.borrow();
-        self.client.probes.iter().enumerate().find_map(|(at, probe)| {
-            let recent = finished.iter().rev();
-            let recent = recent.filter(|request| request.probe == at && request.sent_us >= since_us);
-            let needed = probe.successes_until_ready();
-            let latest: Vec<&ProbeRequest> = recent.take(needed).collect();
-            match latest.iter().find_map(|request| request.error.as_ref()) {
-                Some(error) => Some(format!("{probe} fails: {error}")),
-                None => (latest.len() < needed).then(|| format!("{probe} does not respond")),
-            }
-        })
+        let requests = lock(&self.client.requests);
+        let mut probes = self.client.probes.iter().zip(requests.iter());
+        probes.find_map(|(probe, requests)| probe.problem(requests, since_us))
     }
 
     /// Waits for the requests in progress, and returns all requests in the order in which they started.
     pub(super) async fn finish(self) -> anyhow::Result<Vec<ProbeRequest>> {
         self.shutdown.cancel();
         self.task.await?;
-        let mut requests = self.client.finished.send_replace(Vec::new());
+        let of_probes = std::mem::take(&mut *lock(&self.client.requests));
+        let mut requests = Vec::from_iter(of_probes.into_iter().flatten().flatten());
         requests.sort_by_key(|request| (request.sent_us, request.probe));
         Ok(requests)
     }
@@ -186,14 +199,21 @@ impl ProbeClient {
             while requests.try_join_next().is_some() {}
             let sent_us = self.record.now_us();
             for probe in (0..self.probes.len()).filter(|at| self.probes[*at].is_due(tick)) {
-                requests.spawn(self.clone().measure(probe, sent_us));
+                requests.spawn(self.clone().measure(probe, self.reserve(probe), sent_us));
             }
             tick += 1;
         }
         requests.join_all().await;
     }
 
-    async fn measure(self: Arc<Self>, probe: usize, sent_us: u64) {
+    /// Records that a request of a probe is in progress, and returns its index.
+    fn reserve(&self, probe: usize) -> usize {
+        let mut requests = lock(&self.requests);
+        requests[probe].push(None);
+        requests[probe].len() - 1
+    }
+
+    async fn measure(self: Arc<Self>, probe: usize, index: usize, sent_us: u64) {
         let attempt = async {
             match &self.probes[probe] {
                 Probe::Http(request) => Box::pin(self.send(request)).await,
@@ -211,7 +231,7 @@ impl ProbeClient {
             latency_us: self.record.now_us().saturating_sub(sent_us),
             error,
         };
-        self.finished.send_modify(|finished| finished.push(request));
+        lock(&self.requests)[probe][index] = Some(request);
     }
 
     /// Sends one request. Like a health check, it succeeds with a status from 200 to 399.
@@ -262,7 +282,7 @@ mod tests {
             balancer: Arc::default(),
             ports: BTreeSet::new(),
             record: Arc::new(ChaosRunRecorder::begin(&[])),
-            finished: watch::Sender::default(),
+            requests: Mutex::default(),
         }
     }
 
@@ -301,6 +321,30 @@ mod tests {
             failed.expect_err("it exits with 2").to_string(),
             "exit status: 2: shop"
         );
+    }
+
+    #[test]
+    fn probe_is_available_after_consecutive_successes_with_no_hanging_request_between_them() {
+        let probe = Probe::Command("true".to_owned());
+        // Each character is a request, which has succeeded (+), has failed (-), or is in progress (?).
+        for (history, since_us, is_available) in [
+            ("-++", 0, true),
+            ("++?+?", 0, true),
+            ("+?+?+?+", 0, false),
+            ("++-+", 0, false),
+            ("+++", 2, false),
+        ] {
+            let requests = (0..).zip(history.chars()).map(|(sent_us, state)| {
+                (state != '?').then(|| ProbeRequest {
+                    probe: 0,
+                    sent_us,
+                    latency_us: 1,
+                    error: (state == '-').then(|| "refused".to_owned()),
+                })
+            });
+            let problem = probe.problem(&Vec::from_iter(requests), since_us);
+            assert_eq!(problem.is_none(), is_available, "{history}");
+        }
     }
 
     #[test]
