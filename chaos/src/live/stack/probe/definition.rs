@@ -70,7 +70,7 @@ impl FromStr for Probe {
 }
 
 impl Probe {
-    /// If a word of the command line is a probe with a literal header, returns it with a variable in place of the value.
+    /// If a word of the command line is a probe with a literal header or body, returns it with a variable in place of the value.
     /// A shell expands `${NAME}` in double quotes, so the value may be a credential even if the user has not typed it.
     pub(crate) fn redact_argument(word: &str) -> Option<String> {
         let text = word.strip_prefix("--probe=").unwrap_or(word);
@@ -82,6 +82,10 @@ impl Probe {
                 *value = format!("${{{}}}", name.to_ascii_uppercase().replace('-', "_"));
                 has_changed = true;
             }
+        }
+        if let Some(body) = keys.body.as_mut().filter(|body| !body.contains("${")) {
+            *body = "${BODY}".to_owned();
+            has_changed = true;
         }
         has_changed.then(|| format!("{flag}{}", serde_json::to_string(&keys).unwrap_or_default()))
     }
@@ -156,7 +160,7 @@ impl HttpProbe {
             .to_ascii_uppercase();
         Ok(Self {
             method: Method::from_str(&method).context("`method` is invalid")?,
-            body: keys.body.unwrap_or_default(),
+            body: expand(&keys.body.unwrap_or_default(), variable)?,
             uri,
             host,
             port,
@@ -170,9 +174,7 @@ impl HttpProbe {
 fn expand(text: &str, variable: &dyn Fn(&str) -> Option<String>) -> anyhow::Result<String> {
     let (mut expanded, mut rest) = (String::new(), text);
     while let Some((before, after)) = rest.split_once("${") {
-        let (name, after) = after
-            .split_once('}')
-            .context("a variable in a header has no closing brace")?;
+        let (name, after) = after.split_once('}').context("a variable has no closing brace")?;
         let value = variable(name).with_context(|| format!("the environment variable {name} is not set"))?;
         expanded.extend([before, value.as_str()]);
         rest = after;
@@ -245,6 +247,18 @@ mod tests {
         for word in ["--probe", "http://localhost/", redacted.as_str()] {
             assert_eq!(Probe::redact_argument(word), None);
         }
+    }
+
+    #[test]
+    fn body_takes_variables_and_a_literal_one_is_not_in_the_command_that_repeats_a_run() {
+        let text = "{url: 'http://localhost/', method: POST, body: 'password=${TOKEN}'}";
+        assert_eq!(http(text).body, "password=hunter2");
+        assert_eq!(Probe::redact_argument(text), None);
+        let redacted = Probe::redact_argument(&text.replace("${TOKEN}", "hunter2")).expect("a literal body");
+        assert!(
+            redacted.contains("${BODY}") && !redacted.contains("hunter2"),
+            "{redacted}"
+        );
     }
 
     #[test]
