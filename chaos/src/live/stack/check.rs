@@ -5,6 +5,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use bulkhead_client::environment::CREDENTIAL_VARIABLE;
 use bulkhead_proto::text::printable_lines;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{AccessFlags, Pid, access};
@@ -56,6 +57,8 @@ pub(super) async fn execute(
         .arg("-c")
         .arg(format!("exec 2>&1; {command}"))
         .envs(environment.iter().cloned());
+    // The CLI would prefer this credential, which may be for another cluster, to the context under test.
+    shell.env_remove(CREDENTIAL_VARIABLE);
     shell.stdin(Stdio::null()).stdout(Stdio::piped()).process_group(0);
     let mut child = shell.spawn().context("could not start sh")?;
     let group = child
@@ -116,6 +119,15 @@ mod tests {
             (&*result.status, &*result.output),
             ("exit status: 4", "lost\nrows")
         );
+    }
+
+    #[tokio::test]
+    async fn command_does_not_get_the_credential_of_another_cluster() {
+        let environment = [(CREDENTIAL_VARIABLE, "production".to_owned())];
+        let result = execute("echo $BULKHEAD_CREDENTIAL", &environment)
+            .await
+            .expect("sh runs");
+        assert_eq!(result.output, "");
     }
 
     #[tokio::test]
