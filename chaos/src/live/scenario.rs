@@ -5,6 +5,7 @@ mod validate;
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -19,7 +20,6 @@ use super::fault::{FaultSettings, FaultTarget, LiveFault, ScheduledFault};
 use validate::{validate, validate_workload};
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
-const MAX_SCHEDULED_FAULTS: usize = 100_000;
 
 /// Deserializes a string and parses it with `value`. On failure, `expected` describes the valid form.
 fn parse_string<'de, D: Deserializer<'de>, T>(
@@ -431,13 +431,17 @@ impl ChaosScenario {
     pub(crate) fn read(path: &Path, workload: Workload) -> anyhow::Result<Self> {
         let shown = path.display();
         let unreadable = || format!("could not read {shown}");
-        let length = std::fs::metadata(path).with_context(unreadable)?.len();
+        // A pipe or a device has no size to check first.
+        let mut bytes = Vec::new();
+        let file = std::fs::File::open(path).with_context(unreadable)?;
+        file.take(MAX_FILE_BYTES + 1)
+            .read_to_end(&mut bytes)
+            .with_context(unreadable)?;
         anyhow::ensure!(
-            length <= MAX_FILE_BYTES,
-            "{shown} is larger than {} bytes",
-            MAX_FILE_BYTES
+            bytes.len() as u64 <= MAX_FILE_BYTES,
+            "{shown} is larger than {MAX_FILE_BYTES} bytes"
         );
-        let text = std::fs::read_to_string(path).with_context(unreadable)?;
+        let text = String::from_utf8(bytes).with_context(unreadable)?;
         let scenario = Self::parse_for(workload, &text, path)?;
         let missing = |service: &ScenarioService| match &service.image {
             ServiceImageSource::Archive(image) | ServiceImageSource::Binary(image) if !image.exists() => {
@@ -505,7 +509,6 @@ fn build_schedule(file: &ChaosScenario) -> Vec<ScheduledFault> {
         }
     }
     all.sort_by_key(|scheduled| scheduled.at);
-    all.truncate(MAX_SCHEDULED_FAULTS);
     all
 }
 
@@ -699,6 +702,17 @@ faults:
         ] {
             assert!(text.contains(part), "{part} is not in {text}");
         }
+    }
+
+    #[test]
+    fn scenario_with_too_many_faults_or_an_endless_file_is_rejected() {
+        let entry = "{every: 1s, fault: rotate-root}";
+        parse(&format!("{{name: x, length: 24h, faults: [{entry}]}}")).expect("86,400 faults are allowed");
+        let error =
+            parse(&format!("{{name: x, length: 24h, faults: [{entry}, {entry}]}}")).expect_err("too many");
+        assert!(error.to_string().contains("occurrences"), "{error}");
+        let error = ChaosScenario::read(Path::new("/dev/zero"), Workload::Stack).expect_err("too large");
+        assert!(error.to_string().contains("is larger than"), "{error}");
     }
 
     #[test]

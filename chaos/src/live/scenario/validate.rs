@@ -5,15 +5,14 @@ use std::time::Duration;
 
 use bulkhead_proto::wire::FaultKind;
 
-use super::{
-    ChaosScenario, MAX_SCHEDULED_FAULTS, ScenarioDuration, ScenarioFaultEntry, ScenarioService, Workload,
-};
+use super::{ChaosScenario, ScenarioFaultEntry, ScenarioService, Workload};
 use crate::live::fault::{FaultAction, FaultScope, FaultTarget, TARGETS};
 
 const MAX_LENGTH: Duration = Duration::from_secs(24 * 60 * 60);
 /// The longest round trip between nodes.
 const MAX_LATENCY: Duration = Duration::from_secs(10);
 const MAX_FAULT_ENTRIES: usize = 1_000;
+const MAX_OCCURRENCES: u128 = 100_000;
 const MAX_SERVICES: usize = 32;
 const MAX_REPLICAS: u32 = 1_000;
 const MANAGER_RANGE: std::ops::RangeInclusive<u8> = 1..=9;
@@ -40,6 +39,14 @@ pub(super) fn validate(file: &ChaosScenario) -> Vec<String> {
     }
     if file.faults.len() > MAX_FAULT_ENTRIES {
         all.push(format!("faults: at most {}", MAX_FAULT_ENTRIES));
+    }
+    let occurrences = |entry: &ScenarioFaultEntry| {
+        entry
+            .every
+            .map_or(1, |every| length.as_nanos() / every.0.as_nanos().max(1))
+    };
+    if file.faults.iter().map(occurrences).sum::<u128>() > MAX_OCCURRENCES {
+        all.push(format!("faults: at most {MAX_OCCURRENCES} occurrences in total"));
     }
     all.extend(validate_services(&file.services));
     for (number, entry) in (1..).zip(&file.faults) {
@@ -171,13 +178,6 @@ fn validate_fault(entry: &ScenarioFaultEntry, length: Duration) -> Vec<String> {
             wrong("must target a single manager: no cluster recovers from the loss of every store");
         }
         (Some(_), _) => {}
-    }
-    let occurrences = |every: ScenarioDuration| length.as_nanos() / every.0.as_nanos().max(1);
-    if entry
-        .every
-        .is_some_and(|every| occurrences(every) > MAX_SCHEDULED_FAULTS as u128)
-    {
-        wrong("occurs too often");
     }
     all.extend(validate_settings(entry));
     all
