@@ -13,7 +13,7 @@ use bulkhead_proto::Exit;
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use clap::{Parser, Subcommand};
 
-use crate::live::{FaultInjectionDeniedError, clean_up, default_journal_dir, load_balancer};
+use crate::live::{FaultInjectionDeniedError, clean_up, default_journal_dir, guard_journal, load_balancer};
 use crate::report::ChaosRunVerdict;
 
 /// The exit code that means that the test tool itself failed, and not the cluster under test.
@@ -48,6 +48,12 @@ enum ChaosCommand {
         #[arg(long, value_name = "PATH")]
         socket: PathBuf,
     },
+    /// Revert the faults in an undo log as soon as stdin closes. Each run starts this command.
+    #[command(hide = true)]
+    Guard {
+        /// Path of the undo log.
+        journal: PathBuf,
+    },
     /// Revert the faults that a killed run left behind, and remove its temporary cluster.
     Cleanup {
         /// Directory of the undo logs that record the injected faults.
@@ -63,6 +69,7 @@ pub fn main() -> ExitCode {
         ChaosCommand::LoadBalancer { socket } => runtime()
             .and_then(|runtime| runtime.block_on(load_balancer::serve(&socket)))
             .map(|()| ChaosRunVerdict::Pass),
+        ChaosCommand::Guard { journal } => guard_journal(&journal).map(|()| ChaosRunVerdict::Pass),
         ChaosCommand::Cleanup { state } => {
             clean_up(&state, &mut std::io::stdout()).map(|()| ChaosRunVerdict::Pass)
         }

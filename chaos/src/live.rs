@@ -38,7 +38,7 @@ pub(crate) use campaign::{FaultInjectionCampaign, FaultInjectionDeniedError};
 pub(crate) use cluster::ClusterKind;
 pub(crate) use fault::validate_targets;
 pub(crate) use hosting::NodeDeploymentKind;
-pub(crate) use journal::{clean_up, default_journal_dir};
+pub(crate) use journal::{clean_up, default_journal_dir, guard_journal};
 pub(crate) use plan::RandomFaultPlan;
 pub use scenario::ChaosScenario;
 pub(crate) use scenario::{ClusterSize, Percent, ScenarioDuration, TimeoutPreset, Workload};

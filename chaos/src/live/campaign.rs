@@ -101,7 +101,7 @@ impl FaultInjectionCampaign {
         let directory = self.report.display();
         fs::create_dir_all(&self.report)
             .with_context(|| format!("cannot create the report directory {directory}"))?;
-        let mut journal = FaultUndoJournal::begin(&self.state)?;
+        let mut journal = FaultUndoJournal::begin_guarded(&self.state)?;
         let run_dir = tempfile::Builder::new()
             .prefix(PREFIX)
             .tempdir_in(&self.parent_dir);

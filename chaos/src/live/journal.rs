@@ -1,11 +1,15 @@
-//! The journal records how to undo each fault before it is injected, so that `cleanup` can repair what a killed run left broken.
+//! The journal records how to undo each fault before it is injected, so that what a killed run left broken can be repaired.
+//!
+//! A guard process does that as soon as the run has died. `cleanup` does it if the guard was killed too.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::fs;
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
 
 use anyhow::Context as _;
 use bulkhead_harness::namespace::NetworkNamespace;
@@ -178,11 +182,31 @@ pub(super) struct FaultUndoJournal {
     path: PathBuf,
     file: fs::File,
     open: Vec<Option<UndoAction>>,
+    /// The process that runs [`guard_journal`]. Only this process can write to its stdin.
+    guard: Option<Child>,
 }
 
 impl FaultUndoJournal {
+    /// Creates an empty undo log in `directory`, and starts the process that reverts its changes if this one dies.
+    pub(super) fn begin_guarded(directory: &Path) -> anyhow::Result<Self> {
+        let mut journal = Self::begin(directory)?;
+        let mut command = Command::new(std::env::current_exe()?);
+        // In its own process group, it survives the signals of the terminal.
+        command.args(["guard", "--"]).arg(&journal.path).process_group(0);
+        command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .stderr(Stdio::null());
+        journal.guard = Some(
+            command
+                .spawn()
+                .context("could not start the guard of the undo log")?,
+        );
+        Ok(journal)
+    }
+
     /// Creates an empty undo log in `directory`.
-    pub(super) fn begin(directory: &Path) -> anyhow::Result<Self> {
+    fn begin(directory: &Path) -> anyhow::Result<Self> {
         let created = fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
@@ -204,6 +228,7 @@ impl FaultUndoJournal {
             path,
             file,
             open: Vec::new(),
+            guard: None,
         };
         journal.write(&UndoJournalEntry::Driver { pid, started })?;
         Ok(journal)
@@ -253,6 +278,9 @@ impl FaultUndoJournal {
         for number in (0..self.open.len()).rev() {
             first = first.and(self.undo(number));
         }
+        if let Some(guard) = &mut self.guard {
+            let _stopped = guard.kill().and_then(|()| guard.wait()); // otherwise it repeats the remaining entries
+        }
         first?;
         fs::remove_file(&self.path).with_context(|| format!("could not remove {}", self.path.display()))
     }
@@ -291,7 +319,9 @@ pub(crate) fn clean_up(directory: &Path, out: &mut impl io::Write) -> anyhow::Re
             continue;
         }
         let shown = path.display();
-        let text = fs::read_to_string(&path).with_context(|| format!("could not read {shown}"))?;
+        let Some((_lock, text)) = lock_and_read(&path)? else {
+            continue;
+        };
         let (driver, undos) = parse_journal(&text);
         if let Some((pid, started)) = driver
             && system::started(pid) == Some(started)
@@ -300,18 +330,7 @@ pub(crate) fn clean_up(directory: &Path, out: &mut impl io::Write) -> anyhow::Re
             writeln!(out, "{shown}: process {pid} {why}")?;
             continue;
         }
-        let mut all = true;
-        for undo in undos.iter().rev() {
-            match undo.perform() {
-                Ok(()) => writeln!(out, "reverted: {undo}")?,
-                Err(error) => {
-                    all = false;
-                    writeln!(out, "could not revert {undo}: {error:#}")?;
-                }
-            }
-        }
-        if all {
-            fs::remove_file(&path).with_context(|| format!("could not remove {shown}"))?;
+        if revert_and_remove(&path, &undos, out)? {
             cleaned += 1;
         } else {
             failed += 1;
@@ -323,6 +342,52 @@ pub(crate) fn clean_up(directory: &Path, out: &mut impl io::Write) -> anyhow::Re
         "{failed} journals still have entries: fix the errors above manually and run this command again"
     );
     Ok(())
+}
+
+/// Waits until stdin closes, which shows that the run has died, and reverts the changes in its undo log.
+///
+/// # Errors
+/// Fails if the undo log cannot be read, or if a change cannot be reverted. The log is then kept for `cleanup`.
+pub(crate) fn guard_journal(path: &Path) -> anyhow::Result<()> {
+    io::copy(&mut io::stdin(), &mut io::sink())?;
+    if let Some((_lock, text)) = lock_and_read(path)? {
+        let (_, undos) = parse_journal(&text);
+        let is_reverted = revert_and_remove(path, &undos, &mut io::sink())?;
+        anyhow::ensure!(is_reverted, "some changes could not be reverted");
+    }
+    Ok(())
+}
+
+/// Waits until no other process is reverting an undo log. Returns the locked file and its text, or `None` if it is gone.
+fn lock_and_read(path: &Path) -> anyhow::Result<Option<(fs::File, String)>> {
+    let read = fs::File::open(path).and_then(|file| {
+        file.lock()?;
+        Ok((file, fs::read_to_string(path)?))
+    });
+    match read {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        read => read
+            .map(Some)
+            .with_context(|| format!("could not read {}", path.display())),
+    }
+}
+
+/// Performs `undos`, newest first, and prints one line for each. If all succeed, removes their undo log and returns true.
+fn revert_and_remove(path: &Path, undos: &[UndoAction], out: &mut impl io::Write) -> anyhow::Result<bool> {
+    let mut is_reverted = true;
+    for undo in undos.iter().rev() {
+        match undo.perform() {
+            Ok(()) => writeln!(out, "reverted: {undo}")?,
+            Err(error) => {
+                is_reverted = false;
+                writeln!(out, "could not revert {undo}: {error:#}")?;
+            }
+        }
+    }
+    if is_reverted {
+        fs::remove_file(path).with_context(|| format!("could not remove {}", path.display()))?;
+    }
+    Ok(is_reverted)
 }
 
 /// Parses an undo log. Returns the PID and start time of the process that wrote it, and the entries that are

@@ -82,7 +82,7 @@ impl StackChaosTest {
     /// reverted or is recorded in the undo log.
     pub(crate) async fn run(&self) -> anyhow::Result<ChaosRunVerdict> {
         self.validate()?;
-        let mut journal = FaultUndoJournal::begin(&self.state)?;
+        let mut journal = FaultUndoJournal::begin_guarded(&self.state)?;
         let stop = StopFlag::default();
         let result = stop
             .handle_signals(Box::pin(self.test(&mut journal, &stop)))

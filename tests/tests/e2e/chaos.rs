@@ -106,7 +106,7 @@ fn minor_faults_cause_no_leader_election_and_no_task_restart() {
 }
 
 #[test]
-fn cleanup_reverts_changes_of_killed_fault_injector() {
+fn changes_of_killed_fault_injector_are_reverted_without_a_command() {
     if !has_root() {
         return;
     }
@@ -150,14 +150,9 @@ fn cleanup_reverts_changes_of_killed_fault_injector() {
             _ => Err(format!("{tasks:?}")),
         }
     });
+    assert_eq!(managers(), 3);
     driver.0.kill().expect("it runs");
     driver.0.wait().expect("it ended");
-    assert_eq!(managers(), 3, "the managers outlive their driver");
-    let cleaned = CommandOutput::run(&mut chaos(directory.path(), "cleanup"), b"").success();
-    assert!(
-        cleaned.contains("reverted") && cleaned.contains("1 journals done"),
-        "{cleaned}"
-    );
     eventually("nothing runs", || {
         let tasks = tasks
             .iter()
@@ -167,12 +162,13 @@ fn cleanup_reverts_changes_of_killed_fault_injector() {
             left => Err(format!("still running: {left:?}")),
         }
     });
+    // `cleanup` waits for the guard, and then finds nothing to do.
+    let cleaned = CommandOutput::run(&mut chaos(directory.path(), "cleanup"), b"").success();
+    assert!(cleaned.contains("0 journals done"), "{cleaned}");
     assert_eq!(
         bulkhead_harness::claims_of(directory.path()),
         Vec::<std::path::PathBuf>::new()
     );
-    let again = CommandOutput::run(&mut chaos(directory.path(), "cleanup"), b"").success();
-    assert!(again.contains("0 journals done"), "{again}");
 }
 
 #[test]

@@ -52,7 +52,7 @@ impl StackExploration {
     /// Fails if the stack cannot be tested, if it fails without faults, or if a signal interrupts the search.
     pub(crate) async fn run(self) -> anyhow::Result<ChaosRunVerdict> {
         self.test.validate()?;
-        let mut journal = FaultUndoJournal::begin(&self.test.state)?;
+        let mut journal = FaultUndoJournal::begin_guarded(&self.test.state)?;
         let stop = StopFlag::default();
         let verdict = stop
             .handle_signals(Box::pin(self.explore(&mut journal, &stop)))
