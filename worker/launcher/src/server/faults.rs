@@ -24,15 +24,21 @@ const MAX_FILLERS: usize = 64;
 #[derive(Debug, Default)]
 pub(crate) struct InjectedFaults {
     frozen: BTreeMap<TaskId, (Duration, CgroupFreezer)>,
-    /// The files that hold the free space of volumes.
-    fillers: Vec<VolumeFiller>,
+    fills: Vec<FillFault>,
+    /// The files that hold the free space of volumes, each with its volume. A file stays while any fault fills that volume.
+    fillers: Vec<(String, OwnedFd)>,
 }
 
+/// A fault that fills the volumes of a task.
 #[derive(Debug)]
-struct VolumeFiller {
-    volume: String,
-    until: Duration,
-    _file: OwnedFd,
+struct FillFault {
+    volumes: Vec<String>,
+    /// The volumes that are not full yet.
+    pending: Vec<String>,
+    requester: RequestReplyAddress,
+    duration: Duration,
+    /// The end of the fault. The duration starts once all volumes are full.
+    until: Option<Duration>,
 }
 
 impl InjectedFaults {
@@ -42,12 +48,43 @@ impl InjectedFaults {
 
     /// Stops filling a volume. A removed volume would otherwise keep its space on the node's disk.
     pub(super) fn release(&mut self, volume: &str) {
-        self.fillers.retain(|filler| filler.volume != volume);
+        self.fillers.retain(|(filled, _)| filled != volume);
     }
 
     pub(super) fn next_end(&self) -> Option<Duration> {
         let pauses = self.frozen.values().map(|(until, _)| *until);
-        pauses.chain(self.fillers.iter().map(|filler| filler.until)).min()
+        pauses
+            .chain(self.fills.iter().filter_map(|fill| fill.until))
+            .min()
+    }
+
+    /// Records the result of filling a volume. Returns the requests whose faults have now started, or have failed.
+    pub(super) fn finish_fill(
+        &mut self,
+        volume: &str,
+        is_full: bool,
+        now: Duration,
+    ) -> Vec<RequestReplyAddress> {
+        let mut requesters = Vec::new();
+        for fill in self
+            .fills
+            .iter_mut()
+            .filter(|fill| fill.pending.iter().any(|name| name == volume))
+        {
+            fill.pending.retain(|name| is_full && name != volume);
+            if fill.pending.is_empty() {
+                fill.until = Some(if is_full { now + fill.duration } else { now });
+                requesters.push(fill.requester);
+            }
+        }
+        requesters
+    }
+
+    fn end_fills(&mut self, time: Duration) {
+        self.fills
+            .retain(|fill| fill.until.is_none_or(|until| until > time));
+        self.fillers
+            .retain(|(volume, _)| self.fills.iter().any(|fill| fill.volumes.contains(volume)));
     }
 }
 
@@ -67,7 +104,7 @@ impl LauncherServer {
         if task.state != TaskState::Running {
             return Err(not_running(id));
         }
-        let until = clock::monotonic() + Duration::from_millis(duration_ms);
+        let duration = Duration::from_millis(duration_ms);
         let unsupported = |message: &str| LauncherError::new(LauncherErrorCode::Unsupported, message);
         tracing::warn!(task.id = %id, ?fault, duration_ms, "injecting a fault");
         match fault {
@@ -76,6 +113,7 @@ impl LauncherServer {
                 let freezer = freezer
                     .ok_or_else(|| unsupported("the node has no cgroup freezer that the launcher may use"))?;
                 let frozen = freezer.freeze();
+                let until = clock::monotonic() + duration;
                 let until = self
                     .faults
                     .frozen
@@ -106,37 +144,28 @@ impl LauncherServer {
                     let copy = file
                         .try_clone()
                         .step_as(LauncherErrorCode::Internal, "fill a volume")?;
-                    // The earlier files hold most of the space.
-                    for earlier in self
-                        .faults
-                        .fillers
-                        .iter_mut()
-                        .filter(|filler| filler.volume == *volume)
-                    {
-                        earlier.until = earlier.until.max(until);
-                    }
-                    self.faults.fillers.push(VolumeFiller {
-                        volume: volume.clone(),
-                        until,
-                        _file: file,
-                    });
-                    jobs.push((
-                        StorageJobTarget::Volume(volume.clone()),
-                        ImageLayerJob::Fill { bytes },
-                        copy,
-                    ));
+                    self.faults.fillers.push((volume.clone(), file));
+                    jobs.push((volume.clone(), ImageLayerJob::Fill { bytes }, copy));
                 }
-                let Some((target, job, file)) = jobs.pop() else {
+                if jobs.is_empty() {
                     return Err(unsupported(
                         "the task has no writable volume with a size, and any other would fill the node's disk; \
                          set `driver_opts: {size: 256m}` on a new volume",
                     ));
-                };
-                for (target, job, file) in jobs {
-                    self.submit_job(target, job, Some(file), None)?;
                 }
-                // The formatter works in order, so the last job replies.
-                return self.submit_job(target, job, Some(file), Some(requester));
+                let mut volumes = Vec::new();
+                for (volume, job, file) in jobs {
+                    self.submit_job(StorageJobTarget::Volume(volume.clone()), job, Some(file), None)?;
+                    volumes.push(volume);
+                }
+                self.faults.fills.push(FillFault {
+                    pending: volumes.clone(),
+                    volumes,
+                    requester,
+                    duration,
+                    until: None,
+                });
+                return Ok(None);
             }
         }
         Ok(Some(LauncherReply::Done))
@@ -145,7 +174,7 @@ impl LauncherServer {
     /// Ends the faults that last no longer than until `time`. A task stays frozen if a volume copy or the disk
     /// guard still needs that.
     pub(super) fn end_faults(&mut self, time: Duration) {
-        self.faults.fillers.retain(|filler| filler.until > time);
+        self.faults.end_fills(time);
         let alive = |id: &TaskId| self.tasks.get(id).filter(|task| task.is_alive());
         let ended = self
             .faults
@@ -159,5 +188,55 @@ impl LauncherServer {
                 tracing::error!(task.id = %id, %error, "could not resume a paused task");
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::child_daemon::ChildDaemonKind;
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const REQUESTER: RequestReplyAddress = RequestReplyAddress {
+        kind: ChildDaemonKind::Worker,
+        run: 1,
+        request: 1,
+    };
+
+    /// Returns a fault that lasts one second, and has begun to fill the volumes `a` and `b`.
+    fn filling() -> InjectedFaults {
+        let volumes = vec!["a".to_owned(), "b".to_owned()];
+        let file = || OwnedFd::from(std::fs::File::open("/dev/null").expect("it exists"));
+        InjectedFaults {
+            frozen: BTreeMap::new(),
+            fillers: volumes.iter().map(|name| (name.clone(), file())).collect(),
+            fills: vec![FillFault {
+                pending: volumes.clone(),
+                volumes,
+                requester: REQUESTER,
+                duration: SECOND,
+                until: None,
+            }],
+        }
+    }
+
+    #[test]
+    fn duration_of_a_fill_starts_when_all_volumes_are_full() {
+        let mut faults = filling();
+        assert!(faults.finish_fill("b", true, SECOND * 5).is_empty());
+        faults.end_fills(SECOND * 9);
+        assert_eq!(faults.finish_fill("a", true, SECOND * 9), [REQUESTER]);
+        assert_eq!((faults.fillers.len(), faults.next_end()), (2, Some(SECOND * 10)));
+        faults.end_fills(SECOND * 10);
+        assert!(faults.fillers.is_empty());
+    }
+
+    #[test]
+    fn fill_fails_with_any_of_its_volumes() {
+        let mut faults = filling();
+        assert_eq!(faults.finish_fill("a", false, SECOND), [REQUESTER]);
+        assert!(faults.finish_fill("b", true, SECOND).is_empty());
+        faults.end_fills(SECOND);
+        assert!(faults.fillers.is_empty());
     }
 }

@@ -234,7 +234,8 @@ impl LauncherServer {
             StorageJobTarget::Volume(name) if matches!(job_request.job, ImageLayerJob::Format { .. }) => {
                 return self.finish_format(name, outcome);
             }
-            StorageJobTarget::Volume(_) if matches!(job_request.job, ImageLayerJob::Fill { .. }) => {
+            StorageJobTarget::Volume(name) if matches!(job_request.job, ImageLayerJob::Fill { .. }) => {
+                job_request.requesters = self.faults.finish_fill(name, outcome.is_ok(), clock::monotonic());
                 outcome.map(|_| LauncherReply::Done)
             }
             // The worker logs a failed measurement.
