@@ -109,6 +109,7 @@ mod tests {
                 duration_ms,
                 delay_ms,
                 replicas: 0,
+                run_id: 1,
             };
             assert_eq!(fault.validate().is_ok(), is_valid, "{fault:?}");
         }

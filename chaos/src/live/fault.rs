@@ -402,6 +402,7 @@ impl FaultSettings {
             duration_ms: whole_millis(lasts),
             delay_ms: self.delay.map_or(0, |delay| whole_millis(delay.0)),
             replicas: self.replicas.unwrap_or_default(),
+            ..ServiceFault::default()
         }
     }
 }

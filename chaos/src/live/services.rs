@@ -1,6 +1,8 @@
 //! Injects faults into the services of a stack. They need only the cluster's API, so they work on every kind of cluster.
 //! The workers end them, so they need no entry in the undo log. No fault is injected twice, even if a response is lost.
 
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use bulkhead_harness::client::{Control, new_id};
@@ -26,6 +28,9 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The shortest duration that the cluster accepts. The end of a scenario can leave less of a fault.
 const MIN_DURATION_MS: u64 = 100;
+
+/// Distinguishes the faults of this process from those of concurrent runs, even if they have the same seed.
+static RUN_ID: LazyLock<u64> = LazyLock::new(|| RandomState::new().hash_one(std::process::id()));
 
 /// The workers that must confirm a fault.
 #[derive(Clone, Copy, Debug)]
@@ -63,6 +68,7 @@ pub(super) async fn inject(
     mut fault: ServiceFault,
     required: RequiredWorkers,
 ) -> anyhow::Result<Duration> {
+    fault.run_id = *RUN_ID;
     if fault.kind().lasts() {
         fault.duration_ms = fault.duration_ms.max(MIN_DURATION_MS);
     }
@@ -83,7 +89,7 @@ pub(super) async fn inject(
     Ok(lasts)
 }
 
-/// Ends all faults of services early, if the cluster can be reached.
+/// Ends this run's faults of services early, if the cluster can be reached.
 pub(super) async fn end_all(managers: Vec<Control>) {
     let fault = ServiceFault {
         kind: FaultKind::EndAll.into(),

@@ -212,7 +212,7 @@ fn seed_requests() -> Vec<Value> {
         json!({ "CopyVolume": { "volume": "v", "bytes": 0, "must_exist": true, "copy": copy, "pause_timeout_ms": 1 } }),
         json!({ "RemoveLayer": { "diff_id": layer } }),
         json!({ "Signal": { "task": "t", "signal": "Kill" } }),
-        json!({ "InjectFault": { "task": "t", "fault": "Pause", "duration_ms": 1 } }),
+        json!({ "InjectFault": { "task": "t", "fault": "Pause", "duration_ms": 1, "run_id": 1 } }),
         json!({ "AppendLog": { "task": "t", "text": "a\n" } }),
         json!({ "List": { "after": "t" } }),
     ];

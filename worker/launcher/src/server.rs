@@ -351,9 +351,11 @@ impl LauncherServer {
                 task,
                 fault,
                 duration_ms,
-            } => self.inject_fault(requester, &task, fault, duration_ms),
-            Request::EndFaults => {
-                self.end_faults(Duration::MAX);
+                run_id,
+            } => self.inject_fault(requester, &task, fault, duration_ms, run_id),
+            Request::EndFaults { run_id } => {
+                self.faults.expire_run(run_id);
+                self.end_faults(clock::monotonic());
                 Ok(Some(LauncherReply::Done))
             }
             Request::ConnectWorkerAndProxy => {
@@ -510,7 +512,7 @@ mod tests {
             (Request::MeasureTasks { after: None }, false),
             (Request::Probe, false),
             (Request::EndProxy, false),
-            (Request::EndFaults, false),
+            (Request::EndFaults { run_id: 1 }, false),
             (Request::ShutdownReported, false),
         ] {
             assert_eq!(

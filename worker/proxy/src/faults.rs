@@ -37,6 +37,7 @@ enum TrafficEffect {
 
 #[derive(Debug)]
 struct TrafficFault {
+    run_id: u64,
     source: String,
     destination: String,
     effect: TrafficEffect,
@@ -77,8 +78,8 @@ impl TrafficFaults {
             FaultKind::Cut => TrafficEffect::Cut(until),
             FaultKind::Reset => TrafficEffect::Reset,
             FaultKind::EndAll => {
-                faults.clear();
-                self.is_any_set.store(false, Ordering::Relaxed);
+                faults.retain(|other| other.run_id != fault.run_id);
+                self.is_any_set.store(!faults.is_empty(), Ordering::Relaxed);
                 return Ok(());
             }
             FaultKind::Kill | FaultKind::Pause | FaultKind::FillVolumes | FaultKind::Unspecified => {
@@ -92,6 +93,7 @@ impl TrafficFaults {
         let (source, destination) = (fault.service.clone(), fault.destination.clone());
         tracing::warn!(?source, ?destination, kind = ?fault.kind(), duration_ms = fault.duration_ms, "injecting a fault");
         faults.push(TrafficFault {
+            run_id: fault.run_id,
             source,
             destination,
             effect,

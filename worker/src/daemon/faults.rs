@@ -73,8 +73,9 @@ pub(super) async fn inject(
             return send_to_proxy(member, order, needs_proxy).await;
         }
         FaultKind::EndAll | FaultKind::Unspecified => {
-            lock(&member.traffic_faults.0).clear();
-            let ended = member.node.runtime.execute(Request::EndFaults).await;
+            let run_id = fault.run_id;
+            lock(&member.traffic_faults.0).retain(|(_, other)| other.run_id != run_id);
+            let ended = member.node.runtime.execute(Request::EndFaults { run_id }).await;
             ended.map_err(|error| error.to_string())?;
             let mut report = send_to_proxy(member, order, needs_proxy).await?;
             report.is_applied = true; // also on a node without a proxy
@@ -95,6 +96,7 @@ pub(super) async fn inject(
                 task,
                 fault: lasting,
                 duration_ms: fault.duration_ms,
+                run_id: fault.run_id,
             },
             None => Request::Signal {
                 task,

@@ -117,7 +117,7 @@ impl SimTaskLauncher {
             | Request::DeniedTraffic { .. }
             | Request::Logs { .. }
             | Request::InjectFault { .. }
-            | Request::EndFaults
+            | Request::EndFaults { .. }
             | Request::MeasureTasks { .. }
             | Request::MeasureVolume { .. }
             | Request::Inspect { .. } => {

@@ -149,9 +149,14 @@ pub enum Request {
         fault: TaskFault,
         /// The duration, at most [`MAX_FAULT_DURATION_MS`].
         duration_ms: u64,
+        /// The test run to which the fault belongs.
+        run_id: u64,
     },
-    /// Ends all injected faults. Reply: [`LauncherReply::Done`].
-    EndFaults,
+    /// Ends the injected faults of one test run. Reply: [`LauncherReply::Done`].
+    EndFaults {
+        /// The id of that run.
+        run_id: u64,
+    },
     /// Creates unconnected sockets in the task's network namespace, for connecting to 127.0.0.1. Reply:
     /// [`LauncherReply::Sockets`] with `count` descriptors.
     Sockets {

@@ -23,7 +23,8 @@ const MAX_FILLERS: usize = 64;
 /// The faults in effect, each with the time of its end.
 #[derive(Debug, Default)]
 pub(crate) struct InjectedFaults {
-    frozen: BTreeMap<TaskId, (Duration, CgroupFreezer)>,
+    /// The paused tasks, each with the end of the pause for every run id.
+    frozen: BTreeMap<TaskId, (BTreeMap<u64, Duration>, CgroupFreezer)>,
     fills: Vec<FillFault>,
     /// The files that hold the free space of volumes, each with its volume. A file stays while any fault fills that volume.
     fillers: Vec<(String, OwnedFd)>,
@@ -32,6 +33,7 @@ pub(crate) struct InjectedFaults {
 /// A fault that fills the volumes of a task.
 #[derive(Debug)]
 struct FillFault {
+    run_id: u64,
     volumes: Vec<String>,
     /// The volumes that are not full yet.
     pending: Vec<String>,
@@ -52,7 +54,7 @@ impl InjectedFaults {
     }
 
     pub(super) fn next_end(&self) -> Option<Duration> {
-        let pauses = self.frozen.values().map(|(until, _)| *until);
+        let pauses = self.frozen.values().flat_map(|(ends, _)| ends.values().copied());
         pauses
             .chain(self.fills.iter().filter_map(|fill| fill.until))
             .min()
@@ -80,6 +82,17 @@ impl InjectedFaults {
         requesters
     }
 
+    /// Lets the faults of one run expire now. A fill in progress expires as soon as it has finished.
+    pub(super) fn expire_run(&mut self, run_id: u64) {
+        for (ends, _) in self.frozen.values_mut() {
+            ends.remove(&run_id);
+        }
+        for fill in self.fills.iter_mut().filter(|fill| fill.run_id == run_id) {
+            fill.duration = Duration::ZERO;
+            fill.until = fill.until.and(Some(Duration::ZERO));
+        }
+    }
+
     fn end_fills(&mut self, time: Duration) {
         self.fills
             .retain(|fill| fill.until.is_none_or(|until| until > time));
@@ -96,6 +109,7 @@ impl LauncherServer {
         id: &TaskId,
         fault: TaskFault,
         duration_ms: u64,
+        run_id: u64,
     ) -> HandlerResult {
         if duration_ms > MAX_FAULT_DURATION_MS {
             return Err(LauncherError::invalid("a fault may last at most 10 minutes"));
@@ -113,14 +127,14 @@ impl LauncherServer {
                 let freezer = freezer
                     .ok_or_else(|| unsupported("the node has no cgroup freezer that the launcher may use"))?;
                 let frozen = freezer.freeze();
-                let until = clock::monotonic() + duration;
-                let until = self
+                // Record the task even after an error, so that it is thawed.
+                let (ends, _) = self
                     .faults
                     .frozen
-                    .get(id)
-                    .map_or(until, |(earlier, _)| until.max(*earlier));
-                // Record the task even after an error, so that it is thawed.
-                self.faults.frozen.insert(id.clone(), (until, freezer));
+                    .entry(id.clone())
+                    .or_insert((BTreeMap::new(), freezer));
+                let until = ends.entry(run_id).or_default();
+                *until = (clock::monotonic() + duration).max(*until);
                 frozen.step_as(LauncherErrorCode::Internal, "pause the task")?;
             }
             TaskFault::FillVolumes => {
@@ -159,6 +173,7 @@ impl LauncherServer {
                     volumes.push(volume);
                 }
                 self.faults.fills.push(FillFault {
+                    run_id,
                     pending: volumes.clone(),
                     volumes,
                     requester,
@@ -176,10 +191,10 @@ impl LauncherServer {
     pub(super) fn end_faults(&mut self, time: Duration) {
         self.faults.end_fills(time);
         let alive = |id: &TaskId| self.tasks.get(id).filter(|task| task.is_alive());
-        let ended = self
-            .faults
-            .frozen
-            .extract_if(.., |id, (until, _)| *until <= time || alive(id).is_none());
+        let ended = self.faults.frozen.extract_if(.., |id, (ends, _)| {
+            ends.retain(|_, until| *until > time);
+            ends.is_empty() || alive(id).is_none()
+        });
         for (id, (_, freezer)) in ended {
             if !alive(&id).is_some_and(|task| self.disk.holds(&task.record))
                 && !self.pauses.iter().any(|pause| pause.has_frozen(&id))
@@ -211,6 +226,7 @@ mod tests {
             frozen: BTreeMap::new(),
             fillers: volumes.iter().map(|name| (name.clone(), file())).collect(),
             fills: vec![FillFault {
+                run_id: 1,
                 pending: volumes.clone(),
                 volumes,
                 requester: REQUESTER,
@@ -229,6 +245,19 @@ mod tests {
         assert_eq!((faults.fillers.len(), faults.next_end()), (2, Some(SECOND * 10)));
         faults.end_fills(SECOND * 10);
         assert!(faults.fillers.is_empty());
+    }
+
+    #[test]
+    fn run_ends_only_its_own_fill() {
+        let mut faults = filling();
+        for volume in ["a", "b"] {
+            faults.finish_fill(volume, true, SECOND);
+        }
+        for (run_id, remaining) in [(2, 2), (1, 0)] {
+            faults.expire_run(run_id);
+            faults.end_fills(SECOND);
+            assert_eq!(faults.fillers.len(), remaining);
+        }
     }
 
     #[test]

@@ -99,6 +99,19 @@ async fn failure_of_the_server_reaches_the_client_only_after_a_cut() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn run_does_not_end_the_fault_of_another_run() {
+    let faults = TrafficFaults::default();
+    inject(&faults, FaultKind::Cut);
+    let end = ServiceFault {
+        kind: FaultKind::EndAll.into(),
+        run_id: 2,
+        ..Default::default()
+    };
+    assert_eq!(faults.inject(&end).error, "");
+    assert!(faults.effect(&edge()).is_some());
+}
+
+#[tokio::test(start_paused = true)]
 async fn cut_can_be_ended_early() {
     let faults = Arc::<TrafficFaults>::default();
     let (mut client, mut server) = connection(&faults).await;

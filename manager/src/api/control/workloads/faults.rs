@@ -143,7 +143,7 @@ fn describe(fault: &ServiceFault) -> String {
         ),
         FaultKind::Reset => format!("reset the connections to {to} for {duration_ms} ms"),
         FaultKind::Cut => format!("cut the traffic to {to} for {duration_ms} ms"),
-        FaultKind::EndAll | FaultKind::Unspecified => "end all faults".to_owned(),
+        FaultKind::EndAll | FaultKind::Unspecified => "end all faults of a run".to_owned(),
     }
 }
 
