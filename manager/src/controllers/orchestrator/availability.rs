@@ -11,7 +11,7 @@
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::limits;
 use bulkhead_proto::mutants::{Bug, is_injected};
-use bulkhead_proto::wire::{Availability, DesiredState, Node, Task, TaskState, UpdatePolicy};
+use bulkhead_proto::wire::{Availability, DesiredState, Node, NodeStatus, Task, TaskState, UpdatePolicy};
 use bulkhead_raft::state::State;
 
 use super::update;
@@ -159,10 +159,16 @@ pub(super) fn is_available(state: &State, task: &Task) -> bool {
 
 /// Returns the node of a task that is meant to run, if that node accepts no new task because it is silent, paused or
 /// drained. The task of a global service cannot be replaced there.
-pub(crate) fn closed_node<'a>(state: &'a State, task: &Task) -> Option<&'a Node> {
+pub(super) fn closed_node<'a>(state: &'a State, task: &Task) -> Option<&'a Node> {
     let node = state.by_id::<Node>(&task.node_id)?;
     let is_closed = node.is_silent() || node.availability() != Availability::Active;
     (is_closed && task.is_live() && task.desired() == DesiredState::Running).then_some(node)
+}
+
+/// Returns the node of a global service's task if an update cannot finish there for now. Either the task `is_outdated`
+/// and cannot be replaced, or its node has gone down and cannot report that it has started.
+pub(crate) fn postponing_node<'a>(state: &'a State, task: &Task, is_outdated: bool) -> Option<&'a Node> {
+    closed_node(state, task).filter(|node| is_outdated || node.status() == NodeStatus::Down)
 }
 
 /// Returns the task's node, unless it has none or the node is suspect or down.

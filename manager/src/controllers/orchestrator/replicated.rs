@@ -14,7 +14,7 @@ use bulkhead_proto::wire::{self, DesiredState, NodeStatus, UpdateState};
 use bulkhead_raft::state::State;
 
 use super::ReplicaSlotsToReconcile;
-use super::availability::{StopRule, closed_node};
+use super::availability::{StopRule, closed_node, postponing_node};
 use super::cron::DueCronRuns;
 use super::desired_slots::{DesiredReplicaSlots, next_dependency_check};
 use super::enforcer::PlacementRules;
@@ -293,11 +293,10 @@ impl<'a> ReconcilePass<'a> {
         update
     }
 
-    /// Returns the node of a global service's slot, if the slot has an older task that cannot be replaced there for now.
+    /// Returns the node of a global service's slot, if the update cannot finish there for now.
     fn postponing_node(&self, tasks: &[&wire::Task]) -> Option<&'a wire::Node> {
-        let latest = tasks.last()?;
-        let is_older = self.spec.global && latest.spec_version != self.latest_version;
-        is_older.then(|| closed_node(self.state, latest))?
+        let latest = tasks.last().filter(|_| self.spec.global)?;
+        postponing_node(self.state, latest, latest.spec_version != self.latest_version)
     }
 
     /// Replaces the tasks of a global service that a finished update has postponed, once their nodes accept tasks. A

@@ -391,6 +391,28 @@ fn update_of_a_global_service_keeps_the_task_of_an_unavailable_node_and_replaces
 }
 
 #[test]
+fn update_of_a_global_service_continues_if_a_node_goes_down_before_its_new_task_runs() {
+    let spec = ServiceSpec {
+        global: true,
+        ..TestCluster::spec(2, "good")
+    };
+    let mut cluster = started(2, &spec);
+    cluster.revise(with_user(&spec, "better"));
+    let starting = (0..10).find_map(|_| {
+        cluster.run(1);
+        let mut tasks = cluster.tasks().into_iter();
+        tasks.find(|task| task.spec_version == 2 && task.is_starting())
+    });
+    let node = starting.expect("a new task starts").node_id[0];
+    cluster.disconnect_node(node);
+    cluster.run(30);
+    assert_eq!(update_state(&cluster), Some(UpdateState::Completed));
+    cluster.reconnect_node(node);
+    cluster.run(10);
+    assert_eq!(cluster.running(), [(1, 2), (2, 2)]);
+}
+
+#[test]
 fn update_of_a_global_service_does_not_shorten_the_delay_of_a_drain() {
     let spec = ServiceSpec {
         global: true,
