@@ -231,6 +231,8 @@ codes! {
     UpdatePaused = "BH-E0101", Paused, "update paused";
     /// An update failed, and the service reverted to its previous spec.
     RolledBack = "BH-E0108", RolledBack, "update rolled back";
+    /// A global service runs its current spec everywhere except on nodes that are down or paused.
+    UpdateIncomplete = "BH-E0109", NotConverged, "update incomplete";
     /// No node meets the task's requirements, and waiting will not change that.
     Unplaceable = "BH-E0102", Unplaceable, "cannot be placed";
     /// The user interrupted the command while it was waiting.

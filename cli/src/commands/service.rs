@@ -603,7 +603,7 @@ impl PrintableObject for Service {
             done => format!("{}/{}, {done} done", list_item.running, list_item.desired),
         };
         let update = match list_item.next_run {
-            0 => update_state(self).into(),
+            0 => update_state(self, list_item).into(),
             at => format!("runs {}", text::relative_time(at, text::now_ms())),
         };
         let id = app.id_cell(&text::id(&self.id));
@@ -634,7 +634,7 @@ impl PrintableObject for Service {
             done: list_item.done,
             urls: list_item.urls.clone(),
             labels: text::labels(&spec.labels),
-            update: update_state(self),
+            update: update_state(self, list_item),
             update_message: update.message,
             update_since: text::time(update.since),
             version: meta.version,
@@ -649,7 +649,7 @@ impl PrintableObject for Service {
     }
 }
 
-fn update_state(service: &Service) -> &'static str {
+fn update_state(service: &Service, list_item: &ListItem) -> &'static str {
     match service
         .update
         .as_ref()
@@ -659,6 +659,7 @@ fn update_state(service: &Service) -> &'static str {
         UpdateState::Unspecified => "-",
         UpdateState::Updating => "updating",
         UpdateState::Paused => "paused",
+        UpdateState::Completed | UpdateState::RolledBack if list_item.outdated > 0 => "incomplete",
         UpdateState::Completed => "completed",
         UpdateState::RolledBack => "rolled back",
     }

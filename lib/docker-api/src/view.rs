@@ -240,12 +240,26 @@ pub fn service(item: &ListItem, addresses: &impl WorkloadAddresses) -> SwarmServ
             desired_tasks: item.desired,
             completed_tasks: 0,
         },
-        update_status: service.update.as_ref().and_then(update_status),
+        update_status: service
+            .update
+            .as_ref()
+            .and_then(|update| update_status(update, item.outdated)),
     }
 }
 
-fn update_status(update: &wire::UpdateStatus) -> Option<UpdateStatus> {
-    let state = match update.state() {
+/// Converts the status of an update, which has left `outdated` tasks of a global service running. Docker has no state for
+/// that. Its CLI fails at once for a paused update, and would wait without a limit for one in progress.
+fn update_status(update: &wire::UpdateStatus, outdated: u32) -> Option<UpdateStatus> {
+    let has_ended = [UpdateState::Completed, UpdateState::RolledBack].contains(&update.state());
+    let (state, message) = if has_ended && outdated > 0 {
+        let message = format!(
+            "{outdated} of the service's nodes still run an older spec; the update continues on each when it accepts tasks again"
+        );
+        (UpdateState::Paused, message)
+    } else {
+        (update.state(), update.message.clone())
+    };
+    let state = match state {
         UpdateState::Unspecified => return None,
         UpdateState::Updating if update.is_rollback => "rollback_started",
         UpdateState::Updating => "updating",
@@ -257,7 +271,7 @@ fn update_status(update: &wire::UpdateStatus) -> Option<UpdateStatus> {
     Some(UpdateStatus {
         state,
         started_at: time(update.since),
-        message: update.message.clone(),
+        message,
     })
 }
 
@@ -483,6 +497,24 @@ mod tests {
     use bulkhead_proto::wire::NodeStatus::{Down, Ready, Unknown};
 
     use super::*;
+
+    #[test]
+    fn update_that_has_left_old_tasks_running_is_not_completed() {
+        for (state, outdated, expected) in [
+            (UpdateState::Completed, 0, "completed"),
+            (UpdateState::Completed, 1, "paused"),
+            (UpdateState::Updating, 1, "updating"),
+        ] {
+            let update = wire::UpdateStatus {
+                state: state.into(),
+                ..Default::default()
+            };
+            assert_eq!(
+                update_status(&update, outdated).map(|status| status.state),
+                Some(expected)
+            );
+        }
+    }
 
     #[test]
     fn node_status_follows_the_view_of_its_machine() {

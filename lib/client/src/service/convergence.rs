@@ -66,6 +66,8 @@ struct Evaluation<'a> {
 enum ConvergenceState<'a> {
     /// All replicas are running and have stayed up.
     Converged,
+    /// All replicas have converged, except those of a global service on nodes that are down or paused.
+    Postponed,
     /// Some replicas are not ready yet. If one has not been scheduled, `pending` identifies it.
     Waiting { pending: Option<u64> },
     /// The update was paused for this reason.
@@ -101,6 +103,8 @@ struct ServiceWatcher {
     pending_since: Option<(u64, Instant)>,
     /// When the client last asked a manager why a replica is not scheduled.
     explained_at: Option<Instant>,
+    /// The error for the nodes that the service's wait has ended without.
+    incomplete: Option<ClientError>,
 }
 
 /// Evaluates a service's summary. Durations use the client's own clock, because the nodes' clocks may differ from
@@ -161,8 +165,10 @@ fn evaluate<'a>(summary: &'a ServiceProgress, seen: &mut ServiceWatcher, now: In
             Some(failing) => ConvergenceState::Failing(failing),
             // The global service's nodes have not been counted yet, or there are none.
             None if spec.global && spec.replicas == 0 => ConvergenceState::Waiting { pending: Some(0) },
-            None if summary.settled == spec.replicas && is_stable && !summary.has_surplus => {
-                ConvergenceState::Converged
+            None if !is_stable || summary.has_surplus => ConvergenceState::Waiting { pending },
+            None if summary.settled == spec.replicas => ConvergenceState::Converged,
+            None if summary.settled.saturating_add(summary.postponed) == spec.replicas => {
+                ConvergenceState::Postponed
             }
             None => ConvergenceState::Waiting { pending },
         },
@@ -210,7 +216,8 @@ fn describe(replica: &ReplicaProgress, spec: &ServiceSpec, is_monitored: bool) -
 ///
 /// # Errors
 /// [`Code::NotConverged`] after `patience`. Fails earlier if a service cannot converge without intervention, with
-/// [`Code::CrashLoop`], [`Code::Unplaceable`], [`Code::UpdatePaused`] or [`Code::RolledBack`].
+/// [`Code::CrashLoop`], [`Code::Unplaceable`], [`Code::UpdatePaused`] or [`Code::RolledBack`]. Fails with
+/// [`Code::UpdateIncomplete`] once nothing is left to wait for but nodes that are down or paused.
 pub async fn wait(
     connection: &mut ApiConnection,
     targets: &[WaitTarget],
@@ -227,9 +234,10 @@ pub async fn wait(
             .map(|target| (&target.name, watcher(target.change))),
     );
     let mut progressed_at = Instant::now();
+    let mut incomplete = Vec::new();
     while let Some(&(first, _)) = watched.first() {
         let deadline = patience.and_then(|patience| progressed_at.checked_add(patience));
-        let round = Box::pin(poll_all(&mut watched, connection, frontend));
+        let round = Box::pin(poll_all(&mut watched, &mut incomplete, connection, frontend));
         let has_progressed = match deadline {
             None => round.await?,
             Some(deadline) => timeout_at(deadline, round).await.map_err(|_| {
@@ -247,12 +255,18 @@ pub async fn wait(
             progressed_at = Instant::now();
         }
     }
-    Ok(())
+    let last = incomplete.pop();
+    for error in &incomplete {
+        frontend.warn(&format!("{}: {}", error.subject(), error.reason()));
+    }
+    last.map_or(Ok(()), Err)
 }
 
-/// Polls each service once, and removes those that have converged. Returns whether any has made progress.
+/// Polls each service once, and removes those that need no further wait. Adds an error to `incomplete` for each of them
+/// that has left out a node. Returns whether any service has made progress.
 async fn poll_all(
     watched: &mut Vec<(&String, ServiceWatcher)>,
+    incomplete: &mut Vec<ClientError>,
     connection: &mut ApiConnection,
     frontend: &mut dyn Frontend,
 ) -> Result<bool, ClientError> {
@@ -267,6 +281,7 @@ async fn poll_all(
             .poll(name, std::mem::take(&mut max_wait), connection, frontend)
             .await?;
         has_progressed |= has_converged || seen.most_settled > before;
+        incomplete.extend(seen.incomplete.take());
         if !has_converged {
             watched.push((name, seen));
         }
@@ -339,7 +354,7 @@ impl ServiceWatcher {
         summary.await.map(Box::new)
     }
 
-    /// Fetches and shows the service's next summary. Returns whether the service has converged.
+    /// Fetches and shows the service's next summary. Returns whether the service has converged as far as it can.
     async fn poll(
         &mut self,
         name: &str,
@@ -359,6 +374,10 @@ impl ServiceWatcher {
         }
         match current.verdict {
             ConvergenceState::Converged => return Ok(true),
+            ConvergenceState::Postponed => {
+                self.incomplete = Some(incomplete_update(name, &summary));
+                return Ok(true);
+            }
             ConvergenceState::Paused(reason) => {
                 let help =
                     format!("inspect the service with 'bulkhead service ps {name}', then update again");
@@ -432,6 +451,31 @@ fn describe_counts(counts: &[ReplicaCount], settled: u32) -> String {
     let counts = counts.iter().map(|(word, count)| format!("{count} {word}"));
     let states = counts.collect::<Vec<_>>().join(", ");
     format!("{settled} of {total} up to date ({states})")
+}
+
+/// Returns the error for a global service that has postponed replicas.
+fn incomplete_update(name: &str, summary: &ServiceProgress) -> ClientError {
+    let first = summary.first_postponed.as_ref();
+    let node = first.map_or("a node", |task| task.node_name.as_str());
+    let (state, fix) = if first.is_some_and(|task| task.node_is_down) {
+        (
+            "down",
+            format!("if its machine is gone, run 'bulkhead node rm {node}'"),
+        )
+    } else {
+        ("paused", format!("run 'bulkhead node activate {node}'"))
+    };
+    let (postponed, total) = (
+        summary.postponed,
+        summary.settled.saturating_add(summary.postponed),
+    );
+    let reason = format!(
+        "the current spec does not run on {postponed} of {total} nodes: {node} is {state}, and an older task may still serve there"
+    );
+    let help = format!(
+        "the update continues on each node when it accepts tasks again; {fix}; 'bulkhead service ps {name}' lists all tasks"
+    );
+    ClientError::new(Code::UpdateIncomplete, format!("service {name}"), reason, help)
 }
 
 fn unplaceable(name: &str, response: &ExplainResponse) -> ClientError {

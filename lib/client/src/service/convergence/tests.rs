@@ -235,3 +235,18 @@ fn only_a_new_maximum_of_settled_replicas_is_progress() {
         assert_eq!(seen.most_settled > before, is_progress, "step {step}");
     }
 }
+
+#[test]
+fn postponed_replica_fails_the_wait_once_the_others_have_converged() {
+    let mut summary = running(3, UpdateState::Completed);
+    (summary.settled, summary.postponed) = (1, 1);
+    assert_eq!(after(&summary, MONITOR), WAITING);
+    summary.settled = 2;
+    assert_eq!(after(&summary, Duration::ZERO), WAITING);
+    assert_eq!(after(&summary, MONITOR), ConvergenceState::Postponed);
+
+    summary.first_postponed = replica(3, TaskState::Running).task;
+    let error = incomplete_update("web", &summary);
+    assert_eq!(error.code(), Code::UpdateIncomplete);
+    assert!(error.reason().contains("1 of 3 nodes: w1 is paused"), "{error}");
+}

@@ -9,8 +9,8 @@ use std::time::Duration;
 use bulkhead_proto::restart;
 use bulkhead_proto::wire::object::Object as Any;
 use bulkhead_proto::wire::{
-    FailingReplica, GetServiceProgressRequest, ListItem, ReplicaCount, ReplicaProgress, Service,
-    ServiceProgress, ServiceSpec, Task, TaskState,
+    Availability, DesiredState, FailingReplica, GetServiceProgressRequest, ListItem, NodeStatus,
+    ReplicaCount, ReplicaProgress, Service, ServiceProgress, ServiceSpec, Task, TaskState,
 };
 use bulkhead_raft::RaftReplica;
 use bulkhead_raft::state::{State, StateObject as _, current_spec};
@@ -19,7 +19,7 @@ use tonic::Status;
 
 use crate::api::control::list::{redacted, to_list_item};
 use crate::api::control::object::find;
-use crate::controllers::orchestrator::availability::closed_node;
+use crate::controllers::orchestrator::availability::postponing_node;
 use crate::controllers::orchestrator::revision;
 use crate::health::replica::{CrashLoop, Replica};
 
@@ -94,8 +94,11 @@ fn summarize_replicas(
             last_started = last_started
                 .filter(|known| known.version() >= newest.version())
                 .or(Some(newest));
-        } else if spec.global && !rules.is_current(newest) && closed_node(state, newest).is_some() {
-            progress.settled += 1; // an update does not wait for this node
+        } else if spec.global && is_postponed(state, newest, !rules.is_current(newest)) {
+            progress.postponed += 1;
+            progress
+                .first_postponed
+                .get_or_insert_with(|| list_item(state, newest));
         }
         match rules.outcome(Replica { attempts }) {
             StartOutcome::Undecided => {}
@@ -113,7 +116,10 @@ fn summarize_replicas(
             }
         }
     }
-    let mut surplus = tasks.iter().rev().take_while(|task| task.slot > spec.replicas);
+    let is_surplus = |task: &Task| match spec.global {
+        true => task.desired() == DesiredState::Remove,
+        false => task.slot > spec.replicas,
+    };
     let to_count = |(state, count): (TaskState, u32)| ReplicaCount {
         state: state.into(),
         count,
@@ -121,9 +127,17 @@ fn summarize_replicas(
     ServiceProgress {
         counts: counts.into_iter().map(to_count).collect(),
         last_started: last_started.map(|task| describe(task.slot, Some(task))),
-        has_surplus: !spec.global && surplus.any(|task| task.is_live()),
+        has_surplus: tasks.iter().any(|task| task.is_live() && is_surplus(task)),
         ..progress
     }
+}
+
+/// Returns whether waiting does not help a replica of a global service. A suspect node is soon ready or down, and a drained
+/// node stops its task.
+fn is_postponed(state: &State, task: &Task, is_outdated: bool) -> bool {
+    postponing_node(state, task, is_outdated).is_some_and(|node| {
+        node.status() != NodeStatus::Suspect && node.availability() != Availability::Drain
+    })
 }
 
 /// Returns each slot that should have a task, with its tasks. `tasks` must be ordered by slot and attempt.

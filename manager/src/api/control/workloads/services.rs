@@ -384,8 +384,20 @@ pub(crate) fn summarize(state: &State, service: &Service, now_ms: i64) -> ListIt
         urls: urls.into_iter().collect(),
         done: completed_replicas(state, service),
         next_run: spec.and_then(|spec| next_run(spec, now_ms)).unwrap_or(0),
+        outdated: outdated_global_tasks(state, service),
         ..Default::default()
     }
+}
+
+/// Returns the number of tasks that serve with an older spec, if the service is global. Its update ends without some nodes.
+fn outdated_global_tasks(state: &State, service: &Service) -> u32 {
+    if !current_spec(service).is_some_and(|spec| spec.global && spec.schedule.is_none()) {
+        return 0;
+    }
+    let current = revision::up_to_date_versions(service);
+    let tasks = state.users_of::<Task>(service);
+    let outdated = tasks.filter(|task| task.is_serving() && !current.contains(&task.spec_version));
+    u32::try_from(outdated.count()).unwrap_or(u32::MAX)
 }
 
 /// Returns the next run time of a scheduled service.

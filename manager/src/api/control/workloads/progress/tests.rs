@@ -2,16 +2,19 @@ use bulkhead_proto::Code;
 use bulkhead_proto::wire::TaskState::{
     Assigned, Complete, Failed, Lost, Pending, Rejected, Running, Shutdown, Starting, Unspecified,
 };
-use bulkhead_proto::wire::{DesiredState, RestartCondition, RestartPolicy, ServiceVersion, TaskStatus};
+use bulkhead_proto::wire::{
+    DesiredState, Node, Object, RestartCondition, RestartPolicy, Role, ServiceVersion, TaskStatus,
+};
 
 use super::*;
-use crate::api::control::testing::{assert_error, service, state, task, viewer_of};
+use crate::api::control::testing::{assert_error, node, service, state, task, viewer_of};
+use crate::api::control::workloads::services;
 
 /// A task's slot, state and spec version. Version 2 is the current one.
 type Attempt = (u32, TaskState, u64);
 
-/// Returns a state with the service `web` and its tasks, which are committed one by one in the given order.
-fn cluster(replicas: u32, edit: impl FnOnce(&mut ServiceSpec), attempts: &[Attempt]) -> State {
+/// Returns the service `web`, with two spec versions.
+fn updated_service(replicas: u32, edit: impl FnOnce(&mut ServiceSpec)) -> Object {
     let mut web = service(1, "web", replicas, edit);
     let versions = &mut Service::of_mut(&mut web).expect("a service").versions;
     let mut spec = versions[0].spec.clone().expect("a spec");
@@ -21,6 +24,12 @@ fn cluster(replicas: u32, edit: impl FnOnce(&mut ServiceSpec), attempts: &[Attem
         spec: Some(spec),
         created_at: 0,
     });
+    web
+}
+
+/// Returns a state with the service `web` and its tasks, which are committed one by one in the given order.
+fn cluster(replicas: u32, edit: impl FnOnce(&mut ServiceSpec), attempts: &[Attempt]) -> State {
+    let web = updated_service(replicas, edit);
     let tasks = attempts
         .iter()
         .zip(1..)
@@ -113,6 +122,48 @@ fn replicas_of_a_global_service_are_the_slots_that_have_a_task() {
         (progress.replicas[0].slot, progress.settled, progress.has_surplus),
         (4, 1, false)
     );
+}
+
+#[test]
+fn replica_of_a_global_service_is_not_settled_while_its_node_has_not_been_updated() {
+    use Availability::{Active, Drain, Pause};
+    use DesiredState::{Remove, Running as Wanted};
+    use NodeStatus::{Down, Ready, Suspect};
+    // The last column has the settled and the postponed replicas, the outdated tasks, and whether a task must still stop.
+    for (status, availability, spec_version, desired, observed, expected) in [
+        (Down, Active, 1, Wanted, Running, (0, 1, 1, false)),
+        (Ready, Pause, 1, Wanted, Running, (0, 1, 1, false)),
+        (Down, Active, 2, Wanted, Starting, (0, 1, 0, false)),
+        (Ready, Pause, 2, Wanted, Starting, (0, 0, 0, false)),
+        (Suspect, Active, 1, Wanted, Running, (0, 0, 1, false)),
+        (Ready, Drain, 1, Wanted, Running, (0, 0, 1, false)),
+        (Ready, Drain, 1, Remove, Running, (0, 0, 0, true)),
+        (Down, Active, 2, Wanted, Running, (1, 0, 0, false)),
+    ] {
+        let mut worker = node(4, "edge", Role::Worker);
+        let record = Node::of_mut(&mut worker).expect("a node");
+        record.set_status(status);
+        record.set_availability(availability);
+        let replica = task(7, 1, |task| {
+            (task.slot, task.spec_version, task.node_id) = (1, spec_version, vec![4; 16]);
+            task.set_desired(desired);
+            task.status.get_or_insert_default().set_state(observed);
+        });
+        let state = state([worker, updated_service(1, |spec| spec.global = true), replica]);
+        let progress = summary(&state, None);
+        let listed = services::summarize(&state, state.named("web").expect("the service"), 0);
+        assert_eq!(
+            (
+                progress.settled,
+                progress.postponed,
+                listed.outdated,
+                progress.has_surplus
+            ),
+            expected,
+            "{status:?} {availability:?} {spec_version} {desired:?}"
+        );
+        assert_eq!(progress.first_postponed.is_some(), progress.postponed > 0);
+    }
 }
 
 #[test]
