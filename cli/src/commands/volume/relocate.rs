@@ -95,8 +95,17 @@ async fn wait_until_moved(
     loop {
         tokio::time::sleep(wait::POLL_INTERVAL).await;
         let volume: Volume = match connection.get(name).await {
-            // The next leader continues the move.
-            Err(error) if error.exit() == Exit::NoQuorum => continue,
+            // The request has already been retried for longer than an election takes.
+            Err(error) if error.exit() == Exit::NoQuorum => {
+                let help =
+                    "the move continues when the managers have a leader; repeat the command to wait for it";
+                return Err(CliError::new(
+                    error.code(),
+                    format!("volume {name}"),
+                    error.reason(),
+                    help,
+                ));
+            }
             found => found?,
         };
         if volume.node_id == destination {

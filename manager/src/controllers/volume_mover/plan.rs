@@ -31,6 +31,9 @@ const RETRY_BACKOFF: BackoffPolicy = BackoffPolicy {
 /// Number of failed attempts after which a leader gives up a user's move. They last long enough for the workers to
 /// reconnect after a failover.
 const MAX_USER_ATTEMPTS: u32 = 4;
+/// The same if a node of the move is down, which has already taken the node timeout. The first failure is always stored,
+/// because a client cannot read the reason for the last one before feature version 2.
+const MAX_USER_ATTEMPTS_WITHOUT_NODE: u32 = 2;
 /// Maximum number of abandoned replacements that one transaction removes.
 const MAX_DISCARDS_PER_PASS: usize = 4;
 /// Maximum length of the reason for a failure, which may quote a worker.
@@ -208,7 +211,11 @@ pub(super) fn record_failure(
     } else {
         error.message()
     };
-    let retry_at = if attempt.number < MAX_USER_ATTEMPTS || is_moved_by_group(state, volume) {
+    let max_attempts = match check_nodes_are_up(state, &attempt.source_id, &attempt.destination_id) {
+        Ok(()) => MAX_USER_ATTEMPTS,
+        Err(_) => MAX_USER_ATTEMPTS_WITHOUT_NODE,
+    };
+    let retry_at = if attempt.number < max_attempts || is_moved_by_group(state, volume) {
         now_ms.saturating_add(millis(RETRY_BACKOFF.delay(attempt.number - 1)))
     } else if GatedFeature::AbandonedMoves.is_enabled(feature_version(state)) {
         VolumeMove::NEVER

@@ -158,6 +158,20 @@ fn leader_gives_up_the_move_of_a_user_but_not_that_of_a_group() {
 }
 
 #[test]
+fn leader_gives_up_the_move_of_a_user_sooner_if_a_node_is_down() {
+    for name in ["old", "new"] {
+        let (mut state, error) = (cluster(), obstacle("the node is down".into()));
+        edit(&mut state, name, |node: &mut Node| {
+            node.set_status(NodeStatus::Down)
+        });
+        assert!(fail(&mut state, 0, &error).is_active());
+        assert!(!fail(&mut state, 1, &error).is_active());
+        drain_source(&mut state);
+        assert!(fail(&mut state, 1, &error).is_active());
+    }
+}
+
+#[test]
 fn node_is_the_source_of_one_move_at_a_time() {
     let mut state = cluster();
     move_to(&mut state, "logs", 5);
