@@ -21,7 +21,7 @@ use crate::api::control::{ControlService, check};
 use crate::auth::authz::Principal;
 use crate::context::ManagerContext;
 use crate::controllers::raft_membership;
-use crate::status_error::failed_precondition;
+use crate::status_error::{code, failed_precondition};
 use crate::workers::execs::ExecOutputStream;
 use crate::workers::routing::{ServingManager, serving_manager};
 
@@ -113,7 +113,7 @@ impl ControlService {
                 operation: Some(operation),
             }),
         });
-        Ok(relayed.boxed().await?.into_inner().boxed())
+        Ok(relayed.boxed().await.map_err(relay_error)?.into_inner().boxed())
     }
 }
 
@@ -174,6 +174,18 @@ fn node_unreachable() -> Status {
     )
 }
 
+/// Returns the error for the client if a relay has failed. An error without a code comes from the connection between the
+/// managers, and a retry may find another way to the node.
+fn relay_error(status: Status) -> Status {
+    match code(&status) {
+        Some(_) => status,
+        None => Code::NotReady.to_status(
+            "the manager through which the node is reached does not respond",
+            "try again; `bulkhead status` shows which managers are up",
+        ),
+    }
+}
+
 fn reboot_outcome_unknown(reason: &str) -> Status {
     Code::OutcomeUnknown.to_status(
         format!("it is unknown whether the node reboots: {reason}"),
@@ -183,7 +195,6 @@ fn reboot_outcome_unknown(reason: &str) -> Status {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::status_error::code;
     use bulkhead_proto::wire::Role;
     use bulkhead_proto::wire::control_client::ControlClient;
     use bulkhead_proto::wire::{NodeLogsOptions, object::Object as Any};
@@ -224,6 +235,16 @@ mod tests {
                 .is_some()
         };
         assert!(sees_report("") && !sees_report("shop"));
+    }
+
+    #[test]
+    fn lost_relay_is_reported_as_an_error_that_clients_retry() {
+        let lost = relay_error(Status::unknown("transport error"));
+        assert_eq!(
+            (code(&lost), lost.code()),
+            (Some(Code::NotReady), tonic::Code::Unavailable)
+        );
+        assert_eq!(code(&relay_error(no_init("this manager"))), Some(Code::NoOsImage));
     }
 
     #[test]
