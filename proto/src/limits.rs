@@ -290,12 +290,23 @@ pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The HTTP/2 flow control window of a stream from a worker, at each manager that it passes. A manager holds this much
 /// for a client that has stopped reading.
 pub const RELAYED_STREAM_WINDOW_BYTES: u32 = 256 << 10;
-/// The flow control window of a connection from a worker or a manager. A full window would block heartbeats, so it has room
+/// The flow control window of a connection from a worker. A full window would block heartbeats, so it has room
 /// for all streams of a worker: 64 logs, 72 commands and its session.
 pub const NODE_WINDOW_BYTES: u32 = 144 * RELAYED_STREAM_WINDOW_BYTES;
 /// The flow control window of the connection on which a manager receives relayed streams from another. It has room for all
 /// logs and commands that the manager's budgets admit.
 pub const RELAY_WINDOW_BYTES: u32 = 2_048 * RELAYED_STREAM_WINDOW_BYTES;
+/// Maximum number of commands that all other managers together may relay to a manager. It holds up to 1 MiB of unread
+/// input for each.
+pub const MAX_RELAYED_EXECS: u16 = 256;
+/// The flow control window of a connection from a manager. It has room for the input of all relayed commands, and for
+/// other requests.
+pub const MANAGER_WINDOW_BYTES: u32 = (MAX_RELAYED_EXECS as u32 + 32) << 20;
+/// The flow control window of a stream to a worker. A worker holds this much for a command that does not read its input.
+pub const WORKER_STREAM_WINDOW_BYTES: u32 = 2 << 20;
+/// The flow control window of the connection on which a worker receives. A full window would block its session, so it has
+/// room for the unread input of all 64 commands, and for its downloads.
+pub const WORKER_WINDOW_BYTES: u32 = 80 * WORKER_STREAM_WINDOW_BYTES;
 /// Maximum number of concurrent TLS handshakes per listener. All connection limits are lowered if the process
 /// has few file descriptors.
 pub const MAX_CONCURRENT_HANDSHAKES: usize = 256;

@@ -253,7 +253,7 @@ impl ManagerSession {
         // Subscribe before opening the stream, so that a certificate that is installed meanwhile triggers a
         // reconnect.
         let rekeyed = self.identity.changed();
-        let channel = tls::channel(&self.identity, manager, expect)?;
+        let channel = tls::session_channel(&self.identity, manager, expect)?;
         let (up, messages) = mpsc::channel(SEND_QUEUE_CAPACITY);
         let summary = self.agent_summary.borrow().clone();
         let mut description = self.description.clone();

@@ -23,6 +23,7 @@ use crate::Credentials;
 
 pub use client::{
     ExpectedServerIdentity, bundle_channel, channel, channel_with_ping_timeout, fetch_clock, relay_channel,
+    session_channel,
 };
 pub(crate) use client::{
     client_config, connect_without_certificate, fetch_roots, get_root_unverified, unverified_channel,

@@ -36,7 +36,7 @@ use crate::replication::freshness::is_skewed;
 use crate::replication::membership;
 use crate::replication::proposer::propose_error_status;
 use crate::status_error::{denied, error_status, failed_precondition, internal, invalid, no_quorum};
-use crate::workers::execs::ExecOutputStream;
+use crate::workers::execs::{ExecOutputStream, with_guard};
 
 /// Maximum length of a manager's address, including the port.
 const MAX_ADDRESS_LEN: usize = 255 + 6;
@@ -360,6 +360,8 @@ impl Peer for PeerService {
         let state = self.context.replica.state();
         let target = exec::target(&state, &selector, &command)?;
         let opener = (&state, &self.context.key_ring);
+        let lease = self.context.sessions.admit_relayed_exec(target.stack(&state))?;
+        let input = with_guard(input, lease);
         let outputs = self.context.sessions.exec(opener, target, command, input);
         outputs.await.map(Response::new)
     }

@@ -244,11 +244,12 @@ impl ActiveManager {
                 stop.clone(),
             )
         };
-        let node_server = || traced_server().initial_connection_window_size(limits::NODE_WINDOW_BYTES);
-        let served = serve_network(node_server(), from_managers);
+        let node_server = |window_bytes: u32| traced_server().initial_connection_window_size(window_bytes);
+        let served = serve_network(node_server(limits::MANAGER_WINDOW_BYTES), from_managers);
         tasks.spawn("the server for managers", consensus.enter(served));
         let served = serve_network(
-            node_server().initial_stream_window_size(limits::RELAYED_STREAM_WINDOW_BYTES),
+            node_server(limits::NODE_WINDOW_BYTES)
+                .initial_stream_window_size(limits::RELAYED_STREAM_WINDOW_BYTES),
             from_workers,
         );
         tasks.spawn("the server for workers", served);

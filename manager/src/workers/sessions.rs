@@ -14,7 +14,7 @@ use bulkhead_proto::wire::{
     Cluster, Grant, HasSessionRequest, Kind, LogRequest, LogUp, Managers, Node, Published, Task, TrustFile,
     Volume, session_down::Message as Down,
 };
-use bulkhead_proto::{Code, KeyId, NodeId, TaskId};
+use bulkhead_proto::{Code, KeyId, NodeId, TaskId, limits};
 use bulkhead_raft::RaftReplica;
 use bulkhead_raft::state::{ChangedObject, State};
 use futures::stream::BoxStream;
@@ -71,6 +71,7 @@ struct SessionTableState {
     exec_shares: WorkerShares,
     /// The same for the copies of volumes, which also count as commands.
     copy_shares: WorkerShares,
+    relayed_exec_shares: RelayedExecShares,
     rate_limiter: Mutex<StatusReportRateLimiter>,
     peers: OnceLock<PeerManagers>,
     managers: Mutex<Option<Arc<Managers>>>,
@@ -113,6 +114,15 @@ struct LogStreamShares(SharedBudget);
 impl Default for LogStreamShares {
     fn default() -> Self {
         Self(SharedBudget::new(MAX_LOG_STREAMS))
+    }
+}
+
+/// The stacks' shares of the commands that other managers relay to this one.
+struct RelayedExecShares(SharedBudget);
+
+impl Default for RelayedExecShares {
+    fn default() -> Self {
+        Self(SharedBudget::new(limits::MAX_RELAYED_EXECS.into()))
     }
 }
 
@@ -316,6 +326,17 @@ impl WorkerSessionTable {
         self.0.copy_shares.admit(node, stack, total, "copies of volumes")
     }
 
+    /// Admits a command that another manager relays. The lease must live as long as the command's input, which can wait in
+    /// the connection after the client has left. Tasks and volumes outside any stack have one share together.
+    pub(crate) fn admit_relayed_exec(&self, stack: &str) -> Result<BudgetLease, Status> {
+        self.0.relayed_exec_shares.0.try_acquire(stack).ok_or_else(|| {
+            Code::Busy.to_status(
+                "the stack already uses its share of the commands and copies that are relayed to the worker's manager",
+                "wait until one of them has finished",
+            )
+        })
+    }
+
     /// Allocates an id for a stream that a worker will open, and a guard that cancels the request when
     /// dropped.
     pub(crate) fn allocate_stream(&self) -> (u64, StreamRegistrationGuard) {
@@ -477,6 +498,14 @@ mod tests {
 
     use super::*;
     use crate::controllers::orchestrator::revision;
+
+    #[test]
+    fn one_stack_cannot_take_all_relayed_execs() {
+        let table = WorkerSessionTable::default();
+        let held = Vec::from_iter(std::iter::from_fn(|| table.admit_relayed_exec("shop").ok()));
+        assert_eq!(held.len(), usize::from(limits::MAX_RELAYED_EXECS) / 8 * 3);
+        assert!(table.admit_relayed_exec("billing").is_ok());
+    }
 
     #[test]
     fn one_stack_cannot_take_all_log_streams_or_all_execs_of_a_worker() {

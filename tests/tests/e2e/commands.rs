@@ -42,6 +42,15 @@ impl Process {
     fn pid(&self) -> i32 {
         i32::try_from(self.0.id()).expect("a process ID")
     }
+
+    /// Returns the number of bytes that the process has read or written, whichever is larger.
+    fn transferred_bytes(&self) -> u64 {
+        let counters = fs::read_to_string(format!("/proc/{}/io", self.pid())).unwrap_or_default();
+        let bytes = counters
+            .lines()
+            .filter_map(|line| line.split_once("char: ")?.1.parse::<u64>().ok());
+        bytes.max().unwrap_or(0)
+    }
 }
 
 impl Drop for Process {
@@ -133,14 +142,7 @@ impl<'a> Run<'a> {
             Underway::HeldByRegistry => return true,
             Underway::NotYet => true,
             Underway::Printed(words) => self.read("out").contains(words) || self.read("err").contains(words),
-            Underway::Transferring => {
-                let counters =
-                    fs::read_to_string(format!("/proc/{}/io", self.process.pid())).unwrap_or_default();
-                let mut bytes = counters
-                    .lines()
-                    .filter_map(|line| line.split_once("char: ")?.1.parse::<u64>().ok());
-                bytes.any(|bytes| bytes >= UNDERWAY_BYTES)
-            }
+            Underway::Transferring => self.process.transferred_bytes() >= UNDERWAY_BYTES,
         };
         if is_underway {
             self.stop();
@@ -163,6 +165,11 @@ impl<'a> Run<'a> {
                 Some(false)
             }
         }
+    }
+
+    /// Waits for the command's outcome.
+    fn finish(&mut self) -> bool {
+        eventually(self.row.line, || self.outcome().ok_or_else(|| self.describe()))
     }
 
     /// Asserts that the command has failed with an error that a lost machine explains, and with its exit code.
@@ -404,14 +411,13 @@ fn run_table(fault: Fault) {
 
 /// Waits for the outcome of each run, and repeats the rows that have not succeeded.
 fn finish_or_repeat(cluster: &TestCluster, rows: &'static [Row], mut runs: Vec<Run<'_>>) {
-    let finish = |run: &mut Run<'_>| eventually(run.row.line, || run.outcome().ok_or_else(|| run.describe()));
-    runs.retain_mut(finish);
+    runs.retain_mut(Run::finish);
     for row in rows
         .iter()
         .filter(|row| runs.iter().all(|run| run.row.name != row.name))
     {
         let mut again = Run::start(cluster, row);
-        assert!(finish(&mut again), "repeated: {}", again.describe());
+        assert!(again.finish(), "repeated: {}", again.describe());
     }
 }
 
@@ -450,6 +456,35 @@ fn commands_fail_instead_of_hanging_or_omitting_logs_when_their_worker_is_lost()
     resume_and_wait(&mut runs);
     // The export has succeeded if the rest of it had already left the worker.
     assert!(runs[0].outcome().is_some());
+}
+
+#[test]
+#[ignore = "runs in `make test-full ONLY=commands`"]
+fn commands_that_do_not_read_their_input_do_not_block_the_input_of_others() {
+    /// The windows of a worker and of a relay hold this much of each command's input.
+    const UNREAD_BYTES: u64 = 3 << 20;
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::up(3, 1);
+    create_workloads(&cluster);
+    choose_victim(&cluster, Fault::Client); // the clients' manager has to relay
+    let block = |_| {
+        let input = File::open(cluster.directory().join("payload")).expect("open the input");
+        let mut command = cluster.command("exec app /bin/bulkhead-probe sleep");
+        let process = Process(command.stdin(input).spawn().expect("start the command"));
+        eventually("the command has sent its input", || {
+            let bytes = process.transferred_bytes();
+            (bytes >= UNREAD_BYTES)
+                .then_some(())
+                .ok_or(format!("{bytes} bytes"))
+        });
+        process
+    };
+    let _blocked: Vec<Process> = (0..48).map(block).collect();
+    let copy = ROWS.iter().find(|row| row.name == "exec");
+    let mut run = Run::start(&cluster, copy.expect("the row exists"));
+    assert!(run.finish(), "{}", run.describe());
 }
 
 #[test]

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_proto::limits::{
-    HANDSHAKE_TIMEOUT, MAX_MESSAGE_BYTES, MAX_PREVIOUS_ROOTS, RELAY_WINDOW_BYTES, RELAYED_STREAM_WINDOW_BYTES,
+    HANDSHAKE_TIMEOUT, MAX_MESSAGE_BYTES, MAX_PREVIOUS_ROOTS, RELAY_WINDOW_BYTES,
+    RELAYED_STREAM_WINDOW_BYTES, WORKER_STREAM_WINDOW_BYTES, WORKER_WINDOW_BYTES,
 };
 use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
 use bulkhead_proto::wire::{GetRootRequest, GetRootResponse};
@@ -86,6 +87,21 @@ pub fn relay_channel(
     let endpoint = endpoint(address)?
         .initial_stream_window_size(RELAYED_STREAM_WINDOW_BYTES)
         .initial_connection_window_size(RELAY_WINDOW_BYTES);
+    Ok(node_channel(identity, &endpoint, address, expect))
+}
+
+/// Like [`channel`], for a worker that receives the input of commands, some of which may have stopped reading.
+///
+/// # Errors
+/// Fails if the address is not `host:port`.
+pub fn session_channel(
+    identity: &Identity,
+    address: &str,
+    expect: ExpectedServerIdentity,
+) -> Result<Channel, DialError> {
+    let endpoint = endpoint(address)?
+        .initial_stream_window_size(WORKER_STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(WORKER_WINDOW_BYTES);
     Ok(node_channel(identity, &endpoint, address, expect))
 }
 
