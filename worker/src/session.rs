@@ -34,6 +34,7 @@ use bulkhead_proto::wire;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::session_down::Message as Down;
 use bulkhead_proto::wire::session_up::Message as Up;
+use exec_streams::RunningExecs;
 use futures::TryFutureExt as _;
 use log_streams::LogStreams;
 use retry::ReconnectPolicy;
@@ -45,7 +46,6 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, sleep, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
-use volume_copies::VolumeCopies;
 
 /// Range of heartbeat intervals that a manager may request.
 const HEARTBEAT_INTERVALS: std::ops::RangeInclusive<Duration> =
@@ -159,7 +159,7 @@ impl ManagerSession {
         let directory = KnownManagersCache::default();
         // Exec commands survive a reconnect.
         let mut execs = LogAndExecStreams::new();
-        let copies = VolumeCopies::default();
+        let running = RunningExecs::default();
         let mut node_timeout = HeartbeatTimeouts::DEFAULT.node;
         loop {
             let Some(TrustedManagers { managers, expect }) = self.trusted_managers(&directory).await else {
@@ -173,7 +173,7 @@ impl ManagerSession {
                     Err(end) => end,
                     Ok(stream) => {
                         let Err(end) = self
-                            .serve_stream(manager, stream, &mut execs, &copies, &mut node_timeout)
+                            .serve_stream(manager, stream, &mut execs, &running, &mut node_timeout)
                             .await;
                         was_connected = true;
                         directory.record_contact();
@@ -319,7 +319,7 @@ impl ManagerSession {
         manager: &str,
         mut stream: SessionStream,
         execs: &mut LogAndExecStreams,
-        copies: &VolumeCopies,
+        running: &RunningExecs,
         node_timeout: &mut Duration,
     ) -> Result<Infallible, SessionError> {
         let up = stream.up;
@@ -408,7 +408,7 @@ impl ManagerSession {
                         }),
                         Some(Down::Exec(request)) => spawn_stream(execs, request.stream, |others| {
                             let (trust, clock) = (self.trust.clone(), self.clock.clone());
-                            exec_streams::serve(request, others, copies.clone(), self.runtime.clone(), trust, clock, channel.clone())
+                            exec_streams::serve(request, others, running.clone(), self.runtime.clone(), trust, clock, channel.clone())
                         }),
                         Some(Down::Welcome(_)) => return Err(SessionError::UnexpectedMessage("a second Welcome message in one session")),
                         None => return Err(SessionError::UnexpectedMessage("a message of an unknown type")),

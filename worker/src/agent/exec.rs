@@ -51,6 +51,8 @@ pub(crate) enum ExecError {
     Denied(TrustDenial),
     #[error("{0} exec commands are already running on this node; try again later")]
     TooMany(usize),
+    #[error("the task's stack already runs its share of the exec commands on this node; try again later")]
+    ShareUsed,
     #[error("files are being imported into the volume; try again when that import has ended")]
     ImportRunning,
     #[error("the volume is being exported; try again when that export has ended")]

@@ -7,6 +7,7 @@ use crate::agent::trust::{SignedImport, WorkerTrustStore};
 use bulkhead_launcher_client::LauncherClient;
 use bulkhead_launcher_protocol::message::ExitCause;
 use bulkhead_platform::environment::Clock;
+use bulkhead_platform::fair_share::{BudgetLease, SharedBudget};
 use bulkhead_platform::init_client::InitClient;
 use bulkhead_proto::wire;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
@@ -26,12 +27,41 @@ const RESERVED_NODE_OPERATIONS: usize = 8;
 /// Capacity of the output queue. A slow reader applies backpressure only to the process.
 const OUTPUT_QUEUE_CAPACITY: usize = 4;
 
+/// What the commands and copies on this node hold. Clones share it.
+#[derive(Debug, Clone)]
+pub(super) struct RunningExecs {
+    copies: VolumeCopies,
+    stack_shares: SharedBudget,
+}
+
+impl Default for RunningExecs {
+    fn default() -> Self {
+        Self {
+            copies: VolumeCopies::default(),
+            stack_shares: SharedBudget::new(MAX_EXECS),
+        }
+    }
+}
+
+impl RunningExecs {
+    /// Counts a command in a task toward the share of the task's stack, if it has one. Managers apply the same share, but a
+    /// command can outlive its stream there, because the end of the stream waits behind the input that it has not read.
+    fn admit(&self, request: &wire::ExecRequest) -> Result<Option<BudgetLease>, ExecError> {
+        let spec = request.task.as_ref().and_then(|task| task.spec.as_ref());
+        let Some(spec) = spec.filter(|spec| !spec.stack.is_empty()) else {
+            return Ok(None);
+        };
+        let lease = self.stack_shares.try_acquire(&spec.stack);
+        lease.map(Some).ok_or(ExecError::ShareUsed)
+    }
+}
+
 /// Executes a command for the manager on this channel. `others` is the number of commands that are already
 /// running.
 pub(super) async fn serve(
     request: wire::ExecRequest,
     others: usize,
-    copies: VolumeCopies,
+    running: RunningExecs,
     runtime: LauncherClient,
     trust: WorkerTrustStore,
     clock: Arc<dyn Clock>,
@@ -46,13 +76,13 @@ pub(super) async fn serve(
             tracing::warn!(target: "audit", %denial, "denied an exec or cp request");
             ExecError::Denied(denial)
         })?;
-        let copy = copies.begin(&request)?;
+        let held = (running.admit(&request)?, running.copies.begin(&request)?);
         let (to, process) = exec::start(&runtime, exec::launcher_request(request)?).await?;
-        Ok((to, process, copy, import))
+        Ok((to, process, held, import))
     };
     let end = match started.await {
         // The copy ends before the client learns the result, so that the client can start the next one at once.
-        Ok((to, exec_process, _copy, mut import)) => {
+        Ok((to, exec_process, _held, mut import)) => {
             let end = relay_io(to, &exec_process, &up, &mut input, &mut import).await;
             match (end, &mut import) {
                 (Some(end), Some(import)) if end.exit_code == Some(0) => {
@@ -195,4 +225,25 @@ fn exec_end(cause: &ExitCause) -> wire::ExecEnd {
         ExitCause::Lost => end.error = "the exit status is unknown".into(),
     }
     end
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn commands_of_one_stack_leave_room_for_those_of_another() {
+        let running = RunningExecs::default();
+        let admit = |stack: &str| {
+            let mut request = wire::ExecRequest::default();
+            let task = request.task.get_or_insert_default();
+            task.spec.get_or_insert_default().stack = stack.into();
+            running.admit(&request)
+        };
+        let held = Vec::from_iter((0..MAX_EXECS).map_while(|_| admit("shop").ok()));
+        assert!(held.len() < MAX_EXECS / 2);
+        assert!(admit("billing").is_ok() && admit("").is_ok());
+        drop(held);
+        assert!(admit("shop").is_ok());
+    }
 }
