@@ -5,6 +5,7 @@
 //!
 //! `make test-full ONLY=commands` runs the whole table.
 
+mod nodes;
 mod table;
 
 use std::fs::{self, File};
@@ -24,6 +25,7 @@ const FAILURE_LIMIT: Duration = NODE_TIMEOUT.saturating_add(Duration::from_secs(
 /// A command is in the middle of its transfer once it has read or written this much.
 const UNDERWAY_BYTES: u64 = 1 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const EMPTY_ARCHIVE: [u8; 1_024] = [0; 1_024];
 
 /// The machine that falls silent. The clients use a follower that does not have the worker's session.
 #[derive(Debug, Clone, Copy)]
@@ -92,7 +94,7 @@ impl<'a> Run<'a> {
         let at = |name: &str| cluster.directory().join(name);
         let create =
             |stream: &str| File::create(at(&format!("{}.{stream}", row.name))).expect("create the file");
-        let mut command = cluster.command(&row.line.replace("REGISTRY", &registry_address(cluster)));
+        let mut command = cluster.command(&command_line(cluster, row));
         command
             .stdin(File::open(at(row.input)).expect("open the input"))
             .stdout(create("out"))
@@ -155,12 +157,12 @@ impl<'a> Run<'a> {
         let has_exited = self.has_exited();
         match self.row.ending {
             Ending::Follows if self.read("out").contains(NEW_TEXT) => Some(true),
-            Ending::Bounded(_) | Ending::Waits(_) | Ending::Follows if !has_exited => None,
-            Ending::Bounded(check) | Ending::Waits(check) if self.exit.is_some_and(|(code, _)| code == 0) => {
+            Ending::Bounded(_) | Ending::Follows if !has_exited => None,
+            Ending::Bounded(check) if self.exit.is_some_and(|(code, _)| code == 0) => {
                 check(self.cluster, &self.read("out"));
                 Some(true)
             }
-            Ending::Bounded(_) | Ending::Waits(_) | Ending::Follows => {
+            Ending::Bounded(_) | Ending::Follows => {
                 self.assert_true_error();
                 Some(false)
             }
@@ -215,12 +217,31 @@ fn start_and_stop<'a>(cluster: &'a TestCluster, rows: impl Iterator<Item = &'sta
     runs
 }
 
-/// Resumes the commands, and waits for those that must end while the fault lasts.
-fn resume_and_wait(runs: &mut [Run<'_>]) {
+/// Silences the processes `victims`, resumes the commands, and waits for those that must end while the fault lasts. The
+/// registry is `held` until then.
+fn resume_without(victims: Vec<i32>, held: Option<Stopped>, runs: &mut [Run<'_>]) {
+    let _silent: Vec<Stopped> = victims.into_iter().map(Stopped::new).collect();
+    let injected = Instant::now();
+    drop(held);
     runs.iter_mut().for_each(|run| run.stopped = None);
-    until_all(runs, "end", |run| {
-        run.has_exited() || !matches!(run.row.ending, Ending::Bounded(_))
-    });
+    let is_bounded = |run: &Run<'_>| matches!(run.row.ending, Ending::Bounded(_));
+    until_all(runs, "end", |run| run.has_exited() || !is_bounded(run));
+    for run in runs.iter().filter(|run| is_bounded(run)) {
+        let is_in_time = |(code, at): (i32, Instant)| code == 0 || at <= injected + FAILURE_LIMIT;
+        assert!(run.exit.is_some_and(is_in_time), "too late: {}", run.describe());
+    }
+}
+
+/// Returns a row's arguments, with the values of its placeholders.
+fn command_line(cluster: &TestCluster, row: &Row) -> String {
+    let line = row.line.replace("REGISTRY", &registry_address(cluster));
+    if !line.contains("MANAGERS") {
+        return line;
+    }
+    let context = cluster.list("context ls --filter current=true").remove(0);
+    let managers = context["managers"].as_array().expect("a list of addresses");
+    let managers = Vec::from_iter(managers.iter().filter_map(serde_json::Value::as_str));
+    line.replace("MANAGERS", &managers.join(" "))
 }
 
 fn registry_address(cluster: &TestCluster) -> String {
@@ -277,14 +298,19 @@ fn create_other_objects(cluster: &TestCluster) {
     cluster.ok("service create -d --name site --replicas 2 web:1");
     cluster.ok("cp payload app:/data/payload");
     let archive = fs::read(at("payload.tar")).expect("read the archive");
-    cluster
-        .run_with_input("volume import moved --node worker-1", &archive)
-        .success();
+    for volume in ["moved", "restored"] {
+        let import = format!("volume import {volume} --node worker-1");
+        cluster.run_with_input(&import, &archive).success();
+    }
     let socket = cluster.socket("manager-1");
     cluster.ok(&format!(
         "--socket {} backup key create -o recovery.key",
         socket.display()
     ));
+    cluster.ok("backup create --volume restored -o volume.backup");
+    cluster
+        .run_with_input("volume import restored --replace", &EMPTY_ARCHIVE)
+        .success();
     let stack = "services: {front: {image: 'web:1', restart: always, deploy: {replicas: 2}}}";
     fs::write(at("compose.yml"), stack).expect("write the stack file");
     // The managers do not have this binary yet.
@@ -297,12 +323,14 @@ fn create_other_objects(cluster: &TestCluster) {
 
 /// Makes the clients prefer a follower that does not have the session of `worker-1`. Returns the node that `fault` affects.
 fn choose_victim(cluster: &TestCluster, fault: Fault) -> Option<String> {
+    choose_victim_for_session(cluster, fault, &text(&cluster.status("worker-1"), "detail"))
+}
+
+/// Like [`choose_victim`], for a worker whose manager's address is in the text `session`.
+fn choose_victim_for_session(cluster: &TestCluster, fault: Fault, session: &str) -> Option<String> {
     let address = |node: &str| format!("{}:{}", cluster.address(node), limits::MANAGER_PORT);
     let mut managers = ["manager-1", "manager-2", "manager-3"];
-    let session = text(&cluster.status("worker-1"), "detail");
-    let workers = managers
-        .into_iter()
-        .find(|node| session.ends_with(&address(node)));
+    let workers = managers.into_iter().find(|node| session.contains(&address(node)));
     let (workers, leader) = (workers.expect("the worker has a session"), cluster.leader());
     managers.sort_by_key(|node| *node == workers || *node == leader);
     let context = cluster.ok("context ls -q --filter current=true");
@@ -352,19 +380,23 @@ fn until_nothing_is_left(cluster: &TestCluster) {
         pids.find(is_command)
             .map_or(Ok(()), |pid| Err(format!("process {pid} runs")))
     });
-    let empty_archive = [0; 1_024];
-    until_ok(cluster, "volume import big", &empty_archive);
+    until_ok(cluster, "volume import big", &EMPTY_ARCHIVE);
+}
+
+fn start_cluster(workers: u8) -> TestCluster {
+    let cluster = TestCluster::up(3, workers);
+    cluster.ok(&format!(
+        "cluster update --node-timeout {}s",
+        NODE_TIMEOUT.as_secs()
+    ));
+    cluster
 }
 
 fn run_table(fault: Fault) {
     if !has_root() || !has_tool("docker-registry") {
         return;
     }
-    let cluster = TestCluster::up(3, 2);
-    cluster.ok(&format!(
-        "cluster update --node-timeout {}s",
-        NODE_TIMEOUT.as_secs()
-    ));
+    let cluster = start_cluster(2);
     create_workloads(&cluster);
     create_other_objects(&cluster);
     let registry = start_registry(&cluster);
@@ -373,19 +405,7 @@ fn run_table(fault: Fault) {
     let held = Stopped::new(registry.pid());
     let mut runs = start_and_stop(&cluster, ROWS.iter());
     match victims {
-        Some(pids) => {
-            let _silent: Vec<Stopped> = pids.into_iter().map(Stopped::new).collect();
-            let injected = Instant::now();
-            drop(held);
-            resume_and_wait(&mut runs);
-            for run in runs
-                .iter()
-                .filter(|run| matches!(run.row.ending, Ending::Bounded(_)))
-            {
-                let is_in_time = |(code, at): (i32, Instant)| code == 0 || at <= injected + FAILURE_LIMIT;
-                assert!(run.exit.is_some_and(is_in_time), "too late: {}", run.describe());
-            }
-        }
+        Some(pids) => resume_without(pids, Some(held), &mut runs),
         None => {
             drop(held);
             until_nothing_is_left(&cluster);
@@ -426,14 +446,7 @@ fn interrupt_drain(cluster: &TestCluster, fault: Fault) {
     let victims = choose_victim(cluster, fault).map(|node| daemons(cluster, &node));
     let mut runs = start_and_stop(cluster, rows.iter());
     match victims {
-        Some(pids) => {
-            let _silent: Vec<Stopped> = pids.into_iter().map(Stopped::new).collect();
-            let injected = Instant::now();
-            resume_and_wait(&mut runs);
-            until_all(&mut runs, "end", |run| {
-                run.has_exited() || injected.elapsed() > FAILURE_LIMIT
-            });
-        }
+        Some(pids) => resume_without(pids, None, &mut runs),
         None => runs.clear(), // kills the client
     }
     finish_or_repeat(cluster, rows, runs);
@@ -453,9 +466,30 @@ fn commands_fail_instead_of_hanging_or_omitting_logs_when_their_worker_is_lost()
         .run("service logs app")
         .assert_error(1, "BH-E0010")
         .assert_contains("app.1@worker-1");
-    resume_and_wait(&mut runs);
-    // The export has succeeded if the rest of it had already left the worker.
-    assert!(runs[0].outcome().is_some());
+    runs[0].stopped = None;
+    // The export succeeds if the rest of it had already left the worker.
+    runs[0].finish();
+}
+
+#[test]
+fn update_of_a_global_service_fails_until_it_has_reached_every_node() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 2);
+    cluster.pack("web:1");
+    cluster.ok("service create -d --name web --mode global web:1");
+    cluster.until_running("web", 2);
+    cluster.ok("node update --availability pause worker-1");
+    let update = "service update --env-add COLOR=blue web";
+    cluster
+        .run(update)
+        .assert_error(4, "BH-E0109")
+        .assert_contains("worker-1 is paused");
+    assert_eq!(cluster.list("service inspect web")[0]["update"], "incomplete");
+    cluster.ok("node activate worker-1");
+    cluster.ok(update);
+    assert_eq!(cluster.list("service inspect web")[0]["update"], "completed");
 }
 
 #[test]

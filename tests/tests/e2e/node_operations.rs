@@ -15,7 +15,7 @@ const DESCRIPTOR: &str =
     r#"{"name":"demo","manifest":{"digest":"","size":0},"rootfs":{"digest":"","size":0}}"#;
 
 /// A machine that runs `bulkhead-init`. Dropping it shuts it down.
-struct InitMachine {
+pub(crate) struct InitMachine {
     name: String,
     role: &'static str,
     join_token: String,
@@ -25,7 +25,7 @@ struct InitMachine {
 
 impl InitMachine {
     /// Starts a machine with this role, at this host number of the test's network, and waits until its node is ready.
-    fn join(cluster: &TestCluster, role: &'static str, host: u8) -> Self {
+    pub(crate) fn join(cluster: &TestCluster, role: &'static str, host: u8) -> Self {
         let name = format!("image-{role}-{host}");
         let join_token = text(
             &cluster.json(&format!("cluster join-token create --role {role}")),
@@ -76,7 +76,29 @@ impl InitMachine {
         kill(Pid::from_raw(self.init.id().cast_signed()), signal)
     }
 
-    fn boot_report(&self, cluster: &TestCluster) -> Value {
+    /// Returns the IDs of init and of all its descendants.
+    pub(crate) fn processes(&self) -> Vec<i32> {
+        let with_parent = |entry: fs::DirEntry| {
+            let status = fs::read_to_string(entry.path().join("status")).ok()?;
+            let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?;
+            let pid = entry.file_name().to_str()?.parse::<i32>().ok()?;
+            Some((pid, parent.trim().parse::<i32>().ok()?))
+        };
+        let entries = fs::read_dir("/proc").expect("list the processes").flatten();
+        let all = Vec::from_iter(entries.filter_map(with_parent));
+        let (mut found, mut unvisited) = (Vec::new(), vec![self.init.id().cast_signed()]);
+        while let Some(next) = unvisited.pop() {
+            found.push(next);
+            unvisited.extend(
+                all.iter()
+                    .filter(|(_, parent)| *parent == next)
+                    .map(|(pid, _)| *pid),
+            );
+        }
+        found
+    }
+
+    pub(crate) fn boot_report(&self, cluster: &TestCluster) -> Value {
         cluster.list(&format!("node inspect {}", self.name))[0]["os"].clone()
     }
 }
@@ -94,7 +116,7 @@ impl Drop for InitMachine {
 }
 
 /// Copies the binaries to their places in an image.
-fn install_image(cluster: &TestCluster) {
+pub(crate) fn install_image(cluster: &TestCluster) {
     let daemons =
         ["manager", "launcher", "worker", "proxy"].map(|name| (name, format!("usr/bin/bulkhead-{name}")));
     for (name, path) in daemons.into_iter().chain([("init", "init".to_owned())]) {

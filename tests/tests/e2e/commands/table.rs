@@ -21,7 +21,7 @@ pub(super) struct Row {
     pub(super) name: &'static str,
     /// The method that the fault interrupts.
     method: Method,
-    /// The arguments. `REGISTRY` stands for the registry's address.
+    /// The arguments. `REGISTRY` stands for the registry's address, and `MANAGERS` for the context's addresses.
     pub(super) line: &'static str,
     /// The file that is its stdin.
     pub(super) input: &'static str,
@@ -47,25 +47,15 @@ pub(super) enum Underway {
 pub(super) enum Ending {
     /// It ends while the fault lasts.
     Bounded(SuccessCheck),
-    /// It watches an operation of the leader, which may need the lost machine.
-    Waits(SuccessCheck),
     /// It keeps running, and must print [`NEW_TEXT`].
     Follows,
 }
 
 /// The streaming methods that have no row, with the reason.
-const WITHOUT_ROW: &[(Method, &str)] = &[
-    (
-        Method::ControlOperateNode,
-        "needs bulkhead-init; is relayed like Exec",
-    ),
-    (
-        Method::ControlRebootNode,
-        "needs bulkhead-init; is relayed like Exec",
-    ),
-    (Method::LocalJoin, "its client is on the daemon's machine"),
-    (Method::LocalRestore, "involves only one machine"),
-];
+const WITHOUT_ROW: &[(Method, &str)] = &[(
+    Method::LocalRestore,
+    "its client and its manager are on one machine, and it contacts no other",
+)];
 
 pub(super) const ROWS: &[Row] = &[
     Row {
@@ -131,6 +121,14 @@ pub(super) const ROWS: &[Row] = &[
         }),
     },
     Row {
+        name: "restore",
+        method: Method::ControlReplaceVolume,
+        line: "backup restore volume.backup --volume restored --recovery-key recovery.key --yes",
+        input: "empty",
+        underway: Underway::Transferring,
+        ending: Ending::Bounded(|cluster, _| assert_volume(cluster, "restored")),
+    },
+    Row {
         name: "logs",
         method: Method::ControlLogs,
         line: "service logs web",
@@ -189,7 +187,7 @@ pub(super) const ROWS: &[Row] = &[
         line: "volume move moved worker-2",
         input: "empty",
         underway: Underway::Printed("moving"),
-        ending: Ending::Waits(|cluster, _| {
+        ending: Ending::Bounded(|cluster, _| {
             assert_eq!(cluster.list("volume inspect moved")[0]["node"], "worker-2");
             assert_volume(cluster, "moved");
         }),
@@ -200,7 +198,7 @@ pub(super) const ROWS: &[Row] = &[
         line: "service update --env-add COLOR=blue site",
         input: "empty",
         underway: Underway::Printed("site."),
-        ending: Ending::Waits(|cluster, _| {
+        ending: Ending::Bounded(|cluster, _| {
             let variables = until_ok(cluster, "exec site /bin/bulkhead-probe env", b"");
             assert!(variables.contains("COLOR=blue"), "{variables}");
         }),
@@ -211,7 +209,7 @@ pub(super) const ROWS: &[Row] = &[
         line: "stack deploy -c compose.yml shop",
         input: "empty",
         underway: Underway::Printed("shop_front."),
-        ending: Ending::Waits(|cluster, _| drop(cluster.until_running("shop_front", 2))),
+        ending: Ending::Bounded(|cluster, _| drop(cluster.until_running("shop_front", 2))),
     },
 ];
 
@@ -222,7 +220,7 @@ pub(super) static DRAIN: Row = Row {
     line: "node drain worker-1",
     input: "empty",
     underway: Underway::Printed("app."),
-    ending: Ending::Waits(|cluster, _| {
+    ending: Ending::Bounded(|cluster, _| {
         eventually("only the other worker runs tasks", || {
             let tasks = ["app", "web", "site"]
                 .map(|service| cluster.running(service))
@@ -232,6 +230,44 @@ pub(super) static DRAIN: Row = Row {
         });
     }),
 };
+
+/// The commands for nodes, which run on a cluster of their own. `image-worker-202` runs under `bulkhead-init`, and `worker-1`
+/// is in no cluster.
+pub(super) const NODE_ROWS: &[Row] = &[
+    // Without `--detach`, the command waits for a node that is expected to be silent. The test checks the new boot.
+    Row {
+        name: "reboot",
+        method: Method::ControlRebootNode,
+        line: "node reboot --yes --detach image-worker-202",
+        input: "empty",
+        underway: Underway::NotYet,
+        ending: Ending::Bounded(|_, _| {}),
+    },
+    Row {
+        name: "node-logs",
+        method: Method::ControlOperateNode,
+        line: "node logs image-worker-202",
+        input: "empty",
+        underway: Underway::NotYet,
+        ending: Ending::Bounded(|_, log| assert!(log.contains("running the image demo"), "{log}")),
+    },
+    Row {
+        name: "doctor",
+        method: Method::ControlOperateNode,
+        line: "doctor image-worker-202",
+        input: "empty",
+        underway: Underway::NotYet,
+        ending: Ending::Bounded(|_, report| assert!(report.contains("memory"), "{report}")),
+    },
+    Row {
+        name: "join",
+        method: Method::LocalJoin,
+        line: "--socket dev/worker-1/data/worker/worker.sock join --token-file - --name worker-1 MANAGERS",
+        input: "token",
+        underway: Underway::Printed("tcp"),
+        ending: Ending::Bounded(|cluster, _| cluster.until("worker-1", "ready")),
+    },
+];
 
 /// Returns the data that the commands transfer, in numbered lines of 1 KiB.
 pub(super) fn payload() -> String {
@@ -267,7 +303,7 @@ fn every_streaming_method_of_operators_has_a_row() {
         let is_for_operators = [CallerClass::User, CallerClass::Local]
             .into_iter()
             .any(|caller| method.callers().contains(caller));
-        let has_row = ROWS.iter().any(|row| row.method == method);
+        let has_row = ROWS.iter().chain(NODE_ROWS).any(|row| row.method == method);
         let is_exempt = WITHOUT_ROW.iter().any(|(exempt, _)| *exempt == method);
         assert_eq!(
             is_for_operators && (method.takes_stream() || method.returns_stream()) && !has_row,
