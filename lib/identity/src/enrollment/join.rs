@@ -41,8 +41,9 @@ pub const MAX_JOIN_ADDRESSES: usize = 16;
 /// Timeout of the RPC with which a node joins the cluster. It allows time to commit the use of the join
 /// token, and for a leader election.
 const ENROLL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time for which a node repeats its join while the managers cannot commit it. It covers several elections.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time for which a node repeats its join while the managers cannot commit it. It counts from the start of the
+/// join, and covers several elections. The node does not know the cluster's timeouts yet.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(24);
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval at which a joining node asks whether an administrator has approved its join.
 const APPROVAL_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -177,7 +178,7 @@ impl JoinError {
 ///
 /// # Errors
 /// Fails with the [`JoinError`] of the last manager that received the request, or else of the last address. If the
-/// managers have no leader, that takes 30 seconds.
+/// managers have no leader, that takes 24 seconds.
 pub async fn enroll(
     mut request: JoinOptions,
     attempts: &JoinAttemptStore,
@@ -211,8 +212,11 @@ pub async fn enroll(
         clock,
     };
     let steps = ProgressReporter(Some(steps));
+    let deadline = clock.monotonic() + LEADER_TIMEOUT;
     let first = match joiner.try_managers(&steps).await {
-        Err(error) if error.may_be_election() => Box::pin(joiner.wait_for_leader(&steps)).await,
+        Err(error) if error.may_be_election() => {
+            Box::pin(joiner.wait_for_leader(error, deadline, &steps)).await
+        }
         result => result,
     };
     let verified = match first {
@@ -263,17 +267,27 @@ impl JoinClient<'_> {
         Err(reported.expect("there is at least one address"))
     }
 
-    /// Repeats the join request until a manager decides it, for at most [`LEADER_TIMEOUT`].
-    async fn wait_for_leader(&self, steps: &ProgressReporter) -> Result<VerifiedJoinResponse, JoinError> {
+    /// Repeats the join request until a manager decides it, or until the monotonic time `deadline`. It then fails with the
+    /// `last` error.
+    async fn wait_for_leader(
+        &self,
+        mut last: JoinError,
+        deadline: Duration,
+        steps: &ProgressReporter,
+    ) -> Result<VerifiedJoinResponse, JoinError> {
         const STEP: &str = "token";
         let detail = "for the managers to elect a leader".to_owned();
         steps.report(STEP, StepState::Waiting, detail, None).await;
-        let deadline = self.clock.monotonic() + LEADER_TIMEOUT;
         let decision = loop {
             tokio::time::sleep(LEADER_POLL_INTERVAL).await;
-            match self.try_managers(&ProgressReporter(None)).await {
-                Err(error) if error.is_retryable() && self.clock.monotonic() < deadline => {}
-                decision => break decision,
+            let left = deadline.saturating_sub(self.clock.monotonic());
+            if left.is_zero() {
+                break Err(last);
+            }
+            match timeout(left, self.try_managers(&ProgressReporter(None))).await {
+                Ok(Err(error)) if error.is_retryable() => last = error,
+                Ok(decision) => break decision,
+                Err(_) => break Err(last),
             }
         };
         steps.report_end(STEP, "", decision.as_ref().err()).await;
@@ -449,7 +463,10 @@ fn classify_status(address: &str, status: &Status) -> JoinError {
     use tonic::Code::{Cancelled, DeadlineExceeded, Unavailable, Unknown};
     let reason = quoted(status.message());
     if let Unavailable | DeadlineExceeded | Cancelled | Unknown = status.code() {
-        let message = format!("the manager at {address} did not respond: {reason}");
+        let message = match bulkhead_proto::status_error::code(status) {
+            Some(_) => format!("the manager at {address} cannot complete the join: {reason}"),
+            None => format!("the manager at {address} did not respond: {reason}"),
+        };
         let hint = "check `bulkhead status` there, then repeat the join; the manager may have admitted this \
          node anyway, which used the join token once, but a retry counts as the same node as long as this \
          process keeps running";

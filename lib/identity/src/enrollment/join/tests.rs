@@ -140,7 +140,7 @@ impl FakeManager {
     }
 }
 
-/// A clock on which [`LEADER_TIMEOUT`] passes after three further readings of the monotonic time.
+/// A clock on which [`LEADER_TIMEOUT`] passes after four further readings of the monotonic time.
 #[derive(Debug, Default)]
 struct SteppingClock(Mutex<Duration>);
 
@@ -151,7 +151,7 @@ impl Clock for SteppingClock {
 
     fn monotonic(&self) -> Duration {
         let mut now = self.0.lock().expect("not poisoned");
-        *now += LEADER_TIMEOUT / 3;
+        *now += LEADER_TIMEOUT / 4;
         *now
     }
 }
