@@ -9,7 +9,7 @@ use bulkhead_proto::wire::exec_output::Message;
 use bulkhead_proto::wire::node_operation::Operation;
 use bulkhead_proto::wire::{
     DiagnoseOptions, ExecOutput, Node, NodeLogsOptions, NodeOperation, NodeStatus, OperateNodeRequest,
-    OsReport, RebootNodeRequest,
+    OsReport, RebootNodeRequest, Role,
 };
 use clap::Args;
 use prost::Message as _;
@@ -147,6 +147,7 @@ pub(super) async fn reboot(app: &mut CliInvocation<'_>, args: RebootNodeArgs) ->
 /// Waits until the node has reported another boot, and is ready.
 async fn wait_until_back(connection: &mut ApiConnection, before: &Node) -> Result<(), CliError> {
     let booted_at = |node: &Node| boot_report::of(node).map(|report| report.booted_at);
+    let has_manager = before.role() != Role::Worker || !before.companion_id.is_empty();
     let mut ticks = tokio::time::interval(wait::POLL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
@@ -158,7 +159,13 @@ async fn wait_until_back(connection: &mut ApiConnection, before: &Node) -> Resul
             Err(error) if error.code() == Code::NotFound || error.exit() == Exit::Denied => {
                 return Err(error);
             }
-            // The node may be the only manager.
+            // The request has already been retried for longer than an election takes.
+            Err(error) if error.exit() == Exit::NoQuorum && !has_manager => {
+                let subject = format!("node {}", before.name);
+                let help = "the node may be rebooting; once the managers have a leader, 'bulkhead node inspect' shows when it has booted";
+                return Err(CliError::new(error.code(), subject, error.reason(), help));
+            }
+            // The quorum may need the machine's manager.
             Ok(_) | Err(_) => {}
         }
     }
