@@ -11,7 +11,7 @@ use bulkhead_platform::error::error_chain;
 use bulkhead_proto::wire::{JoinProgress, JoinRequest, StepState};
 use bulkhead_proto::{Code, NodeId};
 use tokio::sync::mpsc;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use super::environment::{describe_host, disk_error};
@@ -32,6 +32,8 @@ pub struct UnattendedJoinOptions {
 
 /// Delay before checking again for a missing token file, or retrying a failed join.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Time without progress of its Raft log after which a manager stops making the caller of `join` wait.
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Number of progress messages buffered for a slow reader.
 pub(super) const PROGRESS_CAPACITY: usize = 32;
 
@@ -95,8 +97,8 @@ pub(super) fn build_enrollment(daemon: &ManagerDaemon, request: JoinRequest) -> 
 }
 
 /// Joins a cluster and starts this node as a standby or a manager. For a manager, waits until it is a Raft
-/// voter. Returns whether the join succeeded. Progress messages, including the result, go to `caller`, or to
-/// the log if there is no caller.
+/// voter or its log stalls; it then keeps trying in the background. Returns whether the node was admitted. Progress
+/// messages, including the result, go to `caller`, or to the log if there is no caller.
 pub(super) async fn join_cluster(
     daemon: &Arc<ManagerDaemon>,
     enrollment: JoinOptions,
@@ -159,9 +161,30 @@ pub(super) async fn join_cluster(
         let detail = "receiving the log and the key ring";
         report(step("raft", StepState::Started, detail, None)).await;
         let member = daemon.start(keys).await?;
-        voting::become_voter(&member).await;
-        member.wait_until_fresh().await;
-        report(step("raft", StepState::Done, "this manager is a voter", node)).await;
+        let is_voter = tokio::select! {
+            biased;
+            () = voting::become_voter(&member) => true,
+            () = wait_until_stalled(|| member.replica.index()) => false,
+        };
+        if is_voter {
+            member.wait_until_fresh().await;
+            report(step("raft", StepState::Done, "this manager is a voter", node)).await;
+        } else {
+            let joining = member.clone();
+            daemon
+                .work
+                .spawn(async move { voting::become_voter(&joining).await });
+            let detail = format!(
+                "this manager was admitted, but is not a voter yet: its Raft log has not advanced for {} s",
+                STALL_TIMEOUT.as_secs()
+            );
+            let mut stalled = step("raft", StepState::Failed, &detail, None);
+            stalled.hint =
+                "check that the managers have a quorum, and that they can connect to this manager's \
+                advertised address. It then completes the join by itself, which `bulkhead node ls` shows"
+                    .to_owned();
+            report(stalled).await;
+        }
         Ok::<_, DaemonError>(DaemonStage::Member(member))
     };
     match started.await {
@@ -176,6 +199,18 @@ pub(super) async fn join_cluster(
         }
     }
     true
+}
+
+/// Returns once `applied_index` has not changed for [`STALL_TIMEOUT`].
+async fn wait_until_stalled(applied_index: impl Fn() -> u64) {
+    let (mut last, mut changed_at) = (applied_index(), Instant::now());
+    while changed_at.elapsed() < STALL_TIMEOUT {
+        sleep(RETRY_INTERVAL).await;
+        let index = applied_index();
+        if index != last {
+            (last, changed_at) = (index, Instant::now());
+        }
+    }
 }
 
 /// Writes the key file of the newly enrolled node.
@@ -209,4 +244,17 @@ fn save_keys(
     keys.save(&environment.key_file_path())?;
     daemon.attempts.forget();
     Ok(keys)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn join_waits_for_as_long_as_the_log_advances() {
+        let started = Instant::now();
+        // One entry every 10 s, for a minute.
+        wait_until_stalled(|| started.elapsed().as_secs().min(60) / 10).await;
+        assert_eq!(started.elapsed(), Duration::from_secs(60) + STALL_TIMEOUT);
+    }
 }

@@ -498,28 +498,15 @@ async fn enroll(
     app: &mut CliInvocation<'_>,
 ) -> Result<(), CliError> {
     let connection = daemon.connect();
-    let (step_sender, mut steps) = tokio::sync::watch::channel(false);
     let mut progress = app.progress();
     progress.set(daemon.name(), "joining");
-    let joined = join::join_with_progress(&connection, request, |step, line| {
-        step_sender.send_replace(step.step == "raft");
-        match step.state() {
-            StepState::Failed | StepState::Waiting => {
-                progress.set(daemon.name(), &format!("{}: {line}", step.step));
-            }
-            StepState::Unspecified | StepState::Started | StepState::Done => {}
+    let joined = join::join_with_progress(&connection, request, |step, line| match step.state() {
+        StepState::Failed | StepState::Waiting => {
+            progress.set(daemon.name(), &format!("{}: {line}", step.step));
         }
+        StepState::Unspecified | StepState::Started | StepState::Done => {}
     });
-    // A wait for approval has no deadline. Replication never starts if a firewall blocks this manager's port.
-    let stalled = async {
-        let _ = steps.wait_for(|is_replicating| *is_replicating).await; // the sender outlives this future
-        tokio::time::sleep(READY_TIMEOUT).await;
-    };
-    let result = tokio::select! {
-        joined = joined => joined.map(drop),
-        () = stalled => Err(daemon.not_ready("the manager joined the cluster, but the leader is not \
-            replicating the Raft log to it")),
-    };
+    let result = joined.await.map(drop);
     if result.is_ok() {
         progress.set(daemon.name(), "joined");
     } else if daemon
