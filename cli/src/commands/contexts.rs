@@ -9,8 +9,10 @@ use bulkhead_client::context::{self, Context};
 use bulkhead_client::credential::ClientCredential;
 use bulkhead_client::key::KeyFileSummary;
 use bulkhead_client::passphrase::Passphrase;
+use bulkhead_client::trust::credential_pin_of;
 use bulkhead_client::trust::pin::PinnedTrustMetadata;
 use bulkhead_client::trust::remote::RemoteTufRepository;
+use bytes::Bytes;
 use clap::Subcommand;
 use serde::Serialize;
 
@@ -85,7 +87,7 @@ pub(crate) async fn run(command: ContextCommand, app: &mut CliInvocation<'_>) ->
         }
         ContextCommand::Export => {
             let credential = app.credential()?;
-            let pin = PinnedTrustMetadata::of_credential(&app.environment.config, &credential)?;
+            let pin = PinnedTrustMetadata::for_export(&app.environment.config, &credential)?;
             Box::pin(export(app, credential, pin)).await?;
         }
         ContextCommand::Passphrase {
@@ -122,7 +124,7 @@ pub(crate) async fn run(command: ContextCommand, app: &mut CliInvocation<'_>) ->
 }
 
 /// Prints a credential as a value for `BULKHEAD_CREDENTIAL`, with the current certificate, the managers'
-/// addresses and the TUF root.
+/// addresses, and the pin of the TUF root and the trust policy.
 pub(super) async fn export(
     app: &mut CliInvocation<'_>,
     credential: Arc<ClientCredential>,
@@ -134,13 +136,14 @@ pub(super) async fn export(
     let mut addresses = connection.addresses();
     addresses.retain(|address| !members.contains(address));
     addresses.extend(members.into_iter().filter(|address| !address.is_empty()));
-    let pinned = pin.for_credential();
-    let trust_root = match Box::pin(RemoteTufRepository::open_with(connection, pin)).await {
+    let pinned = pin.for_credential()?;
+    let trust_pin = match Box::pin(RemoteTufRepository::open_with(connection, pin)).await {
         // A user with a role such as `backup` cannot read the trust metadata. A manager could also pretend that.
         Err(error) if matches!(error.code(), Code::Denied | Code::NotReady) => pinned,
-        remote => remote?.key_holders_root().cloned(),
+        remote => credential_pin_of(&remote?.verified_files())?,
     };
-    let text = credential.to_text(addresses, trust_root.as_ref())?;
+    let encoded = trust_pin.map(|pin| Bytes::from(pin.encode()));
+    let text = credential.to_text(addresses, encoded.as_ref())?;
     app.show(
         || format!("{}\n", *text),
         || ExportedCredential { credential: &text },

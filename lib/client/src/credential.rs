@@ -40,7 +40,7 @@ pub struct ClientCredential {
     /// The context that stores the credential, or `None` if the credential came from an environment
     /// variable.
     context: Option<Context>,
-    /// The pinned TUF root, if the credential came from `BULKHEAD_CREDENTIAL` and contains one.
+    /// See [`Self::trust_root`].
     trust_root: Option<Bytes>,
     /// The managers' addresses, for a credential without a context.
     addresses: Mutex<Vec<String>>,
@@ -121,8 +121,8 @@ impl ClientCredential {
         )))
     }
 
-    /// Returns the pinned TUF root, if the credential came from `BULKHEAD_CREDENTIAL` and contains one. If its exporter
-    /// could not fetch the root, this is the encoded pin of its login token instead.
+    /// Returns the encoded pin of the TUF root and the trust policy, if the credential came from `BULKHEAD_CREDENTIAL` and
+    /// contains one. If release 0.1 has exported the credential, this is the root itself.
     pub fn trust_root(&self) -> Option<&Bytes> {
         self.trust_root.as_ref()
     }

@@ -129,25 +129,33 @@ fn is_key_holders_root(file: &[u8]) -> bool {
     RootDocument::parse(file).is_ok_and(|root| root.has_key_holders())
 }
 
-/// Returns the pin of the root and the policy in the `verified` metadata.
-///
-/// There is none before `trust init`, and while the policy names no cluster. Until then, a node or a user may run
-/// release 0.1, which cannot read a pin.
-pub fn trust_pin_of(verified: &MetadataFiles) -> Result<Option<JoinTrustPin>, ClientError> {
+/// Returns the pin of the root and the policy in the `verified` metadata, or `None` before `trust init`.
+pub fn credential_pin_of(verified: &MetadataFiles) -> Result<Option<JoinTrustPin>, ClientError> {
     let root = verified.0.get(role::ROOT);
     let Some(root) = root.filter(|root| is_key_holders_root(root)) else {
         return Ok(None);
     };
-    // An exported credential has only the root, which names the cluster only after the policy does.
     let targets = verified.0.get(role::TARGETS);
-    let (name, file) = targets.map_or((role::ROOT, root), |targets| (role::TARGETS, targets));
-    if MetadataScope::parse(name, file)?.cluster.is_none() {
-        return Ok(None);
-    }
     Ok(Some(JoinTrustPin {
         root_digest: RootDocument::digest_of(root)?,
         policy_version: targets.map_or(0, |targets| review::version_of(targets)),
     }))
+}
+
+/// Like [`credential_pin_of`], for a token.
+///
+/// There is also no pin while the policy names no cluster. Until then, a node or a user may run release 0.1, which cannot
+/// read a pin.
+pub fn trust_pin_of(verified: &MetadataFiles) -> Result<Option<JoinTrustPin>, ClientError> {
+    let Some(pin) = credential_pin_of(verified)? else {
+        return Ok(None);
+    };
+    // A credential from release 0.1 has only the root, which names the cluster only after the policy does.
+    let (name, file) = match verified.0.get(role::TARGETS) {
+        Some(targets) => (role::TARGETS, targets),
+        None => (role::ROOT, &verified.0[role::ROOT]),
+    };
+    Ok(MetadataScope::parse(name, file)?.cluster.map(|_| pin))
 }
 
 /// Returns a join token or a login token with `pin`, or the token as it is if there is no pin.

@@ -13,6 +13,7 @@ use bulkhead_trust::{
 };
 use bytes::Bytes;
 
+use super::credential_pin_of;
 use super::review::version_of;
 use crate::context::{replace, unwritable};
 use crate::credential::ClientCredential;
@@ -105,9 +106,9 @@ impl PinnedTrustMetadata {
             return Ok(());
         };
         let other_root = || {
-            let reason = "the managers' trust root does not descend from the one that your login token pins";
+            let reason = "the managers' trust root does not descend from the one that your login token or credential pins";
             let help = "after a restore from a backup, a key holder must run 'bulkhead trust renew'; after a 'trust reset', \
-                delete ~/.config/bulkhead/trust/CLUSTER_ID; otherwise a manager may be compromised";
+                delete ~/.config/bulkhead/trust/CLUSTER_ID or replace BULKHEAD_CREDENTIAL; otherwise a manager may be compromised";
             ClientError::new(Code::UnverifiedMetadata, "trust metadata", reason, help)
         };
         let is_expected = |file: &&Bytes| RootDocument::digest_of(file) == Ok(expected.root_digest);
@@ -136,15 +137,42 @@ impl PinnedTrustMetadata {
         }
     }
 
-    /// Returns what an exported credential must carry if the managers' metadata is unavailable: the pin of the login
-    /// token, or else the pinned root.
-    pub fn for_credential(&self) -> Option<Bytes> {
-        let expected = self.expected.map(|pin| Bytes::from(pin.encode()));
-        expected.or_else(|| self.root().cloned())
+    /// Returns what an exported credential must carry if the managers' metadata is unavailable: the expected root or else
+    /// the pinned one, and the newest policy that is expected or pinned.
+    pub fn for_credential(&self) -> Result<Option<JoinTrustPin>, ClientError> {
+        let stored = credential_pin_of(&MetadataFiles(self.roles()))?;
+        let stored_version = stored.map_or(0, |pin| pin.policy_version);
+        Ok(self.expected.or(stored).map(|pin| JoinTrustPin {
+            policy_version: pin.policy_version.max(stored_version),
+            ..pin
+        }))
+    }
+
+    /// Like [`Self::of_credential`], but a credential from `BULKHEAD_CREDENTIAL` also gets what this machine has pinned.
+    /// A manager could otherwise hide a change that was signed here from the credential that is exported afterward.
+    pub fn for_export(config: &Path, credential: &ClientCredential) -> Result<Self, ClientError> {
+        let own = Self::of_credential(config, credential)?;
+        if credential.context_name().is_some() {
+            return Ok(own);
+        }
+        Self::load(config, &own.cluster.to_string())?.merged_with(&own)
+    }
+
+    /// Returns a read-only copy that also expects the root and the policy of `other`.
+    fn merged_with(self, other: &Self) -> Result<Self, ClientError> {
+        let own_version = self.expected.map_or(0, |pin| pin.policy_version);
+        let required = other.for_credential()?.map(|pin| JoinTrustPin {
+            policy_version: pin.policy_version.max(own_version),
+            ..pin
+        });
+        Ok(Self {
+            expected: required.or(self.expected),
+            ..self.read_only()
+        })
     }
 
     /// Returns the pinned TUF metadata for a credential's cluster. For a credential from
-    /// `BULKHEAD_CREDENTIAL`, that is only the TUF root in the credential.
+    /// `BULKHEAD_CREDENTIAL`, that is only the pin in the credential, or its root if release 0.1 has exported it.
     pub fn of_credential(config: &Path, credential: &ClientCredential) -> Result<Self, ClientError> {
         if credential.context_name().is_some() {
             return Self::load(config, &credential.cluster_id().to_string());
@@ -250,7 +278,7 @@ fn follow_roots(root: &Bytes, files: &MetadataFiles) -> Result<Option<TrustedRep
 #[cfg(test)]
 mod tests {
     use bulkhead_trust::testing::{NOW, TestRepository, signer};
-    use bulkhead_trust::{Ed25519Signer, create_repository};
+    use bulkhead_trust::{Ed25519Signer, RoleSigners, Signer as _, create_repository};
 
     use super::*;
 
@@ -283,11 +311,47 @@ mod tests {
             };
             load().set_expected(pin).expect("writable");
             assert_eq!(load().check_expected(files).is_ok(), is_accepted);
-            assert_eq!(load().for_credential(), Some(Bytes::from(pin.encode())));
+            assert_eq!(load().for_credential(), Ok(Some(pin)));
         }
         let mut stored = load();
         stored.forget_expected().expect("writable");
         assert_eq!(load().expected, None);
+    }
+
+    #[test]
+    fn exported_credential_rejects_a_policy_that_is_older_than_what_its_exporter_has_seen() {
+        let mut repository = TestRepository::new();
+        let holders = RoleSigners::any_of([signer(1).public_key().clone()]);
+        let taken_over = repository.change(&[0, 1], |editor| {
+            editor.set_top_level_signers(role::ROOT, &holders)
+        });
+        taken_over.expect("published");
+        let old = repository.client().as_source();
+        let renewed = repository.change(&[0], |editor| editor.renew(role::TARGETS));
+        renewed.expect("published");
+        let new = repository.client().as_source();
+        let pin_with = |files: &MetadataFiles, expected| PinnedTrustMetadata {
+            directory: None,
+            cluster: ClusterId::from_bytes([1; 16]),
+            files: files.0.clone(),
+            expected,
+        };
+
+        let nothing = MetadataFiles::default();
+        let [old_pin, new_pin] = [&old, &new].map(|files| credential_pin_of(files).expect("valid metadata"));
+        for (machine, credential) in [
+            (pin_with(&new, None), None),
+            (pin_with(&new, None), old_pin),
+            (pin_with(&old, None), new_pin),
+            (pin_with(&nothing, new_pin), old_pin),
+            (pin_with(&nothing, None), new_pin),
+        ] {
+            let merged = machine.merged_with(&pin_with(&nothing, credential));
+            let exported = merged.and_then(|merged| merged.for_credential());
+            let job = pin_with(&nothing, exported.expect("valid metadata"));
+            assert!(job.check_expected(&old).is_err());
+            assert_eq!(job.check_expected(&new), Ok(()));
+        }
     }
 
     #[test]
