@@ -7,7 +7,9 @@ use bytes::Bytes;
 
 use crate::document::{MetadataHeader, MetadataScope, SignedEnvelope, parse_document};
 use crate::repository::signers_in;
-use crate::{MetadataSource, PublicKey, RoleSigners, Signer, TrustError, TrustedRepository, role};
+use crate::{
+    MetadataSource, PublicKey, RoleSigners, RootDocument, Signer, TrustError, TrustedRepository, role,
+};
 
 /// Maximum amount by which the clock of a change's author may be ahead of the clock of another signer: five minutes.
 const MAX_AUTHOR_CLOCK_LEAD_MS: i64 = 300_000;
@@ -101,7 +103,7 @@ impl MetadataChange {
     }
 
     /// Checks that no file has a higher version than a change that is prepared at `now_ms`. Call this before you sign
-    /// another author's change.
+    /// any change, because even [`RepositoryEditor`](crate::RepositoryEditor) takes the version of a new role from the snapshot.
     ///
     /// A manager could otherwise hold the signed file back, and later use it to replace everything that was signed since.
     ///
@@ -114,17 +116,20 @@ impl MetadataChange {
         now_ms: i64,
     ) -> Result<(), TrustError> {
         let by_time = u64::try_from(now_ms.saturating_add(MAX_AUTHOR_CLOCK_LEAD_MS)).unwrap_or(0);
+        let has_key_holders =
+            RootDocument::parse(&repository.role_file(role::ROOT, source)?)?.has_key_holders();
         for (name, file) in &self.files {
-            // The version in the snapshot does not count, because the managers sign it.
+            // No version that the managers sign counts: that in the snapshot, and that of any role before `trust init`.
             let successor = match repository.role_status(name, source) {
                 Err(TrustError::NotDelegated { .. }) => 1, // the role is new
+                Ok(_) if !has_key_holders && name != role::ROOT => 1,
                 status => status?.version.saturating_add(1),
             };
             let (highest, reason) = match name.as_str() {
                 role::ROOT => (successor, "the change skips a version"),
                 _ => (
                     successor.max(by_time),
-                    "the version in the change is a time in the future; check this machine's clock and the author's",
+                    "the version in the change is a time in the future; check the clocks of this machine, the author and the managers",
                 ),
             };
             if parse_document::<MetadataHeader>(name, &file.content)?.version > highest {

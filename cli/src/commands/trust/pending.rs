@@ -117,11 +117,6 @@ pub(super) async fn approve(app: &mut CliInvocation<'_>, args: TrustApproveArgs)
         .get(&args.change.unwrap_or_default())
         .await?;
     let change = change_of(&pending);
-    // An offline machine cannot check this, because it knows neither the current versions nor, perhaps, the time.
-    let checked = session
-        .remote
-        .read(|repository, files| change.check_versions(repository, files, text::now_ms()));
-    Box::pin(checked).await?;
     session.notes.add_received_definitions(&pending.definitions);
     let Some(path) = &args.output else {
         return session
@@ -130,6 +125,8 @@ pub(super) async fn approve(app: &mut CliInvocation<'_>, args: TrustApproveArgs)
             .map(drop);
     };
     session.review(&change).await?; // fetches the roles that the change replaces
+    // An offline machine cannot check this, because it knows neither the current versions nor, perhaps, the time.
+    session.check_signable(&change).await?;
     let current = session.remote.verified_files().0.into_iter();
     let mut file = OfflineSigningRequest {
         id: text::id(&pending.id),

@@ -3,14 +3,14 @@
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::PendingTrustChange;
 use bulkhead_trust::{
-    ExpiryCheck, MetadataChange, PublicKey, RepositoryEditor, RoleSigners, RootDocument,
-    SignatureRequirement, Target, TargetsDocument, TrustError, TrustPolicy, role,
+    ExpiryCheck, MetadataChange, MetadataFiles, PublicKey, RepositoryEditor, RoleSigners, RootDocument,
+    SignatureRequirement, Target, TargetsDocument, TrustError, TrustPolicy, TrustedRepository, role,
 };
 use bytes::Bytes;
 
 use super::keys::SigningKeys;
 use super::remote::{MAX_ATTEMPTS, RemoteTufRepository, change_of, send};
-use super::review::{SigningReviewScope, TargetNotes, describe};
+use super::review::{SigningReviewScope, TargetNotes, describe, version_of};
 use super::{DigestOrigin, TargetToSign};
 use crate::environment::{CREDENTIAL_VARIABLE, SIGNING_KEY_VARIABLE};
 use crate::error::{ClientError, Code};
@@ -26,11 +26,18 @@ pub enum TrustChangeOutcome {
     Pending(String),
 }
 
+/// The versions of the two roles that decide which signatures count: the root and `targets`.
+type PolicyVersions = [(&'static str, u64); 2];
+
 /// The verified TUF metadata of the selected cluster, and the signing keys that this machine has for it.
+///
+/// A session signs only under the root and the policy with which it was opened, or that it has published itself. What it has
+/// verified under one policy may be revoked, or signed with a removed key, under the next.
 #[derive(Debug)]
 pub struct SigningSession {
     pub remote: RemoteTufRepository,
     policy: TrustPolicy,
+    policy_versions: PolicyVersions,
     config: ClientConfig,
     /// The signing keys. They are loaded on first use, because most commands sign nothing.
     keys: Option<SigningKeys>,
@@ -56,6 +63,7 @@ impl SigningSession {
     pub fn new(remote: RemoteTufRepository, config: ClientConfig) -> Result<Self, ClientError> {
         Ok(Self {
             policy: remote.repository().policy()?,
+            policy_versions: policy_versions(remote.repository()),
             remote,
             config,
             keys: None,
@@ -307,7 +315,7 @@ impl SigningSession {
 
     /// Applies `edit` to the current TUF metadata, asks the user to confirm the change, and signs and
     /// publishes it. If another change is published first, starts over, and asks again only if the change is
-    /// now different.
+    /// now different. Fails with [`Code::Conflict`] if that other change was to the root or the policy.
     pub async fn submit(
         &mut self,
         frontend: &mut dyn Frontend,
@@ -393,6 +401,8 @@ impl SigningSession {
         description: &str,
     ) -> Result<TrustChangeOutcome, ClientError> {
         let (requirements, review) = self.review(&change).await?;
+        // No metadata may be fetched between this check and the signature.
+        self.check_signable(&change).await?;
         let selected = self.keys()?.select(&requirements);
         if selected.is_empty() {
             return Err(no_key(&requirements, self.manager_key().ok().as_ref()));
@@ -431,6 +441,15 @@ impl SigningSession {
         keys.sign(&mut change, &requirements, frontend)?;
         keys.save_generated(frontend)?;
         self.send(frontend, id, &change, description).await
+    }
+
+    /// Fails if the root or the policy has changed during this session, or if a version in `change` is in the future.
+    pub async fn check_signable(&mut self, change: &MetadataChange) -> Result<(), ClientError> {
+        let versions = self.policy_versions;
+        let checked = self
+            .remote
+            .read(|repository, files| check_change(change, repository, files, versions, text::now_ms()));
+        Box::pin(checked).await
     }
 
     /// Returns the signatures that a change needs, and the lines that describe it.
@@ -476,9 +495,39 @@ impl SigningSession {
         });
         Box::pin(verified).await?;
         self.policy = self.remote.repository().policy()?;
+        for (name, version) in &mut self.policy_versions {
+            if let Some(file) = change.files.get(*name) {
+                *version = version_of(&file.content);
+            }
+        }
         frontend.info("the change is signed and published");
         Ok(TrustChangeOutcome::Published)
     }
+}
+
+fn policy_versions(repository: &TrustedRepository) -> PolicyVersions {
+    [
+        (role::ROOT, repository.root_version()),
+        (role::TARGETS, repository.policy_version()),
+    ]
+}
+
+/// Checks that a session which has verified its inputs under `verified_under` may sign `change`. Versions never fall, so
+/// equal versions show that no other policy was in effect in between.
+fn check_change(
+    change: &MetadataChange,
+    repository: &mut TrustedRepository,
+    files: &MetadataFiles,
+    verified_under: PolicyVersions,
+    now_ms: i64,
+) -> Result<(), TrustError> {
+    let current = policy_versions(repository);
+    if let Some((name, _)) = verified_under.into_iter().find(|entry| !current.contains(entry)) {
+        return Err(TrustError::Conflict {
+            role: name.to_owned(),
+        });
+    }
+    change.check_versions(repository, files, now_ms)
 }
 
 /// Returns the error for a digest that would be signed on the managers' word, although no person reviews it.
@@ -547,7 +596,81 @@ pub fn no_key(requirements: &[SignatureRequirement], manager_key: Option<&Public
 
 #[cfg(test)]
 mod tests {
+    use bulkhead_trust::testing::{NOW, TestRepository, signer};
+    use bulkhead_trust::{Signer as _, path};
+
     use super::*;
+
+    const MONTH_MS: i64 = 30 * 86_400_000;
+
+    fn only_key(number: u8) -> RoleSigners {
+        RoleSigners::any_of([signer(number).public_key().clone()])
+    }
+
+    fn give_shop_to(editor: &mut RepositoryEditor<'_>, key: u8) -> Result<(), TrustError> {
+        editor.delegate("stack-shop", &only_key(key), path::stack_patterns("shop"))
+    }
+
+    /// Returns a repository in which test key 1 signs the root, and test key 2 signs for the stack `shop`.
+    fn repository_with_stack() -> TestRepository {
+        let mut repository = TestRepository::new();
+        let published = repository.change(&[0, 1, 2], |editor| {
+            editor.set_top_level_signers(role::ROOT, &only_key(1))?;
+            give_shop_to(editor, 2)
+        });
+        published.expect("published");
+        repository
+    }
+
+    /// Checks `change` in a session that was opened on `opened`, and has since been refreshed to `current`.
+    fn check(
+        opened: &TestRepository,
+        current: &TestRepository,
+        change: &MetadataChange,
+    ) -> Result<(), TrustError> {
+        let versions = policy_versions(&opened.client());
+        check_change(change, &mut current.client(), &current.files, versions, NOW)
+    }
+
+    #[test]
+    fn session_signs_nothing_under_another_policy_than_it_has_verified_with() {
+        let opened = repository_with_stack();
+        for (changed, is_signed) in [("stack-shop", true), (role::TARGETS, false), (role::ROOT, false)] {
+            let mut current = opened.clone();
+            let published = current.change(&[0, 1, 2, 3], |editor| match changed {
+                role::TARGETS => give_shop_to(editor, 3),
+                _ => editor.renew(changed),
+            });
+            published.expect("published");
+            let change = current.prepare(&[], |editor| editor.renew("stack-shop"));
+            assert_eq!(check(&opened, &current, &change).is_ok(), is_signed, "{changed}");
+            assert_eq!(check(&current, &current, &change), Ok(()), "{changed}");
+        }
+    }
+
+    #[test]
+    fn manager_does_not_choose_a_future_version_for_a_new_role_or_for_trust_init() {
+        for (listed_at_ms, is_signed) in [(NOW, true), (NOW + MONTH_MS, false)] {
+            // The snapshot keeps the version of a role that is removed.
+            let mut repository = repository_with_stack();
+            repository.now_ms = listed_at_ms;
+            let renewed = repository.change(&[2], |editor| editor.renew("stack-shop"));
+            renewed.expect("published");
+            repository.now_ms = NOW;
+            let removed = repository.change(&[0], |editor| editor.remove_delegation("stack-shop"));
+            removed.expect("published");
+            let new_role = repository.prepare(&[], |editor| give_shop_to(editor, 3));
+            assert_eq!(check(&repository, &repository, &new_role).is_ok(), is_signed);
+
+            let mut repository = TestRepository::created_at(listed_at_ms);
+            repository.now_ms = NOW;
+            let init = repository.prepare(&[], |editor| {
+                editor.set_top_level_signers(role::ROOT, &only_key(1))?;
+                editor.set_top_level_signers(role::TARGETS, &only_key(1))
+            });
+            assert_eq!(check(&repository, &repository, &init).is_ok(), is_signed);
+        }
+    }
 
     #[test]
     fn manager_chooses_no_stack_for_a_machine_that_can_sign_for_several() {
