@@ -139,6 +139,32 @@ impl MetadataChange {
         Ok(())
     }
 
+    /// Checks that `repository` has this change's root, and this change's other files or newer ones.
+    ///
+    /// # Errors
+    /// Fails if a manager has reported the change as published, but withholds it. The signer would keep its old pin.
+    pub fn check_published(
+        &self,
+        repository: &mut TrustedRepository,
+        source: &dyn MetadataSource,
+    ) -> Result<(), TrustError> {
+        for (name, file) in &self.files {
+            let current = repository.role_file(name, source)?;
+            let version_of =
+                |file: &[u8]| parse_document::<MetadataHeader>(name, file).map(|header| header.version);
+            let is_published = match name.as_str() {
+                // Before `trust init`, the managers can sign another root with the same version or a higher one.
+                role::ROOT => RootDocument::digest_of(&current)? == RootDocument::digest_of(&file.content)?,
+                _ => version_of(&current)? >= version_of(&file.content)?,
+            };
+            if !is_published {
+                let reason = "it lacks the change that a manager has reported as published; that manager may be compromised";
+                return Err(TrustError::malformed(name, reason));
+            }
+        }
+        Ok(())
+    }
+
     /// Signs each changed TUF metadata file that `signer` may sign according to `requirements`, and returns
     /// the number of files signed.
     ///

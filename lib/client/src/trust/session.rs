@@ -487,12 +487,9 @@ impl SigningSession {
         }
         // Pin the new versions, so that a manager cannot take the change back.
         self.remote.refresh(Vec::new()).await?;
-        let verified = self.remote.read(|repository, files| {
-            change
-                .files
-                .keys()
-                .try_for_each(|name| repository.role_file(name, files).map(drop))
-        });
+        let verified = self
+            .remote
+            .read(|repository, files| change.check_published(repository, files));
         Box::pin(verified).await?;
         self.policy = self.remote.repository().policy()?;
         for (name, version) in &mut self.policy_versions {

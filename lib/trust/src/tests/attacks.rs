@@ -667,6 +667,35 @@ fn key_holder_does_not_sign_a_pending_change_that_would_replace_later_changes() 
 }
 
 #[test]
+fn signer_detects_that_a_manager_withholds_or_replaces_its_change() {
+    let is_published = |change: &MetadataChange, repository: &TestRepository| {
+        change
+            .check_published(&mut repository.client(), &repository.files)
+            .is_ok()
+    };
+    let mut repository = signed_repository();
+    let change = repository.prepare(KEY_HOLDERS, add(b"newer"));
+    assert!(!is_published(&change, &repository));
+    repository.publish(&change).expect("published");
+    assert!(is_published(&change, &repository));
+    repository.change(KEY_HOLDERS, add(b"newest")).expect("published");
+    assert!(is_published(&change, &repository));
+
+    let mut honest = TestRepository::new();
+    let mut hostile = honest.clone();
+    let init = honest.prepare(&[0, 1], |editor| {
+        editor.set_top_level_signers(role::ROOT, &signers(&[1], 1))
+    });
+    honest.publish(&init).expect("published");
+    assert!(is_published(&init, &honest));
+    let replaced = hostile.change(MANAGERS, |editor| {
+        editor.set_top_level_signers(role::ROOT, &signers(&[0, 1], 1))
+    });
+    replaced.expect("published");
+    assert!(!is_published(&init, &hostile));
+}
+
+#[test]
 fn delegated_tuf_role_may_delegate_only_to_its_hash_bins() {
     let publish_with = |field: &str, value: Value| {
         let mut repository = TestRepository::new();
