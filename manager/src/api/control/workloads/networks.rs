@@ -1,8 +1,9 @@
 //! Networks. Services in the same network may connect to each other.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_platform::fair_share::may_take_another;
+use bulkhead_proto::object::current_spec;
 use bulkhead_proto::wire::{Network, Service, ServiceSpec};
 use bulkhead_proto::{limits, selector};
 use bulkhead_raft::state::{IntoObject as _, State};
@@ -44,6 +45,9 @@ pub(crate) fn check_name(name: &str) -> Result<(), Status> {
 }
 
 /// Checks that the networks have room for `specs`, which are all the services that `stack` will have.
+///
+/// Its other services keep their routes until their removal is complete, so they count too. They count only for `stack`,
+/// because it chooses how long that takes.
 pub(crate) fn check_capacity<'a>(
     state: &State,
     stack: &str,
@@ -51,7 +55,9 @@ pub(crate) fn check_capacity<'a>(
 ) -> Result<(), Status> {
     let state = state.unrestricted();
     let mut joined: BTreeMap<&[u8], (&str, usize)> = BTreeMap::new();
-    for member in specs.flat_map(|spec| &spec.networks) {
+    let specs = Vec::from_iter(specs);
+    let kept: BTreeSet<&str> = specs.iter().map(|spec| spec.name.as_str()).collect();
+    for member in specs.iter().flat_map(|spec| &spec.networks) {
         joined
             .entry(&member.network_id)
             .or_insert((member.name.as_str(), 0))
@@ -64,9 +70,19 @@ pub(crate) fn check_capacity<'a>(
     };
     for (id, (name, count)) in joined {
         let network = state.by_id::<Network>(id).unwrap_or(&created);
-        let before = count_services(state, network);
+        let (mut present, mut leaving) = (0, 0);
+        let members = state.users_of::<Service>(network).filter_map(current_spec);
+        for spec in members.filter(|spec| spec.stack == stack) {
+            let memberships = count_memberships(spec, network);
+            present += memberships;
+            if !kept.contains(spec.name.as_str()) {
+                leaving += memberships;
+            }
+        }
+        let mut before = count_services(state, network);
+        before.insert(stack, present);
         let mut after = before.clone();
-        after.insert(stack, count);
+        after.insert(stack, count + leaving);
         drop_withdrawn(network, &mut after);
         check_growth(network, name, &before, &after)?;
     }
@@ -89,14 +105,15 @@ pub(crate) fn check_sharing(state: &State, network: &Network, stacks: &[String])
 fn count_services<'a>(state: &'a State, network: &'a Network) -> ServiceCounts<'a> {
     let mut counts = ServiceCounts::new();
     for spec in state.users_of::<Service>(network).filter_map(desired_spec) {
-        let memberships = spec
-            .networks
-            .iter()
-            .filter(|member| member.network_id == network.id);
-        *counts.entry(&spec.stack).or_default() += memberships.count();
+        *counts.entry(&spec.stack).or_default() += count_memberships(spec, network);
     }
     drop_withdrawn(network, &mut counts);
     counts
+}
+
+fn count_memberships(spec: &ServiceSpec, network: &Network) -> usize {
+    let members = spec.networks.iter();
+    members.filter(|member| member.network_id == network.id).count()
 }
 
 fn drop_withdrawn(network: &Network, counts: &mut ServiceCounts<'_>) {
@@ -130,7 +147,8 @@ fn check_growth(
         }
         if !is_owner && !may_take_another(limits::MAX_NETWORK_SERVICES, total - 1, count - 1) {
             let why = format!(
-                "stack {stack} would have {count} services in {name}, which is more than its share; use several networks"
+                "stack {stack} would have {count} services in {name}, including those that are being removed, which is more than \
+                 its share; use several networks"
             );
             return Err(check::over_limit("networks", &why));
         }
@@ -145,6 +163,7 @@ mod tests {
 
     use super::*;
     use crate::api::control::testing::{service, state};
+    use crate::controllers::orchestrator::revision;
 
     fn network(shared_with: &[&str]) -> Network {
         Network {
@@ -173,10 +192,34 @@ mod tests {
 
     /// Returns the highest number of services that `stack` may have in the network.
     fn room_for(state: &State, stack: &str) -> usize {
-        let mut spec = ServiceSpec::default();
-        join(&mut spec, stack);
-        let fits = |count: &usize| check_capacity(state, stack, std::iter::repeat_n(&spec, *count)).is_ok();
+        room_from(state, stack, 1)
+    }
+
+    /// Like `room_for`, for services whose names are numbered from `first`.
+    fn room_from(state: &State, stack: &str, first: usize) -> usize {
+        let specs = Vec::from_iter((first..first + 300).map(|number| {
+            let mut spec = ServiceSpec {
+                name: format!("{stack}_s{number}"),
+                ..Default::default()
+            };
+            join(&mut spec, stack);
+            spec
+        }));
+        let fits = |count: &usize| check_capacity(state, stack, specs.iter().take(*count)).is_ok();
         (1..=300).take_while(fits).count()
+    }
+
+    #[test]
+    fn services_that_are_being_removed_count_only_toward_the_share_of_their_own_stack() {
+        for (count, room) in [(100, 54), (154, 0)] {
+            let mut state = with_blog_services(count);
+            // A deployment with `--prune` removes them in the same transaction.
+            assert_eq!(room_from(&state, "blog", 1_000), room);
+            let removals = Vec::from_iter(state.services().map(|old| replace(revision::remove(old))));
+            crate::testing::commit(&mut state, removals);
+            assert_eq!(room_from(&state, "blog", 1_000), room);
+            assert_eq!(["shop", "wiki"].map(|stack| room_for(&state, stack)), [256, 154]);
+        }
     }
 
     #[test]
