@@ -77,6 +77,7 @@ impl JobRequest {
             ImageLayerJob::Format { .. } | ImageLayerJob::Fill { .. } => JobPool::Formatter,
             ImageLayerJob::Verify | ImageLayerJob::Remove | ImageLayerJob::Measure => match self.target {
                 StorageJobTarget::Layer(_) => JobPool::Layers,
+                StorageJobTarget::Volume(_) if self.owner.is_empty() => JobPool::UnownedVolumes,
                 StorageJobTarget::Volume(_) => JobPool::Volumes,
             },
         }
@@ -90,8 +91,11 @@ enum JobPool {
     Formatter,
     /// The other jobs on layers.
     Layers,
-    /// The other jobs on volumes.
+    /// The other jobs on volumes whose owner is known.
     Volumes,
+    /// The other jobs on volumes whose owner is unknown, such as named volumes. Any stack can cause them, so they must not
+    /// take the reserved place in `Volumes`.
+    UnownedVolumes,
 }
 
 impl JobPool {
@@ -104,6 +108,8 @@ impl JobPool {
             JobPool::Formatter => 1,
             // The last place is reserved, so that one owner cannot delay the others.
             JobPool::Layers | JobPool::Volumes => MAX_CONCURRENT_JOBS - usize::from(has_running_job),
+            // As many as one owner may have.
+            JobPool::UnownedVolumes => MAX_CONCURRENT_JOBS - 1,
         }
     }
 }
@@ -375,6 +381,24 @@ mod tests {
             assert_eq!(start_next(&mut jobs), starts, "{name}");
         }
         assert!(jobs.is_busy(&removal("d.0").target));
+    }
+
+    #[test]
+    fn named_volumes_do_not_take_the_place_that_is_reserved_for_another_owner() {
+        let mut jobs = JobQueue::default();
+        for (name, owner, starts) in [
+            ("a.0", "blog", true),
+            ("b.0", "blog", true),
+            ("first", "", true),
+            ("second", "", true),
+            ("third", "", false),
+            ("c.0", "shop", true),
+        ] {
+            let request = JobRequest::new(removal(name).target, ImageLayerJob::Remove, owner);
+            jobs.submit(request).expect("the queue is not full");
+            assert_eq!(start_next(&mut jobs), starts, "{name}");
+        }
+        assert!(jobs.is_busy(&removal("c.0").target));
     }
 
     #[test]
