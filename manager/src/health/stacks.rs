@@ -24,16 +24,33 @@ pub(super) fn conditions(view: &State) -> Vec<Condition> {
         };
         view.shows(&stack.into_object())
     });
-    let to_condition = |(stack, workers): (&str, Vec<&str>)| {
-        let summary = format!("connections of stack {stack} can fail");
-        Condition::new(Code::StackOverShare, Warning, summary)
-            .about(stack)
-            .because(&format!(
-                "it needs smaller networks, fewer aliases or fewer policy expressions, because it exceeds its share of the \
-                 routes or compiled policies on {}",
-                workers.join(", ")
-            ))
-            .suggest(&format!("stack ps {stack}"))
-    };
+    let to_condition = |(stack, workers): (&str, Vec<&str>)| over_share(stack, &workers);
     workers.into_iter().map(to_condition).collect()
+}
+
+/// Returns the condition of a stack that `workers` report. They report the stacks at both ends of a route that is left out,
+/// so the cause can be another stack.
+fn over_share(stack: &str, workers: &[&str]) -> Condition {
+    let summary = format!("connections of stack {stack} can fail");
+    Condition::new(Code::StackOverShare, Warning, summary)
+        .about(stack)
+        .because(&format!(
+            "its compiled policies, or the routes within it or between it and another stack, exceed their share on {}",
+            workers.join(", ")
+        ))
+        .suggest(&format!("stack ps {stack}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stack_over_share_names_another_stack_as_a_possible_cause() {
+        let cause = over_share("shop", &["w1", "w2"]).cause;
+        assert!(
+            cause.contains("another stack") && cause.ends_with("w1, w2"),
+            "{cause}"
+        );
+    }
 }
