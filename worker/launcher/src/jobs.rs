@@ -236,7 +236,8 @@ impl JobQueue {
 
     /// Removes and returns a finished job and its outcome. Kills a job that has timed out.
     ///
-    /// If the removal of an anonymous volume has exceeded a limit, it is queued again, because nothing else would repeat it.
+    /// If the removal of an anonymous volume or of an unfinished layer has exceeded a limit, it is queued again, because
+    /// nothing else would repeat it.
     pub(crate) fn next_finished(&mut self) -> Option<(JobRequest, JobResult)> {
         let now = clock::monotonic();
         for (number, running) in self.running.iter().enumerate() {
@@ -247,7 +248,7 @@ impl JobQueue {
                     running.process.signal(Signal::KILL);
                     let request = &running.job_request;
                     if request.job == ImageLayerJob::Remove && request.requesters.is_empty() {
-                        tracing::warn!(on = ?request.target, "the removal of a volume was stopped; it will continue");
+                        tracing::warn!(on = ?request.target, "the removal of a layer or volume was stopped; it will continue");
                         let mut stopped = self.running.swap_remove(number).job_request;
                         stopped.not_before = now + RESUME_DELAY;
                         self.waiting.push_back(stopped);

@@ -150,9 +150,9 @@ fn run_confined(
     process.reap().step("wait for the unpacker to exit")
 }
 
-/// Empties a layer that could not be unpacked. Otherwise the launcher would do that, as root and on its only thread.
+/// Empties a layer that could not be unpacked. Otherwise its files would stay until a removal job has run.
 fn remove_unfinished(limits: &LayerLimits) {
-    let _ = run_job(&ImageLayerJob::Remove, None, limits); // the launcher removes the rest, or logs why it cannot
+    let _ = run_job(&ImageLayerJob::Remove, None, limits); // the launcher queues a job for the rest
 }
 
 /// Makes the current directory the root of the file system, then drops privileges. `limits` is `None` when

@@ -214,11 +214,13 @@ impl LauncherServer {
                 let request = (&job_request.job, self.unpacker_memory_bytes);
                 self.roles.spawn("bulkhead-unpacker", None, &request, descriptors)
             });
+            // Nothing else would request the removal of an anonymous volume or of an unfinished layer again.
+            let is_retried = job_request.job == ImageLayerJob::Remove
+                && (!job_request.target.is_layer() || job_request.requesters.is_empty());
             match started.step_as(LauncherErrorCode::Internal, "start a helper process") {
                 Ok(process) => self.jobs.mark_started(job_request, process),
-                // Retry, because nothing else would request the removal of an anonymous volume again.
-                Err(error) if !job_request.target.is_layer() && job_request.job == ImageLayerJob::Remove => {
-                    tracing::warn!(%error, "could not start removing a volume; retrying");
+                Err(error) if is_retried => {
+                    tracing::warn!(%error, "could not start removing a layer or volume; retrying");
                     postponed.push(job_request);
                 }
                 Err(error) => self.finish_job(job_request, Err(error)),
@@ -252,6 +254,14 @@ impl LauncherServer {
                 removed.step_as(LauncherErrorCode::Busy, "remove the volume")
             }),
         };
+        // The next attempt to unpack the layer waits for this removal.
+        if let (StorageJobTarget::Layer(diff_id), ImageLayerJob::Unpack(_)) =
+            (&job_request.target, &job_request.job)
+            && self.layers.is_unfinished(diff_id)
+            && let Err(error) = self.submit_job(job_request.target.clone(), ImageLayerJob::Remove, None, None)
+        {
+            tracing::warn!(%error, "could not remove an unfinished layer");
+        }
         if let Err(error) = &result {
             tracing::warn!(on = ?job_request.target, reason = ?error.to_string(), "an operation on an image layer or volume failed");
             if let (StorageJobTarget::Layer(diff_id), ImageLayerJob::Verify) =

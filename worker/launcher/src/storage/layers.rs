@@ -57,6 +57,11 @@ impl LayerStore {
         self.known.contains_key(diff_id)
     }
 
+    /// Returns whether an attempt to unpack the layer has left its directory behind. A removal job deletes it.
+    pub(crate) fn is_unfinished(&self, diff_id: &DiffId) -> bool {
+        self.partial(diff_id).exists()
+    }
+
     /// Removes an image layer from the layer store's index. The layer's directory stays on disk until a
     /// background job deletes it.
     pub(crate) fn forget(&mut self, diff_id: &DiffId) {
@@ -95,6 +100,9 @@ impl LayerStore {
     /// Returns the directory of the image layer that a job operates on. For an unpack job, creates the
     /// directory first.
     pub(crate) fn prepare(&self, diff_id: &DiffId, job: &ImageLayerJob) -> io::Result<PathBuf> {
+        if *job == ImageLayerJob::Remove {
+            return Ok(self.path_to_remove(diff_id));
+        }
         if !matches!(job, ImageLayerJob::Unpack(_)) {
             return Ok(self.path(diff_id));
         }
@@ -113,7 +121,7 @@ impl LayerStore {
         outcome: JobResult,
     ) -> Result<LauncherReply, LauncherError> {
         if outcome.is_err() && matches!(job, ImageLayerJob::Unpack(_)) {
-            discard(&self.partial(diff_id));
+            let _ = remove_emptied(&self.partial(diff_id)); // fails if a killed unpacker has left files; see `is_unfinished`
         }
         let totals = outcome?;
         match job {
@@ -148,11 +156,7 @@ impl LayerStore {
                 Err(LauncherError::new(LauncherErrorCode::DigestMismatch, message))
             }
             ImageLayerJob::Remove => {
-                let path = self.path(diff_id);
-                let emptied = ["root", "mask"]
-                    .iter()
-                    .try_for_each(|name| fs::remove_dir(path.join(name)));
-                let removed = emptied.and_then(|()| fs::remove_dir_all(path));
+                let removed = remove_emptied(&self.path_to_remove(diff_id));
                 removed.step_as(LauncherErrorCode::Internal, "remove a layer")?;
                 Ok(LauncherReply::Done)
             }
@@ -172,13 +176,28 @@ impl LayerStore {
         self.directory.join(diff_id.hex())
     }
 
+    fn path_to_remove(&self, diff_id: &DiffId) -> PathBuf {
+        if self.is_unfinished(diff_id) {
+            self.partial(diff_id)
+        } else {
+            self.path(diff_id)
+        }
+    }
+
     fn partial(&self, diff_id: &DiffId) -> PathBuf {
         self.directory.join(format!("{}.partial", diff_id.hex()))
     }
 }
 
-/// Removes the directory of a partially unpacked layer. The directory is normally empty already, unless the
-/// unpacking process was killed.
+/// Removes the directory of a layer. Fails if it still has files from the image, because deleting them can take minutes.
+fn remove_emptied(path: &Path) -> io::Result<()> {
+    for name in ["root", "mask"] {
+        safe_fs::ignore_not_found(fs::remove_dir(path.join(name)))?;
+    }
+    safe_fs::remove_all(path)
+}
+
+/// Removes the directory of a partially unpacked layer. It exists only after a crash, or if its removal job has failed.
 fn discard(path: &Path) {
     if let Err(error) = safe_fs::remove_all(path) {
         tracing::warn!(%error, "could not remove an unfinished layer");
@@ -196,4 +215,39 @@ pub(crate) fn create_image_owned_dirs(path: &Path, names: &[&str], mode: u32) ->
     // Jobs can traverse the directory but write only inside the subdirectories, because root writes the
     // record next to them.
     Ok(fchmod(&directory, Mode::from_raw_mode(0o711))?)
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_launcher_protocol::message::{LayerCompression, UnpackLayerRequest};
+
+    use super::*;
+    use crate::unpack::ImageLayerJobResult;
+
+    #[test]
+    fn files_of_a_killed_unpacker_are_left_to_a_removal_job() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let mut store = LayerStore::open(directory.path().join("layers")).expect("an empty store");
+        let diff_id = DiffId::try_from(format!("sha256:{:064x}", 1)).expect("a digest");
+        let partial = store.partial(&diff_id);
+        let leftover = partial.join("root/etc");
+        fs::create_dir_all(&leftover).expect("created");
+        let unpack = ImageLayerJob::Unpack(UnpackLayerRequest {
+            diff_id: diff_id.clone(),
+            archive_digest: None,
+            compression: LayerCompression::Gzip,
+            size: 1,
+            limits_expansion: false,
+        });
+        let killed = Err(LauncherError::busy("timed out"));
+        assert!(store.finish_job(&diff_id, &unpack, killed).is_err());
+        assert!(leftover.exists() && store.is_unfinished(&diff_id));
+
+        let removal = ImageLayerJob::Remove;
+        assert_eq!(store.prepare(&diff_id, &removal).expect("a path"), partial);
+        fs::remove_dir(&leftover).expect("removed");
+        let emptied = Ok(ImageLayerJobResult::default());
+        assert!(store.finish_job(&diff_id, &removal, emptied).is_ok());
+        assert!(!store.is_unfinished(&diff_id));
+    }
 }
