@@ -315,7 +315,7 @@ impl SigningSession {
 
     /// Applies `edit` to the current TUF metadata, asks the user to confirm the change, and signs and
     /// publishes it. If another change is published first, starts over, and asks again only if the change is
-    /// now different. Fails with [`Code::Conflict`] if that other change was to the root or the policy.
+    /// now different. Fails at once with [`Code::Conflict`] if that other change was to the root or the policy.
     pub async fn submit(
         &mut self,
         frontend: &mut dyn Frontend,
@@ -333,6 +333,7 @@ impl SigningSession {
                 outcome => return outcome,
             }
             self.remote.refresh(Vec::new()).await?;
+            check_same_policy(self.remote.repository(), self.policy_versions)?;
         }
     }
 
@@ -509,8 +510,22 @@ fn policy_versions(repository: &TrustedRepository) -> PolicyVersions {
     ]
 }
 
-/// Checks that a session which has verified its inputs under `verified_under` may sign `change`. Versions never fall, so
-/// equal versions show that no other policy was in effect in between.
+/// Fails if the root or the policy is no longer `verified_under`. Versions never fall, so equal versions show that no other
+/// policy was in effect in between.
+fn check_same_policy(
+    repository: &TrustedRepository,
+    verified_under: PolicyVersions,
+) -> Result<(), TrustError> {
+    let current = policy_versions(repository);
+    match verified_under.into_iter().find(|entry| !current.contains(entry)) {
+        Some((name, _)) => Err(TrustError::Conflict {
+            role: name.to_owned(),
+        }),
+        None => Ok(()),
+    }
+}
+
+/// Checks that a session which has verified its inputs under `verified_under` may sign `change`.
 fn check_change(
     change: &MetadataChange,
     repository: &mut TrustedRepository,
@@ -518,12 +533,7 @@ fn check_change(
     verified_under: PolicyVersions,
     now_ms: i64,
 ) -> Result<(), TrustError> {
-    let current = policy_versions(repository);
-    if let Some((name, _)) = verified_under.into_iter().find(|entry| !current.contains(entry)) {
-        return Err(TrustError::Conflict {
-            role: name.to_owned(),
-        });
-    }
+    check_same_policy(repository, verified_under)?;
     change.check_versions(repository, files, now_ms)
 }
 
