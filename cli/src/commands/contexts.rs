@@ -9,7 +9,6 @@ use bulkhead_client::context::{self, Context};
 use bulkhead_client::credential::ClientCredential;
 use bulkhead_client::key::KeyFileSummary;
 use bulkhead_client::passphrase::Passphrase;
-use bulkhead_client::trust::credential_pin_of;
 use bulkhead_client::trust::pin::PinnedTrustMetadata;
 use bulkhead_client::trust::remote::RemoteTufRepository;
 use bytes::Bytes;
@@ -136,12 +135,12 @@ pub(super) async fn export(
     let mut addresses = connection.addresses();
     addresses.retain(|address| !members.contains(address));
     addresses.extend(members.into_iter().filter(|address| !address.is_empty()));
-    let pinned = pin.for_credential()?;
-    let trust_pin = match Box::pin(RemoteTufRepository::open_with(connection, pin)).await {
+    let offered = match Box::pin(RemoteTufRepository::open_with(connection, pin.clone())).await {
         // A user with a role such as `backup` cannot read the trust metadata. A manager could also pretend that.
-        Err(error) if matches!(error.code(), Code::Denied | Code::NotReady) => pinned,
-        remote => credential_pin_of(&remote?.verified_files())?,
+        Err(error) if matches!(error.code(), Code::Denied | Code::NotReady) => None,
+        remote => Some(remote?.verified_files()),
     };
+    let trust_pin = pin.strongest(offered.as_ref())?;
     let encoded = trust_pin.map(|pin| Bytes::from(pin.encode()));
     let text = credential.to_text(addresses, encoded.as_ref())?;
     app.show(

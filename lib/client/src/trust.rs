@@ -130,7 +130,7 @@ fn is_key_holders_root(file: &[u8]) -> bool {
 }
 
 /// Returns the pin of the root and the policy in the `verified` metadata, or `None` before `trust init`.
-pub fn credential_pin_of(verified: &MetadataFiles) -> Result<Option<JoinTrustPin>, ClientError> {
+fn credential_pin_of(verified: &MetadataFiles) -> Result<Option<JoinTrustPin>, ClientError> {
     let root = verified.0.get(role::ROOT);
     let Some(root) = root.filter(|root| is_key_holders_root(root)) else {
         return Ok(None);
@@ -142,7 +142,7 @@ pub fn credential_pin_of(verified: &MetadataFiles) -> Result<Option<JoinTrustPin
     }))
 }
 
-/// Like [`credential_pin_of`], for a token.
+/// Returns the pin of the root and the policy in the `verified` metadata for a token, or `None` before `trust init`.
 ///
 /// There is also no pin while the policy names no cluster. Until then, a node or a user may run release 0.1, which cannot
 /// read a pin.

@@ -231,7 +231,8 @@ impl TrustedRepository {
         self.load_role(role::TARGETS, role::ROOT, source, now)
     }
 
-    fn follow_root_rotations(&mut self, source: &dyn MetadataSource) -> Result<(), TrustError> {
+    /// Follows the chain of roots in `source` to its end, and reads no other role (TUF specification, section 5.3).
+    pub fn follow_root_rotations(&mut self, source: &dyn MetadataSource) -> Result<(), TrustError> {
         for _ in 0..limits::MAX_TRUST_ROOT_VERSIONS {
             let version = self.root_version().saturating_add(1);
             let Some(file) = self.read(source, role::ROOT, Some(version))? else {

@@ -1,5 +1,8 @@
 //! The trust metadata that this machine has verified for one cluster. A manager cannot replace it with another root or
 //! with older versions.
+//!
+//! What a machine knows only grows: a new pin is added to the earlier ones, and the managers' metadata must meet them all.
+//! [`PinnedTrustMetadata::strongest`] reduces them to the one pin that a credential or a token can carry.
 
 use std::collections::BTreeMap;
 use std::fs::DirBuilder;
@@ -7,33 +10,33 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTrustPin};
-use bulkhead_proto::{ClusterId, limits};
-use bulkhead_trust::{
-    ExpiryCheck, MetadataFiles, RollbackCheck, RootDocument, TrustError, TrustedRepository, role,
-};
+use bulkhead_proto::{ClusterId, Digest, limits};
+use bulkhead_trust::{MetadataFiles, RollbackCheck, RootDocument, TrustError, TrustedRepository, role};
 use bytes::Bytes;
 
-use super::credential_pin_of;
 use super::review::version_of;
+use super::{credential_pin_of, trust_pin_of};
 use crate::context::{replace, unwritable};
 use crate::credential::ClientCredential;
 use crate::error::{ClientError, Code, ResultExt as _};
 use crate::input;
 
 const EXTENSION: &str = ".json";
-/// The file with the pin of a login token. It is deleted once the machine has verified that root.
+/// The file with the expected pins. It is deleted once the machine has stored metadata that meets them.
 const EXPECTED_FILE: &str = "expected";
+/// The length of an encoded [`JoinTrustPin`].
+const PIN_BYTES: usize = 40;
 
 /// The TUF metadata that this machine has verified: the latest file of each role, and each earlier root as
 /// `VERSION.root`.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct PinnedTrustMetadata {
     /// The directory that stores the files, or `None` if they are kept only in memory.
     directory: Option<PathBuf>,
     pub(super) cluster: ClusterId,
     pub(super) files: BTreeMap<String, Bytes>,
-    /// What the issuer of this machine's login token has verified, until the machine has verified it too.
-    pub(super) expected: Option<JoinTrustPin>,
+    /// The pins that this machine has received, one for each root, until it has verified metadata that meets them.
+    expected: Vec<JoinTrustPin>,
 }
 
 impl PinnedTrustMetadata {
@@ -45,7 +48,7 @@ impl PinnedTrustMetadata {
             .parse::<ClusterId>()
             .or_error(Code::Invalid, "cluster ID", help)?;
         let directory = config.join("trust").join(cluster_id);
-        let (mut files, mut expected) = (BTreeMap::new(), None);
+        let (mut files, mut expected) = (BTreeMap::new(), Vec::new());
         let entries = match std::fs::read_dir(&directory) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
             entries => Some(entries.or_unreadable(&directory)?),
@@ -56,17 +59,7 @@ impl PinnedTrustMetadata {
                 let content = input::read_required(&entry.path(), limits::MAX_TRUST_METADATA_BYTES)?;
                 files.insert(name.to_owned(), content.into());
             } else if entry.file_name() == EXPECTED_FILE {
-                let content = input::read_required(&entry.path(), limits::MAX_JOIN_TOKEN_BYTES)?;
-                let corrupt = || {
-                    let help = "delete the file, and log in with a new token";
-                    ClientError::new(
-                        Code::Unreadable,
-                        entry.path().display().to_string(),
-                        "the file is corrupt",
-                        help,
-                    )
-                };
-                expected = Some(JoinTrustPin::decode(&content).ok_or_else(corrupt)?);
+                expected = read_pins(&entry.path())?;
             }
         }
         Ok(Self {
@@ -79,96 +72,140 @@ impl PinnedTrustMetadata {
 
     /// Requires the metadata to descend from the root that a login token pins, if it pins one.
     pub fn expect_pin_of(&mut self, token: &JoinToken) -> Result<(), ClientError> {
-        token.trust_pin().map_or(Ok(()), |pin| self.set_expected(pin))
+        token.trust_pin().map_or(Ok(()), |pin| self.add_expected(pin))
     }
 
-    /// Takes the root of `other`, and what `other` expects, unless this pin has a root.
+    /// Also requires everything that `other` has pinned or expects. Takes its root file, unless this pin has one.
     pub fn inherit(&mut self, other: &Self) -> Result<(), ClientError> {
-        if self.root().is_some() {
-            return Ok(());
+        if let (None, Some(root)) = (self.root(), other.root()) {
+            self.store(role::ROOT, root)?;
         }
-        match (other.expected, other.root()) {
-            (Some(pin), _) => self.set_expected(pin),
-            (None, Some(root)) => self.store(role::ROOT, root),
-            (None, None) => Ok(()),
-        }
+        other
+            .known_pins()?
+            .into_iter()
+            .try_for_each(|pin| self.add_expected(pin))
     }
 
-    fn set_expected(&mut self, pin: JoinTrustPin) -> Result<(), ClientError> {
-        self.write(EXPECTED_FILE, &pin.encode())?;
-        self.expected = Some(pin);
-        Ok(())
-    }
-
-    /// Fails unless the root in `files` descends from the expected one, and the policy is no older than expected.
-    pub(super) fn check_expected(&self, files: &MetadataFiles) -> Result<(), ClientError> {
-        let Some(expected) = self.expected else {
-            return Ok(());
-        };
-        let other_root = || {
-            let reason = "the managers' trust root does not descend from the one that your login token or credential pins";
-            let help = "after a restore from a backup, a key holder must run 'bulkhead trust renew'; after a 'trust reset', \
-                delete ~/.config/bulkhead/trust/CLUSTER_ID or replace BULKHEAD_CREDENTIAL; otherwise a manager may be compromised";
-            ClientError::new(Code::UnverifiedMetadata, "trust metadata", reason, help)
-        };
-        let is_expected = |file: &&Bytes| RootDocument::digest_of(file) == Ok(expected.root_digest);
-        let root = files.0.values().find(is_expected).ok_or_else(other_root)?;
-        // A manager can put the expected root among the older roots of its own, so the later ones are verified again.
-        let repository = follow_roots(root, files)?.ok_or_else(other_root)?;
-        if repository.policy_version() < expected.policy_version {
-            return Err(TrustError::Rollback {
-                role: role::TARGETS.to_owned(),
-                trusted: expected.policy_version,
-                offered: repository.policy_version(),
-            }
-            .into());
-        }
-        Ok(())
-    }
-
-    /// Deletes the expectation. Call this after the files that meet it are stored.
-    pub(super) fn forget_expected(&mut self) -> Result<(), ClientError> {
-        let (Some(_), Some(directory)) = (self.expected.take(), &self.directory) else {
-            return Ok(());
-        };
-        match std::fs::remove_file(directory.join(EXPECTED_FILE)) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(unwritable(directory, error)),
-            Ok(()) | Err(_) => Ok(()),
-        }
-    }
-
-    /// Returns what an exported credential must carry if the managers' metadata is unavailable: the expected root or else
-    /// the pinned one, and the newest policy that is expected or pinned.
-    pub fn for_credential(&self) -> Result<Option<JoinTrustPin>, ClientError> {
+    /// Returns every pin that the cluster's metadata must meet. That of the stored files comes first.
+    fn known_pins(&self) -> Result<Vec<JoinTrustPin>, ClientError> {
         let stored = credential_pin_of(&MetadataFiles(self.roles()))?;
-        let stored_version = stored.map_or(0, |pin| pin.policy_version);
-        Ok(self.expected.or(stored).map(|pin| JoinTrustPin {
-            policy_version: pin.policy_version.max(stored_version),
-            ..pin
-        }))
+        Ok(stored.into_iter().chain(self.expected.iter().copied()).collect())
     }
 
-    /// Like [`Self::of_credential`], but a credential from `BULKHEAD_CREDENTIAL` also gets what this machine has pinned.
-    /// A manager could otherwise hide a change that was signed here from the credential that is exported afterward.
+    /// Returns the strongest pin that this machine has: the newest root and the newest policy that it has stored, expects,
+    /// or has just verified as `offered`. No value of `offered` lowers the result.
+    ///
+    /// # Errors
+    /// Fails if this machine knows two roots, and cannot show that the result descends from both.
+    pub fn strongest(&self, offered: Option<&MetadataFiles>) -> Result<Option<JoinTrustPin>, ClientError> {
+        let stored = MetadataFiles(self.files.clone());
+        let (files, known) = (offered.unwrap_or(&stored), self.known_pins()?);
+        let Some(mut strongest) = credential_pin_of(files)?.or(known.first().copied()) else {
+            return Ok(None);
+        };
+        for pin in known {
+            if pin.root_digest != strongest.root_digest && !self.descends_from(files, pin.root_digest) {
+                return Err(ClientError::new(
+                    Code::UnverifiedMetadata,
+                    "trust metadata",
+                    "this machine knows two trust roots, and the managers have not shown which one is newer",
+                    "run 'bulkhead trust status' in a context that may read the trust metadata, and try again; if this \
+                     error remains, a manager may be compromised",
+                ));
+            }
+            strongest.policy_version = strongest.policy_version.max(pin.policy_version);
+        }
+        Ok(Some(strongest))
+    }
+
+    /// Like [`Self::strongest`], but returns `None` while the token's holder may run release 0.1. See [`trust_pin_of`].
+    pub(super) fn for_token(
+        &self,
+        offered: Option<&MetadataFiles>,
+    ) -> Result<Option<JoinTrustPin>, ClientError> {
+        let stored = MetadataFiles(self.roles());
+        let is_readable = !self.expected.is_empty()
+            || trust_pin_of(&stored)?.is_some()
+            || trust_pin_of(offered.unwrap_or(&stored))?.is_some();
+        if is_readable {
+            self.strongest(offered)
+        } else {
+            Ok(None)
+        }
+    }
+
+    fn add_expected(&mut self, pin: JoinTrustPin) -> Result<(), ClientError> {
+        let implies_pin = |known: &JoinTrustPin| {
+            known.root_digest == pin.root_digest && known.policy_version >= pin.policy_version
+        };
+        if self.known_pins()?.iter().any(implies_pin) {
+            return Ok(());
+        }
+        self.expected
+            .retain(|earlier| earlier.root_digest != pin.root_digest);
+        self.expected.push(pin);
+        let encoded = Vec::from_iter(self.expected.iter().flat_map(|pin| pin.encode()));
+        self.write(EXPECTED_FILE, &encoded)
+    }
+
+    /// Returns whether [`Self::check_expected`] has anything to check.
+    pub(super) fn has_expectations(&self) -> bool {
+        !self.expected.is_empty()
+    }
+
+    /// Fails unless the root in the verified `files` descends from each expected one, and the policy is no older than expected.
+    pub(super) fn check_expected(&self, files: &MetadataFiles) -> Result<(), ClientError> {
+        for expected in &self.expected {
+            if !self.descends_from(files, expected.root_digest) {
+                let reason = "the managers' trust root does not descend from the one that your login token or credential pins";
+                let help = "after a restore from a backup, a key holder must run 'bulkhead trust renew'; after a 'trust reset', \
+                    delete ~/.config/bulkhead/trust/CLUSTER_ID or replace BULKHEAD_CREDENTIAL; otherwise a manager may be compromised";
+                return Err(ClientError::new(
+                    Code::UnverifiedMetadata,
+                    "trust metadata",
+                    reason,
+                    help,
+                ));
+            }
+            let offered = files.0.get(role::TARGETS).map_or(0, |file| version_of(file));
+            if offered < expected.policy_version {
+                return Err(TrustError::Rollback {
+                    role: role::TARGETS.to_owned(),
+                    trusted: expected.policy_version,
+                    offered,
+                }
+                .into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the current root in `files` is the root with the digest `ancestor`, or a successor of it.
+    fn descends_from(&self, files: &MetadataFiles, ancestor: Digest) -> bool {
+        // A manager can put the ancestor among the older roots of its own, so the later ones are verified again.
+        let mut candidates = self.files.values().chain(files.0.values());
+        candidates
+            .any(|file| RootDocument::digest_of(file) == Ok(ancestor) && leads_to_current_root(file, files))
+    }
+
+    /// Deletes the expectations. Call this after the files that meet them are stored.
+    pub(super) fn forget_expected(&mut self) -> Result<(), ClientError> {
+        if !std::mem::take(&mut self.expected).is_empty() {
+            self.remove(EXPECTED_FILE)?;
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::of_credential`], for a new credential or token. A credential from `BULKHEAD_CREDENTIAL` also gets what this
+    /// machine has pinned, or a manager could hide a change that was signed here.
     pub fn for_export(config: &Path, credential: &ClientCredential) -> Result<Self, ClientError> {
         let own = Self::of_credential(config, credential)?;
         if credential.context_name().is_some() {
             return Ok(own);
         }
-        Self::load(config, &own.cluster.to_string())?.merged_with(&own)
-    }
-
-    /// Returns a read-only copy that also expects the root and the policy of `other`.
-    fn merged_with(self, other: &Self) -> Result<Self, ClientError> {
-        let own_version = self.expected.map_or(0, |pin| pin.policy_version);
-        let required = other.for_credential()?.map(|pin| JoinTrustPin {
-            policy_version: pin.policy_version.max(own_version),
-            ..pin
-        });
-        Ok(Self {
-            expected: required.or(self.expected),
-            ..self.read_only()
-        })
+        let mut merged = Self::load(config, &own.cluster.to_string())?.read_only();
+        merged.inherit(&own)?;
+        Ok(merged)
     }
 
     /// Returns the pinned TUF metadata for a credential's cluster. For a credential from
@@ -188,7 +225,7 @@ impl PinnedTrustMetadata {
             directory: None,
             cluster: credential.cluster_id(),
             files: root.into_iter().collect(),
-            expected,
+            expected: expected.into_iter().collect(),
         })
     }
 
@@ -212,7 +249,7 @@ impl PinnedTrustMetadata {
 
     /// Returns whether this machine has neither a root nor the pin of a login token, and so accepts any root.
     pub fn is_empty(&self) -> bool {
-        self.root().is_none() && self.expected.is_none()
+        self.root().is_none() && self.expected.is_empty()
     }
 
     /// Returns the pinned root file.
@@ -237,6 +274,33 @@ impl PinnedTrustMetadata {
         Ok(())
     }
 
+    /// Like [`Self::store`], but keeps a newer root or policy that another process has stored since this one has started. A
+    /// manager can delay its response until then.
+    pub(super) fn advance(&mut self, name: &str, content: &Bytes) -> Result<(), ClientError> {
+        let is_newer_on_disk = |directory: &PathBuf| {
+            let path = directory.join(format!("{name}{EXTENSION}"));
+            let stored = input::read_required(&path, limits::MAX_TRUST_METADATA_BYTES);
+            stored.is_ok_and(|stored| version_of(&stored) > version_of(content))
+        };
+        if matches!(name, role::ROOT | role::TARGETS)
+            && self.files.get(name) != Some(content)
+            && self.directory.as_ref().is_some_and(is_newer_on_disk)
+        {
+            self.files.insert(name.to_owned(), content.clone());
+        }
+        self.store(name, content)
+    }
+
+    fn remove(&self, file_name: &str) -> Result<(), ClientError> {
+        let Some(directory) = &self.directory else {
+            return Ok(());
+        };
+        match std::fs::remove_file(directory.join(file_name)) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(unwritable(directory, error)),
+            Ok(()) | Err(_) => Ok(()),
+        }
+    }
+
     fn write(&self, file_name: &str, content: &[u8]) -> Result<(), ClientError> {
         let Some(directory) = &self.directory else {
             return Ok(());
@@ -247,6 +311,21 @@ impl PinnedTrustMetadata {
     }
 }
 
+/// Reads a file that holds one or more encoded pins.
+fn read_pins(path: &Path) -> Result<Vec<JoinTrustPin>, ClientError> {
+    let content = input::read_required(path, limits::MAX_TRUST_METADATA_BYTES)?;
+    let pins: Option<Vec<JoinTrustPin>> = content.chunks(PIN_BYTES).map(JoinTrustPin::decode).collect();
+    pins.filter(|pins| !pins.is_empty()).ok_or_else(|| {
+        let help = "delete the file, and log in with a new token";
+        ClientError::new(
+            Code::Unreadable,
+            path.display().to_string(),
+            "the file is corrupt",
+            help,
+        )
+    })
+}
+
 /// Fails unless the numbered roots in `files` lead to its current root, each signed with the keys of the one before. A
 /// machine has not verified the roots that are older than the first one that it has pinned.
 pub fn check_root_chain(files: &MetadataFiles) -> Result<(), ClientError> {
@@ -255,7 +334,7 @@ pub fn check_root_chain(files: &MetadataFiles) -> Result<(), ClientError> {
     let Some((version, oldest)) = (1..=current).find_map(numbered) else {
         return Ok(());
     };
-    if version_of(oldest) == version && follow_roots(oldest, files)?.is_some() {
+    if version_of(oldest) == version && leads_to_current_root(oldest, files) {
         return Ok(());
     }
     Err(ClientError::new(
@@ -266,13 +345,14 @@ pub fn check_root_chain(files: &MetadataFiles) -> Result<(), ClientError> {
     ))
 }
 
-/// Verifies `files` from `root` on. Returns `None` if that ends at another root than the current one in `files`.
-fn follow_roots(root: &Bytes, files: &MetadataFiles) -> Result<Option<TrustedRepository>, TrustError> {
-    let mut repository = TrustedRepository::from_root(root.clone(), RollbackCheck::EveryRole)?;
-    repository.refresh(files, ExpiryCheck::Skip)?;
+/// Returns whether the chain of roots that starts at `root` is valid, and ends at the current root in `files`.
+fn leads_to_current_root(root: &Bytes, files: &MetadataFiles) -> bool {
+    let Ok(mut repository) = TrustedRepository::from_root(root.clone(), RollbackCheck::EveryRole) else {
+        return false;
+    };
     let digest_in = |files: &BTreeMap<String, Bytes>| RootDocument::digest_of(files.get(role::ROOT)?).ok();
-    let is_current = digest_in(repository.accepted_files()) == digest_in(&files.0);
-    Ok(is_current.then_some(repository))
+    repository.follow_root_rotations(files).is_ok()
+        && digest_in(repository.accepted_files()) == digest_in(&files.0)
 }
 
 #[cfg(test)]
@@ -282,11 +362,58 @@ mod tests {
 
     use super::*;
 
+    fn keys(numbers: &[u8]) -> RoleSigners {
+        RoleSigners::any_of(numbers.iter().map(|&number| signer(number).public_key().clone()))
+    }
+
+    /// Returns the files that a client has after it has verified `repository`.
+    fn verified(repository: &TestRepository) -> MetadataFiles {
+        let mut files = repository.files.clone();
+        files.0.extend(repository.client().as_source().0);
+        files
+    }
+
+    /// Returns the metadata after `trust init`, after a change of the policy, and after a rotation of the key of `targets`.
+    fn history() -> [MetadataFiles; 3] {
+        let mut repository = TestRepository::new();
+        let taken_over = repository.change(&[0, 1], |editor| {
+            editor.set_top_level_signers(role::ROOT, &keys(&[1]))
+        });
+        taken_over.expect("published");
+        let first = verified(&repository);
+        let renewed = repository.change(&[0], |editor| editor.renew(role::TARGETS));
+        renewed.expect("published");
+        let second = verified(&repository);
+        let rotated = repository.change(&[1, 2], |editor| {
+            editor.set_top_level_signers(role::TARGETS, &keys(&[2]))
+        });
+        rotated.expect("published");
+        [first, second, verified(&repository)]
+    }
+
+    fn pin_of(files: &MetadataFiles) -> JoinTrustPin {
+        credential_pin_of(files)
+            .expect("valid metadata")
+            .expect("a root of key holders")
+    }
+
+    fn in_memory(stored: Option<&MetadataFiles>, expected: Option<JoinTrustPin>) -> PinnedTrustMetadata {
+        PinnedTrustMetadata {
+            directory: None,
+            cluster: ClusterId::from_bytes([1; 16]),
+            files: stored.cloned().unwrap_or_default().0,
+            expected: expected.into_iter().collect(),
+        }
+    }
+
+    fn load_from(config: &Path) -> PinnedTrustMetadata {
+        PinnedTrustMetadata::load(config, &ClusterId::from_bytes([1; 16]).to_string()).expect("readable")
+    }
+
     #[test]
     fn machine_accepts_only_the_root_and_the_policy_that_its_login_token_pins() {
         let config = tempfile::tempdir().expect("a directory");
-        let cluster = ClusterId::from_bytes([1; 16]).to_string();
-        let load = || PinnedTrustMetadata::load(config.path(), &cluster).expect("readable");
+        let load = || load_from(config.path());
         let [real, forged] = [1, 2].map(|seed| {
             let mut files =
                 create_repository(&Ed25519Signer::from_seed(&[seed; 32]), 7).expect("a repository");
@@ -302,56 +429,98 @@ mod tests {
         for (files, policy_version, is_accepted) in [
             (&forged, 7, false),
             (&with_real_ancestor, 7, false),
-            (&real, 8, false),
             (&real, 7, true),
+            (&real, 8, false),
         ] {
             let pin = JoinTrustPin {
                 root_digest,
                 policy_version,
             };
-            load().set_expected(pin).expect("writable");
+            load().add_expected(pin).expect("writable");
             assert_eq!(load().check_expected(files).is_ok(), is_accepted);
-            assert_eq!(load().for_credential(), Ok(Some(pin)));
+            assert_eq!(load().strongest(None), Ok(Some(pin)));
         }
         let mut stored = load();
         stored.forget_expected().expect("writable");
-        assert_eq!(load().expected, None);
+        assert!(load().is_empty());
     }
 
     #[test]
-    fn exported_credential_rejects_a_policy_that_is_older_than_what_its_exporter_has_seen() {
-        let mut repository = TestRepository::new();
-        let holders = RoleSigners::any_of([signer(1).public_key().clone()]);
-        let taken_over = repository.change(&[0, 1], |editor| {
-            editor.set_top_level_signers(role::ROOT, &holders)
-        });
-        taken_over.expect("published");
-        let old = repository.client().as_source();
-        let renewed = repository.change(&[0], |editor| editor.renew(role::TARGETS));
-        renewed.expect("published");
-        let new = repository.client().as_source();
-        let pin_with = |files: &MetadataFiles, expected| PinnedTrustMetadata {
-            directory: None,
-            cluster: ClusterId::from_bytes([1; 16]),
-            files: files.0.clone(),
-            expected,
-        };
+    fn pin_that_is_handed_on_is_never_weaker_than_anything_that_the_machine_knows() {
+        let history = history();
+        let pins = history.each_ref().map(pin_of);
+        let files = |age: Option<usize>| age.map(|index| &history[index]);
+        let pin = |age: Option<usize>| age.map(|index| pins[index]);
+        let root = |age: Option<usize>| pin(age).map(|pin| pin.root_digest);
+        let ages = [None, Some(0), Some(1), Some(2)];
+        let pairs = ages
+            .into_iter()
+            .flat_map(|first| ages.map(|second| (first, second)));
+        for (stored, (token, credential)) in ages
+            .into_iter()
+            .flat_map(|age| pairs.clone().map(move |pair| (age, pair)))
+        {
+            let case = format!("stored {stored:?}, token {token:?}, credential {credential:?}");
+            let known = stored.max(token).max(credential);
+            let mut machine = in_memory(files(stored), pin(token));
+            machine
+                .inherit(&in_memory(None, pin(credential)))
+                .expect("valid metadata");
 
-        let nothing = MetadataFiles::default();
-        let [old_pin, new_pin] = [&old, &new].map(|files| credential_pin_of(files).expect("valid metadata"));
-        for (machine, credential) in [
-            (pin_with(&new, None), None),
-            (pin_with(&new, None), old_pin),
-            (pin_with(&old, None), new_pin),
-            (pin_with(&nothing, new_pin), old_pin),
-            (pin_with(&nothing, None), new_pin),
-        ] {
-            let merged = machine.merged_with(&pin_with(&nothing, credential));
-            let exported = merged.and_then(|merged| merged.for_credential());
-            let job = pin_with(&nothing, exported.expect("valid metadata"));
-            assert!(job.check_expected(&old).is_err());
-            assert_eq!(job.check_expected(&new), Ok(()));
+            // `None` stands for any error of the managers.
+            for offered in ages {
+                let newest = known.max(offered);
+                // Only the files of a root show that it is newer than another.
+                let is_provable = match offered.or(stored) {
+                    None => token.is_none() || credential.is_none() || root(token) == root(credential),
+                    with_files => root(with_files) == root(newest),
+                };
+                let strongest = machine.strongest(files(offered));
+                assert_eq!(
+                    strongest.clone().ok(),
+                    is_provable.then_some(pin(newest)),
+                    "{case}, offered {offered:?}"
+                );
+                // These policies name no cluster, which must not remove the pin that a token has brought.
+                if token.is_some() {
+                    assert_eq!(
+                        machine.for_token(files(offered)),
+                        strongest,
+                        "{case}, offered {offered:?}"
+                    );
+                }
+            }
+
+            let mut provider = in_memory(None, None);
+            provider.inherit(&machine).expect("valid metadata");
+            for (index, served) in history.iter().enumerate() {
+                assert_eq!(
+                    provider.check_expected(served).is_ok(),
+                    Some(index) >= known,
+                    "{case}, served {index}"
+                );
+            }
         }
+    }
+
+    #[test]
+    fn older_token_or_delayed_response_does_not_lower_the_pin_on_disk() {
+        let config = tempfile::tempdir().expect("a directory");
+        let load = || load_from(config.path());
+        let [old, _, new] = history();
+        for files in [&new, &old] {
+            load().add_expected(pin_of(files)).expect("writable");
+        }
+        assert!(load().check_expected(&old).is_err());
+        assert_eq!(load().check_expected(&new), Ok(()));
+
+        for (mut process, files) in [(load(), &new), (load(), &old)] {
+            for name in [role::ROOT, role::TARGETS] {
+                process.advance(name, &files.0[name]).expect("writable");
+            }
+            process.forget_expected().expect("writable");
+        }
+        assert_eq!(load().strongest(None), Ok(Some(pin_of(&new))));
     }
 
     #[test]

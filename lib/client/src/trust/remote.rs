@@ -14,9 +14,9 @@ use bulkhead_trust::{
 };
 use bytes::Bytes;
 
+use super::is_key_holders_root;
 use super::pin::PinnedTrustMetadata;
 use super::review::version_of;
-use super::{is_key_holders_root, trust_pin_of};
 use crate::Client;
 use crate::connection::{ApiConnection, Control};
 use crate::environment::CREDENTIAL_VARIABLE;
@@ -72,7 +72,7 @@ impl RemoteTufRepository {
         pin: PinnedTrustMetadata,
     ) -> Result<Self, ClientError> {
         // The expected root may be older than the pinned one.
-        let known_root = pin.root().filter(|_| pin.expected.is_none());
+        let known_root = pin.root().filter(|_| !pin.has_expectations());
         let pinned_version = known_root.map_or(0, |root| version_of(root));
         let (files, managers) = fetch(&mut connection, pinned_version, Vec::new()).await?;
         let mut accepted = pin.roles();
@@ -247,7 +247,7 @@ impl RemoteTufRepository {
         }
         for (name, content) in self.repository.accepted_files() {
             if role::is_valid_name(name) {
-                self.pin.store(name, content)?;
+                self.pin.advance(name, content)?;
             }
         }
         self.pin.forget_expected()
@@ -258,31 +258,26 @@ impl RemoteTufRepository {
 /// managers' metadata fails verification, as it does after a restore, that is what this machine has pinned before.
 pub async fn newest_trust_pin(client: &Client) -> Result<Option<JoinTrustPin>, ClientError> {
     let mut connection = client.connection.clone();
-    let mut pinned = load_pin(client, &mut connection).await?;
-    if connection.credential().is_none() {
+    let pinned = match connection.credential() {
+        Some(credential) => PinnedTrustMetadata::for_export(&client.config.directory, &credential)?,
         // Root on a manager must get a token even if its configuration directory is read-only.
-        pinned = pinned.read_only();
-    }
-    let is_first_contact = pinned.is_empty();
-    let earlier = match pinned.expected {
-        Some(expected) => Some(expected),
-        None => trust_pin_of(&MetadataFiles(pinned.roles()))?,
+        None => load_pin(client, &mut connection).await?.read_only(),
     };
-    let offered = Box::pin(RemoteTufRepository::open_with(connection, pinned))
+    let offered = Box::pin(RemoteTufRepository::open_with(connection, pinned.clone()))
         .await
-        .and_then(|remote| trust_pin_of(&remote.verified_files()));
-    let (pin, warning) = choose_pin(offered, earlier, is_first_contact)?;
+        .and_then(|remote| pinned.for_token(Some(&remote.verified_files())));
+    let (pin, warning) = choose_pin(offered, pinned.for_token(None), pinned.is_empty())?;
     if let Some((credential, warning)) = client.connection.credential().zip(warning) {
         credential.warn(warning);
     }
     Ok(pin)
 }
 
-/// Returns the pin for a new token, and a warning for its issuer. `offered` is the pin of the managers' metadata, and
-/// `earlier` is that of the metadata which this machine has verified before.
+/// Returns the pin for a new token, and a warning for its issuer. `offered` is this machine's strongest pin with the
+/// managers' metadata, and `earlier` is that without it.
 fn choose_pin(
     offered: Result<Option<JoinTrustPin>, ClientError>,
-    earlier: Option<JoinTrustPin>,
+    earlier: Result<Option<JoinTrustPin>, ClientError>,
     is_first_contact: bool,
 ) -> Result<(Option<JoinTrustPin>, Option<String>), ClientError> {
     match offered {
@@ -291,8 +286,7 @@ fn choose_pin(
                 output of 'bulkhead trust pin' with that of a key holder";
             Ok((Some(pin), Some(warning.to_owned())))
         }
-        // A manager must not get a token without a pin by sending a policy that names no cluster.
-        Ok(pin) => Ok((pin.or(earlier), None)),
+        Ok(pin) => Ok((pin, None)),
         // A manager gains nothing from this fallback, because it could also send the earlier metadata again.
         Err(error) if error.code() == Code::UnverifiedMetadata && !is_first_contact => {
             let warning = format!(
@@ -301,7 +295,7 @@ fn choose_pin(
                  'bulkhead trust renew'",
                 error.reason()
             );
-            Ok((earlier, Some(warning)))
+            Ok((earlier?, Some(warning)))
         }
         Err(error) => Err(error),
     }
@@ -406,7 +400,7 @@ mod tests {
         earlier: Option<JoinTrustPin>,
         is_first_contact: bool,
     ) -> Result<(Option<JoinTrustPin>, bool), Code> {
-        let chosen = choose_pin(offered, earlier, is_first_contact).map_err(|error| error.code())?;
+        let chosen = choose_pin(offered, Ok(earlier), is_first_contact).map_err(|error| error.code())?;
         Ok((chosen.0, chosen.1.is_some()))
     }
 
@@ -439,9 +433,8 @@ mod tests {
     }
 
     #[test]
-    fn token_gets_the_newest_pin_and_never_loses_the_earlier_one() {
+    fn token_gets_the_newest_pin_with_a_warning_on_first_contact() {
         assert_eq!(choose(Ok(pin(9)), pin(7), false), Ok((pin(9), false)));
-        assert_eq!(choose(Ok(None), pin(7), false), Ok((pin(7), false)));
         assert_eq!(choose(Ok(pin(9)), None, true), Ok((pin(9), true)));
         assert_eq!(choose(Ok(None), None, true), Ok((None, false)));
     }
