@@ -47,7 +47,7 @@ struct PublishedLevel {
 }
 
 pub(super) async fn init(app: &mut CliInvocation<'_>, args: InitTrustArgs) -> Result<(), CliError> {
-    let mut session = SigningSession::open(&app.client()?).await?;
+    let mut session = SigningSession::open_for_init(&app.client()?).await?;
     if session.remote.key_holders_root().is_some() {
         let help =
             "see 'bulkhead trust status'; 'trust level' changes the level, and 'trust rotate' replaces a key";

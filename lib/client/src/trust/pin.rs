@@ -15,7 +15,7 @@ use bulkhead_trust::{MetadataFiles, RollbackCheck, RootDocument, TrustError, Tru
 use bytes::Bytes;
 
 use super::review::version_of;
-use super::{credential_pin_of, trust_pin_of};
+use super::{credential_pin_of, is_key_holders_root, trust_pin_of};
 use crate::context::{replace, unwritable};
 use crate::credential::ClientCredential;
 use crate::error::{ClientError, Code, ResultExt as _};
@@ -24,6 +24,8 @@ use crate::input;
 const EXTENSION: &str = ".json";
 /// The file with the expected pins. It is deleted once the machine has stored metadata that meets them.
 const EXPECTED_FILE: &str = "expected";
+/// The file with the pin that `trust init` has signed. It is deleted once the machine has stored that root or a successor.
+const INIT_FILE: &str = "init";
 /// The length of an encoded [`JoinTrustPin`].
 const PIN_BYTES: usize = 40;
 
@@ -37,6 +39,9 @@ pub struct PinnedTrustMetadata {
     pub(super) files: BTreeMap<String, Bytes>,
     /// The pins that this machine has received, one for each root, until it has verified metadata that meets them.
     expected: Vec<JoinTrustPin>,
+    /// What this machine has signed in `trust init`, until it has seen that published. The command may have failed, so the
+    /// managers' own root stays valid and this pin is not handed on. Any other root of key holders is rejected.
+    signed_at_init: Option<JoinTrustPin>,
 }
 
 impl PinnedTrustMetadata {
@@ -48,7 +53,7 @@ impl PinnedTrustMetadata {
             .parse::<ClusterId>()
             .or_error(Code::Invalid, "cluster ID", help)?;
         let directory = config.join("trust").join(cluster_id);
-        let (mut files, mut expected) = (BTreeMap::new(), Vec::new());
+        let (mut files, mut expected, mut signed_at_init) = (BTreeMap::new(), Vec::new(), None);
         let entries = match std::fs::read_dir(&directory) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
             entries => Some(entries.or_unreadable(&directory)?),
@@ -60,6 +65,8 @@ impl PinnedTrustMetadata {
                 files.insert(name.to_owned(), content.into());
             } else if entry.file_name() == EXPECTED_FILE {
                 expected = read_pins(&entry.path())?;
+            } else if entry.file_name() == INIT_FILE {
+                signed_at_init = read_pins(&entry.path())?.pop();
             }
         }
         Ok(Self {
@@ -67,6 +74,7 @@ impl PinnedTrustMetadata {
             cluster,
             files,
             expected,
+            signed_at_init,
         })
     }
 
@@ -148,13 +156,40 @@ impl PinnedTrustMetadata {
         self.write(EXPECTED_FILE, &encoded)
     }
 
+    /// Records the `signed` files of `trust init`, in place of those of an earlier attempt. Call this before they are sent.
+    pub(super) fn expect_init(&mut self, signed: &MetadataFiles) -> Result<(), ClientError> {
+        let Some(pin) = credential_pin_of(signed)? else {
+            return Ok(());
+        };
+        self.signed_at_init = Some(pin);
+        self.write(INIT_FILE, &pin.encode())
+    }
+
     /// Returns whether [`Self::check_expected`] has anything to check.
     pub(super) fn has_expectations(&self) -> bool {
-        !self.expected.is_empty()
+        !self.expected.is_empty() || self.signed_at_init.is_some()
     }
 
     /// Fails unless the root in the verified `files` descends from each expected one, and the policy is no older than expected.
     pub(super) fn check_expected(&self, files: &MetadataFiles) -> Result<(), ClientError> {
+        if let Some(signed) = self.signed_at_init
+            && files
+                .0
+                .get(role::ROOT)
+                .is_some_and(|root| is_key_holders_root(root))
+            && !self.descends_from(files, signed.root_digest)
+        {
+            let reason =
+                "the managers' trust root is not the one that 'trust init' has signed on this machine";
+            let help = "if another administrator confirms having run 'trust init', delete \
+                ~/.config/bulkhead/trust/CLUSTER_ID/init and log in with a token from them; otherwise a manager is compromised";
+            return Err(ClientError::new(
+                Code::UnverifiedMetadata,
+                "trust metadata",
+                reason,
+                help,
+            ));
+        }
         for expected in &self.expected {
             if !self.descends_from(files, expected.root_digest) {
                 let reason = "the managers' trust root does not descend from the one that your login token or credential pins";
@@ -193,6 +228,10 @@ impl PinnedTrustMetadata {
         if !std::mem::take(&mut self.expected).is_empty() {
             self.remove(EXPECTED_FILE)?;
         }
+        if self.signed_at_init.is_some() && self.root().is_some_and(|root| is_key_holders_root(root)) {
+            self.signed_at_init = None;
+            self.remove(INIT_FILE)?;
+        }
         Ok(())
     }
 
@@ -226,6 +265,7 @@ impl PinnedTrustMetadata {
             cluster: credential.cluster_id(),
             files: root.into_iter().collect(),
             expected: expected.into_iter().collect(),
+            signed_at_init: None,
         })
     }
 
@@ -403,6 +443,7 @@ mod tests {
             cluster: ClusterId::from_bytes([1; 16]),
             files: stored.cloned().unwrap_or_default().0,
             expected: expected.into_iter().collect(),
+            signed_at_init: None,
         }
     }
 
@@ -521,6 +562,43 @@ mod tests {
             process.forget_expected().expect("writable");
         }
         assert_eq!(load().strongest(None), Ok(Some(pin_of(&new))));
+    }
+
+    #[test]
+    fn machine_that_has_sent_trust_init_accepts_no_other_root_of_key_holders() {
+        let config = tempfile::tempdir().expect("a directory");
+        let load = || load_from(config.path());
+        let [signed, _, rotated] = history();
+        let mut repository = TestRepository::new();
+        let unchanged = verified(&repository);
+        let widened = repository.change(&[0, 3], |editor| {
+            editor.set_top_level_signers(role::ROOT, &keys(&[1, 3]))
+        });
+        widened.expect("published");
+        let other = verified(&repository);
+
+        load().expect_init(&signed).expect("writable");
+        // A login token does not replace the record.
+        let mut logged_in = load().read_only();
+        logged_in.add_expected(pin_of(&other)).expect("valid metadata");
+        assert!(logged_in.check_expected(&other).is_err());
+        for (files, is_accepted) in [
+            (&unchanged, true),
+            (&signed, true),
+            (&rotated, true),
+            (&other, false),
+        ] {
+            assert_eq!(load().check_expected(files).is_ok(), is_accepted);
+        }
+        assert_eq!(load().strongest(Some(&unchanged)), Ok(None));
+
+        load().expect_init(&other).expect("writable");
+        assert_eq!(load().check_expected(&other), Ok(()));
+        load().forget_expected().expect("writable");
+        assert!(load().has_expectations());
+        load().store(role::ROOT, &other.0[role::ROOT]).expect("writable");
+        load().forget_expected().expect("writable");
+        assert!(!load().has_expectations());
     }
 
     #[test]

@@ -96,7 +96,6 @@ impl RemoteTufRepository {
             remote.repository.limit_versions(text::now_ms());
         }
         remote.repository.refresh(&remote.files, ExpiryCheck::Skip)?;
-        remote.pin.check_expected(&remote.verified_files())?;
         remote.update_pin()?;
         Ok(remote)
     }
@@ -219,9 +218,22 @@ impl RemoteTufRepository {
         is_key_holders_root(file).then_some(file)
     }
 
-    /// Stores the verified TUF metadata on this machine, so that later commands detect a rollback. If the
-    /// configuration directory is read-only, a user's command continues with a warning.
+    /// Records the root of `trust init` on this machine. Whatever the managers respond, no other root of key holders is
+    /// accepted afterward.
+    pub(super) fn expect_init(&mut self, change: &MetadataChange) -> Result<(), ClientError> {
+        let files = change
+            .files
+            .iter()
+            .map(|(name, file)| (name.clone(), file.content.clone()));
+        self.pin.expect_init(&MetadataFiles(files.collect()))
+    }
+
+    /// Checks the verified TUF metadata against what this machine expects, and stores it, so that later commands detect a
+    /// rollback. If the configuration directory is read-only, a user's command continues with a warning.
     fn update_pin(&mut self) -> Result<(), ClientError> {
+        if self.pin.has_expectations() {
+            self.pin.check_expected(&self.verified_files())?;
+        }
         match (self.store_verified_files(), self.connection.credential()) {
             (Err(error), Some(credential)) => {
                 let (path, reason) = (error.subject(), error.reason());

@@ -9,7 +9,8 @@ use bulkhead_trust::{
 use bytes::Bytes;
 
 use super::keys::SigningKeys;
-use super::remote::{MAX_ATTEMPTS, RemoteTufRepository, change_of, send};
+use super::pin::PinnedTrustMetadata;
+use super::remote::{MAX_ATTEMPTS, RemoteTufRepository, change_of, load_pin, send};
 use super::review::{SigningReviewScope, TargetNotes, describe, version_of};
 use super::{DigestOrigin, TargetToSign};
 use crate::environment::{CREDENTIAL_VARIABLE, SIGNING_KEY_VARIABLE};
@@ -46,6 +47,8 @@ pub struct SigningSession {
     pub(crate) has_hidden_roles: bool,
     /// Whether signing is a side effect of the user's command. `--yes` then does not vouch for the managers' word.
     pub(crate) is_deployment: bool,
+    /// Whether the change is `trust init`, which never waits for other key holders.
+    is_init: bool,
     /// The description of the change that the user has confirmed.
     confirmed: Vec<String>,
 }
@@ -59,6 +62,20 @@ impl SigningSession {
         )
     }
 
+    /// Like [`Self::open`], for `trust init`. The new root is pinned on this machine even with `BULKHEAD_CREDENTIAL`, so that
+    /// the credential which is exported afterward gets it.
+    pub async fn open_for_init(client: &Client) -> Result<Self, ClientError> {
+        let mut connection = client.connection.clone();
+        let mut pin = Box::pin(load_pin(client, &mut connection)).await?;
+        if pin.is_empty() {
+            pin = PinnedTrustMetadata::load(&client.config.directory, &pin.cluster.to_string())?;
+        }
+        let remote = Box::pin(RemoteTufRepository::open_with(connection, pin)).await?;
+        let mut session = Self::new(remote, client.config.clone())?;
+        session.is_init = true;
+        Ok(session)
+    }
+
     /// Starts a session on a repository that is already verified.
     pub fn new(remote: RemoteTufRepository, config: ClientConfig) -> Result<Self, ClientError> {
         Ok(Self {
@@ -70,6 +87,7 @@ impl SigningSession {
             notes: TargetNotes::default(),
             has_hidden_roles: false,
             is_deployment: false,
+            is_init: false,
             confirmed: Vec::new(),
         })
     }
@@ -325,7 +343,9 @@ impl SigningSession {
         let mut attempts = 1;
         loop {
             let change = self.prepare(&edit).await?;
-            if let Some(id) = Box::pin(self.find_own_pending(&change)).await? {
+            if !self.is_init
+                && let Some(id) = Box::pin(self.find_own_pending(&change)).await?
+            {
                 return Ok(report_pending(frontend, &id));
             }
             match Box::pin(self.sign_and_send(frontend, &text::new_id(), change, description)).await {
@@ -483,7 +503,23 @@ impl SigningSession {
         description: &str,
     ) -> Result<TrustChangeOutcome, ClientError> {
         let definitions = self.notes.definitions_to_send();
+        if self.is_init {
+            self.remote.expect_init(change)?;
+        }
         if let Some(id) = send(&mut self.remote.connection, id, change, description, definitions).await? {
+            let requirements = self
+                .remote
+                .read(|repository, files| change.requirements(repository, files));
+            let requirements = Box::pin(requirements).await?;
+            // `trust init` lacks only the signature of the managers themselves.
+            if self.is_init || requirements.iter().all(SignatureRequirement::is_met) {
+                return Err(ClientError::new(
+                    Code::UnverifiedMetadata,
+                    "trust metadata",
+                    "a manager reports the change as pending, although it needs no signature of another key holder",
+                    "run the command again; if this error remains, that manager may be compromised",
+                ));
+            }
             return Ok(report_pending(frontend, &id));
         }
         // Pin the new versions, so that a manager cannot take the change back.
