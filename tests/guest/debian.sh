@@ -1,22 +1,26 @@
 # shellcheck shell=bash
-# Debian 12 guests with systemd, named server1 to server3. Source lib.sh first.
+# Debian guests with systemd, named server1 to server3. Source lib.sh first.
 # The guests share a network namespace that has no route to other networks. Its host side has the address 192.0.2.1.
 
 NETNS=${NETNS:-bulkhead-hosts}
 SUBNET=192.0.2
-GUEST_PACKAGES=systemd,systemd-sysv,udev,dbus,dbus-user-session,libpam-systemd,apparmor,kmod,iproute2,procps,curl,uidmap
-GUEST_PACKAGES+=,e2fsprogs,openssh-server,busybox-static,passwd,sudo,redis-tools
-# The package recommends these libraries, and the guests cannot download them.
-GUEST_PACKAGES+=,libtss2-esys-3.0.2-0,libtss2-mu0,libtss2-rc0,tpm2-tools
+# A test can set these variables before it sources this file.
+: "${GUEST_RELEASE:=bookworm}" "${GUEST_KERNEL:=6.1}" "${GUEST_QEMU_OPTIONS:=-m 1536}"
+# The package recommends the TPM libraries, and the guests cannot download them.
+: "${GUEST_EXTRAS:=uidmap,busybox-static,redis-tools,libtss2-esys-3.0.2-0,libtss2-mu0,libtss2-rc0,tpm2-tools}"
+GUEST_PACKAGES=systemd,systemd-sysv,udev,dbus,dbus-user-session,libpam-systemd,apparmor,kmod,iproute2,procps,curl
+GUEST_PACKAGES+=,e2fsprogs,openssh-server,passwd,sudo,$GUEST_EXTRAS
 # Every wait gives up after this many seconds. The limit only ends a test that hangs.
 WAIT_TIMEOUT=${WAIT_TIMEOUT:-600}
-debian_root=$GUEST_CACHE/debian-$(cksum <<<"$GUEST_PACKAGES" | cut -d ' ' -f 1)
-state=$GUEST_CACHE/hosts
+debian_root=$GUEST_CACHE/$GUEST_RELEASE-$(cksum <<<"$GUEST_PACKAGES" | cut -d ' ' -f 1)
+state=$GUEST_CACHE/${NETNS#bulkhead-}
 
 fail() {
     echo "FAILED: $*" >&2
     exit 1
 }
+
+pass() { echo "ok: $*"; }
 
 # Repeats a command until it succeeds: wait_for DESCRIPTION COMMAND...
 wait_for() {
@@ -34,13 +38,16 @@ guest_address() { echo "$SUBNET.1${1#server}"; }
 # Runs a command in a guest: on [USER@]GUEST COMMAND...
 on() { in_network "$state/bin/ssh" "$@"; }
 
+# Runs a script in a guest, as a user with sudo rights: run_as_admin GUEST SCRIPT
+run_as_admin() { on -n "admin@$1" "bash --norc -euo pipefail -c ${2@Q}"; }
+
 # Builds the disk image, the initramfs and an `ssh` wrapper that knows the guests.
 build_guest_image() {
     local root=$state/root number
-    fetch_kernel 6.1
+    fetch_kernel "$GUEST_KERNEL"
     if [ ! -d "$debian_root" ]; then
         rm -rf "$debian_root.partial"
-        mmdebstrap --quiet --variant=apt --include="$GUEST_PACKAGES" bookworm "$debian_root.partial"
+        mmdebstrap --quiet --variant=apt --include="$GUEST_PACKAGES" "$GUEST_RELEASE" "$debian_root.partial"
         mv "$debian_root.partial" "$debian_root"
     fi
     rm -rf "$state"
@@ -117,7 +124,7 @@ create_network() {
 # The guest gets the emulated TPM with that name. A new name is a new TPM.
 power_on() {
     local guest=$1 number=${1#server} socket=/run/$NETNS-$1.tpm tpm=()
-    fetch_kernel 6.1
+    fetch_kernel "$GUEST_KERNEL"
     if [ -n "${2:-}" ]; then
         mkdir -p "$state/tpm-$2"
         # It exits together with QEMU.
@@ -126,10 +133,11 @@ power_on() {
         tpm=(-chardev "socket,id=swtpm,path=$socket" -tpmdev "emulator,id=tpm,chardev=swtpm" -device "tpm-tis,tpmdev=tpm")
     fi
     [ -e "$state/$guest.img" ] || cp --sparse=always "$state/base.img" "$state/$guest.img"
+    # shellcheck disable=SC2086 # a list of options
     in_network qemu-system-x86_64 -nodefaults -display none -daemonize -pidfile "$state/$guest.pid" \
-        -machine q35 -accel tcg -cpu qemu64,+aes,+pclmulqdq,+ssse3,+sse4.1,+sse4.2,+popcnt -smp 1 -m 1536 \
+        -machine q35 -accel tcg -cpu qemu64,+aes,+pclmulqdq,+ssse3,+sse4.1,+sse4.2,+popcnt -smp 1 $GUEST_QEMU_OPTIONS \
         -chardev "file,id=console,path=$state/$guest.log,append=on" -serial chardev:console \
-        -netdev "tap,id=net,ifname=$guest,script=no,downscript=no" \
+        -netdev "${GUEST_NETDEV:-tap,ifname=$guest,script=no,downscript=no},id=net" \
         -device "virtio-net-pci,netdev=net,romfile=,mac=52:54:00:00:00:1$number" -device virtio-rng-pci "${tpm[@]}" \
         -drive "file=$state/$guest.img,format=raw,if=virtio,cache=unsafe" -kernel "$vmlinuz" -initrd "$state/initrd" \
         -append "console=ttyS0 quiet mitigations=off cryptomgr.notests systemd.hostname=$guest systemd.machine_id=$(printf %032d "$number")"
@@ -154,4 +162,33 @@ stop_guests() {
     local guest
     for guest in server1 server2 server3; do power_off "$guest"; done
     [ ! -e "/run/netns/$NETNS" ] || ip netns delete "$NETNS"
+}
+
+phase_stop() { stop_guests; }
+
+# Sets $deb and $tarball, and calls the function of each phase: run_phases SUITE PACKAGE-DIRECTORY [PHASE...]
+# Without phases, it runs those of $PHASES and stops the guests.
+run_phases() {
+    local phase started
+    [ $# -gt 1 ] || fail "usage: $0 PACKAGE-DIRECTORY [PHASE...]; the phases are: ${PHASES[*]} stop"
+    [ "$(id -u)" = 0 ] || fail "the guests' network needs root; run: sudo make test-full ONLY=$1"
+    deb=$(realpath "$2"/bulkhead_*.deb)
+    tarball=$(realpath "$2"/bulkhead-*.tar.gz)
+    shift 2
+    # Deleting the file `load` ends a request loop.
+    if [ $# = 0 ]; then
+        set -- "${PHASES[@]}"
+        trap 'rm -f "$state/load"; stop_guests' EXIT
+    else
+        trap 'rm -f "$state/load"' EXIT
+    fi
+    for phase in "$@"; do
+        declare -F "phase_$phase" >/dev/null || fail "there is no phase '$phase'; the phases are: ${PHASES[*]} stop"
+    done
+    for phase in "$@"; do
+        echo "== $phase"
+        started=$SECONDS
+        "phase_$phase"
+        echo "== $phase passed in $((SECONDS - started)) s"
+    done
 }

@@ -13,8 +13,6 @@ read -ra GUESTS <<<"${GUESTS:-server1 server2 server3}"
 TUTORIAL=$repository/docs/tutorials/three-servers.md
 MONITORING_GUIDE=$repository/docs/how-to/monitor-a-cluster.md
 
-pass() { echo "ok: $*"; }
-
 # Prints the block of a tutorial section whose first line names a host: tutorial_block HEADING HOST
 tutorial_block() {
     awk -v heading="## $1" -v host="$2" '
@@ -24,9 +22,6 @@ tutorial_block() {
         selected
         END { exit !found }' "$TUTORIAL" || fail "the tutorial's section '$1' has no block for $2"
 }
-
-# Runs a script in a guest, as a user with sudo rights: run_as_admin GUEST SCRIPT
-run_as_admin() { on -n "admin@$1" "bash --norc -euo pipefail -c ${2@Q}"; }
 
 # Runs a section of the tutorial in a guest: follow HEADING GUEST
 follow() {
@@ -661,26 +656,4 @@ END
     done
 }
 
-phase_stop() { stop_guests; }
-
-[ $# -gt 0 ] || fail "usage: $0 PACKAGE-DIRECTORY [PHASE...]; the phases are: ${PHASES[*]} stop"
-[ "$(id -u)" = 0 ] || fail "the guests' network needs root; run: sudo make test-full ONLY=hosts"
-deb=$(realpath "$1"/bulkhead_*.deb)
-tarball=$(realpath "$1"/bulkhead-*.tar.gz)
-shift
-# Deleting the file `load` ends the request loop.
-if [ $# = 0 ]; then
-    set -- "${PHASES[@]}"
-    trap 'rm -f "$state/load"; stop_guests' EXIT
-else
-    trap 'rm -f "$state/load"' EXIT
-fi
-for phase in "$@"; do
-    declare -F "phase_$phase" >/dev/null || fail "there is no phase '$phase'; the phases are: ${PHASES[*]} stop"
-done
-for phase in "$@"; do
-    echo "== $phase"
-    started=$SECONDS
-    "phase_$phase"
-    echo "== $phase passed in $((SECONDS - started)) s"
-done
+run_phases hosts "$@"
