@@ -7,7 +7,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 # The suites with debug binaries come first, because the optimized build takes half an hour on two CPUs.
-SUITES=(test lint upgrade rotation commands chaos scenarios explore groups interop tuf applications monitoring dashboard kernels mutants fuzz compose hosts os soak)
+SUITES=(test lint upgrade rotation commands chaos scenarios explore groups interop tuf applications monitoring dashboard kernels mutants fuzz compose compose-v2 hosts os soak)
 # The exit code of a suite that cannot run, as in Automake.
 SKIPPED=77
 
@@ -169,6 +169,15 @@ suite_compose() {
     setup networks voting
     make all
     BULKHEAD_BIN=$release bash tests/compose/test.sh
+}
+
+suite_compose-v2() {
+    need_root
+    need_amd64
+    setup hosts
+    make package
+    # shellcheck disable=SC2086 # a list of phases
+    bash tests/guest/compose.sh "$target/package" ${PHASES:-}
 }
 
 suite_hosts() {
