@@ -11,7 +11,6 @@ use bulkhead_client::key::KeyFileSummary;
 use bulkhead_client::passphrase::Passphrase;
 use bulkhead_client::trust::pin::PinnedTrustMetadata;
 use bulkhead_client::trust::remote::RemoteTufRepository;
-use bytes::Bytes;
 use clap::Subcommand;
 use serde::Serialize;
 
@@ -86,7 +85,7 @@ pub(crate) async fn run(command: ContextCommand, app: &mut CliInvocation<'_>) ->
         }
         ContextCommand::Export => {
             let credential = app.credential()?;
-            let pin = PinnedTrustMetadata::for_export(&app.environment.config, &credential)?;
+            let pin = PinnedTrustMetadata::of_credential(&app.environment.config, &credential)?;
             Box::pin(export(app, credential, pin)).await?;
         }
         ContextCommand::Passphrase {
@@ -135,13 +134,23 @@ pub(super) async fn export(
     let mut addresses = connection.addresses();
     addresses.retain(|address| !members.contains(address));
     addresses.extend(members.into_iter().filter(|address| !address.is_empty()));
-    let offered = match Box::pin(RemoteTufRepository::open_with(connection, pin.clone())).await {
+    let remote = match Box::pin(RemoteTufRepository::open_with(connection, pin.clone())).await {
         // A user with a role such as `backup` cannot read the trust metadata. A manager could also pretend that.
         Err(error) if matches!(error.code(), Code::Denied | Code::NotReady) => None,
-        remote => Some(remote?.verified_files()),
+        remote => Some(remote?),
     };
-    let trust_pin = pin.strongest(offered.as_ref())?;
-    let encoded = trust_pin.map(|pin| Bytes::from(pin.encode()));
+    if !pin.is_confirmed()
+        && remote
+            .as_ref()
+            .is_some_and(|remote| remote.key_holders_root().is_some())
+    {
+        app.print_stderr(
+            "warning: the credential pins no trust root, because this machine has no confirmed one; to sign with it, export \
+             it on the machine of a key holder",
+        );
+    }
+    let offered = remote.map(|remote| remote.verified_files());
+    let encoded = pin.for_credential(offered.as_ref())?;
     let text = credential.to_text(addresses, encoded.as_ref())?;
     app.show(
         || format!("{}\n", *text),

@@ -90,7 +90,12 @@ enum TrustCommand {
     Reset,
     /// Print the content for /etc/bulkhead/trust, the file that pins the TUF root and a minimum trust level
     /// on a host
-    Pin,
+    Pin {
+        /// Confirm the TUF root on this machine instead, so that its keys may sign. FILE holds the output of 'trust pin' on
+        /// the machine of a key holder
+        #[arg(long, value_name = "FILE")]
+        import: Option<PathBuf>,
+    },
     /// Write the TUF repository to a new directory, for any TUF client to read
     Export {
         /// The directory to create
@@ -144,7 +149,8 @@ pub(crate) async fn run(args: TrustArgs, app: &mut CliInvocation<'_>) -> Result<
         TrustCommand::Reject { change } => Box::pin(pending::reject(app, &change)).await?,
         TrustCommand::Import(args) => Box::pin(pending::import(app, args)).await?,
         TrustCommand::Reset => Box::pin(init::reset(app)).await?,
-        TrustCommand::Pin => Box::pin(export::print_host_file(app)).await?,
+        TrustCommand::Pin { import: None } => Box::pin(export::print_host_file(app)).await?,
+        TrustCommand::Pin { import: Some(path) } => Box::pin(export::import_host_file(app, &path)).await?,
         TrustCommand::Export { directory } => Box::pin(export::export(app, &directory)).await?,
     }
     Ok(Exit::Done)

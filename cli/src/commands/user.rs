@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bulkhead_client::connection::Control;
 use bulkhead_client::trust::pin_token;
-use bulkhead_client::trust::remote::newest_trust_pin;
+use bulkhead_client::trust::remote::{TokenKind, newest_trust_pin};
 use bulkhead_identity::enrollment::join_token::JoinTrustPin;
 use bulkhead_proto::limits;
 use bulkhead_proto::selector::SHORT_ID_CHARS;
@@ -159,7 +159,7 @@ pub(crate) async fn run(command: UserCommand, app: &mut CliInvocation<'_>) -> Re
                 token_ttl_ms: args.token_ttl.map_or(0, in_millis),
             };
             let mut client = app.client()?;
-            let pin = Box::pin(newest_trust_pin(&client)).await?;
+            let pin = Box::pin(newest_trust_pin(&client, TokenKind::Login)).await?;
             let response = client
                 .connection
                 .change(&subject, request, Control::create_user)
@@ -174,7 +174,7 @@ pub(crate) async fn run(command: UserCommand, app: &mut CliInvocation<'_>) -> Re
                 ttl_ms: ttl.map_or(0, in_millis),
             };
             let mut client = app.client()?;
-            let pin = Box::pin(newest_trust_pin(&client)).await?;
+            let pin = Box::pin(newest_trust_pin(&client, TokenKind::Login)).await?;
             let response = client
                 .connection
                 .change(&subject, request, Control::create_login_token)

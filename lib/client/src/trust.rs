@@ -158,16 +158,20 @@ pub fn trust_pin_of(verified: &MetadataFiles) -> Result<Option<JoinTrustPin>, Cl
     Ok(MetadataScope::parse(name, file)?.cluster.map(|_| pin))
 }
 
-/// Returns a join token or a login token with `pin`, or the token as it is if there is no pin.
+/// Returns a join token or a login token from the managers with `pin`. Fails if it would keep a pin of the managers.
 pub fn pin_token(token: &str, pin: Option<JoinTrustPin>) -> Result<Zeroizing<String>, ClientError> {
-    let Some(pin) = pin else {
-        return Ok(Zeroizing::new(token.to_owned()));
-    };
     let help = "run the command again; if this error remains, that manager may be compromised";
     let token = token
         .parse::<JoinToken>()
         .or_error(Code::UnexpectedResponse, "token", help)?;
-    Ok(token.with_trust_pin(pin).to_text())
+    match (pin, token.trust_pin()) {
+        (Some(pin), _) => Ok(token.with_trust_pin(pin).to_text()),
+        (None, None) => Ok(token.to_text()),
+        (None, Some(_)) => {
+            let reason = "a manager has put a trust root of its choice into the token";
+            Err(ClientError::new(Code::UnexpectedResponse, "token", reason, help))
+        }
+    }
 }
 
 impl From<TrustError> for ClientError {
@@ -206,6 +210,7 @@ impl From<TrustError> for ClientError {
 
 #[cfg(test)]
 mod tests {
+    use bulkhead_identity::enrollment::join_token::JoinTokenSecret;
     use bulkhead_proto::ClusterId;
     use bulkhead_trust::{
         Ed25519Signer, ExpiryCheck, RepositoryEditor, RoleSigners, RollbackCheck, Signer as _,
@@ -239,6 +244,19 @@ mod tests {
                 assert_eq!(has_tag, signs_tag, "{requested} {} {superseded}", image.name);
             }
         }
+    }
+
+    #[test]
+    fn token_does_not_keep_a_pin_that_a_manager_has_chosen() {
+        let [own, forged] = [1_u8, 2].map(|number| JoinTrustPin {
+            root_digest: Digest::of(&[number]),
+            policy_version: 1,
+        });
+        let token = || JoinToken::new(b"root CA", JoinTokenSecret::new(Zeroizing::new([1; 16])));
+        let text = |pin: JoinTrustPin| token().with_trust_pin(pin).to_text();
+        assert_eq!(pin_token(&token().to_text(), None), Ok(token().to_text()));
+        assert_eq!(pin_token(&text(forged), Some(own)), Ok(text(own)));
+        assert!(pin_token(&text(forged), None).is_err());
     }
 
     #[test]

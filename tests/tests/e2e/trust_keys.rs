@@ -39,7 +39,13 @@ fn tuf_keys_can_be_created_shared_and_rotated_without_restarting_tasks() {
         std::fs::write(cluster.directory().join(format!("{person}.pub")), key).expect("write the public key");
     }
     run_as("alice", "trust signer add -y bob.pub carol.pub --threshold 2").success();
-    run_as("bob", &format!("trust approve -y {}", pending())).success();
+    // The credential is older than 'trust init', so only the managers have told Bob the root.
+    let approve = format!("trust approve -y {}", pending());
+    run_as("bob", &approve).assert_contains("confirmed trust root");
+    let pin = run_as("alice", "trust pin").success();
+    std::fs::write(cluster.directory().join("trust.pin"), pin).expect("write the trust file");
+    run_as("bob", "trust pin --import trust.pin").success();
+    run_as("bob", &approve).success();
 
     run_as("alice", "trust signer add -y --threshold 4").assert_error(2, "BH-E0002");
 
@@ -48,7 +54,10 @@ fn tuf_keys_can_be_created_shared_and_rotated_without_restarting_tasks() {
         let token = cluster.ok(&format!("cluster join-token {role}"));
         assert_eq!(token.split('-').nth(2).map(str::len), Some(116), "{role}");
     }
-    let login_token = cluster.ok("user create dave --role admin");
+    // A login token pins only a confirmed root.
+    let unpinned = cluster.ok("user create dave --role admin");
+    assert_eq!(unpinned.split('-').nth(2).map(str::len), Some(52));
+    let login_token = run_as("alice", "user token dave").success();
     assert_eq!(login_token.split('-').nth(2).map(str::len), Some(116));
     run_as("dave", &format!("login --export {login_token}")).success();
 
@@ -69,7 +78,7 @@ fn tuf_keys_can_be_created_shared_and_rotated_without_restarting_tasks() {
         .assert_error(4, "BH-E0312")
         .assert_contains(&change[..12]);
     run_as("alice", &format!("trust approve -y {change}")).assert_error(8, "BH-E0311");
-    cluster.ok(&format!("trust approve {change} --output change.json"));
+    run_as("alice", &format!("trust approve {change} --output change.json")).success();
     run_as("carol", "trust approve -y --file change.json")
         .assert_contains("MODE=late")
         .success();
@@ -77,4 +86,10 @@ fn tuf_keys_can_be_created_shared_and_rotated_without_restarting_tasks() {
     run_as("alice", create).success();
 
     assert_eq!(cluster.pids("web"), pids, "no task was restarted");
+
+    // After a reset, the managers present a root of their own. Alice's credential pins none, but her machine does.
+    let socket = cluster.socket("manager-1");
+    cluster.ok(&format!("trust reset -y --socket {}", socket.display()));
+    let rejected = run_as("alice", "service create -y -d --name forged web:1");
+    assert_ne!(rejected.assert_contains("trust metadata").code, 0);
 }

@@ -10,7 +10,7 @@ use bulkhead_client::Client;
 use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_client::error::ResultExt as _;
 use bulkhead_client::trust::pin_token;
-use bulkhead_client::trust::remote::newest_trust_pin;
+use bulkhead_client::trust::remote::{TokenKind, newest_trust_pin};
 use bulkhead_identity::key_file::replace;
 use bulkhead_proto::limits;
 use bulkhead_proto::object::StateObject as _;
@@ -187,7 +187,7 @@ pub(crate) async fn issue(
         connection: connection.clone(),
         config: app.environment.client_config(),
     };
-    let pin = Box::pin(newest_trust_pin(&client)).await?;
+    let pin = Box::pin(newest_trust_pin(&client, TokenKind::Join)).await?;
     let mut response = issue_unpinned(connection, options).await?;
     let unpinned = Zeroizing::new(std::mem::take(&mut response.join_token));
     response.join_token.push_str(&pin_token(&unpinned, pin)?);

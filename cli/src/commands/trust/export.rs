@@ -3,9 +3,13 @@
 use std::path::Path;
 
 use bulkhead_client::error::ResultExt as _;
+use bulkhead_client::input;
 use bulkhead_client::trust::SigningSession;
 use bulkhead_client::trust::pin::check_root_chain;
-use bulkhead_trust::{RepositoryEditor, TargetsDocument, path, role};
+use bulkhead_client::trust::remote::RemoteTufRepository;
+use bulkhead_proto::limits;
+use bulkhead_trust::{HostTrustPin, RepositoryEditor, TargetsDocument, path, role};
+use bytes::Bytes;
 use serde::Serialize;
 
 use crate::app::CliInvocation;
@@ -69,9 +73,33 @@ struct HostTrustFile {
 pub(super) async fn print_host_file(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let session = SigningSession::open(&app.client()?).await?;
     let root = session.require_key_holders()?;
+    if !session.remote.pin().is_confirmed() {
+        app.print_stderr("warning: this machine has taken the trust root from the managers; compare it with that of a key holder");
+    }
     let file = HostTrustFile {
         minimum_level: session.policy().level.name(),
         root: String::from_utf8_lossy(root).into_owned(),
     };
     app.show(|| json_line(&to_value(&file)), || &file)
+}
+
+/// Confirms the cluster's TUF root on this machine, with the output of [`print_host_file`] from another one.
+pub(super) async fn import_host_file(app: &mut CliInvocation<'_>, path: &Path) -> Result<(), CliError> {
+    // The file holds the root as a JSON string.
+    let content = input::read_required(path, 2 * limits::MAX_TRUST_METADATA_BYTES)?;
+    let help = "use the output of 'bulkhead trust pin' on the machine of a key holder";
+    let file = HostTrustPin::parse(&String::from_utf8_lossy(&content));
+    let file = file.or_error(Code::Unreadable, path.display(), help)?;
+    let Some(root) = file.root else {
+        return Err(CliError::new(
+            Code::Unreadable,
+            path.display().to_string(),
+            "the file has no root",
+            help,
+        ));
+    };
+    let (client, root) = (app.client()?, Bytes::from(root));
+    Box::pin(RemoteTufRepository::confirm_root(&client, &root)).await?;
+    app.info("the trust root is confirmed, so the keys of this machine may sign");
+    Ok(())
 }

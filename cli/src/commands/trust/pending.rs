@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use bulkhead_client::connection::removal;
 use bulkhead_client::error::ResultExt as _;
 use bulkhead_client::input::{self, parent_directory};
-use bulkhead_client::trust::keys::SigningKeys;
+use bulkhead_client::trust::keys::{SigningBasis, SigningKeys};
 use bulkhead_client::trust::remote::change_of;
 use bulkhead_client::trust::review::{SigningReviewScope, TargetNotes, describe, version_of};
 use bulkhead_client::trust::{SigningSession, no_key};
@@ -125,7 +125,7 @@ pub(super) async fn approve(app: &mut CliInvocation<'_>, args: TrustApproveArgs)
             .map(drop);
     };
     session.review(&change).await?; // fetches the roles that the change replaces
-    // An offline machine cannot check this, because it knows neither the current versions nor, perhaps, the time.
+    // An offline machine cannot check this, because it knows neither the root, the current versions nor, perhaps, the time.
     session.check_signable(&change).await?;
     let current = session.remote.verified_files().0.into_iter();
     let mut file = OfflineSigningRequest {
@@ -186,7 +186,7 @@ fn approve_offline(app: &mut CliInvocation<'_>, path: &Path) -> Result<(), CliEr
     )?;
     app.print_stderr(lines(&review).trim_end());
     app.confirm("Sign this change?")?;
-    keys.sign(&mut change, &requirements, app)?;
+    keys.sign(SigningBasis::FullReview, &mut change, &requirements, app)?;
     file.set_change(&change);
     let replace = || {
         let mut new = tempfile::NamedTempFile::new_in(parent_directory(path))?;

@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 
 use bulkhead_platform::environment::{SystemEntropy, random};
 use bulkhead_proto::ids::base32_lower;
-use bulkhead_trust::{Ed25519Signer, MetadataChange, PublicKey, SignatureRequirement, Signer};
+use bulkhead_trust::{Ed25519Signer, MetadataChange, MetadataFiles, PublicKey, SignatureRequirement, Signer};
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::agent::{self, SshAgentKey};
+use super::pin::PinnedTrustMetadata;
 use crate::context::{replace, unwritable};
 use crate::environment::{SIGNING_KEY_PREFIX, SIGNING_KEY_VARIABLE};
 use crate::error::{ClientError, Code, ResultExt as _};
@@ -73,6 +74,16 @@ impl SigningKey {
             Self::File(_, key) => &key.public_key,
         }
     }
+}
+
+/// The reason why a signature covers no entry that a manager has forged.
+#[derive(Debug, Clone, Copy)]
+pub enum SigningBasis<'a> {
+    /// The change is based on this verified metadata, which must descend from a confirmed root of the pin.
+    Pinned(&'a PinnedTrustMetadata, &'a MetadataFiles),
+    /// The user has confirmed a review of every entry, not only of the differences. This is for `trust init`, which has no
+    /// root to pin yet, and for an offline machine, whose request file a machine with a confirmed root has written.
+    FullReview,
 }
 
 /// The keys that this machine can sign with.
@@ -221,13 +232,18 @@ impl SigningKeys {
         selected
     }
 
-    /// Adds the signatures that `change` needs and that this machine can make.
+    /// Adds the signatures that `change` needs and that this machine can make. No other function uses a private key.
     pub fn sign(
         &mut self,
+        basis: SigningBasis<'_>,
         change: &mut MetadataChange,
         requirements: &[SignatureRequirement],
         frontend: &dyn Frontend,
     ) -> Result<(), ClientError> {
+        match basis {
+            SigningBasis::Pinned(pin, verified) => pin.check_signable(verified, change)?,
+            SigningBasis::FullReview => {}
+        }
         for public in self.select(requirements) {
             match self.keys.iter().find(|key| *key.public() == public) {
                 Some(SigningKey::Variable(signer) | SigningKey::Generated(signer)) => {

@@ -2,16 +2,26 @@
 //! with older versions.
 //!
 //! What a machine knows only grows: a new pin is added to the earlier ones, and the managers' metadata must meet them all.
-//! [`PinnedTrustMetadata::strongest`] reduces them to the one pin that a credential or a token can carry.
+//!
+//! A root is *confirmed* if it descends from one that the managers have not supplied: that of `trust init` on this machine, a
+//! login token, a credential or a trust file. Any other root is only trusted on first use. No key signs under such a root, and
+//! no credential or login token pins it.
+//!
+//! Every change goes through `update`, which applies it to the directory's current content under a lock.
+
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
-use std::fs::DirBuilder;
+use std::fs::{DirBuilder, File};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTrustPin};
 use bulkhead_proto::{ClusterId, Digest, limits};
-use bulkhead_trust::{MetadataFiles, RollbackCheck, RootDocument, TrustError, TrustedRepository, role};
+use bulkhead_trust::{
+    MetadataChange, MetadataFiles, RollbackCheck, RootDocument, TrustError, TrustedRepository, role,
+};
 use bytes::Bytes;
 
 use super::review::version_of;
@@ -26,6 +36,8 @@ const EXTENSION: &str = ".json";
 const EXPECTED_FILE: &str = "expected";
 /// The file with the pin that `trust init` has signed. It is deleted once the machine has stored that root or a successor.
 const INIT_FILE: &str = "init";
+/// The file that marks the stored root as not confirmed. Release 0.1 does not write it.
+const FIRST_USE_FILE: &str = "first-use";
 /// The length of an encoded [`JoinTrustPin`].
 const PIN_BYTES: usize = 40;
 
@@ -36,7 +48,11 @@ pub struct PinnedTrustMetadata {
     /// The directory that stores the files, or `None` if they are kept only in memory.
     directory: Option<PathBuf>,
     pub(super) cluster: ClusterId,
-    pub(super) files: BTreeMap<String, Bytes>,
+    files: BTreeMap<String, Bytes>,
+    /// Whether only the managers vouch for the stored root.
+    is_first_use: bool,
+    /// The pins of this command's credential or trust file. They are not stored.
+    supplied: Vec<JoinTrustPin>,
     /// The pins that this machine has received, one for each root, until it has verified metadata that meets them.
     expected: Vec<JoinTrustPin>,
     /// What this machine has signed in `trust init`, until it has seen that published. The command may have failed, so the
@@ -52,30 +68,48 @@ impl PinnedTrustMetadata {
         let cluster = cluster_id
             .parse::<ClusterId>()
             .or_error(Code::Invalid, "cluster ID", help)?;
-        let directory = config.join("trust").join(cluster_id);
-        let (mut files, mut expected, mut signed_at_init) = (BTreeMap::new(), Vec::new(), None);
-        let entries = match std::fs::read_dir(&directory) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-            entries => Some(entries.or_unreadable(&directory)?),
-        };
-        for entry in entries.into_iter().flatten() {
-            let entry = entry.or_unreadable(&directory)?;
-            if let Some(name) = entry.file_name().to_string_lossy().strip_suffix(EXTENSION) {
-                let content = input::read_required(&entry.path(), limits::MAX_TRUST_METADATA_BYTES)?;
-                files.insert(name.to_owned(), content.into());
-            } else if entry.file_name() == EXPECTED_FILE {
-                expected = read_pins(&entry.path())?;
-            } else if entry.file_name() == INIT_FILE {
-                signed_at_init = read_pins(&entry.path())?.pop();
-            }
+        Self::empty(cluster, Some(directory_of(config, cluster))).reload()
+    }
+
+    /// Returns all that this machine and `credential` have pinned for the credential's cluster. A job with
+    /// `BULKHEAD_CREDENTIAL` leaves no files on a machine that has none for that cluster.
+    pub fn of_credential(config: &Path, credential: &ClientCredential) -> Result<Self, ClientError> {
+        let cluster = credential.cluster_id();
+        let directory = Some(directory_of(config, cluster))
+            .filter(|directory| credential.context_name().is_some() || directory.exists());
+        let mut pin = Self::empty(cluster, directory).reload()?;
+        if let Some(encoded) = credential.trust_root() {
+            pin.supply(encoded)?;
         }
-        Ok(Self {
-            directory: Some(directory),
+        Ok(pin)
+    }
+
+    fn empty(cluster: ClusterId, directory: Option<PathBuf>) -> Self {
+        Self {
+            directory,
             cluster,
-            files,
-            expected,
-            signed_at_init,
-        })
+            files: BTreeMap::new(),
+            is_first_use: false,
+            supplied: Vec::new(),
+            expected: Vec::new(),
+            signed_at_init: None,
+        }
+    }
+
+    /// Requires this command's metadata to meet `encoded`: a root of key holders, or the output of [`Self::for_credential`].
+    pub(super) fn supply(&mut self, encoded: &Bytes) -> Result<(), ClientError> {
+        let pins = match RootDocument::parse(encoded) {
+            Ok(_) => {
+                let files = MetadataFiles([(role::ROOT.to_owned(), encoded.clone())].into());
+                credential_pin_of(&files)?.map(|pin| vec![pin])
+            }
+            Err(_) => decode_pins(encoded),
+        };
+        self.supplied.extend(pins.ok_or_else(|| {
+            let reason = "the credential or the trust file has no valid root of key holders";
+            unverified(reason, "create it again on the machine of a key holder")
+        })?);
+        Ok(())
     }
 
     /// Requires the metadata to descend from the root that a login token pins, if it pins one.
@@ -83,7 +117,8 @@ impl PinnedTrustMetadata {
         token.trust_pin().map_or(Ok(()), |pin| self.add_expected(pin))
     }
 
-    /// Also requires everything that `other` has pinned or expects. Takes its root file, unless this pin has one.
+    /// Also requires everything that `other` has pinned or expects, confirmed or not, so this is only for a provider, which
+    /// signs nothing. Takes the root file of `other`, unless this pin has one.
     pub fn inherit(&mut self, other: &Self) -> Result<(), ClientError> {
         if let (None, Some(root)) = (self.root(), other.root()) {
             self.store(role::ROOT, root)?;
@@ -97,7 +132,11 @@ impl PinnedTrustMetadata {
     /// Returns every pin that the cluster's metadata must meet. That of the stored files comes first.
     fn known_pins(&self) -> Result<Vec<JoinTrustPin>, ClientError> {
         let stored = credential_pin_of(&MetadataFiles(self.roles()))?;
-        Ok(stored.into_iter().chain(self.expected.iter().copied()).collect())
+        Ok(stored.into_iter().chain(self.received_pins()).collect())
+    }
+
+    fn received_pins(&self) -> impl Iterator<Item = JoinTrustPin> {
+        self.expected.iter().chain(&self.supplied).copied()
     }
 
     /// Returns the strongest pin that this machine has: the newest root and the newest policy that it has stored, expects,
@@ -105,7 +144,7 @@ impl PinnedTrustMetadata {
     ///
     /// # Errors
     /// Fails if this machine knows two roots, and cannot show that the result descends from both.
-    pub fn strongest(&self, offered: Option<&MetadataFiles>) -> Result<Option<JoinTrustPin>, ClientError> {
+    fn strongest(&self, offered: Option<&MetadataFiles>) -> Result<Option<JoinTrustPin>, ClientError> {
         let stored = MetadataFiles(self.files.clone());
         let (files, known) = (offered.unwrap_or(&stored), self.known_pins()?);
         let Some(mut strongest) = credential_pin_of(files)?.or(known.first().copied()) else {
@@ -126,13 +165,26 @@ impl PinnedTrustMetadata {
         Ok(Some(strongest))
     }
 
+    /// Returns the encoded pins for a new credential, or `None` if this machine has no confirmed root. That is the strongest
+    /// pin, or every pin if the machine cannot order them.
+    pub fn for_credential(&self, offered: Option<&MetadataFiles>) -> Result<Option<Bytes>, ClientError> {
+        if !self.is_confirmed() {
+            return Ok(None);
+        }
+        let pins = match self.strongest(offered) {
+            Ok(pin) => Vec::from_iter(pin),
+            Err(_) => self.known_pins()?,
+        };
+        Ok((!pins.is_empty()).then(|| encode_pins(&pins)))
+    }
+
     /// Like [`Self::strongest`], but returns `None` while the token's holder may run release 0.1. See [`trust_pin_of`].
     pub(super) fn for_token(
         &self,
         offered: Option<&MetadataFiles>,
     ) -> Result<Option<JoinTrustPin>, ClientError> {
         let stored = MetadataFiles(self.roles());
-        let is_readable = !self.expected.is_empty()
+        let is_readable = self.received_pins().any(|pin| pin.policy_version > 0)
             || trust_pin_of(&stored)?.is_some()
             || trust_pin_of(offered.unwrap_or(&stored))?.is_some();
         if is_readable {
@@ -146,61 +198,69 @@ impl PinnedTrustMetadata {
         let implies_pin = |known: &JoinTrustPin| {
             known.root_digest == pin.root_digest && known.policy_version >= pin.policy_version
         };
-        if self.known_pins()?.iter().any(implies_pin) {
-            return Ok(());
-        }
-        self.expected
-            .retain(|earlier| earlier.root_digest != pin.root_digest);
-        self.expected.push(pin);
-        let encoded = Vec::from_iter(self.expected.iter().flat_map(|pin| pin.encode()));
-        self.write(EXPECTED_FILE, &encoded)
+        self.update(|next| {
+            // A root from first use does not imply the pin, which confirms it.
+            let known = match next.is_first_use {
+                true => next.expected.clone(),
+                false => next.known_pins()?,
+            };
+            if !known.iter().any(implies_pin) {
+                next.expected
+                    .retain(|earlier| earlier.root_digest != pin.root_digest);
+                next.expected.push(pin);
+            }
+            Ok(())
+        })
     }
 
     /// Records the `signed` files of `trust init`, in place of those of an earlier attempt. Call this before they are sent.
     pub(super) fn expect_init(&mut self, signed: &MetadataFiles) -> Result<(), ClientError> {
-        let Some(pin) = credential_pin_of(signed)? else {
-            return Ok(());
-        };
-        self.signed_at_init = Some(pin);
-        self.write(INIT_FILE, &pin.encode())
+        let pin = credential_pin_of(signed)?;
+        self.update(|next| {
+            if next.has_key_holders() {
+                let reason = "the managers have shown this machine a trust root of key holders while 'trust init' was running";
+                let help = "unless another administrator confirms having run 'trust init', a manager is compromised";
+                return Err(unverified(reason, help));
+            }
+            next.signed_at_init = pin.or(next.signed_at_init);
+            Ok(())
+        })
     }
 
     /// Returns whether [`Self::check_expected`] has anything to check.
     pub(super) fn has_expectations(&self) -> bool {
-        !self.expected.is_empty() || self.signed_at_init.is_some()
+        self.received_pins().next().is_some() || self.signed_at_init.is_some()
+    }
+
+    /// Returns whether each root of key holders that this machine accepts is confirmed.
+    pub fn is_confirmed(&self) -> bool {
+        self.has_expectations() || (self.has_key_holders() && !self.is_first_use)
+    }
+
+    fn has_key_holders(&self) -> bool {
+        self.root().is_some_and(|root| is_key_holders_root(root))
     }
 
     /// Fails unless the root in the verified `files` descends from each expected one, and the policy is no older than expected.
-    pub(super) fn check_expected(&self, files: &MetadataFiles) -> Result<(), ClientError> {
-        if let Some(signed) = self.signed_at_init
-            && files
-                .0
-                .get(role::ROOT)
-                .is_some_and(|root| is_key_holders_root(root))
-            && !self.descends_from(files, signed.root_digest)
-        {
+    fn check_expected(&self, files: &MetadataFiles) -> Result<(), ClientError> {
+        let has_key_holders = files
+            .0
+            .get(role::ROOT)
+            .is_some_and(|root| is_key_holders_root(root));
+        let signed_at_init = self.signed_at_init.filter(|_| has_key_holders);
+        if signed_at_init.is_some_and(|signed| !self.descends_from(files, signed.root_digest)) {
             let reason =
                 "the managers' trust root is not the one that 'trust init' has signed on this machine";
             let help = "if another administrator confirms having run 'trust init', delete \
                 ~/.config/bulkhead/trust/CLUSTER_ID/init and log in with a token from them; otherwise a manager is compromised";
-            return Err(ClientError::new(
-                Code::UnverifiedMetadata,
-                "trust metadata",
-                reason,
-                help,
-            ));
+            return Err(unverified(reason, help));
         }
-        for expected in &self.expected {
+        for expected in self.received_pins().chain(signed_at_init) {
             if !self.descends_from(files, expected.root_digest) {
                 let reason = "the managers' trust root does not descend from the one that your login token or credential pins";
                 let help = "after a restore from a backup, a key holder must run 'bulkhead trust renew'; after a 'trust reset', \
                     delete ~/.config/bulkhead/trust/CLUSTER_ID or replace BULKHEAD_CREDENTIAL; otherwise a manager may be compromised";
-                return Err(ClientError::new(
-                    Code::UnverifiedMetadata,
-                    "trust metadata",
-                    reason,
-                    help,
-                ));
+                return Err(unverified(reason, help));
             }
             let offered = files.0.get(role::TARGETS).map_or(0, |file| version_of(file));
             if offered < expected.policy_version {
@@ -218,54 +278,102 @@ impl PinnedTrustMetadata {
     /// Returns whether the current root in `files` is the root with the digest `ancestor`, or a successor of it.
     fn descends_from(&self, files: &MetadataFiles, ancestor: Digest) -> bool {
         // A manager can put the ancestor among the older roots of its own, so the later ones are verified again.
-        let mut candidates = self.files.values().chain(files.0.values());
-        candidates
-            .any(|file| RootDocument::digest_of(file) == Ok(ancestor) && leads_to_current_root(file, files))
+        let all = self.files.iter().chain(&files.0);
+        all.filter(|(name, _)| name.ends_with(role::ROOT))
+            .any(|(_, file)| {
+                RootDocument::digest_of(file) == Ok(ancestor) && leads_to_current_root(file, files)
+            })
     }
 
-    /// Deletes the expectations. Call this after the files that meet them are stored.
-    pub(super) fn forget_expected(&mut self) -> Result<(), ClientError> {
-        if !std::mem::take(&mut self.expected).is_empty() {
-            self.remove(EXPECTED_FILE)?;
+    /// Stores the `verified` metadata, which must meet every pin and descend from the stored root.
+    pub(super) fn advance(&mut self, verified: &MetadataFiles) -> Result<(), ClientError> {
+        self.update(|next| next.accept(verified))
+    }
+
+    /// Decides what [`Self::advance`] stores. That is nothing before `trust init`, and nothing if another process has stored a
+    /// successor of the root or a newer policy. A manager can delay its response until then.
+    fn accept(&mut self, verified: &MetadataFiles) -> Result<(), ClientError> {
+        self.check_expected(verified)?;
+        let root = verified.0.get(role::ROOT).ok_or_else(|| TrustError::Missing {
+            role: role::ROOT.to_owned(),
+        })?;
+        let is_outdated = match self.root() {
+            None => !is_key_holders_root(root),
+            Some(stored) if stored == root || leads_to_current_root(stored, verified) => false,
+            Some(_) if leads_to_current_root(root, &MetadataFiles(self.files.clone())) => true,
+            Some(_) => {
+                let reason =
+                    "the managers' trust root does not descend from the one that this machine has stored";
+                let help = "run the command again; if this error remains, a manager may be compromised";
+                return Err(unverified(reason, help));
+            }
+        };
+        if is_outdated || self.has_newer(role::TARGETS, verified) {
+            return Ok(());
         }
-        if self.signed_at_init.is_some() && self.root().is_some_and(|root| is_key_holders_root(root)) {
-            self.signed_at_init = None;
-            self.remove(INIT_FILE)?;
+        self.is_first_use = !self.is_confirmed();
+        if self.root() != Some(root) {
+            // A new root can reset the versions of the managers' roles.
+            self.files.retain(|name, _| !is_managers_role(name));
         }
+        self.files.insert(role::ROOT.to_owned(), root.clone());
+        for (name, content) in &verified.0 {
+            let is_due = match name.strip_suffix(".root").map(str::parse::<u64>) {
+                Some(Ok(version)) => !self.files.contains_key(name) && version <= version_of(root),
+                Some(Err(_)) | None => role::is_valid_name(name) && !self.has_newer(name, verified),
+            };
+            if is_due {
+                self.files.insert(name.clone(), content.clone());
+            }
+        }
+        self.expected.clear();
+        self.signed_at_init = self.signed_at_init.filter(|_| !is_key_holders_root(root));
         Ok(())
     }
 
-    /// Like [`Self::of_credential`], for a new credential or token. A credential from `BULKHEAD_CREDENTIAL` also gets what this
-    /// machine has pinned, or a manager could hide a change that was signed here.
-    pub fn for_export(config: &Path, credential: &ClientCredential) -> Result<Self, ClientError> {
-        let own = Self::of_credential(config, credential)?;
-        if credential.context_name().is_some() {
-            return Ok(own);
-        }
-        let mut merged = Self::load(config, &own.cluster.to_string())?.read_only();
-        merged.inherit(&own)?;
-        Ok(merged)
+    /// Returns whether this machine has a higher version of the role `name` than `files`. Roots are compared by descent instead.
+    fn has_newer(&self, name: &str, files: &MetadataFiles) -> bool {
+        let offered = files.0.get(name);
+        self.files.get(name).is_some_and(|stored| {
+            Some(stored) != offered && version_of(stored) > offered.map_or(0, |file| version_of(file))
+        })
     }
 
-    /// Returns the pinned TUF metadata for a credential's cluster. For a credential from
-    /// `BULKHEAD_CREDENTIAL`, that is only the pin in the credential, or its root if release 0.1 has exported it.
-    pub fn of_credential(config: &Path, credential: &ClientCredential) -> Result<Self, ClientError> {
-        if credential.context_name().is_some() {
-            return Self::load(config, &credential.cluster_id().to_string());
+    /// Fails unless a key may sign `change`, which is based on `verified`. That needs a confirmed root of key holders, and that
+    /// no process on this machine has stored a newer root, a newer policy, or a newer version of a changed role.
+    pub(super) fn check_signable(
+        &self,
+        verified: &MetadataFiles,
+        change: &MetadataChange,
+    ) -> Result<(), ClientError> {
+        let mut current = self.reload()?;
+        current.accept(verified)?;
+        if !current.has_key_holders() || current.is_first_use {
+            let reason = "neither this machine nor its credential has a confirmed trust root, so a key could sign entries \
+                that a manager has forged";
+            let help = "on the machine of a key holder, create a new login token or credential, or a file for \
+                'bulkhead trust pin --import'; if 'trust init' has failed, run it again";
+            return Err(unverified(reason, help));
         }
-        let expected = credential
-            .trust_root()
-            .and_then(|bytes| JoinTrustPin::decode(bytes));
-        let root = credential
-            .trust_root()
-            .filter(|_| expected.is_none())
-            .map(|root| (role::ROOT.to_owned(), root.clone()));
-        Ok(Self {
-            directory: None,
-            cluster: credential.cluster_id(),
-            files: root.into_iter().collect(),
-            expected: expected.into_iter().collect(),
-            signed_at_init: None,
+        let is_outdated = |name: &&str| match *name {
+            role::ROOT => current.root() != verified.0.get(role::ROOT),
+            _ => current.has_newer(name, verified),
+        };
+        let changed = change.files.keys().map(String::as_str);
+        match changed.chain([role::ROOT, role::TARGETS]).find(is_outdated) {
+            Some(name) => Err(TrustError::Conflict {
+                role: name.to_owned(),
+            }
+            .into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Discards the snapshot and the timestamp, of which a restored cluster has older versions.
+    pub(super) fn forget_snapshot(&mut self) -> Result<(), ClientError> {
+        self.update(|next| {
+            next.files.retain(|name, _| !is_managers_role(name));
+            Ok(())
         })
     }
 
@@ -278,23 +386,30 @@ impl PinnedTrustMetadata {
     }
 
     /// Deletes the pinned TUF metadata, so that the next command accepts any TUF root.
-    pub fn delete(self) -> Result<(), ClientError> {
-        match self.directory.filter(|directory| directory.exists()) {
-            Some(directory) => {
-                std::fs::remove_dir_all(&directory).map_err(|error| unwritable(&directory, error))
-            }
-            None => Ok(()),
+    pub fn delete(mut self) -> Result<(), ClientError> {
+        self.update(|next| {
+            *next = Self::empty(next.cluster, next.directory.take());
+            Ok(())
+        })?;
+        if let Some(directory) = &self.directory {
+            let _ = std::fs::remove_dir(directory); // an empty directory pins nothing
         }
+        Ok(())
     }
 
     /// Returns whether this machine has neither a root nor the pin of a login token, and so accepts any root.
     pub fn is_empty(&self) -> bool {
-        self.root().is_none() && self.expected.is_empty()
+        self.root().is_none() && self.received_pins().next().is_none()
     }
 
     /// Returns the pinned root file.
     pub fn root(&self) -> Option<&Bytes> {
         self.files.get(role::ROOT)
+    }
+
+    /// Returns the latest file of each role, and each root as `VERSION.root`.
+    pub(super) fn files(&self) -> &BTreeMap<String, Bytes> {
+        &self.files
     }
 
     /// Returns the latest file of each role, by the role's name.
@@ -304,58 +419,137 @@ impl PinnedTrustMetadata {
         files
     }
 
-    /// Stores a verified file, unless it is already stored. `name` must be a valid role name or `VERSION.root`.
+    /// Replaces the file of the role `name` with one that the host's administrator supplies, such as the root in a provider's
+    /// trust file. It need not descend from the stored one, so never pass a file from the managers.
     pub fn store(&mut self, name: &str, content: &Bytes) -> Result<(), ClientError> {
-        if self.files.get(name) == Some(content) {
+        self.update(|next| {
+            if next.files.get(name) != Some(content) {
+                next.files
+                    .retain(|stored, _| role::is_valid_name(stored) && !is_managers_role(stored));
+                next.files.insert(name.to_owned(), content.clone());
+            }
+            Ok(())
+        })
+    }
+
+    /// Applies `edit` to what this process knows, and then, under a lock, to what the directory holds now. This is the only
+    /// function that writes files. After [`Code::Unwritable`], the edit is in effect in memory.
+    fn update(&mut self, edit: impl Fn(&mut Self) -> Result<(), ClientError>) -> Result<(), ClientError> {
+        edit(self)?;
+        let is_needed = |directory: &PathBuf| directory.exists() || !self.encode().is_empty();
+        let Some(directory) = self.directory.clone().filter(is_needed) else {
             return Ok(());
+        };
+        let failed = |error: std::io::Error| unwritable(&directory, error);
+        DirBuilder::new()
+            .mode(0o700)
+            .recursive(true)
+            .create(&directory)
+            .map_err(failed)?;
+        let lock = File::open(&directory).map_err(failed)?;
+        lock.lock().map_err(failed)?;
+        let mut next = self.read_from(&directory)?;
+        let before = next.encode();
+        edit(&mut next)?;
+        *self = next;
+
+        // After a crash, a root must not lack its mark, and a pin must not be gone before the metadata that meets it is stored.
+        let after = self.encode();
+        let mut changed = Vec::from_iter(
+            after
+                .iter()
+                .filter(|(name, content)| before.get(*name) != Some(*content)),
+        );
+        changed.sort_by_key(|(name, _)| name.ends_with(EXTENSION));
+        for (name, content) in changed {
+            replace(&directory, name, content)?;
+            lock.sync_all().map_err(failed)?;
         }
-        self.write(&format!("{name}{EXTENSION}"), content)?;
-        self.files.insert(name.to_owned(), content.clone());
+        for name in before.keys().filter(|name| !after.contains_key(*name)) {
+            std::fs::remove_file(directory.join(name)).map_err(failed)?;
+        }
         Ok(())
     }
 
-    /// Like [`Self::store`], but keeps a newer root or policy that another process has stored since this one has started. A
-    /// manager can delay its response until then.
-    pub(super) fn advance(&mut self, name: &str, content: &Bytes) -> Result<(), ClientError> {
-        let is_newer_on_disk = |directory: &PathBuf| {
-            let path = directory.join(format!("{name}{EXTENSION}"));
-            let stored = input::read_required(&path, limits::MAX_TRUST_METADATA_BYTES);
-            stored.is_ok_and(|stored| version_of(&stored) > version_of(content))
-        };
-        if matches!(name, role::ROOT | role::TARGETS)
-            && self.files.get(name) != Some(content)
-            && self.directory.as_ref().is_some_and(is_newer_on_disk)
-        {
-            self.files.insert(name.to_owned(), content.clone());
-        }
-        self.store(name, content)
+    /// Returns the content of the directory, by file name.
+    fn encode(&self) -> BTreeMap<String, Bytes> {
+        let records = [
+            (FIRST_USE_FILE, self.is_first_use.then(Bytes::new)),
+            (
+                EXPECTED_FILE,
+                (!self.expected.is_empty()).then(|| encode_pins(&self.expected)),
+            ),
+            (INIT_FILE, self.signed_at_init.map(|pin| encode_pins(&[pin]))),
+        ];
+        let records = records
+            .into_iter()
+            .filter_map(|(name, content)| Some((name.to_owned(), content?)));
+        let files = self
+            .files
+            .iter()
+            .map(|(name, content)| (format!("{name}{EXTENSION}"), content.clone()));
+        records.chain(files).collect()
     }
 
-    fn remove(&self, file_name: &str) -> Result<(), ClientError> {
+    /// Returns what the directory holds now, or a copy if there is no directory.
+    fn reload(&self) -> Result<Self, ClientError> {
         let Some(directory) = &self.directory else {
-            return Ok(());
+            return Ok(self.clone());
         };
-        match std::fs::remove_file(directory.join(file_name)) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(unwritable(directory, error)),
-            Ok(()) | Err(_) => Ok(()),
-        }
+        let lock = match File::open(directory) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(self.clone()),
+            opened => opened.or_unreadable(directory)?,
+        };
+        lock.lock_shared().or_unreadable(directory)?;
+        self.read_from(directory)
     }
 
-    fn write(&self, file_name: &str, content: &[u8]) -> Result<(), ClientError> {
-        let Some(directory) = &self.directory else {
-            return Ok(());
-        };
-        let created = DirBuilder::new().mode(0o700).recursive(true).create(directory);
-        created.map_err(|error| unwritable(directory, error))?;
-        replace(directory, file_name, content)
+    /// Reads `directory`, which the caller has locked.
+    fn read_from(&self, directory: &Path) -> Result<Self, ClientError> {
+        let mut pin = Self::empty(self.cluster, Some(directory.to_owned()));
+        pin.supplied.clone_from(&self.supplied);
+        for entry in std::fs::read_dir(directory).or_unreadable(directory)? {
+            let entry = entry.or_unreadable(directory)?;
+            if let Some(name) = entry.file_name().to_string_lossy().strip_suffix(EXTENSION) {
+                let content = input::read_required(&entry.path(), limits::MAX_TRUST_METADATA_BYTES)?;
+                pin.files.insert(name.to_owned(), content.into());
+            } else if entry.file_name() == EXPECTED_FILE {
+                pin.expected = read_pins(&entry.path())?;
+            } else if entry.file_name() == INIT_FILE {
+                pin.signed_at_init = read_pins(&entry.path())?.pop();
+            } else if entry.file_name() == FIRST_USE_FILE {
+                pin.is_first_use = true;
+            }
+        }
+        Ok(pin)
     }
+}
+
+fn directory_of(config: &Path, cluster: ClusterId) -> PathBuf {
+    config.join("trust").join(cluster.to_string())
+}
+
+fn is_managers_role(name: &str) -> bool {
+    name == role::SNAPSHOT || name == role::TIMESTAMP
+}
+
+fn unverified(reason: &str, help: &str) -> ClientError {
+    ClientError::new(Code::UnverifiedMetadata, "trust metadata", reason, help)
+}
+
+fn encode_pins(pins: &[JoinTrustPin]) -> Bytes {
+    Vec::from_iter(pins.iter().flat_map(|pin| pin.encode())).into()
+}
+
+fn decode_pins(encoded: &[u8]) -> Option<Vec<JoinTrustPin>> {
+    let pins: Option<Vec<JoinTrustPin>> = encoded.chunks(PIN_BYTES).map(JoinTrustPin::decode).collect();
+    pins.filter(|pins| !pins.is_empty())
 }
 
 /// Reads a file that holds one or more encoded pins.
 fn read_pins(path: &Path) -> Result<Vec<JoinTrustPin>, ClientError> {
-    let content = input::read_required(path, limits::MAX_TRUST_METADATA_BYTES)?;
-    let pins: Option<Vec<JoinTrustPin>> = content.chunks(PIN_BYTES).map(JoinTrustPin::decode).collect();
-    pins.filter(|pins| !pins.is_empty()).ok_or_else(|| {
+    let pins = decode_pins(&input::read_required(path, limits::MAX_TRUST_METADATA_BYTES)?);
+    pins.ok_or_else(|| {
         let help = "delete the file, and log in with a new token";
         ClientError::new(
             Code::Unreadable,
@@ -393,237 +587,4 @@ fn leads_to_current_root(root: &Bytes, files: &MetadataFiles) -> bool {
     let digest_in = |files: &BTreeMap<String, Bytes>| RootDocument::digest_of(files.get(role::ROOT)?).ok();
     repository.follow_root_rotations(files).is_ok()
         && digest_in(repository.accepted_files()) == digest_in(&files.0)
-}
-
-#[cfg(test)]
-mod tests {
-    use bulkhead_trust::testing::{NOW, TestRepository, signer};
-    use bulkhead_trust::{Ed25519Signer, RoleSigners, Signer as _, create_repository};
-
-    use super::*;
-
-    fn keys(numbers: &[u8]) -> RoleSigners {
-        RoleSigners::any_of(numbers.iter().map(|&number| signer(number).public_key().clone()))
-    }
-
-    /// Returns the files that a client has after it has verified `repository`.
-    fn verified(repository: &TestRepository) -> MetadataFiles {
-        let mut files = repository.files.clone();
-        files.0.extend(repository.client().as_source().0);
-        files
-    }
-
-    /// Returns the metadata after `trust init`, after a change of the policy, and after a rotation of the key of `targets`.
-    fn history() -> [MetadataFiles; 3] {
-        let mut repository = TestRepository::new();
-        let taken_over = repository.change(&[0, 1], |editor| {
-            editor.set_top_level_signers(role::ROOT, &keys(&[1]))
-        });
-        taken_over.expect("published");
-        let first = verified(&repository);
-        let renewed = repository.change(&[0], |editor| editor.renew(role::TARGETS));
-        renewed.expect("published");
-        let second = verified(&repository);
-        let rotated = repository.change(&[1, 2], |editor| {
-            editor.set_top_level_signers(role::TARGETS, &keys(&[2]))
-        });
-        rotated.expect("published");
-        [first, second, verified(&repository)]
-    }
-
-    fn pin_of(files: &MetadataFiles) -> JoinTrustPin {
-        credential_pin_of(files)
-            .expect("valid metadata")
-            .expect("a root of key holders")
-    }
-
-    fn in_memory(stored: Option<&MetadataFiles>, expected: Option<JoinTrustPin>) -> PinnedTrustMetadata {
-        PinnedTrustMetadata {
-            directory: None,
-            cluster: ClusterId::from_bytes([1; 16]),
-            files: stored.cloned().unwrap_or_default().0,
-            expected: expected.into_iter().collect(),
-            signed_at_init: None,
-        }
-    }
-
-    fn load_from(config: &Path) -> PinnedTrustMetadata {
-        PinnedTrustMetadata::load(config, &ClusterId::from_bytes([1; 16]).to_string()).expect("readable")
-    }
-
-    #[test]
-    fn machine_accepts_only_the_root_and_the_policy_that_its_login_token_pins() {
-        let config = tempfile::tempdir().expect("a directory");
-        let load = || load_from(config.path());
-        let [real, forged] = [1, 2].map(|seed| {
-            let mut files =
-                create_repository(&Ed25519Signer::from_seed(&[seed; 32]), 7).expect("a repository");
-            let root = files.0["1.root"].clone();
-            files.0.insert(role::ROOT.to_owned(), root);
-            files
-        });
-        let mut with_real_ancestor = real.clone();
-        with_real_ancestor
-            .0
-            .insert(role::ROOT.to_owned(), forged.0[role::ROOT].clone());
-        let root_digest = RootDocument::digest_of(&real.0[role::ROOT]).expect("a root");
-        for (files, policy_version, is_accepted) in [
-            (&forged, 7, false),
-            (&with_real_ancestor, 7, false),
-            (&real, 7, true),
-            (&real, 8, false),
-        ] {
-            let pin = JoinTrustPin {
-                root_digest,
-                policy_version,
-            };
-            load().add_expected(pin).expect("writable");
-            assert_eq!(load().check_expected(files).is_ok(), is_accepted);
-            assert_eq!(load().strongest(None), Ok(Some(pin)));
-        }
-        let mut stored = load();
-        stored.forget_expected().expect("writable");
-        assert!(load().is_empty());
-    }
-
-    #[test]
-    fn pin_that_is_handed_on_is_never_weaker_than_anything_that_the_machine_knows() {
-        let history = history();
-        let pins = history.each_ref().map(pin_of);
-        let files = |age: Option<usize>| age.map(|index| &history[index]);
-        let pin = |age: Option<usize>| age.map(|index| pins[index]);
-        let root = |age: Option<usize>| pin(age).map(|pin| pin.root_digest);
-        let ages = [None, Some(0), Some(1), Some(2)];
-        let pairs = ages
-            .into_iter()
-            .flat_map(|first| ages.map(|second| (first, second)));
-        for (stored, (token, credential)) in ages
-            .into_iter()
-            .flat_map(|age| pairs.clone().map(move |pair| (age, pair)))
-        {
-            let case = format!("stored {stored:?}, token {token:?}, credential {credential:?}");
-            let known = stored.max(token).max(credential);
-            let mut machine = in_memory(files(stored), pin(token));
-            machine
-                .inherit(&in_memory(None, pin(credential)))
-                .expect("valid metadata");
-
-            // `None` stands for any error of the managers.
-            for offered in ages {
-                let newest = known.max(offered);
-                // Only the files of a root show that it is newer than another.
-                let is_provable = match offered.or(stored) {
-                    None => token.is_none() || credential.is_none() || root(token) == root(credential),
-                    with_files => root(with_files) == root(newest),
-                };
-                let strongest = machine.strongest(files(offered));
-                assert_eq!(
-                    strongest.clone().ok(),
-                    is_provable.then_some(pin(newest)),
-                    "{case}, offered {offered:?}"
-                );
-                // These policies name no cluster, which must not remove the pin that a token has brought.
-                if token.is_some() {
-                    assert_eq!(
-                        machine.for_token(files(offered)),
-                        strongest,
-                        "{case}, offered {offered:?}"
-                    );
-                }
-            }
-
-            let mut provider = in_memory(None, None);
-            provider.inherit(&machine).expect("valid metadata");
-            for (index, served) in history.iter().enumerate() {
-                assert_eq!(
-                    provider.check_expected(served).is_ok(),
-                    Some(index) >= known,
-                    "{case}, served {index}"
-                );
-            }
-        }
-    }
-
-    #[test]
-    fn older_token_or_delayed_response_does_not_lower_the_pin_on_disk() {
-        let config = tempfile::tempdir().expect("a directory");
-        let load = || load_from(config.path());
-        let [old, _, new] = history();
-        for files in [&new, &old] {
-            load().add_expected(pin_of(files)).expect("writable");
-        }
-        assert!(load().check_expected(&old).is_err());
-        assert_eq!(load().check_expected(&new), Ok(()));
-
-        for (mut process, files) in [(load(), &new), (load(), &old)] {
-            for name in [role::ROOT, role::TARGETS] {
-                process.advance(name, &files.0[name]).expect("writable");
-            }
-            process.forget_expected().expect("writable");
-        }
-        assert_eq!(load().strongest(None), Ok(Some(pin_of(&new))));
-    }
-
-    #[test]
-    fn machine_that_has_sent_trust_init_accepts_no_other_root_of_key_holders() {
-        let config = tempfile::tempdir().expect("a directory");
-        let load = || load_from(config.path());
-        let [signed, _, rotated] = history();
-        let mut repository = TestRepository::new();
-        let unchanged = verified(&repository);
-        let widened = repository.change(&[0, 3], |editor| {
-            editor.set_top_level_signers(role::ROOT, &keys(&[1, 3]))
-        });
-        widened.expect("published");
-        let other = verified(&repository);
-
-        load().expect_init(&signed).expect("writable");
-        // A login token does not replace the record.
-        let mut logged_in = load().read_only();
-        logged_in.add_expected(pin_of(&other)).expect("valid metadata");
-        assert!(logged_in.check_expected(&other).is_err());
-        for (files, is_accepted) in [
-            (&unchanged, true),
-            (&signed, true),
-            (&rotated, true),
-            (&other, false),
-        ] {
-            assert_eq!(load().check_expected(files).is_ok(), is_accepted);
-        }
-        assert_eq!(load().strongest(Some(&unchanged)), Ok(None));
-
-        load().expect_init(&other).expect("writable");
-        assert_eq!(load().check_expected(&other), Ok(()));
-        load().forget_expected().expect("writable");
-        assert!(load().has_expectations());
-        load().store(role::ROOT, &other.0[role::ROOT]).expect("writable");
-        load().forget_expected().expect("writable");
-        assert!(!load().has_expectations());
-    }
-
-    #[test]
-    fn earlier_roots_must_lead_to_the_pinned_root() {
-        let mut repository = TestRepository::new();
-        for _ in 0..2 {
-            let renewed = repository.change(&[0], |editor| editor.renew(role::ROOT));
-            renewed.expect("published");
-        }
-        let mut real = repository.files;
-        let current = real.0["3.root"].clone();
-        real.0.insert(role::ROOT.to_owned(), current.clone());
-        assert!(check_root_chain(&real).is_ok());
-
-        let forged = create_repository(&signer(1), NOW).expect("a repository").0["1.root"].clone();
-        for (name, content, is_accepted) in [
-            ("1.root", None, true),
-            ("2.root", None, false),
-            ("1.root", Some(forged), false),
-            ("1.root", Some(current), false),
-        ] {
-            let mut files = real.clone();
-            files.0.remove(name);
-            files.0.extend(content.map(|content| (name.to_owned(), content)));
-            assert_eq!(check_root_chain(&files).is_ok(), is_accepted, "{name}");
-        }
-    }
 }

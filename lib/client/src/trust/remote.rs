@@ -19,7 +19,6 @@ use super::pin::PinnedTrustMetadata;
 use super::review::version_of;
 use crate::Client;
 use crate::connection::{ApiConnection, Control};
-use crate::environment::CREDENTIAL_VARIABLE;
 use crate::error::{ClientError, Code};
 use crate::text;
 
@@ -32,6 +31,8 @@ pub(super) const MAX_ATTEMPTS: usize = 8;
 pub struct RemoteTufRepository {
     pub connection: ApiConnection,
     pin: PinnedTrustMetadata,
+    /// The repository's accepted files when they were last compared with the pin.
+    compared: MetadataFiles,
     /// The files that the managers sent. They are not verified.
     files: MetadataFiles,
     repository: TrustedRepository,
@@ -53,17 +54,18 @@ impl RemoteTufRepository {
     pub async fn open(client: &Client) -> Result<Self, ClientError> {
         let mut connection = client.connection.clone();
         let pin = load_pin(client, &mut connection).await?;
-        let remote = Self::open_with(connection, pin).await?;
-        if let Some(credential) = remote.connection.credential()
-            && remote.accepts_any_root()
-            && remote.key_holders_root().is_some()
-        {
-            credential.warn(format!(
-                "{CREDENTIAL_VARIABLE} is older than 'trust init', so it pins no trust root; replace it with the output of \
-                 'bulkhead context export'"
-            ));
-        }
-        Ok(remote)
+        Self::open_with(connection, pin).await
+    }
+
+    /// Verifies that the cluster's root descends from `root`, which a key holder has supplied, and stores it as confirmed.
+    pub async fn confirm_root(client: &Client, root: &Bytes) -> Result<(), ClientError> {
+        let mut connection = client.connection.clone();
+        let cluster = load_pin(client, &mut connection).await?.cluster;
+        let mut pin = PinnedTrustMetadata::load(&client.config.directory, &cluster.to_string())?;
+        pin.supply(root)?;
+        Box::pin(Self::open_with(connection, pin))
+            .await?
+            .store_verified_files()
     }
 
     /// Like [`Self::open`], for a connection other than the selected one.
@@ -87,12 +89,13 @@ impl RemoteTufRepository {
             repository: TrustedRepository::from_accepted_files(accepted, RollbackCheck::EveryRole)?,
             connection,
             pin,
+            compared: MetadataFiles::default(),
             files,
             managers,
         };
         remote.repository.expect_cluster(remote.pin.cluster);
         // A machine without stored versions has none that a huge one could replace.
-        if remote.pin.files.contains_key(role::TARGETS) {
+        if remote.pin.files().contains_key(role::TARGETS) {
             remote.repository.limit_versions(text::now_ms());
         }
         remote.repository.refresh(&remote.files, ExpiryCheck::Skip)?;
@@ -170,13 +173,9 @@ impl RemoteTufRepository {
         Ok(target.filter(|target| other.is_none_or(|other| other == *target)))
     }
 
-    /// Returns whether the credential comes from `BULKHEAD_CREDENTIAL` and pins no TUF root, so that each
-    /// command would accept any root.
-    pub(super) fn accepts_any_root(&self) -> bool {
-        let credential = self.connection.credential();
-        credential.is_some_and(|credential| {
-            credential.context_name().is_none() && credential.trust_root().is_none()
-        })
+    /// Returns what this machine and its credential have pinned.
+    pub fn pin(&self) -> &PinnedTrustMetadata {
+        &self.pin
     }
 
     /// Returns the ID of the selected cluster.
@@ -200,7 +199,7 @@ impl RemoteTufRepository {
     pub fn verified_files(&self) -> MetadataFiles {
         let mut files = self.repository.as_source();
         for name in (1..=self.repository.root_version()).map(MetadataFiles::root_name) {
-            let root = self.pin.files.get(&name).or(self.files.0.get(&name)).cloned();
+            let root = self.pin.files().get(&name).or(self.files.0.get(&name)).cloned();
             files.0.extend(root.map(|root| (name, root)));
         }
         files
@@ -231,54 +230,56 @@ impl RemoteTufRepository {
     /// Checks the verified TUF metadata against what this machine expects, and stores it, so that later commands detect a
     /// rollback. If the configuration directory is read-only, a user's command continues with a warning.
     fn update_pin(&mut self) -> Result<(), ClientError> {
-        if self.pin.has_expectations() {
-            self.pin.check_expected(&self.verified_files())?;
+        if *self.repository.accepted_files() == self.compared.0 {
+            return Ok(());
         }
         match (self.store_verified_files(), self.connection.credential()) {
-            (Err(error), Some(credential)) => {
+            (Err(error), Some(credential)) if error.code() == Code::Unwritable => {
                 let (path, reason) = (error.subject(), error.reason());
                 credential.warn(format!(
                     "the newest trust metadata was not pinned in {path}: {reason}"
                 ));
-                Ok(())
             }
-            (stored, _) => stored,
+            (stored, _) => stored?,
         }
+        self.compared = self.repository.as_source();
+        Ok(())
     }
 
     /// Stores the verified TUF metadata on this machine, once key holders sign the root.
     pub fn store_verified_files(&mut self) -> Result<(), ClientError> {
-        if self.pin.root().is_none() && self.key_holders_root().is_none() {
-            return Ok(());
-        }
-        let roots = (1..=self.repository.root_version()).map(MetadataFiles::root_name);
-        for name in roots {
-            if let (None, Some(root)) = (self.pin.files.get(&name), self.files.0.get(&name)) {
-                self.pin.store(&name, root)?;
-            }
-        }
-        for (name, content) in self.repository.accepted_files() {
-            if role::is_valid_name(name) {
-                self.pin.advance(name, content)?;
-            }
-        }
-        self.pin.forget_expected()
+        let verified = self.verified_files();
+        self.pin.advance(&verified)
     }
+}
+
+/// The kind of token that gets a pin.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TokenKind {
+    /// A node signs nothing, so its token may pin a root that this machine trusts on first use.
+    Join,
+    /// A user signs under the root that its token pins, so that root must be confirmed.
+    Login,
 }
 
 /// Returns the pin for a new join token or login token, from the newest metadata that this machine can verify. If the
 /// managers' metadata fails verification, as it does after a restore, that is what this machine has pinned before.
-pub async fn newest_trust_pin(client: &Client) -> Result<Option<JoinTrustPin>, ClientError> {
+pub async fn newest_trust_pin(client: &Client, kind: TokenKind) -> Result<Option<JoinTrustPin>, ClientError> {
     let mut connection = client.connection.clone();
     let pinned = match connection.credential() {
-        Some(credential) => PinnedTrustMetadata::for_export(&client.config.directory, &credential)?,
+        Some(credential) => PinnedTrustMetadata::of_credential(&client.config.directory, &credential)?,
         // Root on a manager must get a token even if its configuration directory is read-only.
         None => load_pin(client, &mut connection).await?.read_only(),
     };
     let offered = Box::pin(RemoteTufRepository::open_with(connection, pinned.clone()))
         .await
         .and_then(|remote| pinned.for_token(Some(&remote.verified_files())));
-    let (pin, warning) = choose_pin(offered, pinned.for_token(None), pinned.is_empty())?;
+    let (mut pin, mut warning) = choose_pin(offered, pinned.for_token(None), pinned.is_empty())?;
+    if kind == TokenKind::Login && !pinned.is_confirmed() && pin.is_some() {
+        let text = "the token pins no trust root, because this machine has no confirmed one; its user cannot sign before \
+            'bulkhead trust pin --import'";
+        (pin, warning) = (None, Some(text.to_owned()));
+    }
     if let Some((credential, warning)) = client.connection.credential().zip(warning) {
         credential.warn(warning);
     }

@@ -10,7 +10,8 @@ use bulkhead_trust::{
 };
 use bytes::Bytes;
 
-use super::keys::SigningKeys;
+use super::keys::{SigningBasis, SigningKeys};
+use super::pin::PinnedTrustMetadata;
 use super::remote::{RemoteTufRepository, fetch, load_pin, send};
 use super::review::{SigningReviewScope, TargetNotes, describe, version_of};
 use super::session::show_review;
@@ -40,12 +41,16 @@ impl SigningSession {
         let has_root = |version: &u64| files.0.contains_key(&MetadataFiles::root_name(*version));
         let root_version = (1..).take_while(has_root).last().unwrap_or(0);
         let mut restored = RestoredVersions::from([(role::ROOT.to_owned(), root_version)]);
-        for name in pin.roles().into_keys().filter(|name| is_in_use(&pin.files, name)) {
+        for name in pin
+            .roles()
+            .into_keys()
+            .filter(|name| is_in_use(pin.files(), name))
+        {
             let (files, _) = fetch(&mut connection, u64::MAX, vec![name.clone()]).await?;
             let version = files.0.get(&name).map_or(0, |file| version_of(file));
             restored.insert(name, version);
         }
-        let mut change = newer_files(&pin.files, &restored);
+        let mut change = newer_files(pin.files(), &restored);
         let mut sent = Ok(None);
         if !change.files.is_empty() {
             sent = send(&mut connection, &text::new_id(), &change, DESCRIPTION, Vec::new()).await;
@@ -58,13 +63,12 @@ impl SigningSession {
                 .is_err_and(|error| error.code() == Code::TrustChangeRejected)
         {
             let key = PublicKey::from_ed25519(&managers.key)?;
-            let rotation = sign_rotation(client, frontend, pin.roles(), key)?;
+            let rotation = sign_rotation(client, frontend, &pin, key)?;
             add_rotation(&mut change, rotation, &restored);
             sent = send(&mut connection, &text::new_id(), &change, DESCRIPTION, Vec::new()).await;
         }
         sent?;
-        pin.files
-            .retain(|name, _| name != role::SNAPSHOT && name != role::TIMESTAMP);
+        pin.forget_snapshot()?;
         let remote = Box::pin(RemoteTufRepository::open_with(connection, pin)).await?;
         Self::new(remote, client.config.clone())
     }
@@ -119,10 +123,10 @@ fn newer_files(pinned: &PinnedFiles, restored: &RestoredVersions) -> MetadataCha
 fn sign_rotation(
     client: &Client,
     frontend: &mut dyn Frontend,
-    pinned: PinnedFiles,
+    pin: &PinnedTrustMetadata,
     key: PublicKey,
 ) -> Result<MetadataChange, ClientError> {
-    let mut repository = TrustedRepository::from_accepted_files(pinned, RollbackCheck::EveryRole)?;
+    let mut repository = TrustedRepository::from_accepted_files(pin.roles(), RollbackCheck::EveryRole)?;
     let source = repository.as_source();
     repository.refresh(&source, ExpiryCheck::Skip)?;
     let mut change = prepare_rotation(&mut repository, &source, &key)?;
@@ -138,7 +142,13 @@ fn sign_rotation(
     let review = describe(&reviewed, &requirements, &mut repository, &source, scope, &notes)?;
     show_review(frontend, &review);
     frontend.confirm("The backup lacks the managers' signing key. Sign the key that they have now?")?;
-    keys.sign(&mut change, &requirements, frontend)?;
+    let pinned = MetadataFiles(pin.files().clone());
+    keys.sign(
+        SigningBasis::Pinned(pin, &pinned),
+        &mut change,
+        &requirements,
+        frontend,
+    )?;
     Ok(change)
 }
 

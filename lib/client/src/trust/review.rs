@@ -26,8 +26,8 @@ pub enum SigningReviewScope {
     /// List only the differences. A role whose keys change is listed completely, because the new keys sign
     /// all of its entries.
     Differences,
-    /// List every entry of the new metadata. This is for an offline machine, which cannot tell whether its
-    /// copy of the current metadata is the latest.
+    /// List every entry of the new metadata. This is for `trust init` and for an offline machine, which cannot
+    /// verify the current metadata.
     Everything,
 }
 
@@ -84,6 +84,16 @@ impl TargetNotes {
             None => Vec::new(),
         };
         lines.extend(details.iter().map(|line| format!("      {line}")));
+        lines
+    }
+
+    /// Like [`Self::describe_added`], for an unchanged entry. A manager cannot hide the settings of a definition by listing
+    /// it in advance.
+    fn describe_kept(&self, statement: &str) -> Vec<String> {
+        let mut lines = vec![format!("  = {statement}")];
+        if self.definitions.contains_key(statement) {
+            lines.extend(self.describe_added(statement).into_iter().skip(1));
+        }
         lines
     }
 }
@@ -143,7 +153,7 @@ pub fn describe(
         let lists_everything = role.has_other_keys || scope == SigningReviewScope::Everything;
         let kept = role.before.intersection(&role.after);
         let shown = kept.filter(|kept| lists_everything || kept.starts_with(LEVEL_STATEMENT));
-        lines.extend(shown.map(|kept| format!("  = {kept}")));
+        lines.extend(shown.flat_map(|kept| notes.describe_kept(kept)));
         lines.extend(
             role.before
                 .difference(&role.after)
@@ -333,6 +343,7 @@ mod tests {
         let mut notes = TargetNotes::default();
         notes.add_received_definitions(&[harmless.as_bytes().to_vec()]);
         let command = r#"      command: ["serve"]"#.to_owned();
+        assert!(notes.describe_kept(&harmless.path()).contains(&command));
         assert!(notes.describe_added(&harmless.path()).contains(&command));
         assert_eq!(
             notes.describe_added(&other.path())[1..],

@@ -8,12 +8,12 @@ use bulkhead_trust::{
 };
 use bytes::Bytes;
 
-use super::keys::SigningKeys;
+use super::keys::{SigningBasis, SigningKeys};
 use super::pin::PinnedTrustMetadata;
 use super::remote::{MAX_ATTEMPTS, RemoteTufRepository, change_of, load_pin, send};
 use super::review::{SigningReviewScope, TargetNotes, describe, version_of};
 use super::{DigestOrigin, TargetToSign};
-use crate::environment::{CREDENTIAL_VARIABLE, SIGNING_KEY_VARIABLE};
+use crate::environment::SIGNING_KEY_VARIABLE;
 use crate::error::{ClientError, Code};
 use crate::frontend::{Event, Frontend};
 use crate::{Client, ClientConfig, text};
@@ -47,7 +47,7 @@ pub struct SigningSession {
     pub(crate) has_hidden_roles: bool,
     /// Whether signing is a side effect of the user's command. `--yes` then does not vouch for the managers' word.
     pub(crate) is_deployment: bool,
-    /// Whether the change is `trust init`, which never waits for other key holders.
+    /// Whether the change is `trust init`, which needs no pinned root, shows every entry, and never waits for other key holders.
     is_init: bool,
     /// The description of the change that the user has confirmed.
     confirmed: Vec<String>,
@@ -73,6 +73,15 @@ impl SigningSession {
         let remote = Box::pin(RemoteTufRepository::open_with(connection, pin)).await?;
         let mut session = Self::new(remote, client.config.clone())?;
         session.is_init = true;
+        // That key would sign the new root as the successor of any root with this key, even in another cluster.
+        if session.remote.key_holders_root().is_none() && session.holds_key_of(role::ROOT)? {
+            return Err(ClientError::new(
+                Code::UnverifiedMetadata,
+                "trust metadata",
+                "the managers' own trust root lists a signing key of this machine",
+                "do not run 'trust init' in this cluster, because a manager is compromised",
+            ));
+        }
         Ok(session)
     }
 
@@ -423,25 +432,19 @@ impl SigningSession {
     ) -> Result<TrustChangeOutcome, ClientError> {
         let (requirements, review) = self.review(&change).await?;
         // No metadata may be fetched between this check and the signature.
-        self.check_signable(&change).await?;
+        self.check_versions(&change).await?;
         let selected = self.keys()?.select(&requirements);
         if selected.is_empty() {
             return Err(no_key(&requirements, self.manager_key().ok().as_ref()));
         }
-        let is_pipeline = self.keys()?.includes_pipeline_key(&selected);
-        // Under a root of its own, a manager can present any entries as signed, and the new signature would cover them.
-        if is_pipeline && self.remote.accepts_any_root() {
-            let reason = format!(
-                "it pins no trust root, so {SIGNING_KEY_VARIABLE} could sign metadata that a manager has forged"
-            );
-            let help = "replace it with the output of 'bulkhead context export'";
-            return Err(ClientError::new(
-                Code::UnverifiedMetadata,
-                CREDENTIAL_VARIABLE,
-                reason,
-                help,
-            ));
-        }
+        let (pin, verified) = (self.remote.pin().clone(), self.remote.verified_files());
+        let basis = if self.is_init {
+            SigningBasis::FullReview
+        } else {
+            pin.check_signable(&verified, &change)?; // to fail before the prompt
+            SigningBasis::Pinned(&pin, &verified)
+        };
+        let is_pipeline = !self.is_init && self.keys()?.includes_pipeline_key(&selected);
         let is_unattended = is_pipeline || (self.is_deployment && frontend.confirms_automatically());
         let unverified = self
             .notes
@@ -459,13 +462,21 @@ impl SigningSession {
             self.confirmed = review;
         }
         let keys = self.keys()?;
-        keys.sign(&mut change, &requirements, frontend)?;
+        keys.sign(basis, &mut change, &requirements, frontend)?;
         keys.save_generated(frontend)?;
         self.send(frontend, id, &change, description).await
     }
 
-    /// Fails if the root or the policy has changed during this session, or if a version in `change` is in the future.
+    /// Fails unless this machine would sign `change` itself, if it had the keys.
     pub async fn check_signable(&mut self, change: &MetadataChange) -> Result<(), ClientError> {
+        self.check_versions(change).await?;
+        self.remote
+            .pin()
+            .check_signable(&self.remote.verified_files(), change)
+    }
+
+    /// Fails if the root or the policy has changed during this session, or if a version in `change` is in the future.
+    async fn check_versions(&mut self, change: &MetadataChange) -> Result<(), ClientError> {
         let versions = self.policy_versions;
         let checked = self
             .remote
@@ -479,16 +490,13 @@ impl SigningSession {
         change: &MetadataChange,
     ) -> Result<(Vec<SignatureRequirement>, Vec<String>), ClientError> {
         let notes = &self.notes;
+        let scope = match self.is_init {
+            true => SigningReviewScope::Everything,
+            false => SigningReviewScope::Differences,
+        };
         let review = self.remote.read(|repository, files| {
             let requirements = change.requirements(repository, files)?;
-            let review = describe(
-                change,
-                &requirements,
-                repository,
-                files,
-                SigningReviewScope::Differences,
-                notes,
-            )?;
+            let review = describe(change, &requirements, repository, files, scope, notes)?;
             Ok((requirements, review))
         });
         Box::pin(review).await

@@ -55,7 +55,7 @@ impl UploadRecord {
         digest: Digest,
     ) {
         let cluster = match connection.credential() {
-            // Such a job cannot sign, and leaves no files behind.
+            // Such a job cannot sign on its own, and leaves no files behind.
             Some(credential) if credential.context_name().is_none() && credential.trust_root().is_none() => {
                 None
             }
