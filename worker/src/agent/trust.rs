@@ -20,8 +20,8 @@ use bulkhead_platform::sync::lock;
 use bulkhead_proto::{ClusterId, NodeId, limits, wire};
 use bulkhead_trust::{
     AdmissionDenial, DefinitionError, ExpiryCheck, HostTrustPin, MetadataFiles, MetadataFreshness,
-    RollbackCheck, RootDocument, ServiceDefinition, SignedContent, TrustError, TrustLevel, TrustedRepository,
-    check_volume_access, role,
+    RoleSigners, RollbackCheck, RootDocument, ServiceDefinition, SignedContent, TrustError, TrustLevel,
+    TrustedRepository, check_volume_access, role,
 };
 use bytes::Bytes;
 use record::PersistedTrustState;
@@ -425,6 +425,15 @@ impl TrustState {
         self.level = Some(repository.policy()?.level);
         self.epoch = self.epoch.max(epoch);
         self.allowed.clear();
+        // The earlier keys may have been the managers', even if their root looked like one of key holders.
+        if self.repository.as_ref().and_then(root_signers) != root_signers(&repository) {
+            self.record.retain_admitted(|path| {
+                let found = repository.find(path, &self.offered, ExpiryCheck::Skip);
+                found.is_ok_and(|entry| {
+                    entry.is_some_and(|entry| role::without_hash_bin(&entry.role) == role::CLUSTER)
+                })
+            });
+        }
         // If this fails, `check` tries again before it allows anything.
         let _ = self.record.store(&repository, self.epoch);
         self.repository = Some(repository);
@@ -524,4 +533,10 @@ impl TrustState {
         self.allowed.insert(content.path.clone());
         Ok(())
     }
+}
+
+/// Returns the keys that may replace the trusted root.
+fn root_signers(repository: &TrustedRepository) -> Option<RoleSigners> {
+    let root = RootDocument::parse(repository.accepted_files().get(role::ROOT)?).ok()?;
+    root.signers(role::ROOT)
 }

@@ -131,6 +131,21 @@ impl PersistedTrustState {
         }
     }
 
+    /// Forgets each previously allowed image or service that `keep` rejects. The list is synced, because a dropped entry must
+    /// not return after a crash.
+    pub(super) fn retain_admitted(&mut self, mut keep: impl FnMut(&str) -> bool) {
+        let before = self.admitted.len();
+        self.admitted.retain(|path| keep(path));
+        let file = self.directory.join(ADMITTED_FILE);
+        // A file can be deleted even on a full disk.
+        if self.admitted.len() < before
+            && replace(&file, self.admitted.join("\n").as_bytes()).is_err()
+            && let Err(error) = fs::remove_file(&file)
+        {
+            tracing::warn!(%error, "could not record which images this node has allowed to run");
+        }
+    }
+
     /// Writes the list of previously allowed images and services, without syncing it. If an entry is lost,
     /// the worker only checks that content more strictly.
     fn store_admitted(&self) {

@@ -1,6 +1,8 @@
 use super::*;
 use bulkhead_proto::Digest;
-use bulkhead_trust::{Ed25519Signer, RepositoryEditor, Target, TrustPolicy, create_repository, publish};
+use bulkhead_trust::{
+    Ed25519Signer, RepositoryEditor, Signer as _, Target, TrustPolicy, create_repository, publish,
+};
 use serde_json::json;
 use tempfile::tempdir;
 
@@ -42,6 +44,15 @@ impl TestRepository {
     }
 
     pub(super) fn change(&mut self, edit: impl FnOnce(&mut RepositoryEditor<'_>) -> Result<(), TrustError>) {
+        self.change_with(self.key, edit);
+    }
+
+    /// Like [`Self::change`], for a change that the key `other` must sign too.
+    fn change_with(
+        &mut self,
+        other: u8,
+        edit: impl FnOnce(&mut RepositoryEditor<'_>) -> Result<(), TrustError>,
+    ) {
         self.now_ms += 1_000;
         let signer = Ed25519Signer::from_seed(&[self.key; 32]);
         let root = self.files.0["1.root"].clone();
@@ -55,7 +66,10 @@ impl TestRepository {
         let requirements = change
             .requirements(&mut client, &self.files)
             .expect("known roles");
-        change.sign(&requirements, &signer).expect("signed");
+        for key in BTreeSet::from([self.key, other]) {
+            let signer = Ed25519Signer::from_seed(&[key; 32]);
+            change.sign(&requirements, &signer).expect("signed");
+        }
         let published = publish(&client, &self.files, &change, &signer, self.now_ms).expect("published");
         self.files.0.extend(published.0);
     }
@@ -318,6 +332,31 @@ fn worker_restarts_an_already_verified_task_despite_expired_trust_metadata() {
         matches!(result, Err(TrustDenial::Admission(AdmissionDenial::Stale { .. }))),
         "{result:?}"
     );
+}
+
+#[test]
+fn what_ran_under_the_managers_root_stays_admitted_only_if_the_key_holders_sign_it() {
+    let directory = tempdir().expect("a directory");
+    let mut repository = signed(0, b"web");
+    repository.sign(b"bad");
+    let trust = WorkerTrustStore::open(directory.path(), None);
+    trust.update(repository.wire(), 1);
+    assert!(allows(&trust, b"web") && allows(&trust, b"bad"));
+
+    let holders = RoleSigners::any_of([Ed25519Signer::from_seed(&[1; 32]).public_key().clone()]);
+    repository.change_with(1, |editor| {
+        editor.remove_target(role::CLUSTER, &image(b"bad").path)?;
+        editor.set_top_level_signers(role::ROOT, &holders)
+    });
+    trust.update(repository.wire(), 1);
+
+    let restarted = WorkerTrustStore::open(directory.path(), None);
+    for trust in [&trust, &restarted] {
+        let state = lock(&trust.state);
+        let record = &state.as_ref().expect("a valid state").record;
+        assert!(!record.has_admitted(&image(b"bad").path));
+    }
+    assert_eq!(restarted.check(&image(b"web"), NOW + 400 * DAY), Ok(()));
 }
 
 #[test]
