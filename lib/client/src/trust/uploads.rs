@@ -11,8 +11,10 @@ use bulkhead_oci::ImageReference;
 use bulkhead_proto::{ClusterId, Digest};
 use bulkhead_trust::path;
 
+use super::pin::PinnedTrustMetadata;
 use crate::ClientConfig;
 use crate::connection::ApiConnection;
+use crate::credential::ClientCredential;
 
 /// The extension of the empty file that marks the upload of an image as signed.
 const SIGNED_EXTENSION: &str = "signed";
@@ -55,10 +57,7 @@ impl UploadRecord {
         digest: Digest,
     ) {
         let cluster = match connection.credential() {
-            // Such a job cannot sign on its own, and leaves no files behind.
-            Some(credential) if credential.context_name().is_none() && credential.trust_root().is_none() => {
-                None
-            }
+            Some(credential) if !keeps_record(&config.directory, &credential) => None,
             Some(credential) => Some(credential.cluster_id()),
             None => {
                 let status = connection.status().await.ok();
@@ -122,9 +121,35 @@ impl UploadRecord {
     }
 }
 
+/// Returns whether uploads with `credential` are recorded. A job without a confirmed root cannot sign, and leaves no files behind.
+fn keeps_record(config: &Path, credential: &ClientCredential) -> bool {
+    credential.context_name().is_some()
+        || PinnedTrustMetadata::of_credential(config, credential).is_ok_and(|pin| pin.is_confirmed())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::key::key_file_of;
+    use crate::key::tests::{login, new_key};
+
+    #[test]
+    fn upload_with_an_unpinned_credential_is_recorded_once_the_machine_has_a_confirmed_root() {
+        let config = tempfile::tempdir().expect("a directory");
+        let credential = ClientCredential::in_memory(key_file_of(login(new_key()))).expect("a credential");
+        assert!(!keeps_record(config.path(), &credential));
+        let pins = config
+            .path()
+            .join("trust")
+            .join(credential.cluster_id().to_string());
+        fs::create_dir_all(&pins).expect("created");
+        let pin = bulkhead_identity::enrollment::join_token::JoinTrustPin {
+            root_digest: Digest::of(b"root"),
+            policy_version: 1,
+        };
+        fs::write(pins.join("expected"), pin.encode()).expect("written");
+        assert!(keeps_record(config.path(), &credential));
+    }
 
     #[test]
     fn upload_counts_only_for_its_cluster_its_stack_and_its_name_until_it_is_replaced() {
