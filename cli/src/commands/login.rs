@@ -47,6 +47,7 @@ pub(crate) async fn run(args: LoginArgs, app: &mut CliInvocation<'_>) -> Result<
     };
     if args.export {
         let login = exchange(&token, args.manager).await?;
+        app.contexts().check_cluster_claim(&login.credentials)?;
         let credential = Arc::new(ClientCredential::in_memory(key_file_of(login))?);
         // If this machine has verified the cluster's trust root before, the credential gets a successor of that root.
         let pin = PinnedTrustMetadata::load(&app.environment.config, &credential.cluster_id().to_string())?;
@@ -84,6 +85,8 @@ pub(crate) async fn create_context(
         }
     };
     let login = login.inspect_err(|_| contexts.discard(&context))?;
+    let claim = contexts.check_cluster_claim(&login.credentials);
+    claim.inspect_err(|_| contexts.discard(&context))?;
     let user = login.name.clone();
     if token.trust_pin().is_some() {
         let cluster = login.credentials.certificate.subject().cluster.to_string();

@@ -8,6 +8,7 @@
 //! error is a [`ClientError`] with a stable [`Code`]. The futures need a Tokio runtime, and are not all `Send`.
 
 mod client;
+mod cluster_claim;
 pub mod connection;
 pub mod context;
 pub mod copy;

@@ -26,7 +26,7 @@ use bytes::Bytes;
 
 use super::review::version_of;
 use super::{credential_pin_of, is_key_holders_root, trust_pin_of};
-use crate::context::{replace, unwritable};
+use crate::context::{ContextStore, replace, unwritable};
 use crate::credential::ClientCredential;
 use crate::error::{ClientError, Code, ResultExt as _};
 use crate::input;
@@ -74,6 +74,9 @@ impl PinnedTrustMetadata {
     /// Returns all that this machine and `credential` have pinned for the credential's cluster. A job with
     /// `BULKHEAD_CREDENTIAL` leaves no files on a machine that has none for that cluster.
     pub fn of_credential(config: &Path, credential: &ClientCredential) -> Result<Self, ClientError> {
+        if credential.context_name().is_none() {
+            ContextStore::under(config).check_cluster_claim(&credential.identity().current())?;
+        }
         let cluster = credential.cluster_id();
         let directory = Some(directory_of(config, cluster))
             .filter(|directory| credential.context_name().is_some() || directory.exists());
