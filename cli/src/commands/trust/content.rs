@@ -10,8 +10,8 @@ use bulkhead_client::trust::{
     requested_image_targets,
 };
 use bulkhead_client::volume::signing::sign_access;
-use bulkhead_proto::Digest;
 use bulkhead_proto::wire::{Image, Service, ServiceSpec, Task};
+use bulkhead_proto::{Digest, limits};
 use bulkhead_providers::trust::os_image::{self, image_of, readable_groups};
 use bulkhead_trust::{
     ExpiryCheck, MetadataFiles, RepositoryEditor, ServiceDefinition, Target, TrustError, TrustLevel,
@@ -253,6 +253,12 @@ pub(super) async fn revoke(app: &mut CliInvocation<'_>, args: TrustRevokeArgs) -
                 ""
             };
             app.print_stderr(&format!("service {name} is scaled to 0{mode}"));
+            if u128::from(spec.stop_grace_ms) > limits::STOP_GRACE.as_millis() {
+                app.print_stderr(&format!(
+                    "its tasks can run for another {} s; to kill them sooner, run 'bulkhead service rm --force {name}'",
+                    spec.stop_grace_ms / 1000
+                ));
+            }
         } else {
             // `service update` signs no change to a revoked definition.
             let is_image = revoked
