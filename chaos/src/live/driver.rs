@@ -130,10 +130,11 @@ impl<'a> LiveFaultInjector<'a> {
     }
 
     /// Injects and reverts each fault on schedule, and waits until `length` has elapsed. Times count from `start`.
+    /// A fault that is late postpones the rest of the run ([`ScheduledFault::postponed_start`]).
     pub(super) async fn run(
         &mut self,
         schedule: &[ScheduledFault],
-        start: Instant,
+        mut start: Instant,
         length: Duration,
         stop: &StopFlag,
     ) -> anyhow::Result<()> {
@@ -151,6 +152,7 @@ impl<'a> LiveFaultInjector<'a> {
                 self.end(active).await?;
             }
             if let Some(scheduled) = left.next_if(|next| start + next.at <= now) {
+                start = scheduled.postponed_start(start, Instant::now());
                 log(self.begin(scheduled).await?);
             }
             self.poll().await?;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bulkhead_proto::wire::{FaultKind, ServiceFault};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use tokio::time::Instant;
 
 use super::links::{self, FaultTargetAndClusterSize, NetworkFault};
 use super::relay::TrafficImpairment;
@@ -427,6 +428,24 @@ pub(crate) struct ScheduledFault {
     pub(crate) settings: FaultSettings,
 }
 
+impl ScheduledFault {
+    /// A fault that begins less late than this counts as punctual, so that the jitter of timers does not add up.
+    const MAX_DELAY: Duration = Duration::from_secs(1);
+
+    /// Returns the time from which the schedule counts, if it counted from `start` and this fault begins at `now`.
+    ///
+    /// A late fault postpones the later ones by its delay. Otherwise they would begin all at once, and find their targets
+    /// taken by each other.
+    pub(super) fn postponed_start(&self, start: Instant, now: Instant) -> Instant {
+        let delay = now.saturating_duration_since(start + self.at);
+        if delay < Self::MAX_DELAY {
+            start
+        } else {
+            start + delay
+        }
+    }
+}
+
 fn whole_millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
@@ -438,6 +457,21 @@ fn millis<S: Serializer>(time: &Duration, serializer: S) -> Result<S::Ok, S::Err
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn late_fault_postpones_the_rest_of_the_schedule() {
+        let scheduled = ScheduledFault {
+            at: Duration::from_secs(24),
+            fault: LiveFault::named("starve").expect("the fault exists"),
+            target: FaultTarget::Leader,
+            lasts: Duration::from_secs(10),
+            settings: FaultSettings::default(),
+        };
+        let start = Instant::now();
+        let shift = |now_ms| scheduled.postponed_start(start, start + Duration::from_millis(now_ms)) - start;
+        assert_eq!(shift(24_300), Duration::ZERO);
+        assert_eq!(shift(40_000), Duration::from_secs(16));
+    }
 
     #[test]
     fn fault_that_targets_an_unknown_node_is_rejected() {
