@@ -216,7 +216,8 @@ fn cluster_id(cluster: &Cluster) -> Result<ClusterId, CaError> {
 
 /// Returns the start time of a certificate issued now, backdated to tolerate clock skew.
 fn backdated(now_ms: i64) -> i64 {
-    now_ms.saturating_sub(millis(limits::CERTIFICATE_BACKDATE))
+    // A host without a hardware clock boots in 1970, and no certificate can start earlier.
+    now_ms.saturating_sub(millis(limits::CERTIFICATE_BACKDATE)).max(0)
 }
 
 /// Generates a new root CA for this cluster.

@@ -315,7 +315,7 @@ impl ManagerDaemon {
         let member = match self.start(keys).await {
             Err(DaemonError::Replica(lost)) if lost.is_data_loss() => {
                 let keys = KeyFile::open(&self.environment.key_file_path(), lock.as_ref())?;
-                let keys = readmit::readmit(&self.environment, keys, error_chain(&lost)).await?;
+                let keys = self.readmit(keys, error_chain(&lost)).await?;
                 self.start(keys).await?
             }
             started => started?,
@@ -324,6 +324,12 @@ impl ManagerDaemon {
         self.work
             .spawn(async move { voting::become_voter(&joining).await });
         Ok(member)
+    }
+
+    /// Rejoins Raft as a new member, after this manager has lost its store.
+    async fn readmit(&self, keys: KeyFile, lost: String) -> Result<KeyFile, DaemonError> {
+        let candidates = bulkhead_platform::sync::lock(&self.candidate_addresses).clone();
+        Box::pin(readmit::readmit(&self.environment, keys, &candidates, lost)).await
     }
 
     /// Starts this manager as a cluster member, and supervises it until it stops.
@@ -422,9 +428,7 @@ impl ManagerDaemon {
                 }
                 keys()?
             }
-            ManagerStopReason::RolledBack(found) => {
-                readmit::readmit(environment, keys()?, found.to_string()).await?
-            }
+            ManagerStopReason::RolledBack(found) => self.readmit(keys()?, found.to_string()).await?,
         };
         self.resume_role(keys).await
     }

@@ -367,11 +367,6 @@ impl EnrollmentService {
         // A manager being demoted re-enrolls with the role of the key that it proves; its record decides the
         // rest.
         let role = proved.certificate.subject().role;
-        if !renewal::may_reenroll(proved.certificate.not_after_ms(), context.now_ms()) {
-            return Err(deny(
-                "the node was offline for too long after its certificate expired",
-            ));
-        }
         let actor = &format!("return/{node}");
         // A key that is newer than this state is committed first, and then treated like any other key of the
         // node.
@@ -486,11 +481,17 @@ impl Enrollment for EnrollmentService {
             purpose: SignaturePurpose::Discovery,
             signature: &request.signature,
         };
-        let error = match claim.check(&state, context.now_ms()) {
-            Ok(proved) if proved.record.quarantined_at == 0 => {
-                if proved.record.role().is_raft_member()
+        let proved = match claim.check(&state, context.now_ms()) {
+            Err(KeyPossessionProofError::Unknown) if !context.fresh.is_fresh() => {
+                claim.check_successor(&state)
+            }
+            checked => checked.map(|proved| proved.record),
+        };
+        let error = match proved {
+            Ok(record) if record.quarantined_at == 0 => {
+                if record.role().is_raft_member()
                     && check_addresses(std::slice::from_ref(&request.advertise)).is_ok()
-                    && let Ok(node) = NodeId::try_from(proved.record.id.as_slice())
+                    && let Ok(node) = NodeId::try_from(record.id.as_slice())
                 {
                     self.addresses.record_announcement(node, &request.advertise);
                 }

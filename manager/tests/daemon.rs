@@ -1,5 +1,7 @@
 //! Runs the manager daemon in-process and tests its local socket before, during and after cluster membership.
 
+#[path = "daemon/clock_steps.rs"]
+mod clock_steps;
 #[path = "daemon/keys_at_rest.rs"]
 mod keys_at_rest;
 
@@ -36,12 +38,10 @@ fn start(data: &Path) -> RunningManager {
     start_with(data, |_| {})
 }
 
-fn start_with(data: &Path, configure: impl FnOnce(&mut ManagerConfig)) -> RunningManager {
-    let stop = CancellationToken::new();
-    let socket = data.join("manager.sock");
-    let mut config = ManagerConfig {
+fn default_config(data: &Path) -> ManagerConfig {
+    ManagerConfig {
         data: data.to_owned(),
-        socket: socket.clone(),
+        socket: data.join("manager.sock"),
         join: None,
         init: None,
         addresses: bulkhead_proto::wire::SetAddressesRequest::default(),
@@ -50,7 +50,13 @@ fn start_with(data: &Path, configure: impl FnOnce(&mut ManagerConfig)) -> Runnin
         audit_sink: None,
         metrics_address: None,
         role: bulkhead_proto::Role::Manager,
-    };
+    }
+}
+
+fn start_with(data: &Path, configure: impl FnOnce(&mut ManagerConfig)) -> RunningManager {
+    let stop = CancellationToken::new();
+    let mut config = default_config(data);
+    let socket = config.socket.clone();
     configure(&mut config);
     RunningManager {
         handle: tokio::spawn(daemon::run(config, stop.clone())),

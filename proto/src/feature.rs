@@ -19,6 +19,8 @@ pub enum GatedFeature {
     StoredPullPolicy,
     /// Relying on the field `LogUp.complete`, which release 0.1 neither sends nor relays.
     CompleteLogs,
+    /// More than 16 key rollover notes in a manager's chain. Release 0.1 would reject its handshakes and its key file.
+    LongKeyHistory,
     /// The field `Node.reboot`.
     ManagerReboots,
     /// The method `Peer.QueryManager`.
@@ -88,6 +90,7 @@ impl GatedFeature {
         match self {
             Self::StoredPullPolicy => (2, "storing a service's pull policy"),
             Self::CompleteLogs => (2, "detecting a truncated log"),
+            Self::LongKeyHistory => (2, "keeping a long history of a manager's keys"),
             Self::ManagerReboots => (2, "storing a manager's reboot"),
             Self::ManagerRelay => (2, "relaying a request to another manager"),
             Self::DiskLimits => (2, "limiting the disk space of a stack or of its volumes"),

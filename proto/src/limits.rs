@@ -179,7 +179,7 @@ pub const MAX_ROLE_BINDINGS: usize = 128;
 pub const MAX_USER_CREDENTIALS: usize = 16;
 /// Maximum length of a chain of users in which each user was created by the previous one.
 pub const MAX_ISSUERS: usize = 32;
-/// Number of root CA rotations that a user may miss and still verify the managers. The cluster keeps a
+/// Number of root CA rotations that a user or a node may miss and still verify the managers. The cluster keeps a
 /// cross-certificate of about 500 bytes for each rotation.
 pub const MAX_ROOT_HISTORY: usize = 128;
 /// Validity period of the root CA certificate.
@@ -189,12 +189,10 @@ pub const CERTIFICATE_BACKDATE: Duration = Duration::from_secs(60);
 /// Allowed range for the validity period of node certificates.
 pub const CERTIFICATE_VALIDITY_RANGE: RangeInclusive<Duration> =
     Duration::from_secs(5 * 60)..=Duration::from_secs(365 * 86_400);
-/// Period during which a node may still re-enroll after its certificate expired or its root CA was retired. The node
-/// must use the key that the cluster state lists for it.
-pub const REENROLL_GRACE: Duration = Duration::from_secs(30 * 86_400);
-/// Number of root CA rotations that an offline node may miss and still get a new certificate with its
-/// registered key. Each rotation adds a cross-certificate of about 500 bytes to the chain that managers
-/// present to such a node. A chain may have at most six certificates.
+/// Time for which the cluster keeps a retired root CA, or longer while a manager has a certificate from it.
+pub const PREVIOUS_ROOT_RETENTION: Duration = Duration::from_secs(30 * 86_400);
+/// Maximum number of retired root CAs that the cluster keeps. Each adds a cross-certificate of about 500 bytes to the
+/// managers' chains, which nodes of release 0.1 and other TLS clients need because they do not follow the root history.
 pub const MAX_PREVIOUS_ROOTS: usize = 4;
 /// Maximum number of a node's previous public keys that the cluster remembers. With the default certificate
 /// validity, two of them still have unexpired certificates.

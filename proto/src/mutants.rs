@@ -184,6 +184,10 @@ bugs! {
         CertificateWithoutCross,
         /// Injected bug: managers reject each other's certificates from a previous root CA.
         RejectsPreviousRoot,
+        /// Injected bug: a manager whose certificate has expired is rejected, and does not renew it.
+        ExpiredManagerStaysOut,
+        /// Injected bug: a certificate that is not valid yet is rejected, and is not renewed.
+        FutureCertificatesAreKept,
     }
     Tasks {
         /// Injected bug: a manager acknowledges a worker's task status reports without committing them.

@@ -40,6 +40,7 @@ use log_streams::LogStreams;
 use retry::ReconnectPolicy;
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -65,6 +66,8 @@ pub struct ManagerConnection {
     pub manager: String,
     /// The channel, for RPCs other than the session stream.
     pub channel: Channel,
+    /// The time in the manager's last heartbeat, in milliseconds since 1970, or 0 before the first one.
+    pub(crate) manager_now_ms: Arc<AtomicI64>,
 }
 
 impl ManagerConnection {
@@ -233,12 +236,8 @@ impl ManagerSession {
         let trusted = directory.trusted_managers(&current, &managers);
         let trusted = self.while_draining_agent(trusted).await?;
         Some(trusted.unwrap_or_else(|error| {
-            tracing::warn!(
-                %error,
-                "this node was offline, and too few managers have confirmed the current list of managers. \
-                 Start the other managers. If they have moved or the cluster was restored, run `bulkhead node update \
-                 NAME --manager ADDRESS` on this host"
-            );
+            // Re-enrollment logs the same error with the command that fixes it.
+            tracing::debug!(%error, "cannot confirm the list of managers");
             TrustedManagers::empty()
         }))
     }
@@ -350,7 +349,9 @@ impl ManagerSession {
         let mut clock_is_off = false; // warn only once per session
         // An input for which the agent has no capacity yet. The stream is not read meanwhile.
         let mut pending = Some(AgentMessage::Welcome(seen(&welcome)));
+        let manager_now_ms = Arc::new(AtomicI64::new(0));
         self.connected.send_replace(Some(ManagerConnection {
+            manager_now_ms: manager_now_ms.clone(),
             manager: manager.to_owned(),
             channel: channel.clone(),
         }));
@@ -393,6 +394,7 @@ impl ManagerSession {
                         Some(Down::Heartbeat(beat)) => {
                             send_if_changed(&self.availability, beat.availability());
                             *node_timeout = timeouts::clamp(beat.node_timeout_ms, &NODE_TIMEOUTS);
+                            manager_now_ms.store(beat.now, Ordering::Relaxed);
                             clock_is_off = clock_is_off || self.check_clock_skew(manager, beat.now);
                         }
                         Some(Down::Assignments(update)) => pending = Some(AgentMessage::Assignments(Box::new(update))),
@@ -435,8 +437,7 @@ impl ManagerSession {
         Ok(())
     }
 
-    /// Returns whether the local clock is skewed from the manager's, and logs a warning if so. Certificates
-    /// are validated against the local clock.
+    /// Returns whether the local clock is skewed from the manager's, and logs a warning if so.
     fn check_clock_skew(&self, manager: &str, manager_now_ms: i64) -> bool {
         let ahead_ms = self.clock.now_ms().saturating_sub(manager_now_ms);
         let is_off = u128::from(ahead_ms.unsigned_abs()) > limits::MAX_CLOCK_SKEW.as_millis();

@@ -359,11 +359,9 @@ fn format_text(status: &RotationStatus) -> String {
         out.push(format!("signer    {}", format_signer_status(signer, status.now)));
     }
     if status.previous_root_expires_at != 0 {
-        let who = "nodes that trust only the previous root can re-enroll with their key";
-        out.push(format!(
-            "offline   {who}; this expires {}",
-            when(status.previous_root_expires_at)
-        ));
+        out.push(
+            "offline   nodes that missed the rotation get a new certificate when they return".to_owned(),
+        );
     }
     if status.nodes.is_empty() {
         return lines(&out);

@@ -14,10 +14,15 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 
+/// Time for which an expired certificate is accepted. The signer does not know which keys the cluster lists, so only the
+/// dates keep a manager's replaced key out.
+const EXPIRY_GRACE_MS: i64 = 30 * 86_400_000;
+
 /// Builds the server's TLS configuration: TLS 1.3 only, with a manager's client certificate required.
 pub(crate) fn config(
     bundle: TrustBundle,
     denied: Vec<NodeId>,
+    ignore_dates: bool,
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
 ) -> anyhow::Result<ServerConfig> {
@@ -25,6 +30,7 @@ pub(crate) fn config(
     let managers = ManagerCertificateVerifier {
         bundle,
         denied,
+        ignore_dates,
         provider: provider.clone(),
     };
     let mut config = ServerConfig::builder_with_provider(provider)
@@ -41,6 +47,7 @@ pub(crate) fn config(
 struct ManagerCertificateVerifier {
     bundle: TrustBundle,
     denied: Vec<NodeId>,
+    ignore_dates: bool,
     provider: Arc<CryptoProvider>,
 }
 
@@ -54,7 +61,10 @@ impl ManagerCertificateVerifier {
         let certificate = self.bundle.verify_client(leaf, intermediates, now).ok()?;
         let subject = certificate.subject();
         let allowed = subject.role.is_raft_member() && !self.denied.contains(&subject.node);
-        allowed.then_some(certificate)
+        let now_ms = i64::try_from(now.as_secs()).ok()?.saturating_mul(1_000);
+        let accepted =
+            certificate.not_before_ms()..=certificate.not_after_ms().saturating_add(EXPIRY_GRACE_MS);
+        (allowed && (self.ignore_dates || accepted.contains(&now_ms))).then_some(certificate)
     }
 }
 

@@ -77,6 +77,10 @@ struct SignerArgs {
     /// Reject this manager, for example after its removal from the cluster
     #[arg(long, value_name = "NODE-ID")]
     refuse: Vec<NodeId>,
+    /// Accept a manager's certificate whatever its dates. Enable this only until the managers have renewed after a long
+    /// outage or a wrong clock
+    #[arg(long)]
+    ignore_dates: bool,
     /// Allow cross-signing another root CA. Enable this only while the cluster rotates away from this root CA
     #[arg(long)]
     allow_cross: bool,
@@ -127,6 +131,7 @@ async fn serve(options: SignerArgs) -> anyhow::Result<()> {
     let config = client_auth::config(
         bundle,
         options.refuse,
+        options.ignore_dates,
         certificates(&options.server_cert)?,
         server_key,
     )?;

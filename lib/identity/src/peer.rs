@@ -4,7 +4,9 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
+use bulkhead_platform::environment::{Clock, millis};
 use bulkhead_platform::hardening::DaemonKind;
 use bulkhead_platform::{net, unix_socket};
 use futures::stream::BoxStream;
@@ -43,6 +45,17 @@ pub struct ConnectInfo {
     pub address: Option<SocketAddr>,
     /// The time of the connection, in milliseconds since 1970; 0 on the local socket.
     pub opened_ms: i64,
+    /// The time of the connection on the monotonic clock.
+    pub opened_at: Duration,
+}
+
+impl ConnectInfo {
+    /// Returns the time of the connection, corrected if the wall clock has been set back since. Otherwise a node's old
+    /// connection would look newer than the node's next key, and the node would be taken for a clone.
+    pub fn corrected_opened_ms(&self, clock: &dyn Clock) -> i64 {
+        let age = clock.monotonic().saturating_sub(self.opened_at);
+        self.opened_ms.min(clock.now_ms().saturating_sub(millis(age)))
+    }
 }
 
 /// A stream with its peer's identity, as served by tonic.
@@ -68,7 +81,41 @@ pub fn listen_local(
             keys: [].into(),
             address: None,
             opened_ms: 0,
+            opened_at: Duration::ZERO,
         },
     });
     Ok(incoming.boxed())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A clock that shows this wall time after running for 5 s.
+    #[derive(Debug)]
+    struct SteppedClock(u64);
+
+    impl Clock for SteppedClock {
+        fn wall_millis(&self) -> u64 {
+            self.0
+        }
+
+        fn monotonic(&self) -> Duration {
+            Duration::from_secs(5)
+        }
+    }
+
+    #[test]
+    fn step_of_the_clock_never_makes_a_connection_look_newer() {
+        let info = ConnectInfo {
+            peer: PeerIdentity::Anonymous,
+            keys: [].into(),
+            address: None,
+            opened_ms: 100_000,
+            opened_at: Duration::from_secs(2),
+        };
+        for (now_ms, opened_ms) in [(103_000, 100_000), (900_000, 100_000), (10_000, 7_000)] {
+            assert_eq!(info.corrected_opened_ms(&SteppedClock(now_ms)), opened_ms);
+        }
+    }
 }

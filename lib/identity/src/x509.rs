@@ -5,7 +5,7 @@ pub mod authority;
 pub mod bundle;
 pub mod certificate;
 pub mod csr;
-pub(crate) mod key_rollover;
+pub mod key_rollover;
 pub mod pem;
 pub(crate) mod root_history;
 #[cfg(any(test, feature = "authority"))]

@@ -53,14 +53,20 @@ pub(crate) fn mark_key_in_use(record: &mut Node, key: KeyId, now_ms: i64) {
     if role.is_none() {
         return;
     }
+    // Once the clock reached such a time again, every connection that was opened until then would count as an old one.
+    for old_key in &mut record.superseded {
+        if is_replaced_in_the_future(old_key, now_ms) {
+            old_key.at = 0;
+        }
+    }
     for key in older.into_iter().filter(|listed| role_of(listed) == role) {
         record.superseded.push(SupersededKey {
             key_id: key.key_id.clone(),
             at: now_ms,
-            until: key.not_after.saturating_add(millis(limits::REENROLL_GRACE)),
+            // The entry must not expire: the key stays listed until the next renewal, whatever its dates.
+            until: i64::MAX,
         });
     }
-    record.superseded.retain(|old_key| old_key.until > now_ms);
     let surplus = record
         .superseded
         .len()
@@ -80,6 +86,12 @@ pub(crate) fn superseded(record: &Node, key: KeyId) -> Option<&SupersededKey> {
 /// indicates a clone of the node.
 pub(crate) fn is_clone(key: &SupersededKey, opened_ms: i64) -> bool {
     opened_ms > key.at.saturating_add(millis(limits::SUPERSEDED_GRACE))
+}
+
+/// Returns whether the clock has been set back since `key` was replaced. A clone's connection would then look older than
+/// the replacement, so the key must be rejected, but without an alarm.
+pub(crate) fn is_replaced_in_the_future(key: &SupersededKey, now_ms: i64) -> bool {
+    key.at > now_ms.saturating_add(millis(limits::SUPERSEDED_GRACE))
 }
 
 /// Returns the error for a caller whose key has been replaced by a newer key of the same node.

@@ -5,11 +5,13 @@
 
 use bulkhead_identity::Certificate;
 use bulkhead_identity::enrollment::reenroll::{self, SignaturePurpose};
+use bulkhead_identity::x509::key_rollover::key_lineage;
 use bulkhead_proto::wire::{Node, NodeKey};
 use bulkhead_proto::{KeyId, NodeId};
 use bulkhead_raft::state::State;
+use rustls::pki_types::CertificateDer;
 
-use super::{clone_detection, listed_key, renewal};
+use super::{clone_detection, listed_key, renewal, trust};
 
 /// The node identity that a caller claims, with the certificate and signature that should prove it. The only
 /// thing verified so far is that this manager issued the challenge.
@@ -96,5 +98,118 @@ impl UnverifiedNodeIdentity<'_> {
             certificate,
             unlisted,
         })
+    }
+
+    /// Verifies that the caller is a manager whose key is newer than the stale `state`: a key that is current in `state`
+    /// has named it as its successor. Returns the manager's record.
+    ///
+    /// Without this, a manager that has renewed could not confirm the list of managers with one that was offline
+    /// meanwhile, and the two could not form the quorum that updates `state`.
+    pub(crate) fn check_successor<'a>(&self, state: &'a State) -> Result<&'a Node, KeyPossessionProofError> {
+        let node = NodeId::try_from(self.node_id).map_err(|_| KeyPossessionProofError::Unknown)?;
+        let record = state.node(node).filter(|record| record.role().is_raft_member());
+        let record = record.ok_or(KeyPossessionProofError::Unknown)?;
+        let certificate = Certificate::from_der(self.certificate)
+            .ok()
+            .filter(|certificate| {
+                certificate.subject().node == node
+                    && reenroll::verify_proof(certificate, self.challenge, self.purpose, self.signature)
+            });
+        let certificate = certificate.ok_or(KeyPossessionProofError::Unknown)?;
+        // Otherwise an anonymous caller could make this manager verify a long chain of its own key rollover notes.
+        let bundle = state.cluster().and_then(|cluster| trust::bundle(cluster).ok());
+        let bundle = bundle.ok_or(KeyPossessionProofError::Unknown)?;
+        bundle
+            .verify_at(self.certificate, self.chain, certificate.not_before_ms())
+            .map_err(|_| KeyPossessionProofError::Unknown)?;
+        let chain: Vec<CertificateDer<'_>> = self.chain.iter().map(|der| der.as_slice().into()).collect();
+        let is_superseded = |key: KeyId| clone_detection::superseded(record, key).is_some();
+        let lineage = key_lineage(certificate.key_id(), &chain);
+        let mut current = lineage.into_iter().take_while(|key| !is_superseded(*key));
+        if current.any(|key| listed_key(record, key).is_some()) {
+            Ok(record)
+        } else {
+            Err(KeyPossessionProofError::Unknown)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_identity::x509::key_rollover::MAX_ROLLOVER_NOTES;
+    use bulkhead_identity::{CertificateAuthority, CertificateSubject, Credentials, TrustBundle};
+    use bulkhead_proto::wire::{Cluster, SupersededKey};
+    use bulkhead_proto::{ClusterId, Role};
+    use bulkhead_raft::state::create;
+
+    use super::*;
+    use crate::testing;
+
+    #[test]
+    fn stale_manager_recognizes_a_renewed_peer_only_through_a_key_that_it_lists_as_current() {
+        let subject = CertificateSubject {
+            cluster: ClusterId::from_bytes([9; 16]),
+            node: NodeId::from_bytes([1; 16]),
+            role: Role::Manager,
+        };
+        let authority = CertificateAuthority::generate(subject.cluster, 0).expect("a root");
+        let credentials = || {
+            let (key, public) = testing::generate_key();
+            let der = authority.issue(&subject, &public, 0, 1_000).expect("signed");
+            Credentials {
+                key,
+                certificate: Certificate::from_der(&der).expect("a certificate"),
+                chain: Vec::new(),
+                bundle: TrustBundle::from_ders(vec![authority.root_der().to_vec()]).expect("a root"),
+            }
+        };
+        let renewed = |previous: &Credentials| {
+            let next = credentials().with_rollover_from(previous, MAX_ROLLOVER_NOTES);
+            next.expect("signed")
+        };
+        let (superseded, listed) = (credentials(), credentials());
+        let keys = [&superseded, &listed].map(|own| NodeKey {
+            key_id: own.key.key_id().to_wire(),
+            ..Default::default()
+        });
+        let cluster = Cluster {
+            id: subject.cluster.to_wire(),
+            root_certificate: authority.root_der().to_vec(),
+            ..Default::default()
+        };
+        let state = testing::state([
+            create(cluster),
+            create(Node {
+                id: subject.node.to_wire(),
+                name: "manager".into(),
+                role: subject.role.to_wire().into(),
+                keys: keys.into(),
+                superseded: vec![SupersededKey {
+                    key_id: superseded.key.key_id().to_wire(),
+                    ..Default::default()
+                }],
+                ..Default::default()
+            }),
+        ]);
+        let is_accepted = |caller: &Credentials, signer: &Credentials| {
+            let message = SignaturePurpose::Discovery.message(&caller.certificate, b"challenge");
+            let signature = rcgen::SigningKey::sign(&signer.key, &message).expect("signed");
+            let claim = UnverifiedNodeIdentity {
+                node_id: subject.node.as_bytes(),
+                key_id: &[],
+                certificate: caller.certificate.der(),
+                chain: &caller.chain,
+                challenge: b"challenge",
+                purpose: SignaturePurpose::Discovery,
+                signature: &signature,
+            };
+            claim.check_successor(&state).is_ok()
+        };
+        let genuine = renewed(&renewed(&listed));
+        assert!(is_accepted(&genuine, &genuine));
+        assert!(!is_accepted(&genuine, &superseded), "a copied chain");
+        for impostor in [renewed(&superseded), renewed(&credentials())] {
+            assert!(!is_accepted(&impostor, &impostor));
+        }
     }
 }

@@ -128,7 +128,7 @@ pub(super) async fn reenroll_and_store(
     Ok(())
 }
 
-/// Asks each manager in turn for a new certificate, because this node's certificate has expired or is from a
+/// Asks each manager in turn for a new certificate, because this node's certificate may be from a
 /// retired root CA. The node authenticates with the key that the cluster state lists for it.
 pub(super) async fn request_credentials(
     current: &Credentials,

@@ -83,7 +83,8 @@ pub enum DaemonError {
     /// member.
     #[error(
         "this manager lost its Raft data ({lost}), and the other managers did not add it back ({why}). \
-         Start a majority of the other managers, then restart this one. If they are lost permanently, see \
+         Start a majority of the other managers, then restart this one, with --join ADDRESS if they have moved. \
+         If they are lost permanently, see \
          docs/how-to/recover-quorum.md"
     )]
     Lost {

@@ -97,9 +97,8 @@ impl KeyStore {
     pub(super) fn is_renewal_due(&self, now_ms: i64) -> bool {
         let current = self.identity.current();
         let key = current.key.key_id();
-        let certificate = &current.certificate;
         let jitter = u64::from_le_bytes(key.as_bytes().first_chunk().copied().unwrap_or_default());
-        now_ms >= renewal::due_at(certificate.not_before_ms(), certificate.not_after_ms(), jitter)
+        renewal::is_due(&current.certificate, jitter, now_ms)
     }
 
     fn lock(&self) -> MutexGuard<'_, Arc<KeyFile>> {

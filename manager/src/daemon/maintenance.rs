@@ -1,6 +1,7 @@
 //! The loops that maintain a member's own certificate, root CAs and keys.
 //!
-//! A member renews its certificate well before it expires. It follows the cluster's trusted root CAs, obtains a
+//! A member renews its certificate well before it expires, and at once if it has expired or is not valid yet.
+//! It follows the cluster's trusted root CAs, obtains a
 //! certificate from the signing root CA, and encrypts its key file with the active unlock key. It rotates its
 //! data key when the cluster requests that. It reports all of this in its node record, and re-enrolls with
 //! its key if the other managers reject its certificate.
@@ -13,11 +14,12 @@ use bulkhead_identity::UnlockKey;
 use bulkhead_identity::enrollment::renewal::CertificateRenewal;
 use bulkhead_identity::key_file::ManagerKeyFileState;
 use bulkhead_identity::root_rotation::{RootRotationAction, next_action};
+use bulkhead_identity::x509::key_rollover::{COMPATIBLE_ROLLOVER_NOTES, MAX_ROLLOVER_NOTES};
 use bulkhead_platform::error::error_chain;
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{Cluster, GetUnlockKeyRequest, Node};
 use bulkhead_raft::state::StateObject;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use zeroize::Zeroizing;
 
 use super::client::{self, ISOLATION_TIMEOUT, RENEWAL_TIMEOUT, channels, try_each};
@@ -30,8 +32,13 @@ use crate::ownership::ports::stored_listen_ports;
 use crate::replication::peers;
 use crate::ticker::Ticker;
 
-/// Interval for checking certificate expiry and retrying a failed renewal. Polled because the clock may jump.
-const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval for checking whether the certificate is due for renewal. Polled because the clock may jump.
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay before retrying a failed renewal.
+const RENEWAL_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Time for which a manager does not re-enroll again if its new certificate has not ended its isolation. The cause is then
+/// something else, such as its clock, and each new key displaces one by which offline nodes recognize this manager.
+const REENROLL_PAUSE: Duration = Duration::from_secs(86_400);
 /// Interval between attempts to apply the cluster's root CAs and autolock settings on this manager. They are
 /// also applied whenever the cluster object changes.
 const TRUST_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -66,8 +73,10 @@ pub(super) async fn persist_watermarks(member: Arc<ActiveManager>) {
 pub(super) async fn renew_when_due(member: Arc<ActiveManager>) {
     let mut ticker = Ticker::new(CERTIFICATE_CHECK_INTERVAL, &member.replica, &member.stop);
     while ticker.next().await {
-        if member.key_store.is_renewal_due(member.now_ms()) {
-            renew(&member).await;
+        // A manager whose clock differs from the others' would take every new certificate for due.
+        let trusts_clock = member.fresh.is_fresh() && !member.fresh.is_clock_skewed();
+        if trusts_clock && member.key_store.is_renewal_due(member.now_ms()) && !renew(&member).await {
+            member.stop.run_until_cancelled(sleep(RENEWAL_RETRY_DELAY)).await;
         }
     }
 }
@@ -85,7 +94,19 @@ async fn renew(member: &ActiveManager) -> bool {
             .bundle
             .clone()
             .with_previous_root(current.bundle.previous_root())?;
-        Ok::<_, MaintenanceError>(key_store.renew(new.with_bundle(bundle).with_rollover_from(&current)?)?)
+        let version = member
+            .replica
+            .state()
+            .cluster()
+            .map_or(0, |cluster| cluster.feature_version);
+        let notes = if GatedFeature::LongKeyHistory.is_enabled(version) {
+            MAX_ROLLOVER_NOTES
+        } else {
+            COMPATIBLE_ROLLOVER_NOTES
+        };
+        Ok::<_, MaintenanceError>(
+            key_store.renew(new.with_bundle(bundle).with_rollover_from(&current, notes)?)?,
+        )
     };
     let renewed = renewed.await;
     match &renewed {
@@ -100,6 +121,7 @@ pub(super) async fn follow_trust(member: Arc<ActiveManager>) {
     let mut ticker = Ticker::new(TRUST_CHECK_INTERVAL, &member.replica, &member.stop);
     let mut applied = member.replica.applied();
     let (mut seen, mut not_before) = (None, Instant::now());
+    let mut reenrolled_at: Option<Instant> = None;
     loop {
         // `behind`: this manager's certificate is accepted only for Raft RPCs, so it may even be the leader.
         let (mut behind, is_due) = tokio::select! {
@@ -115,6 +137,7 @@ pub(super) async fn follow_trust(member: Arc<ActiveManager>) {
         // A replica that is catching up may show roots that have since been removed, and must not be trusted.
         if member.fresh.is_fresh() && (is_due || version != seen) {
             seen = version;
+            reenrolled_at = None;
             member.reenroll_error.send_replace(None);
             if let Err(error) = member.key_store.save_managers(&ca::manager_addresses(&state)) {
                 tracing::warn!(
@@ -132,14 +155,15 @@ pub(super) async fn follow_trust(member: Arc<ActiveManager>) {
                 }
             }
         }
-        let expired = member.now_ms() > member.key_store.identity.current().certificate.not_after_ms();
-        let is_isolated = is_due && (expired || member.fresh.stale_for() > ISOLATION_TIMEOUT);
+        let is_paused = reenrolled_at.is_some_and(|at| at.elapsed() < REENROLL_PAUSE);
+        let is_isolated = is_due && !is_paused && member.fresh.stale_for() > ISOLATION_TIMEOUT;
         if (is_isolated || behind) && Instant::now() >= not_before {
             let reenrolled =
                 client::reenroll_and_store(&member.key_store, &member.others(), &*member.entropy).await;
             not_before = client::next_try(&reenrolled);
-            if let Err(failure) = reenrolled {
-                member.reenroll_error.send_replace(Some(failure.why));
+            match reenrolled {
+                Ok(()) => reenrolled_at = Some(Instant::now()),
+                Err(failure) => drop(member.reenroll_error.send_replace(Some(failure.why))),
             }
         }
     }

@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bulkhead_identity::LocalConnection;
+use bulkhead_identity::enrollment::reenroll::rejoin_hint;
 use bulkhead_identity::key_file::{KeyFile, ManagerKeyFileState};
 use bulkhead_identity::tls::{self, ExpectedServerIdentity, Incoming};
 use bulkhead_identity::{Certificate, ConnectInfo, PeerIdentity, PinnedKeys};
@@ -15,7 +16,7 @@ use bulkhead_platform::grpc::{UnaryRequestCheckLayer, traced_server};
 use bulkhead_platform::net::{AcceptedConnection, DuplexIo, NetworkListener};
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::Node;
-use bulkhead_proto::{NodeId, limits};
+use bulkhead_proto::{NodeId, Role, limits};
 use bulkhead_raft::encryption::DataKeys;
 use bulkhead_raft::log_store::OpenStoreError;
 use bulkhead_raft::store::RaftStoreConfig;
@@ -106,12 +107,14 @@ impl ActiveManager {
     /// Returns why this manager is not ready, and what to do about it.
     pub(super) fn why_not_ready(&self) -> String {
         let no_contact = "it has no contact with a leader that has a quorum, or is not a voter yet";
+        let name = self.key_store.name();
         match &*self.reenroll_error.borrow() {
             None => no_contact.to_owned(),
             Some(why) => format!(
-                "{no_contact}; the other managers do not readmit it ({why}). If it was removed, or its data \
-                 directory is outdated, run `bulkhead cluster leave --force` here, and join it again with \
-                 a new join token"
+                "{no_contact}; the other managers do not readmit it ({why}). If they have moved, run \
+                 `bulkhead node update {name} --manager ADDRESS` here. If they reject its key or it cannot verify their \
+                 root CA: {}",
+                rejoin_hint(Role::Manager, &name)
             ),
         }
     }
@@ -219,7 +222,8 @@ impl ActiveManager {
         let services = common.services(&identity, &mut tasks)?;
         let listing = common.listing.clone();
         let is_listed = move |presented: &Certificate| {
-            listing.lookup(&presented.subject(), presented.key_id(), clock.now_ms())
+            let now_ms = clock.now_ms();
+            listing.lookup(&presented.subject(), presented.key_id(), now_ms, now_ms)
                 == CallerKeyStatus::Listed
         };
         let listener = consensus.register(listener);

@@ -2,10 +2,12 @@
 //! it acknowledged, so it must never vote or acknowledge under its old member id again. A leader with a
 //! quorum of the other managers assigns it a new member id, and it starts with an empty store.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bulkhead_identity::key_file::{KeyFile, ManagerKeyFileState};
 use bulkhead_identity::peers::manager_discovery::{self, ManagerDiscoveryQuorum, select_trusted};
+use bulkhead_identity::peers::manager_search;
 use bulkhead_identity::{Identity, PinnedKeys, tls};
 use bulkhead_platform::environment::random;
 use bulkhead_platform::error::error_chain;
@@ -36,7 +38,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const RPC_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Rejoins Raft after this manager lost its Raft store. Obtains a new member id, moves the old store's files
-/// aside, and saves and returns the updated key file.
+/// aside, and saves and returns the updated key file. Managers that have moved are looked for at `candidates`.
 ///
 /// # Errors
 /// Returns [`DaemonError::Lost`] if no leader readmitted this manager. Nothing is changed in that case, so it
@@ -44,6 +46,7 @@ const RPC_TIMEOUT: Duration = Duration::from_secs(12);
 pub(super) async fn readmit(
     environment: &ManagerEnvironment,
     mut keys: KeyFile,
+    candidates: &BTreeSet<String>,
     lost: String,
 ) -> Result<KeyFile, DaemonError> {
     tracing::error!(
@@ -52,7 +55,7 @@ pub(super) async fn readmit(
     );
     let mut part =
         environment.next_part(keys.manager.as_ref().ok_or_else(|| environment.not_a_manager())?)?;
-    part.member = request_member_id(environment, &mut keys, &part, lost).await?;
+    part.member = request_member_id(environment, &mut keys, &part, candidates, lost).await?;
     let aside = environment.archive_lost_store(part.epoch);
     let aside = aside.map_err(|error| disk_error(&environment.store_directory(part.epoch), error))?;
     let node = keys.subject().node;
@@ -68,6 +71,7 @@ async fn request_member_id(
     environment: &ManagerEnvironment,
     keys: &mut KeyFile,
     part: &ManagerKeyFileState,
+    candidates: &BTreeSet<String>,
     lost: String,
 ) -> Result<MemberId, DaemonError> {
     let request = ReadmitRequest {
@@ -125,6 +129,8 @@ async fn request_member_id(
         let undecided = codes.iter().filter(|code| code.exit() != Exit::Denied);
         if is_majority(undecided.count(), others.len()) {
             last_majority = Instant::now();
+        } else if Box::pin(locate_moved_managers(keys, candidates)).await {
+            last_majority = Instant::now(); // the new addresses have not been tried yet
         }
         let mut why = errors.join("; ");
         if last_majority.elapsed() > QUORUM_TIMEOUT
@@ -157,6 +163,20 @@ async fn request_member_id(
         }
         sleep(RETRY_INTERVAL).await;
     }
+}
+
+/// Looks for the other managers at `candidates`, at their known addresses, and at the addresses that they report for each
+/// other. Updates the addresses in `keys` of those that prove a pinned key, and returns whether any has changed.
+async fn locate_moved_managers(keys: &mut KeyFile, candidates: &BTreeSet<String>) -> bool {
+    let own = keys.subject().node;
+    let before = keys.managers.clone();
+    let mut others = before.clone();
+    others.retain(|manager| manager.node_id != own.as_bytes());
+    let mut addresses = candidates.clone();
+    addresses.extend(others.iter().map(|manager| manager.address.clone()));
+    let found = manager_search::locate(&keys.credentials, &others, &addresses, "").await;
+    manager_search::apply_addresses(&mut keys.managers, &found);
+    keys.managers != before
 }
 
 /// Returns whether the managers that respond (`answering`) form a majority of all managers. The total is

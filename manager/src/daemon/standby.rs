@@ -192,8 +192,12 @@ impl StandbyManager {
         // If the certificate of a promotion was lost in transit, the role is already manager, and it is
         // requested again.
         let promoted = response.wanted_role().is_raft_member() || response.role().is_raft_member();
-        let renews = key_store.is_renewal_due(self.environment.clock.now_ms())
-            || next_action(&key_store.identity.current(), &trust).is_some();
+        let now_ms = match response.now {
+            0 => self.environment.clock.now_ms(),
+            of_manager => of_manager,
+        };
+        let renews =
+            key_store.is_renewal_due(now_ms) || next_action(&key_store.identity.current(), &trust).is_some();
         if !may_request || !(promoted || renews) {
             return Ok(None);
         }
@@ -237,8 +241,8 @@ impl StandbyManager {
         trusted.map(client::trusted_targets).unwrap_or_else(|error| {
             tracing::warn!(
                 %error,
-                "this standby was offline, and too few managers have confirmed the current list of \
-                 managers. Start the other managers. If they are lost permanently, join this node again"
+                "this standby cannot return to its cluster: {}",
+                error.hint(current.certificate.subject().role, &file.name)
             );
             Vec::new()
         })

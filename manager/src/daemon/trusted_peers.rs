@@ -35,6 +35,8 @@ use crate::replication::freshness::FreshnessMonitor;
 /// partitioned manager therefore accepts a removed manager for at most this long. The time is much longer
 /// than an election, even on an overloaded machine.
 const TRUST_TTL: Duration = Duration::from_secs(30);
+/// Time for which an open connection outlasts the replacement of its key. The real manager then reconnects with its new key.
+const OLD_CONNECTION_TTL_MS: i64 = 86_400_000;
 /// Interval at which the list of managers is discovered again while there is no quorum.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// Backoff between failed discovery attempts.
@@ -183,7 +185,8 @@ impl TrustedPeers {
                 return known.next().map(|manager| manager.member_id);
             }
         }
-        (since_fresh < TRUST_TTL).then(|| listed_member(&replica.state(), node, keys, opened_ms))?
+        let now_ms = self.clock.now_ms();
+        (since_fresh < TRUST_TTL).then(|| listed_member(&replica.state(), node, keys, opened_ms, now_ms))?
     }
 
     fn lock_discovered(&self) -> MutexGuard<'_, Option<DiscoveredManagerList>> {
@@ -203,7 +206,8 @@ impl MemberAuthenticator for TrustedPeers {
         if !subject.role.is_raft_member() {
             return false;
         }
-        let is_trusted = self.member(subject.node, &info.keys, info.opened_ms) == Some(member)
+        let opened_ms = info.corrected_opened_ms(&*self.clock);
+        let is_trusted = self.member(subject.node, &info.keys, opened_ms) == Some(member)
             || is_injected(Bug::SkipsRaftMembershipCheck);
         if !is_trusted {
             self.unknown_peer.notify_one();
@@ -215,7 +219,7 @@ impl MemberAuthenticator for TrustedPeers {
 /// Returns the Raft member id of the manager `node`, if the manager authenticated with a key that is current
 /// in `state`. `keys` holds the manager's current and earlier keys, newest first. Only the newest key that
 /// `state` knows is checked, because any newer key was issued after `state`.
-fn listed_member(state: &State, node: NodeId, keys: &[KeyId], opened_ms: i64) -> Option<u64> {
+fn listed_member(state: &State, node: NodeId, keys: &[KeyId], opened_ms: i64, now_ms: i64) -> Option<u64> {
     let record = state.node(node)?;
     if !record.role().is_raft_member() || record.quarantined_at != 0 {
         return None;
@@ -223,7 +227,11 @@ fn listed_member(state: &State, node: NodeId, keys: &[KeyId], opened_ms: i64) ->
     let is_current = keys
         .iter()
         .find_map(|key| match clone_detection::superseded(record, *key) {
-            Some(superseded) => Some(!clone_detection::is_clone(superseded, opened_ms)),
+            Some(superseded) => Some(
+                !clone_detection::is_clone(superseded, opened_ms)
+                    && !clone_detection::is_replaced_in_the_future(superseded, now_ms)
+                    && now_ms <= superseded.at.saturating_add(OLD_CONNECTION_TTL_MS),
+            ),
             None => ca::listed_key(record, *key).map(|_| true),
         });
     is_current?.then_some(record.member_id)
@@ -297,11 +305,13 @@ mod tests {
             (&[9, 1, 3], after, false),
         ] {
             let proved: Vec<KeyId> = keys.iter().copied().map(key).collect();
-            let member = listed_member(&state, NODE, &proved, opened_ms);
+            let member = listed_member(&state, NODE, &proved, opened_ms, after);
             assert_eq!(member, is_trusted.then_some(7), "{keys:?} at {opened_ms}");
         }
+        let much_later = after + OLD_CONNECTION_TTL_MS;
+        assert_eq!(listed_member(&state, NODE, &[key(1)], 1_000, much_later), None);
         assert_eq!(
-            listed_member(&state, NodeId::from_bytes([2; 16]), &[key(2)], 0),
+            listed_member(&state, NodeId::from_bytes([2; 16]), &[key(2)], 0, 0),
             None
         );
     }
@@ -339,7 +349,7 @@ mod tests {
             |node| node.quarantined_at = 1,
             |node| node.keys.clear(),
         ] {
-            assert_eq!(listed_member(&state(change), NODE, &[key(2)], 0), None);
+            assert_eq!(listed_member(&state(change), NODE, &[key(2)], 0, 0), None);
         }
     }
 }

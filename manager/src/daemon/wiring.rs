@@ -16,7 +16,9 @@ use crate::auth::authz::{AuthzLayer, KeyRegistry, RpcAuthorizer, RpcRateLimiter}
 use crate::ca::ClusterCa;
 use crate::ca::external_signer::{self, SignerClient};
 use crate::context::ManagerContext;
-use crate::controllers::{clock_offsets, clone_alarms, groups, leader, raft_membership, volume_mover};
+use crate::controllers::{
+    clock_offsets, clone_alarms, groups, leader, raft_membership, root_validity, volume_mover,
+};
 use crate::dispatcher::{self, DispatcherService};
 use crate::enrollment::EnrollmentService;
 use crate::enrollment::authentication::AuthenticationService;
@@ -193,6 +195,7 @@ impl ManagerComponents {
             "node groups",
             groups::run(context(), self.registry.clone(), stop()),
         );
+        tasks.spawn("root validity", root_validity::run(context(), stop()));
         tasks.spawn("membership", raft_membership::run(context(), stop()));
         tasks.spawn(
             "clock offset recording",

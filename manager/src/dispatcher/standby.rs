@@ -54,6 +54,7 @@ pub(super) fn handle_heartbeat(
         roots: trust::roots(cluster),
         issuer: trust::key_id(trust::issuer(cluster).root).map_or_else(|_| Vec::new(), KeyId::to_wire),
         index: state.index(),
+        now: context.now_ms(),
     })
 }
 

@@ -102,7 +102,7 @@ fn root_expiry(observed: &Observation, cluster: &Cluster) -> Option<Condition> {
     };
     let summary = format!("the root CA {}", expiry(observed, expires_at));
     let condition = Condition::new(Code::RootCertificateExpiring, severity, summary)
-        .because("no node can connect without a valid root CA")
+        .because("the cluster keeps running, but other software rejects an expired root CA")
         .suggest("ca rotate");
     Some(condition)
 }

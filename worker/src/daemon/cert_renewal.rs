@@ -1,12 +1,11 @@
 //! Certificate renewal. Stores the managers' addresses and the cluster's root CAs, and renews the node's certificate
-//! long before it expires. If the certificate expired, or its root CA was rotated out while the node was offline, the
-//! node re-enrolls with its key.
+//! long before it expires. If its root CA was rotated out while the node was offline, the node re-enrolls with its key.
 
 use crate::daemon::key_store::{KeyStore, KeyStoreError};
 use crate::daemon::member::JoinedWorker;
 use crate::session::ManagerConnection;
 use bulkhead_identity::Identity;
-use bulkhead_identity::enrollment::reenroll::{CertificateRenewalError, reenroll};
+use bulkhead_identity::enrollment::reenroll::{CertificateRenewalError, reenroll, rejoin_hint};
 use bulkhead_identity::enrollment::renewal;
 use bulkhead_identity::enrollment::renewal::CertificateRenewal;
 use bulkhead_identity::peers::manager_directory::{KnownManagersCache, TrustedManagers};
@@ -15,6 +14,7 @@ use bulkhead_platform::environment::random;
 use bulkhead_platform::error::error_chain;
 use bulkhead_proto::wire::Managers;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -25,8 +25,8 @@ const REENROLL_AFTER: Duration = Duration::from_secs(5);
 /// Delay before the next re-enrollment attempt, after a manager has accepted or denied the previous one. If
 /// no manager gave a decision, the delay is [`REENROLL_AFTER`] instead.
 const REENROLL_RETRY_DELAY: Duration = Duration::from_secs(15);
-/// Maximum time between checks of the wall clock, which may have been changed.
-const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(600);
+/// Interval between checks of the manager's clock, which may jump.
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout of one certificate renewal attempt.
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Delay between certificate renewal attempts. It is short because a root CA rotation may be waiting for this
@@ -77,7 +77,8 @@ async fn renew(member: &JoinedWorker) {
 }
 
 /// Waits until the node's certificate is due for renewal. That happens when most of its lifetime has passed,
-/// when the cluster switches to a root CA that did not issue the certificate, or when the key file has been sealed.
+/// when it is not valid yet, when the cluster switches to a root CA that did not issue the certificate, or
+/// when the key file has been sealed.
 async fn wait_until_due(member: &JoinedWorker) {
     // Jitter spreads renewals. Without entropy they merely coincide.
     let jitter = random(&*member.node.entropy).map_or(0, u64::from_le_bytes);
@@ -85,10 +86,8 @@ async fn wait_until_due(member: &JoinedWorker) {
     let mut updates = member.managers.subscribe();
     let mut changed = identity.changed();
     loop {
-        let current = identity.current();
-        let certificate = &current.certificate;
-        let at = renewal::due_at(certificate.not_before_ms(), certificate.not_after_ms(), jitter);
-        let left = u64::try_from(at.saturating_sub(member.node.clock.now_ms())).unwrap_or(0);
+        let is_due = manager_now_ms(member)
+            .is_some_and(|now_ms| renewal::is_due(&identity.current().certificate, jitter, now_ms));
         let announced = updates.borrow_and_update().clone();
         if announced.seal_key
             && let Err(error) = member.key_store.seal()
@@ -96,7 +95,7 @@ async fn wait_until_due(member: &JoinedWorker) {
             tracing::error!(error = %error_chain(&error), "could not seal the key of this node; will retry");
         }
         // Renew only after this node trusts the new root.
-        if left == 0
+        if is_due
             || member.key_store.has_exposed_key()
             || next_rotation_step(identity, &announced) == Some(RootRotationAction::Renew)
         {
@@ -105,9 +104,17 @@ async fn wait_until_due(member: &JoinedWorker) {
         tokio::select! {
             Ok(()) = updates.changed() => {}
             Ok(()) = changed.changed() => {}
-            () = sleep(Duration::from_millis(left).min(CLOCK_CHECK_INTERVAL)) => {}
+            () = sleep(CLOCK_CHECK_INTERVAL) => {}
         }
     }
+}
+
+/// Returns the time on the clock of the session's manager. By its own clock, a worker whose clock is wrong would renew
+/// continuously.
+fn manager_now_ms(member: &JoinedWorker) -> Option<i64> {
+    let connection = member.connected.borrow();
+    let now_ms = connection.as_ref()?.manager_now_ms.load(Ordering::Relaxed);
+    (now_ms != 0).then_some(now_ms)
 }
 
 /// The reason why one certificate renewal attempt failed.
@@ -174,7 +181,11 @@ async fn reenroll_with_any_manager(member: &JoinedWorker, directory: &KnownManag
     let _guard = key_store.renewal_lock.lock().await;
     let current = key_store.identity.current();
     let trusted = directory.trusted_managers(&current, &key_store.managers()).await;
-    let TrustedManagers { managers, expect } = trusted.unwrap_or_else(|_| TrustedManagers::empty()); // the session logs the error
+    let (role, name) = (current.certificate.subject().role, &key_store.name);
+    let TrustedManagers { managers, expect } = trusted.unwrap_or_else(|error| {
+        tracing::warn!(%error, "this node cannot return to its cluster: {}", error.hint(role, name));
+        TrustedManagers::empty()
+    });
     for manager in managers {
         match reenroll(&current, &manager.address, expect.clone(), entropy).await {
             Ok(credentials) => match key_store.renew(credentials) {
@@ -186,6 +197,10 @@ async fn reenroll_with_any_manager(member: &JoinedWorker, directory: &KnownManag
                     tracing::error!(error = %error_chain(&error), "could not store the new credentials")
                 }
             },
+            Err(error) if error.needs_rejoin() => {
+                is_decided = true;
+                tracing::warn!(manager = manager.address, error = %error_chain(&error), "this node cannot return to its cluster: {}", rejoin_hint(role, name));
+            }
             Err(error) => {
                 is_decided |= !error.is_undecided();
                 tracing::info!(manager = manager.address, error = %error_chain(&error), "could not obtain a new certificate from this manager by re-enrolling");

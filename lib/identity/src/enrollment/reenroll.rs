@@ -1,4 +1,4 @@
-//! Re-enrollment: how a node gets a new certificate after its own expired, or its root was retired while it
+//! Re-enrollment: how a node gets a new certificate after its root was retired while it
 //! was offline. The node connects without a certificate, verifies the manager, and signs a CSR for a new key
 //! with its last committed key.
 //!
@@ -8,9 +8,11 @@
 
 use std::time::Duration;
 
+use bulkhead_proto::Role;
 use bulkhead_proto::limits::MAX_MESSAGE_BYTES;
+use bulkhead_proto::wire::authentication_client::AuthenticationClient;
 use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
-use bulkhead_proto::wire::{GetRootRequest, ReenrollRequest, RenewRequest};
+use bulkhead_proto::wire::{GetRootHistoryRequest, GetRootRequest, ReenrollRequest, RenewRequest};
 use ring::hmac;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
@@ -20,12 +22,14 @@ use tonic::transport::Channel;
 
 use crate::enrollment::renewal::CertificateRenewal;
 use crate::x509::certificate::parse;
+use crate::x509::key_rollover::COMPATIBLE_ROLLOVER_NOTES;
+use crate::x509::root_history::verify_roots;
 use crate::{
     Certificate, CertificateProfileError, CertificateSubject, Credentials, CredentialsError, KeyError,
-    TrustBundleError, tls,
+    TrustBundle, TrustBundleError, tls,
 };
 use bulkhead_platform::environment::{Entropy, EntropyError, millis, random};
-use bulkhead_platform::net::dial::DialError;
+use bulkhead_platform::net::dial::{self, DialError};
 
 /// Time for which a re-enrollment challenge is valid.
 const CHALLENGE_TTL: Duration = Duration::from_secs(60);
@@ -84,7 +88,7 @@ pub enum SignaturePurpose<'a> {
 
 impl SignaturePurpose<'_> {
     /// Returns the message that the certificate's holder signs in response to a challenge.
-    pub(crate) fn message(self, certificate: &Certificate, challenge: &[u8]) -> Vec<u8> {
+    pub fn message(self, certificate: &Certificate, challenge: &[u8]) -> Vec<u8> {
         let (purpose, csr) = match self {
             SignaturePurpose::Reenroll(csr) => (b"bulkhead return 1\0".as_slice(), csr),
             SignaturePurpose::Discovery => (b"bulkhead introduce 1\0".as_slice(), b"".as_slice()),
@@ -111,16 +115,64 @@ pub fn verify_proof(
     })
 }
 
-/// Connects to a manager without a client certificate and requests a challenge.
+/// Connects to a manager without a client certificate and requests a challenge. Follows the root history if the manager's
+/// own chain does not reach back to this node's root CAs.
+///
+/// The holder of a retired root CA's key can forge a history. Its root CAs are therefore used only for this connection,
+/// on which the server must still be the manager that `expect` describes.
 pub(crate) async fn fetch_challenge(
     current: &Credentials,
     address: &str,
     expect: tls::ExpectedServerIdentity,
 ) -> Result<(EnrollmentClient<Channel>, Vec<u8>), CertificateRenewalError> {
-    let channel = tls::bundle_channel(&current.bundle, address, expect)?;
+    let error = match Box::pin(request_challenge(&current.bundle, address, expect.clone())).await {
+        Err(error) if error.is_undecided() => error,
+        decided => return decided,
+    };
+    match Box::pin(fetch_current_roots(&current.bundle, address)).await {
+        Ok(roots) if roots.ders() != current.bundle.ders() => {
+            Box::pin(request_challenge(&roots, address, expect)).await
+        }
+        Err(untrusted @ CertificateRenewalError::UntrustedRoot) => Err(untrusted),
+        Ok(_) | Err(_) => Err(error),
+    }
+}
+
+async fn request_challenge(
+    roots: &TrustBundle,
+    address: &str,
+    expect: tls::ExpectedServerIdentity,
+) -> Result<(EnrollmentClient<Channel>, Vec<u8>), CertificateRenewalError> {
+    let channel = tls::bundle_channel(roots, address, expect)?;
     let mut client = EnrollmentClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
     let root = client.get_root(GetRootRequest {}).await.map_err(Box::new)?;
     Ok((client, root.into_inner().challenge))
+}
+
+/// Fetches the cluster's current root CAs over an unverified connection, and returns those that a chain of
+/// cross-certificates links to the root CAs in `pinned`.
+pub(crate) async fn fetch_current_roots(
+    pinned: &TrustBundle,
+    address: &str,
+) -> Result<TrustBundle, CertificateRenewalError> {
+    let channel = tls::unverified_channel(address, dial::connect_tcp(address).await?).await?;
+    let mut client = AuthenticationClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let history = client.get_root_history(GetRootHistoryRequest {}).await;
+    // The server is not authenticated, so its error must not be mistaken for a decision of the cluster.
+    let history = history.map_err(|status| DialError::Protocol {
+        address: address.to_owned(),
+        source: Box::new(status),
+    })?;
+    verify_roots(pinned, history.get_ref()).ok_or(CertificateRenewalError::UntrustedRoot)
+}
+
+/// Returns what to do on a node that cannot return by itself, because the cluster does not accept its key or it cannot
+/// verify the cluster's root CA.
+pub fn rejoin_hint(role: Role, name: &str) -> String {
+    format!(
+        "to rejoin with the same name, labels and volumes, run on this host: sudo bulkhead join \"$(ssh MANAGER sudo \
+         bulkhead cluster join-token create --role {role} --for-node {name})\""
+    )
 }
 
 /// An error from re-enrolling or renewing a certificate.
@@ -135,7 +187,7 @@ pub enum CertificateRenewalError {
     /// The request timed out.
     #[error("the manager did not respond in time")]
     Timeout,
-    /// No chain of cross-certificates links the server's root CAs to the root CA that a user pinned. The root CA
+    /// No chain of cross-certificates links the server's root CAs to the root CA that the client pinned. The root CA
     /// was rotated as compromised, or the server belongs to another cluster.
     #[error("the server's root CA cannot be verified from the root CA that this credential trusts")]
     UntrustedRoot,
@@ -169,12 +221,20 @@ impl CertificateRenewalError {
             _ => false,
         }
     }
+
+    /// Returns whether a node that gets this error from every manager has to join again ([`rejoin_hint`]).
+    pub fn needs_rejoin(&self) -> bool {
+        match self {
+            Self::UntrustedRoot => true,
+            Self::Rpc(status) => status.code() == tonic::Code::PermissionDenied,
+            _ => false,
+        }
+    }
 }
 
 /// Re-enrolls this node: gets a new certificate from the manager at `host:port` by proving possession of the
 /// node's current key. Stores nothing, so the caller must install the new credentials immediately. If this
-/// node is a manager, `expect` names the manager to contact, and an expired certificate of that manager is
-/// accepted.
+/// node is a manager, `expect` names the manager to contact.
 ///
 /// # Errors
 /// Fails with [`CertificateRenewalError`].
@@ -209,7 +269,7 @@ pub async fn reenroll(
         if credentials.certificate.subject() != subject {
             return Err(CredentialsError::Subject.into());
         }
-        Ok(credentials.with_rollover_from(current)?)
+        Ok(credentials.with_rollover_from(current, COMPATIBLE_ROLLOVER_NOTES)?)
     };
     timeout(REENROLL_TIMEOUT, exchange)
         .await
@@ -221,7 +281,6 @@ mod tests {
     use super::*;
     use crate::testing::{authority, credentials};
     use bulkhead_platform::environment::SystemEntropy;
-    use bulkhead_proto::Role;
 
     #[test]
     fn reenrollment_challenge_is_valid_only_on_the_issuing_manager_and_expires() {

@@ -1,6 +1,7 @@
 //! Certificate renewal: the request and its schedule.
 
 use bulkhead_proto::limits;
+use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::{RenewRequest, RenewResponse, Role};
 use tonic::transport::Channel;
@@ -88,12 +89,25 @@ impl CertificateRenewal {
     }
 }
 
+/// Returns whether a node must renew its certificate: between 50% and 80% of its validity have passed, depending on
+/// `jitter`, or it is not valid yet.
+///
+/// `now_ms` must come from a clock that agrees with the managers' clocks. Otherwise each new certificate is due at once.
+pub fn is_due(certificate: &Certificate, jitter: u64, now_ms: i64) -> bool {
+    let (from, to) = (certificate.not_before_ms(), certificate.not_after_ms());
+    if now_ms < from {
+        return !is_injected(Bug::FutureCertificatesAreKept);
+    }
+    let is_expired_manager = now_ms > to && certificate.subject().role.serves_api();
+    now_ms >= due_at(from, to, jitter) && !(is_expired_manager && is_injected(Bug::ExpiredManagerStaysOut))
+}
+
 /// Returns when to renew a certificate, in milliseconds since 1970: between 50% and 80% of its validity.
 ///
 /// `jitter` is a random number, chosen once per certificate, so that nodes that joined together do not renew
 /// together. Renewing before 50% would add load for no benefit; after 80%, a manager outage could outlast the
 /// certificate.
-pub fn due_at(not_before_ms: i64, not_after_ms: i64, jitter: u64) -> i64 {
+fn due_at(not_before_ms: i64, not_after_ms: i64, jitter: u64) -> i64 {
     let validity = i128::from(not_after_ms) - i128::from(not_before_ms);
     let spread = (validity * 3 / 10).max(0);
     let extra = spread * i128::from(jitter) / i128::from(u64::MAX);

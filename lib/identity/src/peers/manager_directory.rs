@@ -121,7 +121,9 @@ impl KnownManagersCache {
                 memory.queried = managers.to_vec();
                 Ok(TrustedManagers::of(introduced))
             }
-            Err(DiscoveryError::TooFewResponses { .. }) if had_contact => Ok(any_manager()),
+            Err(DiscoveryError::TooFewResponses { .. } | DiscoveryError::UntrustedRoot) if had_contact => {
+                Ok(any_manager())
+            }
             Err(error) => Err(error),
         }
     }

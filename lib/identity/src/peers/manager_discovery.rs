@@ -8,13 +8,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::{GetManagersRequest, GetManagersResponse, ManagerAddress};
+use bulkhead_proto::{NodeId, Role};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::time::timeout;
 
-use crate::enrollment::reenroll::{CertificateRenewalError, SignaturePurpose, fetch_challenge};
+use crate::enrollment::reenroll::{CertificateRenewalError, SignaturePurpose, fetch_challenge, rejoin_hint};
 use crate::{Credentials, PinnedKeys, tls};
 
 /// Timeout of the query to one manager.
@@ -54,6 +54,8 @@ pub struct ManagerDiscoveryResponses {
     pub uninitialized: usize,
     /// The message of a manager that denied the request.
     pub denial: Option<String>,
+    /// Whether a server responded whose root CA this node cannot verify.
+    pub has_untrusted_root: bool,
 }
 
 /// One manager's response to a query for the current list of managers.
@@ -85,9 +87,29 @@ pub enum DiscoveryError {
         /// The required number of responses.
         needed: usize,
     },
+    /// Too few managers responded, and a server had a root CA that this node cannot verify.
+    #[error(
+        "this node cannot verify the managers' root CA: the root was rotated as compromised while the node was offline, \
+         or the managers belong to another cluster"
+    )]
+    UntrustedRoot,
     /// The managers' lists of current managers contradict each other.
     #[error("the known managers disagree about the list of managers")]
     Disputed,
+}
+
+impl DiscoveryError {
+    /// Returns what to do on the worker or standby `name`.
+    pub fn hint(&self, role: Role, name: &str) -> String {
+        if matches!(self, Self::TooFewResponses { .. } | Self::Disputed) {
+            format!(
+                "start the managers that are down; if they were moved, replaced or restored, run on this host: \
+                 sudo bulkhead node update {name} --manager ADDRESS"
+            )
+        } else {
+            rejoin_hint(role, name)
+        }
+    }
 }
 
 /// Decides which managers the node `own` trusts, based on the lists of managers that it received from the
@@ -118,6 +140,7 @@ pub fn select_trusted(
         let answered = usable.len();
         return Err(match &responses.denial {
             Some(reason) => DiscoveryError::Denied(reason.clone()),
+            None if responses.has_untrusted_root => DiscoveryError::UntrustedRoot,
             None => DiscoveryError::TooFewResponses { answered, needed },
         });
     }
@@ -248,6 +271,7 @@ impl ManagerDiscoveryResponses {
                 tonic::Code::FailedPrecondition => self.uninitialized += 1, // it has no cluster state yet
                 _ => {}
             },
+            Err(CertificateRenewalError::UntrustedRoot) => self.has_untrusted_root = true,
             Err(_) => {}
         }
     }
@@ -382,7 +406,7 @@ mod tests {
             let responses = ManagerDiscoveryResponses {
                 lists: vec![response_from(2, true, &FIVE)],
                 uninitialized: new,
-                denial: None,
+                ..ManagerDiscoveryResponses::default()
             };
             select_trusted(
                 NodeId::from_bytes([OWN; 16]),
@@ -393,6 +417,22 @@ mod tests {
             .is_ok()
         };
         assert_eq!([0, 1, 2, 3].map(judged), [false, false, true, true]);
+    }
+
+    #[test]
+    fn node_that_cannot_return_by_itself_is_told_the_command_that_keeps_its_volumes() {
+        let hint = |answer| {
+            let mut responses = ManagerDiscoveryResponses::default();
+            responses.add(Err(answer));
+            let (worker, known) = (NodeId::from_bytes([9; 16]), list(&FIVE[..1]));
+            let selected = select_trusted(worker, &known, &responses, ManagerDiscoveryQuorum::Majority);
+            selected.expect_err("no list").hint(Role::Worker, "db-1")
+        };
+        let denied = CertificateRenewalError::Rpc(Box::new(tonic::Status::permission_denied("")));
+        for answer in [denied, CertificateRenewalError::UntrustedRoot] {
+            assert!(hint(answer).contains("--role worker --for-node db-1"));
+        }
+        assert!(hint(CertificateRenewalError::Timeout).contains("node update db-1 --manager"));
     }
 
     #[test]

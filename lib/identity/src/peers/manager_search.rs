@@ -124,7 +124,8 @@ pub fn apply_addresses(managers: &mut [ManagerAddress], found: &BTreeMap<NodeId,
 }
 
 /// Returns the list of managers from a manager at one of `addresses` that has a quorum. The manager needs a
-/// certificate from a root CA that this node trusts, but no pinned key.
+/// certificate that chains to a root CA of this node, if necessary through the root history, but no pinned key. The
+/// certificate must therefore be valid now.
 ///
 /// # Errors
 /// See [`ManagerSearchError`].
@@ -132,7 +133,7 @@ pub async fn request_current_list(
     current: &Credentials,
     addresses: &[String],
 ) -> Result<Vec<ManagerAddress>, ManagerSearchError> {
-    request_list(current, addresses, &PinnedKeys::from_fn(|_, _| true)).await
+    request_list(current, addresses, &ExpectedServerIdentity::AnyManager).await
 }
 
 /// Like [`request_current_list`], but accepts only the managers in `known`, so the addresses may be outdated.
@@ -144,7 +145,7 @@ pub async fn request_list_from_known(
     addresses: &[String],
     known: Vec<ManagerAddress>,
 ) -> Result<Vec<ManagerAddress>, ManagerSearchError> {
-    let pinned = PinnedKeys::from_list(known);
+    let pinned = ExpectedServerIdentity::Pinned(PinnedKeys::from_list(known));
     match request_list(current, addresses, &pinned).await {
         Err(ManagerSearchError::Unreachable(errors)) => Err(ManagerSearchError::NoKnownManager(errors)),
         other => other,
@@ -154,19 +155,34 @@ pub async fn request_list_from_known(
 async fn request_list(
     current: &Credentials,
     addresses: &[String],
-    pinned: &PinnedKeys,
+    expect: &ExpectedServerIdentity,
 ) -> Result<Vec<ManagerAddress>, ManagerSearchError> {
     check_addresses(addresses)?;
-    let addresses = addresses.iter().cloned().collect();
-    select_current_list(query_all(current, &addresses, pinned, "").await)
+    let mut queries = Vec::new();
+    for address in addresses {
+        queries.push(async move {
+            let response = timeout(
+                QUERY_TIMEOUT,
+                request_managers(current, address, expect.clone(), ""),
+            )
+            .await;
+            (
+                address.clone(),
+                response.unwrap_or(Err(CertificateRenewalError::Timeout)),
+            )
+        });
+    }
+    select_current_list(join_all(queries).await)
 }
 
 /// An address, and the response of the manager at that address.
-type QueryResult = (String, Result<ManagerList, CertificateRenewalError>);
+type QueryResult<T> = (String, Result<T, CertificateRenewalError>);
 
-fn select_current_list(results: Vec<QueryResult>) -> Result<Vec<ManagerAddress>, ManagerSearchError> {
+fn select_current_list(
+    results: Vec<QueryResult<GetManagersResponse>>,
+) -> Result<Vec<ManagerAddress>, ManagerSearchError> {
     let (mut has_stale_response, mut denial, mut errors) = (false, None, Vec::new());
-    // An entry without keys, such as that of a quarantined manager, would match any key.
+    // An entry without keys, such as that of a quarantined manager, is of no use.
     let has_keys = |manager: &ManagerAddress| !manager.keys.is_empty();
     for (address, response) in results {
         match response {
@@ -196,7 +212,7 @@ async fn query_all(
     addresses: &BTreeSet<String>,
     pinned: &PinnedKeys,
     advertise: &str,
-) -> Vec<QueryResult> {
+) -> Vec<QueryResult<ManagerList>> {
     let mut queries = Vec::new();
     for address in addresses.iter().take(MAX_ADDRESSES) {
         queries.push(async move {
@@ -241,9 +257,8 @@ async fn query(
 mod tests {
     use super::*;
 
-    fn response(fresh: bool, keys: Vec<Vec<u8>>) -> QueryResult {
-        let list = ManagerList {
-            responder: NodeId::from_bytes([1; 16]),
+    fn response(fresh: bool, keys: Vec<Vec<u8>>) -> QueryResult<GetManagersResponse> {
+        let list = GetManagersResponse {
             managers: vec![ManagerAddress {
                 address: format!("fresh-{fresh}:7443"),
                 keys,

@@ -32,12 +32,14 @@ use bulkhead_platform::net::dial::{self, DialError};
 /// The identity that the server must prove.
 #[derive(Debug, Clone)]
 pub enum ExpectedServerIdentity {
-    /// The server may be any manager of the cluster. Clients that keep no list of managers use this.
+    /// The server may be any manager of the cluster whose certificate is valid now. Clients that keep no list of
+    /// managers use this.
     AnyManager,
-    /// The server must be a manager whose public key this node has pinned.
+    /// The server must be a manager whose public key this node has pinned. The dates of its certificate do not
+    /// matter ([`TrustBundle::verify_member`]).
     Pinned(PinnedKeys),
     /// The server must be this manager, and must have one of the pinned keys. Managers use this to connect to
-    /// each other. A recently expired certificate is accepted ([`TrustBundle::verify_member`]).
+    /// each other.
     Manager(NodeId, PinnedKeys),
 }
 
@@ -333,10 +335,7 @@ impl ExpectedServerIdentity {
             ExpectedServerIdentity::AnyManager => {
                 return bundle.verify_manager(leaf, intermediates, now).map(drop);
             }
-            ExpectedServerIdentity::Pinned(known) => {
-                (bundle.verify_manager(leaf, intermediates, now)?, known)
-            }
-            ExpectedServerIdentity::Manager(_, known) => {
+            ExpectedServerIdentity::Pinned(known) | ExpectedServerIdentity::Manager(_, known) => {
                 (bundle.verify_member(leaf, intermediates, now)?, known)
             }
         };

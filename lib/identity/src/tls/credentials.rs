@@ -43,16 +43,19 @@ impl Credentials {
     /// new key. Peers that pinned the old key can then accept the new one. Only managers need this, because
     /// no other node accepts connections.
     ///
+    /// The oldest notes are dropped so that `limit` remain, or as many as `previous` has if that is more.
+    ///
     /// # Errors
     /// Fails if signing fails.
-    pub fn with_rollover_from(mut self, previous: &Credentials) -> Result<Self, KeyError> {
+    pub fn with_rollover_from(mut self, previous: &Credentials, limit: usize) -> Result<Self, KeyError> {
         if !self.certificate.subject().role.serves_api() {
             return Ok(self);
         }
         let notes = previous.chain.iter().filter(|der| is_note(der));
         let mut notes: Vec<Vec<u8>> = notes.cloned().collect();
+        let limit = limit.max(notes.len());
         notes.push(sign_note(&previous.key, self.key.key_id())?);
-        notes.drain(..notes.len().saturating_sub(MAX_ROLLOVER_NOTES));
+        notes.drain(..notes.len().saturating_sub(limit));
         self.chain.retain(|der| !is_note(der));
         self.chain.extend(notes);
         Ok(self)

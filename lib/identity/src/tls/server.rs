@@ -126,9 +126,9 @@ impl TlsConnectionAcceptor {
             permit: permit.clone(),
         });
         let config = self.identity.server_config();
-        let opened_ms = self.clock.now_ms();
+        let opened = (self.clock.now_ms(), self.clock.monotonic());
         self.handshakes.spawn(async move {
-            match timeout(HANDSHAKE_TIMEOUT, accept(stream, address, opened_ms, config)).await {
+            match timeout(HANDSHAKE_TIMEOUT, accept(stream, address, opened, config)).await {
                 Ok(Ok(connection)) => Some((connection, address, permit)),
                 Ok(Err(error)) if !permit.is_closed() => {
                     tracing::info!(target: "audit", %address, %error, "handshake rejected");
@@ -156,7 +156,7 @@ impl TlsConnectionAcceptor {
 async fn accept(
     stream: Stream,
     address: SocketAddr,
-    opened_ms: i64,
+    (opened_ms, opened_at): (i64, Duration),
     config: Arc<ServerConfig>,
 ) -> io::Result<TlsConnection> {
     let stream = TlsAcceptor::from(config).accept(stream).await?;
@@ -169,7 +169,9 @@ async fn accept(
         [leaf, rest @ ..] => {
             // The verifier has already checked it; this only parses it again.
             let certificate = Certificate::from_der(leaf).map_err(io::Error::other)?;
-            let keys = key_lineage(certificate.key_id(), rest);
+            // Only managers have key rollover notes, and each costs a signature verification.
+            let is_manager = certificate.subject().role.serves_api();
+            let keys = key_lineage(certificate.key_id(), if is_manager { rest } else { &[] });
             (PeerIdentity::Node(Arc::new(certificate)), keys)
         }
     };
@@ -178,6 +180,7 @@ async fn accept(
         keys: keys.into(),
         address: Some(address),
         opened_ms,
+        opened_at,
     };
     Ok(Connection { stream, info })
 }

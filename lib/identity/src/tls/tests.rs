@@ -256,7 +256,12 @@ async fn tls_client_rejects_server_with_unexpected_identity() {
             expired(&ours),
             ExpectedServerIdentity::AnyManager,
         ),
-        ("a certificate not yet valid", &ours, future(&ours), manager(1)),
+        (
+            "a certificate not yet valid",
+            &ours,
+            future(&ours),
+            ExpectedServerIdentity::AnyManager,
+        ),
     ] {
         let server = serve(authority, credentials).await;
         let rejected = get_root(channel(&client, &server.address, expect).expect("an address")).await;
@@ -286,8 +291,11 @@ async fn tls_server_rejects_invalid_client_certificates() {
             "another root of the same name",
             forged(&foreign, -60_000, HOUR_MS),
         ),
-        ("expired", forged(&ours, -HOUR_MS, -60_000)),
-        ("not yet valid", forged(&ours, 60_000, HOUR_MS)),
+        ("expired, from another root", forged(&foreign, -HOUR_MS, -60_000)),
+        (
+            "not yet valid, from another root",
+            forged(&foreign, 60_000, HOUR_MS),
+        ),
     ] {
         let rejected = get_root(channel(&client, &server.address, manager(1)).expect("an address")).await;
         assert!(rejected.is_err(), "{why}");
@@ -687,62 +695,60 @@ async fn previous_root_ca_is_accepted_only_between_managers() {
     );
 }
 
-/// Checks that managers accept each other's expired certificates. Managers that were all offline for a long
-/// time must elect a leader before any of them can renew its certificate.
 #[tokio::test]
-async fn recently_expired_certificates_are_accepted_only_between_managers() {
-    const DAY_MS: i64 = 24 * HOUR_MS;
+async fn certificate_dates_matter_only_to_a_client_that_has_no_pinned_keys() {
+    const YEAR_MS: i64 = 365 * 24 * HOUR_MS;
     let authority = authority();
-    let ended = |role, node, days: i64| {
-        let key = PrivateKey::generate().expect("a key");
-        let der = issue(
-            &authority,
-            &key,
-            subject(role, node),
-            -100 * DAY_MS,
-            -days * DAY_MS - 60_000,
-        );
-        Credentials {
-            key,
-            certificate: Certificate::from_der(&der).expect("ours"),
-            chain: Vec::new(),
-            bundle: bundle(&authority),
+    let pinned = ExpectedServerIdentity::Pinned(crate::PinnedKeys::from_fn(|_, _| true));
+    for from_ms in [-30 * YEAR_MS, -2 * HOUR_MS, 8 * HOUR_MS, 30 * YEAR_MS] {
+        let dated = |role, node| {
+            let key = PrivateKey::generate().expect("a key");
+            let der = issue(&authority, &key, subject(role, node), from_ms, from_ms + HOUR_MS);
+            Credentials {
+                key,
+                certificate: Certificate::from_der(&der).expect("ours"),
+                chain: Vec::new(),
+                bundle: bundle(&authority),
+            }
+        };
+        let server = serve(&authority, dated(Role::Manager, 1)).await;
+        for role in Role::ALL {
+            let client = Identity::new(dated(role, 2)).expect("credentials");
+            for (expect, connects) in [
+                (manager(1), true),
+                (pinned.clone(), true),
+                (ExpectedServerIdentity::AnyManager, false),
+            ] {
+                let response = get_root(channel(&client, &server.address, expect).expect("an address")).await;
+                assert_eq!(response.is_ok(), connects, "{role} from {from_ms}: {response:?}");
+            }
         }
-    };
-    let try_connect = async |serving: Credentials, calling: Credentials, expect| {
-        let server = serve(&authority, serving).await;
-        let client = Identity::new(calling).expect("credentials");
-        get_root(channel(&client, &server.address, expect).expect("an address"))
-            .await
-            .is_ok()
-    };
-    let fresh = |role, node| credentials(&authority, role, node);
-    for (days, meet) in [(0, true), (29, true), (30, false), (60, false)] {
-        let (one, two) = (ended(Role::Manager, 1, days), ended(Role::Manager, 2, days));
-        assert_eq!(try_connect(one, two, manager(1)).await, meet, "{days} days");
-        let one = ended(Role::Manager, 1, days);
-        assert_eq!(
-            try_connect(one, fresh(Role::Manager, 2), manager(1)).await,
-            meet,
-            "{days} days"
-        );
     }
-    for role in [Role::Worker, Role::User] {
-        assert!(
-            !try_connect(
-                ended(Role::Manager, 1, 0),
-                fresh(role, 2),
-                ExpectedServerIdentity::AnyManager
-            )
-            .await
-        );
-        assert!(
-            !try_connect(
-                fresh(Role::Manager, 1),
-                ended(role, 2, 0),
-                ExpectedServerIdentity::AnyManager
-            )
-            .await
-        );
+}
+
+#[tokio::test]
+async fn worker_recognizes_a_manager_after_the_most_renewals_that_it_remembers() {
+    use crate::x509::key_rollover::{COMPATIBLE_ROLLOVER_NOTES, MAX_ROLLOVER_NOTES};
+    let authority = authority();
+    let renewed = |previous: &Credentials, limit| {
+        let next = credentials(&authority, Role::Manager, 1);
+        next.with_rollover_from(previous, limit).expect("signed")
+    };
+    let mut current = credentials(&authority, Role::Manager, 1);
+    let first_key = current.key.key_id();
+    for _ in 0..MAX_ROLLOVER_NOTES {
+        current = renewed(&current, MAX_ROLLOVER_NOTES);
     }
+    let bytes: usize = current.chain.iter().map(Vec::len).sum();
+    assert!(bytes < 48 << 10, "{bytes} bytes leave no room in the key file");
+    assert_eq!(
+        renewed(&current, COMPATIBLE_ROLLOVER_NOTES).chain.len(),
+        MAX_ROLLOVER_NOTES
+    );
+    let server = serve(&authority, current).await;
+    let worker = Identity::new(credentials(&authority, Role::Worker, 2)).expect("credentials");
+    let pinned = crate::PinnedKeys::from_fn(move |_, keys| keys.contains(&first_key));
+    let expect = ExpectedServerIdentity::Pinned(pinned);
+    let response = get_root(channel(&worker, &server.address, expect).expect("an address")).await;
+    response.expect("an answer");
 }

@@ -1,20 +1,17 @@
 //! Renewal of a user's certificate.
 
-use bulkhead_platform::net::dial;
-use bulkhead_proto::limits;
 use bulkhead_proto::wire::authentication_client::AuthenticationClient;
 use bulkhead_proto::wire::enrollment_client::EnrollmentClient;
-use bulkhead_proto::wire::{ClusterStatus, GetRootHistoryRequest, GetRootRequest, RenewCredentialRequest};
+use bulkhead_proto::wire::{ClusterStatus, GetRootRequest, RenewCredentialRequest};
 use tokio::time::timeout;
 
 use super::{MAX_RESPONSE_BYTES, REQUEST_TIMEOUT, UserLogin};
-use crate::enrollment::reenroll::{CertificateRenewalError, SignaturePurpose};
+use crate::enrollment::reenroll::{CertificateRenewalError, SignaturePurpose, fetch_current_roots};
 use crate::root_rotation::{AnnouncedRootCertificates, next_action};
-use crate::x509::root_history::verify_roots;
-use crate::{Credentials, CredentialsError, TrustBundle, tls};
+use crate::{Credentials, CredentialsError, tls};
 
 /// Returns whether a user should [`renew`] its certificate. That is the case if half of its validity has
-/// passed, or if `status` shows that the cluster's root CAs have changed.
+/// passed, if it is not valid yet, or if `status` shows that the cluster's root CAs have changed.
 pub fn needs_renewal(current: &Credentials, status: &ClusterStatus, now_ms: i64) -> bool {
     let announced = AnnouncedRootCertificates {
         roots: &status.roots,
@@ -23,7 +20,7 @@ pub fn needs_renewal(current: &Credentials, status: &ClusterStatus, now_ms: i64)
     };
     let certificate = &current.certificate;
     let half_life = certificate.not_before_ms().midpoint(certificate.not_after_ms());
-    now_ms >= half_life || next_action(current, &announced).is_some()
+    !(certificate.not_before_ms()..half_life).contains(&now_ms) || next_action(current, &announced).is_some()
 }
 
 /// Gets a current certificate and the current root CAs from the manager at `host:port`. The certificate in
@@ -58,23 +55,6 @@ pub async fn renew(current: &Credentials, address: &str) -> Result<UserLogin, Ce
         .map_err(|_| CertificateRenewalError::Timeout)?
 }
 
-/// Fetches the cluster's current root CAs over an unverified connection, and returns those that a chain of
-/// cross-certificates links to the root CAs in `pinned`.
-async fn fetch_current_roots(
-    pinned: &TrustBundle,
-    address: &str,
-) -> Result<TrustBundle, CertificateRenewalError> {
-    let channel = tls::unverified_channel(address, dial::connect_tcp(address).await?).await?;
-    let mut client = AuthenticationClient::new(channel).max_decoding_message_size(limits::MAX_MESSAGE_BYTES);
-    let history = client.get_root_history(GetRootHistoryRequest {}).await;
-    // The server is not authenticated, so its error must not be mistaken for a decision of the cluster.
-    let history = history.map_err(|status| dial::DialError::Protocol {
-        address: address.to_owned(),
-        source: Box::new(status),
-    })?;
-    verify_roots(pinned, history.get_ref()).ok_or(CertificateRenewalError::UntrustedRoot)
-}
-
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::Role;
@@ -92,6 +72,10 @@ mod tests {
         };
         assert!(!needs_renewal(&current, &status, now_ms()));
         assert!(needs_renewal(&current, &status, now_ms() + HOUR_MS / 2));
+        assert!(
+            needs_renewal(&current, &status, now_ms() - HOUR_MS),
+            "not valid yet"
+        );
         status.roots.push(authority().root_der().to_vec());
         assert!(needs_renewal(&current, &status, now_ms()));
     }

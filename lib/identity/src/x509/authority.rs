@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use bulkhead_proto::ClusterId;
 use bulkhead_proto::limits::ROOT_VALIDITY;
+use bulkhead_proto::{ClusterId, KeyId};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
     KeyUsagePurpose, SanType, SerialNumber, SubjectPublicKeyInfo, date_time_ymd,
@@ -63,8 +63,7 @@ impl CertificateAuthority {
             now_ms,
             now_ms.saturating_add(millis(ROOT_VALIDITY)),
         )?;
-        // Successive roots have distinct names, so that a certificate's issuer is unambiguous.
-        let name = format!("root {}", &key.key_id().to_string()[..16]);
+        let name = generated_name(key.key_id());
         // The path length allows for the cross-certificates of rotations that a node missed.
         let params = authority_params(validity, &cluster.to_string(), &name, CROSS_PATH_LENGTH + 1);
         let root_der = params.self_signed(&key)?.der().to_vec();
@@ -101,10 +100,10 @@ impl CertificateAuthority {
     }
 
     /// Signs the root CA `next` with this root CA's key, so that nodes that trust only this root CA can
-    /// verify certificates from `next`. The cross-certificate is valid as long as both root CAs are valid.
+    /// verify certificates from `next`. See [`CertificateTemplate::cross`] for its validity.
     ///
     /// # Errors
-    /// Fails if `next` belongs to another cluster or either root has expired.
+    /// Fails if `next` belongs to another cluster or has expired.
     pub fn cross_sign(&self, next: &RootCertificate, now_ms: i64) -> Result<Vec<u8>, IssueCertificateError> {
         self.sign(&CertificateTemplate::cross(&self.root, next, now_ms)?)
     }
@@ -167,6 +166,22 @@ impl CertificateAuthority {
         let public = SubjectPublicKeyInfo::from_der(x509.public_key().raw)?;
         Ok(params.signed_by(&public, &self.issuer)?.der().to_vec())
     }
+}
+
+/// Returns the `CN` of a generated root CA. Successive roots have distinct names, so that a certificate's issuer is
+/// unambiguous.
+fn generated_name(key: KeyId) -> String {
+    format!("root {}", &key.to_string()[..16])
+}
+
+/// Returns whether [`CertificateAuthority::generate`] has created `root`, so that no administrator has chosen it.
+pub fn is_generated(root: &RootCertificate) -> bool {
+    let generated = generated_name(root.key_id());
+    crate::x509::certificate::parse(root.der()).is_ok_and(|x509| {
+        let name = x509.subject().iter_common_name().next();
+        name.is_some_and(|name| name.as_str().is_ok_and(|name| name == generated))
+            && matches!(x509.subject_alternative_name(), Ok(None))
+    })
 }
 
 /// Adds a node's subject and SANs, and for a manager the `serverAuth` usage.

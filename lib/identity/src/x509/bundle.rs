@@ -1,22 +1,23 @@
 //! The trust bundle: the root certificates of one cluster, and the verification of certificates against them.
+//!
+//! A certificate's dates decide nothing where the peer's key is also looked up in a list, so that no clock can lock a
+//! member out. Only a client that has no list of the managers' keys checks them ([`TrustBundle::verify_manager`]). The
+//! dates of root CAs and cross-certificates are never checked.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::{ClusterId, KeyId, Role, limits};
-use rustls::RootCertStore;
-use rustls::client::WebPkiServerVerifier;
-use rustls::client::danger::ServerCertVerifier;
-use rustls::server::WebPkiClientVerifier;
-use rustls::server::danger::ClientCertVerifier;
-use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::CertificateError;
+use rustls_pki_types::{CertificateDer, UnixTime};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::ParsedExtension;
 use x509_parser::oid_registry::{OID_X509_COMMON_NAME, OID_X509_ORGANIZATION_NAME};
 
-use crate::x509::certificate::{self, Certificate, CertificateProfileError, manager_name};
+use crate::x509::certificate::{self, Certificate, CertificateProfileError};
 use crate::x509::key_rollover::{MAX_ROLLOVER_NOTES, is_note};
-use bulkhead_platform::tls::provider;
+use crate::x509::root_history::chains_to;
 
 /// Maximum number of root CAs in a trust bundle. A rotation needs two, and an interrupted rotation can leave
 /// more.
@@ -179,58 +180,8 @@ pub(crate) fn check_authority(x509: &X509Certificate<'_>) -> Result<Option<u32>,
 #[derive(Debug, Clone)]
 pub struct TrustBundle {
     roots: Arc<[RootCertificate]>,
-    verifiers: CertificateChainVerifiers,
-    previous: Option<Arc<PreviousRootCertificate>>,
-}
-
-/// A recently retired root CA, accepted only for connections between managers.
-#[derive(Debug)]
-struct PreviousRootCertificate {
-    root: RootCertificate,
-    /// Certificate verifiers that trust the previous root CA as well as the current root CAs.
-    verifiers: CertificateChainVerifiers,
-}
-
-/// Chain verifiers for a set of root CAs.
-#[derive(Debug, Clone)]
-struct CertificateChainVerifiers {
-    servers: Arc<WebPkiServerVerifier>,
-    clients: Arc<dyn ClientCertVerifier>,
-}
-
-impl CertificateChainVerifiers {
-    fn of<'a>(roots: impl Iterator<Item = &'a RootCertificate>) -> Result<Self, RootCertificateError> {
-        let mut store = RootCertStore::empty();
-        for root in roots {
-            store
-                .add(root.der.clone())
-                .map_err(|_| CertificateProfileError::Encoding)?;
-        }
-        let store = Arc::new(store);
-        let servers = WebPkiServerVerifier::builder_with_provider(store.clone(), provider()).build();
-        let clients = WebPkiClientVerifier::builder_with_provider(store, provider()).build();
-        Ok(Self {
-            servers: servers.expect("a verifier with roots and no revocation list"),
-            clients: clients.expect("a verifier with roots and no revocation list"),
-        })
-    }
-
-    /// Checks role, name, chain and validity of a server's certificate.
-    fn verify_manager(
-        &self,
-        leaf: Certificate,
-        intermediates: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<Certificate, VerifyCertificateError> {
-        if !leaf.subject.role.serves_api() {
-            return Err(VerifyCertificateError::NotManager(leaf.subject.role));
-        }
-        let name = manager_name(leaf.subject.cluster);
-        let name = ServerName::try_from(name).expect("a cluster id is a DNS label");
-        self.servers
-            .verify_server_cert(&leaf.der().into(), intermediates, &name, &[], now)?;
-        Ok(leaf)
-    }
+    /// The root CA that was retired last, accepted only for connections between managers.
+    previous: Option<Arc<RootCertificate>>,
 }
 
 /// An invalid trust bundle.
@@ -262,7 +213,6 @@ impl TrustBundle {
             return Err(TrustBundleError::Clusters);
         }
         Ok(Self {
-            verifiers: CertificateChainVerifiers::of(roots.iter())?,
             roots,
             previous: None,
         })
@@ -285,14 +235,13 @@ impl TrustBundle {
         if root.cluster != self.cluster() {
             return Err(TrustBundleError::Clusters);
         }
-        let verifiers = CertificateChainVerifiers::of(self.roots.iter().chain([&root]))?;
-        let previous = Some(Arc::new(PreviousRootCertificate { root, verifiers }));
+        let previous = Some(Arc::new(root));
         Ok(Self { previous, ..self })
     }
 
     /// Returns the previous root CA, if one is set.
     pub fn previous_root(&self) -> Option<&[u8]> {
-        self.previous.as_ref().map(|previous| previous.root.der())
+        self.previous.as_ref().map(|previous| previous.der())
     }
 
     /// Returns the root CAs in DER, as sent on the wire and stored in the key file.
@@ -326,8 +275,9 @@ impl TrustBundle {
         x509.is_ok_and(|x509| self.roots.iter().any(|root| root.name == x509.issuer().as_raw()))
     }
 
-    /// Verifies a manager's server certificate. It must chain to a trusted root CA, be valid now, match the
-    /// certificate profile, and name a manager of this cluster.
+    /// Verifies a manager's server certificate for a client that does not know the managers' keys. It must chain to a
+    /// trusted root CA, match the certificate profile, and name a manager of this cluster. It must also be valid now,
+    /// because nothing else limits how long a manager's replaced key can be used against such a client.
     ///
     /// # Errors
     /// Fails if any check fails. The error is meant for the handshake and the local log.
@@ -338,11 +288,13 @@ impl TrustBundle {
         now: UnixTime,
     ) -> Result<Certificate, VerifyCertificateError> {
         let (certificate, intermediates) = self.check_profile(leaf, intermediates)?;
-        self.verifiers.verify_manager(certificate, &intermediates, now)
+        check_chain(self.roots.iter(), &certificate, &intermediates)?;
+        check_dates(&certificate, now)?;
+        require_manager(certificate)
     }
 
-    /// Like [`TrustBundle::verify_manager`], but accepts a recently expired certificate or the previous root CA, as
-    /// described at [`TrustBundle::verify_client`].
+    /// Verifies a manager's server certificate like [`TrustBundle::verify_client`]. The caller must check that the
+    /// manager's key is pinned.
     ///
     /// # Errors
     /// See [`TrustBundle::verify_manager`].
@@ -352,18 +304,15 @@ impl TrustBundle {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<Certificate, VerifyCertificateError> {
-        let (certificate, intermediates) = self.check_profile(leaf, intermediates)?;
-        let (verifiers, at) = self.lenient_verifiers(&certificate, now);
-        verifiers.verify_manager(certificate, &intermediates, at)
+        require_manager(self.verify_client(leaf, intermediates, now)?)
     }
 
-    /// Verifies a client certificate. It must chain to a trusted root CA, be valid now, match the certificate
-    /// profile, and belong to this cluster.
+    /// Verifies a client certificate. It must chain to a trusted root CA, match the certificate profile, and belong to
+    /// this cluster. It need not be valid `now`, so the server must check that the cluster lists its key.
     ///
-    /// A manager's certificate may have expired up to [`bulkhead_proto::limits::REENROLL_GRACE`] ago, or come from the
-    /// [previous root](TrustBundle::with_previous_root), because managers that were offline must count toward the
-    /// quorum before they can re-enroll. The server must check expiry and root itself, and does so for all
-    /// methods except Raft and enrollment.
+    /// A manager's certificate may come from the [previous root](TrustBundle::with_previous_root), because a manager
+    /// that was offline must count toward the quorum before it can re-enroll. The server must reject that root itself
+    /// for all methods except Raft and enrollment.
     ///
     /// # Errors
     /// Fails if any check fails.
@@ -374,8 +323,20 @@ impl TrustBundle {
         now: UnixTime,
     ) -> Result<Certificate, VerifyCertificateError> {
         let (certificate, intermediates) = self.check_profile(leaf, intermediates)?;
-        let (verifiers, at) = self.lenient_verifiers(&certificate, now);
-        verifiers.clients.verify_client_cert(leaf, &intermediates, at)?;
+        let is_manager = certificate.subject.role.serves_api();
+        let previous = self.previous.as_deref().filter(|_| is_manager);
+        check_chain(self.roots.iter().chain(previous), &certificate, &intermediates)?;
+        if let Err(error) = check_dates(&certificate, now) {
+            let is_rejected = if now < unix_time(certificate.not_before_ms()) {
+                is_injected(Bug::FutureCertificatesAreKept)
+            } else {
+                is_manager && is_injected(Bug::ExpiredManagerStaysOut)
+            };
+            if is_rejected {
+                return Err(error.into());
+            }
+            tracing::debug!(node = %certificate.subject.node, %error, "a peer's certificate is outside its validity period");
+        }
         Ok(certificate)
     }
 
@@ -391,32 +352,9 @@ impl TrustBundle {
         at_ms: i64,
     ) -> Result<Certificate, VerifyCertificateError> {
         let chain: Vec<CertificateDer<'_>> = chain.iter().map(|der| der.as_slice().into()).collect();
-        let at = Duration::from_millis(u64::try_from(at_ms).unwrap_or(0));
-        self.verify_client(&certificate.into(), &chain, UnixTime::since_unix_epoch(at))
-    }
-
-    /// Returns the verifiers for `certificate`, and the time at which to check its validity. For a manager's
-    /// certificate, the previous root CA is trusted too. If a manager's certificate expired recently, the
-    /// returned time is its expiry time.
-    fn lenient_verifiers(
-        &self,
-        certificate: &Certificate,
-        now: UnixTime,
-    ) -> (&CertificateChainVerifiers, UnixTime) {
-        if !certificate.subject.role.serves_api() {
-            return (&self.verifiers, now);
-        }
-        let verifiers = self
-            .previous
-            .as_ref()
-            .map_or(&self.verifiers, |previous| &previous.verifiers);
-        let end = Duration::from_millis(u64::try_from(certificate.not_after_ms()).unwrap_or(0));
-        let late = Duration::from_secs(now.as_secs()).saturating_sub(end);
-        if !late.is_zero() && late <= limits::REENROLL_GRACE {
-            (verifiers, UnixTime::since_unix_epoch(end))
-        } else {
-            (verifiers, now)
-        }
+        let certificate = self.verify_client(&certificate.into(), &chain, unix_time(at_ms))?;
+        check_dates(&certificate, unix_time(at_ms))?;
+        Ok(certificate)
     }
 
     /// Checks the leaf's profile and cluster, and returns it with the intermediates.
@@ -440,6 +378,45 @@ impl TrustBundle {
             ));
         }
         Ok((certificate, intermediates))
+    }
+}
+
+/// Checks that one of `roots` has signed `certificate`, directly or through `intermediates`, which are newest first.
+fn check_chain<'a>(
+    roots: impl Iterator<Item = &'a RootCertificate>,
+    certificate: &Certificate,
+    intermediates: &'a [CertificateDer<'_>],
+) -> Result<(), rustls::Error> {
+    let oldest_first = intermediates.iter().rev().map(|der| &der[..]);
+    if chains_to(roots, oldest_first, certificate) {
+        Ok(())
+    } else {
+        Err(CertificateError::UnknownIssuer.into())
+    }
+}
+
+fn check_dates(certificate: &Certificate, time: UnixTime) -> Result<(), rustls::Error> {
+    let not_before = unix_time(certificate.not_before_ms());
+    let not_after = unix_time(certificate.not_after_ms());
+    if time < not_before {
+        Err(CertificateError::NotValidYetContext { time, not_before }.into())
+    } else if time > not_after {
+        Err(CertificateError::ExpiredContext { time, not_after }.into())
+    } else {
+        Ok(())
+    }
+}
+
+fn unix_time(at_ms: i64) -> UnixTime {
+    UnixTime::since_unix_epoch(Duration::from_millis(u64::try_from(at_ms).unwrap_or(0)))
+}
+
+/// Checks the role. The certificate profile guarantees that a manager's certificate has the name and usage of a server.
+fn require_manager(certificate: Certificate) -> Result<Certificate, VerifyCertificateError> {
+    if certificate.subject.role.serves_api() {
+        Ok(certificate)
+    } else {
+        Err(VerifyCertificateError::NotManager(certificate.subject.role))
     }
 }
 

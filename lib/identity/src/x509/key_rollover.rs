@@ -17,9 +17,12 @@ use crate::x509::certificate::{attributes, parse};
 use crate::{KeyError, PrivateKey};
 
 /// Number of earlier keys for which a manager keeps a certificate in which that key signs its successor. A
-/// node that knows only even older keys of the manager must join again. With the default 90-day certificates,
-/// the kept keys cover more than two years. Each adds about 350 bytes to a TLS handshake between managers.
-pub(crate) const MAX_ROLLOVER_NOTES: usize = 16;
+/// node that knows only even older keys needs `node update --manager`. With the default 90-day certificates,
+/// the kept keys cover more than 12 years. Each adds about 400 bytes to the key file and to a TLS handshake between
+/// nodes, both of which are limited to 64 KiB.
+pub const MAX_ROLLOVER_NOTES: usize = 100;
+/// Number of key rollover notes that release 0.1 accepts in a handshake or a key file.
+pub const COMPATIBLE_ROLLOVER_NOTES: usize = 16;
 
 /// Creates a key rollover note: a certificate in which the key `old` names `next` as its successor.
 pub(crate) fn sign_note(old: &PrivateKey, next: KeyId) -> Result<Vec<u8>, KeyError> {
@@ -41,15 +44,15 @@ pub(crate) fn is_note(der: &[u8]) -> bool {
 /// Returns a peer's current `key` followed by its earlier keys, newest first. An earlier key counts only if
 /// it signed a certificate (a rollover note) that names its successor. At most [`MAX_ROLLOVER_NOTES`] notes
 /// are read.
-pub(crate) fn key_lineage<'a>(key: KeyId, presented: &'a [CertificateDer<'a>]) -> Vec<KeyId> {
+pub fn key_lineage<'a>(key: KeyId, presented: &'a [CertificateDer<'a>]) -> Vec<KeyId> {
     let mut notes: Vec<KeyRolloverCertificate> = presented
         .iter()
         .filter_map(|der| parse_note(der))
         .take(MAX_ROLLOVER_NOTES)
         .collect();
     let mut keys = vec![key];
-    while let Some(newest) = keys.last().copied()
-        && let Some(at) = notes.iter().position(|note| note.next == newest.to_string())
+    while let Some(newest) = keys.last().map(KeyId::to_string)
+        && let Some(at) = notes.iter().position(|note| note.next == newest)
     {
         let note = notes.swap_remove(at);
         // Skip a note with an invalid signature. It has been removed, so the loop terminates.

@@ -1,4 +1,4 @@
-//! Verifies the cluster's current root CAs from a root CA that a user pinned earlier.
+//! Verifies the cluster's current root CAs from a root CA that a user or a node pinned earlier.
 //!
 //! In each root rotation, the old root CA signs the key of the new one. The managers keep these
 //! cross-certificates, and a client follows them one by one, as a TUF client follows root updates (The Update
@@ -7,25 +7,17 @@
 use bulkhead_proto::wire::RootHistory;
 use bulkhead_proto::{KeyId, limits};
 use x509_parser::certificate::X509Certificate;
+use x509_parser::prelude::FromDer as _;
 
-use crate::TrustBundle;
 use crate::x509::bundle::{CROSS_PATH_LENGTH, MAX_ROOTS, RootCertificate, check_authority};
 use crate::x509::certificate::parse;
+use crate::{Certificate, TrustBundle};
 
 /// Returns the root CAs in `history` that are in `pinned`, or that a chain of cross-certificates links to
 /// `pinned`. Returns `None` if there are none. `history` may come from an unauthenticated server.
 pub(crate) fn verify_roots(pinned: &TrustBundle, history: &RootHistory) -> Option<TrustBundle> {
-    let pinned_roots = pinned.roots().iter();
-    let mut trusted: Vec<X509Certificate<'_>> =
-        pinned_roots.filter_map(|root| parse(root.der()).ok()).collect();
     let cross_certificates = history.cross_certificates.iter().take(limits::MAX_ROOT_HISTORY);
-    for cross in cross_certificates.filter_map(|der| parse(der).ok()) {
-        // A root CA also signs the certificates of nodes and users, whose keys must never become root keys.
-        let is_cross_certificate = check_authority(&cross) == Ok(Some(CROSS_PATH_LENGTH.into()));
-        if is_cross_certificate && trusted.iter().any(|issuer| is_signed_by(&cross, issuer)) {
-            trusted.push(cross);
-        }
-    }
+    let trusted = authorities(pinned.roots().iter(), cross_certificates.map(Vec::as_slice));
     let keys: Vec<KeyId> = trusted
         .iter()
         .map(|ca| KeyId::of_spki(ca.public_key().raw))
@@ -36,6 +28,33 @@ pub(crate) fn verify_roots(pinned: &TrustBundle, history: &RootHistory) -> Optio
     };
     let roots = history.roots.iter().take(MAX_ROOTS).filter(is_trusted);
     TrustBundle::from_ders(roots.cloned().collect()).ok()
+}
+
+/// Returns whether one of `roots` has signed `leaf`, directly or through `cross_certificates`, which are oldest first.
+pub(crate) fn chains_to<'a>(
+    roots: impl Iterator<Item = &'a RootCertificate>,
+    cross_certificates: impl Iterator<Item = &'a [u8]>,
+    leaf: &Certificate,
+) -> bool {
+    let trusted = authorities(roots, cross_certificates);
+    parse(leaf.der()).is_ok_and(|leaf| trusted.iter().any(|issuer| is_signed_by(&leaf, issuer)))
+}
+
+/// Returns `roots`, and each of the `cross_certificates` that they or an earlier one of those have signed.
+fn authorities<'a>(
+    roots: impl Iterator<Item = &'a RootCertificate>,
+    cross_certificates: impl Iterator<Item = &'a [u8]>,
+) -> Vec<X509Certificate<'a>> {
+    let roots = roots.filter_map(|root| X509Certificate::from_der(root.der()).ok());
+    let mut trusted: Vec<X509Certificate<'a>> = roots.map(|(_, root)| root).collect();
+    for cross in cross_certificates.filter_map(|der| parse(der).ok()) {
+        // A root CA also signs the certificates of nodes and users, whose keys must never become root keys.
+        let is_cross_certificate = check_authority(&cross) == Ok(Some(CROSS_PATH_LENGTH.into()));
+        if is_cross_certificate && trusted.iter().any(|issuer| is_signed_by(&cross, issuer)) {
+            trusted.push(cross);
+        }
+    }
+    trusted
 }
 
 fn is_signed_by(certificate: &X509Certificate<'_>, issuer: &X509Certificate<'_>) -> bool {
@@ -92,6 +111,27 @@ mod tests {
         assert_eq!(verify(&first, vec![forged], &[&second]), None);
         let verified = verify(&first, vec![cross(&first, &second)], &[&second, &third]);
         assert_eq!(verified, Some(vec![second.root_der().to_vec()]));
+    }
+
+    #[test]
+    fn certificate_chains_to_a_root_ca_only_through_cross_certificates() {
+        let (pinned, attacker) = (authority(), authority());
+        let leaf = crate::testing::credentials(&attacker, Role::Manager, 1).certificate;
+        let pinned_bundle = bundle(&pinned);
+        let chains = |through: &[u8]| chains_to(pinned_bundle.roots().iter(), [through].into_iter(), &leaf);
+        assert!(chains(&cross(&pinned, &attacker)));
+        let key = PrivateKey::from_pkcs8(attacker.key_pkcs8()).expect("a key");
+        let worker = issue(&pinned, &key, subject(Role::Worker, 1), -HOUR_MS, HOUR_MS);
+        let mut forged = cross(&pinned, &attacker);
+        *forged.last_mut().expect("a signature") ^= 1;
+        for through in [
+            worker,
+            forged,
+            cross(&attacker, &attacker),
+            attacker.root_der().to_vec(),
+        ] {
+            assert!(!chains(&through));
+        }
     }
 
     #[test]

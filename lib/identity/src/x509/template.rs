@@ -107,7 +107,8 @@ impl CertificateTemplate {
     }
 
     /// Creates a template for the cross-certificate in which `root` signs `next`. Nodes that do not trust
-    /// `next` yet need it. It is valid from `now_ms` until either root CA expires.
+    /// `next` yet need it. It is valid from `now_ms` until either root CA expires. If `root` has expired
+    /// already, it is valid until `next` expires.
     ///
     /// # Errors
     /// Fails if the roots belong to different clusters, or the random number generator fails.
@@ -119,7 +120,11 @@ impl CertificateTemplate {
         if next.cluster() != root.cluster() {
             return Err(IssueCertificateError::Cluster(root.cluster()));
         }
-        let end = next.not_after_ms().min(root.not_after_ms());
+        let end = if root.not_after_ms() > now_ms {
+            next.not_after_ms().min(root.not_after_ms())
+        } else {
+            next.not_after_ms()
+        };
         let kind = CertificateKind::Cross(next.clone());
         Ok(Self::with_serial(
             authority::generate_serial()?,

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::auth::users;
 
-/// Interval between expiry checks of an open stream's certificate. Polling is needed because the wall clock
+/// Interval between expiry checks of an open stream's credential. Polling is needed because the wall clock
 /// may be adjusted.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -171,7 +171,7 @@ impl HttpBody for AuthorizedRequestBody {
     }
 }
 
-/// The conditions for keeping a caller's stream open: its key is in the cluster state, its certificate has not expired,
+/// The conditions for keeping a caller's stream open: its key is in the cluster state, its user has not expired,
 /// and this manager's Raft replica is up to date.
 #[derive(Clone)]
 pub(super) struct StreamAuthorization {
@@ -230,10 +230,10 @@ impl StreamAuthorization {
     }
 
     fn expired(&self) -> Status {
-        tracing::info!(target: "audit", caller = %self.principal.caller, "closed a stream because the client's certificate expired");
-        Code::CertificateTime.to_status(
-            "the certificate of this connection expired",
-            "reconnect with a renewed certificate",
+        tracing::info!(target: "audit", caller = %self.principal.caller, "closed a stream because the client's credential expired");
+        Code::UserExpired.to_status(
+            "the credential of this connection expired",
+            "ask an administrator to extend the user",
         )
     }
 
@@ -242,19 +242,13 @@ impl StreamAuthorization {
         Some(self.principal.certificate.as_ref()?.subject().node)
     }
 
-    /// Returns the time at which the caller's certificate or credential expires, or `None` if it has no certificate.
+    /// Returns the time at which the caller's credential expires, or `None` if the caller is not a user.
     fn expires_at(&self) -> Option<i64> {
         let certificate = self.principal.certificate.as_ref()?;
-        let credential_expiry = if certificate.subject().role.is_user() {
-            users::limiting_user(&self.authorizer.listing.state(), certificate).map(users::expiry)
-        } else {
-            None
-        };
-        Some(
-            certificate
-                .not_after_ms()
-                .min(credential_expiry.unwrap_or(i64::MAX)),
-        )
+        if !certificate.subject().role.is_user() {
+            return None;
+        }
+        users::limiting_user(&self.authorizer.listing.state(), certificate).map(users::expiry)
     }
 
     fn time_until(&self, at_ms: i64) -> Duration {

@@ -99,7 +99,11 @@ where
         async move {
             // Without connection information, the caller is anonymous.
             let mut principal = match request.extensions().get::<ConnectInfo>() {
-                Some(info) => Principal::new(&info.peer, info.address, info.opened_ms),
+                Some(info) => Principal::new(
+                    &info.peer,
+                    info.address,
+                    info.corrected_opened_ms(&*authorizer.clock),
+                ),
                 None => Principal::new(&PeerIdentity::Anonymous, None, 0),
             };
             tracing::Span::current().record("actor", principal.actor.as_str());
@@ -371,13 +375,10 @@ impl RpcAuthorizer {
     }
 
     async fn decide(&self, method: Method, principal: &Principal) -> AuthzDecision {
-        if let Some(certificate) = &principal.certificate {
-            let listed = !matches!(method.key_check(), CallerKeyCheck::None | CallerKeyCheck::Member);
-            // The certificate was valid at the handshake, but the connection may have outlived it.
-            let expired = listed && self.clock.now_ms() > certificate.not_after_ms();
-            if certificate.subject().cluster != self.cluster || expired {
-                return AuthzDecision::Denied;
-            }
+        if let Some(certificate) = &principal.certificate
+            && certificate.subject().cluster != self.cluster
+        {
+            return AuthzDecision::Denied;
         }
         let first = self.decide_when_fresh(method, principal).await;
         let needs_latest_state = match first {
@@ -440,13 +441,9 @@ impl RpcAuthorizer {
             return CallerKeyStatus::Unknown;
         };
         let subject = certificate.subject();
-        // A user's expiry also applies to connections that were opened before it.
-        let at_ms = if subject.role.is_user() {
-            self.clock.now_ms()
-        } else {
-            principal.opened_ms
-        };
-        self.listing.lookup(&subject, certificate.key_id(), at_ms)
+        let now_ms = self.clock.now_ms();
+        self.listing
+            .lookup(&subject, certificate.key_id(), principal.opened_ms, now_ms)
     }
 
     /// Returns the error for a caller whose key the cluster state does not accept.

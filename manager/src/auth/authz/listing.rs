@@ -75,8 +75,14 @@ impl KeyRegistry {
 
     /// Returns whether a caller's key is listed, replaced or unknown in the cluster state. `opened_ms` is the
     /// time at which the caller's connection was opened.
-    pub fn lookup(&self, subject: &CertificateSubject, key: KeyId, opened_ms: i64) -> CallerKeyStatus {
-        key_state(&self.replica.state(), subject, key, opened_ms)
+    pub fn lookup(
+        &self,
+        subject: &CertificateSubject,
+        key: KeyId,
+        opened_ms: i64,
+        now_ms: i64,
+    ) -> CallerKeyStatus {
+        key_state(&self.replica.state(), subject, key, opened_ms, now_ms)
     }
 
     /// Returns the current cluster state.
@@ -118,9 +124,15 @@ impl KeyRegistry {
     }
 }
 
-fn key_state(state: &State, subject: &CertificateSubject, key: KeyId, opened_ms: i64) -> CallerKeyStatus {
+fn key_state(
+    state: &State,
+    subject: &CertificateSubject,
+    key: KeyId,
+    opened_ms: i64,
+    now_ms: i64,
+) -> CallerKeyStatus {
     if subject.role.is_user() {
-        return match users::authenticate(state, subject.node, key, opened_ms) {
+        return match users::authenticate(state, subject.node, key, now_ms) {
             Ok(_) => CallerKeyStatus::Listed,
             Err(_) => CallerKeyStatus::Unknown,
         };
@@ -128,10 +140,13 @@ fn key_state(state: &State, subject: &CertificateSubject, key: KeyId, opened_ms:
     let Some(node) = state.node(subject.node) else {
         return CallerKeyStatus::Unknown;
     };
-    if clone_detection::superseded(node, key)
-        .is_some_and(|old_key| clone_detection::is_clone(old_key, opened_ms))
-    {
-        return CallerKeyStatus::Superseded;
+    if let Some(old_key) = clone_detection::superseded(node, key) {
+        if clone_detection::is_clone(old_key, opened_ms) {
+            return CallerKeyStatus::Superseded;
+        }
+        if clone_detection::is_replaced_in_the_future(old_key, now_ms) {
+            return CallerKeyStatus::Unknown;
+        }
     }
     let role = node.role();
     // A promoted standby may retry a request whose response it lost, and a manager being demoted uses its
@@ -187,7 +202,7 @@ mod tests {
                 node: NodeId::from_bytes([1; 16]),
                 role,
             };
-            assert_eq!(key_state(&state, &subject, key, 0), want, "{record:?} {role}");
+            assert_eq!(key_state(&state, &subject, key, 0, 0), want, "{record:?} {role}");
         };
         for record in [
             WireRole::Manager,

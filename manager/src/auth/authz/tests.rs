@@ -43,6 +43,7 @@ async fn send_request(layer: &AuthzLayer, peer: PeerIdentity, path: &str) -> Opt
         peer,
         address: None,
         opened_ms: 0,
+        opened_at: Duration::ZERO,
     });
     let mut service = layer.layer(reached);
     let response = service
@@ -170,26 +171,35 @@ impl Clock for FarFutureClock {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn manager_with_an_expired_certificate_may_call_only_raft_and_enrollment_methods() {
-    use bulkhead_proto::CallerKeyCheck::{Member, None as Unchecked};
-
+async fn expired_certificate_is_accepted_only_while_its_key_is_listed() {
     let manager = TestManager::start().await;
+    let worker = manager.add_node(Role::Worker, "worker-1").await;
     let current = Arc::into_inner(authorizer(&manager, manager.fresh.clone(), &manager.stop));
     let layer = AuthzLayer(Arc::new(RpcAuthorizer {
         clock: Arc::new(FarFutureClock),
         ..current.expect("the only reference")
     }));
-    let methods = Method::ALL.iter();
-    for method in methods.filter(|method| method.callers().contains(CallerClass::Manager)) {
-        let is_allowed = matches!(method.key_check(), Unchecked | Member);
-        let code = send_request(&layer, peer(&manager.own), method.path()).await;
-        assert_eq!(
-            code,
-            (!is_allowed).then_some(tonic::Code::PermissionDenied),
-            "{}",
-            method.path()
-        );
+    for (caller, method) in [
+        (&manager.own, Method::PeerReadIndex),
+        (&manager.admin, Method::ControlListObjects),
+        (&worker, Method::DispatcherSession),
+    ] {
+        let code = send_request(&layer, peer(caller), method.path()).await;
+        assert_eq!(code, None, "{}", method.path());
     }
+    manager.remove(worker.subject().node).await;
+    let code = send_request(&layer, peer(&worker), Method::DispatcherSession.path()).await;
+    assert_eq!(code, Some(tonic::Code::PermissionDenied));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replaced_node_key_stays_out_after_the_clock_was_set_back() {
+    let manager = TestManager::start().await;
+    let worker = manager.add_node(Role::Worker, "worker-1").await;
+    supersede(&manager, &worker, now(&manager) + 8 * 3_600_000).await;
+    let layer = AuthzLayer(authorizer(&manager, manager.fresh.clone(), &manager.stop));
+    let code = send_request(&layer, peer(&worker), Method::DispatcherSession.path()).await;
+    assert_eq!(code, Some(tonic::Code::PermissionDenied));
 }
 
 #[test]
@@ -236,6 +246,7 @@ async fn manager_shutdown_closes_every_open_grpc_stream() {
             peer,
             address: None,
             opened_ms: 0,
+            opened_at: Duration::ZERO,
         });
         let response = service.clone().oneshot(request).await.expect("a response");
         // Methods that a manager may not call are denied in the headers.

@@ -85,7 +85,7 @@ fn first_use_of_a_new_node_key_revokes_the_nodes_older_keys() {
 }
 
 #[test]
-fn list_of_replaced_node_keys_has_size_limit_and_its_entries_expire() {
+fn list_of_replaced_node_keys_has_a_size_limit() {
     let listed = keys(&[Role::Worker; 20]);
     let mut record = Node::default();
     for key in &listed {
@@ -97,20 +97,30 @@ fn list_of_replaced_node_keys_has_size_limit_and_its_entries_expire() {
     let newest: Vec<&[u8]> = record.superseded.iter().map(|key| &key.key_id[..]).collect();
     let want: Vec<&[u8]> = listed[11..19].iter().map(|key| &key.key_id[..]).collect();
     assert_eq!(newest, want);
-    let ended = AT + HOUR + millis(limits::REENROLL_GRACE);
-    record
-        .keys
-        .extend(keys(&[Role::Worker; 2]).into_iter().map(|key| NodeKey {
-            not_after: ended + HOUR,
-            ..key
-        }));
-    // The two `keys` calls use different roots but the same role.
-    let last = id(record.keys.last().expect("there"));
-    mark_key_in_use(&mut record, last, ended);
-    assert!(
-        record.superseded.iter().all(|key| key.until > ended),
-        "{record:?}"
-    );
+}
+
+#[test]
+fn key_that_was_replaced_while_the_clock_was_ahead_does_not_work_again_at_that_time() {
+    let listed = keys(&[Role::Worker; 3]);
+    let mut record = Node {
+        keys: listed.clone(),
+        ..Default::default()
+    };
+    mark_key_in_use(&mut record, id(&listed[1]), AT + 8 * HOUR);
+    mark_key_in_use(&mut record, id(&listed[2]), AT);
+    let first = superseded(&record, id(&listed[0])).expect("replaced");
+    assert!(is_clone(first, AT + HOUR));
+}
+
+#[test]
+fn key_that_is_replaced_years_after_its_expiry_stays_superseded() {
+    let listed = keys(&[Role::Worker; 2]);
+    let mut record = Node {
+        keys: listed.clone(),
+        ..Default::default()
+    };
+    mark_key_in_use(&mut record, id(&listed[1]), AT + 100_000 * HOUR);
+    assert!(superseded(&record, id(&listed[0])).is_some());
 }
 
 #[test]

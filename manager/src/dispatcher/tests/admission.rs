@@ -131,6 +131,71 @@ async fn reenrollment_requires_the_key_that_the_cluster_recorded_for_the_node() 
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn worker_that_missed_many_root_rotations_over_years_reenrolls_only_at_a_pinned_manager() {
+    use bulkhead_identity::peers::manager_search::request_current_list;
+    use bulkhead_identity::x509::bundle::RootCertificate;
+    use bulkhead_identity::{CertificateAuthority, PinnedKeys, TrustBundle};
+
+    let manager = TestManager::start().await;
+    let worker = manager.add_node(Role::Worker, "one").await;
+    let current = worker.current();
+    let cluster = manager.replica.state().cluster().expect("initialized").clone();
+    let generate = |_| CertificateAuthority::generate(manager.cluster, 0).expect("a root");
+    let old_roots: Vec<CertificateAuthority> = (0..8).map(generate).collect();
+    let successors = old_roots[1..].iter().map(CertificateAuthority::root_der);
+    let successors = successors.chain([cluster.root_certificate.as_slice()]);
+    let cross = |(old, new): (&CertificateAuthority, &[u8])| {
+        let new = RootCertificate::from_der(new).expect("a root");
+        old.cross_sign(&new, 0).expect("signed")
+    };
+    let root_history = old_roots.iter().zip(successors).map(cross).collect();
+    let public = current.certificate.public_key().expect("a key");
+    let expired = old_roots[0]
+        .issue(&worker.subject(), &public, 0, 1_000)
+        .expect("signed");
+    let away = Credentials {
+        certificate: Certificate::from_der(&expired).expect("a certificate"),
+        bundle: TrustBundle::from_ders(vec![old_roots[0].root_der().to_vec()]).expect("a root"),
+        ..Credentials::clone(&current)
+    };
+    let try_reenroll = async |is_pinned: bool| {
+        let expect = ExpectedServerIdentity::Pinned(PinnedKeys::from_fn(move |_, _| is_pinned));
+        reenroll(&away, &manager.address, expect, &SystemEntropy).await
+    };
+    // A rotation away from a compromised root CA leaves no history.
+    let error = try_reenroll(true).await.expect_err("no history");
+    assert!(
+        matches!(error, CertificateRenewalError::UntrustedRoot),
+        "{error:?}"
+    );
+
+    let mut record = manager
+        .replica
+        .state()
+        .node(worker.subject().node)
+        .expect("listed")
+        .clone();
+    (record.keys[0].certificate, record.keys[0].not_after) = (expired, 1_000);
+    let changes = vec![
+        bulkhead_raft::state::replace(record),
+        bulkhead_raft::state::replace(Cluster {
+            root_history,
+            ..cluster
+        }),
+    ];
+    manager.commit(changes).await;
+    let error = try_reenroll(false)
+        .await
+        .expect_err("a history does not authenticate a manager");
+    assert!(error.is_undecided(), "{error:?}");
+    // `node update --manager` gives the pinned keys to a worker that knows none of the current managers.
+    let listed = request_current_list(&away, std::slice::from_ref(&manager.address)).await;
+    assert_eq!(listed, Ok(crate::ca::manager_addresses(&manager.replica.state())));
+    let returned = try_reenroll(true).await.expect("the key is listed");
+    assert_eq!(returned.bundle.ders(), manager.bundle.ders());
+}
+
 fn is_rejected_with(error: &CertificateRenewalError, wanted: &str) -> bool {
     matches!(error, CertificateRenewalError::Rpc(status) if code(status) == wanted)
 }

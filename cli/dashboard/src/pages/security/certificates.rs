@@ -52,7 +52,7 @@ fn root(cx: &PageContext<'_>, status: &RotationStatus) -> Markup {
             ("Node certificates", html! { "Valid for " (describe::rough_duration(validity)) ", and renewed automatically" }),
             ("Previous root", html! {
                 @if status.previous_root_expires_at > cx.now {
-                    "Lets offline nodes re-enroll; expires " (ui::time(status.previous_root_expires_at, cx.now))
+                    "Accepted between managers; expires " (ui::time(status.previous_root_expires_at, cx.now))
                 }
             }),
         ]))
