@@ -28,6 +28,7 @@ mod other_ports;
 mod other_stacks;
 mod pipeline;
 mod raft;
+mod retired_keys;
 mod revoked_tasks;
 mod rogue_worker;
 mod stack_files;

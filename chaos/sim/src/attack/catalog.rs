@@ -15,7 +15,7 @@ use super::{
     administrators, audit_log, budgets, call_floods, cli_responses, credentials, demoted_manager, floods,
     host, impostor, other_stacks, unauthenticated, workers,
 };
-use super::{false_addresses, other_ports, revoked_tasks};
+use super::{false_addresses, other_ports, retired_keys, revoked_tasks};
 use super::{stack_files, stored_data};
 
 const SEIZE_LEADERSHIP: &str = "requests votes, becomes leader and commits a join token";
@@ -55,6 +55,38 @@ const CLUSTER_ATTACKS: &[AttackCase] = &[
         expected: Coded(Code::UnknownCaller),
         slow: false,
         run: |fixture| consensus::seize_leadership(fixture, forged).boxed_local(),
+    },
+    AttackCase {
+        name: "expired-manager-takeover",
+        attack: SEIZE_LEADERSHIP,
+        capabilities: "a former manager's key, with a certificate that expired years ago",
+        expected: Coded(Code::UnknownCaller),
+        slow: false,
+        run: |fixture| consensus::seize_leadership(fixture, retired_keys::expired_manager).boxed_local(),
+    },
+    AttackCase {
+        name: "forged-root-history",
+        attack: "offers a root history that leads to its own root to a node that was offline",
+        capabilities: RETIRED_ROOT_KEY,
+        expected: AttackBlockReason::Closed,
+        slow: false,
+        run: |fixture| retired_keys::forge_history(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "removed-worker-years-later",
+        attack: "opens a session and re-enrolls, three years after its removal",
+        capabilities: "a removed worker's key",
+        expected: Coded(Code::UnknownCaller),
+        slow: true,
+        run: |fixture| retired_keys::removed_worker_returns(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "superseded-key-years-later",
+        attack: "re-enrolls with a key that the worker replaced three years after it was copied",
+        capabilities: "an old copy of a worker's key file",
+        expected: Coded(Code::SupersededKey),
+        slow: true,
+        run: |fixture| retired_keys::superseded_key_returns(fixture).boxed_local(),
     },
     AttackCase {
         name: "max-term",

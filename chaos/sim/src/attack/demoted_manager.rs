@@ -39,7 +39,7 @@ pub(super) async fn wrong_clock(fixture: &mut AttackFixture) -> AttackResult {
 }
 
 /// Removes a node while the leader's clock is set far ahead. The removal is retried if it fails, because the
-/// leader considers every certificate expired and may lose its followers before the removal commits.
+/// leader may notice the skew and transfer its leadership before the removal commits.
 async fn remove_while_ahead(fixture: &AttackFixture, node: NodeId) -> anyhow::Result<()> {
     let request = RemoveRequest {
         request_id: new_id()?,
