@@ -185,11 +185,7 @@ impl ManagerListVoteTally<'_> {
             .into_iter()
             .filter(|key| self.is_confirmed(manager, |entry| entry.keys.contains(key)));
         let keys: Vec<Vec<u8>> = keys.cloned().collect();
-        // An empty key list means that the manager is not pinned. It must never result from rejecting all
-        // keys.
-        let mut known = self.known.iter();
-        let keyless = known.any(|entry| is_same(entry, manager) && entry.keys.is_empty());
-        (keyless || !keys.is_empty()).then(|| ManagerAddress {
+        (!keys.is_empty()).then(|| ManagerAddress {
             keys,
             ..manager.clone()
         })

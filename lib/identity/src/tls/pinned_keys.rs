@@ -44,9 +44,23 @@ impl fmt::Debug for PinnedKeys {
     }
 }
 
-/// Returns whether one of `keys` is pinned for `manager`. Older Bulkhead versions saved managers without
-/// pinned keys. Such a manager matches any key until this node first contacts a manager.
+/// Returns whether one of `keys` is pinned for `manager`. A quarantined manager is listed without keys, and matches none.
 pub fn has_any_key(manager: &ManagerAddress, keys: &[KeyId]) -> bool {
     let known = |key: &KeyId| manager.keys.iter().any(|pinned| pinned == key.as_bytes());
-    manager.keys.is_empty() || keys.iter().any(known)
+    keys.iter().any(known)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn manager_whose_keys_were_revoked_matches_no_key() {
+        let node = NodeId::from_bytes([1; 16]);
+        let pinned = PinnedKeys::from_list(vec![ManagerAddress {
+            node_id: node.to_wire(),
+            ..Default::default()
+        }]);
+        assert!(!pinned.is_pinned(node, &[KeyId::from_bytes([2; 32])]));
+    }
 }
