@@ -15,6 +15,8 @@ use crate::RaftMemberInfo;
 /// This manager's view of the Raft membership.
 #[derive(Clone, Debug, Default)]
 pub struct RaftMembership {
+    /// The member whose view this is.
+    pub local: u64,
     /// The Raft voters. During a joint consensus, this includes the voters of both configurations.
     pub voters: BTreeSet<u64>,
     /// Members that do not vote.
@@ -77,9 +79,10 @@ pub(crate) fn next_step(members: &RaftMembership, desired: &BTreeSet<u64>) -> Op
     if staying == 0 || (too_few && !is_injected(Bug::RemovesBeforeAdding)) {
         return None;
     }
-    // Remove the leader last, because it drives the changes.
+    // Remove the leader last, because it drives the changes, and unreachable voters first, because they cannot help to
+    // commit the next change.
     let to_remove = voters.difference(desired).copied();
-    let next = to_remove.min_by_key(|id| Some(*id) == members.leader);
+    let next = to_remove.min_by_key(|id| (Some(*id) == members.leader, members.alive.contains(id)));
     next.map(MembershipChangeStep::Remove)
 }
 
@@ -169,6 +172,18 @@ mod tests {
         // No desired voter is a member, so no voter is removed.
         check(&[&[1, 2, 3]], &[], &[], None);
         check(&[&[1]], &[], &[7], None);
+    }
+
+    #[test]
+    fn unreachable_voter_is_removed_before_a_reachable_one() {
+        let members = RaftMembership {
+            alive: [1, 2].into(),
+            ..members(&[&[1, 2, 3]], &[])
+        };
+        assert_eq!(
+            next_step(&members, &[1].into()),
+            Some(MembershipChangeStep::Remove(3))
+        );
     }
 
     #[test]

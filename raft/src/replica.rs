@@ -434,6 +434,7 @@ impl RaftReplica {
         // A leader always counts itself as alive.
         let own = metrics.heartbeat.is_some().then_some(self.0.member);
         RaftMembership {
+            local: self.0.member,
             voters: membership.voter_ids().collect(),
             learners: membership.learner_ids().collect(),
             nodes: nodes.collect(),

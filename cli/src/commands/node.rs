@@ -41,6 +41,12 @@ use bulkhead_client::connection::{ApiConnection, Control, RequestTimeouts, remov
 /// The feature name that a worker reports for each sandbox feature that is unavailable on its machine.
 const FALLBACK_FEATURE: &str = "fallback";
 
+/// The timeouts for removing a manager. The response comes only after several Raft membership changes.
+const MANAGER_REMOVAL_TIMEOUTS: RequestTimeouts = RequestTimeouts {
+    attempt: Duration::from_secs(20),
+    total: Duration::from_secs(30),
+};
+
 /// The columns of `node ls`. The last two appear only if a node belongs to a group.
 const HEADERS: [&str; 13] = [
     "ID",
@@ -377,10 +383,25 @@ async fn remove(
         };
         // The connected manager may be the one to remove, and then answers no further requests.
         let secrets = connection.all().await?;
-        match connection.remove(&subject, request).await {
-            // The node existed a moment ago, so an attempt whose response was lost has removed it.
+        let is_manager = current.manager().role().is_raft_member();
+        let timeouts = if is_manager {
+            MANAGER_REMOVAL_TIMEOUTS
+        } else {
+            RequestTimeouts::default()
+        };
+        let removed = connection.change_within(timeouts, &subject, request, Control::remove_object);
+        match removed.await {
+            Ok(_) => {}
+            // The node existed a moment ago, so an earlier attempt has removed it.
             Err(error) if error.code() == Code::NotFound => {}
-            removed => removed?,
+            Err(error) => {
+                if is_manager
+                    && [Code::NoQuorum, Code::Unreachable, Code::OutcomeUnknown].contains(&error.code())
+                {
+                    app.info("the removal may have started: keep the machine running while 'bulkhead node ls' lists it");
+                }
+                return Err(error);
+            }
         }
         connection.reset_endpoint();
         app.show_item_name(&ObjectName::of(node))?;

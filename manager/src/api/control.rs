@@ -174,10 +174,7 @@ impl Service for ControlService {
         if kind == Kind::Volume {
             ids::resolve_replacement(&self.state(), &caller.actor, &mut request.get_mut().selector);
         }
-        let wire::RemoveRequest { selector, force, .. } = request.get_ref();
-        let members = self.raft_members(selector, *force && kind == Kind::Node).await?;
-        let remove = |state: &_, request: &_| remove::remove(state, request, &members, self.now());
-        self.change(request, kind, remove).await
+        Box::pin(self.remove_and_wait(request)).await
     }
 
     async fn get_cluster_status(

@@ -1,24 +1,29 @@
 //! Executes the decisions of [`plan`]: the leader's membership loop, and its handling of leave requests.
 
 use std::collections::BTreeSet;
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_platform::logging::reconcile_span;
 use bulkhead_proto::Code;
-use bulkhead_proto::wire::PrepareRemovalRequest;
+use bulkhead_proto::wire::{PrepareRemovalRequest, ReadIndexRequest};
 use bulkhead_raft::{MembershipError, RaftMembership, RaftReplica, VoterReconcileProgress};
-use tokio::time::timeout;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
+use tonic::transport::Channel;
 use tracing::Instrument as _;
 
 use crate::context::ManagerContext;
+use crate::queries;
 use crate::replication::membership::monitor::ManagerMonitor;
 use crate::replication::membership::{self, ManagerLeaveError, MembershipAction, plan};
-use crate::replication::peers::PeerManagers;
+use crate::replication::peers::{PeerManagers, client};
 use crate::replication::proposer::propose_error_status;
-use crate::status_error::{contention_error, failed_precondition, no_quorum};
+use crate::status_error::{contention_error, error_status, failed_precondition, no_quorum};
 use crate::ticker::Ticker;
 
 /// Interval at which the leader rechecks the Raft membership, to detect changes that write no log entry, such
@@ -27,6 +32,12 @@ const RESYNC_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Time limit for the leader's response before a forced removal, and for the leadership transfer that may follow.
 const PREPARE_REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time for which a request waits until a manager's removal is complete. The leader continues afterward.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Time limit for another manager's response to a manager that is being removed.
+const DENIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the Raft membership, including which members the leader considers alive.
 pub(crate) async fn members_from_leader(
@@ -122,6 +133,48 @@ pub(crate) async fn leave(context: &ManagerContext, member: u64) -> Result<(), S
         None => Ok(()),
         Some(_) => Err(contention_error()),
     }
+}
+
+/// Waits until the cluster no longer lists the leaving manager `member`, which may be this one. Its machine can then be
+/// switched off.
+pub(crate) async fn wait_until_removed(
+    context: &ManagerContext,
+    peers: &PeerManagers,
+    member: u64,
+) -> Result<(), Status> {
+    let removed = async {
+        while !is_removed(context, peers, member).await {
+            sleep(REMOVAL_POLL_INTERVAL).await;
+        }
+    };
+    timeout(REMOVAL_TIMEOUT, removed).await.map_err(|_| {
+        error_status(
+            Code::NotReady,
+            tonic::Code::Unavailable,
+            "the manager's removal has started, but the quorum may still depend on it",
+            "keep its machine running, and repeat the command; the removal is complete once `bulkhead node ls` on another \
+             manager no longer lists it",
+        )
+    })
+}
+
+async fn is_removed(context: &ManagerContext, peers: &PeerManagers, member: u64) -> bool {
+    if member != context.replica.member() {
+        let state = context.replica.state();
+        return queries::managers(&state).all(|node| node.member_id != member);
+    }
+    // This replica no longer receives the log by then, but the other managers start to deny its key.
+    let denials = FuturesUnordered::new();
+    for (_, channel) in peers.other_members() {
+        denials.push(is_denied(channel, context.now_ms()));
+    }
+    denials.any(ready).await
+}
+
+async fn is_denied(manager: Channel, now: i64) -> bool {
+    let mut manager = client(manager);
+    let response = timeout(DENIAL_TIMEOUT, manager.read_index(ReadIndexRequest { now })).await;
+    matches!(response, Ok(Err(status)) if status.code() == tonic::Code::PermissionDenied)
 }
 
 /// Reconciles the Raft membership while this manager is the leader, until `stop` is canceled.

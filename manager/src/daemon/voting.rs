@@ -7,9 +7,8 @@
 use std::time::Duration;
 
 use bulkhead_platform::environment::random;
-use bulkhead_proto::Code;
 use bulkhead_proto::wire::{self, Availability};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 
 use super::client::{channels, try_each};
@@ -17,7 +16,7 @@ use super::error::MaintenanceError;
 use super::member::ActiveManager;
 use crate::controllers::raft_membership;
 use crate::replication::peers;
-use crate::status_error::{error_status, no_quorum};
+use crate::status_error::no_quorum;
 
 /// Interval between checks of a new manager's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -25,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const JOIN_RETRY_DELAY: Duration = Duration::from_millis(300);
 /// Timeout for one join attempt, of which catching up with the log may take 10 s.
 const JOIN_RPC_TIMEOUT: Duration = Duration::from_secs(12);
-/// Timeout for leaving. A leader first transfers leadership, which may need an election.
+/// Timeout for the leader to accept that this manager leaves. A leader first transfers leadership, which may need an election.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
 const LEAVE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -99,34 +98,23 @@ async fn request_join(member: &ActiveManager) -> Result<(), MaintenanceError> {
 /// manager must keep running until then, because committing the removal may need its vote.
 pub(super) async fn leave(member: &ActiveManager) -> Result<(), Status> {
     let until = Instant::now() + LEAVE_TIMEOUT;
-    while let Err(status) = request_leave(member).await {
+    // After an earlier attempt, this manager may no longer have a leader to ask.
+    while !is_leaving(member)
+        && let Err(status) = request_leave(member).await
+    {
         // A decision by the leader is final. An unreachable leader is retried.
         if status.code() == tonic::Code::FailedPrecondition || Instant::now() >= until {
             return Err(status);
         }
         sleep(LEAVE_RETRY_INTERVAL).await;
     }
-    // The removal is complete once another manager denies its key, because its record is deleted last.
-    while Instant::now() < until {
-        let members = member.replica.members().nodes.into_keys();
-        for other in members.filter(|id| *id != member.replica.member()) {
-            let Some(mut client) = member.peers.client(other) else {
-                continue;
-            };
-            let request = wire::ReadIndexRequest { now: member.now_ms() };
-            let response = timeout(LEAVE_RETRY_INTERVAL * 5, client.read_index(request)).await;
-            if matches!(response, Ok(Err(status)) if status.code() == tonic::Code::PermissionDenied) {
-                return Ok(());
-            }
-        }
-        sleep(LEAVE_RETRY_INTERVAL).await;
-    }
-    Err(error_status(
-        Code::NotReady,
-        tonic::Code::Unavailable,
-        "the other managers have not removed this manager from the quorum yet",
-        "try again in a moment; `bulkhead status` shows the voters",
-    ))
+    raft_membership::wait_until_removed(member, &member.peers, member.replica.member()).await
+}
+
+fn is_leaving(member: &ActiveManager) -> bool {
+    let state = member.replica.state();
+    let own = state.node(member.node);
+    own.is_some_and(|node| node.availability() == Availability::Drain && node.quarantined_at == 0)
 }
 
 /// Sends one leave request to the leader.

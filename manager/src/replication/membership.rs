@@ -4,6 +4,11 @@
 //! configuration toward them one step at a time. A manager becomes a desired voter only after it has
 //! committed that it can decrypt the latest key ring epoch, because a quorum that cannot decrypt secrets would
 //! be useless.
+//!
+//! Every way of removing a manager starts with [`leave`] or [`evict`], and ends when [`plan`] deletes its node or makes it
+//! a standby. That entry follows the final Raft configuration in the log, and another manager proposes it. So once the
+//! cluster no longer lists a manager, a majority of the remaining voters has that configuration, and its machine can be
+//! switched off.
 
 pub(crate) mod monitor;
 
@@ -56,8 +61,14 @@ pub(crate) fn plan(state: &State, raft: &RaftMembership) -> Option<MembershipAct
         new.desired_voters = next.into_iter().collect();
         return Some(MembershipAction::Commit(AtomicChangeSet::replacing(cluster, new)));
     }
-    let votes = |member| desired.contains(member) || raft.voters.contains(member);
-    if let Some((_, node)) = managers.iter().find(|(id, node)| is_leaving(node) && !votes(*id)) {
+    // A leader that has removed itself from the voters still leads for a moment.
+    let is_needed = |member: u64| {
+        desired.contains(&member) || raft.voters.contains(&member) || raft.leader == Some(member)
+    };
+    if let Some(node) = managers
+        .values()
+        .find(|node| is_leaving(node) && !is_needed(node.member_id))
+    {
         return Some(MembershipAction::Commit(remove_or_demote(node)));
     }
     // A joining learner has a record, so a member without one has left.
@@ -98,6 +109,43 @@ pub(crate) fn leave(
     member: u64,
     alive: &BTreeSet<u64>,
 ) -> Result<AtomicChangeSet, ManagerLeaveError> {
+    leave_with(state, member, alive, |_| {})
+}
+
+/// Plans the start of a forced removal, which needs no cooperation. `clean` skips the rotation of the keys.
+///
+/// The manager may be hostile, so it is also quarantined at once. It keeps its keys until the end only if the change of the
+/// voters may need its vote, or if it serves this request and has to learn the outcome.
+pub(crate) fn evict(
+    state: &State,
+    member: u64,
+    raft: &RaftMembership,
+    clean: bool,
+    now_ms: i64,
+) -> Result<AtomicChangeSet, ManagerLeaveError> {
+    let cluster = state.cluster().ok_or(ManagerLeaveError::Unknown(member))?;
+    // In the worst case, the other leaving voters go first, and a learner is promoted before its removal takes effect.
+    let mut worst_case = raft.clone();
+    worst_case.alive.retain(|id| cluster.desired_voters.contains(id));
+    worst_case.voters.insert(member);
+    let keeps_keys = member == raft.local || is_vote_needed(member, &worst_case);
+    leave_with(state, member, &raft.alive, |node| {
+        node.set_wanted_role(WireRole::Unspecified);
+        node.skip_key_rotation = clean;
+        if !keeps_keys && node.quarantined_at == 0 {
+            node.keys.clear();
+            node.quarantined_at = now_ms;
+        }
+    })
+}
+
+/// Like [`leave`], and applies `edit` to the manager's node in the same transaction.
+fn leave_with(
+    state: &State,
+    member: u64,
+    alive: &BTreeSet<u64>,
+    edit: impl FnOnce(&mut Node),
+) -> Result<AtomicChangeSet, ManagerLeaveError> {
     let cluster = state.cluster().ok_or(ManagerLeaveError::Unknown(member))?;
     let managers = managers(state);
     let node = managers.get(&member).ok_or(ManagerLeaveError::Unknown(member))?;
@@ -115,22 +163,24 @@ pub(crate) fn leave(
             needed,
         });
     }
+    let mut leaving = Node {
+        availability: Availability::Drain.into(),
+        decrypted_epoch: 0,
+        envelope_key: Vec::new(),
+        ..Node::clone(node)
+    };
+    edit(&mut leaving);
     // A former manager's envelope makes the leader rotate the key ring and the root. Removing it skips the
     // rotation.
     let mut new = cluster.clone();
-    if node.skip_key_rotation {
+    if leaving.skip_key_rotation {
         for epoch in &mut new.key_ring {
             epoch.envelopes.retain(|envelope| envelope.node_id != node.id);
         }
     }
     new.desired_voters = next.into_iter().collect();
     let mut step = AtomicChangeSet::replacing(cluster, new);
-    step.replace(Node {
-        availability: Availability::Drain.into(),
-        decrypted_epoch: 0,
-        envelope_key: Vec::new(),
-        ..Node::clone(node)
-    });
+    step.replace(leaving);
     Ok(step)
 }
 
@@ -207,6 +257,13 @@ pub(crate) fn may_leave(state: &State, member: u64) -> Result<(), ManagerLeaveEr
 pub(crate) fn can_be_spared(member: u64, raft: &RaftMembership) -> bool {
     let others = || raft.voters.iter().filter(|id| **id != member);
     others().filter(|id| raft.alive.contains(id)).count() > others().count() / 2
+}
+
+/// Returns whether the current voters have no quorum without this member's vote, as with one of two. They need it even to
+/// remove the member. `raft.alive` must come from the leader.
+pub(crate) fn is_vote_needed(member: u64, raft: &RaftMembership) -> bool {
+    let others = raft.voters.intersection(&raft.alive).filter(|id| **id != member);
+    raft.voters.contains(&member) && others.count() <= raft.voters.len() / 2
 }
 
 /// Returns whether a manager is leaving the quorum. This is recorded as the availability `drain`, which has
@@ -445,6 +502,54 @@ mod tests {
         let (left, step) = settle(left, &raft(&[&[1, 2]], &[1, 2, 3]));
         assert_eq!(step, reconcile(&[1, 2], &[3]));
         assert!(!managers(&left).contains_key(&3));
+    }
+
+    #[test]
+    fn evicted_manager_is_listed_until_the_final_configuration_and_another_leader() {
+        let two = state(&[1, 2], &[(1, 1), (2, 1)]);
+        let before = RaftMembership {
+            alive: [1, 2].into(),
+            ..raft(&[&[1, 2]], &[1, 2])
+        };
+        let step = evict(&two, 2, &before, false, 7).expect("it may leave");
+        let leaving = apply(two, step.changes);
+        let led_by = |leader| RaftMembership {
+            leader: Some(leader),
+            ..raft(&[&[1]], &[1])
+        };
+        for (raft, is_listed) in [
+            (before, true),
+            (raft(&[&[1, 2], &[1]], &[1, 2]), true),
+            (led_by(2), true),
+            (led_by(1), false),
+        ] {
+            let (state, _) = settle(leaving.clone(), &raft);
+            assert_eq!(managers(&state).contains_key(&2), is_listed, "{raft:?}");
+        }
+    }
+
+    #[test]
+    fn evicted_manager_is_revoked_at_once_unless_its_removal_needs_it() {
+        let is_revoked = |desired: &[u64], voters: &[u64], alive: &[u64], local: u64| {
+            let state = state(desired, &[(1, 1), (2, 1), (3, 1)]);
+            let raft = RaftMembership {
+                local,
+                alive: alive.iter().copied().collect(),
+                ..raft(&[voters], voters)
+            };
+            let step = evict(&state, 2, &raft, false, 7).expect("it may leave");
+            let state = apply(state, step.changes);
+            managers(&state)[&2].quarantined_at != 0
+        };
+        let (two, three, four): (&[u64], &[u64], &[u64]) = (&[1, 2], &[1, 2, 3], &[1, 2, 3, 4]);
+        assert!(is_revoked(three, three, three, 1));
+        let five = [1, 2, 3, 4, 5];
+        assert!(is_revoked(four, &five, &five, 1), "enough voters stay");
+        assert!(!is_revoked(two, two, two, 1), "one of two");
+        assert!(!is_revoked(two, &[1], two, 1), "about to be one of two");
+        assert!(!is_revoked(four, four, three, 1), "another voter is down");
+        assert!(!is_revoked(two, three, three, 1), "another voter is leaving");
+        assert!(!is_revoked(three, three, three, 2), "it serves the request");
     }
 
     #[test]

@@ -193,15 +193,7 @@ fn leader_can_be_force_removed_by_a_request_to_the_leader_or_to_a_follower() {
         managers.retain(|name| *name != leader);
         let through = if through_itself { &leader } else { &managers[0] };
         on(&cluster, through, &format!("node rm -y --force --clean {leader}"));
-        eventually("the removed manager has left the Raft configuration", || {
-            let socket = cluster.socket(&managers[0]);
-            let status = cluster.run(&format!(
-                "--socket {} cluster status --format json",
-                socket.display()
-            ));
-            let is_gone = status.code == 0 && !status.out.contains(&leader);
-            is_gone.then_some(()).ok_or_else(|| status.describe())
-        });
+        // The command has returned, so the others no longer need this manager.
         cluster.ok(&format!("dev kill {leader}"));
     }
     cluster.secret("after", b"the remaining manager has a quorum");

@@ -272,8 +272,8 @@ fn each_record(
     Ok(combined)
 }
 
-/// Plans the removal of one node: a worker, a manager that has left Raft, or a manager that is permanently
-/// lost. The cluster never accepts the node's keys again.
+/// Plans the removal of one node, after which the cluster never accepts its keys again. For a Raft member, this only starts
+/// the removal, and the leader completes it.
 fn remove_record(
     state: &State,
     node: &Node,
@@ -282,6 +282,18 @@ fn remove_record(
     now_ms: i64,
 ) -> Result<PlannedTransaction, Status> {
     check_not_needed_for_quorum(node, request.force, raft)?;
+    if is_in_raft(node, raft) {
+        let step =
+            membership::evict(state, node.member_id, raft, request.clean, now_ms).map_err(|error| {
+                Code::Unsafe.to_status(
+                    format!("manager {} cannot leave the Raft quorum: {error}", label(node)),
+                    "start the other managers first, or add a manager",
+                )
+            })?;
+        return Ok(PlannedTransaction::about(&node.id)
+            .with_all(step)
+            .unless_changed(node));
+    }
     let tasks = state.users_of::<Task>(node).filter(|task| task.is_live()).count();
     let is_drained = node.availability() == Availability::Drain && tasks == 0;
     let is_connected = matches!(
@@ -340,6 +352,16 @@ pub(super) fn quarantine(
             return Ok(PlannedTransaction::done(record));
         }
         check_not_needed_for_quorum(record, request.force, raft)?;
+        // A quarantined manager stays a voter.
+        if is_in_raft(record, raft) && membership::is_vote_needed(record.member_id, raft) {
+            return Err(Code::Unsafe.to_status(
+                format!(
+                    "the other managers have no quorum without the vote of manager {}",
+                    label(record)
+                ),
+                format!("remove it instead: `bulkhead node rm --force {}`", record.name),
+            ));
+        }
         let mut plan = PlannedTransaction::about(&record.id).unless_changed(record);
         plan.changes = removal::quarantine(state, id(record)?, record, now_ms);
         Ok(plan)
@@ -349,7 +371,7 @@ pub(super) fn quarantine(
 /// Fails if the node to remove is still a Raft member. With `force`, fails only if the remaining voters would
 /// have no quorum.
 fn check_not_needed_for_quorum(node: &Node, force: bool, raft: &RaftMembership) -> Result<(), Status> {
-    let is_member = node.role().is_raft_member() && raft.nodes.contains_key(&node.member_id);
+    let is_member = is_in_raft(node, raft);
     if is_member
         && force
         && raft.leader == Some(node.member_id)
@@ -374,6 +396,10 @@ fn check_not_needed_for_quorum(node: &Node, force: bool, raft: &RaftMembership) 
         ));
     }
     Ok(())
+}
+
+fn is_in_raft(node: &Node, raft: &RaftMembership) -> bool {
+    node.role().is_raft_member() && raft.nodes.contains_key(&node.member_id)
 }
 
 fn id(node: &Node) -> Result<NodeId, Status> {
@@ -677,12 +703,16 @@ mod tests {
 
     #[test]
     fn node_removal_is_rejected_if_it_would_break_quorum() {
-        let state = state([with_key(node(1, "boss", Role::Manager))]);
+        let mut state = state([with_key(node(1, "boss", Role::Manager))]);
         let member = bulkhead_raft::RaftMemberInfo {
             node: NodeId::from_bytes([1; 16]),
             address: String::new(),
         };
         let boss = find::<Node>(&state, "boss").expect("there").member_id;
+        let voters = PlannedTransaction::edit(state.cluster().expect("there"), |cluster| {
+            cluster.desired_voters = vec![boss, 91, 92];
+        });
+        apply_plan(&mut state, &[77; 16], voters);
         // (alive, force, may be removed)
         for (alive, force, may_go) in [
             (vec![91, 92], true, true),
@@ -706,6 +736,18 @@ mod tests {
                 }
             }
         }
+        let pair = RaftMembership {
+            voters: [boss, 91].into(),
+            nodes: [(boss, member.clone())].into(),
+            alive: [boss, 91].into(),
+            ..Default::default()
+        };
+        let forced = NodeRequest {
+            force: true,
+            ..request_for("boss")
+        };
+        let status = quarantine(&state, &forced, &pair, 7).expect_err("one of two voters");
+        assert_error(&status, Code::Unsafe, "no quorum", "node rm --force boss");
         let leads = RaftMembership {
             leader: Some(boss),
             voters: [boss, 91, 92].into(),

@@ -2,10 +2,12 @@
 
 use bulkhead_proto::Code;
 use bulkhead_proto::object::{KINDS, noun};
-use bulkhead_proto::wire::{RemoveRequest, change::Change as Step, object::Object as Any};
+use bulkhead_proto::wire::{
+    ChangeResponse, Kind, RemoveRequest, change::Change as Step, object::Object as Any,
+};
 use bulkhead_raft::RaftMembership;
 use bulkhead_raft::state::{ObjectKey, State};
-use tonic::Status;
+use tonic::{Request, Status};
 
 use super::access::users::UserRevocation;
 use super::change::{PlannedTransaction, conflict_error};
@@ -15,6 +17,27 @@ use super::nodes::groups;
 use super::object::{find_any, labelled, resolve_kind};
 use super::storage::volumes;
 use super::workloads::services;
+use super::{ControlResult, ControlService};
+use crate::controllers::raft_membership;
+
+impl ControlService {
+    /// Commits the removal of an object. For a manager, also waits until its machine can be switched off.
+    pub(super) async fn remove_and_wait(
+        &self,
+        request: Request<RemoveRequest>,
+    ) -> ControlResult<ChangeResponse> {
+        let (kind, selector) = (request.get_ref().kind(), &request.get_ref().selector);
+        let is_forced = request.get_ref().force && kind == Kind::Node;
+        let manager = nodes::affected_member(&self.state(), selector).filter(|_| is_forced);
+        let members = self.raft_members(selector, is_forced).await?;
+        let decide = |state: &_, request: &_| remove(state, request, &members, self.now());
+        let response = self.change(request, kind, decide).await?;
+        if let Some(member) = manager {
+            raft_membership::wait_until_removed(&self.context, &self.peers, member).await?;
+        }
+        Ok(response)
+    }
+}
 
 /// Plans the removal of an object. Some kinds of object have their own rules. Any other object can be removed
 /// once no object refers to it.
