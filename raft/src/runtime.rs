@@ -31,7 +31,7 @@ pub fn seeded<F: Future>(seed: u64, future: F) -> impl Future<Output = F::Output
 
 /// Returns the next random number from the current task's seeded generator, or an unseeded number if the task
 /// has none.
-fn next_random() -> u64 {
+pub(crate) fn next_random() -> u64 {
     SEED.try_with(|seed| {
         let drawn = seed.get();
         seed.set(mix(drawn, 0x6a09_e667_f3bc_c908));

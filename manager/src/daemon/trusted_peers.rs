@@ -101,13 +101,17 @@ impl TrustedPeers {
         loop {
             let wait = match self.running.get().map(|(_, fresh)| fresh.time_since_fresh()) {
                 Some(Duration::ZERO) | None => CHECK_INTERVAL,
-                Some(_) => match self.discover(&addresses).await {
-                    Ok(()) => {
+                Some(_) => match stop
+                    .run_until_cancelled(Box::pin(self.discover(&addresses)))
+                    .await
+                {
+                    None => return,
+                    Some(Ok(())) => {
                         last_error = None;
                         backoff.reset();
                         REFRESH_INTERVAL
                     }
-                    Err(error) => {
+                    Some(Err(error)) => {
                         if last_error.as_ref() != Some(&error) {
                             tracing::warn!(
                                 %error,

@@ -5,7 +5,10 @@
 //! election ignores the leader's lease, as a leadership transfer does. That is safe because no read relies on
 //! the lease.
 //!
-//! openraft's own, slower election timer covers every other case, such as a restart of all managers.
+//! openraft's own, slower election timer covers every other case, such as a restart of all managers. If its
+//! elections keep failing, [`backoff`] takes over.
+
+mod backoff;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +17,7 @@ use std::time::Duration;
 
 use bulkhead_proto::mutants::{Bug, is_injected};
 use futures::StreamExt as _;
-use futures::future::join;
+use futures::future::join3;
 use futures::stream::FuturesUnordered;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::raft::TransferLeaderRequest;
@@ -30,9 +33,10 @@ type LeaderlessVoters = BTreeMap<u64, Option<LogId>>;
 /// Runs the heartbeat and failover timers of a Raft replica until the future is dropped.
 pub(super) async fn run(raft: Raft, network: RaftClientFactory, timing: RaftTiming) {
     elect_sole_voter(&raft).await;
-    join(
+    join3(
         send_heartbeats(&raft, &timing),
         watch_leader(&raft, &network, &timing),
+        backoff::run(&raft, &network, &timing),
     )
     .await;
 }

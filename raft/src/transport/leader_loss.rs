@@ -137,11 +137,22 @@ impl RaftClientFactory {
             last_log_id: leader.last_log,
             leadership_transfer: true,
         };
-        let client = self.client(&self.heartbeats, voter, leader.membership.get_node(&voter)?);
-        let response = client
-            .request_vote(Method::RaftPreVote, request, limit)
+        self.ask_for_vote(Method::RaftPreVote, voter, &leader.membership, request, limit)
             .await
-            .ok()?;
+    }
+
+    /// Sends a vote or pre-vote request outside of openraft's elections. If `voter` grants it, returns its id and the last
+    /// entry of its log.
+    pub(crate) async fn ask_for_vote(
+        &self,
+        method: Method,
+        voter: u64,
+        membership: &StoredMembership,
+        request: VoteRequest<TypeConfig>,
+        limit: Duration,
+    ) -> Option<(u64, Option<LogId>)> {
+        let client = self.client(&self.heartbeats, voter, membership.get_node(&voter)?);
+        let response = client.request_vote(method, request, limit).await.ok()?;
         response.vote_granted.then_some((voter, response.last_log_id))
     }
 

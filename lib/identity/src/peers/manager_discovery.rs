@@ -19,6 +19,10 @@ use crate::{Credentials, PinnedKeys, tls};
 
 /// Timeout of the query to one manager.
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout of a manager's query to another manager. A manager accepts no Raft message until it has the responses, and each
+/// attempt starts with a new handshake, so a timeout that a slow host misses prevents every election. The query to a host
+/// that is down fails much earlier, by the timeouts of its connection.
+const PEER_QUERY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time for which manager discovery waits for slow managers once a quorum has responded. It waits because a late
 /// response can contradict the earlier ones.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(300);
@@ -36,6 +40,13 @@ pub enum ManagerDiscoveryQuorum {
 }
 
 impl ManagerDiscoveryQuorum {
+    fn query_timeout(self) -> Duration {
+        match self {
+            ManagerDiscoveryQuorum::IncludingSelf => PEER_QUERY_TIMEOUT,
+            ManagerDiscoveryQuorum::Majority => QUERY_TIMEOUT,
+        }
+    }
+
     fn size(self, managers: usize) -> usize {
         match self {
             ManagerDiscoveryQuorum::IncludingSelf => managers / 2,
@@ -222,15 +233,14 @@ pub async fn query_managers(
     quorum: ManagerDiscoveryQuorum,
 ) -> ManagerDiscoveryResponses {
     let own = current.certificate.subject().node;
-    let mut queries = FuturesUnordered::new();
+    let mut queries = Vec::new();
     for ManagerAddress { node_id, address, .. } in managers.iter().take(MAX_MANAGERS) {
         let Some(node) = NodeId::try_from(&node_id[..]).ok().filter(|node| *node != own) else {
             continue;
         };
         queries.push(async move {
-            let answer = timeout(QUERY_TIMEOUT, query_manager(current, node, address, known)).await;
-            answer
-                .unwrap_or(Err(CertificateRenewalError::Timeout))
+            query_manager(current, node, address, known)
+                .await
                 .inspect_err(|error| {
                     let manager = address;
                     let error = error as &dyn std::error::Error;
@@ -242,16 +252,29 @@ pub async fn query_managers(
                 })
         });
     }
+    collect_responses(queries, managers.len(), quorum).await
+}
+
+/// Runs the queries concurrently, until a quorum of the `managers` known managers has responded or all queries have ended.
+async fn collect_responses<F: Future<Output = Result<ManagerList, CertificateRenewalError>>>(
+    unsent: Vec<F>,
+    managers: usize,
+    quorum: ManagerDiscoveryQuorum,
+) -> ManagerDiscoveryResponses {
+    let mut queries = FuturesUnordered::new();
+    for query in unsent {
+        queries.push(timeout(quorum.query_timeout(), query));
+    }
     let mut responses = ManagerDiscoveryResponses::default();
-    while responses.lists.len() < quorum.size(managers.len().saturating_sub(responses.uninitialized)) {
+    while responses.lists.len() < quorum.size(managers.saturating_sub(responses.uninitialized)) {
         match queries.next().await {
-            Some(answer) => responses.add(answer),
+            Some(answer) => responses.add(answer.unwrap_or(Err(CertificateRenewalError::Timeout))),
             None => return responses,
         }
     }
     let others = async {
         while let Some(answer) = queries.next().await {
-            responses.add(answer);
+            responses.add(answer.unwrap_or(Err(CertificateRenewalError::Timeout)));
         }
     };
     let _late = timeout(STRAGGLER_TIMEOUT, others).await;
@@ -317,6 +340,20 @@ mod tests {
     use super::*;
 
     const OWN: u8 = 1;
+
+    #[tokio::test(start_paused = true)]
+    async fn manager_waits_for_a_peer_whose_handshake_is_slow_but_within_its_timeout() {
+        let slow_peer = async {
+            tokio::time::sleep(bulkhead_proto::limits::HANDSHAKE_TIMEOUT + QUERY_TIMEOUT).await;
+            Ok::<_, CertificateRenewalError>(ManagerList {
+                responder: NodeId::from_bytes([2; 16]),
+                managers: Vec::new(),
+                fresh: false,
+            })
+        };
+        let responses = collect_responses(vec![slow_peer], 3, ManagerDiscoveryQuorum::IncludingSelf).await;
+        assert_eq!(responses.lists.len(), 1);
+    }
 
     fn manager((node, key): (u8, u8)) -> ManagerAddress {
         ManagerAddress {
