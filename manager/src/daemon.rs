@@ -37,6 +37,7 @@ use std::time::Duration;
 
 use bulkhead_identity::enrollment::join::JoinAttemptStore;
 use bulkhead_identity::key_file::{KeyFile, KeyFileError};
+use bulkhead_identity::peers::manager_search::load_candidates;
 use bulkhead_identity::{LocalConnection, listen_local};
 use bulkhead_identity::{UnlockKey, UnlockKeyError};
 use bulkhead_platform::error::error_chain;
@@ -163,7 +164,7 @@ pub async fn run_on(
     let daemon = Arc::new(ManagerDaemon {
         environment,
         role: config.role,
-        candidate_addresses: Mutex::new(config.addresses.managers.iter().cloned().collect()),
+        candidate_addresses: Mutex::new(load_candidates(&config.data, &config.addresses.managers)),
         address_flags: config.addresses,
         audit_sink: config.audit_sink,
         metrics_address: config.metrics_address,
@@ -289,6 +290,7 @@ impl ManagerDaemon {
 
     /// Removes all cluster data, so that the daemon can join a cluster again.
     fn forget_cluster(&self) {
+        drop(addresses::set_candidates(self, &[])); // they match no manager of another cluster
         let detail = self.environment.remove_cluster_data();
         *self.stage_mut() = DaemonStage::Empty(detail);
     }
@@ -443,7 +445,8 @@ impl ManagerDaemon {
         tracing::info!(node.id = %standby.key_store.identity.subject().node, "started as a standby: this node runs no Raft replica until it is promoted to manager");
         let (daemon, waiting) = (self.clone(), standby.clone());
         self.work.spawn(async move {
-            match daemon.stop.run_until_cancelled(Box::pin(waiting.run())).await {
+            let running = Box::pin(addresses::run_standby(&daemon, &waiting));
+            match daemon.stop.run_until_cancelled(running).await {
                 None => {}
                 Some(None) => daemon.forget_cluster(),
                 Some(Some(promoted)) => {

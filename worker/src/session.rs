@@ -102,6 +102,8 @@ enum SessionError {
     Rekeyed,
     #[error("the session must restart to report the new root of the trust metadata")]
     NewTrustRoot,
+    #[error("the worker has found its managers at other addresses")]
+    Redirected,
     #[error("the host is shutting down")]
     HostShutdown,
     #[error("the worker's task agent has exited")]
@@ -347,6 +349,9 @@ impl ManagerSession {
         let mut last_received = Instant::now();
         *node_timeout = timeouts::clamp(welcome.node_timeout_ms, &NODE_TIMEOUTS);
         let mut clock_is_off = false; // warn only once per session
+        // The list of managers as this session knows it. Any other change comes from the host's administrator.
+        let mut list_updates = self.managers.subscribe();
+        let mut listed = list_updates.borrow().managers.clone();
         // An input for which the agent has no capacity yet. The stream is not read meanwhile.
         let mut pending = Some(AgentMessage::Welcome(seen(&welcome)));
         let manager_now_ms = Arc::new(AtomicI64::new(0));
@@ -375,6 +380,11 @@ impl ManagerSession {
                     let _ = up.try_send(message(Up::Heartbeat(beat)));
                 }
                 _ = stream.rekeyed.changed() => return Err(SessionError::Rekeyed),
+                Ok(()) = list_updates.changed() => {
+                    if list_updates.borrow().managers != listed {
+                        return Err(SessionError::Redirected);
+                    }
+                }
                 true = host_shutdown(&mut self.agent_summary), if !stream.announced_shutdown => return Err(SessionError::HostShutdown),
                 permit = self.inputs.reserve(), if pending.is_some() => {
                     let permit = permit.map_err(|_| SessionError::AgentExited)?;
@@ -399,7 +409,10 @@ impl ManagerSession {
                         }
                         Some(Down::Assignments(update)) => pending = Some(AgentMessage::Assignments(Box::new(update))),
                         Some(Down::StatusAck(ack)) => pending = Some(AgentMessage::Acknowledged(ack.sequence)),
-                        Some(Down::Managers(list)) => self.update_managers(list)?,
+                        Some(Down::Managers(list)) => {
+                            listed.clone_from(&list.managers);
+                            self.update_managers(list)?;
+                        }
                         Some(Down::Published(list)) => pending = Some(AgentMessage::Published(list)),
                         Some(Down::Identities(update)) => self.identities.send_modify(|list| list.get_or_insert_default().apply(&update)),
                         Some(Down::Logs(request)) => spawn_stream(&mut log_streams, request.stream, |others| {

@@ -29,6 +29,8 @@ use tokio::task::JoinHandle;
 struct WorkerUnderTest {
     identity: Identity,
     managers: watch::Receiver<wire::Managers>,
+    /// Replaces the list of managers, as the host's administrator does.
+    administrator: watch::Sender<wire::Managers>,
     connected: watch::Receiver<Option<ManagerConnection>>,
     _known: watch::Sender<AgentStateSummary>,
     inputs: mpsc::Receiver<AgentMessage>,
@@ -81,7 +83,7 @@ impl WorkerUnderTest {
                 hostname: "host".into(),
                 ..Default::default()
             },
-            managers: managers_sender,
+            managers: managers_sender.clone(),
             connected,
             identities: watch::Sender::default(),
             availability: watch::Sender::default(),
@@ -99,6 +101,7 @@ impl WorkerUnderTest {
         WorkerUnderTest {
             identity,
             managers: managers_receiver,
+            administrator: managers_sender,
             connected: connected_seen,
             _known: known,
             inputs,
@@ -353,6 +356,25 @@ async fn worker_reconnects_using_the_updated_list_of_managers() {
     drop(session); // the first manager closes the session
     two.session().await.welcome(1, 1).await;
     worker.expect_welcome().await;
+}
+
+#[tokio::test]
+async fn worker_leaves_its_session_when_the_administrator_names_other_managers() {
+    let cluster = TestClusterIdentity::new();
+    let (mut old, mut new) = (
+        FakeManager::start(&cluster).await,
+        FakeManager::start(&cluster).await,
+    );
+    let mut worker = WorkerUnderTest::start(&cluster, &[&old], AgentStateSummary::default());
+    let session = old.session().await;
+    session.welcome(1, 1).await;
+    worker.expect_welcome().await;
+    worker
+        .administrator
+        .send_modify(|list| list.managers = vec![address(&new)]);
+    new.session().await.welcome(1, 1).await;
+    worker.expect_welcome().await;
+    drop(session); // the old manager has kept its end open
 }
 
 #[tokio::test]

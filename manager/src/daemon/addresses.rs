@@ -5,13 +5,14 @@
 //! there is a quorum again, the manager commits the address, and workers and CLI contexts receive it.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_identity::key_file::{KeyFile, StandbyRecord};
-use bulkhead_identity::peers::manager_search;
+use bulkhead_identity::peers::manager_search::{self, ManagerSearchError, SEARCH_INTERVAL};
 use bulkhead_platform::net::NetworkListener;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::Code;
@@ -23,6 +24,7 @@ use super::error::DaemonError;
 use super::key_store::{KeyStore, store_addresses, stored_addresses};
 use super::member::ActiveManager;
 use super::stage::DaemonStage;
+use super::standby::StandbyManager;
 use super::{ManagerDaemon, ManagerStopReason};
 use crate::ca::{self, admission};
 use crate::status_error::{failed_precondition, internal, invalid};
@@ -108,7 +110,9 @@ pub(super) async fn set(
             let old = member.key_store.addresses();
             let new = checked(&old, &request).await?;
             save(&member.key_store, &new)?;
-            *lock(&daemon.candidate_addresses) = request.managers.into_iter().collect();
+            if !request.managers.is_empty() {
+                set_candidates(daemon, &request.managers)?;
+            }
             commit_advertise_address(&member).await;
             if new.listen != old.listen {
                 sleep(WORKER_NOTICE).await;
@@ -122,9 +126,16 @@ pub(super) async fn set(
             let new = checked(&key_store.addresses(), &request).await?;
             if !request.managers.is_empty() {
                 let current = key_store.identity.current();
-                let managers = manager_search::request_current_list(&current, &request.managers).await?;
-                let saved = key_store.save_managers(&managers);
-                saved.map_err(|error| internal("cannot write its key file", &error))?;
+                match manager_search::request_current_list(&current, &request.managers).await {
+                    Ok(managers) => {
+                        let saved = key_store.save_managers(&managers);
+                        saved.map_err(|error| internal("cannot write its key file", &error))?;
+                    }
+                    // The standby searches there until the managers have a quorum.
+                    Err(ManagerSearchError::NoQuorum) => {}
+                    Err(error) => return Err(error.into()),
+                }
+                set_candidates(daemon, &request.managers)?;
             }
             save(key_store, &new)?;
             Ok(new)
@@ -135,6 +146,45 @@ pub(super) async fn set(
             "this manager is not in a cluster",
             "pass the addresses to `bulkhead init` or `bulkhead join`",
         )),
+    }
+}
+
+/// Replaces and stores the additional addresses at which this node looks for the managers.
+pub(super) fn set_candidates(daemon: &ManagerDaemon, addresses: &[String]) -> Result<(), Status> {
+    let mut candidates = lock(&daemon.candidate_addresses);
+    let stored = manager_search::store_candidates(&daemon.environment.data, addresses);
+    stored.map_err(|error| internal("cannot store the managers' addresses", &error))?;
+    *candidates = addresses.iter().cloned().collect();
+    Ok(())
+}
+
+/// Runs a standby like [`StandbyManager::run`], and searches for its managers whenever none accepts it.
+pub(super) async fn run_standby(daemon: &ManagerDaemon, standby: &StandbyManager) -> Option<KeyFile> {
+    tokio::select! {
+        biased;
+        promoted = Box::pin(standby.run()) => promoted,
+        never = Box::pin(search_while_disconnected(daemon, standby)) => match never {},
+    }
+}
+
+async fn search_while_disconnected(daemon: &ManagerDaemon, standby: &StandbyManager) -> Infallible {
+    let key_store = &standby.key_store;
+    loop {
+        sleep(SEARCH_INTERVAL).await;
+        let candidates: BTreeSet<String> = lock(&daemon.candidate_addresses).clone();
+        if candidates.is_empty() || standby.is_connected() {
+            continue;
+        }
+        let (current, known) = (key_store.identity.current(), key_store.file().managers.clone());
+        let found = manager_search::locate(&current, &known, &candidates, "").await;
+        let mut managers = known.clone();
+        manager_search::apply_addresses(&mut managers, &found);
+        // A list that arrived during the search is newer.
+        if key_store.file().managers == known
+            && let Err(error) = key_store.save_managers(&managers)
+        {
+            tracing::warn!(%error, "cannot store the managers' new addresses");
+        }
     }
 }
 
@@ -198,15 +248,20 @@ async fn refresh(daemon: &ManagerDaemon, member: &ActiveManager) {
     managers.retain(|manager| manager.node_id != member.node.as_bytes());
 
     let mut candidates = book.take_announcements();
+    let given: BTreeSet<String> = lock(&daemon.candidate_addresses).clone();
     if member.fresh.is_fresh() {
-        commit_advertise_address(member).await;
-    } else {
-        let given: BTreeSet<String> = lock(&daemon.candidate_addresses).clone();
-        if !is_listed || !given.is_empty() {
-            candidates.extend(given);
-            let known = book.resolve_all(managers.clone());
-            candidates.extend(known.into_iter().map(|manager| manager.address));
+        // Once the state has the addresses, a search would only slow every later election.
+        let is_known = |address: &String| {
+            *address == advertise || managers.iter().any(|manager| manager.address == *address)
+        };
+        if !given.is_empty() && given.iter().all(is_known) {
+            drop(set_candidates(daemon, &[])); // the next check tries again
         }
+        commit_advertise_address(member).await;
+    } else if !is_listed || !given.is_empty() {
+        candidates.extend(given);
+        let known = book.resolve_all(managers.clone());
+        candidates.extend(known.into_iter().map(|manager| manager.address));
     }
     candidates.remove(&advertise);
     let current = member.key_store.identity.current();

@@ -1,27 +1,27 @@
-//! Finds the managers after their addresses have changed while the worker had no session. A worker with a session
-//! receives new addresses from its manager.
+//! Finds the managers after their addresses have changed without the worker's session telling it so.
 
 use crate::daemon::member::JoinedWorker;
-use bulkhead_identity::peers::manager_search::{self, ManagerSearchError};
+use bulkhead_identity::peers::manager_search::{self, ManagerSearchError, SEARCH_INTERVAL};
+use bulkhead_proto::Code;
+use bulkhead_proto::status_error::error_status;
 use bulkhead_proto::wire::ManagerAddress;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::time::sleep;
+use tonic::Status;
 
-/// Interval between searches for the managers while the worker is not connected to any.
-const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
-
-/// Applies new manager addresses from the host's administrator. If the worker has a session, or the managers
-/// at those addresses have no quorum yet, [`search_while_disconnected`] tries the addresses later.
+/// Applies and stores new manager addresses from the host's administrator. If the managers at those addresses have no
+/// quorum yet, [`search_while_disconnected`] tries the addresses later.
 ///
-/// Unless `known_only` is set, a worker without a session accepts any manager of a trusted root CA at these addresses.
+/// Unless `known_only` is set, the worker accepts any manager of a trusted root CA at these addresses. It does so even if it
+/// has a session, because it may not have noticed yet that its manager is gone.
 pub(super) async fn set(
     member: &JoinedWorker,
     addresses: Vec<String>,
     known_only: bool,
-) -> Result<(), ManagerSearchError> {
-    // A worker with a session has a better list.
-    if member.connected.borrow().is_none() {
+) -> Result<(), Status> {
+    manager_search::check_addresses(&addresses)?;
+    let has_session = member.connected.borrow().is_some();
+    if !(known_only && has_session) {
         let current = member.key_store.identity.current();
         let listed = if known_only {
             let known = member.managers.borrow().managers.clone();
@@ -32,9 +32,18 @@ pub(super) async fn set(
         match listed {
             Ok(managers) => replace_managers(member, managers),
             Err(ManagerSearchError::NoQuorum) => {}
-            Err(error) => return Err(error),
+            Err(error) => return Err(error.into()),
         }
     }
+    manager_search::store_candidates(&member.node.config.data, &addresses).map_err(|error| {
+        let message = format!("could not store the managers' addresses: {error}");
+        error_status(
+            Code::Internal,
+            tonic::Code::Internal,
+            message,
+            "check the worker's data directory",
+        )
+    })?;
     tracing::info!(target: "audit", ?addresses, "the host's administrator gave this worker new manager addresses");
     member
         .candidate_addresses
@@ -64,11 +73,16 @@ pub(super) async fn search_while_disconnected(member: Arc<JoinedWorker>) {
     }
 }
 
+/// Replaces the list of managers if it differs, which also ends the current session.
 fn replace_managers(member: &JoinedWorker, managers: Vec<ManagerAddress>) {
-    member.managers.send_modify(|announced| {
+    member.managers.send_if_modified(|announced| {
+        if announced.managers == managers {
+            return false;
+        }
         announced.managers = managers;
         // The node may have re-enrolled since its last session, and must not return to that session's root CAs.
         announced.roots.clear();
         announced.issuer.clear();
+        true
     });
 }

@@ -18,6 +18,7 @@ use crate::images::BlobStore;
 use crate::logs::forward;
 use crate::session::{ManagerBlobFetcher, ManagerConnection, ManagerSession};
 use crate::usage::UsageMonitor;
+use bulkhead_identity::peers::manager_search::{load_candidates, store_candidates};
 use bulkhead_launcher_protocol::message::LauncherEvent;
 use bulkhead_platform::environment::random;
 use bulkhead_platform::log_sink;
@@ -91,7 +92,7 @@ pub(crate) async fn run(
         }),
         connected: watch::Sender::default(),
         identities: watch::Sender::default(),
-        candidate_addresses: watch::Sender::new(node.config.join.iter().cloned().collect()),
+        candidate_addresses: watch::Sender::new(load_candidates(&node.config.data, &node.config.join)),
         serves_published_ports: watch::Sender::default(),
         proxy_queries: watch::Sender::default(),
         traffic_faults: ActiveTrafficFaults::default(),
@@ -120,7 +121,7 @@ pub(crate) async fn run(
                 reply,
             } => {
                 let result = manager_addresses::set(&member, addresses, known_only).await;
-                drop(reply.send(result.map_err(Status::from)));
+                drop(reply.send(result));
                 continue;
             }
             LocalApiCommand::SetAdvertise { address, reply } => {
@@ -161,6 +162,7 @@ pub(crate) async fn run(
         };
         // Remove the key first. Without a key, the next start clears the remaining membership state.
         std::fs::remove_file(member.node.config.key_file()).map_err(WorkerError::RemoveKeyFile)?;
+        drop(store_candidates(&member.node.config.data, &[])); // they match no manager of another cluster
         tracing::info!(target: "audit", deregistered, "this node has left its cluster");
         // The agent stops first, so that it starts no task after the others have been killed.
         components.shutdown().await;

@@ -65,8 +65,11 @@ pub(super) async fn update(
             help,
         ));
     };
+    let names_managers = !request.managers.is_empty();
     for (daemon, status) in &daemons {
         if status.role().runs_tasks() {
+            // A worker with a session need not reach the address of this host's manager right now.
+            request.known_managers_only = status.ready && !names_managers;
             update_worker(daemon, &request, daemons.len() > 1, app).await?;
             continue;
         }
@@ -110,6 +113,7 @@ async fn update_worker(
     if !request.managers.is_empty() {
         let managers = SetAddressesRequest {
             managers: request.managers.clone(),
+            known_managers_only: request.known_managers_only,
             ..Default::default()
         };
         addresses::set(worker, managers).await?;

@@ -6,9 +6,13 @@
 //! administrator.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use std::{fs, io};
 
 use bulkhead_platform::error::error_chain;
+use bulkhead_platform::fs::remove_if_exists;
 use bulkhead_platform::net::dial;
 use bulkhead_proto::status_error::error_status;
 use bulkhead_proto::wire::{GetManagersResponse, ManagerAddress};
@@ -20,10 +24,14 @@ use tonic::Status;
 use super::manager_discovery::{ManagerList, QUERY_TIMEOUT, request_managers};
 use crate::enrollment::reenroll::CertificateRenewalError;
 use crate::tls::ExpectedServerIdentity;
-use crate::{Credentials, PinnedKeys};
+use crate::{Credentials, PinnedKeys, key_file};
 
 /// Maximum number of addresses that a node tries at once.
 const MAX_ADDRESSES: usize = 32;
+/// The file in a daemon's data directory with the addresses from the host's administrator, one on each line.
+const CANDIDATES_FILE: &str = "manager-addresses";
+/// Interval between the searches of a worker or standby that is not connected to any manager.
+pub const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The reason why a node did not find the managers at the addresses that it was given.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -82,6 +90,30 @@ pub fn check_addresses(addresses: &[String]) -> Result<(), ManagerSearchError> {
     } else {
         Err(ManagerSearchError::InvalidAddresses)
     }
+}
+
+/// Stores the addresses from the host's administrator in the directory `data`, in place of earlier ones. After a restart they
+/// are only candidates for [`locate`], because they may be years old by then.
+///
+/// # Errors
+/// Returns any I/O error.
+pub fn store_candidates(data: &Path, addresses: &[String]) -> io::Result<()> {
+    let path = data.join(CANDIDATES_FILE);
+    if addresses.is_empty() {
+        remove_if_exists(&path)
+    } else {
+        key_file::replace(&path, format!("{}\n", addresses.join("\n")).as_bytes())
+    }
+}
+
+/// Returns the addresses of [`store_candidates`], and those of the daemon's `--join` flags. An unreadable file counts as empty.
+pub fn load_candidates(data: &Path, flags: &[String]) -> BTreeSet<String> {
+    let text = fs::read_to_string(data.join(CANDIDATES_FILE)).unwrap_or_default();
+    let stored = text
+        .lines()
+        .filter(|line| dial::split(line).is_ok())
+        .take(MAX_ADDRESSES);
+    stored.map(str::to_owned).chain(flags.iter().cloned()).collect()
 }
 
 /// Searches for managers whose addresses have changed. Returns the addresses at which managers in `known`
@@ -286,6 +318,17 @@ mod tests {
         }
         let error = select_current_list(vec![silent()]).expect_err("no manager responds");
         assert!(error.to_string().contains("10.0.0.2:7443"), "{error}");
+    }
+
+    #[test]
+    fn stored_manager_addresses_are_loaded_together_with_those_of_the_flags() {
+        let data = tempfile::tempdir().expect("a temporary directory");
+        let load = || Vec::from_iter(load_candidates(data.path(), &["flag:1".to_owned()]));
+        assert_eq!(load(), ["flag:1"]);
+        store_candidates(data.path(), &["a:1".to_owned(), "b:2".to_owned()]).expect("writable");
+        assert_eq!(load(), ["a:1", "b:2", "flag:1"]);
+        store_candidates(data.path(), &[]).expect("writable");
+        assert_eq!(load(), ["flag:1"]);
     }
 
     #[test]
