@@ -5,6 +5,7 @@
 
 use std::fs::{DirBuilder, File, TryLockError};
 use std::io::Write as _;
+use std::net::SocketAddr;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -200,6 +201,18 @@ impl Context {
         linked.map_err(|error| unwritable(&link, error))
     }
 
+    /// Adds these addresses to the saved ones, in front of them.
+    pub fn add_managers(&self, addresses: &[String]) -> Result<(), ClientError> {
+        let saved = self.managers()?;
+        let new = addresses.iter().filter(|address| !saved.contains(address));
+        let all = Vec::from_iter(new.chain(&saved).cloned());
+        if all == saved {
+            Ok(())
+        } else {
+            self.save_managers(&all)
+        }
+    }
+
     /// Saves the managers' addresses.
     pub fn save_managers(&self, addresses: &[String]) -> Result<(), ClientError> {
         let kept = addresses.iter().take(MAX_ADDRESSES);
@@ -209,7 +222,8 @@ impl Context {
 }
 
 /// Returns the list of manager addresses to save in the context. The manager that responded comes first,
-/// followed by the other managers. Returns `None` if the list equals `saved`.
+/// followed by the other managers, and then the saved DNS names. A name is kept even if no manager advertises it, because it
+/// may still lead to the cluster after all managers have been replaced. Returns `None` if the list equals `saved`.
 pub fn reorder(saved: &[String], responder: usize, members: &[String]) -> Option<Vec<String>> {
     let mut list = vec![saved.get(responder)?.clone()];
     for address in if members.is_empty() { saved } else { members } {
@@ -217,7 +231,20 @@ pub fn reorder(saved: &[String], responder: usize, members: &[String]) -> Option
             list.push(address.clone());
         }
     }
+    let names = Vec::from_iter(
+        saved
+            .iter()
+            .filter(|address| is_name(address) && !list.contains(address)),
+    );
+    // The names of replaced managers are added in front, so they cannot displace an older, stable name.
+    let excess = (list.len() + names.len()).saturating_sub(MAX_ADDRESSES);
+    list.extend(names.into_iter().skip(excess).cloned());
     (list != saved).then_some(list)
+}
+
+/// Returns whether the host of `HOST:PORT` is a DNS name.
+pub(crate) fn is_name(address: &str) -> bool {
+    address.parse::<SocketAddr>().is_err()
 }
 
 /// Replaces a file atomically, readable only by its owner.
@@ -314,8 +341,24 @@ mod tests {
     }
 
     #[test]
+    fn stable_name_survives_any_number_of_replaced_managers() {
+        let stable = "cluster.example:7443".to_owned();
+        let mut saved = vec!["10.0.0.1:7443".to_owned(), stable.clone()];
+        for n in 0..2 * MAX_ADDRESSES {
+            let members = [format!("10.0.1.{n}:7443"), format!("manager-{n}.example:7443")];
+            saved = reorder(&saved, 0, &members).expect("the managers have changed");
+            assert!(
+                saved.len() <= MAX_ADDRESSES && saved.contains(&stable),
+                "{saved:?}"
+            );
+            assert_eq!(saved[1..3], members);
+        }
+    }
+
+    #[test]
     fn saved_manager_addresses_start_with_the_last_reachable_one_and_omit_removed_managers() {
-        let list = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
+        let address = |host: &str| format!("[fd00::{host}]:7443");
+        let list = |text: &str| text.split_whitespace().map(address).collect::<Vec<_>>();
         for (kept, answered, members, want) in [
             ("a b c", 1, "a b d", Some("b a d")),
             ("a b", 0, "a b", None),

@@ -26,12 +26,14 @@ const LOGIN_HINT: &str = "run 'bulkhead cluster up', or pass the token of 'bulkh
 
 /// Serves the provider `name` until SIGTERM or SIGINT. The caller holds [`process::lock`].
 ///
-/// `token_file` has a login token, and is read only if the provider has no credential yet.
+/// `token_file` has a login token, and is read only if the provider has no credential yet. `managers` are further
+/// addresses of the managers, which the provider stores.
 pub async fn run(
     state: &ClusterStateDirectory,
     name: &str,
     section: &ProviderSection,
     token_file: Option<&Path>,
+    managers: &[String],
 ) -> Result<(), ClientError> {
     let directory = state.provider(name);
     if state.record()?.is_some() {
@@ -54,6 +56,7 @@ pub async fn run(
             ));
         }
     };
+    context.add_managers(managers)?;
     let executor = executor::OrderExecutor::new(state, directory, section, context)?;
     Box::pin(serve::serve(&executor)).await
 }

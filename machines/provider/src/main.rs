@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use bulkhead_client::error::ResultExt as _;
 use bulkhead_client::{ClientError, Code, Event, text};
 use bulkhead_platform::logging;
+use bulkhead_platform::net::dial;
 use bulkhead_proto::ClusterId;
 use bulkhead_proto::text::printable_lines;
 use bulkhead_providers::ConformanceCheck;
@@ -38,6 +39,9 @@ enum ProviderCommand {
         /// File with a login token of the provider's user. It is read only if the provider has no credential yet
         #[arg(long, value_name = "FILE")]
         token_file: Option<PathBuf>,
+        /// Further address of a manager, such as a DNS name that outlives the managers; may be repeated
+        #[arg(long, value_name = "HOST:PORT", value_parser = parse_address)]
+        manager: Vec<String>,
     },
     /// Check that the provider follows the rules of the protocol, by creating and destroying two machines
     Check(ProviderArgs),
@@ -65,12 +69,21 @@ fn main() -> ExitCode {
 fn run_command() -> Result<(), ClientError> {
     let command = ProviderCommand::parse();
     match command {
-        ProviderCommand::Run { provider, token_file } => run(&provider, token_file),
+        ProviderCommand::Run {
+            provider,
+            token_file,
+            manager,
+        } => run(&provider, token_file, &manager),
         ProviderCommand::Check(provider) => check(&provider),
     }
 }
 
-fn run(args: &ProviderArgs, token_file: Option<PathBuf>) -> Result<(), ClientError> {
+fn parse_address(text: &str) -> Result<String, String> {
+    dial::split(text).map_err(|_| "expected HOST:PORT, for example cluster.example:7443")?;
+    Ok(text.to_owned())
+}
+
+fn run(args: &ProviderArgs, token_file: Option<PathBuf>, managers: &[String]) -> Result<(), ClientError> {
     let file = args.file.read(ClusterFileScope::Providers, &mut print_warning)?;
     let (name, section) = args.select(&file)?;
     let suppressed =
@@ -86,6 +99,7 @@ fn run(args: &ProviderArgs, token_file: Option<PathBuf>) -> Result<(), ClientErr
         name,
         section,
         token_file.as_deref(),
+        managers,
     )))
 }
 

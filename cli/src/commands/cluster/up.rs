@@ -117,6 +117,10 @@ pub(super) async fn run(args: &ClusterUpArgs, app: &mut CliInvocation<'_>) -> Re
     for provider in &providers {
         let trust = provider.trust(&file.providers[&provider.name], cluster)?;
         trust.inherit_root(&app.environment.config)?;
+        // All managers may have been replaced while the provider was stopped.
+        if let Some(stored) = provider::stored_context(provider) {
+            stored.add_managers(&context.managers()?)?;
+        }
     }
     let mut request = commit::request(&file);
     if connection.all::<Group>().await?.is_empty() {

@@ -7,6 +7,7 @@ use futures::future::join_all;
 
 use super::retry::root_cause;
 use super::{ApiConnection, Control};
+use crate::context::is_name;
 use crate::error::{ClientError, from_status};
 
 /// The result of a status request to one manager.
@@ -48,7 +49,7 @@ impl ApiConnection {
     pub async fn each_status(&mut self) -> Result<Vec<ManagerStatusResult>, ClientError> {
         // The list of managers comes from the latest status.
         let members = self.status().await?.members;
-        let mut all = Vec::new();
+        let mut all: Vec<ManagerStatusResult> = Vec::new();
         let statuses = join_all((0..self.endpoints.len()).map(|at| self.probe(at))).await;
         for (status, endpoint) in statuses.into_iter().zip(&self.endpoints) {
             let status = status.map_err(|status| root_cause(&status));
@@ -58,7 +59,13 @@ impl ApiConnection {
                 Err(_) => member.address == endpoint.address,
             });
             let who = member.map_or(&endpoint.address, |member| &member.name).clone();
-            all.push(ManagerStatusResult { who, status });
+            // A name that no manager advertises is an alias, or belonged to a former manager.
+            let is_alias =
+                is_name(&endpoint.address) && members.iter().all(|member| member.address != endpoint.address);
+            let is_redundant = status.is_err() || all.iter().any(|result| result.who == who);
+            if !(self.credential.is_some() && is_alias && is_redundant) {
+                all.push(ManagerStatusResult { who, status });
+            }
         }
         for who in members.into_iter().map(|member| member.name) {
             if all.iter().all(|result| result.who != who) {
