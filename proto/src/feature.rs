@@ -23,6 +23,8 @@ pub enum GatedFeature {
     LongKeyHistory,
     /// The field `Node.reboot`.
     ManagerReboots,
+    /// The field `Node.former_worker_availability`.
+    FormerWorkerAvailability,
     /// The method `Peer.QueryManager`.
     ManagerRelay,
     /// The fields `StackLimits.disk_bytes` and `DeployStackRequest.volumes`. Release 0.1 would ignore them.
@@ -92,6 +94,7 @@ impl GatedFeature {
             Self::CompleteLogs => (2, "detecting a truncated log"),
             Self::LongKeyHistory => (2, "keeping a long history of a manager's keys"),
             Self::ManagerReboots => (2, "storing a manager's reboot"),
+            Self::FormerWorkerAvailability => (2, "keeping the availability of a machine's removed worker"),
             Self::ManagerRelay => (2, "relaying a request to another manager"),
             Self::DiskLimits => (2, "limiting the disk space of a stack or of its volumes"),
             Self::ProvisionalVolumes => (2, "the expiry of volumes"),

@@ -461,6 +461,44 @@ fn machine_that_is_manager_and_worker_keeps_its_name_when_either_role_is_removed
 }
 
 #[test]
+fn drained_worker_that_rejoins_a_managers_machine_stays_drained_from_feature_version_2() {
+    for (feature_version, expected) in [(1, Availability::Active), (2, Availability::Drain)] {
+        let mut state = testing::state([create(Cluster {
+            id: vec![9; 16],
+            feature_version,
+            ..Default::default()
+        })]);
+        let join = |state: &mut State, n: u8, role: WireRole, machine: Option<NodeId>| {
+            let token = join_token_with(n, |token| {
+                token.set_role(role);
+                if let Some(manager) = machine {
+                    (token.for_node, token.companion_id) = ("web".into(), manager.to_wire());
+                }
+            });
+            commit(state, vec![token]);
+            let enrollment = EnrollRequest {
+                description: Some(NodeDescription::of_this_release()),
+                ..request(n, role, csr())
+            };
+            admit(state, enrollment)
+        };
+        let manager = join(&mut state, 1, WireRole::Manager, None);
+        let worker = join(&mut state, 2, WireRole::Worker, Some(manager));
+        edit_node(&mut state, worker, |node| {
+            node.set_availability(Availability::Drain)
+        });
+        let left = delete(state.node(worker).expect("listed"));
+        commit(&mut state, vec![left]);
+        let worker = join(&mut state, 3, WireRole::Worker, Some(manager));
+        let availability = |id| state.node(id).expect("listed").availability();
+        assert_eq!(
+            (availability(manager), availability(worker)),
+            (Availability::Active, expected)
+        );
+    }
+}
+
+#[test]
 fn ordinary_worker_cannot_join_under_the_name_of_an_existing_manager() {
     let mut state = state();
     admit(&mut state, request(2, WireRole::Manager, csr()));

@@ -3,7 +3,8 @@
 //! Only `apply` writes the link, so both records always agree. A link requires a join token that was created for it:
 //! `node.role == manager` can guard a secret, so a node must not be able to claim a companion.
 
-use bulkhead_proto::wire::{Cluster, JoinToken, Node, Rejection, RejectionCode, Role};
+use bulkhead_proto::feature::GatedFeature;
+use bulkhead_proto::wire::{Availability, Cluster, JoinToken, Node, Rejection, RejectionCode, Role};
 
 use super::{TransactionApplier, reject};
 use crate::state::{IntoObject as _, ObjectKey, StateObject as _};
@@ -44,18 +45,23 @@ impl TransactionApplier<'_> {
         self.edit_companion(node, |record| {
             record.companion_id.clone_from(&node.id);
             record.companion_role = node.role;
+            record.set_former_worker_availability(Availability::Unspecified);
         })
     }
 
-    /// Unlinks the machine's other node object after `removed` was deleted. That object keeps the machine's name and
-    /// labels.
+    /// Unlinks the machine's other node object after `removed` was deleted. That object keeps the machine's name,
+    /// its labels and its worker's availability.
     pub(super) fn unlink_companion(&mut self, removed: &Node) -> Result<(), Rejection> {
+        let feature_version = self.state.cluster().map_or(0, |cluster| cluster.feature_version);
         self.edit_companion(removed, |record| {
             record.companion_id.clear();
             record.companion_role = Role::Unspecified.into();
-            // Otherwise a worker could leave and rejoin to regain a label that an administrator removed.
+            // Otherwise a worker could leave and rejoin to regain a label that an administrator removed, or to end a drain.
             if removed.holds_name() {
                 record.labels.clone_from(&removed.labels);
+                if GatedFeature::FormerWorkerAvailability.is_enabled(feature_version) {
+                    record.former_worker_availability = removed.availability;
+                }
             }
         })
     }
