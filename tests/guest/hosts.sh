@@ -3,12 +3,13 @@
 # Usage: tests/guest/hosts.sh PACKAGE-DIRECTORY [PHASE...]
 # Without phases, the script runs all of them and stops the guests. With phases, the guests keep running until the phase `stop`.
 # GUESTS=server1 boots only one guest, which is enough for the phases tarball, monitoring, task_limits, tpm and dev_up.
+# The phases slow_network and two_years each need only the phase boot, and end with guests that have no package.
 set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 . "$(dirname "$0")/debian.sh"
 
 PHASES=(boot install form deploy restart upgrade backup address proxy_memory signing reboot power_cut remove_node purge bad_input ssh
-    tarball monitoring task_limits tpm dev_up)
+    slow_network two_years tarball monitoring task_limits tpm dev_up)
 read -ra GUESTS <<<"${GUESTS:-server1 server2 server3}"
 TUTORIAL=$repository/docs/tutorials/three-servers.md
 MONITORING_GUIDE=$repository/docs/how-to/monitor-a-cluster.md
@@ -422,6 +423,89 @@ phase_ssh() {
     wait_for "all nodes are ready" nodes_are_ready 3
     pass "a manager leaves, joins as a worker, and is promoted with one command"
     for_each_guest purge_package
+}
+
+# Boots the guests again, with new disks and correct clocks.
+reset_guests() {
+    local guest
+    for guest in "${GUESTS[@]}"; do
+        power_off "$guest"
+        rm "$state/$guest.img"
+        power_on "$guest"
+    done
+    for guest in "${GUESTS[@]}"; do wait_for "$guest accepts SSH connections" on "$guest" true; done
+}
+
+# Succeeds if the cluster commits a change.
+accepts_changes() { on server1 bulkhead secret create "probe-$SECONDS-$RANDOM" - <<<probe; }
+
+# Delays and drops the packets that a guest sends. By default, the round-trip time between two guests is 150 ms.
+slow_down() {
+    local device
+    device=$(on -n "$1" ip -json route show default | jq -r '.[0].dev')
+    on -n "$1" "tc qdisc replace dev $device root netem ${NETEM:-delay 75ms loss 0.5% rate 20mbit}"
+}
+
+phase_slow_network() {
+    local guest
+    for_each_guest install_package
+    for_each_guest slow_down
+    phase_form
+    phase_deploy
+    without_disruption for_each_guest restart_unit bulkhead-manager
+    for guest in server3 server2; do
+        on -n server1 bulkhead node rm --yes --force "$guest"
+        power_off "$guest"
+        wait_for "the cluster accepts changes without $guest" accepts_changes
+        pass "$guest can be switched off as soon as it is removed"
+    done
+    reset_guests
+}
+
+# Switches off all guests of a cluster that runs the tutorial's services, and boots them two years later: skip_two_years GUEST...
+# The guests have no time synchronization, so they keep the time of their hardware clocks.
+skip_two_years() {
+    local count guest later
+    count=$(visit server1)
+    for guest in "$@"; do
+        on -n "$guest" sync
+        power_off "$guest"
+    done
+    later=$(date -d '+2 years' +%s)
+    for guest in "$@"; do
+        GUEST_QEMU_OPTIONS="$GUEST_QEMU_OPTIONS -rtc base=$(date -u -d "@$later" +%FT%T)" power_on "$guest"
+    done
+    for guest in "$@"; do
+        wait_for "$guest accepts SSH connections" on "$guest" true
+        [ "$(on -n "$guest" date +%s)" -gt $((later - 3600)) ] || fail "the clock of $guest is not two years ahead"
+    done
+    # No Bulkhead command runs until the database has responded.
+    expect_visits_above "$count"
+    wait_for "all nodes are ready" nodes_are_ready $#
+    wait_for "the cluster accepts changes" accepts_changes
+    pass "a cluster of $# returns by itself after two years, with its data"
+}
+
+phase_two_years() {
+    local section block
+    install_package server1
+    follow "Create the cluster" server1 >/dev/null
+    wait_for "the node is ready" nodes_are_ready 1
+    load_tutorial_images
+    for section in "Deploy Redis" "Deploy a web service"; do
+        block=$(tutorial_block "$section" server1)
+        run_as_admin server1 "${block//==server[23]/==server1}"
+    done
+    wait_for "the web service reaches Redis" visit server1
+    skip_two_years server1
+    reset_guests
+    [ ${#GUESTS[@]} = 3 ] || return 0
+
+    for_each_guest install_package
+    phase_form
+    phase_deploy
+    skip_two_years "${GUESTS[@]}"
+    reset_guests
 }
 
 # The remaining phases need one guest.
