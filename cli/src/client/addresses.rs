@@ -3,10 +3,13 @@
 use std::time::Duration;
 
 use bulkhead_client::connection::{ApiConnection, READ_LOG_HINT, call_once};
-use bulkhead_proto::wire::{LocalStatus, Phase, SetAddressesRequest, SetAddressesResponse};
+use bulkhead_proto::wire::{
+    JoinProgress, JoinRequest, LocalStatus, Phase, SetAddressesRequest, SetAddressesResponse,
+};
 use tokio::time::{Instant, sleep};
 
 use crate::client::daemon::local_status;
+use crate::client::join::join_with_progress;
 use crate::error::{CliError, Code};
 
 /// Timeout for the request that sets a daemon's addresses, and for the restart or reconnection that follows
@@ -37,9 +40,50 @@ pub(crate) fn needs_addresses(status: &LocalStatus, cluster_id: &[u8], addresses
         && (!status.ready || addresses.iter().any(is_new))
 }
 
+/// The outcome of `join` on a worker that is already in the token's cluster.
+pub(crate) enum RepeatedJoin {
+    /// The worker has found its managers at the token's addresses, and has not used the token.
+    Reconnected,
+    /// The worker has used the token to replace its node with the one that has this ID.
+    Replaced(String),
+    /// Neither the addresses nor the token were of use, and nothing has changed.
+    Unchanged(CliError),
+}
+
+/// Brings a worker back that [`needs_addresses`]. If it knows none of the `managers`, it replaces its node, provided that
+/// it can tell `join_token` from the old token of a removed manager.
+pub(crate) async fn repeat_join(
+    worker: &ApiConnection,
+    join_token: &str,
+    managers: &[String],
+    show: impl FnMut(&JoinProgress, &str),
+) -> Result<RepeatedJoin, CliError> {
+    let Err(unreachable) = reconnect_worker(worker, managers.to_vec()).await else {
+        return Ok(RepeatedJoin::Reconnected);
+    };
+    let request = JoinRequest {
+        join_token: join_token.to_owned(),
+        addresses: managers.to_vec(),
+        ..Default::default()
+    };
+    match join_with_progress(worker, request, show).await {
+        Ok(node) => {
+            wait_until(worker, |status| status.ready).await?;
+            Ok(RepeatedJoin::Replaced(node))
+        }
+        Err(unused) if unused.code() == Code::AlreadyMember => {
+            let reason = format!("{}; {}", unreachable.reason(), unused.reason());
+            let help = format!("{}; {}", unreachable.help(), unused.help());
+            let error = CliError::new(unreachable.code(), "join", reason, help);
+            Ok(RepeatedJoin::Unchanged(error))
+        }
+        Err(error) => Err(error),
+    }
+}
+
 /// Gives a worker the manager addresses of a repeated `join`, and waits until it has connected to a manager. An old token
 /// may name a manager that has since been removed, so the worker accepts only the managers that it knows.
-pub(crate) async fn reconnect_worker(worker: &ApiConnection, managers: Vec<String>) -> Result<(), CliError> {
+async fn reconnect_worker(worker: &ApiConnection, managers: Vec<String>) -> Result<(), CliError> {
     let request = SetAddressesRequest {
         managers,
         known_managers_only: true,

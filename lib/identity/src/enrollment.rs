@@ -3,4 +3,5 @@
 pub mod join;
 pub mod join_token;
 pub mod reenroll;
+pub mod rejoin;
 pub mod renewal;

@@ -4,6 +4,8 @@ use std::fs;
 
 use bulkhead_tests::{SpawnedManager, TestCluster, eventually, has_root, text};
 
+use crate::disaster_recovery::{empty_dir, restore};
+
 /// Runs a command on the local socket of a node, and asserts success.
 fn on(cluster: &TestCluster, node: &str, line: &str) -> String {
     cluster.ok(&format!("--socket {} {line}", cluster.socket(node).display()))
@@ -124,13 +126,13 @@ fn rebooted_worker_rejoins_with_its_volume_after_the_cluster_is_restored_at_a_ne
             .ok_or_else(|| audit.describe())
     });
     cluster.ok("dev start worker-1");
-    // The worker cannot tell this manager from a removed one that an old token names.
+    // The worker does not know this manager, and a token without `--for-node` would leave its volume behind.
     let token = cluster.ok("cluster join-token create --role worker -q");
     fs::write(cluster.directory().join("token"), token).expect("write the token");
-    eventually("a repeated join rejects the unknown manager", || {
+    eventually("a repeated join changes nothing", || {
         let socket = cluster.socket("worker-1");
         let output = cluster.run(&format!("--socket {} join --token-file token", socket.display()));
-        let is_rejected = output.err.contains("none of the managers that this node knows");
+        let is_rejected = output.code != 0 && output.err.contains("--for-node worker-1");
         is_rejected.then_some(()).ok_or_else(|| output.describe())
     });
     eventually("the worker accepts the address", || {
@@ -146,6 +148,64 @@ fn rebooted_worker_rejoins_with_its_volume_after_the_cluster_is_restored_at_a_ne
     eventually("the task with the volume responds", || {
         cluster.get("worker-1", 8080, "/")
     });
+}
+
+#[test]
+fn worker_rejoins_with_one_command_after_the_restore_of_a_backup_from_before_a_rotation() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::with_fast_failover(1, 1);
+    start_database(&cluster);
+    cluster.ok("node update worker-1 --label-add disk=ssd");
+    let keep = |name: &str, word: &str| {
+        cluster.ok(&format!(
+            "service create -d --name {name} --restart-condition none --volume notes:/data --entrypoint /bin/bulkhead-probe db:1 keep /data {word}"
+        ));
+        eventually("the task finds the data", || {
+            let log = cluster.run(&format!("service logs {name}")).out;
+            log.contains("precious").then_some(()).ok_or(log)
+        });
+    };
+    let join = |token: &str| {
+        let socket = cluster.socket("worker-1");
+        let line = format!("--socket {} join --token-file -", socket.display());
+        cluster.run_with_input(&line, token.as_bytes())
+    };
+    let create_token = || cluster.ok("cluster join-token create --role worker --for-node worker-1 -q");
+    keep("writer", "precious");
+    on(&cluster, "manager-1", "backup key create -o recovery.key");
+    cluster.ok("backup create -o cluster.backup");
+    let old_token = create_token();
+    cluster.ok("ca rotate --yes");
+    eventually(
+        "the worker has added the new root CA and dropped the old one",
+        || {
+            let log = cluster.log("worker-1");
+            (log.matches("updated the trusted root CAs").count() >= 2)
+                .then_some(())
+                .ok_or(log)
+        },
+    );
+
+    cluster.ok("dev kill manager-1");
+    empty_dir(&cluster.data("manager-1"));
+    cluster.ok("dev start manager-1");
+    eventually("the backup is restored", || {
+        let output = cluster.run(&restore(&cluster, "cluster.backup", "recovery.key"));
+        (output.code == 0).then_some(()).ok_or_else(|| output.describe())
+    });
+    let rejected = join(&old_token);
+    assert_ne!(rejected.code, 0, "{}", rejected.describe());
+    cluster.pack("db:1");
+    // Tokens are rejected until the restored cluster has rotated its root CA.
+    eventually("the worker joins again", || {
+        let output = join(&create_token());
+        (output.code == 0).then_some(()).ok_or_else(|| output.describe())
+    });
+    assert_eq!(cluster.list("node inspect worker-1")[0]["labels"]["disk"], "ssd");
+    assert_eq!(cluster.until_running("db", 1)[0]["node"], "worker-1");
+    keep("reader", "");
 }
 
 #[test]

@@ -24,7 +24,7 @@ use bulkhead_trust::{
     TrustedRepository, check_volume_access, role,
 };
 use bytes::Bytes;
-use record::PersistedTrustState;
+use record::{ADMITTED_FILE, METADATA_FILE, PersistedTrustState};
 pub(crate) use services::SignedImport;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -199,7 +199,17 @@ impl WorkerTrustStore {
     /// Deletes the records of a worker that is no longer a member. Its volumes stay on the disk, so their names stay too.
     /// A manager could otherwise present them as any other volume, or as new ones, after the next join.
     pub(crate) fn clear_membership(directory: &Path) -> std::io::Result<()> {
-        bindings::remove_other_records(directory)
+        bindings::remove_other_records(directory, &[])
+    }
+
+    /// Like [`Self::clear_membership`] and [`Self::pin_at_join`], for a worker that joins its own cluster again. It keeps the
+    /// metadata of key holders, because a restored cluster and its join tokens lack the latest revocations.
+    pub(crate) fn prepare_rejoin(directory: &Path, pin: Option<JoinTrustPin>) -> std::io::Result<()> {
+        if PersistedTrustState::keep_for_rejoin(directory, pin)? {
+            return bindings::remove_other_records(directory, &[METADATA_FILE, ADMITTED_FILE]);
+        }
+        bindings::remove_other_records(directory, &[])?;
+        pin.map_or(Ok(()), |pin| Self::pin_at_join(directory, pin))
     }
 
     /// Rejects metadata that names another cluster than `cluster` from now on.

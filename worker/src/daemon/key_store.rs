@@ -11,10 +11,14 @@ use bulkhead_identity::root_rotation::RootRotationAction;
 use bulkhead_identity::{Credentials, CredentialsError, Identity, TrustBundle, TrustBundleError, UnlockKey};
 use bulkhead_platform::fs::remove_if_exists;
 use bulkhead_platform::sync::lock;
-use bulkhead_proto::Role;
 use bulkhead_proto::wire::{ManagerAddress, Managers};
+use bulkhead_proto::{KeyId, Role};
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+
+/// Maximum number of former root CAs that the worker remembers. It keeps the oldest, which its first join token names.
+const MAX_FORMER_ROOTS: usize = 4_096;
 
 /// A failure to read, write or use the key file.
 #[derive(Debug, thiserror::Error)]
@@ -29,6 +33,8 @@ pub enum KeyStoreError {
     Sealed(String),
     #[error("could not write or remove the file 'node.exposed' in the worker's data directory")]
     ExposedKeyFile(#[source] std::io::Error),
+    #[error("could not read or write the file 'node.roots' in the worker's data directory")]
+    FormerRootsFile(#[source] std::io::Error),
     #[error("the key file in this data directory belongs to a {0}, not to a worker")]
     WrongRole(Role),
     #[error("the worker's key or certificate is invalid")]
@@ -155,6 +161,32 @@ impl KeyStore {
         self.path.with_extension("exposed")
     }
 
+    /// Returns the keys of the root CAs that this worker trusted before each change of its root CAs.
+    pub(crate) fn former_roots(&self) -> Result<Vec<KeyId>, KeyStoreError> {
+        let content = match std::fs::read(self.former_roots_path()) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+            content => content.map_err(KeyStoreError::FormerRootsFile)?,
+        };
+        let (keys, _) = content.as_chunks::<32>();
+        Ok(keys.iter().copied().map(KeyId::from_bytes).collect())
+    }
+
+    /// Adds the current root CAs to [`KeyStore::former_roots`]. Call this before the key file gets other root CAs.
+    pub(crate) fn remember_roots(&self) -> Result<(), KeyStoreError> {
+        let (mut keys, current) = (self.former_roots()?, self.identity.current());
+        for root in current.bundle.roots() {
+            if keys.len() < MAX_FORMER_ROOTS && !keys.contains(&root.key_id()) {
+                keys.push(root.key_id());
+            }
+        }
+        let content: Vec<u8> = keys.into_iter().flat_map(KeyId::to_wire).collect();
+        key_file::replace(&self.former_roots_path(), &content).map_err(KeyStoreError::FormerRootsFile)
+    }
+
+    fn former_roots_path(&self) -> PathBuf {
+        self.path.with_extension("roots")
+    }
+
     /// Replaces this node's key and certificate with renewed ones.
     pub(crate) fn renew(&self, credentials: Credentials) -> Result<(), KeyStoreError> {
         let file = &mut *lock(&self.file);
@@ -178,6 +210,9 @@ impl KeyStore {
         let subject = Identity::new(credentials.clone())?.subject();
         if subject != self.identity.subject() {
             return Err(CredentialsError::Subject.into());
+        }
+        if credentials.bundle.key_ids() != file.credentials.bundle.key_ids() {
+            self.remember_roots()?;
         }
         let new = KeyFile {
             credentials: credentials.clone(),

@@ -3,6 +3,7 @@
 
 use crate::daemon::key_store::KeyStoreError;
 use crate::daemon::member::JoinedWorker;
+use crate::daemon::rejoin;
 use bulkhead_platform::grpc::{UnaryRequestCheckLayer, traced_server};
 use bulkhead_platform::hardening::DaemonKind;
 use bulkhead_proto::status_error::error_status;
@@ -260,7 +261,10 @@ fn local_status(node_phase: &ClusterMembershipState) -> wire::LocalStatus {
                 detail: match &*connected {
                     _ if !sandbox_error.is_empty() => format!("cannot start tasks: {sandbox_error}"),
                     Some(connected) => format!("connected to the manager at {}", connected.manager),
-                    None => "connecting to a manager; tasks keep running".into(),
+                    None => format!(
+                        "connecting to a manager; tasks keep running; {}",
+                        rejoin::advice(&member.key_store.name)
+                    ),
                 },
                 name: member.key_store.name.clone(),
                 managers: member

@@ -13,11 +13,12 @@ use crate::daemon::local_api::{ClusterMembershipState, LocalApiCommand, Progress
 use crate::daemon::manager_addresses;
 use crate::daemon::node_queries::{self, NodeReporter};
 use crate::daemon::proxy_client::{self, ProxyQuery};
-use crate::daemon::{NodeContext, WorkerError, remove_all_tasks};
+use crate::daemon::{NodeContext, WorkerError, reject_commands, rejoin, remove_all_tasks};
 use crate::images::BlobStore;
 use crate::logs::forward;
 use crate::session::{ManagerBlobFetcher, ManagerConnection, ManagerSession};
 use crate::usage::UsageMonitor;
+use bulkhead_identity::enrollment::join::JoinAttemptStore;
 use bulkhead_identity::peers::manager_search::{load_candidates, store_candidates};
 use bulkhead_launcher_protocol::message::LauncherEvent;
 use bulkhead_platform::environment::random;
@@ -103,6 +104,7 @@ pub(crate) async fn run(
     let mut components = spawn_components(&member, events).await?;
     let _joining =
         joined.map(|steps| AbortOnDropHandle::new(tokio::spawn(report_first_session(member.clone(), steps))));
+    let attempts = JoinAttemptStore::default();
     loop {
         let command = tokio::select! {
             biased;
@@ -140,11 +142,26 @@ pub(crate) async fn run(
                 announce_restart(&member).await;
                 return Ok(());
             }
-            command @ LocalApiCommand::Join { .. } => {
-                let message = format!("this worker is already in a cluster, as node '{name}'");
-                let hint = "to join another cluster, run `bulkhead cluster leave` on it first";
-                command.reject(Code::AlreadyMember, &message, hint).await;
-                continue;
+            LocalApiCommand::Join { request, steps } => {
+                let enrolled = tokio::select! {
+                    biased;
+                    enrolled = Box::pin(rejoin::enroll(&member, request, &attempts, &steps, phase)) => enrolled,
+                    () = reject_commands(commands) => return Err(WorkerError::ComponentExited(None)),
+                };
+                match enrolled {
+                    Ok(new) => {
+                        phase
+                            .send_replace(ClusterMembershipState::Joining("restarting as a new node".into()));
+                        components.shutdown().await;
+                        // The launcher starts the worker again.
+                        return Box::pin(rejoin::replace_membership(&member, new, steps)).await;
+                    }
+                    Err(status) => {
+                        phase.send_replace(ClusterMembershipState::Member(member.clone()));
+                        drop(steps.send(Err(status)).await); // the client may have disconnected
+                        continue;
+                    }
+                }
             }
         };
         let leave = async {
@@ -298,6 +315,7 @@ async fn spawn_components(
     components.spawn(session.run(seed).map(Ok));
     components.spawn(report_outages(member.clone(), inputs).map(Ok));
     components.spawn(manager_addresses::search_while_disconnected(member.clone()).map(Ok));
+    components.spawn(rejoin::advise_while_disconnected(member.clone()).map(Ok));
     components.spawn(cert_renewal::run(member.clone()).map(Ok));
     components.spawn(agent.run(from_session, to_session, events));
     Ok(components)

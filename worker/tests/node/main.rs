@@ -8,6 +8,7 @@
 mod harness;
 mod lifecycle;
 mod proxy;
+mod rejoin;
 mod shutdown;
 #[path = "../support/mod.rs"]
 mod support;

@@ -7,11 +7,12 @@ use bulkhead_client::error::{CHECK_PATH_HINT, ResultExt as _};
 use bulkhead_client::input;
 use bulkhead_identity::enrollment::join_token::JoinToken;
 use bulkhead_proto::limits;
-use bulkhead_proto::wire::{JoinRequest, Role};
+use bulkhead_proto::wire::{JoinProgress, JoinRequest, Role};
 use clap::Args;
 use zeroize::Zeroizing;
 
 use crate::app::{CliInvocation, ObjectName};
+use crate::client::addresses::RepeatedJoin;
 use crate::client::join::join_with_progress;
 use crate::client::{addresses, daemon};
 use crate::error::{CliError, Code};
@@ -42,9 +43,19 @@ pub(crate) async fn run(options: ClusterJoinArgs, app: &mut CliInvocation<'_>) -
         let given = &options.addresses;
         let managers = if given.is_empty() { &hints.managers } else { given };
         if addresses::needs_addresses(&before, &hints.cluster.to_wire(), managers) {
-            addresses::reconnect_worker(&daemon, managers.clone()).await?;
-            app.info("this worker has already joined the cluster and now has the managers' addresses; the token was not used");
-            return app.show_name(&ObjectName::new(&before.node_id, &before.name));
+            let repeated = {
+                let mut progress = app.progress();
+                let show = |step: &JoinProgress, line: &str| progress.set(&step.step, line);
+                Box::pin(addresses::repeat_join(&daemon, &join_token, managers, show)).await?
+            };
+            return match repeated {
+                RepeatedJoin::Reconnected => {
+                    app.info("this worker has already joined the cluster and now has the managers' addresses; the token was not used");
+                    app.show_name(&ObjectName::new(&before.node_id, &before.name))
+                }
+                RepeatedJoin::Replaced(node) => app.show_name(&ObjectName::with_text_id(node, before.name)),
+                RepeatedJoin::Unchanged(error) => Err(error),
+            };
         }
     }
     let (listen, advertise) = match before.role() {

@@ -10,13 +10,16 @@ use bulkhead_client::trust::pin_token;
 use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTokenMetadata, JoinTrustPin};
 use bulkhead_proto::Role;
 use bulkhead_proto::limits::MAX_NAME_CHARS;
-use bulkhead_proto::wire::{self, InitRequest, JoinRequest, LocalStatus, Node, Phase, StepState};
+use bulkhead_proto::wire::{
+    self, InitRequest, JoinProgress, JoinRequest, LocalStatus, Node, Phase, StepState,
+};
 use clap::Args;
 use serde::Serialize;
 use zeroize::Zeroizing;
 
 use super::{address, doctor, ssh};
 use crate::app::CliInvocation;
+use crate::client::addresses::RepeatedJoin;
 use crate::client::daemon::{DaemonKind, READY_TIMEOUT};
 use crate::client::{addresses, join};
 use crate::commands::cluster::join_token::CreateJoinTokenArgs;
@@ -315,16 +318,29 @@ async fn join_host(options: HostJoinArgs, app: &mut CliInvocation<'_>) -> Result
     first.start().await?;
     // A daemon that was stopped reports its cluster only now.
     check_no_other_cluster(Some(&hints.cluster.to_wire())).await?;
-    // A worker that has lost its managers finds them at the addresses in the token.
+    // A worker that has lost its managers finds them at the addresses in the token, or joins again.
     if first == DaemonKind::Worker
         && let Some(status) = first.membership().await
         && addresses::needs_addresses(&status, &hints.cluster.to_wire(), &hints.managers)
-        && let Err(error) = addresses::reconnect_worker(&first.connect(), hints.managers.clone()).await
     {
-        app.info(&format!(
-            "The addresses in the token were not used: {}",
-            error.reason()
-        ));
+        let repeated = {
+            let (worker, mut progress) = (first.connect(), app.progress());
+            let show = |step: &JoinProgress, line: &str| progress.set(&step.step, line);
+            Box::pin(addresses::repeat_join(&worker, &token, &hints.managers, show)).await?
+        };
+        match repeated {
+            RepeatedJoin::Reconnected => {}
+            RepeatedJoin::Replaced(_) => {
+                app.info(&format!("Node {} has joined again, and is ready.", status.name));
+                return Ok(());
+            }
+            // The worker may still reach the managers that it knows.
+            RepeatedJoin::Unchanged(error) => app.info(&format!(
+                "The addresses in the token were not used: {}\n{}",
+                error.reason(),
+                error.help()
+            )),
+        }
     }
     if first.settle().await?.phase() == Phase::Uninitialized {
         let mut request = JoinRequest {

@@ -101,15 +101,16 @@ impl TaskAndVolumeIdBindings {
     }
 }
 
-/// Deletes everything in `directory` except the records of volumes and permits.
-pub(super) fn remove_other_records(directory: &Path) -> io::Result<()> {
+/// Deletes everything in `directory` except the records of volumes and permits, and the entries in `kept`.
+pub(super) fn remove_other_records(directory: &Path, kept: &[&str]) -> io::Result<()> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         entries => entries?,
     };
     for entry in entries {
         let entry = entry?;
-        if entry.file_name() == VOLUMES_DIRECTORY || entry.file_name() == PERMITS_DIRECTORY {
+        let mut names = [VOLUMES_DIRECTORY, PERMITS_DIRECTORY].iter().chain(kept);
+        if names.any(|name| entry.file_name() == *name) {
             continue;
         }
         if entry.file_type()?.is_dir() {

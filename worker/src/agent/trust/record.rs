@@ -4,7 +4,7 @@
 use bulkhead_identity::enrollment::join_token::JoinTrustPin;
 use bulkhead_identity::key_file::replace;
 use bulkhead_proto::{Digest, wire};
-use bulkhead_trust::{HostTrustPin, TrustedRepository, role};
+use bulkhead_trust::{HostTrustPin, RootDocument, TrustedRepository, role};
 use bytes::Bytes;
 use prost::Message as _;
 use std::collections::BTreeMap;
@@ -12,10 +12,10 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 /// Name of the file that stores the verified TUF metadata.
-const METADATA_FILE: &str = "trust";
+pub(super) const METADATA_FILE: &str = "trust";
 /// Name of the file that lists the TUF target paths of the images and services that this worker has allowed
 /// to run, one per line.
-const ADMITTED_FILE: &str = "trust-admitted";
+pub(super) const ADMITTED_FILE: &str = "trust-admitted";
 /// Maximum length of the list of previously allowed images and services. The oldest entry is removed first.
 const MAX_ADMITTED: usize = 4_096;
 
@@ -31,7 +31,7 @@ pub(super) struct PersistedTrustState {
     /// The metadata and the cluster epoch that are on disk.
     stored: (AcceptedFiles, u64),
     admitted: Vec<String>,
-    /// What the worker's join token has pinned, if the worker had accepted no metadata when it started.
+    /// What the worker's join token has pinned, if the worker had accepted no metadata since the join when it started.
     pub(super) join_pin: Option<JoinTrustPin>,
 }
 
@@ -45,6 +45,28 @@ impl PersistedTrustState {
             ..Default::default()
         };
         write(directory, &message)
+    }
+
+    /// Adds the join token's `pin` to a record whose root key holders have signed. Returns `false` if there is no such record.
+    pub(super) fn keep_for_rejoin(directory: &Path, pin: Option<JoinTrustPin>) -> io::Result<bool> {
+        let record = match fs::read(directory.join(METADATA_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            content => decode(&content?),
+        };
+        let is_holders_root = |file: &wire::TrustMetadataFile| {
+            file.name == role::ROOT
+                && RootDocument::parse(&file.content).is_ok_and(|root| root.has_key_holders())
+        };
+        let Some(mut record) = record.filter(|record| record.files.iter().any(is_holders_root)) else {
+            return Ok(false);
+        };
+        // The next metadata counts as restored, even if the cluster's epoch is one that the worker has seen.
+        record.epoch = 0;
+        if let Some(pin) = pin {
+            record.join_root_digest = pin.root_digest.as_bytes().to_vec();
+            record.join_policy_version = pin.policy_version;
+        }
+        write(directory, &record).map(|()| true)
     }
 
     /// Reads the worker's stored trust state. Also returns the verified TUF metadata files, which are empty

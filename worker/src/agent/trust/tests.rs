@@ -161,6 +161,33 @@ fn new_worker_accepts_only_the_root_and_the_policy_that_its_join_token_pins() {
 }
 
 #[test]
+fn worker_that_joins_again_keeps_the_revocations_of_key_holders() {
+    for has_key_holders in [true, false] {
+        let directory = tempdir().expect("a directory");
+        let mut restored = signed(0, b"web");
+        restored.sign(b"bad");
+        restored.set_policy(TrustLevel::Images, &[]);
+        let pin = JoinTrustPin {
+            root_digest: RootDocument::digest_of(&restored.files.0["1.root"]).expect("a root"),
+            policy_version: restored.now_ms.unsigned_abs(),
+        };
+        let mut lost = restored.clone();
+        lost.set_policy(TrustLevel::Images, &[b"bad"]);
+        if has_key_holders {
+            let holders = RoleSigners::any_of([Ed25519Signer::from_seed(&[1; 32]).public_key().clone()]);
+            lost.change_with(1, |editor| editor.set_top_level_signers(role::ROOT, &holders));
+        }
+        WorkerTrustStore::open(directory.path(), None).update(lost.wire(), 2);
+
+        WorkerTrustStore::prepare_rejoin(directory.path(), Some(pin)).expect("stored");
+        let trust = WorkerTrustStore::open(directory.path(), None);
+        trust.update(restored.wire(), 2);
+        assert!(allows(&trust, b"web"));
+        assert_eq!(allows(&trust, b"bad"), !has_key_holders);
+    }
+}
+
+#[test]
 fn version_far_ahead_of_the_clock_does_not_block_later_versions() {
     let attacks: [fn(&mut TestRepository); 2] = [
         |stolen| stolen.sign(b"bad"),

@@ -1,0 +1,110 @@
+//! Decides whether a join token may replace the membership of a node that has lost its managers.
+//!
+//! A restored cluster and a removed manager look alike to such a node: both have an old state and the key of an old root
+//! CA. A join token tells them apart, because it comes from the host's administrator and names one root CA by its digest.
+//! A restored cluster creates a new root CA, whereas an old token names one that the node has trusted before. See
+//! `docs/decisions/0080-a-new-token-proves-a-restore.md`.
+
+use bulkhead_platform::net::dial::{self, DialError};
+use bulkhead_proto::KeyId;
+
+use super::join::MAX_JOIN_ADDRESSES;
+use super::join_token::JoinToken;
+use crate::{Credentials, TrustBundle, tls};
+
+/// The reason why a join token cannot replace a node's membership.
+#[derive(Debug, thiserror::Error)]
+pub enum RejoinError {
+    /// Neither the request nor the token has a manager's address.
+    #[error("no manager address was given")]
+    NoAddress,
+    /// No manager has presented the token's root CA.
+    #[error(transparent)]
+    Dial(#[from] DialError),
+    /// The token belongs to another cluster.
+    #[error("the join token is for another cluster")]
+    OtherCluster,
+    /// A removed manager may have the key of the token's root CA.
+    #[error(
+        "the join token names a root CA that this node has trusted before, so it may lead to a removed manager"
+    )]
+    OldRoot,
+}
+
+/// Checks that `token` names a root CA of the node's cluster that the node has never trusted. `former_roots` has the keys of
+/// its earlier root CAs. Fetches the token's root CA from one of `addresses`, and sends no part of the token.
+///
+/// # Errors
+/// See [`RejoinError`].
+pub async fn check_token(
+    current: &Credentials,
+    former_roots: &[KeyId],
+    token: &JoinToken,
+    addresses: &[String],
+) -> Result<(), RejoinError> {
+    let mut last = RejoinError::NoAddress;
+    for address in addresses.iter().take(MAX_JOIN_ADDRESSES) {
+        match Box::pin(fetch_root(token, address)).await {
+            Ok(named) => return check_root(current, former_roots, &named),
+            Err(error) => last = error.into(),
+        }
+    }
+    Err(last)
+}
+
+async fn fetch_root(token: &JoinToken, address: &str) -> Result<TrustBundle, DialError> {
+    let stream = dial::connect_tcp(address).await?;
+    let (named, _) = tls::fetch_roots(address, stream, |root| token.matches_root(root)).await?;
+    Ok(named)
+}
+
+fn check_root(current: &Credentials, former_roots: &[KeyId], named: &TrustBundle) -> Result<(), RejoinError> {
+    let is_named = |key: KeyId| named.roots().iter().any(|root| root.key_id() == key);
+    let mut trusted = current.bundle.roots().iter();
+    // The cross-certificates also name root CAs from before the node has joined, or has started to keep a record.
+    let is_old = trusted.any(|root| is_named(root.key_id()))
+        || former_roots.iter().copied().any(is_named)
+        || current.chain.iter().any(|cross| named.issued(cross));
+    if named.cluster() != current.bundle.cluster() {
+        Err(RejoinError::OtherCluster)
+    } else if is_old {
+        Err(RejoinError::OldRoot)
+    } else {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::{ClusterId, Role};
+
+    use super::*;
+    use crate::CertificateAuthority;
+    use crate::testing::{CLUSTER, HOUR_MS, credentials, now_ms};
+
+    #[test]
+    fn only_a_root_that_the_node_has_never_trusted_can_replace_a_membership_whatever_its_date() {
+        let now = now_ms();
+        let created = |cluster, at_ms| CertificateAuthority::generate(cluster, at_ms).expect("a root");
+        let bundle = |authority: &CertificateAuthority| {
+            TrustBundle::from_ders(vec![authority.root_der().to_vec()]).expect("a root")
+        };
+        let [own, predecessor, former] = [now, now, now + HOUR_MS].map(|at_ms| created(CLUSTER, at_ms));
+        let cross = predecessor.cross_sign(&bundle(&own).roots()[0], now);
+        let current = Credentials {
+            chain: vec![cross.expect("signed")],
+            ..credentials(&own, Role::Worker, 1)
+        };
+        let former_roots = [bundle(&former).roots()[0].key_id()];
+        let check =
+            |authority: &CertificateAuthority| check_root(&current, &former_roots, &bundle(authority));
+        for at_ms in [now - HOUR_MS, now + HOUR_MS] {
+            assert!(check(&created(CLUSTER, at_ms)).is_ok(), "a restored cluster");
+        }
+        for old in [&own, &predecessor, &former] {
+            assert!(matches!(check(old), Err(RejoinError::OldRoot)));
+        }
+        let foreign = created(ClusterId::from_bytes([8; 16]), now);
+        assert!(matches!(check(&foreign), Err(RejoinError::OtherCluster)));
+    }
+}

@@ -1,0 +1,177 @@
+//! Joins a worker again that cannot return by itself, such as after the restore of a backup from before a root CA rotation.
+//!
+//! The worker replaces its old node, and so keeps its name, labels and volumes. It changes nothing on this host until the
+//! cluster has admitted it.
+
+use crate::agent::trust::WorkerTrustStore;
+use crate::daemon::key_store::KeyStore;
+use crate::daemon::local_api::{self, ClusterMembershipState, ProgressSender};
+use crate::daemon::member::JoinedWorker;
+use crate::daemon::{CleanupError, PROGRESS_QUEUE_CAPACITY, WorkerError, remove_all_tasks};
+use crate::session::ManagerConnection;
+use bulkhead_identity::enrollment::join::{self, JoinAttemptStore, JoinOptions, JoinOutcome};
+use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTrustPin};
+use bulkhead_identity::enrollment::rejoin::{RejoinError, check_token};
+use bulkhead_launcher_client::{LauncherClient, RuntimeError};
+use bulkhead_launcher_protocol::message::{Request, TaskSignal};
+use bulkhead_platform::error::error_chain;
+use bulkhead_proto::status_error::error_status;
+use bulkhead_proto::{Code, Role, wire};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+
+/// Time without a session after which the worker logs how to join it again.
+const ADVISE_AFTER: Duration = Duration::from_secs(30);
+/// Maximum time for which the old node's tasks may use their grace periods.
+const STOP_TIMEOUT: Duration = Duration::from_secs(120);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+const LEAVE_HINT: &str = "to join another cluster, run `bulkhead cluster leave` on it first";
+
+/// The membership that replaces the worker's current one.
+#[derive(Debug)]
+pub(super) struct NewMembership {
+    enrolled: JoinOutcome,
+    trust_pin: Option<JoinTrustPin>,
+}
+
+/// Returns the advice for a worker that no manager accepts.
+pub(super) fn advice(name: &str) -> String {
+    format!(
+        "if the cluster was restored from a backup, wait about a minute until it has rotated its root CA, and rejoin with \
+         the same name, labels and volumes: \
+         sudo bulkhead join \"$(ssh MANAGER sudo bulkhead cluster join-token create --role worker --for-node {name})\""
+    )
+}
+
+/// Logs [`advice`] once in each long outage.
+pub(super) async fn advise_while_disconnected(member: Arc<JoinedWorker>) {
+    let mut connected = member.connected.subscribe();
+    // `member` keeps the sender alive.
+    while connected.wait_for(Option::is_none).await.is_ok() {
+        let reconnected = || ManagerConnection::wait(member.connected.subscribe());
+        if timeout(ADVISE_AFTER, reconnected()).await.is_err() {
+            let hint = advice(&member.key_store.name);
+            tracing::warn!("this worker has no session with a manager; {hint}");
+            reconnected().await;
+        }
+    }
+}
+
+/// Enrolls as the replacement of this worker's node.
+///
+/// Fails with [`Code::AlreadyMember`] if the worker has not used the token, because it has a session or because the token
+/// may name a removed manager.
+pub(super) async fn enroll(
+    member: &JoinedWorker,
+    request: wire::JoinRequest,
+    attempts: &JoinAttemptStore,
+    steps: &ProgressSender,
+    phase: &watch::Sender<ClusterMembershipState>,
+) -> Result<NewMembership, Status> {
+    let name = &member.key_store.name;
+    let is_member = format!("this worker is already in a cluster, as node '{name}'");
+    let is_connected = member.connected.borrow().is_some();
+    let parsed = request.join_token.parse::<JoinToken>().ok();
+    let Some(join_token) = parsed.filter(|_| !is_connected) else {
+        return Err(rejection(Code::AlreadyMember, is_member, LEAVE_HINT));
+    };
+    let addresses = match join_token.hints() {
+        Some(hints) if request.addresses.is_empty() => hints.managers.clone(),
+        Some(_) | None => request.addresses,
+    };
+    let (current, clock) = (member.key_store.identity.current(), member.node.clock.as_ref());
+    let former_roots = member.key_store.former_roots().map_err(|error| {
+        rejection(
+            Code::Internal,
+            error_chain(&error),
+            "check the worker's data directory",
+        )
+    })?;
+    if let Err(error) = check_token(&current, &former_roots, &join_token, &addresses).await {
+        let hint = match error {
+            RejoinError::OtherCluster => LEAVE_HINT.to_owned(),
+            RejoinError::NoAddress | RejoinError::Dial(_) | RejoinError::OldRoot => advice(name),
+        };
+        let message = format!("{is_member}, and has not used the token: {}", error_chain(&error));
+        return Err(rejection(Code::AlreadyMember, message, &hint));
+    }
+    let trust_pin = join_token.trust_pin();
+    let options = JoinOptions {
+        role: Role::Worker,
+        join_token,
+        addresses,
+        // Under another name, the worker would leave its volumes behind.
+        name: name.clone(),
+        require_name: true,
+        description: member.node.description.clone(),
+        listen: String::new(),
+        advertise: String::new(),
+    };
+    let (to, from) = mpsc::channel(PROGRESS_QUEUE_CAPACITY);
+    let (enrolled, ()) = tokio::join!(
+        Box::pin(join::enroll(options, attempts, clock, to)),
+        local_api::forward_progress(from, Some(steps.clone()), phase)
+    );
+    match enrolled {
+        Ok(enrolled) => Ok(NewMembership { enrolled, trust_pin }),
+        Err(error) if error.code() == Code::NameTaken => {
+            Err(rejection(Code::NameTaken, error.to_string(), &advice(name)))
+        }
+        Err(error) => Err(rejection(error.code(), error.to_string(), &error.hint())),
+    }
+}
+
+fn rejection(code: Code, message: String, hint: &str) -> Status {
+    tracing::warn!(message, hint, "could not join the cluster again");
+    error_status(code, tonic::Code::FailedPrecondition, message, hint)
+}
+
+/// Stops the old node's tasks, and stores the new membership. The worker's components must have exited, and the worker must
+/// restart afterward.
+pub(super) async fn replace_membership(
+    member: &JoinedWorker,
+    new: NewMembership,
+    steps: ProgressSender,
+) -> Result<(), WorkerError> {
+    let node = &member.node;
+    let node_id = new.enrolled.credentials.certificate.subject().node;
+    let report = async |state: wire::StepState, node_id: Vec<u8>| {
+        let step = wire::JoinProgress {
+            step: "tasks".into(),
+            state: state.into(),
+            detail: "stopping the tasks of the old node".into(),
+            node_id,
+            ..Default::default()
+        };
+        drop(steps.send(Ok(step)).await); // the client may have disconnected
+    };
+    report(wire::StepState::Started, Vec::new()).await;
+    // The new node's tasks use the same volumes, so no old task may remain. Those that outlast this wait are killed.
+    drop(timeout(STOP_TIMEOUT, stop_tasks(&node.runtime)).await);
+    drop(node.runtime.execute(Request::EndProxy).await); // the proxy may not be running
+    let removed = remove_all_tasks(&node.runtime).await;
+    removed.map_err(WorkerError::ClearMembership)?;
+    let cleared = WorkerTrustStore::prepare_rejoin(&node.config.records(), new.trust_pin);
+    cleared.map_err(|error| WorkerError::ClearMembership(CleanupError::Records(error)))?;
+    member.key_store.remember_roots()?;
+    KeyStore::create(&node.config.key_file(), new.enrolled, &[])?;
+    tracing::warn!(target: "audit", node = %node_id, "the host's administrator has joined this worker again, as a new node");
+    report(wire::StepState::Done, node_id.to_wire()).await;
+    Ok(())
+}
+
+/// Sends each task its stop signal, and waits until all have exited.
+async fn stop_tasks(runtime: &LauncherClient) -> Result<(), RuntimeError> {
+    for status in runtime.tasks().await? {
+        let (task, signal) = (status.task.clone(), TaskSignal::Term);
+        drop(runtime.execute(Request::Signal { task, signal }).await); // the task may have exited
+    }
+    while runtime.tasks().await?.iter().any(|status| status.is_alive()) {
+        sleep(STOP_POLL_INTERVAL).await;
+    }
+    Ok(())
+}

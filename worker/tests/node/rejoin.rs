@@ -1,0 +1,97 @@
+//! Tests of joining a worker again that has lost its managers.
+
+use bulkhead_identity::CertificateAuthority;
+
+use super::support::{DAY_MS, now_ms};
+use super::*;
+
+/// Starts a manager of `cluster` with another root CA, which was created at `created_ms`.
+async fn manager_with_root(cluster: &TestClusterIdentity, created_ms: i64) -> FakeManager {
+    let authority = CertificateAuthority::generate(cluster.id, created_ms).unwrap();
+    let id = cluster.id;
+    FakeManager::start(&Arc::new(TestClusterIdentity { authority, id })).await
+}
+
+/// Joins with the token of `issuer` at the address of `manager`, and returns the new node's ID or the error code.
+async fn rejoin(
+    node: &TestNode,
+    issuer: &FakeManager,
+    manager: &FakeManager,
+) -> Result<Vec<u8>, Option<Code>> {
+    let request = wire::JoinRequest {
+        join_token: issuer.join_token(),
+        addresses: vec![manager.address.to_string()],
+        ..Default::default()
+    };
+    let mut steps = node.client().join(request).await.unwrap().into_inner();
+    loop {
+        let step = with_timeout(steps.message()).await;
+        let step = step.map_err(|status| bulkhead_proto::status_error::code(&status))?;
+        let step = step.expect("the join ends with a node ID or an error");
+        if !step.node_id.is_empty() {
+            return Ok(step.node_id);
+        }
+    }
+}
+
+/// Restarts the worker, and returns its status once it looks for a manager.
+async fn restart_without_manager(node: &TestNode) -> wire::LocalStatus {
+    signal(node.worker(), Signal::KILL);
+    let status = with_timeout(async {
+        loop {
+            let status = node.status().await;
+            if status.phase() == wire::Phase::Member && !status.ready {
+                return status;
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    });
+    Box::pin(status).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn worker_rejoins_a_restored_cluster_but_not_a_removed_manager() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestClusterIdentity::new();
+    let mut lost = FakeManager::start(&cluster).await;
+    let removed = FakeManager::start(&cluster).await;
+    // The dates of the root CAs do not matter.
+    let mut restored = manager_with_root(&cluster, now_ms() - DAY_MS).await;
+    let mut node = TestNode::start();
+    let (_, session) = Box::pin(start_web_task(&node, &mut lost)).await;
+    let old = node.status().await.node_id;
+    let unused = Err(Some(Code::AlreadyMember));
+    assert_eq!(
+        rejoin(&node, &restored, &restored).await,
+        unused,
+        "it has a session"
+    );
+
+    drop((lost, session));
+    let status = Box::pin(restart_without_manager(&node)).await;
+    assert!(status.detail.contains("--for-node worker-1"));
+    assert_eq!(rejoin(&node, &removed, &removed).await, unused, "an old token");
+    assert_eq!(
+        rejoin(&node, &restored, &removed).await,
+        unused,
+        "an impostor at the address"
+    );
+    let tasks = || fs::read_dir(node.data().join("launcher/tasks")).unwrap().count();
+    assert_eq!((node.status().await.node_id, tasks()), (old, 1));
+
+    let new = rejoin(&node, &restored, &restored).await.unwrap();
+    assert_eq!(tasks(), 0);
+    assert_eq!(restored.session().await.node.to_wire(), new);
+    assert_eq!(node.status().await.name, "worker-1");
+
+    drop(restored);
+    Box::pin(restart_without_manager(&node)).await;
+    assert_eq!(
+        rejoin(&node, &removed, &removed).await,
+        unused,
+        "a former root CA"
+    );
+    assert!(node.terminate());
+}
