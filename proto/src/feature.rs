@@ -69,6 +69,8 @@ pub enum GatedFeature {
     SharedForwardingHealth,
     /// The field `Cluster.backup_authentication_key`.
     AuthenticatedBackups,
+    /// The field `Cluster.last_backup_root`.
+    BackupRoots,
     /// A credential ends when one of its issuers expires. In release 0.1 it does not, and users may rely on that.
     IssuerExpiry,
     /// The field `Node.has_host_key`, and `Autolock.only_with_host_key`, which only a new cluster sets.
@@ -120,6 +122,7 @@ impl GatedFeature {
             Self::UserAuditQuota => (2, "changing a user's audit quota"),
             Self::SharedForwardingHealth => (2, "asking all managers about audit log forwarding"),
             Self::AuthenticatedBackups => (2, "authenticating backups"),
+            Self::BackupRoots => (2, "storing the root CA of the latest backup"),
             Self::IssuerExpiry => (2, "ending credentials with their issuers"),
             Self::HostKeyReports => (2, "storing which managers unlock themselves"),
             Self::SealedWorkerKeys => (2, "sealing a worker's key"),

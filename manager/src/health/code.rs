@@ -86,6 +86,7 @@ conditions! {
     AutolockIncomplete: Cluster, Operators;
     NoBackup: Cluster, Operators;
     BackupTooOld: Cluster, Operators;
+    BackupOutdated: Cluster, Operators;
     BackupNotAuthenticated: Cluster, Operators;
     AuditForwardingFailing: Node, Operators;
     TrustMetadataExpiring: TrustFile, Anyone;

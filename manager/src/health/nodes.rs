@@ -7,6 +7,7 @@ use bulkhead_proto::wire::{Availability, Group, Instance, InstancePhase, Node, N
 
 use super::{Condition, ConditionCode as Code, MINUTE_MS, Observation, created_at};
 use crate::queries;
+use crate::recovery::new_epoch;
 
 /// Time for which a node may be in transition, such as between its join and its first session.
 const NODE_GRACE_MS: i64 = 5 * MINUTE_MS;
@@ -100,10 +101,29 @@ fn availability(observed: &Observation, node: &Node) -> Option<Condition> {
         reason => reason,
     };
     let summary = format!("{} {} is {state}", describe::role(node.role()), node.name);
-    let condition = Condition::new(code, severity, summary)
-        .since(since)
-        .because(cause);
-    Some(condition.suggest(&format!("node inspect {}", node.name)))
+    let condition = Condition::new(code, severity, summary).since(since);
+    if code == Code::NodeDown && may_need_rejoin(observed, node) {
+        let cause = "it has not connected since the cluster was restored or recovered; if it is running, run `sudo bulkhead join \
+                     TOKEN` on it, with a token from this command";
+        let command = format!("cluster join-token create --role worker --for-node {}", node.name);
+        return Some(condition.because(cause).suggest(&command));
+    }
+    Some(
+        condition
+            .because(cause)
+            .suggest(&format!("node inspect {}", node.name)),
+    )
+}
+
+/// Returns whether a worker's last session was in an earlier epoch, and a join token can replace its node.
+fn may_need_rejoin(observed: &Observation, node: &Node) -> bool {
+    let (Some(cluster), Some(session)) = (observed.state.cluster(), &node.session) else {
+        return false;
+    };
+    session.member_id < new_epoch::first_index(cluster.epoch)
+        && cluster.epoch > 1
+        && node.quarantined_at == 0
+        && observed.state.users_of::<Instance>(node).next().is_none()
 }
 
 fn failed_boot_checks(node: &Node) -> Option<Condition> {

@@ -4,10 +4,10 @@ use bulkhead_identity::x509::bundle::RootCertificate;
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::describe::{self, relative_time};
 use bulkhead_proto::feature::GatedFeature;
-use bulkhead_proto::limits;
 use bulkhead_proto::permission::UserAccess;
 use bulkhead_proto::wire::Severity::{Advice, Critical, Notice, Warning};
 use bulkhead_proto::wire::{Cluster, MemberStatus, NodeStatus, PendingTrustChange, User};
+use bulkhead_proto::{Digest, limits};
 
 use super::{Condition, ConditionCode as Code, DAY_MS, HOUR_MS, MINUTE_MS, Observation, created_at};
 use crate::auth::{users, visibility};
@@ -39,6 +39,7 @@ pub(super) fn conditions(observed: &Observation, access: &UserAccess) -> Vec<Con
         disabled_autolock(observed, cluster),
         incomplete_autolock(observed, cluster),
         backup(observed, cluster),
+        outdated_backup(cluster),
         unauthenticated_backups(cluster),
     ];
     let mut conditions = Vec::from_iter(found.into_iter().flatten());
@@ -227,6 +228,26 @@ fn backup(observed: &Observation, cluster: &Cluster) -> Option<Condition> {
         return None;
     };
     Some(condition.suggest("help backup create"))
+}
+
+/// Returns a warning if the latest backup needs an earlier recovery key, or has a root CA that the workers have retired.
+fn outdated_backup(cluster: &Cluster) -> Option<Condition> {
+    let key = cluster
+        .recovery_key
+        .as_ref()
+        .filter(|_| cluster.last_backup_at != 0)?;
+    let has_other_root = !cluster.last_backup_root.is_empty()
+        && cluster.last_backup_root != Digest::of(&cluster.root_certificate).as_bytes();
+    // The end of a rotation would make a new backup outdated again.
+    let cause = if has_other_root && cluster.rotation.is_none() {
+        "the root CA was rotated after the latest backup; after its restore, each worker would have to join again"
+    } else if key.since > cluster.last_backup_at {
+        "the recovery key was replaced after the latest backup, and cannot decrypt it"
+    } else {
+        return None;
+    };
+    let condition = Condition::new(Code::BackupOutdated, Warning, "a new backup is needed");
+    Some(condition.because(cause).suggest("help backup create"))
 }
 
 fn unauthenticated_backups(cluster: &Cluster) -> Option<Condition> {

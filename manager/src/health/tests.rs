@@ -1,3 +1,4 @@
+mod backup_tests;
 mod service_tests;
 
 use std::collections::BTreeSet;
@@ -574,6 +575,7 @@ fn troubled_clusters() -> [Observation; 2] {
         cluster.key_ring.push(cluster.key_ring[0].clone());
         cluster.trust_keys = vec![Default::default(); 2];
         cluster.backup_authentication_key = None;
+        cluster.recovery_key.get_or_insert_default().since = 2;
         cluster.autolock = Some(Autolock {
             on: true,
             generation: 1,

@@ -143,7 +143,7 @@ pub(crate) fn start_new_epoch<T: IntoObject>(
 
     let mut state = from.clone();
     let epoch = options.cluster.epoch + 1;
-    let mut index = (epoch - 1).saturating_mul(INDEXES_PER_EPOCH).max(from.index()) + 1;
+    let mut index = first_index(epoch).max(from.index() + 1);
     let transaction = |changes| Transaction {
         feature_version: options.cluster.feature_version.max(1),
         at: options.now_ms,
@@ -188,6 +188,14 @@ pub(crate) fn start_new_epoch<T: IntoObject>(
             != Some(&options.cluster.root_certificate),
     };
     Ok(RecoveredCluster { state, report })
+}
+
+/// Returns the lowest log index of a cluster epoch, and therefore its lowest member id.
+pub(crate) fn first_index(epoch: u64) -> u64 {
+    epoch
+        .saturating_sub(1)
+        .saturating_mul(INDEXES_PER_EPOCH)
+        .saturating_add(1)
 }
 
 /// Returns `user` without its login tokens, and without the credentials from a forgotten user that expires. These would

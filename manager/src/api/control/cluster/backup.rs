@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bulkhead_identity::keys::recovery_key::{self, BackupAuthenticationKey};
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{BackupChunk, Cluster, RecoveryKey, Sealed, SetRecoveryKeyRequest};
-use bulkhead_proto::{Code, RequestId};
+use bulkhead_proto::{Code, Digest, RequestId};
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
 use tonic::Status;
@@ -113,18 +113,24 @@ pub(crate) fn create(
         }
     };
     // The server stops reading the stream after an error, so this runs only for a complete backup.
-    let recorded = stream::once(record_success(context.clone(), actor.to_owned(), request));
+    let root = Digest::of(&cluster.root_certificate);
+    let recorded = stream::once(record_success(context.clone(), actor.to_owned(), request, root));
     let chunks = stream::iter(parts).map(sent);
     Ok(chunks.chain(recorded.filter_map(|()| ready(None))).boxed())
 }
 
-/// Stores the time of a complete backup in the cluster state, from which every manager reports it. The backup is valid
-/// even if this fails.
-async fn record_success(context: Arc<ManagerContext>, actor: String, request: RequestId) {
+/// Stores the time of a complete backup and the digest of its root CA in the cluster state, from which every manager
+/// reports them. The backup is valid even if this fails.
+async fn record_success(context: Arc<ManagerContext>, actor: String, request: RequestId, root: Digest) {
     let now_ms = context.now_ms();
     let recorded = context.change(&actor, request, |state| {
-        let set_time = |cluster: &mut Cluster| cluster.last_backup_at = now_ms;
-        Ok(AtomicChangeSet::editing(cluster(state)?, set_time).if_any())
+        let record = |cluster: &mut Cluster| {
+            cluster.last_backup_at = now_ms;
+            if GatedFeature::BackupRoots.is_enabled(cluster.feature_version) {
+                cluster.last_backup_root = root.as_bytes().to_vec();
+            }
+        };
+        Ok(AtomicChangeSet::editing(cluster(state)?, record).if_any())
     });
     if let Err(status) = recorded.await {
         tracing::warn!(

@@ -1,0 +1,46 @@
+//! Tests of the conditions of backups and restores.
+
+use super::*;
+
+#[test]
+fn backup_is_outdated_after_a_root_rotation_until_the_next_backup() {
+    let back_up = |cluster: &mut Cluster| {
+        cluster.last_backup_root = Digest::of(&cluster.root_certificate).as_bytes().to_vec();
+    };
+    Observation::healthy()
+        .edit_cluster(back_up)
+        .expect(&[])
+        .edit_cluster(|cluster| {
+            let root = NewRootCa::generate(cluster, START_MS).expect("random");
+            cluster.root_certificate = root.root().to_vec();
+        })
+        .expect(&[("BackupOutdated", Warning)])
+        .edit_cluster(back_up)
+        .expect(&[]);
+}
+
+#[test]
+fn backup_is_outdated_after_the_recovery_key_has_changed() {
+    Observation::healthy()
+        .wait(MINUTE_MS)
+        .edit_cluster(|cluster| cluster.recovery_key.get_or_insert_default().since = START_MS + 1)
+        .expect(&[("BackupOutdated", Warning)])
+        .edit_cluster(|cluster| cluster.last_backup_at = START_MS + 2)
+        .expect(&[]);
+}
+
+#[test]
+fn worker_that_has_not_returned_since_a_restore_is_shown_with_the_command_that_rejoins_it() {
+    let mut cluster = Observation::healthy();
+    cluster
+        .edit(&id("w1"), |node: &mut Node| {
+            node.session.get_or_insert_default().member_id = 1
+        })
+        .set_status("w1", NodeStatus::Down);
+    assert_eq!(cluster.conditions()[0].command, "bulkhead node inspect w1");
+    cluster.edit_cluster(|cluster| cluster.epoch = 2);
+    assert_eq!(
+        cluster.conditions()[0].command,
+        "bulkhead cluster join-token create --role worker --for-node w1"
+    );
+}
