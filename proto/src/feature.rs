@@ -71,6 +71,8 @@ pub enum GatedFeature {
     AuthenticatedBackups,
     /// The field `Cluster.last_backup_root`.
     BackupRoots,
+    /// The field `Cluster.denies_unlisted_keys`.
+    ForgottenManagers,
     /// A credential ends when one of its issuers expires. In release 0.1 it does not, and users may rely on that.
     IssuerExpiry,
     /// The field `Node.has_host_key`, and `Autolock.only_with_host_key`, which only a new cluster sets.
@@ -123,6 +125,7 @@ impl GatedFeature {
             Self::SharedForwardingHealth => (2, "asking all managers about audit log forwarding"),
             Self::AuthenticatedBackups => (2, "authenticating backups"),
             Self::BackupRoots => (2, "storing the root CA of the latest backup"),
+            Self::ForgottenManagers => (2, "denying the certificates of a forgotten manager"),
             Self::IssuerExpiry => (2, "ending credentials with their issuers"),
             Self::HostKeyReports => (2, "storing which managers unlock themselves"),
             Self::SealedWorkerKeys => (2, "sealing a worker's key"),

@@ -141,7 +141,7 @@ fn feature_version(observed: &Observation) -> Vec<Condition> {
 
 fn reenrollment(observed: &Observation) -> Option<Condition> {
     let cluster = observed.state.cluster()?;
-    (cluster.reenroll_until > observed.now_ms).then(|| {
+    (cluster.reenroll_until > observed.now_ms && !cluster.denies_unlisted_keys).then(|| {
         let summary = format!("epoch {}: this cluster was restored or recovered", cluster.epoch);
         Condition::new(Code::ReenrollmentOpen, Notice, summary).because(&format!(
             "workers can re-enroll with a key that is newer than the restored state; this window closes {}",

@@ -10,6 +10,7 @@
 //! fence or member id is reused.
 
 use bulkhead_platform::environment::millis;
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::ids::base32_lower;
 use bulkhead_proto::selector::ObjectSelector;
 use bulkhead_proto::wire::{self, Change, Cluster, Group, Node, Transaction, User, Volume};
@@ -156,11 +157,15 @@ pub(crate) fn start_new_epoch<T: IntoObject>(
         index += 1;
     }
     let reenroll_until = options.now_ms.saturating_add(millis(limits::RECOVERY_GRACE));
+    // A manager that must stay out may have the root CA's key, with which it could certify itself as any worker.
+    let denies_unlisted_keys = forgotten.iter().any(|node| node.role().is_raft_member())
+        && GatedFeature::ForgottenManagers.is_enabled(options.cluster.feature_version);
     let mut changes: Vec<Change> = vec![replace(Cluster {
         epoch,
         desired_voters: vec![index],
         root_exposed: true,
         reenroll_until,
+        denies_unlisted_keys,
         ..options.cluster.clone()
     })];
     changes.extend(initial_members(&state)?.into_iter().map(create));
@@ -174,7 +179,7 @@ pub(crate) fn start_new_epoch<T: IntoObject>(
         epoch,
         from_index: from.index(),
         index,
-        reenroll_until,
+        reenroll_until: if denies_unlisted_keys { 0 } else { reenroll_until },
         managers: sorted_names(queries::managers(from).filter(|node| !is_kept(node))),
         workers: sorted_names(from.nodes().filter(may_rejoin)),
         forgotten: forgotten
@@ -419,6 +424,30 @@ mod tests {
                 .forgotten,
             ["worker-1"]
         );
+    }
+
+    #[test]
+    fn forgotten_manager_cannot_certify_itself_as_a_worker() {
+        use bulkhead_identity::PrivateKey;
+        use bulkhead_identity::x509::csr::PublicKey;
+
+        use crate::ca::{CertificateValidity, issue_locally, node_template, renewal};
+
+        let initial = fixture();
+        let cluster = initial.state.cluster().expect("a cluster");
+        let (worker, role) = (NodeId::from_bytes([5; 16]), bulkhead_proto::Role::Worker);
+        let key = PrivateKey::generate().expect("a key");
+        let key = PublicKey::from_spki(&key.public()).expect("a public key");
+        let validity = CertificateValidity::of_role(role, cluster, NOW);
+        let template = node_template(cluster, worker, role, &key, validity).expect("a template");
+        let forged = issue_locally(&initial.ring, cluster, &template).expect("signed");
+        for (forget, is_accepted) in [("worker-2", true), ("manager-2", false)] {
+            let RecoveredCluster { state, report } = recovered(&initial, &[forget]).expect("recovered");
+            let record = state.node(worker).expect("listed");
+            let accepted = renewal::accept_unlisted_key(&state, record, &forged.certificate, &[], NOW);
+            assert_eq!(accepted.is_some(), is_accepted, "{forget}");
+            assert_eq!(report.reenroll_until != 0, is_accepted, "{forget}");
+        }
     }
 
     #[test]

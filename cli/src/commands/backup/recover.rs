@@ -122,6 +122,11 @@ pub(crate) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
     let root = roots.first().map_or_else(String::new, |der| super::root(der));
     app.info(&format!("its root CA is {root}"));
     print_consequences(app, &summary);
+    app.print_stderr(
+        "warning: the backup cannot tell which nodes and users were removed later, and they have access again. Check 'bulkhead \
+         node ls' and 'bulkhead user ls'. If a manager was removed later and is not trusted, restore again with --forget MANAGER: \
+         it could otherwise pose as a worker",
+    );
     app.info("the backup does not include images; push them again, or the tasks that need them stay pending");
     if header.volumes > 0 {
         app.info(
@@ -262,6 +267,11 @@ fn print_consequences(app: &mut CliInvocation<'_>, summary: &RecoverySummary) {
         let notice = "the root CA is new, because its external signer does not know this manager; every node must join \
          again with a join token";
         app.info(&text::joined(&[notice, &workers], ": the workers and standbys "));
+    } else if !workers.is_empty() && summary.reenroll_until == 0 {
+        app.info(&format!(
+            "rejoining automatically: {workers}; a manager is forgotten, so workers whose key is newer than the restored \
+             state must join again"
+        ));
     } else if !workers.is_empty() {
         let until = text::date(summary.reenroll_until);
         app.info(&format!(
