@@ -153,7 +153,9 @@ impl InitialClusterMembers {
             cluster.autolock = Some(lock);
         }
         let trust_files = create_repository(&mut cluster, ring, now_ms)?;
-        let members = self.records(&State::default(), &cluster, now_ms)?.into_iter();
+        let members = self
+            .records(&State::default(), &cluster, None, now_ms)?
+            .into_iter();
         Ok([create(cluster)]
             .into_iter()
             .chain(members.map(create))
@@ -161,18 +163,40 @@ impl InitialClusterMembers {
             .collect())
     }
 
-    /// Returns the objects of the first manager and admin, with names that are free in `state`.
+    /// Returns the worker in the `restored` state that shares this manager's machine. It has the manager's name, and either
+    /// had a manager in the `backup`, or the host's administrator says so with `has_worker`. The name alone is not enough,
+    /// because a worker can choose its name, and the role of its machine can guard a secret.
+    pub(crate) fn own_worker<'a>(
+        &self,
+        backup: &State,
+        restored: &'a State,
+        has_worker: bool,
+    ) -> Option<&'a Node> {
+        let named = names::node_named(backup, &self.name, &self.description)?;
+        let worker = restored.by_id::<Node>(&named.id)?;
+        let is_same_machine = has_worker || named.companion_role().is_raft_member();
+        (is_same_machine && worker.accepts_companion(Role::Manager.to_wire())).then_some(worker)
+    }
+
+    /// Returns the objects of the first manager and admin, with names that are free in `state`. The manager instead
+    /// shares the name of `worker`, if its machine has one.
     pub(crate) fn records(
         &self,
         state: &State,
         cluster: &Cluster,
+        worker: Option<&Node>,
         now_ms: i64,
     ) -> Result<Vec<Any>, BootstrapError> {
         let node = self.ring.node();
-        let name = names::name_for_machine(state, &self.name, &self.description, Role::Manager);
+        let name = match worker {
+            Some(worker) => worker.name.clone(),
+            None => names::name_for_machine(state, &self.name, &self.description, Role::Manager),
+        };
         let key = self.sign(cluster, node, Role::Manager, &self.key, now_ms)?;
         let manager = Node {
             address: self.advertise.clone(),
+            companion_id: worker.map(|worker| worker.id.clone()).unwrap_or_default(),
+            labels: worker.map(|worker| worker.labels.clone()).unwrap_or_default(),
             envelope_key: self.ring.public().to_vec(),
             decrypted_epoch: self.ring.newest(cluster)?,
             unlock_key_generation: autolock::generation(cluster),

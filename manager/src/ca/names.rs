@@ -4,7 +4,7 @@ use bulkhead_proto::Role;
 use bulkhead_proto::ids::base32_lower;
 use bulkhead_proto::limits::MAX_NAME_CHARS;
 use bulkhead_proto::selector::{SHORT_ID_CHARS, is_id};
-use bulkhead_proto::wire::{Kind, NodeDescription};
+use bulkhead_proto::wire::{Kind, Node, NodeDescription};
 use bulkhead_raft::state::State;
 use data_encoding::HEXLOWER;
 
@@ -34,6 +34,20 @@ pub(crate) fn unique_name(state: &State, requested: &str, role: Role) -> String 
 /// Returns whether a node has the name that `requested` is normalized to.
 pub(super) fn is_taken(state: &State, requested: &str) -> bool {
     state.by_name(Kind::Node, &label(requested)).is_some()
+}
+
+/// Returns the node that has the name which a machine asks for: the requested name, or else its hostname.
+pub(super) fn node_named<'a>(
+    state: &'a State,
+    requested: &str,
+    machine: &NodeDescription,
+) -> Option<&'a Node> {
+    let name = if requested.is_empty() {
+        &machine.hostname
+    } else {
+        requested
+    };
+    state.named::<Node>(&label(name))
 }
 
 /// Returns an unused name for a machine, based on the requested name or else its hostname.

@@ -105,12 +105,14 @@ impl FoundingManager {
         })
     }
 
-    /// Restores the cluster from a backup on this manager.
+    /// Restores the cluster from a backup on this manager. `has_worker` says that the worker with this manager's name runs
+    /// on the same machine.
     pub(super) async fn restore(
         mut self,
         entering: StageTransitionGuard,
         backup: ClusterBackup,
         forget: &[String],
+        has_worker: bool,
         actor: &str,
     ) -> Result<RestoreResponse, StartClusterError> {
         self.initial_members.ring = self.initial_members.ring.with_keys(backup.keys);
@@ -130,7 +132,10 @@ impl FoundingManager {
             now_ms,
             actor,
         };
-        let initial_members = |state: &State| self.initial_members.records(state, &cluster, now_ms);
+        let initial_members = |state: &State| {
+            let worker = self.initial_members.own_worker(&backup.state, state, has_worker);
+            self.initial_members.records(state, &cluster, worker, now_ms)
+        };
         let new_epoch::RecoveredCluster { state, report } =
             new_epoch::start_new_epoch(&backup.state, options, initial_members)?;
         let (member, admin) = self.start(entering, state).await?;

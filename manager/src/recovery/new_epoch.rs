@@ -535,6 +535,47 @@ mod tests {
     }
 
     #[test]
+    fn restored_manager_and_the_worker_of_its_machine_are_one_node() {
+        use bulkhead_identity::PrivateKey;
+        use bulkhead_identity::x509::csr::PublicKey;
+
+        use crate::ca::bootstrap::InitialClusterMembers;
+
+        let restore = |initial: &InitialCluster, has_worker| {
+            let key = PrivateKey::generate().expect("a key");
+            let members = InitialClusterMembers {
+                ring: initial.ring.clone(),
+                name: "worker-1".into(),
+                advertise: "192.0.2.1:7443".into(),
+                key: PublicKey::from_spki(&key.public()).expect("a public key"),
+                description: wire::NodeDescription::of_this_release(),
+                admin: None,
+            };
+            let options = ClusterRecoveryOptions {
+                keep: None,
+                ..epoch_options(initial, &[])
+            };
+            let cluster = options.cluster;
+            let restored = start_new_epoch(&initial.state, options, |state| {
+                let worker = members.own_worker(&initial.state, state, has_worker);
+                members.records(state, cluster, worker, NOW)
+            });
+            restored.expect("restored").state
+        };
+        let machine = |state: &State| {
+            let manager = queries::managers(state).next().expect("a manager");
+            (manager.name.clone(), manager.companion_id.clone())
+        };
+        let (initial, one_node) = (fixture(), ("worker-1".to_owned(), vec![5; 16]));
+        let by_name_alone = machine(&restore(&initial, false));
+        assert_eq!(by_name_alone, ("worker-1-2".to_owned(), Vec::new()));
+        let state = restore(&initial, true);
+        assert_eq!(machine(&state), one_node);
+        let with_both_roles = InitialCluster { state, ..initial };
+        assert_eq!(machine(&restore(&with_both_roles, false)), one_node);
+    }
+
+    #[test]
     fn restoring_from_a_backup_replaces_all_previous_managers() {
         let initial = fixture();
         let outcome = start_new_epoch(

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use super::recovery_key;
 use crate::app::{CliInvocation, ObjectName};
-use crate::client::daemon;
+use crate::client::daemon::{self, DaemonKind};
 use crate::commands::cluster::{
     ManagerAddressArgs, admin_name, become_admin, connect_empty_manager, print_context_notice,
 };
@@ -43,7 +43,7 @@ pub(crate) struct RestoreArgs {
     pub(super) recovery_key: PathBuf,
     #[command(flatten)]
     addresses: ManagerAddressArgs,
-    /// Name of this node [default: the host name]
+    /// Name of this node [default: that of this server's worker, or the host name]
     #[arg(long)]
     name: Option<String>,
     /// Your user name, as an administrator [default: your login name on this machine]
@@ -82,12 +82,27 @@ pub(crate) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
     let help = "restore on a manager with an empty --data directory; for a manager that still has its data, try \
      'bulkhead cluster recover'";
     let connection = connect_empty_manager(app, "backup restore", help).await?;
+    let is_packaged = app
+        .global
+        .socket
+        .as_ref()
+        .is_none_or(|socket| *socket == DaemonKind::Manager.socket());
+    let local_worker = match is_packaged {
+        true => DaemonKind::Worker.membership().await,
+        false => None,
+    };
+    let worker_name = local_worker
+        .filter(|worker| worker.cluster_id == header.cluster_id)
+        .map(|worker| worker.name);
+    let requested_name = options.name.clone().or_else(|| worker_name.clone());
+    let has_worker = worker_name.is_some() && requested_name == worker_name;
     let restore = async |user_csr| {
         let restore_options = RestoreOptions {
             recovery_key: key.to_wire(),
             listen,
             advertise: advertise.clone(),
-            name: options.name.unwrap_or_default(),
+            name: requested_name.unwrap_or_default(),
+            has_worker,
             forget: options.forget,
             user_csr,
             user_id: text::new_id().to_vec(),
@@ -127,6 +142,14 @@ pub(crate) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
          node ls' and 'bulkhead user ls'. If a manager was removed later and is not trusted, restore again with --forget MANAGER: \
          it could otherwise pose as a worker",
     );
+    match (has_worker, summary.workers.contains(&name)) {
+        (false, true) if is_packaged => app.info("to start this server's worker again, run 'sudo bulkhead init'"),
+        (true, false) => app.info(&format!(
+            "the restored cluster does not list this server's worker; create its join token with --add-to-node {name}, instead of \
+             --for-node"
+        )),
+        _ => {}
+    }
     app.info("the backup does not include images; push them again, or the tasks that need them stay pending");
     if header.volumes > 0 {
         app.info(
