@@ -58,9 +58,9 @@ pub enum RollbackCheck {
     /// Also check each TUF targets file for a rollback. Neither the snapshot key nor a change of the role's own
     /// keys brings back an older file. Delegated roles must follow the naming scheme in [`role`].
     EveryRole,
-    /// Check every role for a rollback, like `EveryRole`. But if the TUF snapshot lists an older version of a
-    /// delegated role, use the newer file that was accepted earlier instead of failing. This case occurs
-    /// after a restore from a backup, until the role is signed again.
+    /// Check every role for a rollback, like `EveryRole`. But if the TUF snapshot lists an older version of
+    /// `targets` or of a delegated role, use the newer file that was accepted earlier instead of failing. This case
+    /// occurs after a restore from a backup, until the role is signed again.
     KeepNewerRole,
 }
 
@@ -87,6 +87,8 @@ pub struct TrustedRepository {
     /// The latest verified metadata file of each TUF role, keyed by the role's name.
     accepted: BTreeMap<String, Bytes>,
     rollback_check: RollbackCheck,
+    /// The accepted role `targets`, while the snapshot lists an older version. `verified` then has no targets roles.
+    kept_targets: Option<Box<Targets>>,
     /// The ID of the client's own cluster, if the client has set it.
     own_cluster: Option<String>,
     /// The time that limits the versions of targets roles, if the client has set it.
@@ -112,6 +114,7 @@ impl TrustedRepository {
             verified: load_root(root)?,
             accepted,
             rollback_check,
+            kept_targets: None,
             own_cluster: None,
             now_ms: None,
         })
@@ -163,7 +166,7 @@ impl TrustedRepository {
     /// Returns the cluster that the verified root or the verified role `targets` names.
     pub(crate) fn named_cluster(&self) -> Option<&str> {
         self.cluster_of_root().or_else(|| {
-            let targets = self.verified.targets_role(role::TARGETS)?;
+            let targets = self.top_level_targets()?;
             targets.extra.get(CLUSTER_FIELD)?.as_str()
         })
     }
@@ -228,7 +231,18 @@ impl TrustedRepository {
             .map_err(tuf_error(role::ROOT))?;
         self.update_timestamp(source, now)?;
         self.update_snapshot(source, now)?;
-        self.load_role(role::TARGETS, role::ROOT, source, now)
+        self.kept_targets = None;
+        if let Err(error) = self.load_role(role::TARGETS, role::ROOT, source, now) {
+            let newer = self.newer_accepted_role(role::TARGETS, role::ROOT, expiry);
+            self.kept_targets = Some(Box::new(newer.ok_or(error)?));
+        }
+        Ok(())
+    }
+
+    /// Returns the role `targets` that is in effect, or `None` before a refresh.
+    fn top_level_targets(&self) -> Option<&Targets> {
+        let kept = self.kept_targets.as_deref();
+        kept.or_else(|| self.verified.targets_role(role::TARGETS))
     }
 
     /// Follows the chain of roots in `source` to its end, and reads no other role (TUF specification, section 5.3).
@@ -243,6 +257,8 @@ impl TrustedRepository {
             let previous = self.verified.root().clone();
             self.verified.update_root(&file).map_err(tuf_error(role::ROOT))?;
             self.accepted.insert(role::ROOT.to_owned(), file);
+            // The new root may list other keys for it.
+            self.kept_targets = None;
             // Section 5.3.11: new online keys undo a fast-forward attack.
             let root = self.verified.root();
             if [role::TIMESTAMP, role::SNAPSHOT]
@@ -377,16 +393,21 @@ impl TrustedRepository {
         file: &[u8],
         now: Timestamp,
     ) -> Result<(), TrustError> {
-        let scope = MetadataScope::parse(role, file)?;
-        if scope.role.as_deref().is_some_and(|named| named != role) {
-            return Err(TrustError::malformed(role, "it was signed for another role"));
-        }
-        self.check_cluster(role, &scope)?;
+        self.check_scope(role, file)?;
         let verified = match (role, delegator) {
             (role::TARGETS, role::ROOT) => self.verified.update_targets(file, now),
             _ => self.verified.update_delegated_targets(file, role, delegator, now),
         };
         verified.map(drop).map_err(tuf_error(role))
+    }
+
+    /// Rejects a metadata file that was signed for another role or another cluster.
+    fn check_scope(&self, role: &str, file: &[u8]) -> Result<(), TrustError> {
+        let scope = MetadataScope::parse(role, file)?;
+        if scope.role.as_deref().is_some_and(|named| named != role) {
+            return Err(TrustError::malformed(role, "it was signed for another role"));
+        }
+        self.check_cluster(role, &scope)
     }
 
     fn role_keys(
@@ -449,8 +470,7 @@ impl TrustedRepository {
     /// Returns the cluster's trust policy. Call [`refresh`](Self::refresh) first.
     pub fn policy(&self) -> Result<TrustPolicy, TrustError> {
         let targets = self
-            .verified
-            .targets_role(role::TARGETS)
+            .top_level_targets()
             .ok_or_else(|| TrustError::missing(role::TARGETS))?;
         parse_policy(
             targets
@@ -461,8 +481,7 @@ impl TrustedRepository {
 
     /// Returns the version of the verified role `targets`, which holds the policy, or 0 before a refresh.
     pub fn policy_version(&self) -> u64 {
-        let targets = self.verified.targets_role(role::TARGETS);
-        targets.map_or(0, |targets| targets.version)
+        self.top_level_targets().map_or(0, |targets| targets.version)
     }
 
     /// Returns the current metadata file of a TUF role, after verifying it and the roles that delegate to it.

@@ -4,8 +4,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use bulkhead_client::Client;
 use bulkhead_client::connection::{ApiConnection, READ_LOG_HINT, call_once};
 use bulkhead_client::input::chunks;
+use bulkhead_client::trust::SigningSession;
 use bulkhead_identity::keys::recovery_key::fingerprint;
 use bulkhead_proto::wire::{
     Phase, RecoverRequest, RecoverResponse, RecoverySummary, RestoreOptions, RestoreRequest,
@@ -150,6 +152,7 @@ pub(crate) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
         )),
         _ => {}
     }
+    Box::pin(publish_newer_trust_metadata(app)).await?;
     app.info("the backup does not include images; push them again, or the tasks that need them stay pending");
     if header.volumes > 0 {
         app.info(
@@ -170,6 +173,28 @@ pub(crate) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
      it is complete,",
     );
     app.info("      and add managers: 'bulkhead cluster join-token create --role manager'");
+    Ok(())
+}
+
+/// Publishes the signatures and revocations that this machine has seen since the backup. The cluster is restored even if it
+/// rejects them.
+async fn publish_newer_trust_metadata(app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+    // Use a new connection: one that was opened before the cluster existed does not serve its API.
+    let client = Client {
+        connection: app.connect_daemon()?,
+        config: app.environment.client_config(),
+    };
+    let remedy = "run 'bulkhead trust renew' on the machine that signed last";
+    match SigningSession::publish_after_restore(&client, app).await {
+        Ok(true) => app.info("published the trust metadata of this machine that is newer than the backup"),
+        Ok(false) => app.info(&format!(
+            "if key holders have signed or revoked anything since the backup, {remedy}"
+        )),
+        Err(error) => app.print_stderr(&format!(
+            "warning: the trust metadata that is newer than the backup was not published: {}; {remedy}",
+            error.reason()
+        )),
+    }
     Ok(())
 }
 

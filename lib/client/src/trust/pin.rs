@@ -240,7 +240,7 @@ impl PinnedTrustMetadata {
         self.has_expectations() || (self.has_key_holders() && !self.is_first_use)
     }
 
-    fn has_key_holders(&self) -> bool {
+    pub(super) fn has_key_holders(&self) -> bool {
         self.root().is_some_and(|root| is_key_holders_root(root))
     }
 

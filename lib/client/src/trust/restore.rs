@@ -16,6 +16,7 @@ use super::remote::{RemoteTufRepository, fetch, load_pin, send};
 use super::review::{SigningReviewScope, TargetNotes, describe, version_of};
 use super::session::show_review;
 use super::{SigningSession, no_key};
+use crate::connection::ApiConnection;
 use crate::error::{ClientError, Code};
 use crate::{Client, Frontend, text};
 
@@ -37,41 +38,67 @@ impl SigningSession {
     ) -> Result<Self, ClientError> {
         let mut connection = client.connection.clone();
         let mut pin = load_pin(client, &mut connection).await?;
-        let (files, managers) = fetch(&mut connection, 0, Vec::new()).await?;
-        let has_root = |version: &u64| files.0.contains_key(&MetadataFiles::root_name(*version));
-        let root_version = (1..).take_while(has_root).last().unwrap_or(0);
-        let mut restored = RestoredVersions::from([(role::ROOT.to_owned(), root_version)]);
-        for name in pin
-            .roles()
-            .into_keys()
-            .filter(|name| is_in_use(pin.files(), name))
-        {
-            let (files, _) = fetch(&mut connection, u64::MAX, vec![name.clone()]).await?;
-            let version = files.0.get(&name).map_or(0, |file| version_of(file));
-            restored.insert(name, version);
-        }
-        let mut change = newer_files(pin.files(), &restored);
-        let mut sent = Ok(None);
-        if !change.files.is_empty() {
-            sent = send(&mut connection, &text::new_id(), &change, DESCRIPTION, Vec::new()).await;
-        }
-        let is_key_replaced = timestamp_signers(pin.root())
-            != timestamp_signers(files.0.get(&MetadataFiles::root_name(root_version)));
-        if is_key_replaced
-            && sent
-                .as_ref()
-                .is_err_and(|error| error.code() == Code::TrustChangeRejected)
-        {
-            let key = PublicKey::from_ed25519(&managers.key)?;
-            let rotation = sign_rotation(client, frontend, &pin, key)?;
-            add_rotation(&mut change, rotation, &restored);
-            sent = send(&mut connection, &text::new_id(), &change, DESCRIPTION, Vec::new()).await;
-        }
-        sent?;
-        pin.forget_snapshot()?;
+        Box::pin(publish_newer_files(client, frontend, &mut connection, &mut pin)).await?;
         let remote = Box::pin(RemoteTufRepository::open_with(connection, pin)).await?;
         Self::new(remote, client.config.clone())
     }
+
+    /// Like [`Self::open_after_restore`], but starts no session, and does nothing unless this machine has a confirmed root of
+    /// key holders. Returns whether it has published anything.
+    pub async fn publish_after_restore(
+        client: &Client,
+        frontend: &mut dyn Frontend,
+    ) -> Result<bool, ClientError> {
+        let mut connection = client.connection.clone();
+        let mut pin = load_pin(client, &mut connection).await?;
+        // A manager that was removed after the backup may have signed any other root.
+        if !pin.has_key_holders() || !pin.is_confirmed() {
+            return Ok(false);
+        }
+        Box::pin(publish_newer_files(client, frontend, &mut connection, &mut pin)).await
+    }
+}
+
+/// Publishes the pinned files that are newer than the cluster's, and returns whether there were any.
+async fn publish_newer_files(
+    client: &Client,
+    frontend: &mut dyn Frontend,
+    connection: &mut ApiConnection,
+    pin: &mut PinnedTrustMetadata,
+) -> Result<bool, ClientError> {
+    let (files, managers) = fetch(connection, 0, Vec::new()).await?;
+    let has_root = |version: &u64| files.0.contains_key(&MetadataFiles::root_name(*version));
+    let root_version = (1..).take_while(has_root).last().unwrap_or(0);
+    let mut restored = RestoredVersions::from([(role::ROOT.to_owned(), root_version)]);
+    for name in pin
+        .roles()
+        .into_keys()
+        .filter(|name| is_in_use(pin.files(), name))
+    {
+        let (files, _) = fetch(connection, u64::MAX, vec![name.clone()]).await?;
+        let version = files.0.get(&name).map_or(0, |file| version_of(file));
+        restored.insert(name, version);
+    }
+    let mut change = newer_files(pin.files(), &restored);
+    let mut sent = Ok(None);
+    if !change.files.is_empty() {
+        sent = send(connection, &text::new_id(), &change, DESCRIPTION, Vec::new()).await;
+    }
+    let is_key_replaced = timestamp_signers(pin.root())
+        != timestamp_signers(files.0.get(&MetadataFiles::root_name(root_version)));
+    if is_key_replaced
+        && sent
+            .as_ref()
+            .is_err_and(|error| error.code() == Code::TrustChangeRejected)
+    {
+        let key = PublicKey::from_ed25519(&managers.key)?;
+        let rotation = sign_rotation(client, frontend, pin, key)?;
+        add_rotation(&mut change, rotation, &restored);
+        sent = send(connection, &text::new_id(), &change, DESCRIPTION, Vec::new()).await;
+    }
+    sent?;
+    pin.forget_snapshot()?;
+    Ok(!change.files.is_empty())
 }
 
 /// Returns whether `name` is the role `targets`, or a role that the pinned metadata still delegates to.

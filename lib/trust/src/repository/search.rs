@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use bulkhead_proto::limits;
+use sigstore_tuf::{Key, Metadata, RoleKeys, Targets};
 
-use super::{ExpiryCheck, RollbackCheck, TrustedRepository, check_keys, tuf_error};
+use super::{ExpiryCheck, RollbackCheck, TrustedRepository, check_keys, check_role_version, tuf_error};
 use crate::{MetadataSource, Target, TrustError, role};
 
 /// A TUF target that was found in the verified metadata of a role.
@@ -40,7 +41,7 @@ pub struct UnverifiedDelegations(Vec<sigstore_tuf::DelegatedRole>);
 impl UnverifiedDelegations {
     /// Parses the delegations in a TUF targets file. Returns no delegations if the file is malformed.
     pub fn parse(file: &[u8]) -> Self {
-        let targets = sigstore_tuf::Metadata::<sigstore_tuf::Targets>::from_slice(file).ok();
+        let targets = Metadata::<Targets>::from_slice(file).ok();
         let delegations = targets.and_then(|targets| targets.into_signed().delegations);
         Self(delegations.map_or_else(Vec::new, |list| list.roles))
     }
@@ -62,6 +63,9 @@ struct DelegationSearchStep {
     /// The earliest expiry time among the roles that delegate to this one, and the name of the role that
     /// expires then.
     expiry: (i64, String),
+    /// The keys that the delegator lists for the role. Set only if the client keeps its own version of the delegator, or
+    /// of a role above it.
+    signers: Option<(BTreeMap<String, Key>, RoleKeys)>,
 }
 
 impl TrustedRepository {
@@ -77,6 +81,7 @@ impl TrustedRepository {
             role: role::TARGETS.to_owned(),
             delegator: role::ROOT.to_owned(),
             expiry: self.top_level_expiry(expiry)?,
+            signers: None,
         };
         let mut pending = vec![first];
         let mut visited = Vec::new();
@@ -91,9 +96,16 @@ impl TrustedRepository {
                     "delegations for one path",
                 ));
             }
-            let newer = match self.load_role(&step.role, &step.delegator, source, expiry.time()) {
-                Ok(()) => None,
-                Err(error) => Some(self.newer_accepted_role(&step, expiry).ok_or(error)?),
+            let newer = if self.kept_targets.is_some() || step.signers.is_some() {
+                Some(self.load_kept_role(&step, source, expiry)?)
+            } else {
+                match self.load_role(&step.role, &step.delegator, source, expiry.time()) {
+                    Ok(()) => None,
+                    Err(error) => Some(
+                        self.newer_accepted_role(&step.role, &step.delegator, expiry)
+                            .ok_or(error)?,
+                    ),
+                }
             };
             let targets = newer.as_ref().or_else(|| self.verified.targets_role(&step.role));
             let targets = targets.ok_or_else(|| TrustError::missing(&step.role))?;
@@ -111,12 +123,14 @@ impl TrustedRepository {
                 }));
             }
             let mut delegates = Vec::new();
+            let kept_delegations = newer.as_ref().and_then(|kept| kept.delegations.as_ref());
             for delegation in targets.delegations.iter().flat_map(|list| &list.roles) {
                 if delegation.matches_path(path).map_err(tuf_error(&step.role))? {
                     delegates.push(DelegationSearchStep {
                         role: delegation.name.clone(),
                         delegator: step.role.clone(),
                         expiry: expiry.clone(),
+                        signers: kept_delegations.map(|list| (list.keys.clone(), delegation.role_keys())),
                     });
                     if delegation.terminating {
                         pending.clear();
@@ -130,20 +144,94 @@ impl TrustedRepository {
         Ok(None)
     }
 
+    /// Returns the kept role `targets`, or a role below a kept one, whose delegations then decide the keys. The result is
+    /// what a snapshot would give that listed the higher of each role's accepted and offered versions.
+    fn load_kept_role(
+        &mut self,
+        step: &DelegationSearchStep,
+        source: &dyn MetadataSource,
+        expiry: ExpiryCheck,
+    ) -> Result<Targets, TrustError> {
+        let name = step.role.as_str();
+        let targets = match &step.signers {
+            None => self
+                .kept_targets
+                .as_deref()
+                .cloned()
+                .ok_or_else(|| TrustError::missing(name))?,
+            Some((keys, role_keys)) => {
+                let is_top_level =
+                    [role::ROOT, role::TARGETS, role::SNAPSHOT, role::TIMESTAMP].contains(&name);
+                if is_top_level || role::delegator_of(name) != step.delegator {
+                    let reason = format!("it may not delegate to {name}");
+                    return Err(TrustError::malformed(&step.delegator, reason));
+                }
+                self.load_with_keys(name, keys, role_keys, source)?
+            }
+        };
+        if targets.expires < expiry.time() {
+            return Err(TrustError::Expired {
+                role: name.to_owned(),
+                expired_at_ms: targets.expires.as_millisecond(),
+            });
+        }
+        Ok(targets)
+    }
+
+    /// Returns the accepted metadata of a delegated role, or accepts the newer version that the snapshot lists.
+    fn load_with_keys(
+        &mut self,
+        name: &str,
+        keys: &BTreeMap<String, Key>,
+        role_keys: &RoleKeys,
+        source: &dyn MetadataSource,
+    ) -> Result<Targets, TrustError> {
+        check_keys(name, keys, role_keys)?;
+        let verify = |file: &[u8]| -> Result<Targets, TrustError> {
+            self.check_scope(name, file)?;
+            let metadata = Metadata::<Targets>::from_slice(file).map_err(tuf_error(name))?;
+            metadata
+                .verify_threshold(keys, role_keys, name)
+                .map_err(tuf_error(name))?;
+            Ok(metadata.into_signed())
+        };
+        let (listed, previous) = (self.listed_version(name), self.accepted.get(name));
+        let own = previous.and_then(|file| verify(file).ok());
+        if let Some(own) = own.filter(|own| Some(own.version) >= listed) {
+            return Ok(own);
+        }
+        let version = listed.ok_or_else(|| TrustError::missing(name))?;
+        self.check_version_lead(name, version)?;
+        let file = self.read_required(source, name, Some(version))?;
+        if let Some(previous) = previous {
+            check_role_version(name, previous, &file)?;
+        }
+        let targets = verify(&file)?;
+        if targets.version != version {
+            return Err(TrustError::malformed(
+                name,
+                "it is not the version that the snapshot lists",
+            ));
+        }
+        self.accept(name, file);
+        Ok(targets)
+    }
+
     /// Returns the metadata file of a TUF role that was accepted earlier, if it is still valid and newer than
     /// the version that the TUF snapshot lists.
-    fn newer_accepted_role(
+    pub(super) fn newer_accepted_role(
         &self,
-        step: &DelegationSearchStep,
+        name: &str,
+        delegator: &str,
         expiry: ExpiryCheck,
-    ) -> Option<sigstore_tuf::Targets> {
-        let name = step.role.as_str();
-        if self.rollback_check != RollbackCheck::KeepNewerRole || role::delegator_of(name) != step.delegator {
+    ) -> Option<Targets> {
+        if self.rollback_check != RollbackCheck::KeepNewerRole || role::delegator_of(name) != delegator {
             return None;
         }
-        let file =
-            sigstore_tuf::Metadata::<sigstore_tuf::Targets>::from_slice(self.accepted.get(name)?).ok()?;
-        let (keys, role_keys) = self.role_keys(name, &step.delegator).ok()?;
+        let accepted = self.accepted.get(name)?;
+        self.check_scope(name, accepted).ok()?;
+        let file = Metadata::<Targets>::from_slice(accepted).ok()?;
+        let (keys, role_keys) = self.role_keys(name, delegator).ok()?;
         check_keys(name, &keys, &role_keys).ok()?;
         file.verify_threshold(&keys, &role_keys, name).ok()?;
         let targets = file.into_signed();

@@ -317,6 +317,51 @@ fn worker_uses_its_own_newer_role_after_a_restore_and_never_the_older_one() {
 }
 
 #[test]
+fn worker_keeps_its_newer_policy_after_a_restore_and_runs_what_is_signed_since() {
+    let directory = tempdir().expect("a directory");
+    let mut restored = signed(0, b"web");
+    restored.sign(b"bad");
+    restored.set_policy(TrustLevel::Images, &[]);
+    let mut lost = restored.clone();
+    lost.set_policy(TrustLevel::Images, &[b"bad"]);
+    lost.change(|editor| editor.renew(role::ROOT));
+    WorkerTrustStore::open(directory.path(), None).update(lost.wire(), 1);
+
+    restored.now_ms = lost.now_ms;
+    restored.sign(b"new");
+    let trust = WorkerTrustStore::open(directory.path(), None);
+    trust.update(restored.wire(), 2);
+    assert!(allows(&trust, b"new"));
+    // After a restart, the worker has only its own record.
+    for trust in [trust, WorkerTrustStore::open(directory.path(), None)] {
+        assert_eq!(trust.level(), Some(TrustLevel::Images));
+        assert!(allows(&trust, b"web") && !allows(&trust, b"bad") && !allows(&trust, b"unsigned"));
+    }
+}
+
+#[test]
+fn key_that_was_replaced_after_the_backup_signs_nothing_after_the_restore() {
+    let directory = tempdir().expect("a directory");
+    let mut restored = signed(0, b"web");
+    restored.set_policy(TrustLevel::Images, &[]);
+    let mut lost = restored.clone();
+    let new_key = RoleSigners::any_of([Ed25519Signer::from_seed(&[1; 32]).public_key().clone()]);
+    lost.change_with(1, |editor| {
+        editor.set_delegation_signers(role::CLUSTER, &new_key)?;
+        editor.renew(role::CLUSTER)
+    });
+    let trust = WorkerTrustStore::open(directory.path(), None);
+    trust.update(lost.wire(), 1);
+    assert!(allows(&trust, b"web"));
+
+    restored.now_ms = lost.now_ms;
+    restored.sign(b"bad");
+    trust.start_session();
+    trust.update(restored.wire(), 2);
+    assert!(allows(&trust, b"web") && !allows(&trust, b"bad"));
+}
+
+#[test]
 fn worker_discards_endless_trust_metadata_and_keeps_what_it_has_accepted() {
     let directory = tempdir().expect("a directory");
     let trust = WorkerTrustStore::open(directory.path(), None);
