@@ -8,8 +8,8 @@ set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 . "$(dirname "$0")/debian.sh"
 
-PHASES=(boot install form deploy restart upgrade backup address proxy_memory signing reboot power_cut remove_node purge bad_input ssh
-    slow_network two_years tarball monitoring task_limits tpm dev_up)
+PHASES=(boot install form deploy restart upgrade backup replace address proxy_memory signing reboot power_cut remove_node purge
+    bad_input ssh slow_network two_years tarball monitoring task_limits tpm dev_up)
 read -ra GUESTS <<<"${GUESTS:-server1 server2 server3}"
 TUTORIAL=$repository/docs/tutorials/three-servers.md
 MONITORING_GUIDE=$repository/docs/how-to/monitor-a-cluster.md
@@ -254,6 +254,36 @@ END
     pass "the restored volume has the content of the backup"
     # A purge keeps backups, and later phases expect it to leave nothing.
     on -n server1 'systemctl disable --now bulkhead-backup.timer && rm -r /var/lib/bulkhead-backups /var/lib/systemd/timers/*bulkhead*'
+}
+
+# Follows docs/how-to/replace-a-machine.md for server2, which has both roles and Redis's volume. It needs the phase `backup`.
+phase_replace() {
+    local count old_id token
+    count=$(visit server1)
+    old_id=$(on -n server1 bulkhead node ls -q --filter name=server2)
+    on -n server1 'bulkhead node update server2 --label-add rack=b && bulkhead service scale db=0 &&
+        bulkhead backup create -o replace.backup --volume db-data'
+    power_off server2
+    on -n server1 bulkhead node drain -d server2
+    rm "$state/server2.img"
+    power_on server2
+    wait_for "the new machine accepts SSH connections" on server2 true
+    install_package server2
+
+    # The join fails until the cluster has noticed that the old machine is gone.
+    token=$(on -n server1 bulkhead cluster join-token create --role manager --for-node server2 --quiet)
+    wait_for "the new machine has joined" on -n server2 "bulkhead join $token"
+    on -n server1 'bulkhead node inspect server2 --format json' | jq -es 'flatten | .[0].labels.rack == "b"' ||
+        fail "the new machine lacks the old node's label"
+    [ "$(on -n server1 bulkhead node ls -q --filter name=server2)" != "$old_id" ] || fail "the new machine has the old node's ID"
+    on -n server1 "bulkhead audit | grep 'replaces node server2'"
+
+    on -n server1 'bulkhead backup restore --yes replace.backup --volume db-data --recovery-key recovery.key && rm replace.backup &&
+        bulkhead node activate server2 && bulkhead service scale db=1'
+    wait_for "all nodes are ready" nodes_are_ready 3
+    expect_visits_above "$count"
+    wait_for "the root CA has rotated, and status asks for a backup" on -n server1 "bulkhead status | grep 'a new backup is needed'"
+    pass "one token replaces a server with both roles, and the server gets its name, label and volume back"
 }
 
 # Changes the advertise address of a guest, and waits until the cluster lists it: change_address GUEST ADDRESS
