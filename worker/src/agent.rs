@@ -16,6 +16,7 @@ pub(crate) mod secrets;
 mod start;
 pub(crate) mod task_state;
 pub mod trust;
+mod used_volumes;
 
 pub use assignment::{AssignedImage, AssignedImageLayer, TaskAssignment};
 pub use assignments::{AssignmentError, EpochAndCommitIndex, NodeAssignments};

@@ -7,6 +7,7 @@
 
 use crate::agent::EpochAndCommitIndex;
 use crate::agent::task_state::{Observed, State};
+use crate::agent::used_volumes::UsedVolumes;
 use bulkhead_identity::key_file::replace;
 use bulkhead_launcher_protocol::message::is_disk_full;
 use bulkhead_proto::TaskId;
@@ -53,6 +54,10 @@ impl TaskRecords {
     /// uses separate trees.
     pub(crate) fn database(&self) -> &sled::Db {
         &self.statuses
+    }
+
+    pub(super) fn used_volumes(&self) -> UsedVolumes {
+        UsedVolumes::new(&self.directory)
     }
 
     /// Loads the stored status of each task, skipping corrupt records. If a task has several stored statuses,

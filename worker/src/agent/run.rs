@@ -28,6 +28,7 @@ use bulkhead_launcher_protocol::message::{
 };
 use bulkhead_platform::error::error_chain;
 use bulkhead_platform::logging::reconcile_span;
+use bulkhead_proto::mount::volume_names;
 use bulkhead_proto::wire::session_up::Message as Up;
 use bulkhead_proto::wire::{Applied, VolumesRemoved};
 use bulkhead_proto::{Digest, TaskId, VolumeId, limits, wire};
@@ -580,6 +581,11 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             file.size = u32::try_from(content.len()).unwrap_or(u32::MAX);
         }
         values.extend(contents);
+        let (used, epoch) = (self.records.used_volumes(), self.world.assignments.seen.epoch);
+        let names = volume_names(&assignment.spec, assignment.slot);
+        for (name, assigned) in names.iter().zip(&assignment.volumes) {
+            used.claim(assigned, name, epoch)?;
+        }
         self.trust
             .record_start(assignment)
             .map_err(|denial| denial.message())?;
@@ -688,6 +694,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             }
             (Ok(AgentActionOutcome::Done), AgentAction::DropVolume(volume)) => {
                 self.world.assignments.dropped.remove(volume);
+                self.records.used_volumes().forget(*volume);
                 self.removed_volumes.push(*volume);
             }
             (

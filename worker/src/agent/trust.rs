@@ -14,6 +14,7 @@ mod services;
 pub(super) mod tests;
 mod volumes;
 
+use super::used_volumes::USED_VOLUMES_DIRECTORY;
 use bindings::TaskAndVolumeIdBindings;
 use bulkhead_identity::enrollment::join_token::JoinTrustPin;
 use bulkhead_platform::sync::lock;
@@ -206,9 +207,12 @@ impl WorkerTrustStore {
     /// metadata of key holders, because a restored cluster and its join tokens lack the latest revocations.
     pub(crate) fn prepare_rejoin(directory: &Path, pin: Option<JoinTrustPin>) -> std::io::Result<()> {
         if PersistedTrustState::keep_for_rejoin(directory, pin)? {
-            return bindings::remove_other_records(directory, &[METADATA_FILE, ADMITTED_FILE]);
+            return bindings::remove_other_records(
+                directory,
+                &[USED_VOLUMES_DIRECTORY, METADATA_FILE, ADMITTED_FILE],
+            );
         }
-        bindings::remove_other_records(directory, &[])?;
+        bindings::remove_other_records(directory, &[USED_VOLUMES_DIRECTORY])?;
         pin.map_or(Ok(()), |pin| Self::pin_at_join(directory, pin))
     }
 
