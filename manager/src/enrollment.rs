@@ -399,7 +399,7 @@ impl EnrollmentService {
     fn deny_clone(&self, caller: &Principal, node: NodeId, key: KeyId) -> Status {
         self.context.notes.report_clone(ClonedNodeReport {
             node,
-            key,
+            key: Some(key),
             address: caller.address.map(|address| address.ip()),
             opened_ms: caller.opened_ms,
         });

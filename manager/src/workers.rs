@@ -5,6 +5,7 @@
 pub(crate) mod advertise;
 pub mod assignments;
 mod declared_ports;
+pub(crate) mod disk_generations;
 mod dns_names;
 pub mod endpoints;
 pub mod execs;

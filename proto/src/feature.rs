@@ -39,6 +39,8 @@ pub enum GatedFeature {
     TrustRootTracking,
     /// The field `Node.disk_low_since`.
     LowDiskReports,
+    /// The fields `Node.disk_generation` and `clone_seen_at`. A worker of release 0.1 has no generation.
+    DiskGenerations,
     /// The field `Node.stacks_over_share`.
     StackShareReports,
     /// Changing the priority of a spec version. The scheduler of release 0.1 relies on it being constant.
@@ -106,6 +108,7 @@ impl GatedFeature {
             Self::NamedTrustMetadata => (2, "naming the cluster in its trust metadata"),
             Self::TrustRootTracking => (2, "tracking the trust root of each worker"),
             Self::LowDiskReports => (2, "storing which workers have a nearly full disk"),
+            Self::DiskGenerations => (2, "telling a node from its clones"),
             Self::StackShareReports => (2, "storing which stacks exceed their share of a worker"),
             Self::PriorityInPlace => (2, "changing a priority within a spec version"),
             Self::AbandonedMoves => (2, "storing why a volume's move was given up"),

@@ -3,6 +3,7 @@
 
 mod advertise;
 pub(crate) mod cert_renewal;
+mod clones;
 pub mod config;
 mod error;
 mod faults;
@@ -34,7 +35,7 @@ use bulkhead_platform::environment::{Clock, Entropy};
 use bulkhead_platform::init_client::InitClient;
 use bulkhead_proto::status_error::error_status;
 use bulkhead_proto::{Code, Role, wire};
-use local_api::{ClusterMembershipState, LocalApiCommand, ProgressSender};
+use local_api::{ClusterMembershipState, LocalApiCommand, ProgressSender, UnusableKey};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -161,6 +162,21 @@ async fn run_node(
     let host_keys = config.host_key_file.as_deref().map(host_key::read);
     let host_keys = host_keys.unwrap_or_default();
     let membership = match KeyStore::open(&config.key_file(), &host_keys) {
+        Ok(Some(key_store)) if clones::is_rejected(&config.data, key_store.identity.subject().node) => {
+            let key = clones::explain(&key_store.name);
+            tracing::error!("{}", key.detail);
+            stop_serving(&node.runtime)
+                .await
+                .map_err(WorkerError::StopClone)?;
+            tokio::select! {
+                biased;
+                joined = Box::pin(wait_for_join(&node, &host_keys, Some(&key), phase, &mut commands)) => joined?,
+                accepted = Box::pin(clones::wait_until_accepted(&node, &key_store)) => {
+                    accepted.map_err(WorkerError::CloneFile)?;
+                    None
+                }
+            }
+        }
         Ok(Some(key_store)) => {
             // The worker may have exited after writing the key file but before clearing the pending join.
             JoinAttemptStore::persistent(&config.joining_file(), Role::Worker).forget();
@@ -173,15 +189,13 @@ async fn run_node(
         }
         // The TPM may return, so the key file and the tasks stay until an administrator joins the node again.
         Err(KeyStoreError::Sealed(name)) => {
-            tracing::error!("{}", KeyStoreError::Sealed(name.clone()));
-            Box::pin(wait_for_join(
-                &node,
-                &host_keys,
-                Some(name.as_str()),
-                phase,
-                &mut commands,
-            ))
-            .await?
+            let key = UnusableKey {
+                detail: KeyStoreError::Sealed(name.clone()).to_string(),
+                problem: "cannot open its sealed key",
+                name,
+            };
+            tracing::error!("{}", key.detail);
+            Box::pin(wait_for_join(&node, &host_keys, Some(&key), phase, &mut commands)).await?
         }
         Err(error) => return Err(error.into()),
     };
@@ -199,10 +213,15 @@ async fn clear_previous_membership(
     config: &WorkerConfig,
     runtime: &LauncherClient,
 ) -> Result<(), CleanupError> {
+    stop_serving(runtime).await?;
+    WorkerTrustStore::clear_membership(&config.records()).map_err(CleanupError::Records)
+}
+
+/// Stops the proxy and removes all tasks. Named volumes stay.
+async fn stop_serving(runtime: &LauncherClient) -> Result<(), CleanupError> {
     if let Err(error) = runtime.execute(Request::EndProxy).await {
         tracing::debug!(%error, "could not stop the proxy; it may not be running"); // as in simulations
     }
-    WorkerTrustStore::clear_membership(&config.records()).map_err(CleanupError::Records)?;
     remove_all_tasks(runtime).await
 }
 
@@ -234,11 +253,11 @@ async fn remove_all_tasks(runtime: &LauncherClient) -> Result<(), CleanupError> 
 /// Waits until the node has joined a cluster. If an administrator requested the join, also returns the sender of
 /// progress updates, so that the caller can report when the first manager session is established.
 ///
-/// `sealed_name` is the name in a key file that the worker cannot open. Returns `None` if that node has left instead.
+/// `unusable_key` describes a key file that the worker cannot use. Returns `None` if that node has left instead.
 async fn wait_for_join(
     node: &NodeContext,
     host_keys: &[UnlockKey],
-    sealed_name: Option<&str>,
+    unusable_key: Option<&UnusableKey>,
     phase: &watch::Sender<ClusterMembershipState>,
     commands: &mut mpsc::Receiver<LocalApiCommand>,
 ) -> Result<Option<(KeyStore, Option<ProgressSender>)>, WorkerError> {
@@ -252,7 +271,7 @@ async fn wait_for_join(
     let joiner = ClusterJoiner {
         node,
         host_keys,
-        sealed_name,
+        unusable_key,
         attempts: JoinAttemptStore::persistent(&config.joining_file(), Role::Worker),
         phase,
     };
@@ -264,24 +283,24 @@ async fn wait_for_join(
             command = commands.recv() => command.ok_or(WorkerError::ComponentExited(None))?,
             key_store = &mut automatic_join => return Ok(Some((key_store?, None))),
         };
-        let command = match (command, sealed_name) {
-            (LocalApiCommand::Leave { force: true, reply }, Some(name)) => {
+        let command = match (command, unusable_key) {
+            (LocalApiCommand::Leave { force: true, reply }, Some(key)) => {
                 std::fs::remove_file(config.key_file()).map_err(WorkerError::RemoveKeyFile)?;
                 joiner.attempts.forget();
                 tracing::info!(target: "audit", deregistered = false, "this node has left its cluster");
                 let cleared = clear_previous_membership(config, &node.runtime).await;
                 cleared.map_err(WorkerError::ClearMembership)?;
-                let name = name.to_owned();
+                let name = key.name.clone();
                 drop(reply.send(Ok(wire::LeaveResponse {
                     deregistered: false,
                     name,
                 })));
                 return Ok(None);
             }
-            (command @ LocalApiCommand::Leave { .. }, Some(_)) => {
-                let message = "this worker cannot open its sealed key, so it cannot notify the cluster";
-                let hint = "repeat with --force, and then run `bulkhead node rm` on a manager";
-                command.reject(Code::NotReady, message, hint).await;
+            (command @ LocalApiCommand::Leave { .. }, Some(key)) => {
+                let message = format!("this worker {}, so it cannot notify the cluster", key.problem);
+                let hint = "repeat with --force; unless another machine runs as this node, then run `bulkhead node rm` on a manager";
+                command.reject(Code::NotReady, &message, hint).await;
                 continue;
             }
             (command, _) => command,
@@ -318,8 +337,8 @@ async fn reject_commands(commands: &mut mpsc::Receiver<LocalApiCommand>) {
 struct ClusterJoiner<'a> {
     node: &'a NodeContext,
     host_keys: &'a [UnlockKey],
-    /// The node's name, if it has a sealed key file that it cannot open.
-    sealed_name: Option<&'a str>,
+    /// The node's key file, if it has one that it cannot use.
+    unusable_key: Option<&'a UnusableKey>,
     attempts: JoinAttemptStore,
     phase: &'a watch::Sender<ClusterMembershipState>,
 }
@@ -327,8 +346,8 @@ struct ClusterJoiner<'a> {
 impl ClusterJoiner<'_> {
     /// Reports on the local socket that the worker waits for a join.
     fn report_waiting(&self) {
-        self.phase.send_replace(match self.sealed_name {
-            Some(name) => ClusterMembershipState::Sealed(name.to_owned()),
+        self.phase.send_replace(match self.unusable_key {
+            Some(key) => ClusterMembershipState::LockedOut(key.clone()),
             None => ClusterMembershipState::Uninitialized,
         });
     }
@@ -379,11 +398,11 @@ impl ClusterJoiner<'_> {
                 );
                 match enrolled {
                     Ok(enrolled) => {
-                        if self.sealed_name.is_some() {
+                        if self.unusable_key.is_some() {
                             let cleared = clear_previous_membership(config, &self.node.runtime).await;
                             cleared.map_err(WorkerError::ClearMembership)?;
                         }
-                        if advertised.is_some() || self.sealed_name.is_none() {
+                        if advertised.is_some() || self.unusable_key.is_none() {
                             advertise::save(config, advertised).map_err(WorkerError::AdvertiseFile)?;
                         }
                         if let Some(pin) = trust_pin {
@@ -414,7 +433,7 @@ impl ClusterJoiner<'_> {
         let mut wait = backoff.next_delay();
         let mut token_file = JoinTokenFile::default();
         // A token that was left on the host would make this a new node, without its volumes.
-        let token_path = config.token_file.as_ref().filter(|_| self.sealed_name.is_none());
+        let token_path = config.token_file.as_ref().filter(|_| self.unusable_key.is_none());
         loop {
             let request = match (self.attempts.pending(), token_path) {
                 (Some(pending), _) => Some(pending),

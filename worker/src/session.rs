@@ -18,6 +18,7 @@ use crate::agent::trust::WorkerTrustStore;
 use crate::agent::{AgentMessage, AgentOutput, AgentStateSummary, AssignmentError, EpochAndCommitIndex};
 use budget::LogRateLimiter;
 use bulkhead_identity::peers::manager_directory::{KnownManagersCache, TrustedManagers};
+use bulkhead_identity::peers::manager_discovery::DiscoveryError;
 use bulkhead_identity::x509::bundle::MAX_ROOTS;
 use bulkhead_identity::x509::certificate::MAX_CERTIFICATE_BYTES;
 use bulkhead_identity::{Identity, tls};
@@ -34,6 +35,7 @@ use bulkhead_proto::wire;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::session_down::Message as Down;
 use bulkhead_proto::wire::session_up::Message as Up;
+use bulkhead_proto::{Code, status_error};
 use exec_streams::RunningExecs;
 use futures::TryFutureExt as _;
 use log_streams::LogStreams;
@@ -110,6 +112,31 @@ enum SessionError {
     AgentExited,
 }
 
+impl SessionError {
+    /// Returns whether the manager has rejected this machine as a clone of its node.
+    fn is_clone(&self) -> bool {
+        let SessionError::Rpc(status) = self else {
+            return false;
+        };
+        matches!(
+            status_error::code(status),
+            Some(Code::OutdatedDisk | Code::SupersededKey)
+        )
+    }
+}
+
+/// Whether the managers accept this machine as its node.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum SessionVerdict {
+    /// There is no session, or it is not committed yet.
+    #[default]
+    Pending,
+    /// The session is committed as the node's only session.
+    Accepted,
+    /// This machine is an outdated copy of the node. The session does not reconnect.
+    Cloned,
+}
+
 /// The reply channel of a request for this node's traffic statistics.
 pub(crate) type StatsReply = tokio::sync::oneshot::Sender<Vec<wire::TrafficStats>>;
 
@@ -136,6 +163,10 @@ pub struct ManagerSession {
     pub identities: watch::Sender<Option<ValidIdentities>>,
     /// Publishes the node's availability, as last reported by a manager.
     pub availability: watch::Sender<wire::Availability>,
+    /// Publishes whether the managers accept this machine as its node.
+    pub verdict: watch::Sender<SessionVerdict>,
+    /// The latest generation that is durable on this machine's disk.
+    pub disk_generation: watch::Receiver<u64>,
     /// The launcher client, for logs and exec.
     pub runtime: LauncherClient,
     /// The verified TUF metadata, which decides whether an `exec` request is allowed.
@@ -170,16 +201,27 @@ impl ManagerSession {
             let Some(TrustedManagers { managers, expect }) = self.trusted_managers(&directory).await else {
                 return;
             };
+            if *self.verdict.borrow() == SessionVerdict::Cloned {
+                // The worker stops its tasks and exits.
+                self.while_draining_agent(std::future::pending::<()>()).await;
+                return;
+            }
             let managers: Vec<String> = managers.into_iter().map(|entry| entry.address).collect();
             let mut was_connected = false;
             if let Some(manager) = retry.next(&managers) {
                 let open_timeout = retry.open_timeout(managers.len(), node_timeout);
                 let end = match self.open_stream(manager, expect, open_timeout).await {
-                    Err(end) => end,
+                    Err(end) => {
+                        if end.is_clone() {
+                            self.verdict.send_replace(SessionVerdict::Cloned);
+                        }
+                        end
+                    }
                     Ok(stream) => {
                         let Err(end) = self
                             .serve_stream(manager, stream, &mut execs, &running, &mut node_timeout)
                             .await;
+                        send_if_changed(&self.verdict, SessionVerdict::Pending);
                         was_connected = true;
                         directory.record_contact();
                         end
@@ -238,8 +280,13 @@ impl ManagerSession {
         let trusted = directory.trusted_managers(&current, &managers);
         let trusted = self.while_draining_agent(trusted).await?;
         Some(trusted.unwrap_or_else(|error| {
-            // Re-enrollment logs the same error with the command that fixes it.
-            tracing::debug!(%error, "cannot confirm the list of managers");
+            if error == DiscoveryError::Superseded {
+                tracing::error!(%error, "the managers reject this machine");
+                self.verdict.send_replace(SessionVerdict::Cloned);
+            } else {
+                // Re-enrollment logs the same error with the command that fixes it.
+                tracing::debug!(%error, "cannot confirm the list of managers");
+            }
             TrustedManagers::empty()
         }))
     }
@@ -263,12 +310,15 @@ impl ManagerSession {
             // The node becomes not-ready, so the scheduler places the replacements of its tasks elsewhere.
             description.sandbox_error = SessionError::HostShutdown.to_string();
         }
+        let disk_generation = *self.disk_generation.borrow();
         let hello = Up::Hello(wire::SessionHello {
             description: Some(description),
             seen_epoch: summary.seen.epoch,
             seen_index: summary.seen.index,
             trusts: self.identity.current().bundle.key_ids(),
             task_ids: summary.tasks.iter().map(|task| task.to_wire()).collect(),
+            disk_generation,
+            is_known_clone: false,
         });
         up.try_send(message(hello)).map_err(|_| SessionError::Closed)?;
         let mut client = DispatcherClient::new(channel.clone())
@@ -372,6 +422,7 @@ impl ManagerSession {
                     let root = self.agent_summary.borrow().trust_root_digest;
                     let beat = wire::Heartbeat {
                         now: self.clock.now_ms(),
+                        disk_generation: *self.disk_generation.borrow(),
                         is_disk_low: self.agent_summary.borrow().is_disk_low,
                         trust_root_digest: root.map_or_else(Vec::new, |digest| digest.as_bytes().to_vec()),
                     };
@@ -407,7 +458,11 @@ impl ManagerSession {
                             manager_now_ms.store(beat.now, Ordering::Relaxed);
                             clock_is_off = clock_is_off || self.check_clock_skew(manager, beat.now);
                         }
-                        Some(Down::Assignments(update)) => pending = Some(AgentMessage::Assignments(Box::new(update))),
+                        Some(Down::Assignments(update)) => {
+                            // A manager sends assignments only after it has committed the session.
+                            send_if_changed(&self.verdict, SessionVerdict::Accepted);
+                            pending = Some(AgentMessage::Assignments(Box::new(update)));
+                        }
                         Some(Down::StatusAck(ack)) => pending = Some(AgentMessage::Acknowledged(ack.sequence)),
                         Some(Down::Managers(list)) => {
                             listed.clone_from(&list.managers);

@@ -17,13 +17,16 @@ use bulkhead_worker::agent::{
     NodeAssignments,
 };
 use bulkhead_worker::images::BlobStore;
-use bulkhead_worker::session::{ManagerBlobFetcher, ManagerConnection, ManagerSession};
+use bulkhead_worker::session::{ManagerBlobFetcher, ManagerConnection, ManagerSession, SessionVerdict};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use support::{FakeManager, TestClusterIdentity, one_day_validity, random, with_timeout};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
+
+/// The disk generation of every worker in these tests.
+const GENERATION: u64 = 7;
 
 /// A worker's running loop for manager sessions. The test takes the place of the worker's agent.
 struct WorkerUnderTest {
@@ -32,6 +35,7 @@ struct WorkerUnderTest {
     /// Replaces the list of managers, as the host's administrator does.
     administrator: watch::Sender<wire::Managers>,
     connected: watch::Receiver<Option<ManagerConnection>>,
+    verdict: watch::Receiver<SessionVerdict>,
     _known: watch::Sender<AgentStateSummary>,
     inputs: mpsc::Receiver<AgentMessage>,
     outputs: mpsc::Sender<AgentOutput>,
@@ -73,6 +77,7 @@ impl WorkerUnderTest {
             ..Default::default()
         });
         let (connected, connected_seen) = watch::channel(None);
+        let (verdict, verdict_seen) = watch::channel(SessionVerdict::Pending);
         let (known, known_seen) = watch::channel(known);
         let ((to_agent, inputs), (outputs, from_agent)) = (mpsc::channel(1), mpsc::channel(16));
         let (near, far) = SeqpacketConnection::pair().unwrap();
@@ -87,6 +92,8 @@ impl WorkerUnderTest {
             connected,
             identities: watch::Sender::default(),
             availability: watch::Sender::default(),
+            verdict,
+            disk_generation: watch::channel(GENERATION).1,
             runtime,
             // The directory is gone at once. No test here stores trust metadata.
             trust: WorkerTrustStore::open(tempfile::tempdir().unwrap().path(), None),
@@ -103,6 +110,7 @@ impl WorkerUnderTest {
             managers: managers_receiver,
             administrator: managers_sender,
             connected: connected_seen,
+            verdict: verdict_seen,
             _known: known,
             inputs,
             outputs,
@@ -175,6 +183,7 @@ async fn first_message_from_a_worker_to_a_manager_contains_the_nodes_identity_an
     assert_eq!(session.node, worker.identity.subject().node);
     assert_eq!((session.hello.seen_epoch, session.hello.seen_index), (1, 5));
     assert_eq!(session.hello.task_ids, [task.to_wire()]);
+    assert_eq!(session.hello.disk_generation, GENERATION);
     assert_eq!(session.hello.description.as_ref().unwrap().hostname, "host");
     assert!(worker.connected.borrow().is_none(), "not before the welcome");
     session.welcome(1, 5).await;
@@ -186,9 +195,11 @@ async fn first_message_from_a_worker_to_a_manager_contains_the_nodes_identity_an
         .await
         .unwrap();
     session.recv_heartbeats(3).await;
+    assert_eq!(*worker.verdict.borrow(), SessionVerdict::Pending);
 
     session.send(Down::Assignments(assignments(1, 6))).await;
     assert!(matches!(worker.input().await, AgentMessage::Assignments(update) if update.index == 6));
+    assert_eq!(*worker.verdict.borrow(), SessionVerdict::Accepted);
     worker
         .outputs
         .send(Ok(Up::Applied(wire::Applied { sequence: 1 })))

@@ -28,6 +28,8 @@ use super::{RETRY_DELAY, RETRY_TIMEOUT, STOPPED_MESSAGE, WorkerSessionState, des
 
 /// The capacity of a session's outgoing message queue.
 const QUEUE_CAPACITY: usize = 64;
+/// The time between two disk generations, as in a real worker.
+const GENERATION_INTERVAL_MS: u64 = 5_000;
 /// The delay before retrying a renewal that the manager deferred.
 const RENEWAL_RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(5);
 
@@ -68,7 +70,11 @@ async fn run_session(
         up.send(SessionUp { message }).await.context(STOPPED_MESSAGE)
     };
     let closed = |status: tonic::Status| anyhow!("the manager closed the session: {}", status.message());
+    let clock = SystemClock::start();
+    // The generation follows the clock, so it rises like that of a real worker, and needs no file.
+    let generation = || clock.now_ms().unsigned_abs() / GENERATION_INTERVAL_MS;
     send(Up::Hello(SessionHello {
+        disk_generation: generation(),
         description: Some(description(name)),
         trusts: identity.current().bundle.key_ids(),
         ..Default::default()
@@ -78,14 +84,13 @@ async fn run_session(
     let mut down = opened.map_err(closed)?.into_inner();
     let mut heartbeat = interval(limits::WORKER_HEARTBEAT_INTERVAL);
     heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let clock = SystemClock::start();
     let mut sequence = 0;
     loop {
         let received = tokio::select! {
             biased;
             received = down.message() => received.map_err(closed)?.context(STOPPED_MESSAGE)?,
             _ = heartbeat.tick() => {
-                send(Up::Heartbeat(Heartbeat { now: clock.now_ms(), ..Default::default() })).await?;
+                send(Up::Heartbeat(Heartbeat { now: clock.now_ms(), disk_generation: generation(), ..Default::default() })).await?;
                 continue;
             }
         };

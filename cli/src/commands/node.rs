@@ -622,22 +622,28 @@ pub(crate) async fn fallbacks(app: &CliInvocation<'_>, name: &str) -> Result<Vec
     Ok(fallbacks.map(|feature| feature.state).collect())
 }
 
-/// Returns a warning if another machine has connected with an old key of this node.
+/// Returns a warning if a clone of this node has connected.
 pub(crate) fn clone_warning(node: &Node) -> Option<String> {
     let clone = node.clone_alarm.as_ref()?;
     let (name, from) = (&node.name, or_unknown(&clone.address));
     let at = text::date(clone.at);
-    let next = match node.quarantined_at {
-        0 => format!(
+    let next = match (node.quarantined_at, node.clone_seen_at) {
+        (0, 0) => format!(
             "managers are not quarantined automatically: see docs/how-to/lost-and-compromised-nodes.md, \
              then run 'bulkhead node update --clear-alarm {name}'"
         ),
+        (0, _) => "it is rejected: see docs/how-to/lost-and-compromised-nodes.md".to_owned(),
         _ => format!(
             "the node is quarantined: 'bulkhead node inspect --exposure {name}' lists the secrets that it held"
         ),
     };
+    let evidence = if clone.key_id.is_empty() {
+        "an outdated disk"
+    } else {
+        "an old key"
+    };
     Some(format!(
-        "a client at {from} connected with an old key of {name} at {at}, so it is a clone or an old backup of that node; {next}"
+        "a client at {from} connected with {evidence} of {name} at {at}, so it is a clone or an old backup of that node; {next}"
     ))
 }
 

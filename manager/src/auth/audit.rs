@@ -221,7 +221,7 @@ impl AuditBuffer {
     }
 
     /// Reports that a node may have been cloned, because a client used a key that the node has already
-    /// replaced. Unlike other audit events, this report is also stored in the node object.
+    /// replaced, or an outdated disk. Unlike other audit events, this report is also stored in the node object.
     pub(crate) fn report_clone(&self, report: ClonedNodeReport) {
         self.clones.raise(report);
     }

@@ -1,5 +1,5 @@
 //! Detects cloned nodes: a client that connects with a node's older key after the newer key was seen in use
-//! is not that node.
+//! is not that node. Between two renewals, `workers::disk_generations` tells a worker from its clones.
 //!
 //! A node writes a new key to disk before using it, and afterwards connects only with that key. Once a
 //! manager has seen the newer key, the older one must come from a copy of the node's disk or memory, or from
@@ -99,17 +99,17 @@ pub(crate) fn superseded_key_error() -> Status {
     denied(
         Code::SupersededKey,
         "a newer key of this node is in use: the caller is a copy of the node, or was restored from an old backup",
-        "check `bulkhead node ls`; if you trust the machine, rejoin it with a new join token",
+        "check `bulkhead node ls`; join the machine that you trust with a token from `bulkhead cluster join-token create --role ROLE --for-node NAME`",
     )
 }
 
-/// Evidence of a cloned node: a connection that used a key that the node has replaced with a newer one.
+/// Evidence of a cloned node: a connection with a key that the node has replaced, or from an outdated disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ClonedNodeReport {
     /// The node that owns the key.
     pub(crate) node: NodeId,
-    /// The superseded key.
-    pub(crate) key: KeyId,
+    /// The superseded key, or `None` if the key is current and the disk is outdated.
+    pub(crate) key: Option<KeyId>,
     /// The source address.
     pub(crate) address: Option<IpAddr>,
     /// The time of the connection, in milliseconds since 1970 by the clock of the manager that accepted it.

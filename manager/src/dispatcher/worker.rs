@@ -16,10 +16,11 @@ use tonic::Status;
 
 use crate::auth::authz::Principal;
 use crate::ca::admission::sanitize_description;
+use crate::ca::clone_detection::ClonedNodeReport;
 use crate::ca::{clone_detection, trust};
 use crate::context::ManagerContext;
 use crate::plan::AtomicChangeSet;
-use crate::workers::{advertise, session_fencing};
+use crate::workers::{advertise, disk_generations, session_fencing};
 
 /// Delay between attempts to commit a worker's update.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -71,6 +72,40 @@ impl ConnectedWorker {
         )
     }
 
+    /// Rejects a session from an outdated copy of the disk of the worker `record`, and returns the error.
+    ///
+    /// A hello that the worker has abandoned can arrive after those of its later sessions. Only a client that has
+    /// received a rejection and still connects therefore raises the alarm.
+    pub(super) fn reject_clone(&self, record: &Node, hello: &SessionHello) -> Status {
+        if hello.is_known_clone {
+            self.context.notes.report_clone(ClonedNodeReport {
+                node: self.node,
+                key: None,
+                address: self.caller.ip(),
+                opened_ms: self.caller.opened_ms,
+            });
+        }
+        disk_generations::outdated_disk_error(record)
+    }
+
+    /// Handles the disk generation `latest` of a committed session that began with the generation `first`. Fails if a
+    /// newer disk of this worker has reported meanwhile.
+    pub(super) fn follow_generation(&self, first: u64, latest: u64) -> Result<(), Status> {
+        let state = self.context.replica.state();
+        let Some(record) = state.node(self.node) else {
+            return Ok(());
+        };
+        if latest < record.disk_generation {
+            return Err(disk_generations::outdated_disk_error(record));
+        }
+        if disk_generations::is_due(record.disk_generation, first, latest) && self.throttle_delay().is_zero()
+        {
+            self.spend(record.encoded_len());
+            self.context.sessions.generations().push(self.node, latest);
+        }
+        Ok(())
+    }
+
     /// Commits an update of the worker's node object. The update stores the worker's self-reported
     /// description, the root CA of its certificate, and `session` as its current session.
     pub(super) async fn commit_description(
@@ -87,6 +122,10 @@ impl ConnectedWorker {
             let (Some(record), Some(cluster)) = (state.node(node), state.cluster()) else {
                 return Ok(());
             };
+            // An earlier attempt may have been committed, and this session may have raised the generation since.
+            if hello.disk_generation < record.disk_generation && record.session.as_ref() != Some(&session) {
+                return Err(disk_generations::outdated_disk_error(record));
+            }
             let previous = record.session.as_ref().map_or(0, |session| session.member_id);
             if previous != session.member_id && context.sessions.is_active_on_peer(previous, node).await {
                 return Err(self.reject_duplicate_session());
@@ -101,6 +140,7 @@ impl ConnectedWorker {
                 description: Some(description.clone()),
                 address: session_fencing::format_address(address),
                 session: Some(session.clone()),
+                disk_generation: disk_generations::to_store(&state, record, hello.disk_generation),
                 ..with_trust(context, cluster, record, caller, &hello.trusts)
             };
             if new == *record {

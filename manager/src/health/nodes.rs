@@ -59,15 +59,24 @@ fn clone_alarm(node: &Node) -> Option<Condition> {
         "" => "an unknown address",
         address => address,
     };
-    let next = match node.quarantined_at {
-        0 => "managers are not quarantined automatically",
-        _ => "the node is quarantined",
+    let own = match node.address.as_str() {
+        "" => "an unknown address",
+        address => address,
     };
-    let summary = format!("a client connected with an old key of {name}");
-    let condition = Condition::new(Code::NodeCloned, Critical, summary)
+    let evidence = if alarm.key_id.is_empty() {
+        "it has an outdated copy of the node's disk"
+    } else {
+        "it has an old key of the node"
+    };
+    let next = match (node.quarantined_at, node.clone_seen_at) {
+        (0, 0) => "managers are not quarantined automatically",
+        (0, _) => "switch the clone off before the node renews its key",
+        _ => "the node is quarantined; join the machine that you trust with a new `--for-node` token",
+    };
+    let condition = Condition::new(Code::NodeCloned, Critical, format!("node {name} has a clone"))
         .since(alarm.at)
         .because(&format!(
-            "the client at {from} is a clone or an old backup of that node; {next}"
+            "the clone at {from} is rejected because {evidence}; the node was last seen at {own}; {next}"
         ))
         .suggest(&format!("node inspect --exposure {name}"));
     Some(condition)

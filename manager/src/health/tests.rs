@@ -1,4 +1,5 @@
 mod backup_tests;
+mod clone_tests;
 mod service_tests;
 
 use std::collections::BTreeSet;

@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::assignments::task_intent;
+use super::disk_generations::GenerationQueue;
 use super::endpoints;
 use super::execs::{PendingExec, with_guard};
 use super::log_memory::{LogMemory, LogMemoryShares};
@@ -78,6 +79,7 @@ struct SessionTableState {
     published_cache: Mutex<PublishedPortsCache>,
     identities: Arc<ValidIdentityFeed>,
     delegations: DelegationCache,
+    generations: GenerationQueue,
 }
 
 /// The stacks' shares of a resource of each worker.
@@ -135,6 +137,8 @@ pub(crate) struct SharedSessionState {
     /// The log and exec requests for the worker. They are boxed, so that an empty queue takes little memory.
     requests: mpsc::Sender<Box<Down>>,
     last_received: Mutex<Instant>,
+    /// The latest disk generation that the worker has reported since the session was committed.
+    generation: AtomicU64,
 }
 
 struct LogStream {
@@ -166,10 +170,18 @@ impl SessionEntry {
     pub(crate) fn record_activity(&self) {
         *lock(&self.link.last_received) = Instant::now();
     }
+
+    /// Records a disk generation of the worker, and returns the highest of this session.
+    pub(crate) fn record_generation(&self, reported: u64) -> u64 {
+        let earlier = self.link.generation.fetch_max(reported, Ordering::Relaxed);
+        earlier.max(reported)
+    }
 }
 
 impl Drop for SessionEntry {
     fn drop(&mut self) {
+        let generation = self.link.generation.load(Ordering::Relaxed);
+        self.sessions.generations().push(self.node, generation);
         let mut open = self.sessions.open();
         if open
             .get(&self.node)
@@ -192,6 +204,7 @@ impl WorkerSessionTable {
             replaced: CancellationToken::new(),
             requests: sender,
             last_received: Mutex::new(Instant::now()),
+            generation: AtomicU64::new(0),
         });
         if let Some(previous) = self.open().insert(node, link.clone()) {
             previous.replaced.cancel();
@@ -204,6 +217,11 @@ impl WorkerSessionTable {
         }
     }
 
+    /// Returns the queue of the disk generations to commit.
+    pub(crate) fn generations(&self) -> &GenerationQueue {
+        &self.0.generations
+    }
+
     /// Sets the other managers, which this manager asks about the worker sessions that they hold.
     pub(crate) fn set_peers(&self, peers: PeerManagers) {
         let first = self.0.peers.set(peers);
@@ -212,7 +230,13 @@ impl WorkerSessionTable {
 
     /// Returns whether the worker is still sending messages on a session with this manager. A worker that has
     /// switched to another manager has closed its session here or stopped sending on it.
+    ///
+    /// The client that competes for the session may be a clone, so this also has the worker's disk generation committed.
     pub async fn is_active(&self, node: NodeId) -> bool {
+        let link = self.open().get(&node).cloned();
+        if let Some(generation) = link.map(|link| link.generation.load(Ordering::Relaxed)) {
+            self.generations().push(node, generation);
+        }
         let started = Instant::now();
         loop {
             let last_received = self.open().get(&node).map(|link| *lock(&link.last_received));

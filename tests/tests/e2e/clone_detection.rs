@@ -1,5 +1,5 @@
 //! Using an outdated copy of a node's key file raises an alarm. A worker is quarantined, but a manager is
-//! not.
+//! not. A worker with an outdated disk runs no tasks.
 
 use std::fs;
 use std::thread::sleep;
@@ -106,6 +106,49 @@ fn reuse_of_an_old_node_key_revokes_a_worker_but_only_raises_an_alarm_for_a_mana
     cluster.ok(&format!("node update --clear-alarm {victim}"));
     assert_eq!(node(&cluster, &victim)["clone_alarm"], Value::Null);
     cluster.secret("still", b"served");
+}
+
+#[test]
+fn worker_that_was_rolled_back_runs_nothing_until_it_joins_for_its_own_name() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::with_fast_failover(1, 1);
+    cluster.pack("web:1");
+    cluster.ok("service create -d --name web web:1");
+    cluster.until_running("web", 1);
+    let path = cluster.data("worker-1").join("worker/generation");
+    eventually("the worker has reported its first generation", || {
+        let stored = fs::read_to_string(&path).unwrap_or_default();
+        let is_second = stored
+            .trim()
+            .parse::<u64>()
+            .is_ok_and(|generation| generation >= 2);
+        is_second.then_some(()).ok_or(stored)
+    });
+    cluster.ok("dev kill worker-1");
+    fs::write(&path, "0\n").expect("root can write the file");
+    cluster.ok("dev start worker-1");
+    cluster.until_logged("worker-1", "--for-node worker-1");
+    eventually("the status reports the clone", || {
+        let output = cluster.run("status");
+        output
+            .describe()
+            .contains("worker-1 has a clone")
+            .then_some(())
+            .ok_or_else(|| output.describe())
+    });
+
+    let token = cluster.ok("cluster join-token create --role worker --for-node worker-1 -q");
+    fs::write(cluster.directory().join("token"), token).expect("write the token");
+    // The join fails until the old node is down.
+    eventually("the worker joins", || {
+        let socket = cluster.socket("worker-1");
+        let output = cluster.run(&format!("--socket {} join --token-file token", socket.display()));
+        (output.code == 0).then_some(()).ok_or_else(|| output.describe())
+    });
+    assert_eq!(node(&cluster, "worker-1")["clone_alarm"], Value::Null);
+    cluster.until_running("web", 1);
 }
 
 fn node(cluster: &TestCluster, name: &str) -> Value {

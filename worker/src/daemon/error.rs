@@ -38,6 +38,10 @@ pub enum WorkerError {
     ClearMembership(#[source] CleanupError),
     #[error("could not read or write the file 'advertise' in the worker's data directory")]
     AdvertiseFile(#[source] io::Error),
+    #[error("could not read or write the file 'generation' or 'clone-of' in the worker's data directory")]
+    CloneFile(#[source] io::Error),
+    #[error("could not stop the tasks of this clone")]
+    StopClone(#[source] CleanupError),
     #[error("could not store the trust root that the join token pins")]
     TrustRecord(#[source] io::Error),
     #[error("could not remove the key file")]

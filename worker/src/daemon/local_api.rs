@@ -1,7 +1,6 @@
 //! The worker's local API, on a Unix socket. An administrator on this host uses it to query the worker's status
 //! and to join or leave a cluster.
 
-use crate::daemon::key_store::KeyStoreError;
 use crate::daemon::member::JoinedWorker;
 use crate::daemon::rejoin;
 use bulkhead_platform::grpc::{UnaryRequestCheckLayer, traced_server};
@@ -26,12 +25,23 @@ const PROGRESS_QUEUE_CAPACITY: usize = 16;
 pub(crate) enum ClusterMembershipState {
     /// Not in a cluster.
     Uninitialized,
-    /// The worker cannot open the sealed key of the node with this name, and waits for a join.
-    Sealed(String),
+    /// The worker cannot act as the node in its key file, and waits for a join.
+    LockedOut(UnusableKey),
     /// Joining a cluster, with a description of the progress.
     Joining(String),
     /// The worker has joined a cluster.
     Member(Arc<JoinedWorker>),
+}
+
+/// The reason why a worker cannot act as the node in its key file.
+#[derive(Debug, Clone)]
+pub(crate) struct UnusableKey {
+    /// The node's name.
+    pub(crate) name: String,
+    /// The words that follow "this worker" in an error.
+    pub(crate) problem: &'static str,
+    /// The explanation, with the command that recovers the node.
+    pub(crate) detail: String,
 }
 
 /// A command from the local API to the worker's main loop.
@@ -239,12 +249,9 @@ fn local_status(node_phase: &ClusterMembershipState) -> wire::LocalStatus {
             wire::Phase::Uninitialized,
             "waiting for `bulkhead join --socket PATH --token-file FILE`",
         ),
-        ClusterMembershipState::Sealed(name) => wire::LocalStatus {
-            name: name.clone(),
-            ..not_member(
-                wire::Phase::Uninitialized,
-                &KeyStoreError::Sealed(name.clone()).to_string(),
-            )
+        ClusterMembershipState::LockedOut(key) => wire::LocalStatus {
+            name: key.name.clone(),
+            ..not_member(wire::Phase::Uninitialized, &key.detail)
         },
         ClusterMembershipState::Joining(detail) => not_member(wire::Phase::Joining, detail),
         ClusterMembershipState::Member(member) => {

@@ -6,6 +6,7 @@ use crate::agent::trust::WorkerTrustStore;
 use crate::agent::{AgentError, AgentMessage, MeshSupport, WorkerAgent};
 use crate::daemon::advertise;
 use crate::daemon::cert_renewal;
+use crate::daemon::clones;
 use crate::daemon::faults::ActiveTrafficFaults;
 use crate::daemon::health_endpoint::{self, NodeHealth};
 use crate::daemon::key_store::KeyStore;
@@ -13,10 +14,10 @@ use crate::daemon::local_api::{ClusterMembershipState, LocalApiCommand, Progress
 use crate::daemon::manager_addresses;
 use crate::daemon::node_queries::{self, NodeReporter};
 use crate::daemon::proxy_client::{self, ProxyQuery};
-use crate::daemon::{NodeContext, WorkerError, reject_commands, rejoin, remove_all_tasks};
+use crate::daemon::{NodeContext, WorkerError, reject_commands, rejoin, remove_all_tasks, stop_serving};
 use crate::images::BlobStore;
 use crate::logs::forward;
-use crate::session::{ManagerBlobFetcher, ManagerConnection, ManagerSession};
+use crate::session::{ManagerBlobFetcher, ManagerConnection, ManagerSession, SessionVerdict};
 use crate::usage::UsageMonitor;
 use bulkhead_identity::enrollment::join::JoinAttemptStore;
 use bulkhead_identity::peers::manager_search::{load_candidates, store_candidates};
@@ -61,6 +62,8 @@ pub(crate) struct JoinedWorker {
     pub(crate) key_store: KeyStore,
     /// The current session, if any.
     pub(crate) connected: watch::Sender<Option<ManagerConnection>>,
+    /// Whether the managers accept this machine as its node.
+    verdict: watch::Sender<SessionVerdict>,
     /// The latest information from the managers: their addresses, the trusted root CAs and the generation
     /// number of the cluster's keys.
     pub(crate) managers: watch::Sender<wire::Managers>,
@@ -92,6 +95,7 @@ pub(crate) async fn run(
             ..Default::default()
         }),
         connected: watch::Sender::default(),
+        verdict: watch::Sender::default(),
         identities: watch::Sender::default(),
         candidate_addresses: watch::Sender::new(load_candidates(&node.config.data, &node.config.join)),
         serves_published_ports: watch::Sender::default(),
@@ -111,6 +115,15 @@ pub(crate) async fn run(
             Some(ended) = components.join_next() => {
                 ended.map_err(|panic| WorkerError::ComponentExited(Some(panic)))??;
                 return Err(WorkerError::ComponentExited(None));
+            }
+            () = clones::wait_for_rejection(member.verdict.subscribe()) => {
+                let node = &member.node;
+                let recorded = clones::record_rejection(&node.config.data, member.key_store.identity.subject().node);
+                // The agent stops first, so that it starts no task after the others have been killed.
+                components.shutdown().await;
+                stop_serving(&node.runtime).await.map_err(WorkerError::StopClone)?;
+                // The launcher starts the worker again, which then waits for a join.
+                return recorded.map_err(WorkerError::CloneFile);
             }
             command = commands.recv() => command.ok_or(WorkerError::ComponentExited(None))?,
         };
@@ -247,6 +260,8 @@ async fn spawn_components(
     let (queries, pending_queries) = mpsc::channel(CHANNEL_CAPACITY);
     let (inputs, from_session) = mpsc::channel(CHANNEL_CAPACITY);
     let (to_session, outputs) = mpsc::channel(CHANNEL_CAPACITY);
+    let generation = clones::load_generation(&node.config.data).map_err(WorkerError::CloneFile)?;
+    let (generation, disk_generation) = watch::channel(generation);
     let session = ManagerSession {
         identity: member.key_store.identity.clone(),
         description: node.description.clone(),
@@ -254,6 +269,8 @@ async fn spawn_components(
         connected: member.connected.clone(),
         identities: member.identities.clone(),
         availability: watch::Sender::default(),
+        verdict: member.verdict.clone(),
+        disk_generation,
         runtime: node.runtime.clone(),
         trust: trust.clone(),
         init: node.init.clone(),
@@ -313,6 +330,8 @@ async fn spawn_components(
     }
     components.spawn(reporter.serve_queries(pending_queries).map(Ok));
     components.spawn(session.run(seed).map(Ok));
+    let raising = clones::raise_generation(node.config.data.clone(), generation, member.verdict.subscribe());
+    components.spawn(raising.map(Ok));
     components.spawn(report_outages(member.clone(), inputs).map(Ok));
     components.spawn(manager_addresses::search_while_disconnected(member.clone()).map(Ok));
     components.spawn(rejoin::advise_while_disconnected(member.clone()).map(Ok));

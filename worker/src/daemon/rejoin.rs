@@ -7,7 +7,7 @@ use crate::agent::trust::WorkerTrustStore;
 use crate::daemon::key_store::KeyStore;
 use crate::daemon::local_api::{self, ClusterMembershipState, ProgressSender};
 use crate::daemon::member::JoinedWorker;
-use crate::daemon::{CleanupError, PROGRESS_QUEUE_CAPACITY, WorkerError, remove_all_tasks};
+use crate::daemon::{CleanupError, PROGRESS_QUEUE_CAPACITY, WorkerError, stop_serving};
 use crate::session::ManagerConnection;
 use bulkhead_identity::enrollment::join::{self, JoinAttemptStore, JoinOptions, JoinOutcome};
 use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTrustPin};
@@ -152,8 +152,7 @@ pub(super) async fn replace_membership(
     report(wire::StepState::Started, Vec::new()).await;
     // The new node's tasks use the same volumes, so no old task may remain. Those that outlast this wait are killed.
     drop(timeout(STOP_TIMEOUT, stop_tasks(&node.runtime)).await);
-    drop(node.runtime.execute(Request::EndProxy).await); // the proxy may not be running
-    let removed = remove_all_tasks(&node.runtime).await;
+    let removed = stop_serving(&node.runtime).await;
     removed.map_err(WorkerError::ClearMembership)?;
     let cleared = WorkerTrustStore::prepare_rejoin(&node.config.records(), new.trust_pin);
     cleared.map_err(|error| WorkerError::ClearMembership(CleanupError::Records(error)))?;

@@ -44,11 +44,22 @@ impl RogueWorkerSession {
         identity: &StolenIdentity,
         description: NodeDescription,
     ) -> Result<Self, AttackBlockReason> {
+        Self::open_with_generation(address, identity, description, 0).await
+    }
+
+    /// Opens a session as a worker whose disk has this generation.
+    pub(super) async fn open_with_generation(
+        address: &str,
+        identity: &StolenIdentity,
+        description: NodeDescription,
+        disk_generation: u64,
+    ) -> Result<Self, AttackBlockReason> {
         let mut client = DispatcherClient::new(connect(address, Some(identity)).await?)
             .max_decoding_message_size(limits::MAX_MESSAGE_BYTES);
         let (up, messages) = mpsc::channel(16);
         let hello = SessionHello {
             description: Some(description),
+            disk_generation,
             ..SessionHello::default()
         };
         let hello = SessionUp {

@@ -41,7 +41,9 @@ pub(super) async fn copied_key_gets_secrets(fixture: &mut AttackFixture) -> Atta
 
 /// Returns the number of secrets that a manager sends in a session opened with `copy`.
 async fn count_secrets(address: &str, copy: &StolenIdentity) -> Result<usize, AttackBlockReason> {
-    let mut session = RogueWorkerSession::open(address, copy, NodeDescription::of_this_release()).await?;
+    // An attacker can claim any generation.
+    let description = NodeDescription::of_this_release();
+    let mut session = RogueWorkerSession::open_with_generation(address, copy, description, u64::MAX).await?;
     let count = |message| match message {
         Down::Assignments(assignments) => Some(assignments.secrets.len()),
         _ => None,

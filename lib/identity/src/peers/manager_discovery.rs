@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bulkhead_proto::wire::{GetManagersRequest, GetManagersResponse, ManagerAddress};
-use bulkhead_proto::{NodeId, Role};
+use bulkhead_proto::{Code, NodeId, Role, status_error};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::time::timeout;
@@ -63,6 +63,10 @@ pub struct ManagerDiscoveryResponses {
     /// Number of managers that responded but have no cluster state yet. Their responses do not affect which
     /// managers are trusted.
     pub uninitialized: usize,
+    /// Number of managers that denied the request.
+    pub denials: usize,
+    /// Whether one of them has seen this node use a newer key.
+    pub is_superseded: bool,
     /// The message of a manager that denied the request.
     pub denial: Option<String>,
     /// Whether a server responded whose root CA this node cannot verify.
@@ -87,6 +91,9 @@ pub enum DiscoveryError {
     /// The managers no longer know this node.
     #[error("the managers denied this node's request for the list of managers: {0}")]
     Denied(String),
+    /// This machine is a clone: the managers have seen the node use a newer key.
+    #[error("a newer key of this node is in use, so this machine is a copy of the node")]
+    Superseded,
     /// Too few managers responded.
     #[error(
         "{answered} of the known managers responded, but {needed} are needed to confirm the list of \
@@ -148,6 +155,10 @@ pub fn select_trusted(
         answers.iter().collect()
     };
     if usable.len() < needed {
+        // A worker stops its tasks for this error, so one removed manager must not be able to cause it.
+        if responses.is_superseded && responses.denials >= needed {
+            return Err(DiscoveryError::Superseded);
+        }
         let answered = usable.len();
         return Err(match &responses.denial {
             Some(reason) => DiscoveryError::Denied(reason.clone()),
@@ -286,7 +297,11 @@ impl ManagerDiscoveryResponses {
         match answer {
             Ok(answer) => self.lists.push(answer),
             Err(CertificateRenewalError::Rpc(status)) => match status.code() {
-                tonic::Code::PermissionDenied => self.denial = Some(status.message().to_owned()),
+                tonic::Code::PermissionDenied => {
+                    self.denials += 1;
+                    self.is_superseded |= status_error::code(&status) == Some(Code::SupersededKey);
+                    self.denial = Some(status.message().to_owned());
+                }
                 tonic::Code::FailedPrecondition => self.uninitialized += 1, // it has no cluster state yet
                 _ => {}
             },
@@ -430,6 +445,19 @@ mod tests {
             };
             assert_eq!([needed - 1, needed].map(is_enough), [false, true], "{known:?}");
         }
+    }
+
+    #[test]
+    fn minority_of_managers_cannot_declare_a_node_a_clone() {
+        let mut responses = ManagerDiscoveryResponses::default();
+        let is_clone = [Code::SupersededKey, Code::SupersededKey, Code::Denied].map(|code| {
+            let status = status_error::error_status(code, tonic::Code::PermissionDenied, "denied", "");
+            responses.add(Err(CertificateRenewalError::Rpc(Box::new(status))));
+            let worker = NodeId::from_bytes([9; 16]);
+            select_trusted(worker, &list(&FIVE), &responses, ManagerDiscoveryQuorum::Majority)
+                == Err(DiscoveryError::Superseded)
+        });
+        assert_eq!(is_clone, [false, false, true]);
     }
 
     #[test]

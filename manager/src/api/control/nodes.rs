@@ -81,16 +81,20 @@ pub(super) fn update(state: &State, request: &UpdateNodeRequest) -> Result<Plann
     }
     if request.clear_alarm && !node.role().is_raft_member() {
         let why = format!(
-            "node {} is not a manager: only a manager's alarm can be cleared, and any other node whose \
-             key was copied stays in quarantine",
+            "node {} is not a manager, and only a manager's alarm can be cleared",
             label(node)
         );
-        return Err(failed_precondition(Code::Invalid, why, rejoin_hint()));
+        let hint = match node.clone_seen_at {
+            0 => rejoin_hint(),
+            _ => "switch the clone off; the alarm ends a minute later".to_owned(),
+        };
+        return Err(failed_precondition(Code::Invalid, why, hint));
     }
     check::labels(&request.label_add)?;
     let mut new = node.clone();
     if request.clear_alarm {
         new.clone_alarm = None;
+        new.clone_seen_at = 0;
     }
     if availability != Availability::Unspecified {
         new.set_availability(availability);

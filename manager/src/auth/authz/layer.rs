@@ -367,7 +367,7 @@ impl RpcAuthorizer {
         {
             self.notes.report_clone(ClonedNodeReport {
                 node: certificate.subject().node,
-                key: certificate.key_id(),
+                key: Some(certificate.key_id()),
                 address: principal.ip(),
                 opened_ms: principal.opened_ms,
             });

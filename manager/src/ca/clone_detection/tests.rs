@@ -5,7 +5,7 @@ use bulkhead_proto::wire::{Availability, NodeStatus, Role as WireRole};
 use bulkhead_proto::{ClusterId, Role};
 use bulkhead_raft::state::{State, create};
 
-use crate::controllers::clone_alarms::alarm;
+use crate::controllers::clone_alarms::{alarm, ended_alarms};
 use crate::testing::{InitialCluster, apply, generate_key};
 
 const AT: i64 = 1_700_000_000_000;
@@ -165,11 +165,36 @@ fn cloned(role: WireRole) -> (State, ClonedNodeReport) {
     apply(&mut initial.state, 9, vec![create(record)]);
     let report = ClonedNodeReport {
         node: NODE,
-        key: id(&listed[0]),
+        key: Some(id(&listed[0])),
         address: Some([10, 0, 0, 9].into()),
         opened_ms: AT + 2 * millis(limits::SUPERSEDED_GRACE),
     };
     (initial.state, report)
+}
+
+#[test]
+fn outdated_disk_quarantines_a_worker_only_once_the_shared_key_is_replaced_or_expired() {
+    for is_replaced in [true, false] {
+        let (mut state, old_key) = cloned(WireRole::Worker);
+        let old_disk = ClonedNodeReport {
+            key: None,
+            ..old_key.clone()
+        };
+        let step = alarm(&state, &old_disk, AT + 1).expect("a clone");
+        apply(&mut state, 10, step.changes);
+        assert_eq!(state.node(NODE).expect("there").quarantined_at, 0);
+        assert_eq!(ended_alarms(&state, AT + HOUR).len(), 1);
+
+        let step = if is_replaced {
+            alarm(&state, &old_key, AT + 2)
+        } else {
+            alarm(&state, &old_disk, AT + HOUR + 1)
+        };
+        apply(&mut state, 11, step.expect("a quarantine").changes);
+        let after = state.node(NODE).expect("there");
+        assert!(after.quarantined_at != 0 && after.keys.is_empty());
+        assert!(ended_alarms(&state, AT + 2 * HOUR).is_empty());
+    }
 }
 
 #[test]
@@ -187,7 +212,7 @@ fn cloned_worker_is_quarantined_but_a_cloned_manager_only_raises_an_alarm() {
         let recorded = after.clone_alarm.as_ref().expect("the clone is recorded");
         assert_eq!(
             (recorded.at, recorded.address.as_str(), recorded.key_id.as_slice()),
-            (AT + HOUR, "10.0.0.9", &report.key.as_bytes()[..])
+            (AT + HOUR, "10.0.0.9", before.keys[0].key_id.as_slice())
         );
         assert_eq!(after.quarantined_at != 0, quarantined, "{role:?}");
         assert_eq!(after.keys.is_empty(), quarantined, "{role:?}");
@@ -223,14 +248,14 @@ fn report_of_a_copied_node_key_is_ignored_unless_the_cluster_state_confirms_it()
         (
             "a key that is in use",
             ClonedNodeReport {
-                key: id(&state.node(NODE).expect("there").keys[1]),
+                key: Some(id(&state.node(NODE).expect("there").keys[1])),
                 ..report.clone()
             },
         ),
         (
             "an unknown key",
             ClonedNodeReport {
-                key: KeyId::from_bytes([1; 32]),
+                key: Some(KeyId::from_bytes([1; 32])),
                 ..report.clone()
             },
         ),

@@ -39,8 +39,14 @@ impl AuditRecordBuilder<'_> {
         if quarantined {
             fields.remove(&["quarantined_at", "keys", "availability"]);
         }
-        if let (None, Some(clone)) = (&old.clone_alarm, &new.clone_alarm) {
-            let mut detail = "superseded key presented".to_owned();
+        if let Some(clone) = &new.clone_alarm
+            && old.clone_alarm != new.clone_alarm
+        {
+            let mut detail = if clone.key_id.is_empty() {
+                "outdated copy of the disk connected".to_owned()
+            } else {
+                "superseded key presented".to_owned()
+            };
             if !clone.address.is_empty() {
                 detail += &format!(" from {}", clone.address);
             }

@@ -48,6 +48,8 @@ pub(super) fn routine_fields(object: &Any) -> impl Iterator<Item = FieldNames> {
             "stacks_over_share",
             "issuer",
             "superseded",
+            "disk_generation",
+            "clone_seen_at",
             "verified_address",
         ],
         // The progress of an update, the pruning of old specs, and the size of a global service.

@@ -1,0 +1,41 @@
+use super::*;
+use crate::ca::clone_detection::ClonedNodeReport;
+use crate::controllers::clone_alarms::{alarm, ended_alarms};
+
+#[test]
+fn clone_is_reported_with_both_addresses_until_it_stops_connecting() {
+    let mut cluster = Observation::healthy();
+    cluster.edit(&id("w1"), |node: &mut Node| node.address = "192.0.2.11".into());
+    let report = ClonedNodeReport {
+        node: bulkhead_proto::NodeId::try_from(id("w1").as_slice()).expect("16 bytes"),
+        key: None,
+        address: Some([192, 0, 2, 30].into()),
+        opened_ms: START_MS,
+    };
+    let mut commits = 0;
+    for _ in 0..30 {
+        if let Some(step) = alarm(&cluster.state, &report, cluster.now_ms) {
+            commit_at(&mut cluster.state, cluster.now_ms, step.changes);
+            commits += 1;
+        }
+        cluster.wait(5 * SECOND_MS).expect(&[("NodeCloned", Critical)]);
+        assert!(ended_alarms(&cluster.state, cluster.now_ms).is_empty());
+    }
+    assert_eq!(commits, 10);
+    let cause = cluster.conditions().remove(0).cause;
+    assert!(
+        cause.contains("192.0.2.30") && cause.contains("192.0.2.11"),
+        "{cause}"
+    );
+    assert_eq!(
+        ended_alarms(&cluster.state, START_MS - DAY_MS).len(),
+        1,
+        "the clock was ahead"
+    );
+
+    cluster.wait(60 * SECOND_MS);
+    for step in ended_alarms(&cluster.state, cluster.now_ms) {
+        commit_at(&mut cluster.state, cluster.now_ms, step.changes);
+    }
+    cluster.expect(&[]);
+}
