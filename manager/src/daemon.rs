@@ -279,6 +279,8 @@ enum ManagerStopReason {
     Recover(recover::RecoveryOptions),
     /// The Raft store was rolled back: it is behind the log position that other managers recorded for it.
     RolledBack(LogRolledBackError),
+    /// A clone of this manager was readmitted in its place.
+    Replaced,
     Failure(DaemonError),
 }
 
@@ -369,6 +371,7 @@ impl ManagerDaemon {
             () = self.stop.cancelled() => ManagerStopReason::Stop,
             Some(reason) = stop_requests.recv() => reason,
             found = member.rollback_detector.rolled_back() => ManagerStopReason::RolledBack(found),
+            () = member.trusted_peers.replaced(member.replica.member()) => ManagerStopReason::Replaced,
             fatal = member.replica.stopped() => ManagerStopReason::Failure(DaemonError::Stopped(fatal)),
             name = tasks.wait_for_early_exit() => ManagerStopReason::Failure(DaemonError::TaskExited(name)),
         };
@@ -377,6 +380,10 @@ impl ManagerDaemon {
                 "this manager's Raft store was restored from a copy; asking to rejoin as a new member"
                     .to_owned();
             *self.stage_mut() = DaemonStage::Entering(detail);
+        }
+        if let ManagerStopReason::Replaced = end {
+            let detail = "a clone took this manager's place; asking to rejoin as a new member";
+            *self.stage_mut() = DaemonStage::Entering(detail.to_owned());
         }
         if let ManagerStopReason::Restart = end {
             *self.stage_mut() = DaemonStage::Entering("restarting with new settings".to_owned());
@@ -429,6 +436,10 @@ impl ManagerDaemon {
                     );
                 }
                 keys()?
+            }
+            ManagerStopReason::Replaced => {
+                let lost = "another machine with this manager's key has taken its place in Raft";
+                self.readmit(keys()?, lost.to_owned()).await?
             }
             ManagerStopReason::RolledBack(found) => self.readmit(keys()?, found.to_string()).await?,
         };

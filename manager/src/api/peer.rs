@@ -23,6 +23,7 @@ use crate::api::control::nodes::node_operations;
 use crate::api::control::observability::monitoring;
 use crate::api::control::workloads::exec;
 use crate::auth::authz::{Principal, stale_replica_error};
+use crate::ca::clone_detection::ClonedNodeReport;
 use crate::ca::{ClusterCa, rotation};
 use crate::context::ManagerContext;
 use crate::controllers::raft_membership;
@@ -74,6 +75,22 @@ impl PeerService {
         let (subject, _) = Principal::of(request)?.node_and_key()?;
         let state = self.context.replica.state();
         state.node(subject.node).cloned().ok_or_else(stale_replica_error)
+    }
+
+    /// Reports a client that asks to replace the Raft member `member` as a clone, if that member keeps responding. A
+    /// manager stops its own member before it asks, and that member counts as alive for one more election timeout.
+    fn report_if_alive_later(&self, member: u64, report: ClonedNodeReport) {
+        let delay = 2 * queries::timeouts(&self.context.replica.state()).election;
+        // The task must not keep the Raft store open if this manager stops meanwhile.
+        let context = Arc::downgrade(&self.context);
+        tokio::spawn(async move {
+            tokio::time::sleep(delay).await;
+            if let Some(context) = context.upgrade()
+                && context.replica.members().alive.contains(&member)
+            {
+                context.notes.report_clone(report);
+            }
+        });
     }
 }
 
@@ -245,12 +262,22 @@ impl Peer for PeerService {
     /// a quorum without the old member.
     async fn readmit(&self, request: Request<wire::ReadmitRequest>) -> RpcResult<wire::ReadmitResponse> {
         let caller = self.caller(&request)?;
-        let actor = Principal::of(&request)?.actor;
+        let principal = Principal::of(&request)?;
+        let actor = principal.actor.clone();
         let context = &self.context;
         let request = request.into_inner();
         raft_membership::leading(context)?;
         let id = request_id(&request.request_id)?;
         let alive = context.replica.members().alive;
+        if caller.store != request.store && alive.contains(&caller.member_id) {
+            let report = ClonedNodeReport {
+                node: principal.node_and_key()?.0.node,
+                key: None,
+                address: principal.ip(),
+                opened_ms: principal.opened_ms,
+            };
+            self.report_if_alive_later(caller.member_id, report);
+        }
         let decide = |state: &_| membership::readmit(state, &caller.id, &request.store, &alive);
         context.change(&actor, id, decide).await?;
         let state = context.replica.state();

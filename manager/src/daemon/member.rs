@@ -72,6 +72,7 @@ pub(super) struct ActiveManager {
     pub(super) rollback_detector: LogRollbackDetector,
     /// The managers' keys against which outgoing connections to other managers are verified.
     known: PinnedKeys,
+    pub(super) trusted_peers: Arc<TrustedPeers>,
     /// The channel that passes connections from the local Unix socket to this manager's gRPC server.
     pub(super) local: mpsc::Sender<LocalConnection>,
     /// The channel through which the supervising task is asked to stop this manager, with the reason.
@@ -266,7 +267,9 @@ impl ActiveManager {
         common.spawn_controllers(&mut tasks);
         tasks.spawn(
             "peer discovery",
-            trusted_peers.follow(common.peers.addresses().clone(), stop.clone()),
+            trusted_peers
+                .clone()
+                .follow(common.peers.addresses().clone(), stop.clone()),
         );
         let member = Arc::new(ActiveManager {
             environment,
@@ -276,6 +279,7 @@ impl ActiveManager {
             data_keys: store.sealing.keys,
             rollback_detector,
             known,
+            trusted_peers,
             local: sender,
             end,
             stop,

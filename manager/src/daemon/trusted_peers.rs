@@ -140,6 +140,22 @@ impl TrustedPeers {
         }
     }
 
+    /// Waits until the other managers list this node as a newer Raft member. A clone of this manager has then been
+    /// readmitted in its place, while this manager was down.
+    pub(super) async fn replaced(&self, member: u64) {
+        let node = self.identity.subject().node;
+        loop {
+            sleep(CHECK_INTERVAL).await;
+            if self
+                .lock_discovered()
+                .as_ref()
+                .is_some_and(|list| has_newer_member(&list.managers, node, member))
+            {
+                return;
+            }
+        }
+    }
+
     async fn discover(&self, addresses: &ManagerAddressBook) -> Result<(), DiscoveryError> {
         let listed = addresses.resolve_all(self.listed());
         let current = self.identity.current();
@@ -220,6 +236,12 @@ impl MemberAuthenticator for TrustedPeers {
     }
 }
 
+/// Returns whether `managers` lists `node` as a later Raft member than `member`. Member ids only increase.
+fn has_newer_member(managers: &[ManagerAddress], node: NodeId, member: u64) -> bool {
+    let mut listed = managers.iter();
+    listed.any(|manager| manager.node_id == node.as_bytes() && manager.member_id > member)
+}
+
 /// Returns the Raft member id of the manager `node`, if the manager authenticated with a key that is current
 /// in `state`. `keys` holds the manager's current and earlier keys, newest first. Only the newest key that
 /// `state` knows is checked, because any newer key was issued after `state`.
@@ -289,6 +311,21 @@ mod tests {
             None
         );
         state
+    }
+
+    #[test]
+    fn manager_is_replaced_only_by_a_later_member_of_its_own_node() {
+        for (node, member_id, expected) in [(1, 6, false), (1, 7, false), (2, 8, false), (1, 8, true)] {
+            let listed = [ManagerAddress {
+                node_id: vec![node; 16],
+                member_id,
+                ..Default::default()
+            }];
+            assert_eq!(
+                has_newer_member(&listed, NodeId::from_bytes([1; 16]), 7),
+                expected
+            );
+        }
     }
 
     #[test]
