@@ -30,17 +30,23 @@ pub(crate) fn node_to_replace<'a>(state: &'a State, name: &str, role: Role) -> O
 /// Returns whether a reinstalled machine may replace this node now. Returns `false` for a node that is
 /// connected or only suspect, because it was not reinstalled, and for a machine in quarantine, which must not
 /// pass on its volumes.
-pub(super) fn is_replaceable(state: &State, node: &Node) -> bool {
+///
+/// A clone gets its original quarantined too. A token that was created after such a quarantine is the administrator's
+/// choice of the real machine.
+pub(super) fn is_replaceable(state: &State, node: &Node, join_token: &JoinToken) -> bool {
     let is_connected = match node.status() {
         NodeStatus::Ready | NodeStatus::NotReady | NodeStatus::Suspect => true,
         NodeStatus::Unspecified | NodeStatus::Unknown | NodeStatus::Down => false,
     };
+    let is_free = match node.quarantined_at {
+        0 => !is_connected,
+        at => {
+            let created_at = join_token.meta.as_ref().map_or(0, |meta| meta.created_at);
+            node.clone_alarm.as_ref().is_some_and(|alarm| alarm.at == at) && created_at > at
+        }
+    };
     let companion = state.by_id::<Node>(&node.companion_id);
-    !is_connected
-        && [node]
-            .into_iter()
-            .chain(companion)
-            .all(|record| record.quarantined_at == 0)
+    is_free && companion.is_none_or(|record| record.quarantined_at == 0)
 }
 
 /// Returns the node that this join token replaces, if it still exists.
@@ -86,8 +92,8 @@ pub(super) fn plan(state: &State, old: &Node, new: NodeId, now_ms: i64) -> Optio
         transfer,
         // On a machine with both roles, the worker's node object has the current labels.
         labels: state.named::<Node>(&old.name)?.labels.clone(),
-        // For a manager, `drain` means that it is leaving the quorum.
-        availability: if old.role().runs_tasks() {
+        // For a manager, `drain` means that it is leaving the quorum. A quarantine drains a worker too.
+        availability: if old.role().runs_tasks() && old.quarantined_at == 0 {
             old.availability()
         } else {
             Availability::Active

@@ -3,7 +3,7 @@ use crate::testing;
 use bulkhead_identity::PrivateKey;
 use bulkhead_proto::wire::Role as WireRole;
 use bulkhead_proto::wire::object::Object as Any;
-use bulkhead_proto::wire::{Availability, NodeStatus, Volume};
+use bulkhead_proto::wire::{Availability, CloneAlarm, NodeStatus, Volume};
 use bulkhead_raft::state::{create, delete, replace};
 
 const NOW: i64 = 1_000_000;
@@ -588,6 +588,36 @@ fn joining_node_cannot_replace_a_node_that_is_connected_or_quarantined() {
         edit_node(&mut state, worker, edit);
         let decision = decide(&state, request(12, WireRole::Worker, csr()));
         assert_eq!(decision, Err(AdmissionError::NotReplaceable("web".into())));
+    }
+}
+
+#[test]
+fn node_that_a_clone_got_quarantined_is_replaced_only_with_a_later_join_token() {
+    for (quarantined_at, alarm_at, is_replaced) in [
+        (NOW - 1, NOW - 1, true),
+        (NOW + 1, NOW + 1, false),
+        (NOW - 1, 1, false),
+    ] {
+        let (mut state, _, worker) = machine_with_two_roles();
+        commit_replacing_token(&mut state, 12, WireRole::Worker);
+        edit_node(&mut state, worker, |node| {
+            node.quarantined_at = quarantined_at;
+            node.set_availability(Availability::Drain);
+            node.clone_alarm = Some(CloneAlarm {
+                at: alarm_at,
+                ..Default::default()
+            });
+        });
+        if is_replaced {
+            let new = admit(&mut state, request(12, WireRole::Worker, csr()));
+            assert_eq!(
+                state.node(new).expect("listed").availability(),
+                Availability::Active
+            );
+        } else {
+            let decision = decide(&state, request(12, WireRole::Worker, csr()));
+            assert_eq!(decision, Err(AdmissionError::NotReplaceable("web".into())));
+        }
     }
 }
 
