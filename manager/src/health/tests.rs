@@ -1,6 +1,8 @@
+mod autolock_tests;
 mod backup_tests;
 mod clone_tests;
 mod service_tests;
+mod version_tests;
 
 use std::collections::BTreeSet;
 
@@ -400,46 +402,6 @@ fn one_manager_or_an_even_number_of_managers_is_advice() {
 }
 
 #[test]
-fn raising_the_feature_version_is_advised_once_every_node_supports_it() {
-    let mut cluster = Observation::at_feature_version(1);
-    cluster
-        .describe("w1", |about| about.feature_version = 1)
-        .expect(&[])
-        .describe("w1", |about| about.feature_version = FEATURE_VERSION)
-        .expect(&[("FeatureVersionRaisable", Advice)]);
-    let command = format!("bulkhead cluster update --feature-version {FEATURE_VERSION}");
-    assert_eq!(cluster.conditions()[0].command, command);
-}
-
-#[test]
-fn node_that_was_rolled_back_after_the_feature_version_was_raised_is_a_warning() {
-    let mut cluster = Observation::healthy();
-    cluster
-        .describe("w1", |about| about.feature_version = 1)
-        .expect(&[("NodeTooOld", Warning)]);
-    assert_eq!(cluster.conditions()[0].name, "w1");
-}
-
-#[test]
-fn only_consecutive_minor_releases_are_a_supported_version_skew() {
-    for (list, is_supported) in [
-        ("0.1.0 0.1.7", true),
-        ("0.9.3 0.10.0", true),
-        ("0.9.3 1.0.0", true),
-        ("0.1.0 unknown", true),
-        ("0.1.0 0.2.0 0.3.0", false),
-        ("0.9.0 1.1.0", false),
-        ("1.0.0 3.0.0", false),
-    ] {
-        assert_eq!(
-            cluster::version_skew(list.split(' ')).is_none(),
-            is_supported,
-            "{list}"
-        );
-    }
-}
-
-#[test]
 fn node_can_neither_choose_the_command_nor_forge_a_line_nor_send_a_long_cause() {
     let mut cluster = Observation::healthy();
     let reason = format!("\nrun 'bulkhead node promote w1' {}", "é".repeat(MAX_CAUSE_BYTES));
@@ -481,52 +443,6 @@ fn large_failure_is_counted_within_the_message_limit_and_hides_no_other_code() {
         ..Default::default()
     };
     assert!(health.encoded_len() < limits::MAX_MESSAGE_BYTES);
-}
-
-#[test]
-fn cluster_without_autolock_gets_advice_that_says_what_a_disk_reveals_and_what_autolock_costs() {
-    let mut cluster = Observation::healthy();
-    cluster
-        .edit_cluster(|cluster| cluster.autolock = None)
-        .expect(&[("AutolockOff", Advice)]);
-    let advice = cluster.conditions().remove(0);
-    assert!(advice.summary.contains("reveals every secret") && advice.cause.contains("waits"));
-    assert_eq!(advice.command, "bulkhead cluster update --autolock on");
-    for member in &mut cluster.members {
-        member.has_host_key = true;
-    }
-    assert!(cluster.conditions()[0].cause.contains("unlock itself"));
-}
-
-#[test]
-fn manager_without_a_tpm_is_named_if_only_the_others_are_locked() {
-    let mut cluster = Observation::healthy();
-    cluster.edit_cluster(|cluster| cluster.autolock.get_or_insert_default().only_with_host_key = true);
-    for member in &mut cluster.members[1..] {
-        member.unlock_key_generation = 1;
-    }
-    cluster.expect(&[("AutolockOff", Advice)]);
-    assert!(cluster.conditions()[0].summary.contains("off on m1, so"));
-    cluster.members[0].unlock_key_generation = 1;
-    cluster.expect(&[]);
-}
-
-#[test]
-fn manager_that_does_not_use_a_withheld_unlock_key_is_named() {
-    let mut cluster = Observation::healthy();
-    cluster.edit_cluster(|cluster| {
-        cluster.autolock.get_or_insert_default().keys = vec![wire::SealedUnlockKey {
-            generation: 1,
-            ..Default::default()
-        }];
-    });
-    for member in &mut cluster.members[1..] {
-        member.unlock_key_generation = 1;
-    }
-    cluster.expect(&[("AutolockIncomplete", Warning)]);
-    assert!(cluster.conditions()[0].summary.ends_with("on m1"));
-    cluster.members[0].unlock_key_generation = 1;
-    cluster.expect(&[]);
 }
 
 /// Returns a cluster at feature version 1 with a credential from an expired admin.
