@@ -170,7 +170,11 @@ async fn run_node(
                 .map_err(WorkerError::StopClone)?;
             tokio::select! {
                 biased;
-                joined = Box::pin(wait_for_join(&node, &host_keys, Some(&key), phase, &mut commands)) => joined?,
+                joined = Box::pin(wait_for_join(&node, &host_keys, Some(&key), phase, &mut commands)) => {
+                    let joined = joined?;
+                    key_store.remember_roots()?;
+                    joined
+                }
                 accepted = Box::pin(clones::wait_until_accepted(&node, &key_store)) => {
                     accepted.map_err(WorkerError::CloneFile)?;
                     None

@@ -209,6 +209,26 @@ fn worker_rejoins_with_one_command_after_the_restore_of_a_backup_from_before_a_r
 }
 
 #[test]
+fn worker_that_the_managers_deny_rejoins_with_one_command_under_the_same_root() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::with_fast_failover(1, 1);
+    let old = text(&cluster.list("node inspect worker-1")[0], "id");
+    cluster.ok("node rm --force --yes worker-1");
+    let token = cluster.ok("cluster join-token create --role worker --for-node worker-1 -q");
+    fs::write(cluster.directory().join("token"), token).expect("write the token");
+    // The join fails until the worker has lost its session.
+    eventually("the worker joins", || {
+        let socket = cluster.socket("worker-1");
+        let output = cluster.run(&format!("--socket {} join --token-file token", socket.display()));
+        (output.code == 0).then_some(()).ok_or_else(|| output.describe())
+    });
+    until_listed_ready(&cluster, "worker-1", None);
+    assert_ne!(text(&cluster.list("node inspect worker-1")[0], "id"), old);
+}
+
+#[test]
 fn reinstalled_worker_takes_over_its_old_node_with_a_join_token_for_that_name() {
     if !has_root() {
         return;

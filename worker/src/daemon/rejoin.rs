@@ -1,4 +1,5 @@
-//! Joins a worker again that cannot return by itself, such as after the restore of a backup from before a root CA rotation.
+//! Joins a worker again that cannot return by itself, such as after the restore of a backup from before a root CA rotation, or
+//! after a clone has got it quarantined.
 //!
 //! The worker replaces its old node, and so keeps its name, labels and volumes. It changes nothing on this host until the
 //! cluster has admitted it.
@@ -11,7 +12,8 @@ use crate::daemon::{CleanupError, PROGRESS_QUEUE_CAPACITY, WorkerError, stop_ser
 use crate::session::ManagerConnection;
 use bulkhead_identity::enrollment::join::{self, JoinAttemptStore, JoinOptions, JoinOutcome};
 use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTrustPin};
-use bulkhead_identity::enrollment::rejoin::{RejoinError, check_token};
+use bulkhead_identity::enrollment::reenroll::rejoin_hint;
+use bulkhead_identity::enrollment::rejoin::{RejoinError, check_token, confirm, is_denied};
 use bulkhead_launcher_client::{LauncherClient, RuntimeError};
 use bulkhead_launcher_protocol::message::{Request, TaskSignal};
 use bulkhead_platform::error::error_chain;
@@ -41,9 +43,8 @@ pub(super) struct NewMembership {
 /// Returns the advice for a worker that no manager accepts.
 pub(super) fn advice(name: &str) -> String {
     format!(
-        "if the cluster was restored from a backup, wait about a minute until it has rotated its root CA, and rejoin with \
-         the same name, labels and volumes: \
-         sudo bulkhead join \"$(ssh MANAGER sudo bulkhead cluster join-token create --role worker --for-node {name})\""
+        "if the cluster was restored from a backup, wait about a minute until it has rotated its root CA; {}",
+        rejoin_hint(Role::Worker, name)
     )
 }
 
@@ -91,10 +92,18 @@ pub(super) async fn enroll(
             "check the worker's data directory",
         )
     })?;
-    if let Err(error) = check_token(&current, &former_roots, &join_token, &addresses).await {
+    let known = member.key_store.managers();
+    let checked = check_token(&current, &former_roots, &join_token, &addresses).await;
+    let needs_confirmation =
+        matches!(checked, Err(RejoinError::OldRoot)) && is_denied(&current, &known).await;
+    if !needs_confirmation && let Err(error) = checked {
         let hint = match error {
             RejoinError::OtherCluster => LEAVE_HINT.to_owned(),
-            RejoinError::NoAddress | RejoinError::Dial(_) | RejoinError::OldRoot => advice(name),
+            RejoinError::NoAddress | RejoinError::Dial(_) => advice(name),
+            RejoinError::OldRoot => format!(
+                "start the managers that are down; if they were replaced, run `bulkhead ca rotate` on a current one; {}",
+                advice(name)
+            ),
         };
         let message = format!("{is_member}, and has not used the token: {}", error_chain(&error));
         return Err(rejection(Code::AlreadyMember, message, &hint));
@@ -117,7 +126,17 @@ pub(super) async fn enroll(
         local_api::forward_progress(from, Some(steps.clone()), phase)
     );
     match enrolled {
-        Ok(enrolled) => Ok(NewMembership { enrolled, trust_pin }),
+        Ok(mut enrolled) => {
+            if needs_confirmation {
+                let confirmed = confirm(&enrolled.credentials, &known).await;
+                enrolled.managers = confirmed.map_err(|error| {
+                    let message = format!("the managers that this worker knows have not confirmed the join: {error}");
+                    let hint = "start the managers that are down and repeat the command; an old token may lead to a removed manager";
+                    rejection(Code::NotReady, message, hint)
+                })?;
+            }
+            Ok(NewMembership { enrolled, trust_pin })
+        }
         Err(error) if error.code() == Code::NameTaken => {
             Err(rejection(Code::NameTaken, error.to_string(), &advice(name)))
         }

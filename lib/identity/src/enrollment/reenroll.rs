@@ -169,10 +169,19 @@ pub(crate) async fn fetch_current_roots(
 /// Returns what to do on a node that cannot return by itself, because the cluster does not accept its key or it cannot
 /// verify the cluster's root CA.
 pub fn rejoin_hint(role: Role, name: &str) -> String {
-    format!(
-        "to rejoin with the same name, labels and volumes, run on this host: sudo bulkhead join \"$(ssh MANAGER sudo \
-         bulkhead cluster join-token create --role {role} --for-node {name})\""
-    )
+    // Without the socket, the machine's worker would leave too, and give up its volumes.
+    const MANAGER: &str = "sudo bulkhead --socket /var/lib/bulkhead-manager/manager.sock";
+    let token =
+        format!("ssh MANAGER sudo bulkhead cluster join-token create --role {role} --for-node {name}");
+    // Only a worker can join while it is a member.
+    let command = match role {
+        Role::Worker | Role::User => format!("sudo bulkhead join \"$({token})\""),
+        Role::Manager => format!("{MANAGER} cluster leave --force && sudo bulkhead join \"$({token})\""),
+        Role::Standby => format!(
+            "{MANAGER} cluster leave --force && {token} -q | {MANAGER} join --token-file - --advertise HOST:PORT"
+        ),
+    };
+    format!("to rejoin with the same name, labels and volumes, run on this host: {command}")
 }
 
 /// An error from re-enrolling or renewing a certificate.

@@ -4,13 +4,26 @@
 //! CA. A join token tells them apart, because it comes from the host's administrator and names one root CA by its digest.
 //! A restored cluster creates a new root CA, whereas an old token names one that the node has trusted before. See
 //! `docs/decisions/0080-a-new-token-proves-a-restore.md`.
+//!
+//! A node that its managers deny can also use a token for a root CA that it has trusted. A majority of the managers that it
+//! knows must then confirm the new membership ([`confirm`]), which a removed manager cannot make them do.
+
+use std::time::Duration;
 
 use bulkhead_platform::net::dial::{self, DialError};
 use bulkhead_proto::KeyId;
+use bulkhead_proto::wire::ManagerAddress;
 
 use super::join::MAX_JOIN_ADDRESSES;
 use super::join_token::JoinToken;
-use crate::{Credentials, TrustBundle, tls};
+use crate::peers::manager_discovery::{
+    DiscoveryError, ManagerDiscoveryQuorum, ManagerDiscoveryResponses, query_managers, select_trusted,
+};
+use crate::{Credentials, PinnedKeys, TrustBundle, tls};
+
+/// Number of times that [`confirm`] asks again, because a follower may not have applied the join yet.
+const CONFIRM_RETRIES: usize = 10;
+const CONFIRM_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The reason why a join token cannot replace a node's membership.
 #[derive(Debug, thiserror::Error)]
@@ -50,6 +63,43 @@ pub async fn check_token(
         }
     }
     Err(last)
+}
+
+/// Returns whether a majority of the managers in `known` denies the node's `current` key.
+pub async fn is_denied(current: &Credentials, known: &[ManagerAddress]) -> bool {
+    query_known(current, known).await.denials > known.len() / 2
+}
+
+/// Checks that a majority of the managers in `known` lists the node's `new` key, and returns their list of managers. That list
+/// must replace the one from the join, which a removed manager may have relayed.
+///
+/// # Errors
+/// See [`DiscoveryError`].
+pub async fn confirm(
+    new: &Credentials,
+    known: &[ManagerAddress],
+) -> Result<Vec<ManagerAddress>, DiscoveryError> {
+    let own = new.certificate.subject().node;
+    let mut retries = 0;
+    loop {
+        let responses = query_known(new, known).await;
+        match select_trusted(own, known, &responses, ManagerDiscoveryQuorum::Majority) {
+            Err(_) if retries < CONFIRM_RETRIES => retries += 1,
+            decided => return decided,
+        }
+        tokio::time::sleep(CONFIRM_RETRY_DELAY).await;
+    }
+}
+
+async fn query_known(credentials: &Credentials, known: &[ManagerAddress]) -> ManagerDiscoveryResponses {
+    let pinned = PinnedKeys::from_list(known.to_vec());
+    Box::pin(query_managers(
+        credentials,
+        known,
+        &pinned,
+        ManagerDiscoveryQuorum::Majority,
+    ))
+    .await
 }
 
 async fn fetch_root(token: &JoinToken, address: &str) -> Result<TrustBundle, DialError> {

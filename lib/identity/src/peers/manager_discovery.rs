@@ -108,7 +108,7 @@ pub enum DiscoveryError {
     /// Too few managers responded, and a server had a root CA that this node cannot verify.
     #[error(
         "this node cannot verify the managers' root CA: the root was rotated as compromised while the node was offline, \
-         or the managers belong to another cluster"
+         the cluster was restored from a backup from before a rotation, or the managers belong to another cluster"
     )]
     UntrustedRoot,
     /// The managers' lists of current managers contradict each other.

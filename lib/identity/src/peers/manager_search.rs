@@ -63,7 +63,7 @@ impl From<ManagerSearchError> for Status {
             ),
             ManagerSearchError::Denied(_) => (
                 Code::UnknownCaller,
-                "run `bulkhead cluster leave --force` on this host, and join again with a new join token",
+                "join again with a token for this node's name; the daemon's log has the command",
             ),
             ManagerSearchError::NoQuorum => (
                 Code::NoQuorum,
