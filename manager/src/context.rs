@@ -18,6 +18,7 @@ use crate::plan::AtomicChangeSet;
 use crate::replication::freshness::FreshnessMonitor;
 use crate::replication::proposer::RaftProposer;
 use crate::status_error::contention_error;
+use crate::wall_clock::{ClockStepDetector, ObservedTime};
 use crate::workers::{StatusReportSender, WorkerHeartbeats, WorkerSessionTable};
 
 /// Maximum number of attempts for a change that conflicts with concurrent changes.
@@ -51,6 +52,8 @@ pub struct ManagerContext {
     pub(crate) metrics: Arc<ManagerMetrics>,
     /// The source of the current time.
     pub clock: Arc<dyn Clock>,
+    /// Tracks since when `clock` has run without a step.
+    pub(crate) clock_steps: ClockStepDetector,
     /// The entropy source.
     pub entropy: Arc<dyn Entropy>,
     /// The client of `bulkhead-init`, if this manager runs under it.
@@ -61,6 +64,11 @@ impl ManagerContext {
     /// Returns the time in milliseconds since 1970.
     pub(crate) fn now_ms(&self) -> i64 {
         self.clock.now_ms()
+    }
+
+    /// Returns the time for decisions that cannot be undone, such as deletions.
+    pub(crate) fn observed_time(&self) -> ObservedTime {
+        self.clock_steps.observe(self.now_ms(), self.clock.monotonic())
     }
 
     /// Returns the current Raft term if this manager is the leader.

@@ -31,6 +31,7 @@ mod ticker;
 mod trust;
 pub mod versions;
 mod volumes;
+mod wall_clock;
 pub mod workers;
 
 pub use context::ManagerContext;

@@ -65,6 +65,8 @@ pub enum GatedFeature {
     StackLocks,
     /// The field `AuditRecord.origin`, and the archive of the audit log.
     AuditArchive,
+    /// The fields `User.expiry_set_at` and `Grant.expired`, and that audit records from the future count toward no quota.
+    ClockSteps,
     /// The field `User.audit_quota`.
     UserAuditQuota,
     /// The method `Peer.GetAuditForwarding`.
@@ -124,6 +126,7 @@ impl GatedFeature {
             Self::AddressLeases => (2, "allocating virtual addresses"),
             Self::StackLocks => (2, "locking a stack without rewriting its limits"),
             Self::AuditArchive => (2, "archiving audit records"),
+            Self::ClockSteps => (2, "recovering from a wrong clock"),
             Self::UserAuditQuota => (2, "changing a user's audit quota"),
             Self::SharedForwardingHealth => (2, "asking all managers about audit log forwarding"),
             Self::AuthenticatedBackups => (2, "authenticating backups"),

@@ -51,9 +51,11 @@ pub fn is_valid_device_target(path: &str) -> bool {
     name.is_some_and(|name| !DEFAULT_DEV_ENTRIES.contains(&name))
 }
 
-/// Returns whether a grant of host access applies to the service or to its stack.
+/// Returns whether a grant of host access is in effect, and applies to the service or to its stack.
 fn is_grantee(grant: &Grant, spec: &ServiceSpec) -> bool {
-    if grant.stack.is_empty() {
+    if grant.expired {
+        false
+    } else if grant.stack.is_empty() {
         grant.service == spec.name
     } else {
         grant.stack == spec.stack

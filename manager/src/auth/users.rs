@@ -11,6 +11,8 @@ use bulkhead_proto::{Code, KeyId, NodeId};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
+use crate::wall_clock::Lifetime;
+
 /// The reason why a key does not authenticate a user.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum AuthenticateError {
@@ -20,6 +22,9 @@ pub(crate) enum AuthenticateError {
     /// The user with this name has expired.
     #[error("user {0} has expired")]
     Expired(String),
+    /// The expiry of the user with this name was set by a clock that was far ahead of this manager's.
+    #[error("the expiry of user {0} was set at a time that is in the future by the manager's clock")]
+    InTheFuture(String),
     /// The credential of `user` came from `issuer`, who has expired.
     #[error("this credential of user {user} was issued by user {issuer}, and has expired with that user")]
     IssuerExpired { user: String, issuer: String },
@@ -39,6 +44,13 @@ impl AuthenticateError {
                 format!(
                     "an administrator, or root on a manager, can extend it with `bulkhead user update {name} \
                      --expires DURATION`; this credential then works again"
+                ),
+            ),
+            Self::InTheFuture(name) => Code::UserExpired.to_status(
+                self.to_string(),
+                format!(
+                    "correct the managers' clocks; if they are right, an administrator can set the expiry again with \
+                     `bulkhead user update {name} --expires DURATION`"
                 ),
             ),
             Self::IssuerExpired { user, .. } => Code::UserExpired.to_status(
@@ -71,7 +83,7 @@ pub(crate) fn authenticate(
     let credential = credential.ok_or(AuthenticateError::Unknown)?;
     check_not_expired(user, now_ms)?;
     let first = first_to_expire(state, user, &credential.issued_by);
-    if now_ms >= expiry(first) {
+    if now_ms >= expiry_at(first, now_ms) {
         return Err(AuthenticateError::IssuerExpired {
             user: user.name.clone(),
             issuer: first.name.clone(),
@@ -133,7 +145,9 @@ pub(crate) fn limiting_user<'a>(state: &'a State, certificate: &Certificate) -> 
 
 /// Checks that the user has not expired.
 pub(crate) fn check_not_expired(user: &User, now_ms: i64) -> Result<(), AuthenticateError> {
-    if now_ms < expiry(user) {
+    if is_in_the_future(user, now_ms) {
+        Err(AuthenticateError::InTheFuture(user.name.clone()))
+    } else if now_ms < expiry(user) {
         Ok(())
     } else {
         Err(AuthenticateError::Expired(user.name.clone()))
@@ -156,6 +170,20 @@ pub(crate) fn expiry(user: &User) -> i64 {
     }
 }
 
+/// Returns whether the user's expiry was set by a clock that was far ahead of `now_ms`.
+pub(crate) fn is_in_the_future(user: &User, now_ms: i64) -> bool {
+    Lifetime::of_user(user).is_some_and(|lifetime| lifetime.is_in_the_future(now_ms))
+}
+
+/// Like [`expiry`], but a user whose lifetime is in the future counts as expired.
+pub(crate) fn expiry_at(user: &User, now_ms: i64) -> i64 {
+    if is_in_the_future(user, now_ms) {
+        i64::MIN
+    } else {
+        expiry(user)
+    }
+}
+
 /// Returns the user's permissions.
 pub(crate) fn access(user: &User) -> UserAccess {
     UserAccess::new(&user.name, &user.bindings)
@@ -170,7 +198,7 @@ pub(crate) fn is_issuer_still_allowed(
     now_ms: i64,
 ) -> bool {
     let is_allowed = |user: &User| {
-        now_ms < expiry(first_to_expire(state, user, issued_by)) && access(user).allows(needed, "")
+        now_ms < expiry_at(first_to_expire(state, user, issued_by), now_ms) && access(user).allows(needed, "")
     };
     issued_by
         .first()

@@ -14,6 +14,7 @@ use tonic::Status;
 use super::trust;
 use crate::auth::users::{self, AuthenticateError};
 use crate::plan::AtomicChangeSet;
+use crate::wall_clock::Lifetime;
 
 /// The reason why a login is denied.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -27,6 +28,9 @@ pub(crate) enum LoginError {
     /// The login token has expired.
     #[error("the login token has expired")]
     Expired,
+    /// The login token was created by a clock that was far ahead of this manager's.
+    #[error("the login token was created at a time that is in the future by the manager's clock")]
+    InTheFuture,
     /// The user that the login token was created for has expired.
     #[error(transparent)]
     User(#[from] AuthenticateError),
@@ -37,7 +41,7 @@ impl LoginError {
     pub(crate) fn status(&self) -> Status {
         let hint = match self {
             Self::User(error) => return error.status(),
-            Self::Unknown | Self::Expired => {
+            Self::Unknown | Self::Expired | Self::InTheFuture => {
                 "an administrator can create a new login token with `bulkhead user token NAME`"
             }
             Self::Used => {
@@ -87,6 +91,9 @@ pub(crate) fn plan<'a>(
     if now_ms >= token.expires_at {
         return Err(LoginError::Expired);
     }
+    if Lifetime::of_login_token(token).is_in_the_future(now_ms) {
+        return Err(LoginError::InTheFuture);
+    }
     if !users::is_issuer_still_allowed(state, &token.issued_by, Permission::Admin, now_ms) {
         return Err(LoginError::Unknown);
     }
@@ -110,7 +117,7 @@ pub(crate) fn plan<'a>(
 /// no valid bootstrap token.
 pub(crate) fn prove_roots(state: &State, cluster: &Cluster, now_ms: i64) -> Vec<u8> {
     let mut tokens = state.all::<User>().flat_map(|user| &user.login_tokens);
-    let token = tokens.find(|token| token.bootstrap && now_ms < token.expires_at);
+    let token = tokens.find(|token| token.bootstrap && Lifetime::of_login_token(token).contains(now_ms));
     token.map_or_else(Vec::new, |token| {
         bootstrap_proof(&token.secret_hash, &cluster.id, &trust::roots(cluster))
     })
@@ -191,5 +198,22 @@ mod tests {
         );
         let orphaned = state_with_token(vec![vec![9; 16]]);
         assert_eq!(log_in(&orphaned, 1, 7, 0), Err(LoginError::Unknown));
+    }
+
+    #[test]
+    fn login_token_from_a_clock_that_was_years_ahead_is_rejected() {
+        let years_earlier = -700 * 86_400_000;
+        let state = state([create(User {
+            id: vec![1; 16],
+            name: "ci".into(),
+            login_tokens: vec![LoginToken {
+                secret_hash: secret(1).hash().to_vec(),
+                expires_at: 1_000,
+                ..Default::default()
+            }],
+            ..Default::default()
+        })]);
+        assert_eq!(log_in(&state, 1, 1, years_earlier), Err(LoginError::InTheFuture));
+        assert!(log_in(&state, 1, 1, 0).is_ok());
     }
 }

@@ -102,13 +102,18 @@ async fn lead(context: &ManagerContext, registry: &ImageRegistry, term: u64) {
 
 /// Plans once, and commits at most one step. Returns the time until the next pass.
 async fn run_pass(context: &ManagerContext, term: u64, state: &State, copier: &mut ImageCopier) -> Duration {
-    let (raft, now_ms) = (context.replica.members(), context.now_ms());
+    let (raft, time) = (context.replica.members(), context.observed_time());
+    let now_ms = time.now_ms;
     let Ok(seed) = random(&*context.entropy) else {
         tracing::warn!("cannot plan the node groups, because the entropy source has failed");
         return MAX_SLEEP;
     };
     let mut cluster = snapshot::build(state, &raft);
     cluster.missing_images = copier.check(state, &raft);
+    // A dead machine is destroyed with its disk, so only the outage that this manager has observed counts.
+    for node in cluster.nodes.values_mut() {
+        node.status_since = node.status_since.max(time.steady_since_ms);
+    }
     let output = bulkhead_groups::plan(&cluster, now_ms, seed);
     for step in &output.steps {
         if execute(context, term, state, &raft, step).await {

@@ -179,7 +179,9 @@ impl LeaderLoop<'_> {
     /// Runs one iteration of the leader's control loop: reconciles the services' tasks, then schedules them.
     async fn pass(&self, queue: &mut WorkQueue) -> Result<(), ProposalFailedError> {
         queue.follow(&self.context.replica.state());
-        self.propose(queue.plan(self.context.now_ms())).await?;
+        let time = self.context.observed_time();
+        queue.set_steady_since(time.steady_since_ms);
+        self.propose(queue.plan(time.now_ms)).await?;
         // Schedule the newly created tasks immediately.
         queue.follow(&self.context.replica.state());
         self.propose(queue.schedule(self.context.now_ms())).await

@@ -88,6 +88,7 @@ impl ManagerComponents {
                 heartbeats: WorkerHeartbeats::default(),
                 notes: audit::AuditBuffer::default(),
                 audit_forwarding: Default::default(),
+                clock_steps: Default::default(),
                 metrics: Arc::new(ManagerMetrics::new(environment.data.clone())),
                 init: environment.init.clone(),
                 replica,

@@ -4,15 +4,18 @@
 //! a task is placed on it, a user imports files into it or replaces its content, or the cluster is restored from a
 //! backup. Each of these writes the volume's record, so it conflicts with a concurrent removal.
 
+use bulkhead_platform::environment::millis;
+use bulkhead_proto::limits;
 use bulkhead_proto::wire::Volume;
 use bulkhead_raft::state::State;
 
 use super::{discard, mounting_services};
 use crate::plan::{AtomicChangeSet, ControllerPlan};
+use crate::wall_clock::ObservedTime;
 
 /// Plans to keep the provisional volumes that a service mounts or that a user has shared or is moving, and to remove the
 /// others once they have expired.
-pub(crate) fn plan(state: &State, now_ms: i64) -> ControllerPlan {
+pub(crate) fn plan(state: &State, time: ObservedTime) -> ControllerPlan {
     let step = |volume: &Volume| {
         let is_wanted = mounting_services(state, volume).next().is_some()
             || !volume.shared_with.is_empty()
@@ -20,7 +23,8 @@ pub(crate) fn plan(state: &State, now_ms: i64) -> ControllerPlan {
         if is_wanted {
             return Some(AtomicChangeSet::editing(volume, |volume| volume.expires_at = 0));
         }
-        (volume.expires_at <= now_ms).then(|| discard(state, volume))
+        time.has_passed(volume.expires_at, millis(limits::PROVISIONAL_VOLUME_LIFETIME))
+            .then(|| discard(state, volume))
     };
     let provisional = state
         .volumes()
@@ -81,7 +85,7 @@ mod tests {
 
     /// Returns the volumes that remain after the leader's sweep.
     fn sweep(state: &mut State, now_ms: i64) -> Vec<String> {
-        for step in plan(state, now_ms).steps {
+        for step in plan(state, ObservedTime::steady(now_ms)).steps {
             commit(state, step);
         }
         let remaining = state.volumes().filter(|volume| !volume.removing);
@@ -133,5 +137,15 @@ mod tests {
         let removal = AtomicChangeSet::deleting(state.named::<Service>("shop").expect("deployed"));
         commit(&mut state, removal);
         assert_eq!(sweep(&mut state, i64::MAX), ["data"]);
+    }
+
+    #[test]
+    fn clock_step_does_not_remove_a_provisional_volume() {
+        let now_ms = 1_000 * millis(limits::PROVISIONAL_VOLUME_LIFETIME);
+        let time = ObservedTime {
+            now_ms,
+            steady_since_ms: now_ms - 1,
+        };
+        assert!(plan(&cluster(EXPIRY), time).steps.is_empty());
     }
 }

@@ -446,7 +446,10 @@ impl WorkerSessionTable {
             published_cache.observe(state, &difference);
         }
         let affects_all = |difference: &ChangedObject<'_>| {
-            difference.of::<TrustFile>().is_some() || matches!(difference.of::<Grant>(), Some((_, None)))
+            let is_revoked = difference
+                .of::<Grant>()
+                .is_some_and(|(_, new)| new.is_none_or(|grant| grant.expired));
+            difference.of::<TrustFile>().is_some() || is_revoked
         };
         if differences.iter().any(affects_all) {
             open.keys().for_each(wake);

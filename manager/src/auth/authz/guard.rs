@@ -248,7 +248,9 @@ impl StreamAuthorization {
         if !certificate.subject().role.is_user() {
             return None;
         }
-        users::limiting_user(&self.authorizer.listing.state(), certificate).map(users::expiry)
+        let now_ms = self.authorizer.clock.now_ms();
+        users::limiting_user(&self.authorizer.listing.state(), certificate)
+            .map(|user| users::expiry_at(user, now_ms))
     }
 
     fn time_until(&self, at_ms: i64) -> Duration {

@@ -90,6 +90,7 @@ impl TestLeader {
             reports: workers::reports(proposer.clone()).0,
             notes: audit::AuditBuffer::default(),
             audit_forwarding: Default::default(),
+            clock_steps: Default::default(),
             metrics: Arc::new(crate::metrics::ManagerMetrics::new(Default::default())),
             replica,
             proposer,

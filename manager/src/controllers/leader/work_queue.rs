@@ -22,6 +22,7 @@ use crate::ownership::shared_with;
 use crate::plan::ControllerPlan;
 use crate::queries::is_update_in_progress;
 use crate::volumes;
+use crate::wall_clock::ObservedTime;
 
 /// Maximum number of steps (atomic groups of changes) that one reconciliation pass collects before it defers
 /// the remaining services. It limits the pass's memory use and how long the pass blocks the leader's loop.
@@ -48,6 +49,8 @@ pub struct WorkQueue {
     /// The progress of the rolling updates, as of each service's last plan.
     updates: BTreeMap<ObjectKey, UpdateProgress>,
     next_sweep_ms: i64,
+    /// The time of the wall clock's last step, or of the start of this process.
+    steady_since_ms: i64,
 }
 
 /// State changes that the leader has not planned for yet.
@@ -89,6 +92,15 @@ impl WorkQueue {
             .follow(state.clone(), |difference| changes.record(state, difference));
     }
 
+    /// Records since when the wall clock has run without a step. After a step, all deadlines are computed again.
+    pub(super) fn set_steady_since(&mut self, since_ms: i64) {
+        if std::mem::replace(&mut self.steady_since_ms, since_ms) != since_ms {
+            let waiting = std::mem::take(&mut self.wake_times);
+            self.changes.mark_services_dirty(waiting.into_keys());
+            self.changes.grants_changed = true;
+        }
+    }
+
     /// Reconciles the services that are marked as changed (dirty), and returns the changes to commit.
     pub fn plan(&mut self, now_ms: i64) -> ControllerPlan {
         for (service, _) in self.wake_times.extract_if(.., |_, at| *at <= now_ms) {
@@ -108,9 +120,13 @@ impl WorkQueue {
         let mut are_addresses_due = false;
         if std::mem::take(&mut self.changes.grants_changed) || !is_sweep_scheduled {
             are_addresses_due = true;
-            plan = orchestrator::delete_expired(state, now_ms);
-            plan.append(orchestrator::plan_image_retention(state, now_ms));
-            plan.append(volumes::expiry::plan(state, now_ms));
+            let time = ObservedTime {
+                now_ms,
+                steady_since_ms: self.steady_since_ms,
+            };
+            plan = orchestrator::delete_expired(state, time);
+            plan.append(orchestrator::plan_image_retention(state, time));
+            plan.append(volumes::expiry::plan(state, time));
             let latest = now_ms + EXPIRY_SWEEP_INTERVAL_MS;
             self.next_sweep_ms = plan.wake_at_ms.take().map_or(latest, |at| at.min(latest));
         }

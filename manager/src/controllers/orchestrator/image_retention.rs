@@ -13,13 +13,14 @@ use bulkhead_proto::{Digest, limits};
 use bulkhead_raft::state::State;
 
 use crate::plan::{AtomicChangeSet, ControllerPlan};
+use crate::wall_clock::ObservedTime;
 
 /// Minimum time for which an image is unused before it is evicted. The image of a deployment is unused until that commits.
 const MIN_UNUSED_MS: i64 = 60_000;
 
 /// Plans to record the time at which each image became unused, and to delete the images whose retention
 /// period has passed.
-pub(crate) fn plan(state: &State, now_ms: i64) -> ControllerPlan {
+pub(crate) fn plan(state: &State, time: ObservedTime) -> ControllerPlan {
     let settings = state.cluster().and_then(|cluster| cluster.settings);
     let settings = settings.unwrap_or_default();
     let step = |image: &Image| {
@@ -29,10 +30,13 @@ pub(crate) fn plan(state: &State, now_ms: i64) -> ControllerPlan {
             (None, 0) => None,
             (None, _) => Some(AtomicChangeSet::editing(image, |image| image.unused_since = 0)),
             (Some(_), 0) => Some(AtomicChangeSet::editing(image, |image| {
-                image.unused_since = now_ms
+                image.unused_since = time.now_ms
             })),
-            (Some(retention_ms), since) => (since.saturating_add_unsigned(retention_ms) <= now_ms)
-                .then(|| AtomicChangeSet::deleting(image)),
+            (Some(retention_ms), since) => {
+                let retention_ms = i64::try_from(retention_ms).unwrap_or(i64::MAX);
+                time.has_passed(since.saturating_add(retention_ms), retention_ms)
+                    .then(|| AtomicChangeSet::deleting(image))
+            }
         }
     };
     state.all::<Image>().filter_map(step).collect()
@@ -129,7 +133,12 @@ mod tests {
             AtomicChangeSet::editing(stored(&state, 1), |image| image.unused_since = now_ms),
             AtomicChangeSet::deleting(stored(&state, 2)),
         ];
-        assert_eq!(plan(&state, now_ms).steps, expected);
+        assert_eq!(plan(&state, ObservedTime::steady(now_ms)).steps, expected);
+        let after_a_step = ObservedTime {
+            now_ms,
+            steady_since_ms: 2,
+        };
+        assert_eq!(plan(&state, after_a_step).steps, expected[..1]);
     }
 
     #[test]
@@ -155,7 +164,7 @@ mod tests {
         let images = [superseded, image(2, true, 0)].map(create);
         let state = state(images.into_iter().chain([create(service)]));
         let reset = AtomicChangeSet::editing(stored(&state, 1), |image| image.unused_since = 0);
-        assert_eq!(plan(&state, 2 * WEEK_MS).steps, [reset]);
+        assert_eq!(plan(&state, ObservedTime::steady(2 * WEEK_MS)).steps, [reset]);
     }
 
     #[test]

@@ -58,6 +58,7 @@ pub(crate) fn create(
     let grant = Grant {
         node_id: node.map_or_else(Vec::new, |node| node.id.clone()),
         expires_at: if ttl == 0 { 0 } else { now_ms.saturating_add(ttl) },
+        expired: false,
         ..requested
     };
     Ok(PlannedTransaction::about(&grant.id).create(grant.clone()))

@@ -55,6 +55,7 @@ pub(super) fn create(
         id: id.to_vec(),
         name: request.name.clone(),
         expires_at: stored_expiry(expiry),
+        expiry_set_at: expiry_set_at(state, stored_expiry(expiry), now_ms),
         issued_by: issuer.issued_by()?,
         ..Default::default()
     };
@@ -124,7 +125,12 @@ pub(super) fn update(
         Some(0) => 0,
         Some(ttl_ms) => stored_expiry(now_ms.saturating_add_unsigned(ttl_ms)),
     };
-    if expiry(&new) > expiry(old) || !users::access(old).includes(&new.bindings) {
+    if request.ttl_ms.is_some() {
+        new.expiry_set_at = expiry_set_at(state, new.expires_at, now_ms);
+    }
+    if users::expiry_at(&new, now_ms) > users::expiry_at(old, now_ms)
+        || !users::access(old).includes(&new.bindings)
+    {
         issuer.check_permanent(LastingAccess::Promotion)?;
     }
     if old.expires_at == 0 && new.expires_at != 0 {
@@ -247,6 +253,12 @@ fn with_login_token(user: &User, mut token: LoginToken, now_ms: i64) -> Result<U
 /// `User.expires_at`.
 fn stored_expiry(expiry: i64) -> i64 {
     if expiry == i64::MAX { 0 } else { expiry }
+}
+
+/// Returns the value of `User.expiry_set_at` for the new value `expires_at`.
+fn expiry_set_at(state: &State, expires_at: i64, now_ms: i64) -> i64 {
+    let is_stored = GatedFeature::ClockSteps.is_enabled(queries::feature_version(state));
+    if is_stored && expires_at != 0 { now_ms } else { 0 }
 }
 
 fn not_found(user: &User, what: &str) -> Status {

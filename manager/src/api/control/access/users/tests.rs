@@ -448,3 +448,28 @@ fn removing_a_user_lists_the_users_and_tokens_it_created_and_can_revoke_them() {
         assert_eq!(state.nodes().count(), 1);
     }
 }
+
+#[test]
+fn user_that_was_created_years_ahead_is_denied_until_a_permanent_admin_sets_its_expiry_again() {
+    const YEARS_MS: i64 = 700 * 86_400_000;
+    let mut state = fixture();
+    let root = IssuingUser::default();
+    let created = plan::create(&state, &root, &creation(MINUTE_MS), &secret(1), NOW + YEARS_MS);
+    apply_plan(&mut state, &[8; 16], created.expect("planned"));
+    let is_valid = |state: &State, now_ms| {
+        let user = state.named::<User>("new").expect("created");
+        crate::auth::users::check_not_expired(user, now_ms).is_ok()
+    };
+    assert!(is_valid(&state, NOW + YEARS_MS) && !is_valid(&state, NOW));
+
+    let request = bulkhead_proto::wire::UpdateUserRequest {
+        request_id: vec![7; 16],
+        selector: "new".into(),
+        ttl_ms: Some(MINUTE_MS),
+        ..Default::default()
+    };
+    assert!(plan::update(&state, &issuer(&state, "visitor"), &request, NOW).is_err());
+    let updated = plan::update(&state, &root, &request, NOW).expect("planned");
+    apply_plan(&mut state, &request.request_id, updated);
+    assert!(is_valid(&state, NOW));
+}

@@ -415,11 +415,13 @@ async fn adopted_worker_with_a_volume_can_be_drained_at_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bootstrap_token_logs_in_with_its_secret_only_and_ends_with_the_first_commit() {
+    use bulkhead_platform::environment::{Clock as _, SystemClock};
+
     let cluster = GroupTestCluster::start().await;
     let secret = JoinTokenSecret::new(Zeroizing::new([7; 16]));
     let token = LoginToken {
         secret_hash: secret.hash().to_vec(),
-        expires_at: i64::MAX,
+        expires_at: SystemClock::start().now_ms() + 3_600_000,
         bootstrap: true,
         ..Default::default()
     };
