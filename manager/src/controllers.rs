@@ -2,6 +2,7 @@
 
 pub(crate) mod clock_offsets;
 pub(crate) mod clone_alarms;
+pub(crate) mod future_times;
 pub(crate) mod groups;
 pub(crate) mod key_ring_renewal;
 pub mod leader;

@@ -74,7 +74,7 @@ pub(crate) fn completed_replicas(state: &State, service: &Service) -> u32 {
         return 0;
     }
     let mut by_age: Vec<&Task> = state.users_of(service).collect();
-    by_age.sort_by_key(|task| task.meta.as_ref().map_or(0, |meta| meta.created_at));
+    by_age.sort_by_key(|task| task.meta.as_ref().map_or(0, |meta| meta.created_index));
     let newest: BTreeMap<u32, TaskState> = by_age.iter().map(|task| (task.slot, task.state())).collect();
     let done = newest.values().filter(|state| **state == TaskState::Complete);
     u32::try_from(done.count()).unwrap_or(u32::MAX)

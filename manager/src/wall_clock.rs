@@ -9,7 +9,7 @@ use std::time::Duration;
 use bulkhead_platform::environment::millis;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::limits;
-use bulkhead_proto::wire::{Grant, JoinToken, LoginToken, User};
+use bulkhead_proto::wire::{Grant, JoinToken, LoginToken, Meta, User};
 
 const DAY_MS: i64 = 86_400_000;
 /// Time by which a lifetime may start in the future and still be in effect. A clock in the wrong time zone therefore
@@ -18,6 +18,21 @@ const MAX_START_LEAD_MS: i64 = DAY_MS;
 /// Time without a step after which the clock is believed for longer intervals too. Managers that restart every few weeks
 /// could otherwise never delete what has a long retention period.
 const MAX_OBSERVATION_MS: i64 = 7 * DAY_MS;
+
+/// Returns whether a stored time is further ahead of `now_ms` than the skew between two managers can explain.
+pub(crate) fn is_ahead(at_ms: i64, now_ms: i64) -> bool {
+    at_ms > now_ms.saturating_add(2 * millis(limits::MAX_CLOCK_SKEW))
+}
+
+/// Returns the creation time of an object for deadlines that count from it. That time cannot be changed, so the time of
+/// the last change stands in for one in the future. The leader keeps the latter in the past.
+pub(crate) fn created_at(meta: &Meta, now_ms: i64) -> i64 {
+    if is_ahead(meta.created_at, now_ms) {
+        meta.updated_at
+    } else {
+        meta.created_at
+    }
+}
 
 /// The period in which a user, a token or a grant is valid, by the clock that has set its expiry.
 #[derive(Debug, Clone, Copy)]

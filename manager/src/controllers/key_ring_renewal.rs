@@ -84,7 +84,12 @@ fn due_action(state: &State, now_ms: i64) -> Option<KeyRingRotationAction> {
             _ => KeyRingRotationAction::Reseal,
         });
     }
-    let age = Duration::from_millis(u64::try_from(now_ms.saturating_sub(newest.created_at)).unwrap_or(0));
+    // A key from the future has an unknown age, and must not postpone a rotation until its time comes.
+    let age = if crate::wall_clock::is_ahead(newest.created_at, now_ms) {
+        Duration::MAX
+    } else {
+        Duration::from_millis(u64::try_from(now_ms.saturating_sub(newest.created_at)).unwrap_or(0))
+    };
     // Wait for managers that missed the last root rotation: they could not rejoin after a second one.
     let is_recovering = cluster.reenroll_until > now_ms;
     let wait = if is_recovering {

@@ -17,7 +17,7 @@ use crate::ca::ClusterCa;
 use crate::ca::external_signer::{self, SignerClient};
 use crate::context::ManagerContext;
 use crate::controllers::{
-    clock_offsets, clone_alarms, groups, leader, raft_membership, root_validity, volume_mover,
+    clock_offsets, clone_alarms, future_times, groups, leader, raft_membership, root_validity, volume_mover,
 };
 use crate::dispatcher::{self, DispatcherService};
 use crate::enrollment::EnrollmentService;
@@ -202,6 +202,7 @@ impl ManagerComponents {
             "clock offset recording",
             clock_offsets::record_clock_offsets(context(), stop()),
         );
+        tasks.spawn("future times", future_times::run(context(), stop()));
         let signers = external_signer::watch(self.replica.clone(), self.ca.clone(), stop());
         tasks.spawn("external signers", signers);
         let mover = volume_mover::run(context(), self.peers.clone(), stop());

@@ -128,11 +128,18 @@ impl AuditLog {
     }
 
     /// Returns the number of retained audit records that count against the quota of `actor` at the time `at`.
-    /// Records of denied requests do not count, because they have their own limit.
-    pub(super) fn count_recent(&self, actor: &str, at: i64) -> usize {
+    /// Records of denied requests do not count, because they have their own limit. Records from the future do not
+    /// count either, because they would use up the quota until their time comes.
+    pub(super) fn count_recent(&self, actor: &str, at: i64, feature_version: u32) -> usize {
         let start = at.saturating_sub(bulkhead_platform::environment::millis(limits::AUDIT_QUOTA_WINDOW));
+        let end = if GatedFeature::ClockSteps.is_enabled(feature_version) {
+            at.saturating_add(2 * bulkhead_platform::environment::millis(limits::MAX_CLOCK_SKEW))
+        } else {
+            i64::MAX
+        };
         self.records
             .iter()
+            .filter(|record| record.at <= end)
             .filter(|record| {
                 record.at > start && record.action() != AuditAction::Deny && record.actor == actor
             })

@@ -71,7 +71,8 @@ impl ManagerSwitchBackoff {
     pub(super) fn observe(&mut self, is_waiting: bool, now_ms: i64) {
         if is_waiting {
             let delay_ms = millis(SWITCH_BACKOFF.delay(self.switches));
-            self.due_at_ms.get_or_insert(now_ms.saturating_add(delay_ms));
+            let latest_ms = now_ms.saturating_add(delay_ms); // the clock may have been set back
+            self.due_at_ms = Some(self.due_at_ms.map_or(latest_ms, |at_ms| at_ms.min(latest_ms)));
         } else {
             *self = Self::default();
         }

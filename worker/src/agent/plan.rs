@@ -241,8 +241,11 @@ fn plan_restart(
     }
     let started_at_ms = launched.map(|status| status.started_at_ms);
     let observed = agent_state.observed.get(&assignment.task);
+    // A delay that starts in the future would last until that time comes.
+    let skips_delay =
+        observed.is_some_and(|observed| task_state::is_from_the_future(observed, agent_state.now_ms));
     match observed.and_then(|observed| restart::decide(assignment, observed, started_at_ms)) {
-        Some(restart) if restart.at_ms > agent_state.now_ms => plan.wake_at(restart.at_ms),
+        Some(restart) if restart.at_ms > agent_state.now_ms && !skips_delay => plan.wake_at(restart.at_ms),
         Some(restart::PlannedRestart { restarts, .. }) => plan
             .events
             .push((assignment.task, TaskLifecycleEvent::Restarting { restarts })),

@@ -5,6 +5,8 @@
 //! [`crate::agent::plan`] compares the two. The status is persisted in the same form in which it is reported.
 
 use bulkhead_launcher_protocol::message::{ExitCause, ExitRecord};
+use bulkhead_platform::environment::millis;
+use bulkhead_proto::limits;
 pub(crate) use bulkhead_proto::wire::{TaskState as State, TaskStatus as Observed};
 
 /// An event in a task's lifecycle.
@@ -99,12 +101,22 @@ fn exit_state(exit: &ExitRecord, stop_requested: bool) -> State {
     }
 }
 
+/// Returns whether the clock has been set back by more than a small correction since `status` was observed.
+pub(crate) fn is_from_the_future(status: &Observed, now_ms: i64) -> bool {
+    status.at > now_ms.saturating_add(millis(limits::MAX_CLOCK_SKEW))
+}
+
 /// Returns the status after `event`, or `None` if the event changes nothing.
 pub(crate) fn apply_event(before: &Observed, event: &TaskLifecycleEvent, now_ms: i64) -> Option<Observed> {
     let state = next_state(before.state(), event)?;
     let mut status = Observed {
         state: state.into(),
-        at: now_ms.max(before.at), // keep timestamps monotonic if the clock goes backward
+        // Timestamps stay monotonic across a small correction of the clock.
+        at: if is_from_the_future(before, now_ms) {
+            now_ms
+        } else {
+            now_ms.max(before.at)
+        },
         message: String::new(),
         ..before.clone()
     };
@@ -287,6 +299,18 @@ mod tests {
                     status = next;
                 }
             }
+        }
+    }
+
+    #[test]
+    fn status_from_the_future_does_not_keep_later_ones_in_the_future() {
+        for (before_ms, expected_ms) in [(1_500, 1_500), (86_400_000, 1_000)] {
+            let status = apply_event(
+                &assigned(before_ms),
+                &TaskLifecycleEvent::Running { pid: 42 },
+                1_000,
+            );
+            assert_eq!(status.map(|status| status.at), Some(expected_ms));
         }
     }
 }

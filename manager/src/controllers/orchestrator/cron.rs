@@ -6,6 +6,7 @@ use bulkhead_proto::cron::CronSchedule;
 use bulkhead_proto::wire::{self, Overlap, Schedule};
 
 use super::task;
+use crate::wall_clock::{created_at, is_ahead};
 
 /// The period after a scheduled cron time in which a new replica still starts the run for that time. A replica is new if
 /// it has never had a task, as in a new or scaled-up service.
@@ -56,7 +57,12 @@ impl DueCronRuns {
         let run_at = cron_schedule
             .as_ref()
             .and_then(|cron_schedule| latest(cron_schedule, now_ms));
-        let run_at = run_at.filter(|at| in_time(at) && *at >= schedule.since);
+        // The time at which the schedule was set is part of the spec, so the leader cannot correct it.
+        let since = match &service.meta {
+            Some(meta) if is_ahead(schedule.since, now_ms) => meta.updated_at,
+            _ => schedule.since,
+        };
+        let run_at = run_at.filter(|at| in_time(at) && *at >= since);
         Self {
             run_at,
             manual_run: requested_run(service),
@@ -84,7 +90,7 @@ impl DueCronRuns {
         else {
             return self.now_ms - run_at < START_WINDOW_MS;
         };
-        let has_started = meta.created_at >= run_at;
+        let has_started = created_at(meta, self.now_ms) >= run_at;
         let may_start = match self.overlap {
             Overlap::Unspecified => task::is_over(latest_task) && meta.updated_at <= run_at,
             Overlap::Wait => task::is_over(latest_task),
@@ -241,5 +247,35 @@ mod tests {
             ..due(Overlap::Wait)
         };
         assert!(!long_ago.should_start(None) && long_ago.should_start(Some(&completed)));
+    }
+
+    #[test]
+    fn schedule_continues_after_a_clock_that_was_years_ahead_is_corrected() {
+        let future = at("2030-01-01T00:00:00Z");
+        let meta = Some(Meta {
+            created_at: future,
+            updated_at: at("2026-05-01T12:00:00Z"),
+            ..Default::default()
+        });
+        let schedule = Schedule {
+            cron: "0 3 * * *".into(),
+            since: future,
+            ..Default::default()
+        };
+        let task = wire::Task {
+            node_id: vec![1; 16],
+            meta: meta.clone(),
+            status: Some(TaskStatus {
+                state: TaskState::Complete.into(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let service = wire::Service {
+            meta,
+            ..Default::default()
+        };
+        let starts = |now| DueCronRuns::of(&schedule, &service, at(now)).should_start(Some(&task));
+        assert!(!starts("2026-05-02T02:59:00Z") && starts("2026-05-02T03:00:00Z"));
     }
 }

@@ -127,7 +127,10 @@ pub(super) fn next_dependency_check(
     spec: &ServiceSpec,
     now_ms: i64,
 ) -> Option<i64> {
-    let created = service.meta.as_ref().map_or(now_ms, |meta| meta.created_at);
+    let created = service
+        .meta
+        .as_ref()
+        .map_or(now_ms, |meta| crate::wall_clock::created_at(meta, now_ms));
     let timeout_ms = millis(limits::DEPENDENCY_TIMEOUT);
     let deadline = created.saturating_add(timeout_ms);
     let is_satisfied = |task: &Task, condition| {

@@ -251,6 +251,14 @@ fn request_is_rejected_while_the_user_exceeds_the_audit_record_quota() {
 }
 
 #[test]
+fn audit_records_from_the_future_count_toward_no_quota_from_feature_version_2() {
+    let mut state = initial_state();
+    apply_as_user(&mut state, 1_000 * HOUR, 3, vec![create(test_secret(60))]).expect("within the quota");
+    let counts = [1, 2].map(|version| state.audit().count_recent(USER, HOUR, version));
+    assert_eq!(counts, [1, 0]);
+}
+
+#[test]
 fn audit_log_records_each_role_binding_and_credential_that_a_user_gains_or_loses() {
     use bulkhead_proto::wire::{RoleBinding, User, UserCredential, UserRole};
     let mut state = initial_state();
