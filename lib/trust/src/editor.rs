@@ -25,6 +25,8 @@ pub struct RepositoryEditor<'a> {
     roles: BTreeMap<String, TargetsDocument>,
     /// The cluster that [`Self::name_cluster`] has set.
     cluster: Option<String>,
+    /// Whether [`Self::use_next_versions`] was called.
+    uses_next_versions: bool,
 }
 
 impl std::fmt::Debug for RepositoryEditor<'_> {
@@ -44,7 +46,14 @@ impl<'a> RepositoryEditor<'a> {
             root: None,
             roles: BTreeMap::new(),
             cluster: None,
+            uses_next_versions: false,
         }
+    }
+
+    /// Gives each edited role the version after its current one, instead of the time. A version never falls, so a
+    /// renewal that a wrong clock has caused must not store that clock's time.
+    pub fn use_next_versions(&mut self) {
+        self.uses_next_versions = true;
     }
 
     /// Returns the TUF targets metadata of a role, including the edits made so far.
@@ -252,6 +261,9 @@ impl<'a> RepositoryEditor<'a> {
         for (name, mut document) in self.roles {
             let base_version = document.header.version;
             document.header = MetadataHeader::next(&name, base_version, now_ms);
+            if self.uses_next_versions {
+                document.header.version = base_version.saturating_add(1);
+            }
             document.role = Some(name.clone());
             if cluster.is_some() {
                 document.cluster.clone_from(&cluster);

@@ -64,11 +64,11 @@ pub fn lifetime(role: &str) -> Duration {
     }
 }
 
-/// Returns whether a quarter of the lifetime of TUF metadata has passed. The managers then renew the
-/// metadata, if they hold the role's keys.
+/// Returns whether a quarter of the lifetime of TUF metadata has passed, or a clock that was more than a day
+/// ahead has signed it. The managers then renew the metadata, if they hold the role's keys.
 pub fn is_due_for_renewal(role: &str, expires_at_ms: i64, now_ms: i64) -> bool {
     let remaining = Duration::from_millis(expires_at_ms.saturating_sub(now_ms).try_into().unwrap_or(0));
-    remaining < lifetime(role) * 3 / 4
+    remaining < lifetime(role) * 3 / 4 || remaining > lifetime(role) + DAY
 }
 
 /// Returns whether this is a valid name for a role in a cluster's TUF repository. A valid name is also safe

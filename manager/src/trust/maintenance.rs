@@ -237,20 +237,28 @@ impl TrustMaintenancePlanner<'_> {
         let lowest_version = u64::try_from(recovered_at_ms)
             .ok()
             .filter(|_| recovered_at_ms <= self.now_ms);
+        let predates_recovery = |name: &str, status: &RoleStatus| {
+            !matches!(name, role::ROOT | role::SNAPSHOT) && status.version < lowest_version.unwrap_or(0)
+        };
         let is_due = |(name, status): &(&String, &RoleStatus)| {
-            let predates_recovery = !matches!(name.as_str(), role::ROOT | role::SNAPSHOT)
-                && status.version < lowest_version.unwrap_or(0);
             self.keys.can_sign(&status.signers)
-                && (predates_recovery || role::is_due_for_renewal(name, status.expires_at_ms, self.now_ms))
+                && (predates_recovery(name.as_str(), status)
+                    || role::is_due_for_renewal(name, status.expires_at_ms, self.now_ms))
         };
         let due = self.batch(roles.iter().filter(is_due).map(|(name, _)| name.as_str()));
         if due.is_empty() {
             return Ok(None);
         }
+        let is_routine = !due.iter().any(|name| predates_recovery(name, &roles[*name]));
         let mut edited = due
             .into_iter()
             .filter(|name| !matches!(*name, role::SNAPSHOT | role::TIMESTAMP));
-        self.sign(|editor| edited.try_for_each(|name| editor.renew(name)))
+        self.sign(|editor| {
+            if is_routine {
+                editor.use_next_versions();
+            }
+            edited.try_for_each(|name| editor.renew(name))
+        })
     }
 
     /// Returns as many of the given TUF roles as one transaction can rewrite.

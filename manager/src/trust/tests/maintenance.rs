@@ -95,6 +95,29 @@ fn trust_metadata_is_renewed_automatically_after_a_long_cluster_outage() {
 }
 
 #[test]
+fn clock_step_in_either_direction_leaves_no_trace_in_the_trust_metadata() {
+    for days in [3, 400, 3_000, -3, -3_000] {
+        let mut cluster = TestCluster::new();
+        cluster.sign_as_managers(add_path);
+        let mut worker = cluster.new_client();
+        worker.limit_versions(START);
+        for now_ms in [START + days * DAY, START] {
+            cluster.now_ms = now_ms;
+            cluster.maintain();
+            assert_eq!(cluster.is_signed(PATH), Ok(true), "{days}");
+        }
+        assert_eq!(cluster.is_signed_for(&mut worker, PATH), Ok(true), "{days}");
+        for name in [role::TIMESTAMP, role::SNAPSHOT, role::TARGETS, role::CLUSTER] {
+            let expires_at = file(&cluster.state, name).expect("stored").expires_at;
+            assert!(
+                expires_at <= START + millis(role::lifetime(name)) + DAY,
+                "{days} {name}"
+            );
+        }
+    }
+}
+
+#[test]
 fn cluster_status_warns_30_days_before_offline_signed_metadata_expires() {
     let mut cluster = TestCluster::new();
     cluster.sign_as_managers(add_path);
