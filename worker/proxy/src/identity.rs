@@ -6,7 +6,7 @@ use crate::ipc::WorkerClient;
 use crate::peer_trust::{MeshCertificate, TrustedMeshPeers};
 use bulkhead_identity::x509::workload::{
     SpiffeCredentials, SpiffeIdPath, TaskCertResolver, TrustedWorkloadIssuers, WorkloadIdentity,
-    WorkloadIdentityError,
+    WorkloadIdentityError, is_outside_validity,
 };
 use bulkhead_identity::{KeyError, PrivateKey};
 use bulkhead_platform::sync::lock;
@@ -17,8 +17,13 @@ use bulkhead_proto::wire::{CertifyTasksRequest, TaskKey};
 use bulkhead_proto::{ClusterId, TaskId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
+
+/// Interval at which the proxy compares its certificates with the wall clock. Renewals follow the monotonic clock, which
+/// does not see a step.
+pub(crate) const VALIDITY_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The reason why the proxy could not obtain certificates.
 #[derive(Debug, thiserror::Error)]
@@ -129,6 +134,21 @@ impl WorkloadIdentityStore {
             .svids
             .values_mut()
             .for_each(|cached| cached.renew_at = now);
+    }
+
+    /// Marks the certificates for renewal that have expired or are not yet valid, as after a step of the clock. Returns
+    /// whether there are any.
+    pub(crate) fn schedule_renewal_of_invalid(&self) -> bool {
+        let now = Instant::now();
+        let mut inner = lock(&self.inner);
+        let mut is_due = false;
+        for cached in inner.svids.values_mut() {
+            if is_outside_validity(&cached.svid.certificate) {
+                cached.renew_at = now;
+                is_due = true;
+            }
+        }
+        is_due
     }
 
     /// Returns the time of the next renewal.

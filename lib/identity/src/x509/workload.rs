@@ -164,6 +164,15 @@ pub fn remaining_validity(der: &[u8]) -> Option<Duration> {
     Some(Duration::from_secs(end).saturating_sub(now))
 }
 
+/// Returns whether a certificate has expired or is not yet valid by this machine's clock.
+pub fn is_outside_validity(der: &[u8]) -> bool {
+    let now = SystemClock::start().now_ms() / 1_000;
+    X509Certificate::from_der(der).is_ok_and(|(_, x509)| {
+        let validity = x509.validity();
+        !(validity.not_before.timestamp()..=validity.not_after.timestamp()).contains(&now)
+    })
+}
+
 /// Returns the commit index at which a certificate's task or worker was created, or `None` if the certificate does
 /// not state one. See [`bulkhead_proto::revocation`].
 pub fn created_index(der: &[u8]) -> Option<u64> {
@@ -298,8 +307,8 @@ mod authority {
     use bulkhead_platform::environment::millis;
 
     /// Time by which a task's certificate is backdated, because a node's clock may be behind
-    /// the signing manager's.
-    const BACKDATE_MS: i64 = 60_000;
+    /// the signing manager's. It exceeds the renewal interval, so waiting never helps a certificate that is not yet valid.
+    const BACKDATE_MS: i64 = 3_600_000;
 
     /// The CA that signs workload certificates. Its key is derived from a secret that all managers share.
     /// Each manager can therefore sign on its own, and the key need not be stored. A new secret results in a
@@ -547,5 +556,19 @@ mod tests {
         let bundle = node.bundle.clone();
         let shown = CertificateDer::from(api.certificate.clone());
         assert!(bundle.verify_client(&shown, &[], UnixTime::now()).is_err());
+    }
+
+    #[test]
+    fn certificate_from_a_wrong_clock_is_outside_its_validity_exactly_if_peers_reject_it() {
+        let one = issuer(1);
+        let trusted = TrustedWorkloadIssuers::from_ders([one.der()]).expect("an issuer");
+        for (hours, is_valid) in [(0, true), (8, false), (20_000, false), (-2, false)] {
+            let der = svid(&one, workload("web", 1), now_ms() + hours * HOUR_MS).certificate;
+            assert_eq!(
+                (trusted.has_issued(&der), !is_outside_validity(&der)),
+                (is_valid, is_valid),
+                "{hours}"
+            );
+        }
     }
 }

@@ -2,7 +2,7 @@
 //! listener for tunnels.
 
 use crate::host_socket::bind_addresses;
-use crate::identity::SourceTask;
+use crate::identity::{SourceTask, VALIDITY_CHECK_INTERVAL};
 use crate::mesh::ServiceMesh;
 use crate::outbound::LocalTask;
 use crate::routing_table::RoutingTable;
@@ -48,7 +48,7 @@ pub(super) async fn run(
     let mut key_ring = mesh.key_ring.subscribe();
     let mut outbound: BTreeMap<TaskId, OutboundListener> = BTreeMap::new();
     let (mut unbound, mut tunnel_listeners) = (bind_addresses(listen_address), Vec::new());
-    let mut last_sweep = Instant::now();
+    let (mut last_sweep, mut last_validity_check) = (Instant::now(), Instant::now());
     loop {
         let now = table.borrow_and_update().clone();
         let mut retry = apply_table(&mesh, &now, &mut outbound).await.is_err();
@@ -88,8 +88,18 @@ pub(super) async fn run(
         }
         let has_routes = now.has_remote_ingress() || !now.local_tasks.is_empty();
         let wake = next_wake_time(Instant::now(), retry, has_routes, mesh.identities.next_renewal());
+        let has_invalid_certificate = async {
+            loop {
+                sleep_until(last_validity_check + VALIDITY_CHECK_INTERVAL).await;
+                last_validity_check = Instant::now();
+                if mesh.identities.schedule_renewal_of_invalid() {
+                    break;
+                }
+            }
+        };
         tokio::select! {
             biased;
+            () = has_invalid_certificate, if has_routes => {}
             _ = table.changed() => {}
             Ok(()) = key_ring.changed() => mesh.identities.schedule_renewal(),
             () = async { sleep_until(wake.unwrap_or_else(Instant::now)).await }, if wake.is_some() => {}

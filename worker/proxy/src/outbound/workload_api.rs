@@ -5,9 +5,10 @@
 //! and is not accepted by any node's mesh port, so a leaked key grants only what other applications grant it.
 
 use crate::budget;
+use crate::identity::VALIDITY_CHECK_INTERVAL;
 use crate::mesh::accept_loop;
 use crate::outbound::LocalTask;
-use bulkhead_identity::x509::workload::SpiffeCredentials;
+use bulkhead_identity::x509::workload::{SpiffeCredentials, is_outside_validity};
 use bulkhead_platform::net::limiter::ConnectionPermit;
 use bulkhead_proto::limits::WORKLOAD_RENEWAL_INTERVAL;
 use bulkhead_proto::spiffe::spiffe_workload_api_server::{SpiffeWorkloadApi, SpiffeWorkloadApiServer};
@@ -26,7 +27,7 @@ use std::time::Duration;
 use tokio::net::{UnixListener, UnixStream, unix};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use tonic::{Request, Response, Status};
 
 /// Metadata that every request must carry, to prevent request forgery through a browser or proxy (SPIFFE
@@ -160,23 +161,36 @@ fn require_security_header<T>(request: &Request<T>) -> Result<(), Status> {
 
 /// Returns a stream of a task's X.509 certificates (SVIDs). The stream yields one immediately, and a new one
 /// when half of the certificate's lifetime has passed, the issuing CA changes, or the previous CA leaves the bundle.
+/// It also yields one when a step of the clock has made the certificate invalid.
 fn svid_stream(task: Arc<LocalTask>) -> impl Stream<Item = Result<X509svidResponse, Status>> {
     let issuer = task.mesh.key_ring.subscribe();
-    stream::unfold(Some((task, issuer, true)), async |state| {
-        let (task, mut issuer, first) = state?;
-        if !first {
+    stream::unfold(Some((task, issuer, None::<Vec<u8>>)), async |state| {
+        let (task, mut issuer, previous) = state?;
+        if let Some(certificate) = previous {
             let now = Instant::now();
             let retirement = task.mesh.identities.peers.borrow().next_retirement(now);
             tokio::select! {
                 Ok(()) = issuer.changed() => {}
+                () = until_invalid(certificate) => {}
                 () = sleep_until(retirement.unwrap_or(now + WORKLOAD_RENEWAL_INTERVAL)) => {}
             }
         }
         let response = issue_svid(&task).await;
         // End the stream after an error. Clients reconnect automatically.
-        let state = response.is_ok().then_some((task, issuer, false));
+        let sent = response.as_ref().ok().and_then(|response| response.svids.first());
+        let state = sent.map(|svid| (task, issuer, Some(svid.x509_svid.clone())));
         Some((response, state))
     })
+}
+
+/// Waits until a certificate is outside its validity by the wall clock.
+async fn until_invalid(certificate: Vec<u8>) {
+    loop {
+        sleep(VALIDITY_CHECK_INTERVAL).await;
+        if is_outside_validity(&certificate) {
+            return;
+        }
+    }
 }
 
 #[tonic::async_trait]
