@@ -55,6 +55,7 @@ conditions! {
     NodeNotReady: Node, Operators;
     NodeBootCheckFailed: Node, Operators;
     NodeDiskLow: Node, Operators;
+    NodeClockSkewed: Node, Operators;
     NodeAddressRejected: Node, Operators;
     NodeCertificateExpiring: Node, Operators;
     JoinPending: Node, Administrators;

@@ -1,7 +1,10 @@
 //! The conditions of nodes, of pending joins and of node groups.
 
+use std::time::Duration;
+
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::describe::{self, relative_time};
+use bulkhead_proto::limits;
 use bulkhead_proto::wire::Severity::{Critical, Notice, Warning};
 use bulkhead_proto::wire::{Availability, Group, Instance, InstancePhase, Node, NodeStatus, UpdateState};
 
@@ -27,6 +30,7 @@ pub(super) fn conditions(observed: &Observation) -> Vec<Condition> {
             availability(observed, node),
             failed_boot_checks(node),
             low_disk(node),
+            skewed_clock(node),
             rejected_address(node),
             overdue_certificate(observed, node),
         ];
@@ -158,6 +162,29 @@ fn low_disk(node: &Node) -> Option<Condition> {
             .since(node.disk_low_since)
             .because("stacks that take more space are paused, and then stopped; free some space or enlarge the disk")
             .suggest("volume ls")
+    })
+}
+
+fn skewed_clock(node: &Node) -> Option<Condition> {
+    let skew = Duration::from_millis(node.clock_ahead_ms.unsigned_abs());
+    // Both daemons of a machine have the same clock.
+    let is_measured = node.holds_name() && node.status() != NodeStatus::Down;
+    (is_measured && skew > limits::MAX_CLOCK_SKEW).then(|| {
+        let direction = if node.clock_ahead_ms > 0 {
+            "ahead of"
+        } else {
+            "behind"
+        };
+        let summary = format!(
+            "the clock of {} is {} {direction} the managers' time",
+            node.name,
+            describe::rough_duration(skew)
+        );
+        Condition::new(Code::NodeClockSkewed, Warning, summary)
+            .because(
+                "a wrong clock rejects valid certificates and delays tasks; run an NTP client on every node",
+            )
+            .suggest("node ls")
     })
 }
 

@@ -1,5 +1,6 @@
 mod autolock_tests;
 mod backup_tests;
+mod clock_tests;
 mod clone_tests;
 mod service_tests;
 mod version_tests;
@@ -644,7 +645,8 @@ fn add_troubled_services(cluster: &mut Observation) {
 #[test]
 fn every_code_is_raised_and_reaches_prometheus_without_the_names_of_users() {
     let (mut raised, mut text) = (BTreeSet::new(), String::new());
-    for cluster in troubled_clusters().into_iter().chain([upgraded_cluster()]) {
+    let others = [upgraded_cluster(), clock_tests::skewed(HOUR_MS)];
+    for cluster in troubled_clusters().into_iter().chain(others) {
         raised.extend(cluster.conditions().into_iter().map(|found| found.code));
         let mut scrape = Scrape::default();
         crate::metrics::collect_conditions(&mut scrape, &cluster);
