@@ -214,7 +214,7 @@ mod tests {
     use bulkhead_proto::ClusterId;
     use bulkhead_trust::{
         Ed25519Signer, ExpiryCheck, RepositoryEditor, RoleSigners, RollbackCheck, Signer as _,
-        TrustedRepository, create_named_repository,
+        TrustedRepository, create_cluster_repository,
     };
 
     use super::*;
@@ -262,8 +262,8 @@ mod tests {
     #[test]
     fn root_of_key_holders_yields_a_pin_even_without_a_policy() {
         let [managers, person] = [0, 1].map(|seed| Ed25519Signer::from_seed(&[seed; 32]));
-        let files =
-            create_named_repository(ClusterId::from_bytes([1; 16]), &managers, 5).expect("a repository");
+        let files = create_cluster_repository(Some(ClusterId::from_bytes([1; 16])), &managers, 80)
+            .expect("a repository");
         let first = files.0["1.root"].clone();
         let mut repository = TrustedRepository::from_root(first, RollbackCheck::EveryRole).expect("a root");
         repository

@@ -25,8 +25,8 @@ pub struct RepositoryEditor<'a> {
     roles: BTreeMap<String, TargetsDocument>,
     /// The cluster that [`Self::name_cluster`] has set.
     cluster: Option<String>,
-    /// Whether [`Self::use_next_versions`] was called.
-    uses_next_versions: bool,
+    /// The version that [`Self::use_versions_from`] has set.
+    lowest_version: Option<u64>,
 }
 
 impl std::fmt::Debug for RepositoryEditor<'_> {
@@ -46,14 +46,14 @@ impl<'a> RepositoryEditor<'a> {
             root: None,
             roles: BTreeMap::new(),
             cluster: None,
-            uses_next_versions: false,
+            lowest_version: None,
         }
     }
 
-    /// Gives each edited role the version after its current one, instead of the time. A version never falls, so a
-    /// renewal that a wrong clock has caused must not store that clock's time.
-    pub fn use_next_versions(&mut self) {
-        self.uses_next_versions = true;
+    /// Gives each edited targets role a version of at least `lowest`, instead of the time in milliseconds. See
+    /// [`role::managers_version`].
+    pub fn use_versions_from(&mut self, lowest: u64) {
+        self.lowest_version = Some(lowest);
     }
 
     /// Returns the TUF targets metadata of a role, including the edits made so far.
@@ -261,8 +261,8 @@ impl<'a> RepositoryEditor<'a> {
         for (name, mut document) in self.roles {
             let base_version = document.header.version;
             document.header = MetadataHeader::next(&name, base_version, now_ms);
-            if self.uses_next_versions {
-                document.header.version = base_version.saturating_add(1);
+            if let Some(lowest) = self.lowest_version {
+                document.header.version = base_version.saturating_add(1).max(lowest);
             }
             document.role = Some(name.clone());
             if cluster.is_some() {

@@ -48,7 +48,7 @@ pub use host_pin::{HostTrustPin, HostTrustPinError};
 pub use key::{Ed25519Signer, PublicKey, RoleSigners, Signer};
 pub use os_image::check_os_image;
 pub use policy::{PublisherRule, TrustLevel, TrustPolicy};
-pub use publish::{create_named_repository, create_repository, publish};
+pub use publish::{create_cluster_repository, create_repository, publish};
 pub use repository::{
     ExpiryCheck, RoleStatus, RollbackCheck, TrustedRepository, UnverifiedDelegations, VerifiedTarget,
 };

@@ -17,24 +17,27 @@ use crate::{
 };
 
 /// Returns the metadata files of a new TUF repository, in which `signer` is the only key of every role. Its
-/// policy has the lowest trust level, `pinned`. It names no cluster, as feature version 1 requires.
+/// policy has the lowest trust level, `pinned`. It has the form of release 0.1: it names no cluster, and its versions
+/// are in milliseconds.
 pub fn create_repository(signer: &dyn Signer, now_ms: i64) -> Result<MetadataFiles, TrustError> {
-    create_files(None, signer, now_ms)
+    create_files(None, signer, now_ms, u64::try_from(now_ms).unwrap_or(0))
 }
 
-/// Like [`create_repository`], but the repository is valid only in `cluster`.
-pub fn create_named_repository(
-    cluster: ClusterId,
+/// Like [`create_repository`], but with the [versions of the managers](role::managers_version). If `cluster` is set, the
+/// repository is valid only in that cluster, which needs feature version 2.
+pub fn create_cluster_repository(
+    cluster: Option<ClusterId>,
     signer: &dyn Signer,
     now_ms: i64,
 ) -> Result<MetadataFiles, TrustError> {
-    create_files(Some(cluster), signer, now_ms)
+    create_files(cluster, signer, now_ms, role::managers_version(now_ms))
 }
 
 fn create_files(
     cluster_id: Option<ClusterId>,
     signer: &dyn Signer,
     now_ms: i64,
+    targets_version: u64,
 ) -> Result<MetadataFiles, TrustError> {
     let signers = RoleSigners::any_of([signer.public_key().clone()]);
     let header = |role| MetadataHeader::next(role, 0, now_ms);
@@ -62,6 +65,7 @@ fn create_files(
         signed_file(role::ROOT, &root, signer)?,
     );
     for (role, mut document) in [(role::TARGETS, targets), (role::CLUSTER, cluster)] {
+        document.header.version = targets_version.max(1);
         document.role = Some(role.to_owned());
         document.cluster.clone_from(&root.cluster);
         snapshot.set_version(role, document.header.version);

@@ -71,6 +71,14 @@ pub fn is_due_for_renewal(role: &str, expires_at_ms: i64, now_ms: i64) -> bool {
     remaining < lifetime(role) * 3 / 4 || remaining > lifetime(role) + DAY
 }
 
+/// Returns the lowest version of a targets role that the managers sign at `now_ms`: the time in units of 16 ms.
+///
+/// It rises with the time, as a restore requires. But it stays below the versions of key holders, which are in milliseconds,
+/// even if the managers' clock is centuries ahead.
+pub fn managers_version(now_ms: i64) -> u64 {
+    u64::try_from(now_ms / 16).unwrap_or(0)
+}
+
 /// Returns whether this is a valid name for a role in a cluster's TUF repository. A valid name is also safe
 /// as a file name, and cannot be confused with the file name of a root version.
 pub fn is_valid_name(role: &str) -> bool {

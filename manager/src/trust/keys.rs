@@ -3,13 +3,14 @@
 //! The keys are in the cluster object, encrypted with the key ring. There is normally one. When a manager leaves,
 //! a new one is added, and the old one is kept until no role lists it.
 
-use bulkhead_proto::Digest;
+use bulkhead_platform::environment::millis;
 use bulkhead_proto::wire::{Cluster, TrustFile};
+use bulkhead_proto::{Digest, limits};
 use bulkhead_raft::state::State;
 use bulkhead_trust::{
     Ed25519Signer, MetadataChange, MetadataFiles, PublicKey, RepositoryEditor, RoleSigners, RootDocument,
-    SignatureRequirement, Signer as _, TrustError, TrustedRepository, create_named_repository, parse_expiry,
-    publish, role,
+    SignatureRequirement, Signer as _, TrustError, TrustedRepository, create_cluster_repository,
+    parse_expiry, publish, role,
 };
 use prost::Message as _;
 
@@ -20,6 +21,9 @@ use crate::plan::AtomicChangeSet;
 /// Size up to which new TUF metadata goes into one transaction. Each entry may rewrite another hash bin, and the size of a
 /// bin depends on the images of all stacks.
 const MAX_SIGNING_BYTES: usize = 256 << 10;
+
+/// The lowest version that is a time in milliseconds. Key holders and release 0.1 sign such versions.
+const MIN_VERSION_IN_MS: u64 = 1_000_000_000_000;
 
 /// An error from signing TUF metadata with the managers' keys.
 #[derive(Debug, thiserror::Error)]
@@ -56,11 +60,25 @@ pub(crate) fn create_repository(
 ) -> Result<Vec<TrustFile>, TrustKeyError> {
     add_key(cluster, ring)?;
     let keys = ManagerSigningKeys::of_cluster(cluster, ring)?;
-    let files = match id_to_name(cluster) {
-        Some(id) => create_named_repository(id, &keys.newest, now_ms)?,
-        None => bulkhead_trust::create_repository(&keys.newest, now_ms)?,
-    };
+    let files = create_cluster_repository(id_to_name(cluster), &keys.newest, now_ms)?;
     Ok(to_objects(files)?)
+}
+
+/// Returns a version above all that workers can have accepted before the cluster's latest restore, or 0 without one. It is
+/// the time of the restore, in the unit that the role `targets` has.
+pub(super) fn version_of_restore(state: &State, repository: &TrustedRepository, now_ms: i64) -> u64 {
+    let until = state
+        .unrestricted()
+        .cluster()
+        .map_or(0, |cluster| cluster.reenroll_until);
+    let restored_at_ms = until.saturating_sub(millis(limits::RECOVERY_GRACE));
+    if restored_at_ms > now_ms {
+        0
+    } else if repository.policy_version() < MIN_VERSION_IN_MS {
+        role::managers_version(restored_at_ms)
+    } else {
+        u64::try_from(restored_at_ms).unwrap_or(0)
+    }
 }
 
 /// Returns whether the metadata that `step` publishes leaves room for other changes in its transaction.
@@ -135,7 +153,10 @@ impl ManagerSigningKeys {
         edit: impl FnOnce(&mut RepositoryEditor<'_>) -> Result<(), TrustError>,
     ) -> Result<AtomicChangeSet, TrustError> {
         let source = StoredTufMetadata(state);
+        let lowest_version =
+            role::managers_version(now_ms).max(version_of_restore(state, repository, now_ms));
         let mut editor = RepositoryEditor::new(repository, &source);
+        editor.use_versions_from(lowest_version);
         edit(&mut editor)?;
         if let Some(id) = state.unrestricted().cluster().and_then(id_to_name) {
             editor.name_cluster(id)?;

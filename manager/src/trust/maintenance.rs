@@ -21,7 +21,7 @@ use bulkhead_trust::{
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-use super::keys::unless_published;
+use super::keys::{unless_published, version_of_restore};
 use super::{
     ManagerSigningKeys, StoredTufMetadata, TrustKeyError, create_repository, file, image_paths, open,
     os_images, role_of_file, submission,
@@ -230,35 +230,21 @@ impl TrustMaintenancePlanner<'_> {
     fn renew(&mut self, roles: &BTreeMap<String, RoleStatus>) -> Result<Option<AtomicChangeSet>, TrustError> {
         // Workers may have accepted later versions than a restored state has. A version is the time of its signature.
         // The root has a counter instead, and workers forget their snapshot after a restore.
-        let recovered_at_ms = self
-            .cluster
-            .reenroll_until
-            .saturating_sub(millis(limits::RECOVERY_GRACE));
-        let lowest_version = u64::try_from(recovered_at_ms)
-            .ok()
-            .filter(|_| recovered_at_ms <= self.now_ms);
-        let predates_recovery = |name: &str, status: &RoleStatus| {
-            !matches!(name, role::ROOT | role::SNAPSHOT) && status.version < lowest_version.unwrap_or(0)
-        };
+        let lowest_version = version_of_restore(self.state, &self.repository, self.now_ms);
         let is_due = |(name, status): &(&String, &RoleStatus)| {
+            let predates_recovery =
+                !matches!(name.as_str(), role::ROOT | role::SNAPSHOT) && status.version < lowest_version;
             self.keys.can_sign(&status.signers)
-                && (predates_recovery(name.as_str(), status)
-                    || role::is_due_for_renewal(name, status.expires_at_ms, self.now_ms))
+                && (predates_recovery || role::is_due_for_renewal(name, status.expires_at_ms, self.now_ms))
         };
         let due = self.batch(roles.iter().filter(is_due).map(|(name, _)| name.as_str()));
         if due.is_empty() {
             return Ok(None);
         }
-        let is_routine = !due.iter().any(|name| predates_recovery(name, &roles[*name]));
         let mut edited = due
             .into_iter()
             .filter(|name| !matches!(*name, role::SNAPSHOT | role::TIMESTAMP));
-        self.sign(|editor| {
-            if is_routine {
-                editor.use_next_versions();
-            }
-            edited.try_for_each(|name| editor.renew(name))
-        })
+        self.sign(|editor| edited.try_for_each(|name| editor.renew(name)))
     }
 
     /// Returns as many of the given TUF roles as one transaction can rewrite.

@@ -374,6 +374,10 @@ impl SigningSession {
         description: &str,
         edit: impl Fn(&mut RepositoryEditor<'_>) -> Result<(), TrustError>,
     ) -> Result<TrustChangeOutcome, ClientError> {
+        let edit = |editor: &mut RepositoryEditor<'_>| {
+            editor.use_versions_from(role::managers_version(text::now_ms()));
+            edit(editor)
+        };
         let change = self.prepare(&edit).await?;
         let (_, review) = self.review(&change).await?;
         show_review(frontend, &review);

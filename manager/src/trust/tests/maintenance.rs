@@ -118,6 +118,39 @@ fn clock_step_in_either_direction_leaves_no_trace_in_the_trust_metadata() {
 }
 
 #[test]
+fn key_holders_can_take_over_a_cluster_that_was_created_used_and_restored_years_ahead() {
+    let now_ms = START + 3_000 * DAY;
+    let InitialCluster { state, ring, .. } = InitialCluster::new(now_ms);
+    let mut cluster = TestCluster { state, ring, now_ms };
+    cluster.sign_as_managers(add_path);
+    cluster.now_ms += 1_000;
+    let reenroll_until = cluster.now_ms + millis(limits::RECOVERY_GRACE);
+    cluster.edit_cluster(|cluster, _| cluster.reenroll_until = reenroll_until);
+    cluster.maintain();
+    let mut worker = cluster.new_client();
+    assert_eq!(cluster.is_signed_for(&mut worker, PATH), Ok(true));
+
+    cluster.now_ms = START;
+    cluster.maintain();
+    cluster.move_to_key_holders();
+    // A key holder signs no later version than this one.
+    for name in [role::TARGETS, role::CLUSTER] {
+        let status = cluster
+            .repository()
+            .role_status(name, &StoredTufMetadata(&cluster.state));
+        assert_eq!(
+            status.map(|status| status.version),
+            Ok(START.unsigned_abs()),
+            "{name}"
+        );
+    }
+    for mut client in [worker, cluster.new_client()] {
+        client.limit_versions(START);
+        assert_eq!(cluster.is_signed_for(&mut client, PATH), Ok(true));
+    }
+}
+
+#[test]
 fn cluster_status_warns_30_days_before_offline_signed_metadata_expires() {
     let mut cluster = TestCluster::new();
     cluster.sign_as_managers(add_path);
