@@ -68,7 +68,8 @@ impl ManagerContext {
 
     /// Returns the time for decisions that cannot be undone, such as deletions.
     pub(crate) fn observed_time(&self) -> ObservedTime {
-        self.clock_steps.observe(self.now_ms(), self.clock.monotonic())
+        let time = self.clock_steps.observe(self.now_ms(), self.clock.monotonic());
+        time.with_record(self.replica.state().cluster())
     }
 
     /// Returns the current Raft term if this manager is the leader.

@@ -1,7 +1,7 @@
 //! What a manager may conclude from a wall clock that can be wrong. See `docs/decisions/0079-a-wrong-clock-does-no-lasting-damage.md`.
 //!
 //! The wall clock may deny access, because the access returns when the clock is corrected: [`Lifetime::contains`].
-//! Only time that this process has observed may delete something: [`ObservedTime`].
+//! Only time that the managers have observed may delete something: [`ObservedTime`].
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use bulkhead_platform::environment::millis;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::limits;
-use bulkhead_proto::wire::{Grant, JoinToken, LoginToken, Meta, User};
+use bulkhead_proto::wire::{Cluster, Grant, JoinToken, LoginToken, Meta, User};
 
 const DAY_MS: i64 = 86_400_000;
 /// Time by which a lifetime may start in the future and still be in effect. A clock in the wrong time zone therefore
@@ -18,6 +18,11 @@ const MAX_START_LEAD_MS: i64 = DAY_MS;
 /// Time without a step after which the clock is believed for longer intervals too. Managers that restart every few weeks
 /// could otherwise never delete what has a long retention period.
 const MAX_OBSERVATION_MS: i64 = 7 * DAY_MS;
+/// Interval at which the leader records its time in the cluster object.
+const RECORD_INTERVAL_MS: i64 = DAY_MS / 4;
+/// The longest gap between two records that does not count as a step. A step can hide in such a gap, so whatever relies on
+/// the records waits this much longer.
+const MAX_RECORD_GAP_MS: i64 = DAY_MS;
 
 /// Returns whether a stored time is further ahead of `now_ms` than the skew between two managers can explain.
 pub(crate) fn is_ahead(at_ms: i64, now_ms: i64) -> bool {
@@ -88,39 +93,105 @@ impl Lifetime {
     pub(crate) fn is_over(self, time: ObservedTime) -> bool {
         let length_ms = self.end_ms.saturating_sub(self.start_ms);
         if self.is_in_the_future(time.now_ms) {
-            time.steady_for_ms() >= length_ms
+            time.observed_at(i64::MIN, length_ms) <= time.now_ms
         } else {
             time.has_passed(self.end_ms, length_ms)
         }
     }
 }
 
-/// The wall-clock time, and how much of the time before it this process has observed.
+/// The wall-clock time, and how much of the time before it the managers have observed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ObservedTime {
     pub(crate) now_ms: i64,
     /// The time of the clock's last step, or of the start of this process.
     pub(crate) steady_since_ms: i64,
+    /// The time since which the leaders' records show no step. It outlasts restarts and replacements of the managers.
+    recorded_since_ms: Option<i64>,
 }
 
 impl ObservedTime {
+    /// Returns what this process has observed by itself.
+    pub(crate) fn new(now_ms: i64, steady_since_ms: i64) -> Self {
+        Self {
+            now_ms,
+            steady_since_ms,
+            recorded_since_ms: None,
+        }
+    }
+
     /// Returns the time of a clock that has always been right.
     #[cfg(test)]
     pub(crate) fn steady(now_ms: i64) -> Self {
-        Self {
-            now_ms,
-            steady_since_ms: i64::MIN,
-        }
+        Self::new(now_ms, i64::MIN)
+    }
+
+    /// Adds what the leaders have recorded, if the current time continues their records.
+    pub(crate) fn with_record(mut self, cluster: Option<&Cluster>) -> Self {
+        self.recorded_since_ms = cluster.map(last_record).and_then(|(at_ms, since_ms)| {
+            let continues =
+                !is_ahead(at_ms, self.now_ms) && self.now_ms.saturating_sub(at_ms) <= MAX_RECORD_GAP_MS;
+            continues.then_some(since_ms)
+        });
+        self
+    }
+
+    /// Returns `cluster` with a new record of the time, if one is due. `has_stepped` tells whether this process has seen a step.
+    pub(crate) fn next_record(self, cluster: &Cluster, has_stepped: bool) -> Option<Cluster> {
+        let (at_ms, _) = last_record(cluster);
+        let is_due = is_ahead(at_ms, self.now_ms) || self.now_ms.saturating_sub(at_ms) >= RECORD_INTERVAL_MS;
+        let recorded = self.with_record(Some(cluster)).recorded_since_ms;
+        let last_step_ms = if has_stepped {
+            self.steady_since_ms
+        } else {
+            i64::MIN
+        };
+        is_due.then(|| Cluster {
+            clock_recorded_at: self.now_ms,
+            clock_steady_since: recorded.unwrap_or(self.now_ms).max(last_step_ms),
+            ..cluster.clone()
+        })
     }
 
     pub(crate) fn steady_for_ms(self) -> i64 {
         self.now_ms.saturating_sub(self.steady_since_ms)
     }
 
-    /// Returns whether an interval of `length_ms` that ends at `end_ms` has really passed. It started either after the
-    /// clock's last step, so that the clock has measured it, or before that step, which is at least `length_ms` ago.
+    /// Returns the time from which an interval of `length_ms` that ends at `end_ms` has really passed. It started either
+    /// after the clock's last step, so that the clock has measured it, or before that step, which is then `length_ms` ago.
+    pub(crate) fn passes_at(self, end_ms: i64, length_ms: i64) -> i64 {
+        self.observed_at(end_ms, length_ms.min(MAX_OBSERVATION_MS))
+    }
+
+    /// Returns whether the time of [`Self::passes_at`] has come.
     pub(crate) fn has_passed(self, end_ms: i64, length_ms: i64) -> bool {
-        end_ms <= self.now_ms && self.steady_for_ms() >= length_ms.min(MAX_OBSERVATION_MS)
+        self.passes_at(end_ms, length_ms) <= self.now_ms
+    }
+
+    /// Returns a time before which every interval of `length` must have started to have really passed.
+    pub(crate) fn latest_start(self, length: Duration) -> i64 {
+        let length_ms = millis(length);
+        [self.now_ms, self.now_ms.saturating_sub(MAX_RECORD_GAP_MS)]
+            .into_iter()
+            .find(|end_ms| self.has_passed(*end_ms, length_ms))
+            .map_or(i64::MIN, |end_ms| end_ms.saturating_sub(length_ms))
+    }
+
+    /// Returns the first time from `end_ms` at which the clock has run without a step for `length_ms`.
+    fn observed_at(self, end_ms: i64, length_ms: i64) -> i64 {
+        let after = |since_ms: i64| end_ms.max(since_ms.saturating_add(length_ms));
+        let by_records = self.recorded_since_ms.map_or(i64::MAX, |since_ms| {
+            after(since_ms).saturating_add(MAX_RECORD_GAP_MS)
+        });
+        after(self.steady_since_ms).min(by_records)
+    }
+}
+
+/// Returns the time of the latest record, and since when the records show no step. The cluster's creation is the first record.
+fn last_record(cluster: &Cluster) -> (i64, i64) {
+    match &cluster.meta {
+        Some(meta) if cluster.clock_recorded_at == 0 => (meta.created_at, meta.created_at),
+        _ => (cluster.clock_recorded_at, cluster.clock_steady_since),
     }
 }
 
@@ -141,10 +212,7 @@ impl ClockStepDetector {
         };
         let current = (*reference).filter(is_steady).unwrap_or((now_ms, monotonic));
         *reference = Some(current);
-        ObservedTime {
-            now_ms,
-            steady_since_ms: current.0,
-        }
+        ObservedTime::new(now_ms, current.0)
     }
 }
 
@@ -160,6 +228,40 @@ mod tests {
     /// Returns the errors of a clock: none, a time zone, or up to ten years.
     fn clock_error() -> impl Strategy<Value = i64> {
         prop_oneof![Just(0_i64), -14_i64..=14, -87_600_i64..=87_600].prop_map(|hours| hours * HOUR_MS)
+    }
+
+    #[test]
+    fn managers_that_restart_all_the_time_delete_a_day_later_but_not_after_a_step() {
+        let mut cluster = Cluster::default();
+        // Each reading is by a process that has just started.
+        let mut read = |now_ms| {
+            let time = ObservedTime::new(now_ms, now_ms).with_record(Some(&cluster));
+            if let Some(recorded) = time.next_record(&cluster, false) {
+                cluster = recorded;
+            }
+            time
+        };
+        for hour in 0..=200 {
+            let time = read(START_MS + hour * HOUR_MS);
+            assert_eq!(
+                time.has_passed(START_MS + 7 * DAY_MS, 7 * DAY_MS),
+                hour >= 8 * 24,
+                "{hour}"
+            );
+            assert_eq!(
+                time.latest_start(limits::BLOB_GRACE) >= START_MS,
+                hour >= 25,
+                "{hour}"
+            );
+        }
+        for hour in 0..48 {
+            let time = read(START_MS + 700 * DAY_MS + hour * HOUR_MS);
+            assert!(!time.has_passed(START_MS + 10 * DAY_MS, DAY_MS), "{hour}");
+        }
+        assert_eq!(
+            read(START_MS + 11 * DAY_MS).latest_start(limits::BLOB_GRACE),
+            i64::MIN
+        );
     }
 
     proptest! {

@@ -65,7 +65,8 @@ pub enum GatedFeature {
     StackLocks,
     /// The field `AuditRecord.origin`, and the archive of the audit log.
     AuditArchive,
-    /// The fields `User.expiry_set_at` and `Grant.expired`, and that audit records from the future count toward no quota.
+    /// The fields `User.expiry_set_at`, `Grant.expired`, `Cluster.clock_recorded_at` and `Cluster.clock_steady_since`, and
+    /// that audit records from the future count toward no quota.
     ClockSteps,
     /// The field `User.audit_quota`.
     UserAuditQuota,

@@ -233,7 +233,8 @@ impl UnusedBlobs {
         self.0
             .retain(|digest, _| stored.contains(digest) && !needed.contains(digest));
         for digest in stored.difference(needed) {
-            self.0.entry(*digest).or_insert(now_ms);
+            let since = self.0.entry(*digest).or_insert(now_ms);
+            *since = now_ms.min(*since); // the clock may have been set back
         }
         let grace = i64::try_from(limits::BLOB_GRACE.as_millis()).unwrap_or(i64::MAX);
         let old = self

@@ -221,10 +221,16 @@ impl<'a> GroupGoal<'a> {
         } else if is_outdated(self.group, instance) && self.update_state() != UpdateState::Paused {
             Some(ReplacementCause::Outdated)
         } else {
-            due_at(self.group, instance)
+            self.expires_at(instance)
                 .filter(|at| *at <= self.now_ms)
                 .map(|_| ReplacementCause::Expired)
         }
+    }
+
+    /// Like [`due_at`], but later if a step of the clock may have aged the instance.
+    pub(crate) fn expires_at(&self, instance: &Instance) -> Option<i64> {
+        let reached_at = self.cluster.max_age_reached_at.get(&instance.id);
+        due_at(self.group, instance).map(|at| reached_at.map_or(at, |reached_at| at.max(*reached_at)))
     }
 
     /// Returns when the instance counts as dead unless its node becomes ready, or `None` if it is ready.
@@ -233,6 +239,7 @@ impl<'a> GroupGoal<'a> {
         Some(
             node.status_since
                 .max(instance.started_at)
+                .max(self.cluster.steady_since_ms)
                 .saturating_add_unsigned(self.spec.replace_after_ms),
         )
     }

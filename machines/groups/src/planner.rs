@@ -105,6 +105,7 @@ impl GroupPass<'_> {
 
     /// Returns whether `delay_ms` has passed since `since_ms`. If not, asks for a pass at that time.
     fn has_elapsed(&mut self, since_ms: i64, delay_ms: u64) -> bool {
+        let since_ms = since_ms.max(self.goal.cluster.steady_since_ms);
         let at_ms = since_ms.saturating_add_unsigned(delay_ms);
         self.wake_at(at_ms);
         at_ms <= self.goal.now_ms

@@ -21,6 +21,10 @@ pub struct ClusterSnapshot {
     pub is_changing_voters: bool,
     /// Why the managers that stay may lack some images. `None` if they hold all images.
     pub missing_images: Option<String>,
+    /// The time since which the clock is known to have run without a step. No timeout counts from an earlier time.
+    pub steady_since_ms: i64,
+    /// The times at which instances have really reached their maximum age, by instance id. Without an entry, the clock decides.
+    pub max_age_reached_at: BTreeMap<Vec<u8>, i64>,
 }
 
 /// A worker or a manager.

@@ -1,4 +1,5 @@
-//! Moves the stored times that lie in the future to the present, after the leader's clock was set back.
+//! Moves the stored times that lie in the future to the present, after the leader's clock was set back. Also records
+//! the leader's time, so that a restart does not discard the time that the managers have observed.
 //!
 //! Restart delays, the monitoring of updates, cron schedules, backoffs and timeouts all count from a stored time. This one
 //! rule keeps each of them from waiting longer than its own interval. It never changes when a user, a token or a grant
@@ -8,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_platform::environment::{blocking, millis};
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{Group, Image, Instance, Node, Service, Task, Volume};
 use bulkhead_raft::state::{State, StateObject};
@@ -18,7 +20,7 @@ use crate::context::ManagerContext;
 use crate::plan::AtomicChangeSet;
 use crate::queries;
 use crate::ticker::Ticker;
-use crate::wall_clock::is_ahead;
+use crate::wall_clock::{ObservedTime, is_ahead};
 
 /// Interval at which a manager looks for a step of its clock.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,39 +29,64 @@ const SETTLE_MS: i64 = 3_000;
 /// The longest backoff of a group or of a volume's move. It also exceeds the timeout of a reboot.
 const MAX_DELAY_MS: i64 = 600_000;
 
-/// Corrects the stored times once in each term and after each step of the clock, until `stop` is canceled. A follower
-/// only watches its clock, so that it knows the steps when it becomes the leader.
+/// Runs [`check`] while this manager is the leader, until `stop` is canceled. A follower only watches its clock, so that it
+/// knows the steps when it becomes the leader.
 pub(crate) async fn run(context: Arc<ManagerContext>, stop: CancellationToken) {
     let mut ticker = Ticker::new(CHECK_INTERVAL, &context.replica, &stop);
+    let started_ms = context.observed_time().steady_since_ms;
     let mut corrected = None;
     while ticker.next().await {
         let time = context.observed_time();
-        let Some(term) = context.leading() else {
-            continue;
-        };
-        let occasion = Some((term, time.steady_since_ms));
-        if occasion == corrected || time.steady_for_ms() < SETTLE_MS || !context.fresh.is_fresh() {
-            continue;
-        }
-        let (state, now_ms) = (context.replica.state(), time.now_ms);
-        let Ok(steps) = blocking(move || plan(&state, now_ms)).await else {
-            return; // the process is shutting down
-        };
-        if steps.is_empty() {
-            corrected = occasion;
-            continue;
-        }
-        tracing::warn!(
-            objects = steps.len(),
-            "the clock was set back; moving stored times from the future to the present"
-        );
-        for batch in pack(steps) {
-            // The next tick plans again whatever was not committed.
-            if stop.is_cancelled() || context.proposer.propose_in_term(term, batch).await.is_err() {
-                break;
-            }
+        if let Some(term) = context.leading().filter(|_| context.fresh.is_fresh()) {
+            let has_stepped = time.steady_since_ms != started_ms;
+            let checked = check(&context, term, time, has_stepped, &mut corrected);
+            stop.run_until_cancelled(Box::pin(checked)).await;
         }
     }
+}
+
+/// Records the time if that is due. Corrects the stored times once in each term and after each step of the clock, which
+/// `corrected` remembers. The next call plans again whatever was not committed.
+async fn check(
+    context: &ManagerContext,
+    term: u64,
+    time: ObservedTime,
+    has_stepped: bool,
+    corrected: &mut Option<(u64, i64)>,
+) {
+    if time.steady_for_ms() < SETTLE_MS {
+        return;
+    }
+    let state = context.replica.state();
+    let occasion = Some((term, time.steady_since_ms));
+    let mut steps = Vec::from_iter(record_time(&state, time, has_stepped));
+    if steps.is_empty() && occasion != *corrected {
+        let Ok(corrections) = blocking(move || plan(&state, time.now_ms)).await else {
+            return; // the process is shutting down
+        };
+        if corrections.is_empty() {
+            *corrected = occasion;
+        } else {
+            tracing::warn!(
+                objects = corrections.len(),
+                "the clock was set back; moving stored times from the future to the present"
+            );
+        }
+        steps = corrections;
+    }
+    for batch in pack(steps) {
+        if context.proposer.propose_in_term(term, batch).await.is_err() {
+            break;
+        }
+    }
+}
+
+/// Returns the step that records the time in the cluster object, if that is due.
+fn record_time(state: &State, time: ObservedTime, has_stepped: bool) -> Option<AtomicChangeSet> {
+    let is_enabled = GatedFeature::ClockSteps.is_enabled(queries::feature_version(state));
+    let cluster = state.cluster().filter(|_| is_enabled)?;
+    let recorded = time.next_record(cluster, has_stepped)?;
+    Some(AtomicChangeSet::replacing(cluster, recorded))
 }
 
 /// Returns a step for each object with a time in the future.
@@ -138,11 +165,11 @@ fn correct<T: StateObject + PartialEq>(
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::wire::{RestartPolicy, ServiceSpec, ServiceVersion, User, VolumeMove};
-    use bulkhead_raft::state::create;
+    use bulkhead_raft::state::{create, replace};
     use proptest::prelude::*;
 
     use super::*;
-    use crate::testing::commit_at;
+    use crate::testing::{TestManager, commit_at, wait_until};
 
     const NOW: i64 = 1_700_000_000_000;
 
@@ -201,6 +228,52 @@ mod tests {
         let mut state = State::default();
         commit_at(&mut state, at, changes);
         state
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn leader_corrects_the_stored_times_once_after_each_step_and_records_its_time() {
+        let manager = TestManager::start().await;
+        let term = manager.leading().expect("the only manager");
+        let now_ms = manager.now_ms();
+        let future_ms = now_ms + 700 * 86_400_000;
+        let node = || {
+            manager
+                .replica
+                .state()
+                .nodes()
+                .next()
+                .cloned()
+                .expect("a manager")
+        };
+        let mut corrected = None;
+        for steady_since_ms in [now_ms - 2 * SETTLE_MS, now_ms - SETTLE_MS] {
+            let from_the_future = Node {
+                status_since: future_ms,
+                ..node()
+            };
+            manager.commit(vec![replace(from_the_future)]).await;
+            wait_until(|| node().status_since == future_ms).await;
+            let unsettled = ObservedTime::new(now_ms, now_ms);
+            Box::pin(check(&manager, term, unsettled, true, &mut corrected)).await;
+            assert_eq!(node().status_since, future_ms);
+
+            let time = ObservedTime::new(now_ms, steady_since_ms);
+            Box::pin(check(&manager, term, time, true, &mut corrected)).await;
+            wait_until(|| node().status_since == now_ms).await;
+            Box::pin(check(&manager, term, time, true, &mut corrected)).await;
+            assert_eq!(corrected, Some((term, steady_since_ms)));
+        }
+
+        let years_later = ObservedTime::new(future_ms, now_ms);
+        Box::pin(check(&manager, term, years_later, false, &mut corrected)).await;
+        let recorded_since = || {
+            manager
+                .replica
+                .state()
+                .cluster()
+                .map(|cluster| cluster.clock_steady_since)
+        };
+        wait_until(|| recorded_since() == Some(future_ms)).await;
     }
 
     proptest! {

@@ -110,10 +110,14 @@ async fn run_pass(context: &ManagerContext, term: u64, state: &State, copier: &m
     };
     let mut cluster = snapshot::build(state, &raft);
     cluster.missing_images = copier.check(state, &raft);
-    // A dead machine is destroyed with its disk, so only the outage that this manager has observed counts.
-    for node in cluster.nodes.values_mut() {
-        node.status_since = node.status_since.max(time.steady_since_ms);
-    }
+    // A machine is destroyed with its disk, so only the time that the managers have observed counts.
+    cluster.steady_since_ms = time.steady_since_ms;
+    let reached_at = |instance: &Instance| {
+        let end_ms = due_at(state.by_id::<Group>(&instance.group_id)?, instance)?;
+        let max_age_ms = end_ms.saturating_sub(instance.started_at);
+        Some((instance.id.clone(), time.passes_at(end_ms, max_age_ms)))
+    };
+    cluster.max_age_reached_at = state.all::<Instance>().filter_map(reached_at).collect();
     let output = bulkhead_groups::plan(&cluster, now_ms, seed);
     for step in &output.steps {
         if execute(context, term, state, &raft, step).await {

@@ -71,14 +71,15 @@ pub(crate) async fn collect_garbage(
 
 /// Runs one collection, and returns the number of blobs that it has removed.
 async fn collect(registry: &ImageRegistry, context: &ManagerContext) -> io::Result<usize> {
-    let now_ms = context.now_ms();
-    let before = move |grace: Duration| now_ms.saturating_sub(millis(grace));
+    let time = context.observed_time();
+    let before = move |grace: Duration| time.now_ms.saturating_sub(millis(grace));
     let (store, kept) = (registry.store.clone(), referenced(&context.replica.state()));
     let sweep = move || -> io::Result<(usize, u64, BTreeSet<Digest>)> {
         let wanted = store.rejected_bytes.swap(0, Ordering::Relaxed);
-        let mut removed = store.collect(&kept, before(limits::BLOB_GRACE))?;
+        store.touch_future_blobs(time.now_ms)?;
+        let mut removed = store.collect(&kept, time.latest_start(limits::BLOB_GRACE))?;
         if store.missing_bytes(wanted)? > 0 {
-            removed += store.collect(&kept, before(SHORT_GRACE))?;
+            removed += store.collect(&kept, time.latest_start(SHORT_GRACE))?;
         }
         let recent = store.recent(before(limits::BLOB_GRACE))?;
         Ok((removed, store.missing_bytes(wanted)?, recent))

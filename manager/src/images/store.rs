@@ -264,6 +264,22 @@ impl BlobStore {
         Ok(removed)
     }
 
+    /// Restarts the grace period of the blobs whose last use is in the future, because it would not end until that time.
+    /// Blocks the thread.
+    pub(super) fn touch_future_blobs(&self, now_ms: i64) -> io::Result<()> {
+        let is_future = |metadata: fs::Metadata| crate::wall_clock::is_ahead(last_use_ms(&metadata), now_ms);
+        for entry in fs::read_dir(&self.blobs)? {
+            let entry = entry?;
+            if entry.metadata().is_ok_and(is_future)
+                && let Ok(file) = File::open(entry.path())
+            {
+                // Best effort: the next collection tries again.
+                let _ = futimens(&file, &TimeSpec::UTIME_NOW, &TimeSpec::UTIME_NOW);
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the blobs that are being received, or that were last used at or after `since_ms`. Blocks the thread.
     pub(super) fn recent(&self, since_ms: i64) -> io::Result<BTreeSet<Digest>> {
         let mut recent = BTreeSet::new();

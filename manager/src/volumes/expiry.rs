@@ -142,10 +142,7 @@ mod tests {
     #[test]
     fn clock_step_does_not_remove_a_provisional_volume() {
         let now_ms = 1_000 * millis(limits::PROVISIONAL_VOLUME_LIFETIME);
-        let time = ObservedTime {
-            now_ms,
-            steady_since_ms: now_ms - 1,
-        };
+        let time = ObservedTime::new(now_ms, now_ms - 1);
         assert!(plan(&cluster(EXPIRY), time).steps.is_empty());
     }
 }

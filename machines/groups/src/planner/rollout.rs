@@ -10,7 +10,7 @@ use bulkhead_proto::wire::{Instance, InstancePhase, UpdateState};
 
 use super::GroupPass;
 use crate::bugs::{PlannerBug, is_injected};
-use crate::goal::{GroupGoal, RankedInstance, ReplacementCause, due_at, is_outdated};
+use crate::goal::{GroupGoal, RankedInstance, ReplacementCause, is_outdated};
 use crate::spec::NAME_SUFFIX_CHARS;
 use crate::step::GroupAction;
 
@@ -35,7 +35,7 @@ impl GroupPass<'_> {
         }
         let ready = self.goal.ranked();
         for RankedInstance { instance, .. } in &ready {
-            self.wake_at(due_at(self.goal.group, instance).unwrap_or(0));
+            self.wake_at(self.goal.expires_at(instance).unwrap_or(0));
             self.wake_at(self.goal.dead_at(instance).unwrap_or(0));
         }
         if self.goal.is_partitioned() {

@@ -46,6 +46,23 @@ fn converged_groups_need_no_step_until_the_maximum_age() {
 }
 
 #[test]
+fn clock_step_does_not_age_an_instance() {
+    let mut simulation = cluster(2);
+    simulation.edit(WORKERS, |spec| spec.max_age_ms = 3_600_000);
+    let now_ms = simulation.now_ms + 86_400_000;
+    let reached_at = now_ms + 3_600_000;
+    for instance in simulation.instances(WORKERS) {
+        simulation
+            .cluster
+            .max_age_reached_at
+            .insert(instance.id, reached_at);
+    }
+    let output = plan(&simulation.cluster, now_ms, [0; 16]);
+    assert_eq!((output.steps, output.wake_at_ms), (Vec::new(), Some(reached_at)));
+    assert!(!plan(&simulation.cluster, reached_at, [0; 16]).steps.is_empty());
+}
+
+#[test]
 fn update_follows_its_preview_and_replaces_the_leader_last() {
     for (group, size) in [(MANAGERS, 3), (WORKERS, 3)] {
         let mut simulation = cluster(4);

@@ -83,6 +83,20 @@ fn decide(state: &State, request: EnrollRequest) -> Result<AdmissionDecision, Ad
     plan(state, &AdmissionRequest::from_wire(request, None)?, NOW)
 }
 
+#[test]
+fn join_token_from_a_clock_that_was_more_than_a_day_ahead_is_rejected() {
+    for (ahead_hours, expected) in [(24, None), (25, Some(AdmissionError::InTheFuture))] {
+        let mut state = state();
+        let created_at = NOW + ahead_hours * 3_600_000;
+        let token = join_token_of(8, WireRole::Worker, 1, created_at + 60_000);
+        testing::commit_at(&mut state, created_at, vec![token]);
+        assert_eq!(
+            decide(&state, request(8, WireRole::Worker, csr())).err(),
+            expected
+        );
+    }
+}
+
 /// Admits a node without signing anything, because planning does not inspect the certificate.
 fn admit(state: &mut State, request: EnrollRequest) -> NodeId {
     let join_request = AdmissionRequest::from_wire(request, None).expect("well formed");

@@ -35,7 +35,7 @@ pub(super) fn build(state: &State, raft: &RaftMembership) -> ClusterSnapshot {
         volumes: describe_volumes(state),
         is_rotating_keys: key_ring_renewal::is_rotating(state),
         is_changing_voters: raft.joint || raft.voters != desired_voters,
-        missing_images: None,
+        ..Default::default()
     }
 }
 

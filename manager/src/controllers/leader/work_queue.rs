@@ -93,7 +93,7 @@ impl WorkQueue {
     }
 
     /// Records since when the wall clock has run without a step. After a step, all deadlines are computed again.
-    pub(super) fn set_steady_since(&mut self, since_ms: i64) {
+    pub(crate) fn set_steady_since(&mut self, since_ms: i64) {
         if std::mem::replace(&mut self.steady_since_ms, since_ms) != since_ms {
             let waiting = std::mem::take(&mut self.wake_times);
             self.changes.mark_services_dirty(waiting.into_keys());
@@ -113,6 +113,7 @@ impl WorkQueue {
         }
         self.planned.clear();
         let state = self.cache.state();
+        let time = ObservedTime::new(now_ms, self.steady_since_ms).with_record(state.cluster());
         let mut plan = ControllerPlan::default();
         // Also sweep if the next sweep is too far in the future, which means that the clock was set back.
         let is_sweep_scheduled =
@@ -120,10 +121,6 @@ impl WorkQueue {
         let mut are_addresses_due = false;
         if std::mem::take(&mut self.changes.grants_changed) || !is_sweep_scheduled {
             are_addresses_due = true;
-            let time = ObservedTime {
-                now_ms,
-                steady_since_ms: self.steady_since_ms,
-            };
             plan = orchestrator::delete_expired(state, time);
             plan.append(orchestrator::plan_image_retention(state, time));
             plan.append(volumes::expiry::plan(state, time));
@@ -151,7 +148,7 @@ impl WorkQueue {
                 continue; // the service was deleted
             };
             are_addresses_due = are_addresses_due || addresses::is_waiting(&self.cache, service);
-            let service_plan = orchestrator::plan(&self.cache, service, &mut dirty, &mut progress, now_ms);
+            let service_plan = orchestrator::plan(&self.cache, service, &mut dirty, &mut progress, time);
             self.updates.extend(progress.map(|progress| (key, progress)));
             // The service is planned again when its lease has changed.
             let steps = service_plan.steps.into_iter();

@@ -137,10 +137,7 @@ mod tests {
     /// Commits a sweep at `now_ms`, by a clock that has run without a step for `steady_for_ms`. Returns whether the
     /// grant is in effect, or `None` if it is deleted.
     fn sweep(state: &mut State, now_ms: i64, steady_for_ms: i64) -> Option<bool> {
-        let time = ObservedTime {
-            now_ms,
-            steady_since_ms: now_ms - steady_for_ms,
-        };
+        let time = ObservedTime::new(now_ms, now_ms - steady_for_ms);
         for step in delete_expired(state, time).steps {
             commit(state, step.changes);
         }

@@ -134,10 +134,7 @@ mod tests {
             AtomicChangeSet::deleting(stored(&state, 2)),
         ];
         assert_eq!(plan(&state, ObservedTime::steady(now_ms)).steps, expected);
-        let after_a_step = ObservedTime {
-            now_ms,
-            steady_since_ms: 2,
-        };
+        let after_a_step = ObservedTime::new(now_ms, 2);
         assert_eq!(plan(&state, after_a_step).steps, expected[..1]);
     }
 

@@ -18,6 +18,7 @@ use super::availability::{StopCause, StopRule};
 use super::replicated::Slots;
 use super::{task, update};
 use crate::plan::{AtomicChangeSet, ControllerPlan};
+use crate::wall_clock::ObservedTime;
 
 /// A live task on a node that is down.
 #[derive(Clone, Copy)]
@@ -58,12 +59,15 @@ impl<'a> TaskOnDownNode<'a> {
 
     /// Returns the time from which this task on a down node may be replaced, in Unix milliseconds, or `None`
     /// if it is never replaced.
-    fn replaceable_at(self, state: &State, spec: &ServiceSpec) -> Option<i64> {
+    fn replaceable_at(self, state: &State, spec: &ServiceSpec, time: ObservedTime) -> Option<i64> {
         let of_service = spec.restart.and_then(|policy| policy.lost_after_ms);
         let of_cluster = || Some(state.cluster()?.settings?.lost_after_ms);
         match of_service.or_else(of_cluster).unwrap_or(0) {
             0 => Some(i64::MIN), // the clock of the leader that marked the node as down does not matter
-            delay_ms => self.node.status_since.checked_add_unsigned(delay_ms),
+            delay_ms => {
+                let delay_ms = i64::try_from(delay_ms).ok()?;
+                Some(time.passes_at(self.node.status_since.checked_add(delay_ms)?, delay_ms))
+            }
         }
     }
 
@@ -117,14 +121,20 @@ pub(crate) fn is_pending_replacement(task: &Task) -> bool {
 }
 
 /// Computes the changes to the tasks in `slots` that are on down nodes, and to their pending replacements.
-pub(super) fn plan(state: &State, service: &Service, slots: &Slots<'_>, now_ms: i64) -> ControllerPlan {
+pub(super) fn plan(
+    state: &State,
+    service: &Service,
+    slots: &Slots<'_>,
+    time: ObservedTime,
+) -> ControllerPlan {
+    let now_ms = time.now_ms;
     let mut plan = ControllerPlan::default();
     let Some(spec) = current_spec(service) else {
         return plan;
     };
     let is_due = |stranded: TaskOnDownNode<'_>| {
         stranded
-            .replaceable_at(state, spec)
+            .replaceable_at(state, spec, time)
             .is_some_and(|at| at <= now_ms)
     };
     let rule = StopRule {
@@ -143,7 +153,7 @@ pub(super) fn plan(state: &State, service: &Service, slots: &Slots<'_>, now_ms: 
         for stranded in tasks.iter().filter_map(|task| TaskOnDownNode::of(state, task)) {
             let desired = stranded.task.desired();
             if desired < DesiredState::Remove && !is_due(stranded) {
-                let due_at = stranded.replaceable_at(state, spec);
+                let due_at = stranded.replaceable_at(state, spec, time);
                 due_at.into_iter().for_each(|at| plan.wake_at(at));
                 continue;
             }

@@ -25,6 +25,7 @@ use crate::ownership::ports::find_taken_port;
 use crate::plan::{AtomicChangeSet, ControllerPlan};
 use crate::queries::is_update_in_progress;
 use crate::stack_limits;
+use crate::wall_clock::ObservedTime;
 
 /// The tasks of a service, grouped by slot (replica position). Each slot's tasks are ordered oldest first.
 pub(super) type Slots<'a> = BTreeMap<u32, Vec<&'a wire::Task>>;
@@ -70,7 +71,7 @@ fn has_task_to_move(state: &State, slots: &Slots<'_>) -> bool {
     slots.values().flatten().any(|task| drain::must_move(state, task))
 }
 
-/// Plans the task changes for one service at `now_ms` (Unix milliseconds). It creates, replaces, stops and
+/// Plans the task changes for one service at `time`. It creates, replaces, stops and
 /// deletes tasks in the slots (replica positions) listed in `dirty`. The scheduler assigns nodes later. On
 /// return, `dirty` holds the slots that did not fit in this plan.
 ///
@@ -81,21 +82,21 @@ pub(crate) fn plan(
     service: &wire::Service,
     dirty: &mut ReplicaSlotsToReconcile,
     progress: &mut Option<UpdateProgress>,
-    now_ms: i64,
+    time: ObservedTime,
 ) -> ControllerPlan {
     let known = progress.take().filter(|_| dirty.from().is_none());
     if service.removing {
-        return service_removal::plan(cache, service, dirty, now_ms);
+        return service_removal::plan(cache, service, dirty, time);
     }
     if known.is_none() && is_update_in_progress(service) {
         *dirty = ReplicaSlotsToReconcile::all();
     }
     let slots = collect_slots(cache, service, dirty);
-    let mut plan = outage::plan(cache.state(), service, &slots, now_ms);
+    let mut plan = outage::plan(cache.state(), service, &slots, time);
     if !plan.steps.is_empty() {
         return plan; // the slots stay dirty, and the next pass sees them with these changes
     }
-    let Some(pass) = ReconcilePass::new(cache, service, now_ms) else {
+    let Some(pass) = ReconcilePass::new(cache, service, time.now_ms) else {
         *dirty = ReplicaSlotsToReconcile::default(); // the service has no spec
         return plan;
     };

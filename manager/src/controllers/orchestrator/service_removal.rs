@@ -8,6 +8,7 @@ use super::replicated::{MAX_SLOTS_PER_PASS, Slots, retire_slot};
 use super::{ReplicaSlotsToReconcile, outage, task};
 use crate::controllers::scheduler::SchedulerCache;
 use crate::plan::{AtomicChangeSet, ControllerPlan};
+use crate::wall_clock::ObservedTime;
 
 /// Plans the next changes for a service that is being removed. On return, `dirty` holds the slots that did not
 /// fit in this plan.
@@ -15,7 +16,7 @@ pub(super) fn plan(
     cache: &SchedulerCache,
     service: &Service,
     dirty: &mut ReplicaSlotsToReconcile,
-    now_ms: i64,
+    time: ObservedTime,
 ) -> ControllerPlan {
     let Some(last) = cache.tasks_of(service, 0..=u32::MAX).next_back() else {
         *dirty = ReplicaSlotsToReconcile::default();
@@ -27,7 +28,7 @@ pub(super) fn plan(
         .filter(|(_, tasks)| !tasks.is_empty())
         .take(MAX_SLOTS_PER_PASS)
         .collect();
-    let mut plan = outage::plan(cache.state(), service, &slots, now_ms);
+    let mut plan = outage::plan(cache.state(), service, &slots, time);
     if !plan.steps.is_empty() {
         slots.keys().for_each(|slot| dirty.add(*slot)); // the next pass sees them with these changes
         return plan;
@@ -36,7 +37,7 @@ pub(super) fn plan(
         if tasks.iter().all(|task| task::is_over(task)) {
             Some(delete_tasks(service, tasks))
         } else {
-            retire_slot(service, tasks, |_| false, now_ms)
+            retire_slot(service, tasks, |_| false, time.now_ms)
         }
     }));
     plan.group_by_node();

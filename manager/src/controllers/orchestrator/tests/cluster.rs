@@ -15,6 +15,7 @@ use crate::controllers::orchestrator::ReplicaSlotsToReconcile;
 use crate::controllers::scheduler::SchedulerCache;
 use crate::plan::{AtomicChangeSet, written};
 use crate::queries::spec_of;
+use crate::wall_clock::ObservedTime;
 
 pub(super) const SERVICE: [u8; 16] = [9; 16];
 
@@ -149,7 +150,7 @@ impl TestCluster {
                 service,
                 &mut ReplicaSlotsToReconcile::all(),
                 &mut None,
-                self.now_ms,
+                ObservedTime::steady(self.now_ms),
             )
         });
         plans.flat_map(|plan| plan.steps).collect()

@@ -129,6 +129,21 @@ fn service_can_override_how_long_the_cluster_waits_before_replacing_tasks_of_a_d
 }
 
 #[test]
+fn clock_step_does_not_shorten_the_wait_for_a_down_node() {
+    let (mut cluster, task) = running_on_first_node(lost_after(9_000));
+    cluster.disconnect_node(1);
+    cluster.settle();
+    cluster.now_ms += 86_400_000;
+    cluster.queue.set_steady_since(cluster.now_ms);
+    cluster.now_ms += 8_999;
+    cluster.settle();
+    assert_eq!(cluster.tasks(), [task]);
+    cluster.now_ms += 1;
+    cluster.settle();
+    assert_eq!(cluster.latest_task(1).node_id, [2; 16]);
+}
+
+#[test]
 fn service_with_a_task_on_a_down_node_can_be_updated_and_removed() {
     let (mut cluster, _) = running_on_first_node(with_volume("good"));
     cluster.disconnect_node(1);

@@ -59,6 +59,7 @@ pub(super) fn routine_fields(object: &Any) -> impl Iterator<Item = FieldNames> {
         // The progress of an update, and the backoff after a failure.
         Any::Group(_) => &["update", "failures", "retry_at", "last_error", "waiting_for"],
         Any::Image(_) => &["unused_since"],
+        Any::Cluster(_) => &["clock_recorded_at", "clock_steady_since"],
         // Renewals, and the pruning of the entries of removed images.
         Any::TrustFile(_) => &["content", "expires_at"],
         _ => &[],
