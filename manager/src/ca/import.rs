@@ -159,7 +159,7 @@ pub(crate) fn validate_root(
         return Err(ImportRootError::Compromised);
     }
     let mut known = cluster.previous_roots.iter().filter_map(root_of).chain([current]);
-    if known.any(|other| other.has_same_subject(&imported) && other.key_id() != imported.key_id()) {
+    if known.any(|other| other.is_confusable_with(&imported) && other.key_id() != imported.key_id()) {
         return Err(ImportRootError::Name);
     }
     Ok(imported)

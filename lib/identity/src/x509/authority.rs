@@ -6,13 +6,16 @@ use bulkhead_proto::limits::ROOT_VALIDITY;
 use bulkhead_proto::{ClusterId, KeyId};
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
-    KeyUsagePurpose, SanType, SerialNumber, SubjectPublicKeyInfo, date_time_ymd,
+    KeyIdMethod, KeyUsagePurpose, SanType, SerialNumber, SubjectPublicKeyInfo, date_time_ymd,
 };
 use rustls_pki_types::CertificateDer;
+use x509_parser::certificate::X509Certificate;
+use x509_parser::extensions::ParsedExtension;
 
-use crate::x509::bundle::{CROSS_PATH_LENGTH, RootCertificate, RootCertificateError, root_name};
-use crate::x509::certificate::{SERIAL_BYTES, manager_name};
+use crate::x509::bundle::{CROSS_PATH_LENGTH, RootCertificate, RootCertificateError};
+use crate::x509::certificate::{self, SERIAL_BYTES, manager_name};
 use crate::x509::csr::PublicKey;
+use crate::x509::names::with_names;
 use crate::x509::template::{CertificateKind, CertificateTemplate, CertificateTemplateMismatchError};
 use crate::{CertificateSubject, PrivateKey};
 use bulkhead_platform::environment::{SystemEntropy, millis, random};
@@ -45,8 +48,7 @@ pub enum IssueCertificateError {
     /// The certificate could not be signed.
     #[error("the certificate could not be signed")]
     Sign(#[from] rcgen::Error),
-    /// The signed certificate differs from its template. This happens if the subject name of the signing root
-    /// CA, or of the root CA being cross-signed, has an unexpected encoding.
+    /// The signed certificate differs from its template.
     #[error("the signed certificate differs from the certificate that was requested")]
     TemplateMismatch(#[from] CertificateTemplateMismatchError),
 }
@@ -80,7 +82,12 @@ impl CertificateAuthority {
         if key.key_id() != root.key_id() {
             return Err(IssueCertificateError::Key);
         }
-        let issuer = Issuer::from_ca_cert_der(&CertificateDer::from(root_der), key)?;
+        let issuer = if root.intermediate_subject().is_some() {
+            let x509 = certificate::parse(root_der).map_err(RootCertificateError::from)?;
+            Issuer::new(params_like(CertificateParams::default(), &x509, 0), key)
+        } else {
+            Issuer::from_ca_cert_der(&CertificateDer::from(root_der), key)?
+        };
         Ok(Self { root, issuer })
     }
 
@@ -140,7 +147,8 @@ impl CertificateAuthority {
         )?;
         let der = match template.kind() {
             CertificateKind::Leaf { subject, key } if subject.cluster == self.cluster() => {
-                sign_leaf(node_params(params, subject)?, key, &self.issuer)?
+                let leaf = sign_leaf(node_params(params, subject)?, key, &self.issuer)?;
+                with_names(leaf, &self.root.name, None, self.issuer.key())?
             }
             CertificateKind::Cross(next) if next.cluster() == self.cluster() => {
                 self.sign_cross_certificate(params, next)?
@@ -158,13 +166,17 @@ impl CertificateAuthority {
         params: CertificateParams,
         next: &RootCertificate,
     ) -> Result<Vec<u8>, IssueCertificateError> {
-        let x509 = crate::x509::certificate::parse(next.der()).map_err(RootCertificateError::from)?;
-        // An imported root can have any name.
-        let [cluster, name] = root_name(&x509)?;
-        let mut params = authority_params(params, cluster, name, CROSS_PATH_LENGTH);
+        let x509 = certificate::parse(next.der()).map_err(RootCertificateError::from)?;
+        let mut params = params_like(params, &x509, CROSS_PATH_LENGTH);
         params.use_authority_key_identifier_extension = true;
         let public = SubjectPublicKeyInfo::from_der(x509.public_key().raw)?;
-        Ok(params.signed_by(&public, &self.issuer)?.der().to_vec())
+        let cross = params.signed_by(&public, &self.issuer)?.der().to_vec();
+        with_names(
+            cross,
+            &self.root.name,
+            Some(next.name.as_slice()),
+            self.issuer.key(),
+        )
     }
 }
 
@@ -214,6 +226,30 @@ pub(crate) fn authority_params(
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(levels));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     params
+}
+
+/// Adds the extensions of a CA certificate that has the key identifier of `model`, by which verifiers find an issuer. The subject
+/// is a placeholder for `with_names`.
+pub(crate) fn params_like(
+    params: CertificateParams,
+    model: &X509Certificate<'_>,
+    levels: u8,
+) -> CertificateParams {
+    let mut params = authority_params(params, "placeholder", "placeholder", levels);
+    if let Some(id) = key_identifier(model) {
+        params.key_identifier_method = KeyIdMethod::PreSpecified(id);
+    }
+    params
+}
+
+/// Returns the certificate's subject key identifier.
+pub(crate) fn key_identifier(x509: &X509Certificate<'_>) -> Option<Vec<u8>> {
+    x509.extensions()
+        .iter()
+        .find_map(|extension| match extension.parsed_extension() {
+            ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0.to_vec()),
+            _ => None,
+        })
 }
 
 /// Signs a node's or task's certificate, which is never a CA and always has the `clientAuth` usage.

@@ -12,7 +12,7 @@ use bulkhead_proto::{ClusterId, KeyId, Role, limits};
 use rustls::CertificateError;
 use rustls_pki_types::{CertificateDer, UnixTime};
 use x509_parser::certificate::X509Certificate;
-use x509_parser::extensions::ParsedExtension;
+use x509_parser::extensions::{GeneralName, ParsedExtension, X509Extension};
 use x509_parser::oid_registry::{OID_X509_COMMON_NAME, OID_X509_ORGANIZATION_NAME};
 
 use crate::x509::certificate::{self, Certificate, CertificateProfileError};
@@ -29,6 +29,8 @@ pub(crate) const MAX_INTERMEDIATES: usize = limits::MAX_PREVIOUS_ROOTS;
 /// cross-certificates of later root CA rotations.
 pub(crate) const CROSS_PATH_LENGTH: u8 = 3;
 const _: () = assert!(CROSS_PATH_LENGTH as usize + 1 == MAX_INTERMEDIATES);
+/// The text before the cluster id in the URI SAN of a root certificate that stands for an intermediate CA.
+pub(crate) const ANCHOR_URI_PREFIX: &str = "spiffe://";
 
 /// A root certificate that matches the cluster's certificate profile: self-signed, for one cluster, and only for
 /// signing certificates.
@@ -37,6 +39,8 @@ pub struct RootCertificate {
     der: CertificateDer<'static>,
     cluster: ClusterId,
     key_id: KeyId,
+    /// The subject as text, if a company's CA has certified the same subject and key.
+    intermediate_subject: Option<String>,
     /// The root CA's subject name in DER.
     pub(crate) name: Vec<u8>,
     not_before_ms: i64,
@@ -76,13 +80,23 @@ impl RootCertificate {
     /// Returns the first violation found.
     pub fn from_der(der: &[u8]) -> Result<Self, RootCertificateError> {
         let x509 = certificate::parse(der)?;
-        let [cluster, _] = root_name(&x509)?;
-        let cluster = cluster.parse().map_err(|_| RootCertificateError::Name)?;
+        let in_uri = cluster_in_uri(&x509);
+        let cluster = match in_uri {
+            Some(cluster) => cluster,
+            None => cluster_in_subject(&x509).ok_or(RootCertificateError::Name)?,
+        };
         if x509.subject().as_raw() != x509.issuer().as_raw() {
             return Err(RootCertificateError::Name);
         }
         let (not_before_ms, not_after_ms) = certificate::validity(&x509)?;
-        if check_authority(&x509)? == Some(0) {
+        let others = x509.extensions().iter().filter(|extension| {
+            in_uri.is_none()
+                || !matches!(
+                    extension.parsed_extension(),
+                    ParsedExtension::SubjectAlternativeName(_)
+                )
+        });
+        if check_authority_extensions(others)? == Some(0) {
             return Err(RootCertificateError::PathLength);
         }
         x509.verify_signature(None)
@@ -91,6 +105,7 @@ impl RootCertificate {
             der: CertificateDer::from(der.to_vec()),
             cluster,
             key_id: KeyId::of_spki(x509.public_key().raw),
+            intermediate_subject: in_uri.map(|_| x509.subject().to_string()),
             name: x509.subject().as_raw().to_vec(),
             not_before_ms,
             not_after_ms,
@@ -99,7 +114,22 @@ impl RootCertificate {
 
     /// Returns whether `certificate` names this root CA as its issuer. The handshake verifies the signature.
     pub fn is_issuer_of(&self, certificate: &Certificate) -> bool {
-        self.name == certificate.issuer
+        self.is_named_issuer(&certificate.issuer, certificate.der())
+    }
+
+    /// Returns whether the certificate `der`, whose issuer's name is `issuer`, is from this root CA. A company may give
+    /// successive intermediates the same subject, so only the signature tells them apart.
+    fn is_named_issuer(&self, issuer: &[u8], der: &[u8]) -> bool {
+        let has_signed = || match (certificate::parse(self.der()), certificate::parse(der)) {
+            (Ok(root), Ok(x509)) => x509.verify_signature(Some(root.public_key())).is_ok(),
+            _ => false,
+        };
+        self.name == issuer && (self.intermediate_subject.is_none() || has_signed())
+    }
+
+    /// Returns the subject if this root CA is also an intermediate of a company's CA. Nodes know nothing of its parents.
+    pub fn intermediate_subject(&self) -> Option<&str> {
+        self.intermediate_subject.as_deref()
     }
 
     /// Returns the certificate in DER.
@@ -117,9 +147,10 @@ impl RootCertificate {
         self.key_id
     }
 
-    /// Returns whether `other` has the same subject, which would make the issuer of a certificate ambiguous.
-    pub fn has_same_subject(&self, other: &RootCertificate) -> bool {
+    /// Returns whether [`RootCertificate::is_issuer_of`] could mistake `other` for this root CA, or the reverse.
+    pub fn is_confusable_with(&self, other: &RootCertificate) -> bool {
         self.name == other.name
+            && (self.intermediate_subject.is_none() || other.intermediate_subject.is_none())
     }
 
     /// Returns the start of validity, in milliseconds since 1970.
@@ -136,17 +167,38 @@ impl RootCertificate {
 /// The `keyCertSign` key usage (RFC 5280 §4.2.1.3), in x509-parser's bit order.
 const KEY_CERT_SIGN: u16 = 1 << 5;
 
-/// Returns the `O=` and `CN=` of a root CA's subject, which must have no other attributes.
-pub(crate) fn root_name<'a>(x509: &'a X509Certificate<'_>) -> Result<[&'a str; 2], RootCertificateError> {
+/// Returns the cluster in a subject of the form `O=<cluster id>, CN=<name>`.
+fn cluster_in_subject(x509: &X509Certificate<'_>) -> Option<ClusterId> {
     let oids = [OID_X509_ORGANIZATION_NAME, OID_X509_COMMON_NAME];
-    certificate::attributes(x509.subject(), oids).ok_or(RootCertificateError::Name)
+    let [cluster, _] = certificate::attributes(x509.subject(), oids)?;
+    cluster.parse().ok()
+}
+
+/// Returns the cluster in the only SAN, `spiffe://<cluster id>`. A root CA has it if a company has chosen its subject.
+fn cluster_in_uri(x509: &X509Certificate<'_>) -> Option<ClusterId> {
+    match x509
+        .subject_alternative_name()
+        .ok()??
+        .value
+        .general_names
+        .as_slice()
+    {
+        [GeneralName::URI(uri)] => uri.strip_prefix(ANCHOR_URI_PREFIX)?.parse().ok(),
+        _ => None,
+    }
 }
 
 /// Checks that the certificate is a CA that may only sign certificates, and returns its path length.
 pub(crate) fn check_authority(x509: &X509Certificate<'_>) -> Result<Option<u32>, RootCertificateError> {
+    check_authority_extensions(x509.extensions().iter())
+}
+
+fn check_authority_extensions<'a, 'der: 'a>(
+    extensions: impl Iterator<Item = &'a X509Extension<'der>>,
+) -> Result<Option<u32>, RootCertificateError> {
     let (mut basic, mut usage) = (0, 0);
     let mut levels = None;
-    for extension in x509.extensions() {
+    for extension in extensions {
         let (count, fits, otherwise) = match extension.parsed_extension() {
             ParsedExtension::BasicConstraints(constraints) => {
                 levels = constraints.path_len_constraint;
@@ -272,7 +324,11 @@ impl TrustBundle {
     /// Returns whether the DER certificate names one of these root CAs as its issuer.
     pub(crate) fn issued(&self, der: &[u8]) -> bool {
         let x509 = certificate::parse(der);
-        x509.is_ok_and(|x509| self.roots.iter().any(|root| root.name == x509.issuer().as_raw()))
+        x509.is_ok_and(|x509| {
+            self.roots
+                .iter()
+                .any(|root| root.is_named_issuer(x509.issuer().as_raw(), der))
+        })
     }
 
     /// Verifies a manager's server certificate for a client that does not know the managers' keys. It must chain to a

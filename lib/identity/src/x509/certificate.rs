@@ -53,7 +53,7 @@ pub struct Certificate {
     der: Vec<u8>,
     pub(crate) subject: CertificateSubject,
     key_id: KeyId,
-    /// DER of the issuer's name. Roots of one cluster have different names.
+    /// DER of the issuer's name.
     pub(crate) issuer: Vec<u8>,
     serial: [u8; SERIAL_BYTES],
     not_before_ms: i64,

@@ -70,7 +70,8 @@ struct KeyRolloverCertificate<'a> {
 }
 
 fn parse_note(der: &[u8]) -> Option<KeyRolloverCertificate<'_>> {
-    let x509 = parse(der).ok()?;
+    // The subject of an intermediate CA, and so of its cross-certificate, may also be a common name alone.
+    let x509 = parse(der).ok().filter(|x509| !x509.is_ca())?;
     let [next] = attributes(x509.subject(), [OID_X509_COMMON_NAME])?;
     Some(KeyRolloverCertificate {
         der,

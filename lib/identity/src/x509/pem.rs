@@ -1,4 +1,4 @@
-//! Reads and writes PEM files (RFC 7468) with one certificate or one key.
+//! Reads and writes PEM files (RFC 7468) with certificates, a key or a signing request.
 
 use rustls_pki_types::pem::{Error, PemObject as _};
 use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer};
@@ -28,7 +28,7 @@ impl PemError {
             PemError::Missing(_) | PemError::Encoding => {
                 "pass the path of a PEM file, whose blocks begin with '-----BEGIN'"
             }
-            PemError::Several(_) => "pass a file with only that one block; a root needs no chain",
+            PemError::Several(_) => "pass a file with only that one block",
             PemError::OtherKey => "convert it: openssl pkcs8 -topk8 -nocrypt -in FILE -out KEY.pem",
         }
     }
@@ -46,6 +46,19 @@ pub fn certificate(text: &[u8]) -> Result<Vec<u8>, PemError> {
     Ok(found.as_ref().to_vec())
 }
 
+/// Returns the certificates in a PEM file, in DER. There is at least one.
+///
+/// # Errors
+/// Fails with [`PemError`].
+pub fn certificates(text: &[u8]) -> Result<Vec<Vec<u8>>, PemError> {
+    let blocks = CertificateDer::pem_slice_iter(text).map(|block| block.map(|der| der.to_vec()));
+    let found: Vec<Vec<u8>> = blocks.collect::<Result<_, _>>().map_err(|_| PemError::Encoding)?;
+    if found.is_empty() {
+        return Err(PemError::Missing(CERTIFICATE));
+    }
+    Ok(found)
+}
+
 /// Returns the only private key in a PEM file, as unencrypted PKCS#8 DER.
 ///
 /// # Errors
@@ -60,15 +73,24 @@ pub fn private_key(text: &[u8]) -> Result<Zeroizing<Vec<u8>>, PemError> {
 
 /// Encodes a DER certificate as PEM.
 pub fn encode(certificate: &[u8]) -> String {
+    encode_block(CERTIFICATE, certificate)
+}
+
+/// Encodes a DER certificate signing request as PEM.
+pub fn encode_request(request: &[u8]) -> String {
+    encode_block("CERTIFICATE REQUEST", request)
+}
+
+fn encode_block(label: &str, der: &[u8]) -> String {
     /// Number of characters per line (RFC 7468 §2).
     const LINE_CHARS: usize = 64;
-    let text = data_encoding::BASE64.encode(certificate);
-    let mut pem = format!("-----BEGIN {CERTIFICATE}-----\n");
+    let text = data_encoding::BASE64.encode(der);
+    let mut pem = format!("-----BEGIN {label}-----\n");
     for line in text.as_bytes().chunks(LINE_CHARS) {
         pem.extend(line.iter().copied().map(char::from));
         pem.push('\n');
     }
-    pem + "-----END " + CERTIFICATE + "-----\n"
+    pem + "-----END " + label + "-----\n"
 }
 
 fn single_block<T>(
