@@ -12,10 +12,12 @@ pub mod import;
 mod instance_binding;
 pub(crate) mod login;
 pub(crate) mod names;
+pub(crate) mod preview;
 pub(crate) mod proof;
 pub mod renewal;
 pub mod restore;
 pub mod rotation;
+pub(crate) mod schedule;
 pub(crate) mod takeover;
 pub mod trust;
 
@@ -210,7 +212,7 @@ pub(crate) fn node_template(
     CertificateTemplate::leaf(subject, key, validity.not_before, validity.not_after).map_err(CaError::Issue)
 }
 
-fn cluster_id(cluster: &Cluster) -> Result<ClusterId, CaError> {
+pub(crate) fn cluster_id(cluster: &Cluster) -> Result<ClusterId, CaError> {
     ClusterId::try_from(cluster.id.as_slice()).map_err(|_| CaError::NoRoot)
 }
 

@@ -224,6 +224,11 @@ pub const KEY_ROTATION_INTERVAL: Duration = Duration::from_secs(90 * 86_400);
 /// Allowed range for the key rotation interval.
 pub const KEY_ROTATION_INTERVAL_RANGE: RangeInclusive<Duration> =
     Duration::from_secs(3_600)..=Duration::from_secs(3_653 * 86_400);
+/// Allowed range for the age at which the root CA is rotated. With the shortest, the root history covers ten years.
+pub const ROOT_ROTATION_INTERVAL_RANGE: RangeInclusive<Duration> =
+    Duration::from_secs(30 * 86_400)..=ROOT_VALIDITY;
+/// Minimum remaining validity of an intermediate CA. Companies often issue them for a year or less.
+pub const MIN_INTERMEDIATE_VALIDITY: Duration = Duration::from_secs(30 * 86_400);
 /// Minimum remaining validity of an imported root CA, which must outlive every certificate that it signs.
 pub const MIN_IMPORTED_ROOT_VALIDITY: Duration = Duration::from_secs(366 * 86_400);
 /// Maximum length of an external signer's URL.
@@ -243,7 +248,7 @@ pub const SIGNER_CHECK_INTERVAL: Duration = Duration::from_secs(300);
 /// Interval between health checks of a failing external signer. It is short, so that operations that need the
 /// signer resume soon.
 pub const SIGNER_RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum size of a PEM file with one certificate or key, including any surrounding text.
+/// Maximum size of a PEM file with a certificate chain or a key, including any surrounding text.
 pub const MAX_PEM_BYTES: usize = 64 << 10;
 /// Default validity of a join token.
 pub const JOIN_TOKEN_VALIDITY: Duration = Duration::from_secs(3_600);

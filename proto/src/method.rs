@@ -118,6 +118,7 @@ impl Method {
         matches!(
             self,
             Method::ControlGetRotation
+                | Method::ControlGetRotationPreview
                 | Method::ControlGetCurrentUser
                 | Method::ControlGetUnlockKey
                 | Method::ControlCreateBackup

@@ -552,6 +552,7 @@ pub fn rollback_target(service: &wire::Service) -> Option<&wire::ServiceVersion>
 
 fn hide_keys(cluster: &mut wire::Cluster) {
     cluster.root_key = None;
+    cluster.pending_root_key = None;
     cluster.key_ring.clear();
     cluster.trust_keys.clear();
     cluster.backup_authentication_key = None;
@@ -679,6 +680,7 @@ mod tests {
         };
         let cluster = Cluster {
             root_key: sealed(),
+            pending_root_key: sealed(),
             backup_authentication_key: sealed(),
             key_ring: vec![KeyRingEpoch::default()],
             rotation: Some(Rotation {

@@ -1,5 +1,7 @@
 //! `ca`, which shows and rotates the root CA, and `cluster update`.
 
+mod preview;
+
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -8,10 +10,11 @@ use bulkhead_client::error::CHECK_PATH_HINT;
 use bulkhead_client::input::{self, FileOrStdinContent};
 use bulkhead_identity::x509::pem::{self, PemError};
 use bulkhead_platform::external_tls::Url;
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
-    CancelRotationRequest, ExternalSigner, GetRotationRequest, MoveSignerRequest, RotateRootRequest,
-    RotationNode, RotationPhase, RotationStatus, SignerStatus, UpdateClusterRequest,
+    CaCsrRequest, CancelRotationRequest, ExternalSigner, GetRotationRequest, MoveSignerRequest,
+    RotateRootRequest, RotationNode, RotationPhase, RotationStatus, SignerStatus, UpdateClusterRequest,
 };
 use clap::{Args, Subcommand};
 use serde::Serialize;
@@ -33,6 +36,8 @@ const ROTATE_SUBJECT: &str = "ca rotate";
 pub(crate) enum CaCommand {
     /// Create a new root CA, migrate every node to it, and wait until the old root is removed
     Rotate(RotateCaArgs),
+    /// Print a signing request (PEM) with which your company's CA can make the cluster's CA its intermediate
+    Csr(CsrArgs),
     /// Show the root CA and the progress of a rotation for each node
     Status,
     /// Cancel a rotation while the old root is still signing. The new root and its key are deleted
@@ -41,6 +46,14 @@ pub(crate) enum CaCommand {
     Roots,
     /// Change the URL or TLS CA of a root's external signer
     MoveSigner(MoveSignerArgs),
+}
+
+/// Flags of `ca csr`.
+#[derive(Debug, Args)]
+pub(crate) struct CsrArgs {
+    /// Subject to request, like '/O=Example/CN=Cluster CA'. Your CA may replace it
+    #[arg(long, value_name = "SUBJECT")]
+    subject: Option<String>,
 }
 
 /// Flags of `ca move-signer`.
@@ -64,9 +77,12 @@ pub(crate) struct RotateCaArgs {
     /// join again
     #[arg(long)]
     compromised: bool,
-    /// Use your own root certificate (PEM) instead of generating one: P-256, O=<cluster id>, valid for at
-    /// least 366 days
-    #[arg(long, value_name = "FILE", requires = "holder")]
+    /// Check the rotation, and only list the nodes, users, join tokens and backups that it would affect
+    #[arg(long)]
+    dry_run: bool,
+    /// Use this CA (PEM) instead of generating one: the certificate for the request of `ca csr` with its
+    /// parents, or your own P-256 root or intermediate
+    #[arg(long, value_name = "FILE")]
     ca_cert: Option<PathBuf>,
     /// Private key for --ca-cert (PEM, unencrypted PKCS#8). It is stored encrypted in the cluster and cannot
     /// be retrieved
@@ -87,11 +103,15 @@ pub(crate) struct RotateCaArgs {
 #[command(group = clap::ArgGroup::new("settings").required(true).multiple(true)
     .args(["cert_expiry", "autolock", "key_rotation", "task_cert_expiry", "pulled_image_retention",
         "loaded_image_retention", "election_timeout", "node_timeout", "lost_after", "default_limit_memory",
-        "default_limit_pids", "feature_version"]))]
+        "default_limit_pids", "feature_version", "ca_rotation"]))]
 pub(crate) struct ClusterUpdateArgs {
     /// Validity period of node certificates, from their next renewal: 5m to 365d
     #[arg(long, value_name = "DURATION", value_parser = duration_in(limits::CERTIFICATE_VALIDITY_RANGE))]
     cert_expiry: Option<Duration>,
+    /// Age at which the root CA is rotated: 30d to 3653d. With `auto`, it is rotated only before it expires
+    /// [initially auto]
+    #[arg(long, value_name = "DURATION|auto", value_parser = parse_ca_rotation_ms)]
+    ca_rotation: Option<u64>,
     /// Lock the managers' keys, so that a restart needs the host's TPM or the unlock key; `on` prints the key
     #[arg(long, value_name = "on|off", value_parser = parse_on_off)]
     autolock: Option<bool>,
@@ -135,6 +155,13 @@ fn parse_retention_ms(text: &str) -> Result<u64, String> {
     }
 }
 
+fn parse_ca_rotation_ms(text: &str) -> Result<u64, String> {
+    match text {
+        "auto" => Ok(0),
+        _ => duration_in(limits::ROOT_ROTATION_INTERVAL_RANGE)(text).map(in_millis),
+    }
+}
+
 fn parse_on_off(text: &str) -> Result<bool, String> {
     match text {
         "on" => Ok(true),
@@ -147,6 +174,7 @@ pub(super) async fn update(update: ClusterUpdateArgs, app: &mut CliInvocation<'_
     let request = UpdateClusterRequest {
         request_id: text::new_id().to_vec(),
         node_certificate_validity_ms: update.cert_expiry.map_or(0, in_millis),
+        root_rotation_ms: update.ca_rotation,
         autolock: update.autolock,
         key_rotation_ms: update.key_rotation.map_or(0, in_millis),
         task_certificate_validity_ms: update.task_cert_expiry.map_or(0, in_millis),
@@ -160,6 +188,11 @@ pub(super) async fn update(update: ClusterUpdateArgs, app: &mut CliInvocation<'_
         feature_version: update.feature_version.unwrap_or(0),
     };
     let mut connection = app.connect()?;
+    // A manager of release 0.1 would ignore the setting.
+    if update.ca_rotation.is_some() {
+        let enabled = connection.require_feature(GatedFeature::RootRotationSchedule, "cluster update");
+        Box::pin(enabled).await?;
+    }
     let updated = connection.change("cluster", request, Control::update_cluster);
     let updated = updated.await?;
     // A manager of release 0.1 ignores the field.
@@ -184,15 +217,27 @@ pub(super) async fn update(update: ClusterUpdateArgs, app: &mut CliInvocation<'_
     }
 }
 
-/// One result of `ca roots`.
+/// The result of `ca csr`, or one result of `ca roots`.
 #[derive(Serialize)]
-struct TrustedRoot {
+struct PemJson {
     pem: String,
 }
 
 pub(crate) async fn run(command: CaCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     match command {
         CaCommand::Rotate(options) => rotate(options, app).await,
+        CaCommand::Csr(options) => {
+            let request = CaCsrRequest {
+                request_id: text::new_id().to_vec(),
+                subject: options.subject.unwrap_or_default(),
+            };
+            let mut connection = app.connect()?;
+            let created = connection.change("ca csr", request, Control::create_ca_csr);
+            let result = PemJson {
+                pem: pem::encode_request(&created.await?.csr),
+            };
+            app.show(|| result.pem.clone(), || &result)
+        }
         CaCommand::Status => show(&mut app.connect()?, app).await,
         CaCommand::Cancel => {
             let request_id = text::new_id().to_vec();
@@ -204,7 +249,7 @@ pub(crate) async fn run(command: CaCommand, app: &mut CliInvocation<'_>) -> Resu
         }
         CaCommand::Roots => {
             let roots = app.connect()?.status().await?.roots;
-            let roots = Vec::from_iter(roots.iter().map(|root| TrustedRoot {
+            let roots = Vec::from_iter(roots.iter().map(|root| PemJson {
                 pem: pem::encode(root),
             }));
             app.show(|| roots.iter().map(|root| &*root.pem).collect(), || &roots)
@@ -239,7 +284,8 @@ fn read_pem<T>(path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, PemError>) ->
         bytes,
     } = input::read(path, limit, CHECK_PATH_HINT)?;
     if bytes.len() > limit {
-        let reason = format!("the file is too large for one certificate or key (the limit is {limit} bytes)");
+        let reason =
+            format!("the file is too large for a certificate chain or a key (the limit is {limit} bytes)");
         let help = "use a file that contains only the certificate or key";
         return Err(CliError::new(Code::OverLimit, subject, reason, help));
     }
@@ -258,21 +304,36 @@ async fn show(connection: &mut ApiConnection, app: &mut CliInvocation<'_>) -> Re
 }
 
 async fn rotate(options: RotateCaArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
-    if options.compromised {
+    if options.compromised && !options.dry_run {
         app.confirm("Rotate without cross-signing by the old root? Nodes that are down now must join again")?;
     }
-    let root = options.ca_cert.map(|path| read_pem(&path, pem::certificate));
+    let certificates = options.ca_cert.map(|path| read_pem(&path, pem::certificates));
+    let mut certificates = certificates.transpose()?.unwrap_or_default().into_iter();
     let root_key = options.ca_key.map(|path| read_pem(&path, pem::private_key));
     let external = options.external_signer.zip(options.external_signer_ca);
     let request = RotateRootRequest {
         request_id: text::new_id().to_vec(),
         deadline_ms: in_millis(options.deadline),
         compromised: options.compromised,
-        root: root.transpose()?.unwrap_or_default(),
+        root: certificates.next().unwrap_or_default(),
+        chain: certificates.collect(),
         root_key: root_key.transpose()?.unwrap_or_default().to_vec(),
         external_signer: external.map(|(url, ca)| signer(&url, &ca)).transpose()?,
     };
     let mut connection = app.connect()?;
+    if options.dry_run {
+        let found = connection.query(ROTATE_SUBJECT, request, Control::get_rotation_preview);
+        let found = found.await?;
+        return app.show(|| preview::format_text(&found), || preview::json(&found));
+    }
+    if request.root.is_empty() {
+        let subject = rotation_status(&mut connection).await?.intermediate_subject;
+        if !subject.is_empty() {
+            app.confirm(&format!(
+                "Replace the intermediate CA '{subject}' with a self-signed root CA? To return, you need a new certificate from your CA"
+            ))?;
+        }
+    }
     let started = connection.change_within(
         RequestTimeouts::SIGNING,
         ROTATE_SUBJECT,
@@ -348,6 +409,24 @@ fn format_text(status: &RotationStatus) -> String {
         format!("root      {} signs", root(&status.issuer)),
         format!("rotation  {}", describe_phase(status)),
     ];
+    if !status.intermediate_subject.is_empty() {
+        out.insert(
+            1,
+            format!("subject   {} (an intermediate CA)", status.intermediate_subject),
+        );
+    }
+    if status.expires_at != 0 {
+        let who = if status.is_automatic {
+            "the cluster"
+        } else {
+            "an administrator"
+        };
+        out.push(format!("expires   {}", when(status.expires_at)));
+        out.push(format!(
+            "next      a rotation by {who} is due {}",
+            when(status.due_at)
+        ));
+    }
     if status.phase() != RotationPhase::Unspecified {
         out.push(format!("new root  {}", root(&status.next)));
         out.push(format!("deadline  {}", when(status.deadline)));
@@ -418,6 +497,11 @@ struct RotationJson<'a> {
     /// Null if no rotation is in progress.
     phase: Option<&'static str>,
     issuer: String,
+    /// Null for a self-signed root CA.
+    intermediate_subject: Option<&'a str>,
+    expires_at: Option<String>,
+    due_at: Option<String>,
+    is_automatic: bool,
     new_root: Option<String>,
     started_at: Option<String>,
     deadline: Option<String>,
@@ -449,6 +533,11 @@ fn json(status: &RotationStatus) -> RotationJson<'_> {
         index: status.index,
         phase,
         issuer: root(&status.issuer),
+        intermediate_subject: (!status.intermediate_subject.is_empty())
+            .then_some(status.intermediate_subject.as_str()),
+        expires_at: text::time(status.expires_at),
+        due_at: text::time(status.due_at),
+        is_automatic: status.is_automatic,
         new_root: (!status.next.is_empty()).then(|| root(&status.next)),
         started_at: text::time(status.started_at),
         deadline: text::time(status.deadline),

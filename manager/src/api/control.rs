@@ -271,14 +271,18 @@ impl Service for ControlService {
     }
 
     async fn rotate_root(&self, request: Request<wire::RotateRootRequest>) -> ControlResult<ChangeResponse> {
-        let (caller, mut request) = split(request)?;
-        let key = Zeroizing::new(std::mem::take(&mut request.root_key));
-        if !request.root.is_empty() || !key.is_empty() || request.external_signer.is_some() {
-            self.require_permanent(&caller, LastingAccess::RootCa)?;
-        }
-        let decide = |state| self.decide_rotation(state, &request, &key).boxed();
-        let changed = self.plan_and_commit(&caller, &request.request_id, Kind::Cluster, decide);
-        changed.await.map(Response::new)
+        self.start_rotation(request).await.map(Response::new)
+    }
+
+    async fn get_rotation_preview(
+        &self,
+        request: Request<wire::RotateRootRequest>,
+    ) -> ControlResult<wire::RotationPreview> {
+        self.rotation_preview(request).map(Response::new)
+    }
+
+    async fn create_ca_csr(&self, request: Request<wire::CaCsrRequest>) -> ControlResult<wire::CaCsr> {
+        self.request_intermediate(request).await.map(Response::new)
     }
 
     async fn get_rotation(
@@ -291,11 +295,7 @@ impl Service for ControlService {
     }
 
     async fn move_signer(&self, request: Request<wire::MoveSignerRequest>) -> ControlResult<ChangeResponse> {
-        let (caller, request) = split(request)?;
-        self.require_permanent(&caller, LastingAccess::RootCa)?;
-        let decide = |state| self.decide_signer(state, &request).boxed();
-        let changed = self.plan_and_commit(&caller, &request.request_id, Kind::Cluster, decide);
-        changed.await.map(Response::new)
+        self.change_signer(request).await.map(Response::new)
     }
 
     async fn cancel_rotation(

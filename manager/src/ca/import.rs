@@ -27,8 +27,8 @@ pub(crate) enum ImportRootError {
     NotYetValid,
     /// The certificate has expired or expires too soon.
     #[error(
-        "the root CA certificate expires in {days} days, but it must stay valid for longer than the \
-         one-year certificates that it issues"
+        "the certificate expires in {days} days, but a root CA must stay valid for 366 days, and an intermediate \
+         CA and its parents for 30 days"
     )]
     ExpiresTooSoon {
         /// The number of days until the certificate expires.
@@ -45,6 +45,9 @@ pub(crate) enum ImportRootError {
         "the supplied root CA was replaced earlier because it was compromised, so it cannot be used again"
     )]
     Compromised,
+    /// The intermediate CA was replaced, and others may know its key.
+    #[error("the cluster has used this intermediate CA before, so a former manager may know its key")]
+    Exposed,
     /// The root CA to import is an earlier root CA of this cluster, and the current root CA is compromised.
     /// The earlier root CA cross-signed its successor, so certificates from the compromised key would still
     /// chain to it.
@@ -74,11 +77,14 @@ impl ImportRootError {
             ImportRootError::ExpiresTooSoon { .. } => {
                 "create one that is valid for at least 366 days; ten years is typical"
             }
-            ImportRootError::AlreadyCurrent => "there is nothing to rotate: supply a different root",
+            ImportRootError::AlreadyCurrent => "a rotation needs a new key: supply a different root",
             ImportRootError::Name => "create it with a different CN=",
             ImportRootError::Compromised | ImportRootError::Certified => "create a new root with a new key",
+            ImportRootError::Exposed => {
+                "get a certificate for a new key: `bulkhead ca csr` prints the request"
+            }
             ImportRootError::Key => "supply the private key that belongs to this certificate",
-            ImportRootError::Sign(_) => "encode its O= and CN= as UTF-8 strings, as openssl does by default",
+            ImportRootError::Sign(_) => "create it as described in docs/how-to/rotate-root-ca.md",
         }
     }
 }
@@ -98,7 +104,7 @@ pub(crate) fn import_root(
         IssueCertificateError::Key => ImportRootError::Key,
         other => ImportRootError::Sign(other),
     })?;
-    // Names are compared byte by byte, so the authority must be able to reproduce its own subject.
+    // The next rotation needs a cross-certificate from this root CA.
     authority
         .cross_sign(&imported, backdated(now_ms))
         .map_err(ImportRootError::Sign)?;
@@ -142,13 +148,23 @@ pub(crate) fn validate_root(
         return Err(ImportRootError::NotYetValid);
     }
     let left = imported.not_after_ms().saturating_sub(now_ms);
-    if left < millis(limits::MIN_IMPORTED_ROOT_VALIDITY) {
+    let needed = match imported.intermediate_subject() {
+        Some(_) => limits::MIN_INTERMEDIATE_VALIDITY,
+        None => limits::MIN_IMPORTED_ROOT_VALIDITY,
+    };
+    if left < millis(needed) {
         return Err(ImportRootError::ExpiresTooSoon {
             days: left.max(0) / 86_400_000,
         });
     }
     if imported.key_id() == current.key_id() {
         return Err(ImportRootError::AlreadyCurrent);
+    }
+    if cluster
+        .exposed_intermediates
+        .contains(&imported.key_id().to_wire())
+    {
+        return Err(ImportRootError::Exposed);
     }
     let root_of = |previous: &PreviousRoot| RootCertificate::from_der(&previous.root).ok();
     let mut compromised = cluster

@@ -118,6 +118,9 @@ pub(crate) fn next_step(
         KeyRingRotationAction::StartEpoch { exposed } => {
             new.key_ring = ring.with_next_epoch(cluster, &envelope_recipients(state), now)?;
             new.root_exposed |= exposed;
+            if exposed {
+                new.pending_root_key = None;
+            }
             if exposed && !new.trust_keys.is_empty() {
                 crate::trust::add_key(&mut new, ring)?;
             }
@@ -136,6 +139,7 @@ pub(crate) fn next_step(
         KeyRingRotationAction::RotateRoot => {
             new.rotation = Some(rotation::after_exposure(cluster, ring, now)?);
             new.root_exposed = false;
+            new.pending_root_key = None;
             "starting a root rotation: a manager that had access to the root key has left"
         }
     };
@@ -213,6 +217,7 @@ fn old_in_cluster(cluster: &mut Cluster, newest: u32) -> impl Iterator<Item = &m
     let all = roots
         .chain(unlock_keys.map(|unlock_key| &mut unlock_key.key))
         .flatten()
+        .chain(&mut cluster.pending_root_key)
         .chain(&mut cluster.trust_keys)
         .chain(&mut cluster.backup_authentication_key);
     all.filter(move |sealed| sealed.epoch < newest)

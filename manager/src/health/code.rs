@@ -79,6 +79,8 @@ conditions! {
     VolumeMoveFailed: Volume, Anyone;
 
     RootCertificateExpiring: Cluster, Operators;
+    RootRotationBlocked: Cluster, Operators;
+    IntermediateCaReplaced: Cluster, Operators;
     RootRotating: Cluster, Operators;
     SignerFailing: Cluster, Operators;
     KeyRingRotating: Cluster, Operators;

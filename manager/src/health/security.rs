@@ -11,6 +11,7 @@ use bulkhead_proto::{Digest, limits};
 
 use super::{Condition, ConditionCode as Code, DAY_MS, HOUR_MS, MINUTE_MS, Observation, created_at};
 use crate::auth::{users, visibility};
+use crate::ca::schedule::{RootSchedule, RotationObstacle};
 use crate::controllers::key_ring_renewal;
 use crate::keys::autolock;
 use crate::{ca, trust};
@@ -33,6 +34,8 @@ pub(super) fn conditions(observed: &Observation, access: &UserAccess) -> Vec<Con
     };
     let found = [
         root_expiry(observed, cluster),
+        blocked_root_rotation(observed),
+        replaced_intermediate(cluster),
         root_rotation(observed, cluster),
         key_ring_rotation(observed, cluster),
         reencryption(observed, cluster),
@@ -104,8 +107,46 @@ fn root_expiry(observed: &Observation, cluster: &Cluster) -> Option<Condition> {
     let summary = format!("the root CA {}", expiry(observed, expires_at));
     let condition = Condition::new(Code::RootCertificateExpiring, severity, summary)
         .because("the cluster keeps running, but other software rejects an expired root CA")
-        .suggest("ca rotate");
+        .suggest(match ca::trust::intermediate_subject(&cluster.root_certificate) {
+            Some(_) => "ca csr",
+            None => "ca rotate",
+        });
     Some(condition)
+}
+
+fn blocked_root_rotation(observed: &Observation) -> Option<Condition> {
+    let schedule = RootSchedule::of(&observed.state).filter(|schedule| schedule.due_at <= observed.now_ms)?;
+    let (cause, command) = match schedule.obstacle? {
+        RotationObstacle::Intermediate => (
+            "your company's CA must sign the next certificate".to_owned(),
+            "ca csr",
+        ),
+        RotationObstacle::ExternalSigner => (
+            "an external signer must hold the next key".to_owned(),
+            "help ca rotate",
+        ),
+        RotationObstacle::LaggingManager(name) => (
+            format!("manager {name} has missed the last rotation; start it, or remove it"),
+            "node ls",
+        ),
+    };
+    let summary = format!(
+        "the root CA is due for a rotation that the cluster cannot start, and {}",
+        expiry(observed, schedule.expires_at)
+    );
+    let condition = Condition::new(Code::RootRotationBlocked, Warning, summary);
+    Some(condition.since(schedule.due_at).because(&cause).suggest(command))
+}
+
+fn replaced_intermediate(cluster: &Cluster) -> Option<Condition> {
+    let subject = &cluster.intermediate_subject;
+    if subject.is_empty() || ca::trust::intermediate_subject(ca::trust::issuer(cluster).root).is_some() {
+        return None;
+    }
+    let summary = "the cluster has replaced its intermediate CA, so its certificates no longer chain to your company's CA";
+    let cause = format!("a former manager may know the key; get a new certificate, and revoke '{subject}'");
+    let condition = Condition::new(Code::IntermediateCaReplaced, Warning, summary);
+    Some(condition.because(&cause).suggest("ca csr"))
 }
 
 fn root_rotation(observed: &Observation, cluster: &Cluster) -> Option<Condition> {

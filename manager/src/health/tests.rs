@@ -476,6 +476,8 @@ fn troubled_clusters() -> [Observation; 2] {
         .edit_cluster(|cluster| {
             let root = NewRootCa::generate(cluster, START_MS).expect("random");
             (cluster.root_certificate, cluster.recovery_key) = (root.root().to_vec(), None);
+            cluster.external_signer = Some(Default::default());
+            cluster.intermediate_subject = "CN=Cluster".into();
         })
         .wait(100 * 365 * DAY_MS);
 

@@ -170,6 +170,7 @@ impl Method {
 
             M::ControlUpdateCluster | M::ControlSetStackLimits | M::ControlCreateGrant | M::ControlSetRegistry
             | M::ControlRotateRoot | M::ControlCancelRotation | M::ControlMoveSigner | M::ControlRotateKeyRing
+            | M::ControlGetRotationPreview | M::ControlCreateCaCsr
             | M::ControlGetUnlockKey | M::ControlRotateUnlockKey | M::ControlConfirmUnlockKey
             | M::ControlUpdateNode | M::ControlChangeNode
             | M::ControlCreateJoinToken | M::ControlRevokeAllJoinTokens

@@ -473,8 +473,10 @@ fn invalid_roots_are_rejected(cluster: &TestCluster) {
         .assert_error(1, "BH-E0092")
         .assert_contains("no 'CERTIFICATE'");
     rotate("absent", "good-key").assert_error(1, "BH-E0010");
-    let alone = cluster.run("ca rotate --ca-cert good.pem");
-    assert_eq!(alone.code, 2, "{}", alone.describe());
+    cluster
+        .run("ca rotate --ca-cert good.pem")
+        .assert_error(1, "BH-E0092")
+        .assert_contains("--ca-key");
     assert!(
         cluster.json("ca status")["phase"].is_null(),
         "no rotation started"

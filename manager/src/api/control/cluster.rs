@@ -1,11 +1,13 @@
 //! Changes to the cluster object: settings, autolock, and root CA rotation.
 
 pub(crate) mod backup;
+mod intermediate;
 pub(crate) mod root_rotation;
 
 use std::time::Duration;
 
 use bulkhead_platform::error::error_chain;
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::{
     Autolock, Cluster, ExternalSigner, GetUnlockKeyResponse, KeyRingEpoch, RotateRootRequest,
@@ -73,6 +75,14 @@ pub(super) fn update(
             return Err(check::invalid("key_rotation_ms", why));
         }
         new.settings.get_or_insert_default().key_rotation_ms = rotation;
+    }
+    if let Some(interval) = request.root_rotation_ms {
+        GatedFeature::RootRotationSchedule.require(cluster.feature_version)?;
+        if interval != 0 && !limits::ROOT_ROTATION_INTERVAL_RANGE.contains(&Duration::from_millis(interval)) {
+            let why = "the root CA rotation interval must be 30 days to 10 years";
+            return Err(check::invalid("root_rotation_ms", why));
+        }
+        new.settings.get_or_insert_default().root_rotation_ms = interval;
     }
     if let validity @ 1.. = request.task_certificate_validity_ms {
         if !limits::TASK_CERTIFICATE_VALIDITY_RANGE.contains(&Duration::from_millis(validity)) {

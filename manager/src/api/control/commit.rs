@@ -40,7 +40,7 @@ writes! {
     RemoveRequest, UpdateNodeRequest, CreateServiceRequest, UpdateServiceRequest,
     CreateSecretRequest, CreateConfigRequest, CreateVolumeRequest, CreateGrantRequest,
     UpdateClusterRequest, RotateUnlockKeyRequest, ConfirmUnlockKeyRequest, RotateKeyRingRequest,
-    CancelRotationRequest, SetRecoveryKeyRequest, ResetTrustRequest, ReplaceVolumeRequest, MoveVolumeRequest, ShareObjectRequest, SetStackLimitsRequest
+    CaCsrRequest, CancelRotationRequest, SetRecoveryKeyRequest, ResetTrustRequest, ReplaceVolumeRequest, MoveVolumeRequest, ShareObjectRequest, SetStackLimitsRequest
 }
 
 impl ControlService {

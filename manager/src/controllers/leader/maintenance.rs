@@ -6,14 +6,17 @@ use std::time::Duration;
 
 use bulkhead_platform::error::error_chain;
 use bulkhead_platform::logging::reconcile_span;
+use bulkhead_raft::state::State;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 use crate::ca::ClusterCa;
 use crate::ca::rotation::{self, NewRootSigningReadiness};
+use crate::ca::schedule::{RootSchedule, ScheduleTimer};
 use crate::context::ManagerContext;
 use crate::controllers::key_ring_renewal;
 use crate::keys::autolock;
+use crate::plan::AtomicChangeSet;
 use crate::ticker::Ticker;
 
 /// Interval at which an idle leader checks for due key or root CA rotation steps. Consecutive steps run
@@ -24,9 +27,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// while this manager is the leader.
 pub(crate) async fn run_maintenance(context: Arc<ManagerContext>, ca: ClusterCa, stop: CancellationToken) {
     let mut ticker = Ticker::new(POLL_INTERVAL, &context.replica, &stop);
+    let mut timer = ScheduleTimer::default();
     while ticker.next().await {
         while let Some(term) = context.leading()
-            && step(&context, &ca, term)
+            && step(&context, &ca, &mut timer, term)
                 .instrument(reconcile_span("rotation", Some(term)))
                 .await
             && !stop.is_cancelled()
@@ -35,12 +39,13 @@ pub(crate) async fn run_maintenance(context: Arc<ManagerContext>, ca: ClusterCa,
 }
 
 /// Commits the next due step of a root CA or key rotation. Returns `false` if no step is due or the commit failed.
-async fn step(context: &ManagerContext, ca: &ClusterCa, term: u64) -> bool {
+async fn step(context: &ManagerContext, ca: &ClusterCa, timer: &mut ScheduleTimer, term: u64) -> bool {
     let (state, now) = (context.replica.state(), context.now_ms());
     let signer = NewRootSigningReadiness::of(&state, ca.signers());
     let planned = rotation::plan(&state, signer, now)
         .or_else(|| autolock::plan(&state))
-        .or_else(|| autolock::plan_storage(&state, &context.key_ring));
+        .or_else(|| autolock::plan_storage(&state, &context.key_ring))
+        .or_else(|| scheduled_rotation(context, &state, timer, now));
     let planned = match planned {
         Some(planned) => Ok(Some(planned)),
         None => key_ring_renewal::next_step(&context.key_ring, &state, now),
@@ -67,6 +72,36 @@ async fn step(context: &ManagerContext, ca: &ClusterCa, term: u64) -> bool {
         Err(error) => {
             tracing::debug!(%error, "failed to propose the next step of a root CA or key rotation; will retry");
             false
+        }
+    }
+}
+
+/// Returns the step that starts a root CA rotation, if one has been due for long enough.
+fn scheduled_rotation(
+    context: &ManagerContext,
+    state: &State,
+    timer: &mut ScheduleTimer,
+    now_ms: i64,
+) -> Option<(AtomicChangeSet, &'static str)> {
+    let is_due = || {
+        RootSchedule::of(state).is_some_and(|schedule| schedule.should_rotate(now_ms))
+            && !key_ring_renewal::is_rotating(state)
+    };
+    if !timer.poll(context.clock.monotonic(), is_due) {
+        return None;
+    }
+    let cluster = state.cluster()?;
+    match rotation::automatic(cluster, &context.key_ring, now_ms) {
+        Ok(started) => Some((
+            AtomicChangeSet::replacing(cluster, rotation::with_rotation(cluster, started)),
+            "starting a root rotation: the root CA has reached its maximum age",
+        )),
+        Err(error) => {
+            tracing::warn!(
+                error = error_chain(&error),
+                "this manager cannot start the root CA rotation that is due"
+            );
+            None
         }
     }
 }

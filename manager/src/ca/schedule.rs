@@ -1,0 +1,175 @@
+//! Decides when the leader rotates the root CA by itself: at the age that the cluster's settings give, and always long before it
+//! expires. A root CA that has already expired is not handled here.
+
+use std::time::Duration;
+
+use bulkhead_identity::x509::bundle::RootCertificate;
+use bulkhead_platform::environment::millis;
+use bulkhead_raft::state::State;
+
+use super::rotation;
+
+/// Time before its expiry at which a root CA is due, unless a third of its validity is shorter.
+const RENEWAL_MARGIN: Duration = Duration::from_secs(180 * 86_400);
+/// Interval at which the leader looks at the schedule.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Number of consecutive checks at which a rotation must be due. A clock that is wrong for less time causes no rotation.
+const CONFIRMING_CHECKS: u32 = 5;
+
+/// When the current root CA is due for a rotation.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct RootSchedule<'a> {
+    pub(crate) due_at: i64,
+    pub(crate) expires_at: i64,
+    /// Why the leader cannot start the rotation.
+    pub(crate) obstacle: Option<RotationObstacle<'a>>,
+}
+
+/// A reason why a rotation needs an administrator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RotationObstacle<'a> {
+    /// Only the company's CA can certify the next key.
+    Intermediate,
+    /// The next key must also stay outside the cluster.
+    ExternalSigner,
+    /// The manager with this name has missed the last rotation.
+    LaggingManager(&'a str),
+}
+
+impl<'a> RootSchedule<'a> {
+    /// Returns the schedule of the current root CA, or `None` during a rotation.
+    pub(crate) fn of(state: &'a State) -> Option<Self> {
+        let cluster = state.cluster().filter(|cluster| cluster.rotation.is_none())?;
+        let root = RootCertificate::from_der(&cluster.root_certificate).ok()?;
+        let obstacle = if cluster.external_signer.is_some() {
+            Some(RotationObstacle::ExternalSigner)
+        } else if root.intermediate_subject().is_some() {
+            Some(RotationObstacle::Intermediate)
+        } else {
+            rotation::find_lagging_manager(state).map(|node| RotationObstacle::LaggingManager(&node.name))
+        };
+        let interval_ms = cluster
+            .settings
+            .as_ref()
+            .map_or(0, |settings| settings.root_rotation_ms);
+        Some(Self {
+            due_at: due_at(root.not_before_ms(), root.not_after_ms(), interval_ms),
+            expires_at: root.not_after_ms(),
+            obstacle,
+        })
+    }
+
+    /// Returns whether the leader should start a rotation.
+    pub(crate) fn should_rotate(&self, now_ms: i64) -> bool {
+        self.obstacle.is_none() && (self.due_at..self.expires_at).contains(&now_ms)
+    }
+}
+
+/// Counts from the root CA's own dates, so a new root CA is never due, however far the clock has jumped.
+fn due_at(start_ms: i64, end_ms: i64, interval_ms: u64) -> i64 {
+    let margin_ms = millis(RENEWAL_MARGIN).min(end_ms.saturating_sub(start_ms) / 3);
+    let latest = end_ms.saturating_sub(margin_ms);
+    match interval_ms {
+        0 => latest,
+        _ => latest.min(start_ms.saturating_add_unsigned(interval_ms)),
+    }
+}
+
+/// Measures on the monotonic clock for how long a rotation has been due.
+#[derive(Debug, Default)]
+pub(crate) struct ScheduleTimer {
+    checked_at: Duration,
+    due_checks: u32,
+}
+
+impl ScheduleTimer {
+    /// Returns whether to start a rotation now. Calls `is_due` at most once per check interval.
+    pub(crate) fn poll(&mut self, monotonic: Duration, is_due: impl FnOnce() -> bool) -> bool {
+        let elapsed = monotonic.saturating_sub(self.checked_at);
+        if elapsed < CHECK_INTERVAL {
+            return false;
+        }
+        // After a gap, another manager has been the leader.
+        let earlier = if elapsed < 2 * CHECK_INTERVAL {
+            self.due_checks
+        } else {
+            0
+        };
+        let checks = if is_due() { earlier + 1 } else { 0 };
+        self.checked_at = monotonic;
+        self.due_checks = checks % CONFIRMING_CHECKS;
+        checks == CONFIRMING_CHECKS
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::{Cluster, ExternalSigner};
+    use bulkhead_raft::state::replace;
+
+    use super::*;
+    use crate::testing::{InitialCluster, commit};
+
+    const NOW: i64 = 1_700_000_000_000;
+    const DAY_MS: i64 = 86_400_000;
+
+    #[test]
+    fn root_is_due_at_the_configured_age_but_always_months_before_it_expires() {
+        for (validity, interval, want) in [
+            (3_653, 0, 3_473),
+            (3_653, 90, 90),
+            (3_653, 3_653, 3_473),
+            (366, 0, 244),
+        ] {
+            let interval_ms = i64::unsigned_abs(interval * DAY_MS);
+            assert_eq!(
+                due_at(NOW, NOW + validity * DAY_MS, interval_ms),
+                NOW + want * DAY_MS
+            );
+        }
+    }
+
+    #[test]
+    fn clock_jump_of_many_intervals_causes_one_rotation() {
+        let InitialCluster { mut state, ring, .. } = InitialCluster::new(NOW);
+        let is_due =
+            |state: &State, now| RootSchedule::of(state).is_some_and(|schedule| schedule.should_rotate(now));
+        let mut cluster = state.cluster().expect("initialized").clone();
+        cluster.settings.get_or_insert_default().root_rotation_ms = (30 * DAY_MS).unsigned_abs();
+        commit(&mut state, vec![replace(cluster.clone())]);
+        let jumped = NOW + 400 * DAY_MS;
+        assert!(!is_due(&state, NOW + 29 * DAY_MS) && is_due(&state, jumped));
+
+        let started = rotation::automatic(&cluster, &ring, jumped).expect("a rotation");
+        commit(
+            &mut state,
+            vec![replace(rotation::with_rotation(&cluster, started.clone()))],
+        );
+        assert_eq!(RootSchedule::of(&state), None);
+        cluster.root_certificate = started.root;
+        commit(&mut state, vec![replace(cluster.clone())]);
+        assert!(!is_due(&state, jumped) && !is_due(&state, NOW));
+
+        let external = Cluster {
+            external_signer: Some(ExternalSigner::default()),
+            ..cluster
+        };
+        assert!(is_due(&state, jumped + 30 * DAY_MS));
+        commit(&mut state, vec![replace(external)]);
+        assert!(!is_due(&state, jumped + 30 * DAY_MS));
+    }
+
+    #[test]
+    fn rotation_starts_only_after_it_has_been_due_without_interruption() {
+        let starts = |minutes: &[u32], is_due: fn(u32) -> bool| {
+            let mut timer = ScheduleTimer::default();
+            let mut found = minutes.to_vec();
+            found.retain(|&minute| timer.poll(CHECK_INTERVAL * minute, || is_due(minute)));
+            found
+        };
+        let all = Vec::from_iter(1..=12_u32);
+        assert_eq!(starts(&all, |_| true), [5, 10]);
+        assert!(starts(&all, |minute| ![4, 8, 12].contains(&minute)).is_empty());
+        assert!(starts(&[1, 1, 1, 2, 3, 4, 60, 61], |_| true).is_empty());
+    }
+}
