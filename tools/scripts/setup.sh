@@ -4,7 +4,7 @@
 # for rootless clusters, `jq`, for the example provider, `openssl`, as an independent TLS client, and `busybox`, for an image.
 # `demo` adds the demo's dependencies. `guest` adds QEMU and the tools that tests/guest/kernel.sh needs.
 # `package` adds the tools for `make package`, and `lint` rustfmt and clippy.
-# `hosts`, `applications`, `monitoring`, `dashboard`, `interop`, `tuf` and `fuzz` add the tools for those suites of `make test-full`,
+# `hosts`, `applications`, `monitoring`, `dashboard`, `interop`, `rotation`, `tuf` and `fuzz` add the tools for those suites of `make test-full`,
 # without starting Prometheus as a service. `applications` also updates the package index from which its images are built.
 # `bench` adds the load generators and peers for `make bench`, without starting their services. Debian does not package Nomad.
 set -eu
@@ -86,6 +86,9 @@ if [ "${1:-}" = interop ]; then
         ip:iproute2; do
         command -v "${entry%:*}" >/dev/null || missing+=("${entry#*:}")
     done
+fi
+if [ "${1:-}" = rotation ]; then # a second implementation of a company's CA
+    command -v cfssl >/dev/null || missing+=(golang-cfssl)
 fi
 if [ "${1:-}" = tuf ]; then
     command -v faketime >/dev/null || missing+=(faketime)

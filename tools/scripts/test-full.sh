@@ -45,8 +45,9 @@ suite_upgrade() {
 
 suite_rotation() {
     need_root
-    setup networks
+    setup networks rotation
     build
+    ignored_tests e2e intermediate_ca::
     "$debug/bulkhead-sim" run --seeds 100 --level wire --report chaos-report/rotations
     "$debug/bulkhead" chaos run --driver netns rotation-with-manager-faults --report chaos-report/manager-faults
     ignored_tests e2e ca_rotation_stress::

@@ -38,6 +38,7 @@ mod health;
 mod host_access;
 mod hosts;
 mod image_updates;
+mod intermediate_ca;
 mod interop_cosign;
 mod interop_image;
 mod interop_registry;
