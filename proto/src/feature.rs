@@ -41,6 +41,8 @@ pub enum GatedFeature {
     NamedTrustMetadata,
     /// The field `Node.trust_root_outdated_since`.
     TrustRootTracking,
+    /// The field `KeyRingEpoch.kept_issuers`.
+    KeptTaskIssuers,
     /// The field `Node.disk_low_since`.
     LowDiskReports,
     /// The fields `Node.disk_generation` and `clone_seen_at`. A worker of release 0.1 has no generation.
@@ -116,6 +118,7 @@ impl GatedFeature {
             Self::AggregatedClaims => (2, "aggregating a provider's audit records"),
             Self::NamedTrustMetadata => (2, "naming the cluster in its trust metadata"),
             Self::TrustRootTracking => (2, "tracking the trust root of each worker"),
+            Self::KeptTaskIssuers => (2, "keeping the previous CA for task certificates"),
             Self::LowDiskReports => (2, "storing which workers have a nearly full disk"),
             Self::DiskGenerations => (2, "telling a node from its clones"),
             Self::StackShareReports => (2, "storing which stacks exceed their share of a worker"),

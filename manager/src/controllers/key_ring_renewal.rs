@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{Cluster, Kind, Node, Sealed, Secret};
 use bulkhead_proto::{NodeId, limits};
 use bulkhead_raft::state::{ObjectKey, State, StateObject as _};
@@ -117,6 +118,12 @@ pub(crate) fn next_step(
     let what = match due {
         KeyRingRotationAction::StartEpoch { exposed } => {
             new.key_ring = ring.with_next_epoch(cluster, &envelope_recipients(state), now)?;
+            if !exposed
+                && GatedFeature::KeptTaskIssuers.is_enabled(cluster.feature_version)
+                && let Some(next) = new.key_ring.last_mut()
+            {
+                next.kept_issuers = issuers_to_keep(ring, cluster)?;
+            }
             new.root_exposed |= exposed;
             if exposed {
                 new.pending_root_key = None;
@@ -144,6 +151,21 @@ pub(crate) fn next_step(
         }
     };
     Ok(Some((AtomicChangeSet::replacing(cluster, new), what)))
+}
+
+/// Returns the CAs for task certificates that stay trusted after a scheduled rotation: the current one, and the one
+/// before it if that was kept too. A proxy presents no older certificate once it has renewed.
+fn issuers_to_keep(ring: &KeyRing, cluster: &Cluster) -> Result<Vec<Vec<u8>>, KeyRingError> {
+    let current = ring.issuers(cluster)?.pop().ok_or(KeyRingError::Empty)?;
+    let previous = cluster
+        .key_ring
+        .last()
+        .and_then(|newest| newest.kept_issuers.last());
+    Ok(previous
+        .cloned()
+        .into_iter()
+        .chain([current.der().to_vec()])
+        .collect())
 }
 
 /// Re-encrypts one batch of values with the newest encryption key: first those in the cluster object, then as
@@ -370,6 +392,28 @@ mod tests {
             "managers must also re-encrypt their stores"
         );
         assert!(!cluster(&state).root_exposed && cluster(&state).rotation.is_none());
+    }
+
+    #[test]
+    fn only_a_scheduled_rotation_keeps_the_previous_task_issuers() {
+        let mut cluster = testing::cluster_of(&ring(1), [9; 16], NOW);
+        let recipient = ring(1).public();
+        let mut issuers = Vec::new();
+        for round in 0..3_usize {
+            let current = ring(1)
+                .issuers(&cluster)
+                .expect("issuers")
+                .pop()
+                .expect("an issuer");
+            issuers.push(current.der().to_vec());
+            let kept = issuers_to_keep(&ring(1), &cluster).expect("issuers");
+            assert_eq!(kept, issuers[round.saturating_sub(1)..]);
+            let epochs = ring(1).with_next_epoch(&cluster, &[(ring(1).node(), &recipient[..])], NOW);
+            let mut next = epochs.expect("a key ring").pop().expect("an epoch");
+            assert!(next.kept_issuers.is_empty(), "any other rotation keeps none");
+            next.kept_issuers = kept;
+            cluster.key_ring = vec![next];
+        }
     }
 
     #[test]

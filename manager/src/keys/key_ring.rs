@@ -259,6 +259,7 @@ impl KeyRing {
             epoch,
             envelopes: managers.iter().map(wrap).collect::<Result<_, _>>()?,
             created_at: now_ms,
+            kept_issuers: Vec::new(),
         };
         Ok(cluster.key_ring.iter().cloned().chain([next]).collect())
     }

@@ -476,6 +476,10 @@ fn managers(state: &State) -> Option<Managers> {
         roots: trust::roots(cluster),
         issuer: issuer.map_or_else(|_| Vec::new(), KeyId::to_wire),
         key_ring: cluster.key_ring.last().map_or(0, |entry| entry.epoch),
+        keeps_task_issuer: cluster
+            .key_ring
+            .last()
+            .is_some_and(|entry| !entry.kept_issuers.is_empty()),
         seal_key: GatedFeature::SealedWorkerKeys.is_enabled(cluster.feature_version),
     })
 }

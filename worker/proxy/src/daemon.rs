@@ -233,14 +233,21 @@ impl ProxyState {
         match message.message.ok_or(ProxyError::UnexpectedMessage)? {
             To::Member(member) => {
                 // A worker that has just started does not know the key ring yet.
-                if member.key_ring > 0 && member.key_ring != *mesh.key_ring.borrow() {
-                    mesh.identities.retire_issuers();
+                let known = *mesh.key_ring.borrow();
+                if member.key_ring > 0 && member.key_ring != known {
+                    // A rotation that this node has missed may have revoked the CA.
+                    if member.keeps_task_issuer && member.key_ring - 1 == known {
+                        mesh.identities.schedule_renewal();
+                    } else {
+                        mesh.identities.retire_issuers();
+                    }
                     mesh.key_ring.send_replace(member.key_ring);
                 }
                 // These take effect with the next configuration, and need no restart.
                 self.member
                     .reserved_addresses
                     .clone_from(&member.reserved_addresses);
+                self.member.keeps_task_issuer = member.keeps_task_issuer;
                 let key_ring = self.member.key_ring;
                 if (Membership { key_ring, ..member }) != self.member {
                     return Err(ProxyError::MembershipChanged);

@@ -1,6 +1,9 @@
 //! The keys and certificates of this node's tasks, and the ingress certificate for published ports. The proxy
 //! generates the keys and a manager signs them. Each certificate is renewed early in its lifetime, so that
 //! most of the lifetime is left when the managers become unreachable.
+//!
+//! After a scheduled change of the CA, the proxy presents the old CA's certificates for as long as they are valid, and
+//! holds the new ones in reserve. A node that has lost the managers may not know the new CA.
 
 use crate::ipc::WorkerClient;
 use crate::peer_trust::{MeshCertificate, TrustedMeshPeers};
@@ -24,6 +27,10 @@ use tokio::time::Instant;
 /// Interval at which the proxy compares its certificates with the wall clock. Renewals follow the monotonic clock, which
 /// does not see a step.
 pub(crate) const VALIDITY_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Time before a certificate becomes invalid at which its reserve replaces it. The mesh's loop runs at least once a minute,
+/// and tunnels must have time to reauthenticate.
+const SWITCH_AHEAD: Duration = Duration::from_secs(300);
 
 /// The reason why the proxy could not obtain certificates.
 #[derive(Debug, thiserror::Error)]
@@ -53,6 +60,15 @@ pub(crate) type SourceTask = Option<TaskId>;
 struct CachedTaskCertificate {
     svid: Arc<SpiffeCredentials>,
     renew_at: Instant,
+    reserve: Option<ReserveCertificate>,
+}
+
+/// A certificate from a new CA that is not presented yet.
+#[derive(Debug, Clone)]
+struct ReserveCertificate {
+    svid: Arc<SpiffeCredentials>,
+    /// The certificate that is presented meanwhile.
+    replaces: MeshCertificate,
 }
 
 #[derive(Debug, Default)]
@@ -167,6 +183,7 @@ impl WorkloadIdentityStore {
         &self,
         wanted: BTreeMap<SourceTask, SpiffeIdPath>,
     ) -> Result<bool, CertificateRequestError> {
+        self.use_due_reserves();
         let now = Instant::now();
         let callers: Vec<SourceTask> = wanted.keys().copied().collect();
         let missing: Vec<(SourceTask, SpiffeIdPath)> = {
@@ -187,15 +204,63 @@ impl WorkloadIdentityStore {
             let issued = self.certify(part, &self.proxy_requests).await?;
             let renew_at = Instant::now() + WORKLOAD_RENEWAL_INTERVAL;
             let callers = part.iter().map(|(caller, _)| *caller);
-            let issued = callers.zip(issued).filter_map(|(caller, svid)| {
-                let svid = Arc::new(svid?);
-                Some((caller, CachedTaskCertificate { svid, renew_at }))
-            });
-            lock(&self.inner).svids.extend(issued);
+            for (caller, svid) in callers.zip(issued) {
+                if let Some(svid) = svid {
+                    self.store(caller, Arc::new(svid), renew_at);
+                }
+            }
+            self.use_due_reserves();
             self.tasks
                 .set(lock(&self.inner).svids.values().map(|cached| &*cached.svid));
         }
         Ok(callers.into_iter().all(|caller| self.svid(caller).is_some()))
+    }
+
+    /// Stores a new certificate. It becomes the reserve if the presented one is from the CA before its own.
+    fn store(&self, caller: SourceTask, svid: Arc<SpiffeCredentials>, renew_at: Instant) {
+        let current = lock(&self.inner).svids.get(&caller).cloned();
+        let with_reserve = current.and_then(|current| {
+            let replaces = self.verify(&current.svid.certificate)?;
+            let issued = self.verify(&svid.certificate)?;
+            let is_next_issuer = match &current.reserve {
+                Some(reserve) => self.verify(&reserve.svid.certificate)?.has_same_issuer(&issued),
+                None => !replaces.has_same_issuer(&issued),
+            };
+            is_next_issuer.then(|| CachedTaskCertificate {
+                svid: current.svid,
+                renew_at,
+                reserve: Some(ReserveCertificate {
+                    svid: svid.clone(),
+                    replaces,
+                }),
+            })
+        });
+        let cached = with_reserve.unwrap_or(CachedTaskCertificate {
+            svid,
+            renew_at,
+            reserve: None,
+        });
+        lock(&self.inner).svids.insert(caller, cached);
+    }
+
+    /// Replaces each certificate that is about to expire, or whose CA is being retired, with its reserve.
+    fn use_due_reserves(&self) {
+        let soon = Instant::now() + SWITCH_AHEAD;
+        let mut inner = lock(&self.inner);
+        let mut has_changed = false;
+        for cached in inner.svids.values_mut() {
+            let due = cached.reserve.take_if(|reserve| {
+                let valid_until = self.peers.borrow().valid_until(&reserve.replaces);
+                valid_until.is_none_or(|at| at < soon)
+            });
+            if let Some(reserve) = due {
+                cached.svid = reserve.svid;
+                has_changed = true;
+            }
+        }
+        if has_changed {
+            self.tasks.set(inner.svids.values().map(|cached| &*cached.svid));
+        }
     }
 
     /// Generates keys and requests their certificates. The result is `None` for tasks that the managers have
@@ -228,8 +293,9 @@ impl WorkloadIdentityStore {
             return Err(CertificateRequestError::UnexpectedResponse);
         };
         let mut trusted = Ok(());
-        self.peers
-            .send_modify(|peers| trusted = peers.set_issuers(&response.issuers, Instant::now()));
+        self.peers.send_modify(|peers| {
+            trusted = peers.set_issuers(&response.issuers, &response.kept_issuers, Instant::now())
+        });
         trusted?;
         let issued = identities.iter().zip(keys).zip(response.certificates);
         let issued = issued.map(|(((_, workload_path), key), certificate)| {

@@ -11,8 +11,8 @@ use bulkhead_proto::wire::IdentityUpdate;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Time for which a CA for task certificates stays trusted after it was replaced. Other nodes use its
-/// certificates until they have renewed them.
+/// Time for which a replaced CA for task certificates stays trusted once the managers no longer keep it. Other nodes use
+/// its certificates until they have renewed them.
 pub(crate) const REPLACED_ISSUER_GRACE: Duration = Duration::from_secs(60);
 
 /// A CA that issues task certificates.
@@ -40,6 +40,12 @@ pub(crate) struct MeshCertificate {
     issuer: Vec<u8>,
 }
 
+impl MeshCertificate {
+    pub(crate) fn has_same_issuer(&self, other: &Self) -> bool {
+        self.issuer == other.issuer
+    }
+}
+
 /// The CAs that this node trusts for traffic between nodes, and the list of tasks and workers that are not
 /// revoked.
 #[derive(Debug, Default)]
@@ -53,14 +59,15 @@ pub(crate) struct TrustedMeshPeers {
 
 impl TrustedMeshPeers {
     /// Updates the trusted CAs from a manager's list. The last CA in the list is the current one. Every other
-    /// CA starts its grace period, unless that has already started.
+    /// CA that is not in `kept` starts its grace period, unless that has already started.
     pub(crate) fn set_issuers(
         &mut self,
         listed: &[Vec<u8>],
+        kept: &[Vec<u8>],
         now: Instant,
     ) -> Result<(), WorkloadIdentityError> {
         let newest = listed.last().ok_or(WorkloadIdentityError::Issuers)?;
-        for der in listed {
+        for der in kept.iter().chain(listed) {
             if self.issuers.iter().all(|known| known.der != *der) {
                 self.issuers.push(TaskCertificateIssuer {
                     verifier: TrustedWorkloadIssuers::from_ders([&der[..]])?,
@@ -70,8 +77,10 @@ impl TrustedMeshPeers {
             }
         }
         self.retire_issuers(now);
-        for issuer in self.issuers.iter_mut().filter(|issuer| issuer.der == *newest) {
-            issuer.retires_at = None;
+        for issuer in &mut self.issuers {
+            if issuer.der == *newest || kept.contains(&issuer.der) {
+                issuer.retires_at = None;
+            }
         }
         // A retired issuer is remembered while it is listed, so that it gets no second grace period.
         self.issuers
@@ -198,7 +207,7 @@ pub(crate) mod tests {
     fn task_certificate_is_accepted_only_if_the_task_is_not_revoked() {
         let (mut trust, now) = (TrustedMeshPeers::default(), Instant::now());
         trust
-            .set_issuers(&[issuer(1).der().to_vec()], now)
+            .set_issuers(&[issuer(1).der().to_vec()], &[], now)
             .expect("valid");
         assert!(!accepts(&trust, 1, 1, now), "no list has arrived");
         trust.set_identities(&list(2, &[1]));
@@ -211,16 +220,29 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn kept_task_ca_is_trusted_until_it_is_retired_and_its_tasks_can_still_be_revoked() {
+        let (mut trust, start) = (TrustedMeshPeers::default(), Instant::now());
+        let [old, new] = [1, 2].map(|epoch| [issuer(epoch).der().to_vec()]);
+        trust.set_identities(&list(2, &[1]));
+        trust.set_issuers(&new, &old, start).expect("valid");
+        let later = start + 100 * REPLACED_ISSUER_GRACE;
+        assert!(accepts(&trust, 1, 1, later) && accepts(&trust, 2, 1, later));
+        assert!(!accepts(&trust, 1, 2, later), "the task is revoked");
+        trust.set_issuers(&new, &[], later).expect("valid");
+        assert!(!accepts(&trust, 1, 1, later + REPLACED_ISSUER_GRACE));
+    }
+
+    #[test]
     fn replaced_task_ca_is_rejected_after_its_grace_period_even_if_managers_still_list_it() {
         let (mut trust, start) = (TrustedMeshPeers::default(), Instant::now());
         let both = [1, 2].map(|epoch| issuer(epoch).der().to_vec());
         trust.set_identities(&list(1, &[1]));
-        trust.set_issuers(&both, start).expect("valid");
+        trust.set_issuers(&both, &[], start).expect("valid");
         assert!(accepts(&trust, 1, 1, start));
         let deadline = start + REPLACED_ISSUER_GRACE;
         assert_eq!(trust.next_retirement(start), Some(deadline));
         assert!(!accepts(&trust, 1, 1, deadline) && accepts(&trust, 2, 1, deadline));
-        trust.set_issuers(&both, deadline).expect("valid");
+        trust.set_issuers(&both, &[], deadline).expect("valid");
         assert!(trust.issuer_ders(deadline).eq([&both[1][..]]));
     }
 }

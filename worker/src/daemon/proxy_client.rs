@@ -194,12 +194,14 @@ fn membership(member: &JoinedWorker) -> Membership {
     let subject = member.key_store.identity.subject();
     let config = &member.node.config;
     let reserved = reserved_addresses::find(config);
+    let managers = member.managers.borrow();
     Membership {
         cluster_id: subject.cluster.to_wire(),
         node_id: subject.node.to_wire(),
         publish_address: config.publish_address.to_string(),
         mesh_port: config.mesh_port.into(),
-        key_ring: member.managers.borrow().key_ring,
+        key_ring: managers.key_ring,
+        keeps_task_issuer: managers.keeps_task_issuer,
         reserved_addresses: reserved.iter().map(ToString::to_string).collect(),
     }
 }

@@ -297,6 +297,7 @@ mod tests {
                 let _ = respond.send(ToProxy::Certified(CertifyTasksResponse {
                     certificates: vec![issued.expect("a certificate")],
                     issuers: vec![issuer.der().to_vec()],
+                    kept_issuers: Vec::new(),
                 }));
             }
         });

@@ -25,6 +25,8 @@ use tokio::task::yield_now;
 
 const CLIENT: u8 = 1;
 const SERVER: u8 = 2;
+/// The epoch that follows epoch 1 in a scheduled rotation.
+const SCHEDULED_EPOCH: u32 = 9;
 /// The amount of data that a hostile peer sends in one stream. It fits into the stream's window.
 const SENT_BYTES: usize = 512 << 10;
 
@@ -47,6 +49,7 @@ async fn start_node(task: u8, epoch: watch::Receiver<u32>) -> Arc<ServiceMesh> {
             let _ = respond.send(ToProxy::Certified(CertifyTasksResponse {
                 certificates: vec![certificate(epoch, task, &request.tasks[0].public_key)],
                 issuers: vec![issuer(epoch).der().to_vec()],
+                kept_issuers: Vec::from_iter((epoch == SCHEDULED_EPOCH).then(|| issuer(1).der().to_vec())),
             }));
         }
     });
@@ -282,6 +285,27 @@ async fn tunnel_is_closed_after_a_ca_rotation_unless_its_certificates_are_renewe
     assert!(!is_open(&abandoned).await);
     assert!(is_open(&renewed).await);
     assert_eq!(futures::FutureExt::now_or_never(tunnel.peer.revoked()), None);
+}
+
+#[tokio::test]
+async fn node_that_misses_a_scheduled_ca_rotation_stays_reachable_until_the_old_ca_is_revoked() {
+    let nodes = TwoNodeTestMesh::start().await;
+    let old = nodes.svid();
+    nodes.epoch.send_replace(SCHEDULED_EPOCH);
+    // Only the client reaches a manager.
+    for _ in 0..2 {
+        nodes.client.identities.schedule_renewal();
+        certify(&nodes.client, CLIENT).await;
+    }
+    skip_time(2 * REPLACED_ISSUER_GRACE).await;
+    let (sender, _) = nodes.open_unchecked().await.expect("a tunnel");
+    assert!(is_open(&sender).await);
+
+    nodes.replace_issuer().await;
+    assert_ne!(nodes.svid().certificate, old.certificate);
+    skip_time(REPLACED_ISSUER_GRACE + Duration::from_secs(1)).await;
+    assert!(!is_open(&sender).await);
+    assert!(nodes.server.identities.verify(&old.certificate).is_none());
 }
 
 #[tokio::test(start_paused = true)]
