@@ -20,6 +20,7 @@ mod reserved_addresses;
 
 pub use error::{CleanupError, WorkerError};
 
+use crate::agent::run::stored::delete_stored_assignments;
 use crate::agent::trust::WorkerTrustStore;
 use crate::daemon::config::WorkerConfig;
 use crate::daemon::key_store::{KeyStore, KeyStoreError};
@@ -165,6 +166,7 @@ async fn run_node(
         Ok(Some(key_store)) if clones::is_rejected(&config.data, key_store.identity.subject().node) => {
             let key = clones::explain(&key_store.name);
             tracing::error!("{}", key.detail);
+            delete_stored_assignments(&config.records());
             stop_serving(&node.runtime)
                 .await
                 .map_err(WorkerError::StopClone)?;

@@ -167,6 +167,8 @@ pub struct ManagerSession {
     pub verdict: watch::Sender<SessionVerdict>,
     /// The latest generation that is durable on this machine's disk.
     pub disk_generation: watch::Receiver<u64>,
+    /// Publishes whether a manager has rejected this node since its last session.
+    pub rejected: watch::Sender<bool>,
     /// The launcher client, for logs and exec.
     pub runtime: LauncherClient,
     /// The verified TUF metadata, which decides whether an `exec` request is allowed.
@@ -218,6 +220,7 @@ impl ManagerSession {
                         end
                     }
                     Ok(stream) => {
+                        send_if_changed(&self.rejected, false);
                         let Err(end) = self
                             .serve_stream(manager, stream, &mut execs, &running, &mut node_timeout)
                             .await;
@@ -228,6 +231,9 @@ impl ManagerSession {
                     }
                 };
                 self.connected.send_replace(None);
+                if matches!(&end, SessionError::Rpc(status) if is_rejection(status)) {
+                    send_if_changed(&self.rejected, true);
+                }
                 match end {
                     SessionError::AgentExited => return,
                     SessionError::Rekeyed | SessionError::NewTrustRoot | SessionError::HostShutdown => {
@@ -279,6 +285,13 @@ impl ManagerSession {
         let current = self.identity.current();
         let trusted = directory.trusted_managers(&current, &managers);
         let trusted = self.while_draining_agent(trusted).await?;
+        // A node that was removed while it was offline gets no further than this.
+        if matches!(
+            trusted,
+            Err(DiscoveryError::Denied(_) | DiscoveryError::Superseded)
+        ) {
+            send_if_changed(&self.rejected, true);
+        }
         Some(trusted.unwrap_or_else(|error| {
             if error == DiscoveryError::Superseded {
                 tracing::error!(%error, "the managers reject this machine");
@@ -518,6 +531,13 @@ impl ManagerSession {
         }
         is_off
     }
+}
+
+/// Returns whether a manager has denied this node's identity, because the node was removed or quarantined, or is a copy.
+/// Dates say nothing about membership.
+pub(crate) fn is_rejection(status: &tonic::Status) -> bool {
+    let code = status_error::code(status);
+    status.code() == tonic::Code::PermissionDenied && code.is_some_and(|code| code != Code::CertificateTime)
 }
 
 /// The open gRPC stream of a session with a manager.

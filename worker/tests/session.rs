@@ -36,6 +36,7 @@ struct WorkerUnderTest {
     administrator: watch::Sender<wire::Managers>,
     connected: watch::Receiver<Option<ManagerConnection>>,
     verdict: watch::Receiver<SessionVerdict>,
+    rejected: watch::Receiver<bool>,
     _known: watch::Sender<AgentStateSummary>,
     inputs: mpsc::Receiver<AgentMessage>,
     outputs: mpsc::Sender<AgentOutput>,
@@ -94,6 +95,7 @@ impl WorkerUnderTest {
             availability: watch::Sender::default(),
             verdict,
             disk_generation: watch::channel(GENERATION).1,
+            rejected: watch::Sender::default(),
             runtime,
             // The directory is gone at once. No test here stores trust metadata.
             trust: WorkerTrustStore::open(tempfile::tempdir().unwrap().path(), None),
@@ -111,6 +113,7 @@ impl WorkerUnderTest {
             administrator: managers_sender,
             connected: connected_seen,
             verdict: verdict_seen,
+            rejected: session.rejected.subscribe(),
             _known: known,
             inputs,
             outputs,
@@ -166,6 +169,22 @@ fn assignments(sequence: u64, index: u64) -> wire::Assignments {
         index,
         ..Default::default()
     }
+}
+
+#[tokio::test]
+async fn worker_that_was_removed_while_it_was_offline_learns_of_its_rejection() {
+    let cluster = TestClusterIdentity::new();
+    let manager = FakeManager::start(&cluster).await;
+    // With a pinned key, the worker first requests the list of managers, which this manager denies.
+    let pinned = wire::ManagerAddress {
+        node_id: manager.node.to_wire(),
+        keys: vec![manager.key.to_wire()],
+        ..address(&manager)
+    };
+    let mut worker = WorkerUnderTest::with(&cluster, vec![pinned], AgentStateSummary::default());
+    with_timeout(worker.rejected.wait_for(|is_rejected| *is_rejected))
+        .await
+        .unwrap();
 }
 
 #[tokio::test]

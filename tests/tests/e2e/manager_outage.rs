@@ -61,7 +61,7 @@ fn worker_restarts_crashed_tasks_during_a_manager_outage_and_they_keep_running_a
     }
     wait_for_traffic();
 
-    // A new worker process has no assignments, and must leave the restarted task and the proxy alone.
+    // A new worker process must leave the restarted task and the proxy alone.
     let worker = cluster.pid("worker-1", "bulkhead-worker");
     kill(Pid::from_raw(worker), Signal::SIGKILL).expect("the worker runs");
     eventually("a new worker process runs", || {

@@ -65,6 +65,9 @@ pub enum AssignmentError {
 pub struct NodeAssignments {
     tasks: BTreeMap<TaskId, TaskAssignment>,
     images: BTreeMap<ImageId, AssignedImage>,
+    /// The content of `tasks` and `images`, in the managers' wire format.
+    wire_tasks: BTreeMap<TaskId, wire::AssignedTask>,
+    wire_images: BTreeMap<ImageId, wire::Image>,
     /// The layers and configs that the worker has read from verified manifests, by the digest of the image.
     derived: BTreeMap<Digest, wire::Image>,
     /// The TUF metadata files in the manager's latest update, until the agent has processed them.
@@ -83,6 +86,8 @@ pub struct NodeAssignments {
     /// Whether the full set of assignments has arrived since the worker started. Until then, the worker must
     /// not stop a running task merely because it has no assignment.
     pub(super) has_full_set: bool,
+    /// Whether the assignments come from the disk, and no manager has confirmed them since the worker started.
+    pub(super) is_restored: bool,
     sequence: Option<u64>,
     /// The parts received so far of an assignment update that spans several messages.
     partial_update: Option<wire::Assignments>,
@@ -95,6 +100,9 @@ const MAX_UPDATE_BYTES: usize = 16 * limits::MAX_MESSAGE_BYTES;
 /// Maximum number of verified image manifests in the cache. Above this number, those that no task uses are
 /// removed.
 const MAX_DERIVED_IMAGES: usize = 256;
+
+/// Maximum total size of the configs that are stored on disk. A task with a further config needs a manager to restart.
+const MAX_STORED_CONFIG_BYTES: usize = 4 << 20;
 
 impl NodeAssignments {
     /// Creates an empty set of assignments. `seen` is the newest cluster epoch and commit index received before the
@@ -140,8 +148,8 @@ impl NodeAssignments {
             self.partial_update = Some(update);
             return Ok(());
         }
-        let put = parse_all(update.put, TaskAssignment::try_from)?;
-        let images = parse_all(update.images, AssignedImage::try_from)?;
+        let put = parse_all(update.put.clone(), TaskAssignment::try_from)?;
+        let images = parse_all(update.images.clone(), AssignedImage::try_from)?;
         let secrets = parse_all(update.secrets, secret)?;
         let remove = parse_all(update.remove, |task| id::<TaskId>(&task))?;
         let dropped = parse_all(update.drop, |volume| id::<VolumeId>(&volume))?;
@@ -162,6 +170,9 @@ impl NodeAssignments {
         for task in remove {
             self.tasks.remove(&task);
         }
+        self.wire_tasks.extend(put.iter().map(|a| a.task).zip(update.put));
+        self.wire_images
+            .extend(images.iter().map(|image| image.id).zip(update.images));
         self.tasks.extend(put.into_iter().map(|a| (a.task, a)));
         self.images
             .extend(images.into_iter().map(|image| (image.id, image)));
@@ -174,6 +185,73 @@ impl NodeAssignments {
         self.use_derived_content();
         self.sequence = Some(update.sequence);
         self.has_full_set = true;
+        self.is_restored = false;
+        Ok(())
+    }
+
+    /// Returns the assignments in the form in which they are stored on disk: with configs, but without secrets and volume
+    /// keys.
+    pub(super) fn to_stored(&self) -> wire::Assignments {
+        let config_ids = |task: &TaskAssignment| {
+            let configs = task.spec.configs.iter();
+            Vec::from_iter(configs.filter_map(|config| id::<SecretId>(&config.config_id).ok()))
+        };
+        let mut configs: BTreeSet<SecretId> = self.tasks().flat_map(config_ids).collect();
+        // A manager of release 0.1 can give a config the ID of a secret.
+        for task in self.tasks() {
+            let secrets = task.spec.secrets.iter();
+            let secrets = secrets.filter_map(|secret| id::<SecretId>(&secret.secret_id).ok());
+            for secret in secrets.chain(task.volume_keys()) {
+                configs.remove(&secret);
+            }
+        }
+        let values = configs
+            .into_iter()
+            .filter_map(|config| Some((config, self.secrets.get(config)?)));
+        let mut values = Vec::from_iter(values);
+        // The smallest go first, so that one stack's large configs do not displace all others.
+        values.sort_by_key(|(_, value)| value.len());
+        let (mut secrets, mut bytes) = (Vec::new(), 0);
+        for (config, value) in values {
+            bytes += value.len();
+            if bytes > MAX_STORED_CONFIG_BYTES {
+                break;
+            }
+            secrets.push(wire::AssignedSecret {
+                id: config.to_wire(),
+                name: String::new(),
+                value: value.to_vec(),
+            });
+        }
+        wire::Assignments {
+            complete: true,
+            put: self.wire_tasks.values().cloned().collect(),
+            images: self.wire_images.values().cloned().collect(),
+            upstreams: Some(self.wire_services.clone()),
+            secrets,
+            ..Default::default()
+        }
+    }
+
+    /// Takes the tasks for which `keep` returns true from the result of [`Self::to_stored`]. They do not count as the
+    /// full set, so no other task is stopped.
+    pub(super) fn restore(
+        &mut self,
+        stored: wire::Assignments,
+        keep: impl Fn(&TaskAssignment) -> bool,
+    ) -> Result<(), AssignmentError> {
+        let mut restored = Self::default();
+        restored.apply(stored)?;
+        restored.tasks.retain(|_, task| keep(task));
+        restored.drop_unused();
+        *self = Self {
+            seen: self.seen,
+            has_full_set: false,
+            is_restored: true,
+            sequence: self.sequence,
+            partial_update: self.partial_update.take(),
+            ..restored
+        };
         Ok(())
     }
 
@@ -256,6 +334,8 @@ impl NodeAssignments {
         let images = self.tasks().flat_map(|task| [Some(task.image), task.files]);
         let images: BTreeSet<_> = images.flatten().collect();
         self.images.retain(|id, _| images.contains(id));
+        self.wire_images.retain(|id, _| self.images.contains_key(id));
+        self.wire_tasks.retain(|id, _| self.tasks.contains_key(id));
         if self.derived.len() > MAX_DERIVED_IMAGES {
             let used: BTreeSet<_> = self.images.values().map(|image| image.digest).collect();
             self.derived.retain(|digest, _| used.contains(digest));
@@ -545,6 +625,41 @@ pub(crate) mod tests {
         };
         assignments.apply(update).expect("the stop update is valid");
         assert_eq!(assignments.secrets.ids().count(), 0);
+    }
+
+    #[test]
+    fn stored_assignments_have_configs_but_no_secrets_and_are_not_a_full_set() {
+        let mut update = complete(6, vec![wire_task(1, wire::DesiredState::Running)]);
+        let config = |n: u8| wire::ConfigReference {
+            config_id: vec![n; 16],
+            ..Default::default()
+        };
+        // The second config has the ID of the secret.
+        update.put[0].spec.as_mut().expect("a spec").configs = vec![config(6), config(5)];
+        update.secrets.push(wire::AssignedSecret {
+            id: vec![6; 16],
+            name: String::new(),
+            value: b"listen 80".to_vec(),
+        });
+        let mut assignments = NodeAssignments::default();
+        assignments.apply(update).expect("a valid update");
+
+        let seen = EpochAndCommitIndex { epoch: 1, index: 9 };
+        let mut restarted = NodeAssignments::new(seen);
+        let stored = assignments.to_stored();
+        assert_eq!(stored.secrets.len(), 1);
+        restarted.restore(stored, |_| true).expect("valid");
+        assert!(restarted.tasks().eq(assignments.tasks()));
+        assert_eq!(
+            Vec::from_iter(restarted.secrets.ids()),
+            [SecretId::from_bytes([6; 16])]
+        );
+        assert_eq!((restarted.has_full_set, restarted.seen), (false, seen));
+
+        restarted
+            .apply(complete(9, Vec::new()))
+            .expect("the managers have replaced the task");
+        assert!(!restarted.is_restored && restarted.to_stored().put.is_empty());
     }
 
     #[test]

@@ -75,6 +75,8 @@ pub struct AgentState {
     pub host_shutting_down: bool,
     /// Whether the worker cannot reach any manager, and therefore restarts terminated tasks itself.
     pub managers_unreachable: bool,
+    /// Whether the worker has no session because a manager has rejected this node. It then starts nothing.
+    pub is_rejected: bool,
     /// The tasks that lack a valid signature. They wait, and start once they have one.
     pub denied: BTreeSet<TaskId>,
     /// The time at which each task with a short grace period is killed, by this worker's clock.
@@ -236,7 +238,7 @@ fn plan_restart(
     launched: Option<&TaskStatus>,
     plan: &mut AgentActionPlan,
 ) {
-    if !agent_state.managers_unreachable || agent_state.host_shutting_down {
+    if !agent_state.managers_unreachable || agent_state.host_shutting_down || agent_state.is_rejected {
         return;
     }
     let started_at_ms = launched.map(|status| status.started_at_ms);
@@ -410,7 +412,9 @@ fn prepare_layers(agent_state: &AgentState, assignment: &TaskAssignment, plan: &
 /// Returns whether the task may start now: its desired state is running, its restart delay has expired, and
 /// its secrets are available. A task that only lacks the managers' permission to start is reported as ready.
 fn can_start(agent_state: &AgentState, assignment: &TaskAssignment, plan: &mut AgentActionPlan) -> bool {
-    if agent_state.host_shutting_down {
+    // The manager that has just responded may have replaced a restored task.
+    let is_unconfirmed = agent_state.assignments.is_restored && !agent_state.managers_unreachable;
+    if agent_state.host_shutting_down || agent_state.is_rejected || is_unconfirmed {
         return false;
     }
     if assignment.start_after_ms > agent_state.now_ms {

@@ -31,8 +31,8 @@ pub(super) fn decide(
     status: &Observed,
     started_at_ms: Option<u64>,
 ) -> Option<PlannedRestart> {
-    let ended_on_its_own = match status.state() {
-        State::Complete | State::Failed | State::Rejected => true,
+    let has_ended = match status.state() {
+        State::Complete | State::Failed | State::Rejected | State::Shutdown => true,
         State::Unspecified
         | State::Pending
         | State::Assigned
@@ -40,13 +40,20 @@ pub(super) fn decide(
         | State::Ready
         | State::Starting
         | State::Running
-        | State::Shutdown
         | State::Lost => false,
     };
     let policy = assignment.spec.restart.unwrap_or_default();
     // The managers may have learned of the exit and started a replacement, and `once` forbids a second copy.
-    if !ended_on_its_own || assignment.desired != DesiredState::Running || policy.once {
+    if !has_ended || assignment.desired != DesiredState::Running || policy.once {
         return None;
+    }
+    // The host has stopped the task, so the policy does not apply, as on the managers. Only a count above 0 marks a task
+    // as restarted.
+    if status.state() == State::Shutdown {
+        return Some(PlannedRestart {
+            at_ms: status.at.saturating_add(millis(MIN_DELAY)),
+            restarts: status.restarts.max(assignment.restarts).max(1),
+        });
     }
     let ended_at_ms = u64::try_from(status.at).unwrap_or(0);
     let ran_ms = started_at_ms.map_or(0, |started| ended_at_ms.saturating_sub(started));
@@ -102,7 +109,13 @@ mod tests {
             (None, State::Complete, Some((15_000, 1))),
             (None, State::Rejected, Some((15_000, 1))),
             (None, State::Running, None),
-            (None, State::Shutdown, None),
+            (None, State::Shutdown, Some((11_000, 1))),
+            (
+                policy(|policy| policy.set_condition(RestartCondition::None)),
+                State::Shutdown,
+                Some((11_000, 1)),
+            ),
+            (policy(|policy| policy.once = true), State::Shutdown, None),
             (on_failure, State::Failed, Some((12_000, 1))),
             (on_failure, State::Complete, None),
             (

@@ -7,6 +7,7 @@ mod image_gc;
 mod operations;
 mod publish;
 mod shares;
+pub(crate) mod stored;
 
 use super::admission::{ManagerSwitchBackoff, denied_tasks};
 use super::assignment::{diff_id, volume};
@@ -146,6 +147,8 @@ pub struct WorkerAgent<F, N> {
     world: AgentState,
     /// Whether this node has the mesh. Set it before the agent runs.
     pub(crate) mesh: MeshSupport,
+    /// The copy of the assignments on disk. Set it before the agent runs.
+    pub(crate) store: Option<stored::AssignmentStore>,
     reporter: TaskStatusReporter,
     operations: JoinSet<(AgentAction, Result<AgentActionOutcome, AgentActionError>)>,
     shares: StackShares,
@@ -197,6 +200,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             port_errors,
             now_ms,
             mesh: MeshSupport::Available,
+            store: None,
             reporter: TaskStatusReporter::default(),
             operations: JoinSet::new(),
             shares: StackShares::default(),
@@ -227,7 +231,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             self.world.launched = self.runtime.tasks().await?;
             let layers = self.runtime.layers().await?;
             self.world.layers = self.images.update_layers(&layers, &self.world);
-            let wait = self.reconcile().map_err(AgentError::Disk)?;
+            let wait = self.sync_store().min(self.reconcile().map_err(AgentError::Disk)?);
             // If the channel is full, reports stay in the reporter until the session accepts them again.
             if let Ok(permit) = outputs.try_reserve()
                 && let Some(batch) = self.next_status_batch()
@@ -272,6 +276,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                     }
                 },
                 Ok(()) = self.port_errors.changed() => {} // the next pass updates the task statuses
+                () = stored::changed(self.store.as_mut()) => {}
                 () = sleep(wait) => {}
             }
         }
@@ -305,6 +310,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             }
             AgentMessage::Published(published) => {
                 self.published_ports = Some(published);
+                self.mark_store_outdated();
                 return Ok(None);
             }
             AgentMessage::Welcome(seen) => {
@@ -334,6 +340,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                 let epoch = self.world.assignments.seen.epoch;
                 self.trust.update_at(files, epoch, (self.now_ms)());
                 self.find_altered_tasks();
+                self.mark_store_outdated();
                 (result, Some(Ok(Up::Applied(Applied { sequence }))))
             }
         };
@@ -365,6 +372,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         let now_ms = (self.now_ms)();
         self.world.advance_to(now_ms);
         self.admit_tasks()?;
+        self.report_missing_secrets()?;
         let mut plan = plan(&self.world);
         let again = !plan.events.is_empty(); // recording an exit may allow a removal
         // Collect garbage first, because recording an event needs disk space.

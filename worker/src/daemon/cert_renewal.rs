@@ -3,7 +3,7 @@
 
 use crate::daemon::key_store::{KeyStore, KeyStoreError};
 use crate::daemon::member::JoinedWorker;
-use crate::session::ManagerConnection;
+use crate::session::{ManagerConnection, is_rejection};
 use bulkhead_identity::Identity;
 use bulkhead_identity::enrollment::reenroll::{CertificateRenewalError, reenroll, rejoin_hint};
 use bulkhead_identity::enrollment::renewal;
@@ -199,6 +199,11 @@ async fn reenroll_with_any_manager(member: &JoinedWorker, directory: &KnownManag
             },
             Err(error) if error.needs_rejoin() => {
                 is_decided = true;
+                if matches!(&error, CertificateRenewalError::Rpc(status) if is_rejection(status))
+                    && member.connected.borrow().is_none()
+                {
+                    member.rejected.send_replace(true);
+                }
                 tracing::warn!(manager = manager.address, error = %error_chain(&error), "this node cannot return to its cluster: {}", rejoin_hint(role, name));
             }
             Err(error) => {

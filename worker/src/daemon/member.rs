@@ -2,6 +2,7 @@
 //! until one of them exits or the node leaves the cluster.
 
 use crate::agent::records::TaskRecords;
+use crate::agent::run::stored::{AssignmentStore, delete_stored_assignments};
 use crate::agent::trust::WorkerTrustStore;
 use crate::agent::{AgentError, AgentMessage, MeshSupport, WorkerAgent};
 use crate::daemon::advertise;
@@ -64,6 +65,8 @@ pub(crate) struct JoinedWorker {
     pub(crate) connected: watch::Sender<Option<ManagerConnection>>,
     /// Whether the managers accept this machine as its node.
     verdict: watch::Sender<SessionVerdict>,
+    /// Whether a manager has rejected this node since its last session.
+    pub(crate) rejected: watch::Sender<bool>,
     /// The latest information from the managers: their addresses, the trusted root CAs and the generation
     /// number of the cluster's keys.
     pub(crate) managers: watch::Sender<wire::Managers>,
@@ -96,6 +99,7 @@ pub(crate) async fn run(
         }),
         connected: watch::Sender::default(),
         verdict: watch::Sender::default(),
+        rejected: watch::Sender::default(),
         identities: watch::Sender::default(),
         candidate_addresses: watch::Sender::new(load_candidates(&node.config.data, &node.config.join)),
         serves_published_ports: watch::Sender::default(),
@@ -121,6 +125,7 @@ pub(crate) async fn run(
                 let recorded = clones::record_rejection(&node.config.data, member.key_store.identity.subject().node);
                 // The agent stops first, so that it starts no task after the others have been killed.
                 components.shutdown().await;
+                delete_stored_assignments(&node.config.records());
                 stop_serving(&node.runtime).await.map_err(WorkerError::StopClone)?;
                 // The launcher starts the worker again, which then waits for a join.
                 return recorded.map_err(WorkerError::CloneFile);
@@ -271,6 +276,7 @@ async fn spawn_components(
         availability: watch::Sender::default(),
         verdict: member.verdict.clone(),
         disk_generation,
+        rejected: member.rejected.clone(),
         runtime: node.runtime.clone(),
         trust: trust.clone(),
         init: node.init.clone(),
@@ -281,6 +287,13 @@ async fn spawn_components(
         outputs,
         clock: node.clock.clone(),
     };
+    agent.store = Some(AssignmentStore::new(
+        &node.config.records(),
+        member.key_store.identity.clone(),
+        node.entropy.clone(),
+        session.availability.subscribe(),
+        member.rejected.subscribe(),
+    ));
     // Without entropy, the only consequence is that workers start with the same manager.
     let seed = random(&*node.entropy).map_or(0, u64::from_le_bytes);
 

@@ -4,6 +4,7 @@
 //! The worker replaces its old node, and so keeps its name, labels and volumes. It changes nothing on this host until the
 //! cluster has admitted it.
 
+use crate::agent::run::stored::delete_stored_assignments;
 use crate::agent::trust::WorkerTrustStore;
 use crate::daemon::key_store::KeyStore;
 use crate::daemon::local_api::{self, ClusterMembershipState, ProgressSender};
@@ -157,6 +158,7 @@ pub(super) async fn replace_membership(
     steps: ProgressSender,
 ) -> Result<(), WorkerError> {
     let node = &member.node;
+    delete_stored_assignments(&node.config.records());
     let node_id = new.enrolled.credentials.certificate.subject().node;
     let report = async |state: wire::StepState, node_id: Vec<u8>| {
         let step = wire::JoinProgress {

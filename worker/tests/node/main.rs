@@ -7,6 +7,7 @@
 
 mod harness;
 mod lifecycle;
+mod outage;
 mod proxy;
 mod rejoin;
 mod shutdown;

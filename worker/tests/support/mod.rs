@@ -114,6 +114,11 @@ impl FakeManagerSession {
         self.down.send(Ok(message)).await.expect("the worker listens");
     }
 
+    /// Ends the session with an error.
+    pub async fn reject(&self, status: Status) {
+        self.down.send(Err(status)).await.expect("the worker listens");
+    }
+
     /// Starts sending heartbeats, as a manager does.
     pub fn start_heartbeats(&self) {
         let down = self.down.clone();
@@ -225,6 +230,7 @@ pub struct FakeManager {
     pub address: SocketAddr,
     pub cluster: Arc<TestClusterIdentity>,
     pub node: NodeId,
+    pub key: KeyId,
     pub sessions: mpsc::Receiver<FakeManagerSession>,
     pub logs: mpsc::Receiver<wire::LogUp>,
     pub renewals: mpsc::Receiver<NodeId>,
@@ -260,6 +266,7 @@ impl FakeManager {
         let address = listener.local_addr().unwrap();
         let node = NodeId::from_bytes(random());
         let identity = cluster.identity(node, Role::Manager, one_day_validity());
+        let key = identity.current().key.key_id();
         let ((sessions_to, sessions), (logs_to, logs), (renewals_to, renewals)) =
             (mpsc::channel(16), mpsc::channel(1024), mpsc::channel(16));
         let shared = Arc::new(FakeManagerState {
@@ -287,6 +294,7 @@ impl FakeManager {
             address,
             cluster: cluster.clone(),
             node,
+            key,
             sessions,
             logs,
             renewals,

@@ -500,3 +500,21 @@ fn replacement_task_starts_only_after_the_previous_task_of_the_same_replica_has_
     agent_state.launched[0].state = exited();
     assert_eq!(agent_state.plan().actions, [AgentAction::Start(id(2))]);
 }
+
+#[test]
+fn restored_task_starts_only_while_the_managers_neither_respond_nor_reject_the_node() {
+    let mut agent_state = AgentState::with(&[(1, Wanted::Running)]).ready();
+    agent_state.assignments.is_restored = true;
+    for (unreachable, is_rejected, starts) in
+        [(true, false, true), (false, false, false), (true, true, false)]
+    {
+        (agent_state.managers_unreachable, agent_state.is_rejected) = (unreachable, is_rejected);
+        assert_eq!(
+            agent_state.plan().actions.contains(&AgentAction::Start(id(1))),
+            starts
+        );
+    }
+    let mut rejected = agent_state.with_observed(1, State::Failed);
+    rejected.now_ms = 5_000;
+    assert_eq!(rejected.plan(), AgentActionPlan::default());
+}

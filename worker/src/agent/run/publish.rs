@@ -45,7 +45,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         let Some(published) = self
             .published_ports
             .as_ref()
-            .filter(|_| self.world.assignments.has_full_set)
+            .filter(|_| self.world.assignments.has_full_set || self.world.assignments.is_restored)
         else {
             return; // the proxy keeps its previous configuration
         };
