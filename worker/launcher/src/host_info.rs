@@ -55,6 +55,7 @@ pub(crate) fn probe(
         resources: allowlist.resources,
         fallbacks: Vec::new(),
         trust_file,
+        has_outdated_proxy: false,
         sandbox_error: None,
     };
     note_fallbacks(&mut host_info, is_root, wants_network);

@@ -54,6 +54,9 @@ pub struct LauncherArgs {
     /// User and group id that the proxy runs as, which handles the tasks' network traffic
     #[arg(long, value_name = "ID", default_value_t = DEFAULT_PROXY_UID, value_parser = clap::value_parser!(u32).range(1..))]
     proxy_uid: u32,
+    /// Time for which the old proxy serves its open connections after an upgrade. It learns of no revocation meanwhile
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_drain_timeout)]
+    proxy_drain_timeout: Duration,
     /// Allowlist of host paths that tasks may mount: one per line, followed by 'read-only' if tasks must not
     /// write to it
     #[arg(
@@ -239,23 +242,42 @@ fn open_server(
         pauses: Vec::new(),
         faults: crate::server::InjectedFaults::default(),
         children,
-        handover: ProxyUpgradeDeadlines::default(),
+        handover: ProxyUpgradeDeadlines::new(options.proxy_drain_timeout),
         shutdown_reported: false,
     };
     reconcile(&mut server, records).context("could not adopt the tasks that an earlier launcher started")?;
     server.host_info.sandbox_error = sandbox_check::find_error(&server, &state);
-    adopt_proxy(&mut server, &state).context("could not stop the proxy of an earlier launcher")?;
+    adopt_proxies(&mut server, &state).context("could not stop the proxy of an earlier launcher")?;
     Ok(server)
 }
 
-/// Takes over the running proxy of an earlier launcher, or kills that proxy if this launcher cannot connect to it.
-fn adopt_proxy(server: &mut LauncherServer, state: &Path) -> io::Result<()> {
-    let detached = server.children[ChildDaemonKind::Proxy as usize].detached.as_ref();
-    let Some((kind, connection, process)) = detached.and_then(DetachedProxy::adopt) else {
+/// Takes over the running proxies of earlier launchers, and kills those that this launcher cannot use.
+fn adopt_proxies(server: &mut LauncherServer, state: &Path) -> io::Result<()> {
+    let Some(detached) = &server.children[ChildDaemonKind::Proxy as usize].detached else {
         return detached_proxy::kill(state);
     };
-    server.children[kind as usize].adopt(connection, process);
-    detached_proxy::kill_previous(state)
+    let proxies = detached.adopt()?;
+    for proxy in proxies {
+        server.children[proxy.kind as usize].adopt(proxy.connection, proxy.process);
+        if proxy.kind == ChildDaemonKind::PreviousProxy {
+            server.handover.draining_since = proxy.draining_since;
+        }
+    }
+    Ok(())
+}
+
+/// Parses a duration of at most 24 hours, like `30s`, `10m` or `2h`.
+fn parse_drain_timeout(text: &str) -> Result<Duration, &'static str> {
+    let seconds = [('s', 1), ('m', 60), ('h', 3_600)]
+        .into_iter()
+        .find_map(|(unit, factor)| {
+            let count: u64 = text.strip_suffix(unit)?.parse().ok()?;
+            count.checked_mul(factor)
+        });
+    let seconds = seconds.filter(|seconds| *seconds <= 24 * 3_600);
+    seconds
+        .map(Duration::from_secs)
+        .ok_or("expected a duration of at most 24h, like 30s, 10m or 2h")
 }
 
 /// Opens the allocator of host uid ranges for a data directory whose tasks have these `records`.

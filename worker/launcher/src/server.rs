@@ -316,7 +316,10 @@ impl LauncherServer {
             Request::Probe => {
                 // The worker sends this request first, after it has opened its local socket.
                 crate::systemd::notify_ready();
-                Ok(Some(LauncherReply::Node(self.host_info.clone())))
+                Ok(Some(LauncherReply::Node(HostInfo {
+                    has_outdated_proxy: self.has_outdated_proxy(),
+                    ..self.host_info.clone()
+                })))
             }
             Request::UnpackLayer(layer) => {
                 self.unpack_layer(requester, layer, descriptors.into_iter().next())

@@ -149,10 +149,14 @@ async fn run_proxy(
             link = IpcChannel::new(socket)?;
         }
     };
+    let replaced = async {
+        started.cancelled().await;
+        handover::wait_for_successor(&runtime).await
+    };
     let successor = tokio::select! {
         failed = &mut serving => return failed,
         ended = worker_loop => return ended,
-        successor = handover::wait_for_successor(&runtime) => successor?,
+        successor = replaced => successor?,
     };
     tracing::info!("a new proxy is taking over; draining connections");
     mesh.listeners.hand_over(successor).await;

@@ -3,7 +3,7 @@
 //! 1. The launcher starts the new proxy, and connects it to its predecessor. The predecessor keeps serving.
 //! 2. The new proxy obtains certificates for the node's tasks, and then requests the listening sockets.
 //! 3. The predecessor sends them and stops accepting. New connections wait in the sockets' backlogs in between.
-//! 4. The predecessor exits when its connections have closed, or after [`DRAIN_TIMEOUT`].
+//! 4. The predecessor exits when its connections have closed. The launcher kills it after its `--proxy-drain-timeout`.
 //!
 //! The two proxies can be of different versions, so the messages in this module must stay compatible.
 
@@ -34,8 +34,6 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for which a listening socket inherited from the replaced proxy stays open if the new proxy's configuration does
 /// not use it.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for which a replaced proxy serves its open connections. It receives no policy changes during this time.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of sockets that a proxy inherits: one for every TCP and UDP port of IPv4 and IPv6.
 const MAX_INHERITED_SOCKETS: usize = 4 << 16;
 
@@ -127,16 +125,10 @@ impl HostListeningSockets {
         self.draining.cancel();
     }
 
-    /// Waits until all connections have closed, for at most [`DRAIN_TIMEOUT`].
+    /// Waits until all connections have closed.
     pub(crate) async fn drain(&self) {
         self.connections.close();
-        if timeout(DRAIN_TIMEOUT, self.connections.wait()).await.is_err() {
-            let connections = self.connections.len();
-            tracing::warn!(
-                connections,
-                "closing connections that are still open after the drain timeout"
-            );
-        }
+        self.connections.wait().await;
     }
 }
 
@@ -175,7 +167,8 @@ pub(crate) async fn take_over(
     Ok(())
 }
 
-/// Waits until a new proxy requests this proxy's sockets, and returns the connection to it.
+/// Waits until a new proxy requests this proxy's sockets, and returns the connection to it. Call this only after
+/// [`take_over`], because the launcher then starts the predecessor's drain timeout.
 pub(crate) async fn wait_for_successor(
     runtime: &LauncherClient,
 ) -> Result<AsyncFd<SeqpacketConnection>, ProxyHandoverError> {

@@ -141,8 +141,8 @@ impl IngressProxy {
             let _runtime = self.mesh.threads.next_runtime().enter();
             if bind.port.is_udp() {
                 let (socket, registration) = self.mesh.listeners.bind_udp(at)?;
-                let serving = serve_udp_port(socket, at, served, mesh);
-                tokio::spawn(async move { closed.run_until_cancelled(serving).await });
+                let serving = serve_udp_port(socket, at, served, mesh, closed);
+                tokio::spawn(self.mesh.listeners.connections.track_future(serving));
                 Ok(registration)
             } else {
                 let (listener, registration) = self.mesh.listeners.bind_tcp(at)?;
@@ -277,17 +277,27 @@ async fn serve(
     while connections.join_next().await.is_some() {}
 }
 
-/// Serves a published UDP port that is bound to `at`, until the socket fails.
+/// Serves a published UDP port that is bound to `at`, until the socket fails, the port is closed or a new proxy takes over.
 async fn serve_udp_port(
     socket: UdpSocket,
     at: SocketAddr,
     balancer: Arc<Mutex<LoadBalancer>>,
     mesh: Arc<ServiceMesh>,
+    closed: CancellationToken,
 ) {
     let (socket, mut flows) = (Arc::new(socket), FlowTable::new(mesh.limiter.clone()));
     loop {
         consume_budget().await;
-        if socket.readable().await.is_err() {
+        let is_readable = tokio::select! {
+            biased;
+            () = mesh.listeners.draining.cancelled() => false,
+            () = closed.cancelled() => false,
+            ready = socket.readable() => ready.is_ok(),
+        };
+        if !is_readable {
+            if mesh.listeners.draining.is_cancelled() {
+                flows.drain().await;
+            }
             return;
         }
         // An error here refers to an earlier reply that could not be delivered.

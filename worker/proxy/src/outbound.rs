@@ -290,10 +290,14 @@ impl LocalTask {
         let mut flows = FlowTable::new(self.mesh.limiter.clone());
         let client = || budget::task_client(&self.mesh.table(), self.id, "UDP").replaceable();
         let mut dns_queries = JoinSet::new();
+        let delays_exit = self.mesh.listeners.connections.token();
         loop {
             let draining = &self.mesh.listeners.draining;
             let Some(ready) = draining.run_until_cancelled(socket.readable()).await else {
                 // The successor reads the socket now. The open exchanges still deliver their responses.
+                flows.drain().await;
+                while dns_queries.join_next().await.is_some() {}
+                drop(delays_exit);
                 return std::future::pending().await;
             };
             let received = ready?.try_io(udp::receive);

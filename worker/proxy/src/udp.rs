@@ -18,7 +18,7 @@ use tokio::net::UdpSocket;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::task::coop::consume_budget;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 /// Idle timeout of a flow (RFC 4787, REQ-5: at least two minutes). A flow with a single request expires
 /// sooner, because DNS resolvers send each query from a new port.
@@ -146,6 +146,12 @@ impl<K: Ord + Copy + Send + 'static> FlowTable<K> {
             running: JoinSet::new(),
             limiter,
         }
+    }
+
+    /// Lets the open flows deliver their responses, after a new proxy has taken over the socket.
+    pub(crate) async fn drain(&mut self) {
+        let finished = async { while self.running.join_next().await.is_some() {} };
+        let _ = timeout(SINGLE_REQUEST_TIMEOUT, finished).await; // the new proxy continues the longer flows
     }
 
     /// Delivers a datagram to its UDP flow. If there is no such flow, starts one, which the connection

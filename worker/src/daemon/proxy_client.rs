@@ -82,6 +82,19 @@ pub(crate) async fn run(
             }
             continue;
         }
+        // A new proxy would get no certificates without a manager, so an outdated one is better.
+        let has_session = member.connected.borrow().is_some();
+        if !has_session
+            && member
+                .node
+                .runtime
+                .probe()
+                .await
+                .is_ok_and(|host| host.has_outdated_proxy)
+        {
+            sleep(RETRY_DELAY).await;
+            continue;
+        }
         let (result, pause) = match member.node.runtime.connect_peer().await {
             Ok(socket) => (
                 serve_proxy(&member, socket, &mut configs, &port_errors, &mut stats_requests).await,

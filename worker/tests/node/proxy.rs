@@ -153,6 +153,41 @@ async fn proxy_upgrade_causes_no_failed_request_and_the_proxy_exits_once_it_is_u
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn launcher_restart_during_a_proxy_upgrade_keeps_ports_and_connections_open() {
+    if !has_root() {
+        return;
+    }
+    let mut manager = FakeManager::start(&TestClusterIdentity::new()).await;
+    let mut node = TestNode::start_with_task_cgroup();
+    let (running, _first_session) = Box::pin(start_web_task(&node, &mut manager)).await;
+    let old_proxy = proxies(&node)[0];
+    let mut slow_client = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
+    slow_client.write_all(b"GET /health HTTP/1.0\r\n").unwrap();
+    let requests = ContinuousRequestClient::start(node.port);
+    requests.wait_for_more(10).await;
+    assert!(node.terminate());
+    node.upgrade_proxy();
+
+    // The first launcher exits as soon as the new proxy runs, and the second while the old proxy drains.
+    node.start_again();
+    let _second_session = resume_session(&mut manager, &running).await;
+    wait_until(|| proxies(&node).len() == 2).await;
+    assert!(node.terminate());
+    node.start_again();
+    let _third_session = resume_session(&mut manager, &running).await;
+    wait_until(|| !listens_on(old_proxy, node.port)).await;
+    assert!(node.terminate());
+    node.start_again();
+    let _fourth_session = resume_session(&mut manager, &running).await;
+    requests.wait_for_more(100).await;
+
+    slow_client.write_all(b"\r\n").unwrap();
+    assert!(std::io::read_to_string(slow_client).unwrap().contains("200 OK"));
+    wait_until(|| !proxies(&node).contains(&old_proxy)).await;
+    requests.stop().expect("no request fails");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hung_proxy_is_killed_when_an_upgrade_replaces_it() {
     if !has_root() {
         return;

@@ -47,7 +47,7 @@ pub(super) async fn run(
     let mut table = mesh.table.subscribe();
     let mut key_ring = mesh.key_ring.subscribe();
     let mut outbound: BTreeMap<TaskId, OutboundListener> = BTreeMap::new();
-    let (mut unbound, mut tunnel_listeners) = (bind_addresses(listen_address), Vec::new());
+    let mut unbound = bind_addresses(listen_address);
     let (mut last_sweep, mut last_validity_check) = (Instant::now(), Instant::now());
     loop {
         let now = table.borrow_and_update().clone();
@@ -76,7 +76,12 @@ pub(super) async fn run(
             unbound.retain(|&address| match mesh.listeners.bind_tcp(address) {
                 Ok((listener, registration)) => {
                     tokio::spawn(tunnel::serve(listener, mesh.clone()));
-                    tunnel_listeners.push(registration);
+                    // A draining proxy must not keep the port from its successor.
+                    let draining = mesh.listeners.draining.clone();
+                    tokio::spawn(async move {
+                        draining.cancelled().await;
+                        drop(registration);
+                    });
                     false
                 }
                 Err(error) => {

@@ -227,6 +227,37 @@ async fn udp_is_forwarded_in_both_directions() {
     }
 }
 
+#[tokio::test]
+async fn replaced_proxy_delivers_the_response_to_an_earlier_datagram() {
+    let replica = UdpSocket::bind((ANY, 0)).await.expect("a port");
+    let replica_port = replica.local_addr().expect("an address").port();
+    let (mut proxy, port) = (proxy(), free_port().await);
+    let bind = BindAddress {
+        port: HostPort::new(port, true),
+        ip: Some(ANY),
+    };
+    assert!(
+        proxy
+            .publish(&[(bind, vec![backend(1, replica_port)])].into())
+            .is_empty()
+    );
+    let client = UdpSocket::bind((ANY, 0)).await.expect("a port");
+    client.send_to(b"request", (ANY, port)).await.expect("sent");
+    let mut buffer = [0; 64];
+    let (_, flow) = replica.recv_from(&mut buffer).await.expect("a request");
+
+    let mesh = proxy.mesh.clone();
+    mesh.listeners.draining.cancel();
+    drop(proxy);
+    tokio::task::yield_now().await;
+    replica.send_to(b"response", flow).await.expect("sent");
+    tokio::select! {
+        biased;
+        received = client.recv(&mut buffer) => assert_eq!(received.expect("a response"), b"response".len()),
+        () = mesh.listeners.drain() => panic!("the proxy would have exited"),
+    }
+}
+
 fn port(host: u32, target: u32) -> PublishedPort {
     PublishedPort {
         host,

@@ -62,6 +62,9 @@ pub struct HostInfo {
     /// The launcher does not parse the file, and only checks that the root user owns it.
     #[serde(default)]
     pub trust_file: Option<String>,
+    /// Whether the node's ports are still served by a proxy that the next `ConnectWorkerAndProxy` request replaces.
+    #[serde(default)]
+    pub has_outdated_proxy: bool,
     /// The reason why the launcher could not start a sandbox at startup, and how to fix it. While this is
     /// set, no task can start.
     pub sandbox_error: Option<String>,
