@@ -7,7 +7,6 @@ mod clones;
 pub mod config;
 mod error;
 mod faults;
-mod health_endpoint;
 pub(crate) mod key_store;
 pub(crate) mod local_api;
 mod manager_addresses;

@@ -313,6 +313,7 @@ impl LauncherServer {
             return Ok(None);
         }
         match request {
+            Request::Probe if requester.kind != ChildDaemonKind::Worker => Ok(Some(LauncherReply::Done)),
             Request::Probe => {
                 // The worker sends this request first, after it has opened its local socket.
                 crate::systemd::notify_ready();
@@ -438,7 +439,8 @@ impl LauncherServer {
 fn is_permitted(kind: ChildDaemonKind, request: &Request) -> bool {
     let is_proxy_request = matches!(
         request,
-        Request::MeshSockets { .. }
+        Request::Probe
+            | Request::MeshSockets { .. }
             | Request::SetDestinations { .. }
             | Request::DeniedTraffic { .. }
             | Request::Sockets { .. }
@@ -513,7 +515,7 @@ mod tests {
             (Request::List { after: None }, false),
             (Request::RemoveLayer { diff_id }, false),
             (Request::MeasureTasks { after: None }, false),
-            (Request::Probe, false),
+            (Request::Probe, true), // the reply has no data
             (Request::EndProxy, false),
             (Request::EndFaults { run_id: 1 }, false),
             (Request::ShutdownReported, false),

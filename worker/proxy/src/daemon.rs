@@ -9,6 +9,7 @@ mod mesh_loop;
 use crate::budget::ProxyBudget;
 use crate::forward_proxy::ForwardProxy;
 use crate::handover::{self, ProxyHandoverError};
+use crate::health::{HealthEndpoint, PortState};
 use crate::ingress::{BindAddress, IngressProxy, backends_by_port};
 use crate::ipc::PortErrors;
 use crate::ipc::{IpcChannel, PendingRequest, WorkerClient};
@@ -16,6 +17,7 @@ use crate::mesh::ServiceMesh;
 use crate::threads::ForwardingThreads;
 use bulkhead_launcher_client::{LauncherClient, LauncherConnection, RuntimeError};
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
+use bulkhead_launcher_protocol::message::Request;
 use bulkhead_platform::hardening::{DaemonKind, descriptor_limit};
 use bulkhead_platform::logging;
 use bulkhead_platform::metrics::Scrape;
@@ -35,10 +37,10 @@ use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-/// Interval between attempts to open ports that failed to bind.
+/// Interval at which the ports are tested, and those that are not open are opened again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 type WorkerChannel = IpcChannel<FromProxy, ToProxy>;
@@ -115,11 +117,10 @@ async fn run_proxy(
     );
     mesh.key_ring.send_replace(member.key_ring);
     let (configured, started) = (CancellationToken::new(), CancellationToken::new());
-    let has_certificates = CancellationToken::new();
     let mut state = ProxyState {
         configured: configured.clone(),
         started: started.clone(),
-        has_certificates: has_certificates.clone(),
+        health: HealthEndpoint::default(),
         is_publishing: false,
         member,
         ports: IngressProxy::new(mesh_address.ip(), mesh.clone()),
@@ -135,7 +136,7 @@ async fn run_proxy(
         let certified = mesh_loop::obtain_certificates(&mesh, node);
         handover::take_over(&mesh.runtime, &mesh.listeners, certified).await?;
         started.cancel();
-        let running = mesh_loop::run(mesh.clone(), node, mesh_address, has_certificates);
+        let running = mesh_loop::run(mesh.clone(), node, mesh_address);
         let (never, ()) = tokio::join!(running, mesh.listeners.close_unclaimed());
         match never {}
     });
@@ -175,8 +176,7 @@ struct ProxyState {
     /// A one-time signal that this proxy may open ports. The token is canceled once this proxy has inherited
     /// the listening sockets of the proxy that it replaces, if any.
     started: CancellationToken,
-    /// A one-time signal that this proxy has obtained its first certificates, and can forward connections to other nodes.
-    has_certificates: CancellationToken,
+    health: HealthEndpoint,
     is_publishing: bool,
     member: Membership,
     ports: IngressProxy,
@@ -195,8 +195,8 @@ impl ProxyState {
     async fn serve_worker(&mut self, worker: &mut WorkerChannel) -> Result<(), ProxyError> {
         self.pending.clear();
         self.has_reported_ports = false;
+        let mut retest_at = Instant::now() + RETRY_INTERVAL;
         loop {
-            let retries = !self.port_errors.is_empty();
             let sent = tokio::select! {
                 biased;
                 received = worker.recv() => match received {
@@ -214,10 +214,10 @@ impl ProxyState {
                     self.is_publishing = true;
                     self.publish(worker).await
                 }
-                () = self.has_certificates.cancelled(), if self.is_publishing && !self.has_reported_ports => {
-                    self.publish(worker).await
+                () = sleep_until(retest_at), if self.is_publishing => {
+                    retest_at = Instant::now() + RETRY_INTERVAL;
+                    if self.retest_ports() { self.publish(worker).await } else { Ok(()) }
                 }
-                () = sleep(RETRY_INTERVAL), if retries => self.publish(worker).await,
             };
             if let Err(error) = sent {
                 tracing::info!(%error, "the worker has disconnected; the proxy keeps its current routes and certificates");
@@ -251,6 +251,7 @@ impl ProxyState {
                 self.member
                     .reserved_addresses
                     .clone_from(&member.reserved_addresses);
+                self.member.health_address.clone_from(&member.health_address);
                 self.member.keeps_task_issuer = member.keeps_task_issuer;
                 let key_ring = self.member.key_ring;
                 if (Membership { key_ring, ..member }) != self.member {
@@ -293,10 +294,25 @@ impl ProxyState {
     async fn keep_ports_open(&mut self) -> Infallible {
         self.started.cancelled().await;
         self.is_publishing = true;
-        while !self.update_ports().is_empty() {
+        self.port_errors = self.update_ports();
+        loop {
             sleep(RETRY_INTERVAL).await;
+            // After a rollback to release 0.1, whose launcher rejects this request, the worker needs the health check's port.
+            let probe = timeout(RETRY_INTERVAL, self.ports.mesh.runtime.execute(Request::Probe)).await;
+            if matches!(probe, Ok(Err(RuntimeError::Rejected(_)))) {
+                self.member.health_address.clear();
+            }
+            if self.retest_ports() {
+                self.port_errors = self.update_ports();
+            }
         }
-        std::future::pending().await
+    }
+
+    /// Tests the listeners, and returns whether a published port must be opened again.
+    fn retest_ports(&mut self) -> bool {
+        self.health
+            .listen(self.member.health_address.parse().ok(), &self.ports.mesh);
+        self.ports.close_broken_ports() || !self.port_errors.is_empty()
     }
 
     /// Opens and closes ports as configured, and returns those that could not be opened.
@@ -305,11 +321,23 @@ impl ProxyState {
         let reserved = reserved_addresses(&self.member, &self.config);
         let mut port_errors = take_reserved(&mut wanted, &reserved, self.ports.address);
         port_errors.extend(self.ports.publish(&wanted));
+        let states = wanted.iter().map(|(bind, backends)| {
+            let state = if port_errors.contains_key(&bind.port) {
+                PortState::Closed
+            } else if backends.iter().any(|backend| backend.node_address.is_none()) {
+                PortState::LocalReplica
+            } else {
+                PortState::RemoteReplicas
+            };
+            (bind.port, state)
+        });
+        self.health.update(&self.config, states.collect());
+        self.health
+            .listen(self.member.health_address.parse().ok(), &self.ports.mesh);
         port_errors
     }
 
-    /// Opens and closes ports, and reports bind errors to the worker. The first report, which may be empty, tells the
-    /// worker that the published ports work, so it waits for the certificates.
+    /// Opens and closes ports, and reports bind errors to the worker.
     async fn publish(&mut self, worker: &mut WorkerChannel) -> io::Result<()> {
         if !self.is_publishing {
             return Ok(());
@@ -317,7 +345,7 @@ impl ProxyState {
         let port_errors = self.update_ports();
         let is_reported = self.has_reported_ports && port_errors == self.port_errors;
         self.port_errors = port_errors;
-        if is_reported || !self.has_certificates.is_cancelled() {
+        if is_reported {
             return Ok(());
         }
         self.has_reported_ports = true;

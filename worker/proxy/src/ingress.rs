@@ -21,6 +21,7 @@ use bulkhead_platform::sync::lock;
 use bulkhead_proto::TaskId;
 use bulkhead_proto::port::{HostPort, listens_on};
 use bulkhead_proto::wire::{ProxyConfig, PublishedPort};
+use rustix::net::sockopt;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -82,7 +83,7 @@ struct PublishedPortListener {
     /// A guard that closes the published port's listener when dropped. Open connections are not closed,
     /// because the service's last replica may still be finishing requests.
     _open: DropGuard,
-    _registrations: Vec<ListenerHandle>,
+    registrations: Vec<ListenerHandle>,
 }
 
 impl IngressProxy {
@@ -125,6 +126,16 @@ impl IngressProxy {
         failed
     }
 
+    /// Closes the TCP ports whose sockets no longer listen, so that the next call of [`Self::publish`] opens them again.
+    /// Returns whether there were any.
+    pub(crate) fn close_broken_ports(&mut self) -> bool {
+        let before = self.ports.len();
+        let listens = |socket: &ListenerHandle| sockopt::socket_acceptconn(&**socket) != Ok(false);
+        self.ports
+            .retain(|bind, open| bind.port.is_udp() || open.registrations.iter().all(listens));
+        self.ports.len() < before
+    }
+
     fn open(&self, bind: BindAddress, backends: &[Backend]) -> io::Result<PublishedPortListener> {
         let addresses = bind.socket_addresses(self.address);
         if addresses.is_empty() {
@@ -155,7 +166,7 @@ impl IngressProxy {
         Ok(PublishedPortListener {
             balancer,
             _open: guard,
-            _registrations: registrations,
+            registrations,
         })
     }
 }

@@ -17,6 +17,7 @@ mod faults;
 mod forward_proxy;
 mod handover;
 mod handshake;
+mod health;
 mod heap;
 mod host_socket;
 mod identity;

@@ -373,6 +373,9 @@ impl RoutingTable {
             upstreams,
             published,
             restartable_task_ids: _, // only the identity store uses these
+            // Only the health check uses these.
+            availability: _,
+            host_shutting_down: _,
         } = config;
         let mut services = upstreams.as_ref().map(parse_services).unwrap_or_default();
         if is_injected(Bug::KeepsStaleEndpoints) {

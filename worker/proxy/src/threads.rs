@@ -46,6 +46,13 @@ impl ForwardingThreads {
         }
     }
 
+    /// Waits until every thread has run an async task, which shows that none hangs.
+    pub(crate) async fn ping(&self) {
+        for runtime in &self.runtimes {
+            drop(runtime.spawn(async {}).await);
+        }
+    }
+
     /// Returns the runtimes in round-robin order.
     pub(crate) fn next_runtime(&self) -> &Handle {
         &self.runtimes[self.next.fetch_add(1, Ordering::Relaxed) % self.runtimes.len()]

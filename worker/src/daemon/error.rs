@@ -20,10 +20,6 @@ pub enum WorkerError {
     #[error("the API server on the worker's local socket failed")]
     LocalSocket(#[source] tonic::transport::Error),
     #[error(
-        "could not listen on --health-address {0}; choose a free port above 1023 on an address of this host"
-    )]
-    HealthAddress(SocketAddr, #[source] io::Error),
-    #[error(
         "could not listen on --metrics-address {0}; choose a free port above 1023 on an address of this host"
     )]
     MetricsAddress(SocketAddr, #[source] io::Error),

@@ -9,7 +9,6 @@ use crate::daemon::advertise;
 use crate::daemon::cert_renewal;
 use crate::daemon::clones;
 use crate::daemon::faults::ActiveTrafficFaults;
-use crate::daemon::health_endpoint::{self, NodeHealth};
 use crate::daemon::key_store::KeyStore;
 use crate::daemon::local_api::{ClusterMembershipState, LocalApiCommand, ProgressSender};
 use crate::daemon::manager_addresses;
@@ -75,8 +74,6 @@ pub(crate) struct JoinedWorker {
     /// Additional addresses at which to look for the managers, from `--join` or from the host's
     /// administrator.
     pub(crate) candidate_addresses: watch::Sender<BTreeSet<String>>,
-    /// Becomes `true` when the proxy first reports its published ports, or when the node needs no proxy.
-    pub(crate) serves_published_ports: watch::Sender<bool>,
     /// The queue of queries on the latest connection to the proxy. It closes with that connection.
     pub(crate) proxy_queries: watch::Sender<Option<mpsc::Sender<ProxyQuery>>>,
     pub(crate) traffic_faults: ActiveTrafficFaults,
@@ -102,7 +99,6 @@ pub(crate) async fn run(
         rejected: watch::Sender::default(),
         identities: watch::Sender::default(),
         candidate_addresses: watch::Sender::new(load_candidates(&node.config.data, &node.config.join)),
-        serves_published_ports: watch::Sender::default(),
         proxy_queries: watch::Sender::default(),
         traffic_faults: ActiveTrafficFaults::default(),
         node,
@@ -236,7 +232,6 @@ async fn spawn_components(
     events: mpsc::Receiver<LauncherEvent>,
 ) -> Result<JoinSet<Result<(), AgentError>>, WorkerError> {
     let node = &member.node;
-    let health_listener = health_endpoint::bind(node).await?;
     let metrics_listener = node_queries::bind(node).await?;
     let clock = member.node.clock.clone();
     let records = TaskRecords::open(&node.config.records()).map_err(AgentError::Disk)?;
@@ -320,14 +315,6 @@ async fn spawn_components(
         )
         .map(Ok),
     );
-    if let Some(listener) = health_listener {
-        let health = NodeHealth {
-            availability: session.availability.subscribe(),
-            serves_published_ports: member.serves_published_ports.subscribe(),
-            agent_summary: agent.summary.subscribe(),
-        };
-        components.spawn(health_endpoint::serve(listener, health).map(Ok));
-    }
     let (monitor, usage) =
         UsageMonitor::new(node.runtime.clone(), node.clock.clone(), node.config.data.clone());
     components.spawn(monitor.run(agent.inventory.subscribe()).map(Ok));

@@ -79,7 +79,7 @@ impl NodeReporter {
         self.proxy_config
             .borrow()
             .as_deref()
-            .is_some_and(proxy_client::needs_proxy)
+            .is_some_and(|config| proxy_client::needs_proxy(&self.member.node.config, config))
     }
 
     /// Returns the metrics of the worker and the proxy in the text format.

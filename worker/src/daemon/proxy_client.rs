@@ -1,9 +1,10 @@
 //! The worker's client for the proxy. It sends the proxy its configuration and forwards the proxy's requests
 //! to a manager.
 //!
-//! The proxy is started for the first task that it serves, or the first published port. While no worker
-//! is running, the proxy keeps its last configuration.
+//! The proxy is started for the first task that it serves, the first published port, or the node's health check.
+//! While no worker is running, the proxy keeps its last configuration.
 
+use crate::daemon::config::WorkerConfig;
 use crate::daemon::member::JoinedWorker;
 use crate::daemon::reserved_addresses;
 use crate::session::{ManagerConnection, StatsReply};
@@ -64,17 +65,17 @@ pub(crate) async fn run(
     port_errors: watch::Sender<PortErrors>,
     mut stats_requests: mpsc::Receiver<StatsReply>,
 ) {
+    let is_needed = |config: &ProxyConfig| needs_proxy(&member.node.config, config);
     // A proxy may still run with the configuration of an earlier worker. If nothing needs it now, its ports must close.
     let is_unneeded = configs
         .wait_for(Option::is_some)
         .await
-        .is_ok_and(|config| !config.as_deref().is_some_and(needs_proxy));
+        .is_ok_and(|config| !config.as_deref().is_some_and(is_needed));
     if is_unneeded && let Err(error) = member.node.runtime.execute(Request::EndProxy).await {
         tracing::debug!(%error, "could not stop the proxy");
     }
     while configs.has_changed().is_ok() {
-        if !configs.borrow_and_update().as_deref().is_some_and(needs_proxy) {
-            member.serves_published_ports.send_replace(true);
+        if !configs.borrow_and_update().as_deref().is_some_and(is_needed) {
             tokio::select! {
                 _ = configs.changed() => {} // an error ends the loop
                 // No proxy runs, so no traffic was counted.
@@ -109,10 +110,12 @@ pub(crate) async fn run(
     }
 }
 
-/// Returns whether the configuration has any local task or published port.
-pub(super) fn needs_proxy(config: &ProxyConfig) -> bool {
+/// Returns whether the node has a health check, a local task or a published port.
+pub(super) fn needs_proxy(worker: &WorkerConfig, config: &ProxyConfig) -> bool {
     let published = config.published.as_ref();
-    !config.tasks.is_empty() || published.is_some_and(|published| !published.services.is_empty())
+    worker.health_address.is_some()
+        || !config.tasks.is_empty()
+        || published.is_some_and(|published| !published.services.is_empty())
 }
 
 /// Serves one proxy connection until it closes.
@@ -170,7 +173,6 @@ async fn serve_proxy(
                         let ports = received.ports.into_iter();
                         let ports = ports.map(|error| (HostPort::from_number(error.port), error.reason));
                         port_errors.send_replace(ports.collect());
-                        member.serves_published_ports.send_replace(true);
                     }
                     // The proxy responds to statistics requests in order.
                     From::Stats(counted) => {
@@ -213,6 +215,10 @@ fn membership(member: &JoinedWorker) -> Membership {
         node_id: subject.node.to_wire(),
         publish_address: config.publish_address.to_string(),
         mesh_port: config.mesh_port.into(),
+        health_address: config
+            .health_address
+            .map(|address| address.to_string())
+            .unwrap_or_default(),
         key_ring: managers.key_ring,
         keeps_task_issuer: managers.keeps_task_issuer,
         reserved_addresses: reserved.iter().map(ToString::to_string).collect(),

@@ -130,6 +130,14 @@ impl TestNode {
         binary.set_modified(std::time::UNIX_EPOCH).unwrap();
     }
 
+    /// Restarts the launcher with additional arguments for the worker.
+    pub(crate) async fn restart_with(&mut self, arguments: &str) {
+        self.status().await;
+        assert!(self.terminate());
+        fs::write(self.dir.path().join("worker-arguments"), arguments).unwrap();
+        self.start_again();
+    }
+
     pub(crate) fn start_again(&mut self) {
         self.launcher = launch(&self.data());
     }
@@ -231,6 +239,11 @@ fn launch(data: &Path) -> Child {
             "--publish-address",
             "127.0.0.1",
         ])
+        .args(
+            fs::read_to_string(data.with_file_name("worker-arguments"))
+                .unwrap_or_default()
+                .split_whitespace(),
+        )
         .stdin(Stdio::null())
         .spawn()
         .unwrap()

@@ -188,6 +188,40 @@ async fn launcher_restart_during_a_proxy_upgrade_keeps_ports_and_connections_ope
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_health_check_keeps_passing_while_the_worker_restarts_without_a_manager() {
+    if !has_root() {
+        return;
+    }
+    let mut manager = FakeManager::start(&TestClusterIdentity::new()).await;
+    let mut node = TestNode::start_with_task_cgroup();
+    let address = std::net::TcpListener::bind("127.0.0.1:0")
+        .unwrap()
+        .local_addr()
+        .unwrap();
+    node.restart_with(&format!("--health-address {address}")).await;
+    let (_, session) = Box::pin(start_web_task(&node, &mut manager)).await;
+    let active = wire::ManagerHeartbeat {
+        availability: wire::Availability::Active.into(),
+        ..Default::default()
+    };
+    with_timeout(async {
+        while request_once(address.port()).is_err() {
+            session.send(Down::Heartbeat(active)).await;
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    })
+    .await;
+
+    let checks = ContinuousRequestClient::start(address.port());
+    assert!(node.terminate());
+    checks.wait_for_more(10).await;
+    node.start_again();
+    let _unanswered = manager.session().await;
+    checks.wait_for_more(10).await;
+    checks.stop().expect("no check fails");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hung_proxy_is_killed_when_an_upgrade_replaces_it() {
     if !has_root() {
         return;

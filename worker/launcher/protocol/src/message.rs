@@ -86,7 +86,8 @@ pub struct RequestEnvelope {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub enum Request {
-    /// Queries the features of the kernel and the host. Reply: [`LauncherReply::Node`].
+    /// Queries the features of the kernel and the host. Reply: [`LauncherReply::Node`]. A proxy gets only
+    /// [`LauncherReply::Done`], or an error from a launcher of release 0.1.
     Probe,
     /// Unpacks a layer. Carries one descriptor: the blob, read-only and at offset 0. Reply: [`LauncherReply::Layer`],
     /// immediately if the layer is already unpacked and verified.

@@ -19,7 +19,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
-use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 /// Delay before a failed operation is retried.
@@ -37,13 +36,8 @@ struct OutboundListener {
 }
 
 /// Runs the background loop of this node's service mesh, and accepts tunnels from other nodes on
-/// `listen_address`. Cancels `has_certificates` once it has obtained the certificates that a routing table needs.
-pub(super) async fn run(
-    mesh: Arc<ServiceMesh>,
-    node: NodeId,
-    listen_address: SocketAddr,
-    has_certificates: CancellationToken,
-) -> Infallible {
+/// `listen_address`.
+pub(super) async fn run(mesh: Arc<ServiceMesh>, node: NodeId, listen_address: SocketAddr) -> Infallible {
     let mut table = mesh.table.subscribe();
     let mut key_ring = mesh.key_ring.subscribe();
     let mut outbound: BTreeMap<TaskId, OutboundListener> = BTreeMap::new();
@@ -63,10 +57,7 @@ pub(super) async fn run(
             _ = table.changed() => continue,
         };
         match certified {
-            Ok(all) => {
-                has_certificates.cancel();
-                retry |= !all;
-            }
+            Ok(all) => retry |= !all,
             Err(error) => {
                 tracing::warn!(error = %error_chain(&error), "could not obtain task certificates for connections to other nodes; will retry");
                 retry = true;

@@ -258,6 +258,16 @@ async fn replaced_proxy_delivers_the_response_to_an_earlier_datagram() {
     }
 }
 
+#[tokio::test]
+async fn published_port_that_stops_listening_is_detected() {
+    let (mut proxy, bind) = (proxy(), tcp(free_port().await));
+    assert!(proxy.publish(&[(bind, backends(&[1]))].into()).is_empty());
+    assert!(!proxy.close_broken_ports());
+    let socket = &*proxy.ports[&bind].registrations[0];
+    rustix::net::shutdown(socket, rustix::net::Shutdown::Read).expect("a listening socket");
+    assert!(proxy.close_broken_ports());
+}
+
 fn port(host: u32, target: u32) -> PublishedPort {
     PublishedPort {
         host,

@@ -76,9 +76,16 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         });
         let restartable_task_ids: Vec<_> = restartable.map(|assignment| assignment.task.to_wire()).collect();
         let upstream_services = &self.world.assignments.wire_services;
+        let availability = self
+            .store
+            .as_ref()
+            .map(|store| store.availability)
+            .unwrap_or_default();
+        let host_shutting_down = self.world.host_shutting_down;
         // The lists are long in a large cluster and rarely change, so copy them only after a change.
         let is_unchanged = self.proxy_config.borrow().as_deref().is_some_and(|current| {
             current.tasks == tasks
+                && (current.availability(), current.host_shutting_down) == (availability, host_shutting_down)
                 && current.restartable_task_ids == restartable_task_ids
                 && current.upstreams.as_ref() == Some(upstream_services)
                 && current.published.as_ref() == Some(published)
@@ -89,6 +96,8 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                 upstreams: Some(upstream_services.clone()),
                 published: Some(published.clone()),
                 restartable_task_ids,
+                availability: availability.into(),
+                host_shutting_down,
             })));
         }
     }

@@ -52,7 +52,7 @@ pub(crate) struct AssignmentStore {
     reported_availability: watch::Receiver<Availability>,
     rejected: watch::Receiver<bool>,
     /// The node's last known availability.
-    availability: Availability,
+    pub(super) availability: Availability,
     is_outdated: bool,
     /// Whether the copy was deleted because of the current rejection.
     is_deleted: bool,
