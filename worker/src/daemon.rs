@@ -14,6 +14,7 @@ pub(crate) mod member;
 pub(crate) mod node_description;
 mod node_queries;
 mod proxy_client;
+mod proxy_watchdog;
 mod rejoin;
 mod reserved_addresses;
 

@@ -30,6 +30,7 @@ pub(crate) struct DaemonHealth {
     pub(crate) certificate_expiry_ms: i64,
     /// Whether the proxy has responded, or `None` if it does not run and the node needs none.
     pub(crate) is_proxy_up: Option<bool>,
+    pub(crate) hung_proxies: u64,
 }
 
 /// Adds the worker's metrics to a scrape.
@@ -53,6 +54,11 @@ pub(crate) fn collect(
         "bulkhead_worker_proxy_up",
         "Whether the proxy responds. It is absent if the node needs no proxy",
         health.is_proxy_up,
+    );
+    scrape.counter(
+        "bulkhead_worker_hung_proxies_total",
+        "Proxies that the worker has replaced because they did not respond",
+        health.hung_proxies,
     );
     collect_host(scrape, usage);
     collect_inventory(scrape, inventory);

@@ -385,6 +385,11 @@ impl LauncherServer {
                 }
                 Ok(Some(LauncherReply::Done))
             }
+            Request::KillHungProxy => {
+                self.child(ChildDaemonKind::Proxy).disconnect();
+                self.child(ChildDaemonKind::Proxy).signal(Signal::KILL);
+                Ok(Some(LauncherReply::Done))
+            }
             Request::ShutdownReported => {
                 self.shutdown_reported = true;
                 Ok(Some(LauncherReply::Done))
@@ -517,6 +522,7 @@ mod tests {
             (Request::MeasureTasks { after: None }, false),
             (Request::Probe, true), // the reply has no data
             (Request::EndProxy, false),
+            (Request::KillHungProxy, false),
             (Request::EndFaults { run_id: 1 }, false),
             (Request::ShutdownReported, false),
         ] {

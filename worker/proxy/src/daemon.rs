@@ -28,7 +28,7 @@ use bulkhead_proto::wire::node_report::Report;
 use bulkhead_proto::wire::to_proxy::Message as To;
 use bulkhead_proto::wire::{
     DaemonLog, FailedPort, FailedPorts, FromProxy, GetDaemonLogsResponse, Membership, NodeReport,
-    ProxyConfig, StatsResponse, ToProxy,
+    ProxyConfig, ProxyPing, StatsResponse, ToProxy,
 };
 use bulkhead_proto::{ClusterId, NodeId};
 use std::collections::BTreeMap;
@@ -37,6 +37,7 @@ use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -127,6 +128,7 @@ async fn run_proxy(
         requests,
         last_request_id: 0,
         pending: BTreeMap::new(),
+        pings: JoinSet::new(),
         config: ProxyConfig::default(),
         port_errors: PortErrors::new(),
         has_reported_ports: false,
@@ -184,6 +186,8 @@ struct ProxyState {
     /// The number of the last request to the worker, and the reply channels of pending requests by number.
     last_request_id: u64,
     pending: BTreeMap<u64, oneshot::Sender<To>>,
+    /// The worker's pings that wait for the forwarding threads.
+    pings: JoinSet<()>,
     config: ProxyConfig,
     port_errors: PortErrors,
     /// Whether the current worker has received `port_errors`.
@@ -199,6 +203,7 @@ impl ProxyState {
         loop {
             let sent = tokio::select! {
                 biased;
+                Some(_) = self.pings.join_next() => notify_worker(worker, From::Pong(ProxyPing {})).await,
                 received = worker.recv() => match received {
                     Ok(message) => self.handle_message(message, worker).await?,
                     Err(error) => Err(error),
@@ -268,6 +273,10 @@ impl ProxyState {
                 .identities
                 .peers
                 .send_modify(|peers| peers.set_identities(&list)),
+            To::Ping(_) => {
+                let mesh = mesh.clone();
+                self.pings.spawn(async move { mesh.threads.ping().await });
+            }
             To::GetStats(_) => {
                 let stats = mesh.traffic_stats().await;
                 return Ok(notify_worker(worker, From::Stats(StatsResponse { stats })).await);

@@ -14,6 +14,7 @@ use crate::daemon::local_api::{ClusterMembershipState, LocalApiCommand, Progress
 use crate::daemon::manager_addresses;
 use crate::daemon::node_queries::{self, NodeReporter};
 use crate::daemon::proxy_client::{self, ProxyQuery};
+use crate::daemon::proxy_watchdog::ProxyWatchdog;
 use crate::daemon::{NodeContext, WorkerError, reject_commands, rejoin, remove_all_tasks, stop_serving};
 use crate::images::BlobStore;
 use crate::logs::forward;
@@ -76,6 +77,7 @@ pub(crate) struct JoinedWorker {
     pub(crate) candidate_addresses: watch::Sender<BTreeSet<String>>,
     /// The queue of queries on the latest connection to the proxy. It closes with that connection.
     pub(crate) proxy_queries: watch::Sender<Option<mpsc::Sender<ProxyQuery>>>,
+    pub(crate) proxy_watchdog: ProxyWatchdog,
     pub(crate) traffic_faults: ActiveTrafficFaults,
 }
 
@@ -100,6 +102,7 @@ pub(crate) async fn run(
         identities: watch::Sender::default(),
         candidate_addresses: watch::Sender::new(load_candidates(&node.config.data, &node.config.join)),
         proxy_queries: watch::Sender::default(),
+        proxy_watchdog: ProxyWatchdog::default(),
         traffic_faults: ActiveTrafficFaults::default(),
         node,
         key_store,

@@ -102,6 +102,7 @@ impl NodeReporter {
                 .current()
                 .certificate
                 .not_after_ms(),
+            hung_proxies: self.member.proxy_watchdog.kills(),
             is_proxy_up: (self.needs_proxy() || proxy_text.is_some()).then_some(proxy_text.is_some()),
         };
         let mut scrape = Scrape::default();

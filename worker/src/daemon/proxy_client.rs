@@ -6,6 +6,7 @@
 
 use crate::daemon::config::WorkerConfig;
 use crate::daemon::member::JoinedWorker;
+use crate::daemon::proxy_watchdog::PING_INTERVAL;
 use crate::daemon::reserved_addresses;
 use crate::session::{ManagerConnection, StatsReply};
 use bulkhead_launcher_protocol::message::Request;
@@ -20,7 +21,7 @@ use bulkhead_proto::wire::node_query::Query;
 use bulkhead_proto::wire::node_report::Report;
 use bulkhead_proto::wire::to_proxy::Message as To;
 use bulkhead_proto::wire::{
-    DiscoveryResponse, FromProxy, Kind, Membership, NodeQuery, ProxyConfig, StatsRequest, ToProxy,
+    DiscoveryResponse, FromProxy, Kind, Membership, NodeQuery, ProxyConfig, ProxyPing, StatsRequest, ToProxy,
 };
 use bulkhead_proxy::{IpcChannel, PortErrors};
 use std::collections::{BTreeMap, VecDeque};
@@ -29,7 +30,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::Status;
 
 /// Delay before reconnecting after the proxy could not be reached.
@@ -96,12 +97,19 @@ pub(crate) async fn run(
             sleep(RETRY_DELAY).await;
             continue;
         }
-        let (result, pause) = match member.node.runtime.connect_peer().await {
-            Ok(socket) => (
-                serve_proxy(&member, socket, &mut configs, &port_errors, &mut stats_requests).await,
-                RETRY_DELAY / 10,
-            ),
-            Err(error) => (Err(io::Error::other(error)), RETRY_DELAY),
+        let connection = async {
+            match member.node.runtime.connect_peer().await {
+                Ok(socket) => (
+                    serve_proxy(&member, socket, &mut configs, &port_errors, &mut stats_requests).await,
+                    RETRY_DELAY / 10,
+                ),
+                Err(error) => (Err(io::Error::other(error)), RETRY_DELAY),
+            }
+        };
+        let (result, pause) = tokio::select! {
+            biased;
+            ended = connection => ended,
+            never = member.proxy_watchdog.watch(&member.node.runtime) => match never {},
         };
         if let Err(error) = result {
             tracing::warn!(%error, "lost the connection to the proxy; reconnecting");
@@ -139,10 +147,15 @@ async fn serve_proxy(
     member.proxy_queries.send_replace(Some(sender));
     let (mut last_query, mut replies) = (0, BTreeMap::<u64, oneshot::Sender<Report>>::new());
     let mut faults = member.traffic_faults.remaining(Instant::now());
+    let mut ping_at = Instant::now() + PING_INTERVAL;
     loop {
         let (number, message) = tokio::select! {
             biased;
             Ok(()) = managers.changed() => (0, To::Member(membership(member))),
+            () = sleep_until(ping_at) => {
+                ping_at = Instant::now() + PING_INTERVAL;
+                (0, To::Ping(ProxyPing {}))
+            }
             Ok(()) = identities.changed() => {
                 let list = identities.borrow_and_update().as_ref().map(ValidIdentities::to_wire);
                 // Until a manager sends the list, the proxy keeps the one from the previous worker process.
@@ -169,6 +182,7 @@ async fn serve_proxy(
             received = link.recv() => {
                 let FromProxy { number, message } = received?;
                 match message.ok_or(io::ErrorKind::InvalidData)? {
+                    From::Pong(_) => member.proxy_watchdog.record_response(),
                     From::FailedPorts(received) => {
                         let ports = received.ports.into_iter();
                         let ports = ports.map(|error| (HostPort::from_number(error.port), error.reason));
@@ -236,7 +250,7 @@ async fn forward_to_manager(connected: Option<ManagerConnection>, message: From)
                 return Ok(To::Certified(response.into_inner()));
             }
             From::Discovery(request) => request,
-            From::FailedPorts(_) | From::Stats(_) | From::Report(_) => {
+            From::FailedPorts(_) | From::Stats(_) | From::Report(_) | From::Pong(_) => {
                 return Err(Status::internal(
                     "the proxy's message is not a request for a manager",
                 ));

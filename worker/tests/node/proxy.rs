@@ -222,6 +222,20 @@ async fn node_health_check_keeps_passing_while_the_worker_restarts_without_a_man
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watchdog_replaces_a_hung_proxy() {
+    if !has_root() {
+        return;
+    }
+    let mut manager = FakeManager::start(&TestClusterIdentity::new()).await;
+    let node = TestNode::start_with_task_cgroup();
+    let _running = Box::pin(start_web_task(&node, &mut manager)).await;
+    let hung_proxy = proxies(&node)[0];
+    signal(hung_proxy, Signal::STOP);
+    wait_until(|| !proxies(&node).contains(&hung_proxy)).await;
+    node.get("/health").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hung_proxy_is_killed_when_an_upgrade_replaces_it() {
     if !has_root() {
         return;

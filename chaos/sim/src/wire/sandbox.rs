@@ -105,6 +105,7 @@ impl SimTaskLauncher {
             Request::RemoveVolume { .. }
             | Request::AppendLog { .. }
             | Request::EndProxy
+            | Request::KillHungProxy
             | Request::ShutdownReported => LauncherReply::Done,
             Request::CopyVolume { .. }
             | Request::Exec(_)

@@ -202,6 +202,9 @@ pub enum Request {
     Successor,
     /// Stops the proxy, if it is running, because this node is not in a cluster. Reply: [`LauncherReply::Done`].
     EndProxy,
+    /// Kills a proxy that does not respond. The next `ConnectWorkerAndProxy` request starts another. Reply:
+    /// [`LauncherReply::Done`].
+    KillHungProxy,
     /// Tells the launcher, during a host shutdown ([`LauncherEvent::HostShutdown`]), that the managers have committed the final
     /// state of every task. Reply: [`LauncherReply::Done`].
     ShutdownReported,
