@@ -200,13 +200,13 @@ async fn node_health_check_keeps_passing_while_the_worker_restarts_without_a_man
         .unwrap();
     node.restart_with(&format!("--health-address {address}")).await;
     let (_, session) = Box::pin(start_web_task(&node, &mut manager)).await;
-    let active = wire::ManagerHeartbeat {
+    let active = || wire::ManagerHeartbeat {
         availability: wire::Availability::Active.into(),
         ..Default::default()
     };
     with_timeout(async {
         while request_once(address.port()).is_err() {
-            session.send(Down::Heartbeat(active)).await;
+            session.send(Down::Heartbeat(active())).await;
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     })

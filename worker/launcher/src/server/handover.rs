@@ -97,7 +97,10 @@ impl LauncherServer {
             .handover
             .earliest()
             .is_some_and(|deadline| clock::monotonic() >= deadline);
-        if is_overdue && self.child(ChildDaemonKind::PreviousProxy).is_running() {
+        // The transfer of the sockets has failed, so the old proxy keeps the ports from the new one.
+        let still_listens = self.handover.draining_since.is_some()
+            && self.child(ChildDaemonKind::PreviousProxy).handover.is_some();
+        if (is_overdue || still_listens) && self.child(ChildDaemonKind::PreviousProxy).is_running() {
             tracing::warn!(
                 "the old proxy has not exited in time, so its connections are closed; see --proxy-drain-timeout"
             );
