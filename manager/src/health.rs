@@ -10,6 +10,7 @@ mod cluster;
 mod code;
 mod jobs;
 mod nodes;
+pub(crate) mod paths;
 mod ports;
 pub(crate) mod replica;
 mod security;
@@ -93,6 +94,7 @@ pub(crate) fn evaluate(observed: &Observation, access: &UserAccess) -> ClusterHe
     let view = visibility::metrics_view(observed.state.clone(), access);
     let mut conditions = cluster::conditions(observed);
     conditions.extend(nodes::conditions(observed));
+    conditions.extend(paths::conditions(observed));
     conditions.extend(security::conditions(observed, access));
     conditions.extend(services::conditions(observed, &view));
     conditions.extend(ports::conditions(observed, &view));

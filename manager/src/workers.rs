@@ -16,6 +16,7 @@ mod log_memory;
 mod lost_access;
 pub mod node_tasks;
 pub(crate) mod ownership;
+pub(crate) mod paths;
 pub(crate) mod published;
 pub(crate) mod rate_limit;
 pub mod reports;

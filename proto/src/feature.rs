@@ -49,6 +49,8 @@ pub enum GatedFeature {
     DiskGenerations,
     /// The field `Node.stacks_over_share`.
     StackShareReports,
+    /// The field `Node.unreachable_peers`, and a request for traffic statistics that names no task.
+    PathReports,
     /// Changing the priority of a spec version. The scheduler of release 0.1 relies on it being constant.
     PriorityInPlace,
     /// Keeping a `Volume.move` that the leader has given up. Release 0.1 would take it for a pending move.
@@ -122,6 +124,7 @@ impl GatedFeature {
             Self::LowDiskReports => (2, "storing which workers have a nearly full disk"),
             Self::DiskGenerations => (2, "telling a node from its clones"),
             Self::StackShareReports => (2, "storing which stacks exceed their share of a worker"),
+            Self::PathReports => (2, "storing which nodes a worker cannot reach"),
             Self::PriorityInPlace => (2, "changing a priority within a spec version"),
             Self::AbandonedMoves => (2, "storing why a volume's move was given up"),
             Self::VolumePermits => (2, "moving a volume with a signed permit"),

@@ -42,6 +42,8 @@ pub const SSH_PORT: u16 = 22;
 pub const MANAGER_PORT: u16 = 7443;
 /// Default port on which a worker accepts traffic from tasks on other nodes.
 pub const MESH_PORT: u16 = 7444;
+/// Maximum number of other nodes that a worker reports as unreachable.
+pub const MAX_UNREACHABLE_PEERS: usize = 8;
 /// Default validity of the certificates with which proxies authenticate tasks and ingress traffic. While no
 /// manager is reachable, traffic between nodes continues for at least this long, minus the renewal interval.
 pub const TASK_CERTIFICATE_VALIDITY: Duration = Duration::from_secs(25 * 3_600);

@@ -177,6 +177,8 @@ pub struct ManagerSession {
     pub init: Option<InitClient>,
     /// Sends requests for this node's traffic statistics.
     pub stats_requests: mpsc::Sender<StatsReply>,
+    /// The mesh listeners of other nodes that this node cannot reach, for the heartbeats.
+    pub unreachable_addresses: watch::Receiver<Vec<String>>,
     /// Sends queries for this node's usage, metrics and daemon logs.
     pub queries: mpsc::Sender<PendingQuery>,
     /// The agent's state, for the first message of a session.
@@ -437,6 +439,7 @@ impl ManagerSession {
                         now: self.clock.now_ms(),
                         disk_generation: *self.disk_generation.borrow(),
                         is_disk_low: self.agent_summary.borrow().is_disk_low,
+                        unreachable_addresses: self.unreachable_addresses.borrow().clone(),
                         trust_root_digest: root.map_or_else(Vec::new, |digest| digest.as_bytes().to_vec()),
                     };
                     // If the queue is full, the stream has stalled and the heartbeat timeout will close the

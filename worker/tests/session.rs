@@ -101,6 +101,7 @@ impl WorkerUnderTest {
             trust: WorkerTrustStore::open(tempfile::tempdir().unwrap().path(), None),
             init: None,
             stats_requests: mpsc::channel(1).0,
+            unreachable_addresses: watch::channel(Vec::new()).1,
             queries: mpsc::channel(1).0,
             agent_summary: known_seen,
             inputs: to_agent,

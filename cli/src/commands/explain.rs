@@ -5,11 +5,13 @@ use bulkhead_client::policy_file::PolicyFileEntry;
 use bulkhead_client::spec::format_service_port;
 use bulkhead_client::traffic::fetch_denial_hints;
 use bulkhead_compose::value::service::egress_text;
+use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{Egress, ExplainRequest, ExplainResponse, Task, UpstreamCheck};
 use clap::Args;
 use serde::Serialize;
 
 use crate::app::CliInvocation;
+use crate::commands::status::conditions::{self, ConditionJson};
 use crate::error::{CliError, Code};
 use crate::output::{lines, table, text};
 use crate::resource::PrintableObject as _;
@@ -88,6 +90,12 @@ pub(crate) fn format_explanation(response: &ExplainResponse) -> String {
         ));
     }
     let mut below: Vec<String> = response.upstreams.iter().map(format_upstream).collect();
+    for condition in &response.conditions {
+        below.push(format!(
+            "network: {}",
+            printable(&conditions::sentence(condition))
+        ));
+    }
     if !response.nearest_fix.is_empty() {
         below.push(format!("nearest fix: {}", response.nearest_fix));
     }
@@ -153,6 +161,7 @@ struct Explanation<'a> {
     nodes: Vec<NodeVerdictJson<'a>>,
     upstreams: Vec<UpstreamCheckJson<'a>>,
     egress: Vec<String>,
+    conditions: Vec<ConditionJson<'a>>,
     pending: Vec<TaskJson>,
 }
 
@@ -222,6 +231,7 @@ fn json(response: &ExplainResponse) -> Explanation<'_> {
             })
             .collect(),
         egress: response.egress.iter().map(egress_text).collect(),
+        conditions: response.conditions.iter().map(ConditionJson::from).collect(),
         pending: response
             .pending
             .iter()

@@ -140,7 +140,7 @@ fn delta_since(before: &BTreeMap<StatsKey, [u64; 4]>, mut stats: TrafficStats) -
         // A proxy restart resets its counters.
         *count = count.checked_sub(known).unwrap_or(*count);
     }
-    (stats.allowed + stats.denied + stats.failed > 0).then_some(stats)
+    (stats.allowed > 0 || stats.denied > 0 || stats.failed > 0).then_some(stats)
 }
 
 fn source_label(stats: &TrafficStats) -> &str {

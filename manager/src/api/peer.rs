@@ -346,7 +346,7 @@ impl Peer for PeerService {
         let wire::RelayLogsRequest { request, node_id } = request.into_inner();
         let request = request.ok_or_else(none)?;
         let state = self.context.replica.state();
-        let node = if request.query.is_some() {
+        let node = if request.is_about_node() {
             &node_id
         } else {
             let task = TaskId::try_from(request.task_id.as_slice()).map_err(|_| none())?;

@@ -20,7 +20,7 @@ use crate::ca::clone_detection::ClonedNodeReport;
 use crate::ca::{clone_detection, trust};
 use crate::context::ManagerContext;
 use crate::plan::AtomicChangeSet;
-use crate::workers::{advertise, disk_generations, session_fencing};
+use crate::workers::{advertise, disk_generations, paths, session_fencing};
 
 /// Delay between attempts to commit a worker's update.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -197,7 +197,7 @@ impl ConnectedWorker {
     }
 
     /// Plans the update of the worker's node object, if its TUF root has become outdated or current, its disk has become
-    /// nearly full or has room again, or other stacks exceed their share of it.
+    /// nearly full or has room again, other stacks exceed their share of it, or it cannot reach other nodes.
     pub(super) fn plan_heartbeat(
         &self,
         heartbeat: &Heartbeat,
@@ -220,9 +220,16 @@ impl ConnectedWorker {
                 ..record.clone()
             })
         };
+        let with_paths = || {
+            let version = state.cluster()?.feature_version;
+            paths::with_unreachable_peers(record, &heartbeat.unreachable_addresses, version, now_ms)
+        };
         let with_root =
             crate::trust::with_reported_root(&state, record, &heartbeat.trust_root_digest, now_ms);
-        let new = with_root.or_else(with_disk).or_else(with_stacks)?;
+        let new = with_root
+            .or_else(with_disk)
+            .or_else(with_stacks)
+            .or_else(with_paths)?;
         self.spend(new.encoded_len());
         Some(AtomicChangeSet::replacing(record, new))
     }

@@ -57,6 +57,7 @@ conditions! {
     NodeDiskLow: Node, Operators;
     NodeClockSkewed: Node, Operators;
     NodeAddressRejected: Node, Operators;
+    NodePortUnreachable: Node, Operators;
     NodeCertificateExpiring: Node, Operators;
     JoinPending: Node, Administrators;
     GroupUpdatePaused: Group, Operators;

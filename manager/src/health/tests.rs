@@ -2,6 +2,7 @@ mod autolock_tests;
 mod backup_tests;
 mod clock_tests;
 mod clone_tests;
+mod path_tests;
 mod service_tests;
 mod version_tests;
 
@@ -647,7 +648,11 @@ fn add_troubled_services(cluster: &mut Observation) {
 #[test]
 fn every_code_is_raised_and_reaches_prometheus_without_the_names_of_users() {
     let (mut raised, mut text) = (BTreeSet::new(), String::new());
-    let others = [upgraded_cluster(), clock_tests::skewed(HOUR_MS)];
+    let others = [
+        upgraded_cluster(),
+        clock_tests::skewed(HOUR_MS),
+        path_tests::blocked_cluster(2),
+    ];
     for cluster in troubled_clusters().into_iter().chain(others) {
         raised.extend(cluster.conditions().into_iter().map(|found| found.code));
         let mut scrape = Scrape::default();

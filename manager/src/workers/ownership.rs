@@ -10,8 +10,9 @@ use bulkhead_platform::environment::millis;
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::wire::{LogUp, Service, Task, TrafficStats};
 use bulkhead_proto::{NodeId, TaskId, limits};
-use bulkhead_raft::state::State;
+use bulkhead_raft::state::{State, current_spec};
 
+use super::published::ingress_ports;
 use crate::queries;
 
 /// Maximum length of a message from a worker about a task, in characters.
@@ -62,7 +63,8 @@ pub(crate) fn validate_log(
     Ok(part)
 }
 
-/// Keeps only the traffic statistics that involve a service with tasks on this node, up to the limit.
+/// Keeps only the traffic statistics that involve a service with tasks on this node, up to the limit. Of other
+/// services, it keeps the number of external clients that the node could not forward to them.
 ///
 /// Also clears the counters that only the node at the other end can know. Otherwise a worker could forge the
 /// rules that `bulkhead policy suggest` and the hints for denied traffic derive from the counters of other
@@ -74,8 +76,26 @@ pub(crate) fn retain_own_traffic(state: &State, node: NodeId, traffic: &mut Vec<
     let tasks = queries::tasks_of(state, node).filter(|task| queries::spec_of(state, task).is_some());
     let specs = tasks.filter_map(|task| queries::newest_spec_of(state, task));
     let local_services: BTreeSet<&str> = specs.map(|spec| &*spec.name).collect();
-    traffic.retain(|stats| {
-        local_services.contains(&*stats.source) || local_services.contains(&*stats.destination)
+    traffic.retain_mut(|stats| {
+        if local_services.contains(&*stats.source) || local_services.contains(&*stats.destination) {
+            return true;
+        }
+        let destination = state.named::<Service>(&stats.destination).and_then(current_spec);
+        let mut ports = destination.into_iter().flat_map(ingress_ports);
+        let is_udp = stats.request == "UDP";
+        let is_ingress = stats.source.is_empty()
+            && (is_udp || stats.request.is_empty())
+            && ports.any(|port| port.target == stats.port && port.udp == is_udp);
+        *stats = TrafficStats {
+            destination: std::mem::take(&mut stats.destination),
+            port: stats.port,
+            request: std::mem::take(&mut stats.request),
+            failed: stats.failed,
+            last_ms_ago: stats.last_ms_ago,
+            last_failed_ms_ago: stats.last_failed_ms_ago,
+            ..Default::default()
+        };
+        is_ingress && stats.failed > 0
     });
     traffic.truncate(limits::MAX_TRAFFIC_ENTRIES_PER_NODE);
     let is_foreign = |name: &str| !local_services.contains(name) && state.named::<Service>(name).is_some();
@@ -132,5 +152,31 @@ mod tests {
                 "{source} to {destination}"
             );
         }
+    }
+
+    #[test]
+    fn worker_without_a_task_reports_only_the_failed_clients_of_published_ports() {
+        let mut web = service(11, "web", &[], &[]);
+        web.versions[0].spec.as_mut().expect("one").ports = vec![Default::default()];
+        let state =
+            crate::testing::state([create(node(1)), create(web), create(service(12, "db", &[], &[]))]);
+        let stats = |source: &str, destination: &str, others: u64| TrafficStats {
+            source: source.into(),
+            destination: destination.into(),
+            failed: 3,
+            allowed: others,
+            denied: others,
+            ..Default::default()
+        };
+        let mut traffic = vec![stats("", "web", 1), stats("", "db", 1), stats("db", "web", 1)];
+        for (port, request) in [(22, ""), (0, "UDP"), (0, "GET /")] {
+            traffic.push(TrafficStats {
+                port,
+                request: request.into(),
+                ..stats("", "web", 1)
+            });
+        }
+        retain_own_traffic(&state, NodeId::from_bytes([1; 16]), &mut traffic);
+        assert_eq!(traffic, [stats("", "web", 0)]);
     }
 }

@@ -62,7 +62,7 @@ impl PublishedPortsCache {
 }
 
 /// Returns the ports that a service publishes on every worker.
-fn ingress_ports(spec: &ServiceSpec) -> impl Iterator<Item = &PublishedPort> {
+pub(super) fn ingress_ports(spec: &ServiceSpec) -> impl Iterator<Item = &PublishedPort> {
     let ports = PublishedSpec::of(spec).ports.iter();
     ports.filter(|port| port.mode() == PublishMode::Unspecified)
 }
@@ -138,7 +138,8 @@ pub(crate) fn host_address(node: &Node) -> Option<IpAddr> {
     Some(verified.parse::<IpAddr>().ok()?.to_canonical())
 }
 
-fn is_published(spec: &ServiceSpec) -> bool {
+/// Returns whether a service publishes a port on every worker.
+pub(crate) fn is_published(spec: &ServiceSpec) -> bool {
     ingress_ports(spec).next().is_some()
 }
 

@@ -282,9 +282,10 @@ impl WorkerSessionTable {
         node: NodeId,
         request: LogRequest,
     ) -> Option<BoxStream<'static, LogUp>> {
-        let task = match request.query {
-            Some(_) => None,
-            None => Some(TaskId::try_from(request.task_id.as_slice()).ok()?),
+        let task = if request.is_about_node() {
+            None
+        } else {
+            Some(TaskId::try_from(request.task_id.as_slice()).ok()?)
         };
         // A request for traffic statistics is short, and names a task only to select the worker.
         let logged_task = task

@@ -1,6 +1,7 @@
 //! Least-connections load balancing. Ties go to replicas on this node, and then round-robin.
 
 use bulkhead_proto::TaskId;
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 /// A port of a task, as a load balancing target.
@@ -60,15 +61,27 @@ impl LoadBalancer {
         self.replicas.len()
     }
 
-    /// Picks the replica for one connection. A replica in `tried` is picked only if there is no other.
-    pub(crate) fn acquire(&mut self, tried: &[Backend]) -> Option<Backend> {
+    /// Picks the replica for one connection. A replica in `tried` is picked only if there is no other. Among the
+    /// rest, the same holds for a replica on a node in `avoided`.
+    pub(crate) fn acquire(&mut self, tried: &[Backend], avoided: &BTreeSet<SocketAddr>) -> Option<Backend> {
         self.picks += 1;
         let picks = self.picks;
         let next = self.replicas.iter_mut().min_by_key(|replica| {
             let was_tried = tried.contains(&replica.backend);
             let failed = replica.penalized_until > picks;
             let is_remote = replica.backend.node_address.is_some();
-            (was_tried, failed, replica.open, is_remote, replica.last_picked)
+            let is_avoided = replica
+                .backend
+                .node_address
+                .is_some_and(|at| avoided.contains(&at));
+            (
+                was_tried,
+                is_avoided,
+                failed,
+                replica.open,
+                is_remote,
+                replica.last_picked,
+            )
         })?;
         next.open += 1;
         next.last_picked = self.picks;
@@ -114,13 +127,15 @@ mod tests {
     #[test]
     fn load_balancer_picks_the_least_loaded_replica_and_breaks_ties_round_robin() {
         let mut balancer = LoadBalancer::default();
-        assert_eq!(balancer.acquire(&[]), None);
+        assert_eq!(balancer.acquire(&[], &BTreeSet::new()), None);
         balancer.set(&[backend(1), backend(2), backend(3)]);
-        let mut three: Vec<_> = (0..3).filter_map(|_| balancer.acquire(&[])).collect();
+        let mut three: Vec<_> = (0..3)
+            .filter_map(|_| balancer.acquire(&[], &BTreeSet::new()))
+            .collect();
         three.sort();
         assert_eq!(three, [backend(1), backend(2), backend(3)]);
         balancer.release(backend(2));
-        assert_eq!(balancer.acquire(&[]), Some(backend(2)));
+        assert_eq!(balancer.acquire(&[], &BTreeSet::new()), Some(backend(2)));
     }
 
     #[test]
@@ -132,31 +147,54 @@ mod tests {
         let mut balancer = LoadBalancer::default();
         balancer.set(&[remote, backend(2)]);
         assert_eq!(
-            [balancer.acquire(&[]), balancer.acquire(&[])],
+            [
+                balancer.acquire(&[], &BTreeSet::new()),
+                balancer.acquire(&[], &BTreeSet::new())
+            ],
             [Some(backend(2)), Some(remote)]
         );
+    }
+
+    #[test]
+    fn replica_behind_a_broken_path_is_the_last_resort_until_the_path_heals() {
+        let at = SocketAddr::from(([192, 0, 2, 1], 7_444));
+        let remote = Backend {
+            node_address: Some(at),
+            ..backend(1)
+        };
+        let (mut balancer, avoided) = (LoadBalancer::default(), BTreeSet::from([at]));
+        balancer.set(&[remote, backend(2)]);
+        for _ in 0..4 * FAILURE_PENALTY_PICKS {
+            assert_eq!(balancer.acquire(&[], &avoided), Some(backend(2)));
+        }
+        assert_eq!(balancer.acquire(&[backend(2)], &avoided), Some(remote));
+        assert_eq!(balancer.acquire(&[], &BTreeSet::new()), Some(remote));
     }
 
     #[test]
     fn balancer_picks_an_already_tried_replica_last() {
         let mut balancer = LoadBalancer::default();
         balancer.set(&[backend(1), backend(2)]);
-        let busy = balancer.acquire(&[]).expect("one");
-        let idle = balancer.acquire(&[busy]).expect("the other");
+        let busy = balancer.acquire(&[], &BTreeSet::new()).expect("one");
+        let idle = balancer.acquire(&[busy], &BTreeSet::new()).expect("the other");
         balancer.release(idle);
-        assert_eq!(balancer.acquire(&[idle]), Some(busy));
+        assert_eq!(balancer.acquire(&[idle], &BTreeSet::new()), Some(busy));
         balancer.set(&[idle]);
-        assert_eq!(balancer.acquire(&[idle]), Some(idle), "there is no other");
+        assert_eq!(
+            balancer.acquire(&[idle], &BTreeSet::new()),
+            Some(idle),
+            "there is no other"
+        );
     }
 
     #[test]
     fn balancer_temporarily_avoids_replica_after_failed_connection() {
         let mut balancer = LoadBalancer::default();
         balancer.set(&[backend(1), backend(2)]);
-        let lost = balancer.acquire(&[]).expect("one");
+        let lost = balancer.acquire(&[], &BTreeSet::new()).expect("one");
         balancer.record_failure(lost);
         balancer.release(lost);
-        let mut picks = (0..2 * FAILURE_PENALTY_PICKS).map(|_| balancer.acquire(&[]));
+        let mut picks = (0..2 * FAILURE_PENALTY_PICKS).map(|_| balancer.acquire(&[], &BTreeSet::new()));
         let again = picks
             .position(|pick| pick == Some(lost))
             .expect("the replica is retried");
@@ -171,9 +209,9 @@ mod tests {
     fn replica_keeps_its_connection_count_when_the_backend_list_changes() {
         let mut balancer = LoadBalancer::default();
         balancer.set(&[backend(1)]);
-        balancer.acquire(&[]);
+        balancer.acquire(&[], &BTreeSet::new());
         balancer.set(&[backend(1), backend(2)]);
-        assert_eq!(balancer.acquire(&[]), Some(backend(2)));
+        assert_eq!(balancer.acquire(&[], &BTreeSet::new()), Some(backend(2)));
         balancer.set(&[backend(2)]);
         balancer.release(backend(1));
         assert_eq!(balancer.len(), 1);
@@ -186,7 +224,7 @@ mod tests {
             let mut balancer = LoadBalancer::default();
             balancer.set(&(0..replicas).map(backend).collect::<Vec<_>>());
             for _ in 0..connections {
-                balancer.acquire(&[]);
+                balancer.acquire(&[], &BTreeSet::new());
             }
             let open: Vec<_> = balancer.replicas.iter().map(|replica| replica.open).collect();
             let spread = open.iter().max().expect("one") - open.iter().min().expect("one");

@@ -28,7 +28,7 @@ use bulkhead_proto::wire::node_report::Report;
 use bulkhead_proto::wire::to_proxy::Message as To;
 use bulkhead_proto::wire::{
     DaemonLog, FailedPort, FailedPorts, FromProxy, GetDaemonLogsResponse, Membership, NodeReport,
-    ProxyConfig, ProxyPing, StatsResponse, ToProxy,
+    ProxyConfig, ProxyPing, StatsResponse, ToProxy, UnreachableAddresses,
 };
 use bulkhead_proto::{ClusterId, NodeId};
 use std::collections::BTreeMap;
@@ -200,6 +200,10 @@ impl ProxyState {
         self.pending.clear();
         self.has_reported_ports = false;
         let mut retest_at = Instant::now() + RETRY_INTERVAL;
+        let mut blocked = self.ports.mesh.paths.unreachable.subscribe();
+        if !blocked.borrow().is_empty() {
+            blocked.mark_changed();
+        }
         loop {
             let sent = tokio::select! {
                 biased;
@@ -222,6 +226,10 @@ impl ProxyState {
                 () = sleep_until(retest_at), if self.is_publishing => {
                     retest_at = Instant::now() + RETRY_INTERVAL;
                     if self.retest_ports() { self.publish(worker).await } else { Ok(()) }
+                }
+                Ok(()) = blocked.changed() => {
+                    let addresses = Vec::from_iter(blocked.borrow_and_update().iter().map(ToString::to_string));
+                    notify_worker(worker, From::Unreachable(UnreachableAddresses { addresses })).await
                 }
             };
             if let Err(error) = sent {

@@ -27,6 +27,7 @@ mod ipc;
 mod mesh;
 mod metrics;
 mod outbound;
+mod paths;
 mod peer_trust;
 mod queued_chunk;
 mod raw_socket;

@@ -17,6 +17,7 @@ use crate::handover::HostListeningSockets;
 use crate::identity::WorkloadIdentityStore;
 use crate::ingress::BindAddress;
 use crate::ipc::WorkerClient;
+use crate::paths::PathMonitor;
 use crate::routing_table::{ReplicaSelection, RoutingTable, VirtualIpDestination};
 use crate::stats::TrafficCounters;
 use crate::threads::ForwardingThreads;
@@ -66,6 +67,7 @@ pub(crate) struct ServiceMesh {
     /// The load balancers of the published ports that are open on this node.
     pub(crate) published: Mutex<BTreeMap<BindAddress, Arc<Mutex<LoadBalancer>>>>,
     pub(crate) pool: TunnelPool,
+    pub(crate) paths: PathMonitor,
     pub(crate) inbound_tunnels: InboundTunnels,
     pub(crate) stats: TrafficCounters,
     pub(crate) forward_proxy: ForwardProxy,
@@ -95,6 +97,7 @@ impl ServiceMesh {
             balancers: Mutex::default(),
             published: Mutex::default(),
             pool: TunnelPool::default(),
+            paths: PathMonitor::default(),
             inbound_tunnels: InboundTunnels::default(),
             stats: TrafficCounters::default(),
             forward_proxy,

@@ -7,6 +7,7 @@ mod names;
 use crate::address;
 use crate::balancer::Backend;
 use crate::budget;
+use crate::paths::{self, Peers};
 use addresses::TaskAddresses;
 use bulkhead_identity::tls::ingress_cert::IngressCertificate;
 use bulkhead_launcher_protocol::message::{MAX_DESTINATIONS, NetworkDestination};
@@ -359,6 +360,8 @@ pub(crate) struct RoutingTable {
     pub(crate) local_tasks: BTreeMap<TaskId, TaskRoutes>,
     /// The tasks on other nodes to which the published ports of this node route.
     pub(crate) ingress_tasks: BTreeSet<TaskId>,
+    /// The other nodes to which this node's tasks and published ports route.
+    pub(crate) peers: Peers,
 }
 
 impl RoutingTable {
@@ -420,6 +423,12 @@ impl RoutingTable {
         let ingress_ports =
             ingress_ports.filter_map(|port| Some(HostPort::new(port.host.try_into().ok()?, port.udp)));
         let host_port_grants = upstreams.iter().flat_map(|upstreams| &upstreams.host_ports);
+        let upstream_services = upstreams.iter().flat_map(|upstreams| &upstreams.services);
+        let endpoints = upstream_services.flat_map(|service| &service.tasks);
+        let endpoints = endpoints.chain(published.clone().flat_map(|service| &service.tasks));
+        let peers = paths::peers_of(endpoints.filter(|endpoint| {
+            TaskId::try_from(&endpoint.task_id[..]).is_ok_and(|task| !routes_by_task.contains_key(&task))
+        }));
         let published = published.flat_map(|service| parse_endpoints(&service.tasks));
         Self {
             services,
@@ -431,6 +440,7 @@ impl RoutingTable {
                 .map(|(task, ..)| task)
                 .filter(|task| !routes_by_task.contains_key(task))
                 .collect(),
+            peers,
             local_tasks: routes_by_task,
         }
     }

@@ -209,7 +209,11 @@ async fn connect(
         .limiter
         .admit(client, budget::TUNNEL)
         .ok_or(io::ErrorKind::QuotaExceeded)?;
-    let read_ahead = |stream| ReadAheadStream::new(WatchedStream::new(stream, &permit), &permit);
+    mesh.paths.doubt(at);
+    let read_ahead = |stream: TcpStream| {
+        mesh.paths.confirm(at);
+        ReadAheadStream::new(WatchedStream::new(stream, &permit), &permit)
+    };
     let (mut stream, tunnel) =
         OutboundTunnel::dial(&mesh.identities, source_svid, task, at, read_ahead).await?;
     stream.get_mut().1.set_buffer_limit(Some(TLS_SEND_BUFFER_BYTES));

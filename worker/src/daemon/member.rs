@@ -79,6 +79,8 @@ pub(crate) struct JoinedWorker {
     pub(crate) proxy_queries: watch::Sender<Option<mpsc::Sender<ProxyQuery>>>,
     pub(crate) proxy_watchdog: ProxyWatchdog,
     pub(crate) traffic_faults: ActiveTrafficFaults,
+    /// The mesh listeners of other nodes that the connected proxy cannot reach.
+    pub(crate) unreachable_addresses: watch::Sender<Vec<String>>,
 }
 
 /// Runs until the node has left the cluster or a component fails. If the node has just joined, `joined`
@@ -104,6 +106,7 @@ pub(crate) async fn run(
         proxy_queries: watch::Sender::default(),
         proxy_watchdog: ProxyWatchdog::default(),
         traffic_faults: ActiveTrafficFaults::default(),
+        unreachable_addresses: watch::Sender::default(),
         node,
         key_store,
     });
@@ -279,6 +282,7 @@ async fn spawn_components(
         trust: trust.clone(),
         init: node.init.clone(),
         stats_requests: count,
+        unreachable_addresses: member.unreachable_addresses.subscribe(),
         queries,
         agent_summary: agent.summary.subscribe(),
         inputs: inputs.clone(),

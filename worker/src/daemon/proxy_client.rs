@@ -111,6 +111,7 @@ pub(crate) async fn run(
             ended = connection => ended,
             never = member.proxy_watchdog.watch(&member.node.runtime) => match never {},
         };
+        member.unreachable_addresses.send_replace(Vec::new());
         if let Err(error) = result {
             tracing::warn!(%error, "lost the connection to the proxy; reconnecting");
         }
@@ -188,6 +189,10 @@ async fn serve_proxy(
                         let ports = ports.map(|error| (HostPort::from_number(error.port), error.reason));
                         port_errors.send_replace(ports.collect());
                     }
+                    From::Unreachable(mut received) => {
+                        received.addresses.truncate(limits::MAX_UNREACHABLE_PEERS);
+                        member.unreachable_addresses.send_replace(received.addresses);
+                    }
                     // The proxy responds to statistics requests in order.
                     From::Stats(counted) => {
                         let counts: StatsReply = counting.pop_front().ok_or(io::ErrorKind::InvalidData)?;
@@ -250,7 +255,11 @@ async fn forward_to_manager(connected: Option<ManagerConnection>, message: From)
                 return Ok(To::Certified(response.into_inner()));
             }
             From::Discovery(request) => request,
-            From::FailedPorts(_) | From::Stats(_) | From::Report(_) | From::Pong(_) => {
+            From::FailedPorts(_)
+            | From::Stats(_)
+            | From::Report(_)
+            | From::Pong(_)
+            | From::Unreachable(_) => {
                 return Err(Status::internal(
                     "the proxy's message is not a request for a manager",
                 ));

@@ -18,7 +18,7 @@ pub(crate) const UNKNOWN_HEALTH: &str =
 
 /// A condition in the JSON output. `docs/reference/conditions.md` describes the fields.
 #[derive(Debug, Serialize)]
-pub(super) struct ConditionJson<'a> {
+pub(crate) struct ConditionJson<'a> {
     code: &'a str,
     severity: &'static str,
     kind: &'static str,

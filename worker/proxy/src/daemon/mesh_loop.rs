@@ -5,6 +5,7 @@ use crate::host_socket::bind_addresses;
 use crate::identity::{SourceTask, VALIDITY_CHECK_INTERVAL};
 use crate::mesh::ServiceMesh;
 use crate::outbound::LocalTask;
+use crate::paths;
 use crate::routing_table::RoutingTable;
 use crate::tunnel;
 use bulkhead_identity::x509::workload;
@@ -38,6 +39,9 @@ struct OutboundListener {
 /// Runs the background loop of this node's service mesh, and accepts tunnels from other nodes on
 /// `listen_address`.
 pub(super) async fn run(mesh: Arc<ServiceMesh>, node: NodeId, listen_address: SocketAddr) -> Infallible {
+    let prober = mesh.clone();
+    let probing = async move { prober.paths.run(prober.table.subscribe(), paths::probe).await };
+    let _probing = AbortOnDropHandle::new(tokio::spawn(probing));
     let mut table = mesh.table.subscribe();
     let mut key_ring = mesh.key_ring.subscribe();
     let mut outbound: BTreeMap<TaskId, OutboundListener> = BTreeMap::new();

@@ -196,7 +196,7 @@ impl ServiceMesh {
         let mut attempts_left = replicas.clamp(*ATTEMPTS.start(), *ATTEMPTS.end());
         let mut connect_timeout = CONNECT_TIMEOUT;
         while attempts_left > 0 {
-            let Some(backend) = lock(balancer).acquire(&tried) else {
+            let Some(backend) = lock(balancer).acquire(&tried, &self.paths.avoided.borrow()) else {
                 break;
             };
             let lease = BackendConnectionGuard { balancer, backend };
@@ -207,6 +207,9 @@ impl ServiceMesh {
                 Err(_elapsed) => {
                     // After an outage, TCP may wait for minutes before it retransmits on the pooled tunnel.
                     self.pool.evict(from.source_task(), backend.task, started);
+                    if let Some(at) = backend.node_address {
+                        self.paths.doubt(at);
+                    }
                     connect_timeout = MAX_CONNECT_TIMEOUT.min(connect_timeout + CONNECT_TIMEOUT);
                     io::ErrorKind::TimedOut.into()
                 }
@@ -234,7 +237,20 @@ impl ServiceMesh {
                 _ => sleep(RETRY_DELAY).await,
             }
         }
+        if let (ConnectionOrigin::External(client), Some(backend)) = (from, tried.last()) {
+            self.record_unreached_node(HostPort::new(client.port, S::UDP), *backend);
+        }
         Err(last)
+    }
+
+    /// Counts the failed connection of a client of the published `port`, unless it has reached the backend's node, which
+    /// then counts it.
+    fn record_unreached_node(&self, port: HostPort, backend: Backend) {
+        if backend.node_address.is_some_and(|at| self.paths.is_failing(at)) {
+            let edge = ServiceGraphEdge::new("", self.table().publisher(port), backend.port);
+            let request = if port.is_udp() { "UDP" } else { "" };
+            self.stats.record_failed(&edge.with_request(request.into()), 1);
+        }
     }
 }
 

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use bulkhead_platform::fair_share::interleave;
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{
-    GetTrafficStatsResponse, LogRequest, Service, ServiceSpec, TaskState, TrafficStats,
+    GetTrafficStatsResponse, LogRequest, Node, NodeStatus, Service, ServiceSpec, TaskState, TrafficStats,
 };
-use bulkhead_proto::{limits, stack_name};
-use bulkhead_raft::state::State;
+use bulkhead_proto::{NodeId, limits, stack_name};
+use bulkhead_raft::state::{State, current_spec};
 use futures::{FutureExt as _, StreamExt as _, stream};
 use prost::Message as _;
 use tonic::Status;
@@ -20,14 +21,15 @@ use crate::api::control::workloads::egress;
 use crate::api::control::workloads::logs::LogQuery;
 use crate::auth::visibility::shows_all_stacks;
 use crate::queries;
+use crate::workers::published::is_published;
 
 /// Maximum size of the entries of a response. A task chooses the length of its destinations and requests.
 const MAX_RESPONSE_BYTES: usize = limits::MAX_MESSAGE_BYTES / 4 * 3;
 /// Maximum number of entries for which a hint is looked for. One hint can take as long as parsing a policy.
 const MAX_HINTS: usize = 500;
 
-/// Returns one query for traffic statistics per node that proxies traffic. Each query names a task on its
-/// node, because queries are routed to nodes by task, like log requests. The failed tasks of the service
+/// Returns one query for traffic statistics per node that proxies traffic. A query names a task on its node if
+/// there is one, because release 0.1 routes queries by task, like log requests. The failed tasks of the service
 /// `only` count too, because denied traffic may be the reason why they failed.
 fn queries(state: &State, only: Option<&str>) -> Vec<LogQuery> {
     let proxied = state.tasks().filter(|task| {
@@ -42,7 +44,30 @@ fn queries(state: &State, only: Option<&str>) -> Vec<LogQuery> {
         ..Default::default()
     };
     let query = |task| LogQuery::for_task(state, task, request.clone());
-    by_node.into_values().filter_map(query).collect()
+    let mut found: Vec<LogQuery> = by_node.values().copied().filter_map(query).collect();
+    // A worker without tasks still forwards the clients of published ports.
+    let mut specs = state.services().filter_map(current_spec);
+    let has_ingress = specs.any(|spec| is_published(spec) && only.is_none_or(|name| name == spec.name));
+    let version = state.cluster().map_or(0, |cluster| cluster.feature_version);
+    if has_ingress && GatedFeature::PathReports.is_enabled(version) {
+        for node in state.nodes().filter(|node| is_ready_worker(node)) {
+            if let Ok(id) = NodeId::try_from(&node.id[..])
+                && !by_node.contains_key(&node.id)
+            {
+                found.push(LogQuery {
+                    node: id,
+                    node_name: node.name.clone(),
+                    request: request.clone(),
+                });
+            }
+        }
+    }
+    found
+}
+
+fn is_ready_worker(node: &Node) -> bool {
+    let is_simulated = node.description.as_ref().is_some_and(|about| about.simulated);
+    node.role().runs_tasks() && node.status() == NodeStatus::Ready && !is_simulated
 }
 
 /// Returns a node's counters, or the reason why they are unavailable.

@@ -16,6 +16,7 @@ use crate::api::control::check;
 use crate::api::control::list::{page, to_list_item};
 use crate::api::control::object::{StateObject, current_spec, find, find_if_named, id_text, label};
 use crate::controllers::scheduler::{self, SchedulerCache};
+use crate::health::paths;
 use crate::queries::is_on_down_node;
 use crate::workers::endpoints;
 
@@ -149,13 +150,15 @@ pub(crate) fn explain(state: &State, request: &ExplainRequest) -> Result<Explain
         spec: None,
         ..to_list_item(state, task, 0)
     });
+    let upstreams = check_upstreams(state, spec);
     Ok(ExplainResponse {
         index: state.index(),
         placeable: nodes.iter().any(|verdict| verdict.failures.is_empty()),
         nodes,
         nearest_fix: explanation.nearest_fix.unwrap_or_default(),
         schedulable_when_empty: explanation.schedulable_when_empty,
-        upstreams: check_upstreams(state, spec),
+        conditions: paths::of_service(state, service, &upstreams),
+        upstreams,
         egress: spec.egress.clone(),
         subject,
         pending,

@@ -46,6 +46,7 @@ pub(super) fn routine_fields(object: &Any) -> impl Iterator<Item = FieldNames> {
             "trust_root_outdated_since",
             "disk_low_since",
             "stacks_over_share",
+            "unreachable_peers",
             "issuer",
             "superseded",
             "disk_generation",

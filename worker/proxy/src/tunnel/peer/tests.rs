@@ -183,6 +183,38 @@ async fn connection_waits_until_both_ends_know_the_new_issuer() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn external_client_counts_as_failed_on_the_node_that_cannot_reach_the_replica() {
+    let mesh = start_node(CLIENT, watch::channel(1).1).await;
+    let at = SocketAddr::from(([192, 0, 2, 1], 7_444));
+    let port = bulkhead_proto::port::HostPort::new(8_080, true);
+    mesh.table.send_replace(Arc::new(RoutingTable {
+        publishers: [(port, "web".to_owned())].into(),
+        ..Default::default()
+    }));
+    let balancer = Mutex::new(LoadBalancer::default());
+    lock(&balancer).set(&[Backend {
+        task: id(SERVER),
+        port: 80,
+        node_address: Some(at),
+    }]);
+    // The node has no certificate for published ports, so it sends nothing to this address.
+    mesh.paths.doubt(at);
+    let from = ConnectionOrigin::External(ExternalClient {
+        address: at.ip(),
+        port: 8_080,
+    });
+    let flow = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
+    let permit = permit(&large_budget());
+    let result = Box::pin(mesh.proxy_udp(flow, from, &balancer, &permit)).await;
+    assert_eq!(result, Err(io::ErrorKind::NotConnected));
+    let stats = mesh.stats.snapshot();
+    let counted = stats
+        .iter()
+        .map(|stats| (&*stats.destination, stats.port, stats.failed));
+    assert_eq!(Vec::from_iter(counted), [("web", 80, 1)]);
+}
+
 #[tokio::test]
 async fn traffic_to_a_false_address_reaches_only_the_task_that_it_is_meant_for() {
     /// A task whose worker is listed at the address of `SERVER`'s worker.
