@@ -75,6 +75,8 @@ build_deb() {
     mv "$root/usr/share/zsh/site-functions" "$root/usr/share/zsh/vendor-completions"
     install -D -m 644 "$packaging/bulkhead.conf" "$root/etc/bulkhead/bulkhead.conf"
     install -D -m 644 "$packaging/debian/needrestart.conf" "$root/etc/needrestart/conf.d/bulkhead.conf"
+    install -D -m 644 "$packaging/firewall/bulkhead.ufw" "$root/etc/ufw/applications.d/bulkhead"
+    install -D -m 644 -t "$root/usr/lib/firewalld/services" "$packaging"/firewall/*.xml
     install -D -m 644 "$packaging/debian/lintian-overrides" "$root/usr/share/lintian/overrides/bulkhead"
     install -m 644 "$packaging/debian/copyright" "$root/usr/share/doc/bulkhead/"
     gzip -9n <"$repository/CHANGELOG.md" >"$root/usr/share/doc/bulkhead/NEWS.gz"
@@ -89,7 +91,7 @@ build_deb() {
     control=${control/@MAINTAINER@/"$maintainer"}
     control=${control/@INSTALLED_SIZE@/"$(du -sk --apparent-size "$root" | cut -f 1)"}
     echo "$control" >"$root/DEBIAN/control"
-    printf '%s\n' /etc/bulkhead/bulkhead.conf /etc/needrestart/conf.d/bulkhead.conf >"$root/DEBIAN/conffiles"
+    printf '%s\n' /etc/bulkhead/bulkhead.conf /etc/needrestart/conf.d/bulkhead.conf /etc/ufw/applications.d/bulkhead >"$root/DEBIAN/conffiles"
     install -m 755 -t "$root/DEBIAN" "$packaging"/debian/{postinst,prerm,postrm}
     (cd "$root" && find lib usr -type f | LC_ALL=C sort | xargs md5sum >DEBIAN/md5sums)
     # gzip unpacks several times faster than xz, which matters on a small server.
@@ -107,6 +109,7 @@ build_tarball() {
     : >"$root/share/bulkhead/manifest"
     (cd "$root" && find bin lib share ! -type d | LC_ALL=C sort >share/bulkhead/manifest)
     install -m 644 "$packaging/bulkhead.conf" "$root/"
+    install -D -m 644 -t "$root/firewall" "$packaging"/firewall/*
     install -m 755 "$packaging"/tarball/{install,uninstall}.sh "$root/"
     tar -C "$work" --sort=name --owner=0 --group=0 --numeric-owner --mtime="@$SOURCE_DATE_EPOCH" -c "$name" |
         gzip -n "-$level" >"$2"

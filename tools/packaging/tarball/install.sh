@@ -23,6 +23,9 @@ while read -r file; do
 done <share/bulkhead/manifest
 install -m 755 uninstall.sh /usr/local/share/bulkhead/uninstall.sh
 [ -e /etc/bulkhead/bulkhead.conf ] || install -D -m 644 bulkhead.conf /etc/bulkhead/bulkhead.conf
+# Neither firewall reads profiles from /usr/local. A profile opens no port until an administrator allows it.
+[ -e /etc/ufw/applications.d/bulkhead ] || install -D -m 644 firewall/bulkhead.ufw /etc/ufw/applications.d/bulkhead
+install -D -m 644 -t /usr/lib/firewalld/services firewall/*.xml || echo "install.sh: skipped the profiles for firewalld" >&2
 
 systemd-sysusers bulkhead.conf
 if [ -d /run/systemd/system ]; then

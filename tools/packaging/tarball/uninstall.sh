@@ -26,6 +26,7 @@ if [ -e "$MANIFEST" ]; then
     fi
     sed 's|^|/usr/local/|' "$MANIFEST" | xargs rm -f
     rm -rf /usr/local/share/bulkhead /usr/local/share/doc/bulkhead
+    rm -f /usr/lib/firewalld/services/bulkhead-manager.xml /usr/lib/firewalld/services/bulkhead-worker.xml
 fi
 if [ "$*" = --purge ]; then
     for unit in $UNITS; do
@@ -39,6 +40,7 @@ if [ "$*" = --purge ]; then
         # A mount point or a symbolic link stays, empty.
         rmdir "$directory" 2>/dev/null || true
     done
+    rm -f /etc/ufw/applications.d/bulkhead
     # systemd keeps the directory of a dynamic user in /var/lib/private, and links to it.
     rm -rf /var/lib/private/bulkhead-metrics /var/lib/bulkhead-metrics
     rmdir /var/log/bulkhead-manager 2>/dev/null || true

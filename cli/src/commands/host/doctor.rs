@@ -1,5 +1,7 @@
 //! `doctor`: checks whether this host can run Bulkhead, before or after it has joined a cluster.
 
+mod firewall;
+
 use std::fs;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -202,6 +204,11 @@ async fn check_host(daemons: &[DaemonKind], manager_port: u16) -> Vec<HostCheckR
             }));
         }
     }
+    let ports = Vec::from_iter(daemons.iter().map(|&daemon| match daemon {
+        DaemonKind::Manager => manager_port,
+        DaemonKind::Worker => daemon.port(),
+    }));
+    findings.extend(Box::pin(firewall::check(&ports)).await);
     findings.push(check_time_sync().await);
     findings
 }
