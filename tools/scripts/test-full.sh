@@ -67,6 +67,7 @@ suite_chaos() {
     "$debug/bulkhead-sim" run --seeds "${SEEDS:-1000}"
     "$debug/bulkhead-sim" run --seeds 100 --level wire --report chaos-report/wire
     need_root
+    ignored_tests e2e health::
     "$debug/bulkhead" chaos run --driver netns --minutes "${MINUTES:-3}" --report chaos-report/live
     "$debug/bulkhead" chaos run --driver netns --plan tolerated --minutes 2 --report chaos-report/tolerated
     "$debug/bulkhead-sim" attack

@@ -1,5 +1,6 @@
 //! The managers' conditions, as `status`, the dashboard and Prometheus show them.
 
+use bulkhead_harness::namespace::NetworkNamespace;
 use bulkhead_tests::{CommandOutput, TestCluster, bin_dir, eventually, has_root, text};
 
 use crate::dashboard::Dashboard;
@@ -118,4 +119,44 @@ fn worker_that_keeps_its_trust_root_after_a_reset_is_listed() {
             is_listed.then_some(()).ok_or_else(|| output.describe())
         });
     }
+}
+
+#[test]
+#[ignore = "runs in `make test-full ONLY=chaos`"]
+fn firewall_between_workers_is_reported_until_the_port_is_open() {
+    if !has_root() {
+        return;
+    }
+    TestCluster::empty().run_isolated(|cluster| {
+        cluster.ok("dev up --driver netns --subnet 10.87.0 --managers 1 --workers 2");
+        cluster.until_all_ready();
+        let worker = cluster.pid("worker-1", "bulkhead-launcher").cast_unsigned();
+        let worker = NetworkNamespace::of(worker).expect("the worker runs");
+        let rules = "add table inet firewall\n\
+                     add chain inet firewall input { type filter hook input priority 0; }\n\
+                     add rule inet firewall input tcp dport 7444 drop\n";
+        worker.tool("nft -f -", rules).expect("nft adds the rules");
+        cluster.pack("web:1");
+        cluster.ok("service create --name web --constraint node.name==worker-1 --publish 8080:80 web:1");
+
+        // No client has connected yet.
+        until_problems(cluster, "", 12, &["NodePortUnreachable worker-1"]);
+        for line in ["cluster status", "service explain web"] {
+            cluster
+                .run(line)
+                .assert_contains("worker worker-2 cannot reach port 7444 of worker worker-1");
+        }
+        assert!(cluster.get("worker-2", 8080, "/").is_err());
+        eventually("the worker without tasks counts the failed client", || {
+            let rows = cluster.list("traffic web");
+            let is_counted = rows.iter().any(|row| row["failed"] == 1);
+            is_counted.then_some(()).ok_or_else(|| format!("{rows:?}"))
+        });
+
+        worker
+            .tool("nft delete table inet firewall", "")
+            .expect("nft deletes the rules");
+        until_problems(cluster, "", 0, &[]);
+        eventually("the service responds", || cluster.get("worker-2", 8080, "/"));
+    });
 }
