@@ -76,7 +76,7 @@ struct ManagerArgs {
     /// host may also use syslog+tcp:// or otlp+http://
     #[arg(long, value_name = "DESTINATION")]
     send_audit: Option<LogSink>,
-    /// CA certificate (PEM) to trust for --send-audit, in addition to the public roots
+    /// CA certificate (PEM) to trust for --send-audit, in addition to the system's CAs
     #[arg(long, value_name = "FILE", requires = "send_audit")]
     send_audit_ca: Option<PathBuf>,
     /// Serve Prometheus metrics at http://IP:PORT/metrics, without authentication. They include the names of

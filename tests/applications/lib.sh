@@ -53,7 +53,9 @@ claim_addresses() {
 
 # Starts a cluster of manager-1, worker-1 and worker-2. It is removed when the script exits: start_cluster [DEV UP FLAGS...]
 start_cluster() {
-    bulkhead dev up --managers 1 --workers 2 "$@" >"$work/up.log" 2>&1 || fail "the cluster did not start: $(cat "$work/up.log")"
+    # The servers of the tests are on this machine, so the nodes must not use its HTTP proxy.
+    NO_PROXY='*' bulkhead dev up --managers 1 --workers 2 "$@" >"$work/up.log" 2>&1 ||
+        fail "the cluster did not start: $(cat "$work/up.log")"
 }
 
 # Prints the number of nodes on which a service has a running task: count_nodes SERVICE

@@ -55,7 +55,7 @@ pub(crate) struct RegistryLoginArgs {
     /// Read the password from stdin; the same as '--password-file -'
     #[arg(long, conflicts_with = "password_file")]
     password_stdin: bool,
-    /// A PEM file with the CA certificate of the registry [default: the public CAs]
+    /// A PEM file with the CA certificate of the registry [default: the CAs that the managers' hosts trust]
     #[arg(long, value_name = "FILE")]
     ca: Option<PathBuf>,
     /// Connect without TLS: an attacker on the network path can read the password and modify anything that is
@@ -122,7 +122,7 @@ fn certificate(path: &Path) -> Result<Vec<u8>, CliError> {
 fn trust(registry: &Registry) -> &'static str {
     match (registry.plain_http, registry.ca.is_empty()) {
         (true, _) => "plain HTTP",
-        (false, true) => "public CAs",
+        (false, true) => "system CAs",
         (false, false) => "a custom CA",
     }
 }

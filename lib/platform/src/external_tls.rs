@@ -1,12 +1,13 @@
-//! TLS 1.3 connections from a manager to an external service, with one address, a dedicated CA and this
-//! node's certificate.
+//! TLS 1.3 connections to external services, such as registries, signers and log sinks.
 //!
-//! The system trust store is not used, only the address's own host name is accepted, and the server learns
-//! which node connects. The application protocol is up to the caller.
+//! An HTTPS connection goes through the proxy in `HTTPS_PROXY`, if one applies. Only the address's own host name is
+//! accepted, under the CAs that the caller chooses. The application protocol is up to the caller.
+
+mod system_store;
 
 use std::fmt;
 use std::str::FromStr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use bulkhead_proto::limits;
 use rustls::RootCertStore;
@@ -18,6 +19,7 @@ use tokio_rustls::client::TlsStream;
 use crate::net::Stream;
 pub use crate::net::dial::connect_tcp as reach_plain;
 use crate::net::dial::{self, DialError};
+use crate::net::forward_proxy::{ForwardProxy, ProxyServer, Scheme};
 use crate::tls;
 
 /// The ALPN protocol id of HTTP/1.1 (RFC 7301).
@@ -122,19 +124,29 @@ impl TrustAnchor {
         Ok(Self(Arc::new(store)))
     }
 
-    /// Returns Mozilla's public web PKI roots.
+    /// Returns the CAs that this host trusts. They are read once, when the process first needs them. A host without a CA
+    /// store, such as the OS image, trusts [`TrustAnchor::public`].
+    pub fn system() -> Self {
+        static SYSTEM: LazyLock<TrustAnchor> = LazyLock::new(|| match system_store::load() {
+            Some(store) => TrustAnchor(Arc::new(store)),
+            None => TrustAnchor::public(),
+        });
+        Self::clone(&SYSTEM)
+    }
+
+    /// Returns Mozilla's public web PKI roots, which are built in.
     pub fn public() -> Self {
         let roots = webpki_roots::TLS_SERVER_ROOTS.iter().cloned().collect();
         Self(Arc::new(roots))
     }
 
-    /// Returns the public roots plus one private CA.
+    /// Returns the system's CAs plus one private CA.
     ///
     /// # Errors
     /// Fails in the same cases as [`TrustAnchor::from_der`].
-    pub fn public_and(der: &[u8]) -> Result<Self, TrustAnchorError> {
+    pub fn system_and(der: &[u8]) -> Result<Self, TrustAnchorError> {
         let mut store = RootCertStore::clone(&Self::from_der(der)?.0);
-        store.extend(webpki_roots::TLS_SERVER_ROOTS.iter().cloned());
+        store.extend(Self::system().0.roots.iter().cloned());
         Ok(Self(Arc::new(store)))
     }
 }
@@ -151,7 +163,7 @@ pub async fn open(
     connect_tls(url.address(), anchor, Some(own)).await
 }
 
-/// Connects to `host:port` without a client certificate. The caller sets the handshake timeout.
+/// Connects to the HTTPS server at `host:port` without a client certificate. The caller sets the handshake timeout.
 ///
 /// # Errors
 /// Fails in the same cases as [`open`].
@@ -167,7 +179,32 @@ async fn connect_tls(
     anchor: &TrustAnchor,
     own: Option<Arc<CertifiedKey>>,
 ) -> Result<TlsStream<Stream>, DialError> {
-    handshake(reach_plain(address).await?, address, anchor, own).await
+    let proxy = ForwardProxy::shared().server_for(Scheme::Https, address);
+    match proxy.map_err(|error| DialError::tcp(address, error))? {
+        Some(proxy) => Box::pin(connect_through(proxy, address, anchor, own)).await,
+        None => handshake(reach_plain(address).await?, address, anchor, own).await,
+    }
+}
+
+/// Connects to `host:port` through `proxy`, with the client certificate `own` if one is given.
+///
+/// # Errors
+/// Fails if there is no tunnel, or as [`handshake`] does. The error names the proxy.
+pub async fn connect_through(
+    proxy: &ProxyServer,
+    address: &str,
+    anchor: &TrustAnchor,
+    own: Option<Arc<CertifiedKey>>,
+) -> Result<TlsStream<Stream>, DialError> {
+    let tunnel = proxy.tunnel(address).await;
+    let tunnel: Stream = Box::new(tunnel.map_err(|error| DialError::tcp(address, error))?);
+    match handshake(tunnel, address, anchor, own).await {
+        // The certificate may be that of a proxy that inspects TLS.
+        Err(DialError::Tls { source, .. }) => {
+            Err(DialError::tls(&format!("{address} through {proxy}"), source))
+        }
+        result => result,
+    }
 }
 
 /// Starts TLS on a connection to `address`, with the client certificate `own` if one is given.

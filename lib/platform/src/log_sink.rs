@@ -167,19 +167,19 @@ impl LogSink {
 
     async fn connect(&self, anchor: &TrustAnchor) -> Result<Box<dyn DuplexIo>, LogDeliveryError> {
         let at = &self.address;
-        Ok(if self.use_tls {
-            Box::new(
-                external_tls::connect_anonymously(at, anchor)
-                    .await
-                    .map_err(LogDeliveryError::Connect)?,
-            )
-        } else {
-            Box::new(
-                external_tls::reach_plain(at)
-                    .await
-                    .map_err(LogDeliveryError::Connect)?,
-            )
-        })
+        // A sink without TLS is on this host, and syslog is not HTTP, so only OTLP over TLS can use an HTTP proxy.
+        if self.use_tls && self.kind != LogSinkKind::Syslog {
+            let stream = external_tls::connect_anonymously(at, anchor).await;
+            return Ok(Box::new(stream.map_err(LogDeliveryError::Connect)?));
+        }
+        let stream = external_tls::reach_plain(at)
+            .await
+            .map_err(LogDeliveryError::Connect)?;
+        if !self.use_tls {
+            return Ok(Box::new(stream));
+        }
+        let stream = external_tls::handshake(stream, at, anchor, None).await;
+        Ok(Box::new(stream.map_err(LogDeliveryError::Connect)?))
     }
 
     async fn post(
@@ -299,18 +299,18 @@ pub struct LoadTrustAnchorsError {
     source: Box<dyn std::error::Error + Send + Sync>,
 }
 
-/// Returns the public root CAs, plus the CA in `file` (PEM) if one is given.
+/// Returns the system's CAs, plus the CA in `file` (PEM) if one is given.
 ///
 /// # Errors
 /// Fails if the file cannot be read or has no valid certificate.
 pub fn load_trust_anchors(file: Option<&Path>) -> Result<TrustAnchor, LoadTrustAnchorsError> {
     let Some(path) = file else {
-        return Ok(TrustAnchor::public());
+        return Ok(TrustAnchor::system());
     };
     let read = || -> Result<TrustAnchor, Box<dyn std::error::Error + Send + Sync>> {
         let text = std::fs::read(path)?;
         match &CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>()?[..] {
-            [certificate] => Ok(TrustAnchor::public_and(certificate)?),
+            [certificate] => Ok(TrustAnchor::system_and(certificate)?),
             _ => Err("the file must contain exactly one PEM certificate".into()),
         }
     };

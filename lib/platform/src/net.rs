@@ -5,6 +5,7 @@
 
 mod connection;
 pub mod dial;
+pub mod forward_proxy;
 pub mod limiter;
 pub mod resolver;
 

@@ -91,6 +91,17 @@ pub(crate) enum RemoteRegistryError {
     /// This client may connect only to public HTTPS servers outside the cluster, and the address is not one.
     #[error("{0} is not port 443 of a public host outside the cluster")]
     NotPublic(String),
+    /// Like [`Self::NotPublic`], behind an HTTP proxy. It stands for every failure to connect, whose cause could reveal
+    /// internal hosts.
+    #[error(
+        "{address} is not port 443 of a public host outside the cluster, or cannot be reached through {proxy}"
+    )]
+    NotPublicBehindProxy {
+        /// The requested address.
+        address: String,
+        /// The description of the proxy.
+        proxy: String,
+    },
     /// A document exceeds the size limit.
     #[error("the registry sent a JSON response of more than {0} bytes")]
     TooLarge(usize),
@@ -124,6 +135,7 @@ impl RemoteRegistryError {
             _ if tries >= MAX_ATTEMPTS => return Err(self),
             Self::RateLimited(wait) if wait <= MAX_RETRY_AFTER => wait,
             Self::Dial(_)
+            | Self::NotPublicBehindProxy { .. }
             | Self::Http(_)
             | Self::Timeout
             | Self::Truncated
@@ -157,7 +169,7 @@ pub(crate) struct RemoteRegistry {
 
 impl RemoteRegistry {
     /// Creates a client for `registry`. `ca` is the DER certificate of the only CA to trust for it; if it is
-    /// empty, the public roots are used.
+    /// empty, the system's CAs are used.
     ///
     /// # Errors
     /// Fails if `ca` is not a valid certificate.
@@ -168,9 +180,9 @@ impl RemoteRegistry {
         login: Option<RegistryCredentials>,
     ) -> Result<Self, TrustAnchorError> {
         let (anchor, beyond) = if ca.is_empty() {
-            (TrustAnchor::public(), TrustAnchor::public())
+            (TrustAnchor::system(), TrustAnchor::system())
         } else {
-            (TrustAnchor::from_der(ca)?, TrustAnchor::public_and(ca)?)
+            (TrustAnchor::from_der(ca)?, TrustAnchor::system_and(ca)?)
         };
         Ok(Self {
             base_url: HttpUrl {

@@ -37,12 +37,18 @@ const MAX_OUTGOING: usize = 4_096;
 const REPLY_TOO_LARGE: &str = "the launcher's response exceeds its size limit; shorten the task's paths";
 
 /// The environment variables that both the worker and the proxy inherit. Variables such as `HTTPS_PROXY`
-/// configure the forward proxy for egress.
+/// configure the forward proxy for egress and for the log sink, and `SSL_CERT_FILE` and `SSL_CERT_DIR` the system's CA store.
 const INHERITED_ENV_VARS: &[&str] = &[
     "RUST_LOG",
     "RUST_BACKTRACE",
     "HTTPS_PROXY",
+    "https_proxy",
+    "HTTP_PROXY",
+    "http_proxy",
     "NO_PROXY",
+    "no_proxy",
+    "SSL_CERT_DIR",
+    "SSL_CERT_FILE",
     #[cfg(feature = "mutants")]
     "BULKHEAD_MUTANT",
 ];

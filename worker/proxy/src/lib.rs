@@ -14,7 +14,6 @@ mod budget;
 mod daemon;
 mod dns;
 mod faults;
-mod forward_proxy;
 mod handover;
 mod handshake;
 mod health;
@@ -36,6 +35,8 @@ mod stats;
 mod threads;
 mod tunnel;
 mod udp;
+
+use bulkhead_platform::net::forward_proxy;
 
 pub use address::{DNS_SERVER, of_task as task_address};
 pub use daemon::{ProxyError, run};

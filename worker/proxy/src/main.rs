@@ -21,12 +21,6 @@ struct ProxyArgs {
     /// Memory limit of the proxy, from which it derives how much memory its connections may use
     #[arg(long, value_name = "BYTES")]
     memory_limit: usize,
-    /// HTTP proxy for the egress connections of tasks, for example http://proxy.example.com:3128
-    #[arg(long, env = "HTTPS_PROXY", hide_env_values = true, value_name = "URL")]
-    https_proxy: Option<String>,
-    /// Destinations that bypass the HTTP proxy: domains (including subdomains), IPv4 addresses and networks
-    #[arg(long, env = "NO_PROXY", value_name = "LIST")]
-    no_proxy: Option<String>,
 }
 
 fn main() -> ExitCode {
@@ -34,7 +28,7 @@ fn main() -> ExitCode {
     let launcher = bulkhead_launcher_protocol::take_channel();
     let arguments = ProxyArgs::parse();
     bulkhead_proxy::retain_freed_buffers();
-    let forward_proxy = ForwardProxy::new(arguments.https_proxy.as_deref(), arguments.no_proxy.as_deref());
+    let forward_proxy = ForwardProxy::from_environment();
     startup::run(DaemonKind::Proxy, launcher, |launcher| {
         Box::pin(bulkhead_proxy::run(
             launcher,

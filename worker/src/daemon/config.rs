@@ -41,7 +41,7 @@ pub struct WorkerConfig {
     /// On this host, syslog+tcp://127.0.0.1:514 and otlp+http://127.0.0.1:4318 are also allowed
     #[arg(long, value_name = "URL")]
     pub send_logs: Option<LogSink>,
-    /// CA certificate (PEM) to trust for --send-logs, in addition to the public roots
+    /// CA certificate (PEM) to trust for --send-logs, in addition to the system's CAs
     #[arg(long, value_name = "FILE", requires = "send_logs")]
     pub send_logs_ca: Option<PathBuf>,
     /// Serve GET /health on this address for load balancers. The check fails while the node is drained

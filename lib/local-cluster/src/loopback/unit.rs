@@ -76,11 +76,18 @@ pub fn spawn(directory: &ClusterDir, cluster: &DevCluster, node: &DevNode) -> Re
     };
     let executable = std::env::current_exe().map_err(|e| io_error(directory.path(), &e))?;
     let mut unit = std::process::Command::new(executable);
+    let is_inherited = |name: &std::ffi::OsStr| {
+        let proxies = ["HTTPS_PROXY", "HTTP_PROXY", "NO_PROXY"];
+        let others = ["RUST_LOG", "SSL_CERT_DIR", "SSL_CERT_FILE", mutants::VARIABLE];
+        let is_proxy = proxies.into_iter().any(|known| name.eq_ignore_ascii_case(known));
+        // A node in its own network namespace has no route to a proxy.
+        (is_proxy && cluster.network.is_none()) || others.into_iter().any(|known| name == known)
+    };
     unit.args(["dev", "--dir"])
         .arg(directory.path())
         .args(["unit", &node.name])
         .env_clear()
-        .envs(std::env::vars_os().filter(|(name, _)| name == "RUST_LOG" || name == mutants::VARIABLE))
+        .envs(std::env::vars_os().filter(|(name, _)| is_inherited(name)))
         .current_dir("/")
         .stdin(std::process::Stdio::null())
         .stdout(output()?)

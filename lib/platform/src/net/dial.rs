@@ -17,7 +17,7 @@ const MAX_ADDRESSES: usize = 8;
 /// Timeout for resolving a name, across all search domains and DNS servers.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout of a TCP connection attempt.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An error from connecting to a server.
 #[derive(Debug, thiserror::Error)]
@@ -44,7 +44,7 @@ pub enum DialError {
     /// The TLS handshake failed.
     #[error("TLS handshake with {address} failed")]
     Tls {
-        /// The dialed address.
+        /// The dialed address, and the HTTP proxy if one was used.
         address: String,
         /// The TLS error.
         source: io::Error,
@@ -75,6 +75,11 @@ pub enum DialError {
 }
 
 impl DialError {
+    pub fn tcp(address: &str, source: io::Error) -> Self {
+        let address = address.to_owned();
+        Self::Tcp { address, source }
+    }
+
     pub fn tls(address: &str, source: io::Error) -> Self {
         let address = address.to_owned();
         Self::Tls { address, source }
@@ -166,10 +171,7 @@ pub async fn connect(address: &str, found: &[SocketAddr]) -> Result<Stream, Dial
             Err(error) => last = error,
         }
     }
-    Err(DialError::Tcp {
-        address: address.to_owned(),
-        source: last,
-    })
+    Err(DialError::tcp(address, last))
 }
 
 /// Opens a plain TCP connection to `host:port`. Without TLS, an on-path attacker can read and modify the

@@ -1,13 +1,17 @@
 //! Sends one HTTP request to a registry. The size and duration of the response are bounded.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bulkhead_platform::error::error_chain;
 use bulkhead_platform::external_tls::{self, TrustAnchor};
 use bulkhead_platform::http_client;
-use bulkhead_platform::net::dial;
+use bulkhead_platform::net::DuplexIo;
+use bulkhead_platform::net::dial::{self, DialError};
+use bulkhead_platform::net::forward_proxy::{ForwardProxy, ProxyServer, Scheme};
 use bulkhead_proto::Digest;
 use bulkhead_proto::egress::is_blocked_address;
 use bytes::Bytes;
@@ -15,13 +19,12 @@ use futures::TryStreamExt as _;
 use http::header::{
     ACCEPT, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, HOST, RANGE, USER_AGENT,
 };
-use http::{HeaderValue, Method, Request, Response, Uri};
+use http::{HeaderValue, Method, Request, Response, StatusCode, Uri};
 use http_body::Frame;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper::body::Incoming;
 use tokio::time::timeout;
-use tokio_util::either::Either;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{MIN_BYTES_PER_SECOND, RemoteRegistryError, TransferProgress};
@@ -53,12 +56,35 @@ impl AllowedAddresses {
         };
         // A name that does not exist gets the same error, so that internal names cannot be enumerated.
         let mut found = found.unwrap_or_default();
-        found.retain(|socket| is_external_https(*socket, cluster_hosts) && !is_own_address(socket.ip()));
+        found.retain(|socket| is_allowed(*socket, cluster_hosts));
         if found.is_empty() {
             return Err(RemoteRegistryError::NotPublic(address.to_owned()));
         }
         Ok(found)
     }
+}
+
+fn is_allowed(socket: SocketAddr, cluster_hosts: &BTreeSet<IpAddr>) -> bool {
+    is_external_https(socket, cluster_hosts) && !is_own_address(socket.ip())
+}
+
+/// Returns the CAs that must verify `address` if a client for public hosts connects through a proxy, or `None` if the client
+/// may not connect. `found` has the addresses to which this host resolves it.
+///
+/// The proxy resolves the name again, but no request is sent unless the server has a certificate for that name. A name that
+/// does not resolve here could be an internal one, so only a public CA may vouch for it.
+fn anchor_behind_proxy(
+    address: &str,
+    found: &[SocketAddr],
+    cluster_hosts: &BTreeSet<IpAddr>,
+    anchor: &TrustAnchor,
+) -> Option<TrustAnchor> {
+    if found.is_empty() {
+        let is_https_port = dial::split(address).is_ok_and(|(_, port)| port == HTTPS_PORT);
+        return is_https_port.then(TrustAnchor::public);
+    }
+    let is_public = found.iter().all(|socket| is_allowed(*socket, cluster_hosts));
+    is_public.then(|| anchor.clone())
 }
 
 fn is_external_https(socket: SocketAddr, cluster_hosts: &BTreeSet<IpAddr>) -> bool {
@@ -253,21 +279,74 @@ pub(super) async fn send_request(
     if size > 0 {
         request = request.header(CONTENT_LENGTH, size);
     }
-    let request = request.body(body).or(Err(MALFORMED))?;
+    let mut request = request.body(body).or(Err(MALFORMED))?;
+    let scheme = if url.tls { Scheme::Https } else { Scheme::Http };
+    let proxy = ForwardProxy::shared().server_for(scheme, &url.address);
+    let proxy = proxy.map_err(|error| DialError::tcp(&url.address, error))?;
     let sent = async {
-        let stream = dial::connect(&url.address, &addresses.resolve(&url.address).await?).await?;
-        let stream = if url.tls {
-            Either::Left(external_tls::handshake(stream, &url.address, anchor, None).await?)
-        } else {
-            Either::Right(stream)
-        };
+        let stream = Box::pin(connect(url, anchor, addresses, proxy, &mut request)).await?;
         Ok::<_, RemoteRegistryError>(http_client::send_request(stream, request, MAX_HEADER_BYTES).await?)
     };
     let sent = timeout(transfer_timeout(size), sent).await;
     let (response, connection) = sent.map_err(|_| RemoteRegistryError::Timeout)??;
+    if let Some(proxy) = proxy
+        && response.status() == StatusCode::PROXY_AUTHENTICATION_REQUIRED
+    {
+        let reason = io::Error::other(format!("{proxy} requires valid credentials"));
+        return Err(DialError::tcp(&url.address, reason).into());
+    }
     Ok(RegistryResponse {
         response,
         _connection: connection,
+    })
+}
+
+/// Opens the connection for `request`, directly or through `proxy`. Addresses a request without TLS to the proxy.
+async fn connect(
+    url: &HttpUrl,
+    anchor: &TrustAnchor,
+    addresses: &AllowedAddresses,
+    proxy: Option<&ProxyServer>,
+    request: &mut Request<Body>,
+) -> Result<Box<dyn DuplexIo>, RemoteRegistryError> {
+    let address = url.address.as_str();
+    let Some(proxy) = proxy else {
+        let stream = dial::connect(address, &addresses.resolve(address).await?).await?;
+        if !url.tls {
+            return Ok(Box::new(stream));
+        }
+        return Ok(Box::new(
+            external_tls::handshake(stream, address, anchor, None).await?,
+        ));
+    };
+    let cluster_hosts = match addresses {
+        AllowedAddresses::PublicExcept(cluster_hosts) => cluster_hosts,
+        AllowedAddresses::Any if url.tls => {
+            return Ok(Box::new(
+                external_tls::connect_through(proxy, address, anchor, None).await?,
+            ));
+        }
+        AllowedAddresses::Any => {
+            let stream = proxy.forward(request, address).await;
+            return Ok(Box::new(stream.map_err(|error| DialError::tcp(address, error))?));
+        }
+    };
+    let found = dial::resolve(address).await.unwrap_or_default();
+    let cause = match anchor_behind_proxy(address, &found, cluster_hosts, anchor) {
+        None => "the address is not public".to_owned(),
+        Some(anchor) => match external_tls::connect_through(proxy, address, &anchor, None).await {
+            Ok(stream) => return Ok(Box::new(stream)),
+            Err(error) => error_chain(&error),
+        },
+    };
+    tracing::info!(
+        address,
+        cause,
+        "a pull that is limited to public hosts cannot connect"
+    );
+    Err(RemoteRegistryError::NotPublicBehindProxy {
+        address: address.to_owned(),
+        proxy: proxy.to_string(),
     })
 }
 
@@ -315,9 +394,116 @@ impl RegistryResponse {
 #[cfg(test)]
 mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+    use tokio::net::TcpListener;
     use tokio::time::sleep;
 
     use super::*;
+
+    /// Connects through a proxy that denies everything, and sends a request if that succeeds. Returns what the proxy has
+    /// received, and the error from connecting.
+    async fn connect_behind_proxy(
+        url: &str,
+        addresses: &AllowedAddresses,
+    ) -> (String, Option<RemoteRegistryError>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let proxy_url = format!("http://me:secret@{}", listener.local_addr().expect("bound"));
+        let proxies = ForwardProxy::from_variables(|name| (name == "HTTP_PROXY").then(|| proxy_url.clone()));
+        let proxy = proxies.server_for(Scheme::Http, "any.example:80").expect("valid");
+        let base = HttpUrl {
+            address: String::new(),
+            path: String::new(),
+            tls: true,
+        };
+        let url = base.resolve(url).expect("a valid URL");
+
+        let mut received = Vec::new();
+        let serve = async {
+            let (mut stream, _) = listener.accept().await.expect("a connection");
+            while !received.ends_with(b"\r\n\r\n") {
+                received.push(stream.read_u8().await.expect("a request"));
+            }
+            let response = b"HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\n\r\n";
+            stream.write_all(response).await.expect("sent");
+            std::future::pending::<()>().await;
+        };
+        let send = Box::pin(async {
+            let mut request = Request::get(&url.path)
+                .body(full_body(Bytes::new()))
+                .expect("valid");
+            let stream = connect(&url, &TrustAnchor::public(), addresses, proxy, &mut request).await?;
+            http_client::send_request(stream, request, MAX_HEADER_BYTES).await?;
+            Ok::<(), RemoteRegistryError>(())
+        });
+        let result = tokio::select! {
+            () = serve => unreachable!("the proxy never ends"),
+            result = send => result,
+        };
+        (String::from_utf8_lossy(&received).into_owned(), result.err())
+    }
+
+    #[tokio::test]
+    async fn registry_is_reached_through_the_proxy_without_resolving_its_name() {
+        let (request, error) = connect_behind_proxy("https://r.invalid/v2/", &AllowedAddresses::Any).await;
+        assert!(
+            request.starts_with("CONNECT r.invalid:443 HTTP/1.1\r\n"),
+            "{request}"
+        );
+        let message = error_chain(&error.expect("the proxy denies the tunnel"));
+        assert!(message.contains("the HTTP proxy 127.0.0.1:"), "{message}");
+
+        let (request, _) = connect_behind_proxy("http://r.invalid:5000/v2/", &AllowedAddresses::Any).await;
+        assert!(
+            request.starts_with("GET http://r.invalid:5000/v2/ HTTP/1.1\r\n"),
+            "{request}"
+        );
+        assert!(
+            request.contains("proxy-authorization: Basic bWU6c2VjcmV0\r\n"),
+            "{request}"
+        );
+    }
+
+    #[tokio::test]
+    async fn anonymous_pull_behind_a_proxy_neither_reaches_nor_reveals_internal_hosts() {
+        let addresses = AllowedAddresses::PublicExcept(BTreeSet::from([IpAddr::from([203, 0, 113, 1])]));
+        for (url, is_sent) in [
+            ("https://203.0.113.2/", true),
+            ("https://203.0.113.2:7443/", false),
+            ("https://203.0.113.1/", false),
+            ("https://10.0.0.1/", false),
+            ("https://169.254.169.254/", false),
+        ] {
+            let (request, error) = connect_behind_proxy(url, &addresses).await;
+            assert_eq!(!request.is_empty(), is_sent, "{url}");
+            assert!(
+                matches!(error, Some(RemoteRegistryError::NotPublicBehindProxy { .. })),
+                "{url}: {error:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn anonymous_pull_behind_a_proxy_trusts_only_public_cas_for_a_name_that_does_not_resolve() {
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
+        let ca = rcgen::CertificateParams::default()
+            .self_signed(&key)
+            .expect("signed");
+        let company = TrustAnchor::from_der(ca.der()).expect("a certificate");
+        let [public, private] =
+            [[203, 0, 113, 2], [10, 0, 0, 1]].map(|ip: [u8; 4]| SocketAddr::from((ip, HTTPS_PORT)));
+        for (address, found, expected) in [
+            ("r.example:443", vec![public], Some(company.clone())),
+            ("r.example:443", vec![public, private], None),
+            ("r.example:443", vec![], Some(TrustAnchor::public())),
+            ("r.example:7443", vec![], None),
+        ] {
+            let anchor = anchor_behind_proxy(address, &found, &BTreeSet::new(), &company);
+            assert_eq!(
+                format!("{anchor:?}"),
+                format!("{expected:?}"),
+                "{address} {found:?}"
+            );
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn document_that_a_registry_sends_byte_by_byte_times_out() {

@@ -144,7 +144,7 @@ impl HttpProbe {
             headers.try_insert(HeaderName::from_str(name).with_context(invalid)?, value)?;
         }
         let anchor = match &keys.ca {
-            None => is_https.then(TrustAnchor::public),
+            None => is_https.then(TrustAnchor::system),
             Some(_) if !is_https => anyhow::bail!("`ca` needs an https:// URL"),
             Some(path) => {
                 let unreadable = || format!("could not read a PEM certificate from {}", path.display());

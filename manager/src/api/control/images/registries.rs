@@ -141,8 +141,11 @@ pub(crate) fn registry_error_status(registry: &str, stack: &str, error: &RemoteR
         RemoteRegistryError::NotPublic(_) => format!(
             "check the name; for a registry in a private network, in the cluster or on another port, an administrator must run `{login}` and `{share}`"
         ),
+        RemoteRegistryError::NotPublicBehindProxy { .. } => format!(
+            "check the name; the manager's log has the cause; for a private registry, or if the proxy inspects TLS, an administrator must run `{login}` and `{share}`"
+        ),
         RemoteRegistryError::RateLimited(_) => "wait until the rate limit ends, or log in to get a higher limit".into(),
-        _ => "the managers connect to registries: check their outbound network, or load an archive with `bulkhead image load`".into(),
+        _ => "the managers connect to registries: check their outbound network and HTTPS_PROXY, or load an archive with `bulkhead image load`".into(),
     };
     let (code, grpc) = match error {
         RemoteRegistryError::Login => (Code::RegistryLogin, tonic::Code::PermissionDenied),
