@@ -2,11 +2,18 @@
 //!
 //! `/etc/hosts` and `/etc/resolv.conf` are read for each lookup, because they can change while a daemon runs.
 //! Neither file has to exist. The caller sets the overall timeout.
+//!
+//! The DNS servers are queried in their order, and the first answer counts, even if it says that the name does not exist.
+//! The next server is queried only if the previous one has failed or has used up its head start.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Mutex;
 use std::time::Duration;
 
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, StreamExt as _};
 use hickory_resolver::config::{NameServerConfig, ResolveHosts, ResolverConfig, ResolverOpts};
 use hickory_resolver::net::NetError;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
@@ -14,9 +21,22 @@ use hickory_resolver::proto::op::Query;
 use hickory_resolver::proto::rr::{Name, Record, RecordType};
 use hickory_resolver::system_conf::read_system_conf;
 use hickory_resolver::{Hosts, TokioResolver};
+use tokio::time::{Instant, timeout};
+
+use crate::sync::lock;
 
 /// Timeout of one DNS query. The resolver retransmits a lost datagram within this time.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which a DNS server is queried alone, before the next one is queried too.
+const HEAD_START: Duration = Duration::from_secs(1);
+/// The head start of a server that was silent recently. It is still queried first, so that it takes over as soon as it is back.
+const SHORT_HEAD_START: Duration = Duration::from_millis(50);
+/// Time after which a silent server gets its full head start again.
+const SILENCE_MEMORY: Duration = Duration::from_secs(60);
+/// Maximum number of silent servers to remember. Services can name their own DNS servers.
+const MAX_SILENT_SERVERS: usize = 256;
+
+static SILENT_SERVERS: SilentServers = SilentServers::new();
 
 /// Returns the addresses of `host`, or an empty list if it has none. If `servers` is not empty, those DNS servers are
 /// queried instead of this machine's.
@@ -68,6 +88,8 @@ fn configuration(servers: &[IpAddr]) -> (ResolverConfig, ResolverOpts) {
         only(servers)
     };
     options.timeout = QUERY_TIMEOUT;
+    // A single server gets one retry. With several, the next server takes its place.
+    options.attempts = usize::from(config.name_servers.len() == 1);
     (config, options)
 }
 
@@ -81,12 +103,18 @@ fn find_in_hosts(hosts: &Hosts, name: &Name) -> Vec<IpAddr> {
     addresses
 }
 
+/// Returns the addresses of the first name in the search order that has any.
 async fn query_dns(config: ResolverConfig, options: ResolverOpts, name: Name) -> io::Result<Vec<IpAddr>> {
-    match build_resolver(config, options)?.lookup_ip(name).await {
-        Ok(lookup) => Ok(lookup.iter().collect()),
-        Err(error) if error.is_no_records_found() => Ok(Vec::new()),
-        Err(error) => Err(to_io_error(error)),
+    let mut outcome = Ok(Vec::new());
+    for candidate in search_order(&name, &config.search, options.ndots) {
+        let query = |server| ask_for_addresses(server, options.clone(), candidate.clone());
+        match query_in_order(&config.name_servers, &SILENT_SERVERS, query).await {
+            Ok(addresses) if addresses.is_empty() => {}
+            Ok(addresses) => return Ok(addresses),
+            Err(error) => outcome = Err(error),
+        }
     }
+    outcome
 }
 
 async fn query_records(
@@ -95,7 +123,110 @@ async fn query_records(
     name: Name,
     record_type: RecordType,
 ) -> io::Result<Option<Vec<Record>>> {
-    match build_resolver(config, options)?.lookup(name, record_type).await {
+    let query = |server| ask_for_records(server, options.clone(), name.clone(), record_type);
+    query_in_order(&config.name_servers, &SILENT_SERVERS, query).await
+}
+
+/// Returns the fully qualified names to try for `name`, as resolv.conf(5) orders them. The resolver's own search would
+/// report only the last name's error, and so hide that a server has failed.
+fn search_order(name: &Name, domains: &[Name], ndots: usize) -> Vec<Name> {
+    let mut absolute = name.clone();
+    absolute.set_fqdn(true);
+    if name.is_fqdn() {
+        return vec![absolute];
+    }
+    let in_domains = domains
+        .iter()
+        .filter_map(|domain| name.clone().append_domain(domain).ok());
+    let mut names: Vec<Name> = in_domains.collect();
+    let has_enough_dots = usize::from(name.num_labels()) > ndots;
+    names.insert(if has_enough_dots { 0 } else { names.len() }, absolute);
+    names
+}
+
+/// Returns the first answer from `servers`, or the last error if all of them fail.
+async fn query_in_order<T, F: Future<Output = io::Result<T>>>(
+    servers: &[NameServerConfig],
+    silent: &SilentServers,
+    query: impl Fn(NameServerConfig) -> F,
+) -> io::Result<T> {
+    let mut unasked = servers.iter();
+    let mut pending = FuturesUnordered::new();
+    let mut last_error = io::Error::from(io::ErrorKind::NotFound);
+    loop {
+        let finished = match unasked.next() {
+            Some(server) => {
+                let ip = server.ip;
+                pending.push(query(server.clone()).map(move |result| (ip, result)));
+                let Ok(finished) = timeout(silent.head_start(ip), pending.next()).await else {
+                    silent.insert(ip);
+                    continue;
+                };
+                finished
+            }
+            None => pending.next().await,
+        };
+        match finished {
+            Some((ip, Ok(answer))) => {
+                silent.remove(ip);
+                return Ok(answer);
+            }
+            Some((_, Err(error))) => last_error = error,
+            None => return Err(last_error),
+        }
+    }
+}
+
+/// The DNS servers that have not answered within their head start, and since when.
+struct SilentServers(Mutex<BTreeMap<IpAddr, Instant>>);
+
+impl SilentServers {
+    const fn new() -> Self {
+        Self(Mutex::new(BTreeMap::new()))
+    }
+
+    fn head_start(&self, server: IpAddr) -> Duration {
+        let mut servers = lock(&self.0);
+        servers.retain(|_, since| since.elapsed() < SILENCE_MEMORY);
+        if servers.contains_key(&server) {
+            SHORT_HEAD_START
+        } else {
+            HEAD_START
+        }
+    }
+
+    /// Records that a server is silent. Missing a short head start does not extend that, because a distant server always would.
+    fn insert(&self, server: IpAddr) {
+        let mut servers = lock(&self.0);
+        if servers.len() < MAX_SILENT_SERVERS {
+            servers.entry(server).or_insert_with(Instant::now);
+        }
+    }
+
+    fn remove(&self, server: IpAddr) {
+        lock(&self.0).remove(&server);
+    }
+}
+
+async fn ask_for_addresses(
+    server: NameServerConfig,
+    options: ResolverOpts,
+    name: Name,
+) -> io::Result<Vec<IpAddr>> {
+    match build_resolver(server, options)?.lookup_ip(name).await {
+        Ok(lookup) => Ok(lookup.iter().collect()),
+        Err(error) if error.is_no_records_found() => Ok(Vec::new()),
+        Err(error) => Err(to_io_error(error)),
+    }
+}
+
+async fn ask_for_records(
+    server: NameServerConfig,
+    options: ResolverOpts,
+    name: Name,
+    record_type: RecordType,
+) -> io::Result<Option<Vec<Record>>> {
+    match build_resolver(server, options)?.lookup(name, record_type).await {
         Ok(lookup) => Ok(Some(lookup.answers().to_vec())),
         Err(error) if error.is_nx_domain() => Ok(None),
         Err(error) if error.is_no_records_found() => Ok(Some(Vec::new())),
@@ -110,19 +241,10 @@ fn to_io_error(error: NetError) -> io::Error {
     }
 }
 
-/// Builds a resolver that queries all DNS servers concurrently, and returns the first answer that has records.
-fn build_resolver(mut config: ResolverConfig, mut options: ResolverOpts) -> io::Result<TokioResolver> {
-    // Only the search list of resolv.conf applies, not the domain of this machine's host name.
-    config.domain = None;
-    // A public DNS server must not hide a name that a private one knows.
-    for server in &mut config.name_servers {
-        server.trust_negative_responses = false;
-    }
-    options.num_concurrent_reqs = config.name_servers.len();
-    // A single server gets one retry. With several, retrying a dead one would delay every search domain.
-    options.attempts = usize::from(config.name_servers.len() == 1);
+/// Builds a resolver that queries one DNS server, without search domains.
+fn build_resolver(server: NameServerConfig, mut options: ResolverOpts) -> io::Result<TokioResolver> {
     options.use_hosts_file = ResolveHosts::Never;
-
+    let config = ResolverConfig::from_name_servers(vec![server]);
     let builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
     builder.with_options(options).build().map_err(io::Error::other)
 }
@@ -202,14 +324,87 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn dns_lookup_with_search_domains_succeeds_if_only_one_server_has_the_answer() {
+    async fn dead_dns_server_hides_neither_a_name_in_a_search_domain_nor_that_a_name_is_unknown() {
         let silent = UdpSocket::bind("127.0.0.1:0").await.expect("a port");
         let dead = silent.local_addr().expect("an address").port();
-        let unaware = start_server("other.example.").await;
         let server = start_server("db_1.corp.example.").await;
         for host in ["db_1", "db_1.corp.example", "db_1.corp.example."] {
-            let found = query(&[dead, unaware, server], host).await.expect(host);
-            assert_eq!(found, [ADDRESS], "{host}");
+            assert_eq!(
+                query(&[server, dead], host).await.expect(host),
+                [ADDRESS],
+                "{host}"
+            );
+        }
+        assert!(query(&[server, dead], "web").await.expect("NXDOMAIN").is_empty());
+        assert!(query(&[dead, server], "web.").await.expect("NXDOMAIN").is_empty());
+    }
+
+    /// Queries servers that answer with their index after these delays, or fail at once if they have none. Returns the
+    /// answer, and the time on the paused clock that it took.
+    async fn race(delays: &[Option<Duration>], silent: &SilentServers) -> (Option<usize>, Duration) {
+        let ips: Vec<IpAddr> = (1..=9)
+            .map(|host: u8| IpAddr::from([192, 0, 2, host]))
+            .take(delays.len())
+            .collect();
+        let servers: Vec<NameServerConfig> = ips.iter().copied().map(NameServerConfig::udp).collect();
+        let query = |server: NameServerConfig| {
+            let index = ips
+                .iter()
+                .position(|ip| *ip == server.ip)
+                .expect("a known server");
+            let delay = delays[index];
+            async move {
+                tokio::time::sleep(delay.ok_or(io::ErrorKind::InvalidData)?).await;
+                Ok::<usize, io::Error>(index)
+            }
+        };
+        let start = Instant::now();
+        let answer = query_in_order(&servers, silent, query).await;
+        (answer.ok(), start.elapsed())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn dns_servers_are_queried_in_order_and_a_silent_one_delays_only_the_first_lookup() {
+        let [fast, slow, dead] = [10, 500, 3_600_000].map(Duration::from_millis);
+        let silent = SilentServers::new();
+        for (what, delays, answer, duration) in [
+            ("order beats speed", [Some(slow), Some(fast)], Some(0), slow),
+            ("a dead second server", [Some(fast), Some(dead)], Some(0), fast),
+            ("a failure", [None, Some(fast)], Some(1), fast),
+            ("only failures", [None, None], None, Duration::ZERO),
+            ("silence", [Some(dead), Some(fast)], Some(1), HEAD_START + fast),
+            (
+                "known silence",
+                [Some(dead), Some(fast)],
+                Some(1),
+                SHORT_HEAD_START + fast,
+            ),
+            ("a recovery", [Some(fast), Some(fast)], Some(0), fast),
+            ("order after a recovery", [Some(slow), Some(fast)], Some(0), slow),
+            (
+                "silence again",
+                [Some(dead), Some(fast)],
+                Some(1),
+                HEAD_START + fast,
+            ),
+        ] {
+            let (found, elapsed) = race(&delays, &silent).await;
+            assert_eq!(found, answer, "{what}");
+            assert!(elapsed.abs_diff(duration) < fast, "{what}: {elapsed:?}");
+        }
+        tokio::time::sleep(SILENCE_MEMORY).await;
+        assert_eq!(race(&[Some(slow), Some(fast)], &silent).await.0, Some(0));
+    }
+
+    #[test]
+    fn name_with_enough_dots_is_tried_before_the_search_domains() {
+        for (host, expected) in [
+            ("db", vec!["db.corp.example.", "db."]),
+            ("db.shop", vec!["db.shop.", "db.shop.corp.example."]),
+            ("db.", vec!["db."]),
+        ] {
+            let names = search_order(&name(host), &[name("corp.example")], 1);
+            assert_eq!(names.iter().map(Name::to_ascii).collect::<Vec<_>>(), expected);
         }
     }
 
