@@ -15,6 +15,7 @@ use std::time::Duration;
 use bulkhead_client::connection::{ApiConnection, READ_LOG_HINT, call_once};
 use bulkhead_client::error::ResultExt as _;
 use bulkhead_identity::PrivateKey;
+use bulkhead_platform::net::host_addresses::wildcard_for;
 use bulkhead_proto::limits;
 use bulkhead_proto::timeouts::{ELECTION_TIMEOUTS, HeartbeatTimeouts, NODE_TIMEOUTS, as_millis};
 use bulkhead_proto::wire::{EnrollResponse, InitRequest, InitResponse, LeaveRequest, LeaveResponse, Phase};
@@ -93,7 +94,7 @@ pub(crate) enum ClusterCommand {
 /// The listen and advertise addresses of a manager.
 #[derive(Debug, Default, Args)]
 pub(crate) struct ManagerAddressArgs {
-    /// IP:PORT on which this manager listens [default: 0.0.0.0:7443]
+    /// IP:PORT on which this manager listens [default: port 7443 of all addresses]
     #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
     pub(crate) listen: Option<String>,
     /// HOST:PORT at which other nodes reach this manager; required if --listen is a wildcard address. A worker
@@ -455,7 +456,10 @@ impl ManagerAddressArgs {
     /// Returns the listen and advertise addresses with defaults applied. A wildcard address cannot be
     /// advertised.
     pub(super) fn resolve(&self) -> Result<(String, String), CliError> {
-        let wildcard_address = || format!("0.0.0.0:{}", limits::MANAGER_PORT);
+        let wildcard_address = || {
+            let ip = wildcard_for(self.advertise.as_deref().unwrap_or_default());
+            SocketAddr::new(ip, limits::MANAGER_PORT).to_string()
+        };
         let listen = self.listen.clone().unwrap_or_else(wildcard_address);
         let is_wildcard = listen
             .parse()
@@ -515,8 +519,12 @@ mod tests {
             Ok(("10.0.0.1:1".into(), "10.0.0.1:1".into()))
         );
         assert_eq!(
-            addresses(None, some("a:1")),
-            Ok(("0.0.0.0:7443".into(), "a:1".into()))
+            addresses(None, some("10.0.0.1:1")),
+            Ok(("0.0.0.0:7443".into(), "10.0.0.1:1".into()))
+        );
+        assert_eq!(
+            addresses(None, some("[fd00::1]:1")),
+            Ok(("[::]:7443".into(), "[fd00::1]:1".into()))
         );
     }
 }

@@ -6,6 +6,7 @@
 mod connection;
 pub mod dial;
 pub mod forward_proxy;
+pub mod host_addresses;
 pub mod limiter;
 pub mod resolver;
 

@@ -7,6 +7,7 @@ use bulkhead_identity::keys::recovery_key::RecoveryKey;
 use bulkhead_identity::x509::csr;
 use bulkhead_identity::{ConnectInfo, PeerIdentity, UnlockKey};
 use bulkhead_platform::error::error_chain;
+use bulkhead_platform::net::host_addresses::wildcard_for;
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::local_server::{self, LocalServer};
 use bulkhead_proto::wire::{self, JoinProgress, LocalStatus, Phase};
@@ -375,7 +376,7 @@ fn actor<T>(request: &Request<T>) -> String {
 /// Validates the listen and advertise addresses. The advertise address defaults to the listen address.
 pub(super) fn parse_addresses(listen: &str, advertise: &str) -> Result<StandbyRecord, Status> {
     let listen = match listen {
-        "" => format!("0.0.0.0:{}", limits::MANAGER_PORT),
+        "" => std::net::SocketAddr::new(wildcard_for(advertise), limits::MANAGER_PORT).to_string(),
         given_generation => given_generation.to_owned(),
     };
     let Ok(address) = listen.parse::<std::net::SocketAddr>() else {

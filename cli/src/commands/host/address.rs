@@ -4,6 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 use bulkhead_client::error::ResultExt as _;
 use bulkhead_platform::net::dial::resolve;
+use bulkhead_platform::net::host_addresses::{stable_ipv6_addresses, wildcard_for};
+use bulkhead_platform::net::source_prefix;
 use bulkhead_proto::limits::MANAGER_PORT;
 use nix::net::if_::InterfaceFlags;
 
@@ -23,7 +25,7 @@ pub(super) fn detect() -> Result<String, CliError> {
         let ip = v4.or_else(|| address.as_sockaddr_in6().map(|address| IpAddr::V6(address.ip())))?;
         Some((interface.interface_name, ip))
     });
-    choose(addresses.collect()).map(with_port)
+    choose(addresses.collect(), &stable_ipv6_addresses()).map(with_port)
 }
 
 /// Returns, as `IP:PORT`, the local address that this host uses to connect to the first manager in `managers`
@@ -32,7 +34,7 @@ pub(super) async fn toward(managers: &[String]) -> Result<String, CliError> {
     for manager in managers {
         let targets = resolve(manager).await.unwrap_or_default();
         if let Some(ip) = targets.into_iter().find_map(source_address) {
-            return Ok(with_port(ip));
+            return Ok(with_port(stable_equivalent(ip, &stable_ipv6_addresses())));
         }
     }
     detect()
@@ -41,7 +43,7 @@ pub(super) async fn toward(managers: &[String]) -> Result<String, CliError> {
 /// Returns the wildcard address and port on which a manager with this advertise address listens.
 pub(super) fn listen_for(advertise: &str) -> String {
     let port = advertise.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-    SocketAddr::new(wildcard(advertise.starts_with('[')), port.unwrap_or(MANAGER_PORT)).to_string()
+    SocketAddr::new(wildcard_for(advertise), port.unwrap_or(MANAGER_PORT)).to_string()
 }
 
 /// Returns the source address of the kernel's route to `target`. Connecting a UDP socket sends no packet.
@@ -49,6 +51,18 @@ fn source_address(target: SocketAddr) -> Option<IpAddr> {
     let socket = UdpSocket::bind((wildcard(target.is_ipv6()), 0)).ok()?;
     socket.connect(target).ok()?;
     socket.local_addr().ok().map(|address| address.ip())
+}
+
+/// Replaces a temporary IPv6 address, which the kernel prefers as a source, with a `stable` address of the same network.
+fn stable_equivalent(source: IpAddr, stable: &[Ipv6Addr]) -> IpAddr {
+    let stable: Vec<IpAddr> = stable.iter().copied().map(IpAddr::V6).collect();
+    if stable.contains(&source) {
+        return source;
+    }
+    let in_same_network = stable
+        .into_iter()
+        .find(|ip| source_prefix(*ip) == source_prefix(source));
+    in_same_network.unwrap_or(source)
 }
 
 fn wildcard(is_ipv6: bool) -> IpAddr {
@@ -63,8 +77,9 @@ fn with_port(ip: IpAddr) -> String {
     SocketAddr::new(ip, MANAGER_PORT).to_string()
 }
 
-/// Picks the only usable address. IPv6 addresses count only on a host without IPv4.
-fn choose(mut candidates: Vec<(String, IpAddr)>) -> Result<IpAddr, CliError> {
+/// Picks the only usable address. IPv6 addresses count only on a host without IPv4. An interface normally has several
+/// of them, so only the first of its `stable` ones counts.
+fn choose(mut candidates: Vec<(String, IpAddr)>, stable: &[Ipv6Addr]) -> Result<IpAddr, CliError> {
     candidates.retain(|(interface, ip)| {
         let is_link_local = match ip {
             IpAddr::V4(ip) => ip.is_link_local(),
@@ -76,6 +91,11 @@ fn choose(mut candidates: Vec<(String, IpAddr)>) -> Result<IpAddr, CliError> {
     });
     if candidates.iter().any(|(_, ip)| ip.is_ipv4()) {
         candidates.retain(|(_, ip)| ip.is_ipv4());
+    }
+    for preferred in stable.iter().copied().map(IpAddr::V6) {
+        if let Some((owner, _)) = candidates.iter().find(|(_, ip)| *ip == preferred).cloned() {
+            candidates.retain(|(interface, ip)| *interface != owner || *ip == preferred);
+        }
     }
     let reason = match candidates.as_slice() {
         [(_, ip)] => return Ok(*ip),
@@ -96,11 +116,15 @@ fn choose(mut candidates: Vec<(String, IpAddr)>) -> Result<IpAddr, CliError> {
 mod tests {
     use super::*;
 
+    fn stable() -> [Ipv6Addr; 2] {
+        ["2001:db8::1", "fd00::1"].map(|ip| ip.parse().expect("an address"))
+    }
+
     fn choose_from(addresses: &[(&str, &str)]) -> Result<String, CliError> {
         let parsed = addresses
             .iter()
             .map(|(interface, ip)| ((*interface).to_owned(), ip.parse().expect("an address")));
-        choose(parsed.collect()).map(with_port)
+        choose(parsed.collect(), &stable()).map(with_port)
     }
 
     #[test]
@@ -127,8 +151,24 @@ mod tests {
     }
 
     #[test]
+    fn host_with_only_ipv6_advertises_a_stable_address_of_its_interface() {
+        let (temporary, public, private) = ("2001:db8::abcd", "2001:db8::1", "fd00::1");
+        let one_interface = [("eth0", temporary), ("eth0", private), ("eth0", public)];
+        assert_eq!(choose_from(&one_interface).as_deref(), Ok("[2001:db8::1]:7443"));
+        assert!(choose_from(&[("eth0", public), ("eth1", private)]).is_err());
+        for (source, expected) in [
+            (temporary, public),
+            (private, private),
+            ("192.0.2.1", "192.0.2.1"),
+        ] {
+            let source = source.parse().expect("an address");
+            assert_eq!(stable_equivalent(source, &stable()).to_string(), expected);
+        }
+    }
+
+    #[test]
     fn listen_address_uses_the_ip_version_and_port_of_the_advertise_address() {
-        assert_eq!(listen_for("server1:9000"), "0.0.0.0:9000");
+        assert_eq!(listen_for("192.0.2.1:9000"), "0.0.0.0:9000");
         assert_eq!(listen_for("[2001:db8::1]:7443"), "[::]:7443");
     }
 }

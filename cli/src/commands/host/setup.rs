@@ -70,7 +70,7 @@ pub(crate) struct HostInitArgs {
     /// Debian package to install on the server first
     #[arg(long, value_name = "FILE", requires = "ssh")]
     package: Option<PathBuf>,
-    /// IP:PORT on which the manager listens [default: 0.0.0.0:7443]. A wildcard address requires --advertise
+    /// IP:PORT on which the manager listens [default: port 7443 of all addresses]. A wildcard address requires --advertise
     #[arg(long, value_name = "ADDRESS", value_parser = cluster::parse_listen_address, help_heading = SOCKET_HEADING)]
     listen: Option<String>,
     #[command(flatten, next_help_heading = SOCKET_HEADING)]
@@ -96,7 +96,7 @@ pub(crate) struct HostJoinArgs {
     /// Addresses of the cluster's managers, as HOST:PORT [default: the addresses in the join token]
     #[arg(value_name = "ADDRESS", value_parser = cluster::parse_advertise_address, help_heading = SOCKET_HEADING)]
     addresses: Vec<String>,
-    /// IP:PORT on which a manager listens [default: 0.0.0.0:7443]. A wildcard address requires --advertise
+    /// IP:PORT on which a manager listens [default: port 7443 of all addresses]. A wildcard address requires --advertise
     #[arg(long, value_name = "ADDRESS", value_parser = cluster::parse_listen_address, help_heading = SOCKET_HEADING)]
     listen: Option<String>,
 }

@@ -152,8 +152,22 @@ pub async fn resolve_with(address: &str, dns_servers: &[IpAddr]) -> Result<Vec<S
     if found.is_empty() {
         return Err(name_error(io::ErrorKind::NotFound.into()));
     }
-    let found = found.into_iter().take(MAX_ADDRESSES);
+    let found = alternate_ip_versions(found).into_iter().take(MAX_ADDRESSES);
     Ok(found.map(|ip| SocketAddr::new(ip, port)).collect())
+}
+
+/// Orders addresses so that IPv4 and IPv6 alternate (RFC 8305, section 4). A host that has only one of them then finds a usable
+/// address among the first few.
+fn alternate_ip_versions(addresses: Vec<IpAddr>) -> Vec<IpAddr> {
+    let mut counts = [0_usize; 2];
+    let mut ranked = Vec::new();
+    for ip in addresses {
+        let count = &mut counts[usize::from(ip.is_ipv6())];
+        *count += 1;
+        ranked.push((*count, ip));
+    }
+    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.into_iter().map(|(_, ip)| ip).collect()
 }
 
 /// Runs `work`, and fails with `TimedOut` if it takes longer than `limit`.
@@ -209,6 +223,14 @@ mod tests {
             assert_eq!(split(text).ok(), want, "{text}");
         }
         assert!(split(&format!("{}:1", "a".repeat(300))).is_err());
+    }
+
+    #[test]
+    fn many_addresses_of_one_ip_version_do_not_displace_those_of_the_other() {
+        let parse = |list: [&str; 5]| list.map(|ip| ip.parse::<IpAddr>().expect("an address"));
+        let found = parse(["fd00::1", "fd00::2", "fd00::3", "10.0.0.1", "10.0.0.2"]);
+        let expected = parse(["fd00::1", "10.0.0.1", "fd00::2", "10.0.0.2", "fd00::3"]);
+        assert_eq!(alternate_ip_versions(found.to_vec()), expected);
     }
 
     #[tokio::test]

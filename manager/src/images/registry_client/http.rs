@@ -88,9 +88,15 @@ fn anchor_behind_proxy(
 }
 
 fn is_external_https(socket: SocketAddr, cluster_hosts: &BTreeSet<IpAddr>) -> bool {
-    socket.port() == HTTPS_PORT
-        && is_public(socket.ip())
-        && !cluster_hosts.contains(&socket.ip().to_canonical())
+    let destination = match socket.ip().to_canonical() {
+        // A host without IPv4 reaches an IPv4 address through NAT64, in 64:ff9b::/96 (RFC 6052).
+        IpAddr::V6(ip) => match ip.octets() {
+            [0, 0x64, 0xff, 0x9b, 0, 0, 0, 0, 0, 0, 0, 0, a, b, c, d] => IpAddr::from([a, b, c, d]),
+            _ => IpAddr::V6(ip),
+        },
+        ip @ IpAddr::V4(_) => ip,
+    };
+    socket.port() == HTTPS_PORT && is_public(destination) && !cluster_hosts.contains(&destination)
 }
 
 /// Returns whether `address` belongs to this host, in which case the kernel chooses it as the source too. No packet is sent.
@@ -431,7 +437,7 @@ mod tests {
                 .body(full_body(Bytes::new()))
                 .expect("valid");
             let stream = connect(&url, &TrustAnchor::public(), addresses, proxy, &mut request).await?;
-            http_client::send_request(stream, request, MAX_HEADER_BYTES).await?;
+            let _response = http_client::send_request(stream, request, MAX_HEADER_BYTES).await?;
             Ok::<(), RemoteRegistryError>(())
         });
         let result = tokio::select! {
@@ -553,6 +559,9 @@ mod tests {
             ("192.0.2.1:443", false),
             ("[::ffff:192.0.2.1]:443", false),
             ("10.0.0.1:443", false),
+            ("[64:ff9b::192.0.2.2]:443", true),
+            ("[64:ff9b::192.0.2.1]:443", false),
+            ("[64:ff9b::10.0.0.1]:443", false),
         ] {
             let is_allowed = is_external_https(socket.parse().expect("an address"), &cluster_hosts);
             assert_eq!(is_allowed, expected, "{socket}");

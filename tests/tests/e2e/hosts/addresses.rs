@@ -1,10 +1,11 @@
-//! Tests a worker behind 1:1 NAT, and published ports on hosts with and without IPv6.
+//! Tests a worker behind 1:1 NAT, published ports on hosts with and without IPv6, and a cluster without IPv4.
 
-use std::net::{Ipv4Addr, UdpSocket};
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use bulkhead_harness::namespace::NetworkBridge;
-use bulkhead_tests::{has_root, has_tool};
+use bulkhead_tests::{eventually, has_root, has_tool};
 
 use super::{bash, curl, on_lan, until_contains, until_equal};
 
@@ -99,5 +100,51 @@ fn worker_behind_nat_is_reachable_and_ports_are_published_on_ipv4_and_ipv6() {
             "192.0.2.111",
             || cli.node_field("worker-a", "Address"),
         );
+    });
+}
+
+#[test]
+fn hosts_without_ipv4_form_a_cluster_and_forward_traffic_without_extra_flags() {
+    if !has_root() || !has_tool("curl") {
+        return;
+    }
+    on_lan(|cli, lan| {
+        bash(cli.directory(), "ip addr add 2001:db8::1/64 dev lan nodad").success();
+        let add_host = |name: &str, number: u8| {
+            let host = cli.add_host(name, lan, number);
+            host.namespace
+                .tool("ip -4 addr flush dev eth0", "")
+                .expect("remove IPv4");
+            let add_ipv6 = format!("ip addr add 2001:db8::{number}/64 dev eth0 nodad");
+            host.namespace.tool(&add_ipv6, "").expect("add the address");
+            host
+        };
+        let mut manager = add_host("m", 10);
+        let mut server = add_host("a", 11);
+        let mut other = add_host("b", 12);
+        let closed_port: SocketAddr = "[2001:db8::1]:1".parse().expect("an address");
+        // Neighbor discovery works only once the kernel has noticed that the links are up.
+        for host in [&manager, &server, &other] {
+            eventually("the link is up", || {
+                let connect = || TcpStream::connect_timeout(&closed_port, Duration::from_secs(1));
+                match host.namespace.run(connect) {
+                    Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(()),
+                    result => Err(format!("{result:?}")),
+                }
+            });
+        }
+
+        cli.init(&mut manager, "2001:db8::10");
+        cli.join_worker(&mut server, "");
+        cli.join_worker(&mut other, "");
+        cli.pack_probe();
+        cli.ok("service create --name api --constraint node.name==worker-a --publish 80:80 probe:1 serve");
+
+        until_equal("the worker is listed at its IPv6 address", "2001:db8::11", || {
+            cli.node_field("worker-a", "Address")
+        });
+        eventually("the other worker forwards to the task through port 7444", || {
+            curl("[2001:db8::12]/caller", 5)
+        });
     });
 }
