@@ -11,7 +11,7 @@ use std::time::Duration;
 use bulkhead_platform::environment::{blocking, millis};
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::limits;
-use bulkhead_proto::wire::{Group, Image, Instance, Node, Service, Task, Volume};
+use bulkhead_proto::wire::{Cluster, Group, Image, Instance, Node, Service, Task, Volume};
 use bulkhead_raft::state::{State, StateObject};
 use tokio_util::sync::CancellationToken;
 
@@ -135,15 +135,34 @@ fn plan(state: &State, now_ms: i64) -> Vec<AtomicChangeSet> {
         limit(&mut instance.healthy_since, 0);
     }));
     if let Some(cluster) = state.cluster() {
-        let mut until = cluster.reenroll_until;
-        limit(&mut until, millis(limits::RECOVERY_GRACE));
-        if until != cluster.reenroll_until {
-            steps.push(AtomicChangeSet::editing(cluster, |cluster| {
-                cluster.reenroll_until = until
-            }));
+        let mut new = cluster.clone();
+        limit(&mut new.reenroll_until, millis(limits::RECOVERY_GRACE));
+        // Release 0.1 would derive another audit record from a shorter retention.
+        if GatedFeature::ClockSteps.is_enabled(cluster.feature_version) {
+            limit_rotations_and_backups(&mut new, limit);
+        }
+        if new != *cluster {
+            steps.push(AtomicChangeSet::replacing(cluster, new));
         }
     }
     steps
+}
+
+fn limit_rotations_and_backups(cluster: &mut Cluster, limit: impl Fn(&mut i64, i64)) {
+    if let Some(rotation) = &mut cluster.rotation {
+        let length_ms = rotation.deadline.saturating_sub(rotation.started_at);
+        limit(&mut rotation.deadline, length_ms);
+        limit(&mut rotation.started_at, 0);
+    }
+    for previous in &mut cluster.previous_roots {
+        limit(&mut previous.until, millis(limits::PREVIOUS_ROOT_RETENTION));
+    }
+    if let Some(key) = &mut cluster.recovery_key {
+        // A key that is newer than the latest backup stays so.
+        let lead_ms = i64::from(key.since > cluster.last_backup_at);
+        limit(&mut key.since, lead_ms);
+    }
+    limit(&mut cluster.last_backup_at, 0);
 }
 
 /// Returns a step for each object that `edit` changes, or whose last change is in the future. Writing an object sets the
@@ -164,12 +183,14 @@ fn correct<T: StateObject + PartialEq>(
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{RestartPolicy, ServiceSpec, ServiceVersion, User, VolumeMove};
+    use bulkhead_proto::wire::{
+        PreviousRoot, RecoveryKey, RestartPolicy, Rotation, ServiceSpec, ServiceVersion, User, VolumeMove,
+    };
     use bulkhead_raft::state::{create, replace};
     use proptest::prelude::*;
 
     use super::*;
-    use crate::testing::{TestManager, commit_at, wait_until};
+    use crate::testing::{InitialCluster, TestManager, commit_at, wait_until};
 
     const NOW: i64 = 1_700_000_000_000;
 
@@ -228,6 +249,41 @@ mod tests {
         let mut state = State::default();
         commit_at(&mut state, at, changes);
         state
+    }
+
+    #[test]
+    fn rotation_and_backup_from_the_future_keep_their_intervals_and_their_order() {
+        let mut state = InitialCluster::new(NOW).state;
+        let initial = state.cluster().expect("initialized").clone();
+        let times_from = |at: i64| Cluster {
+            rotation: Some(Rotation {
+                started_at: at,
+                deadline: at + 600_000,
+                ..Default::default()
+            }),
+            previous_roots: vec![PreviousRoot {
+                until: at + millis(limits::PREVIOUS_ROOT_RETENTION),
+                ..Default::default()
+            }],
+            recovery_key: Some(RecoveryKey {
+                since: at + 1,
+                ..Default::default()
+            }),
+            last_backup_at: at,
+            meta: None,
+            requests: Vec::new(),
+            ..initial.clone()
+        };
+        commit_at(&mut state, NOW, vec![replace(times_from(NOW + 700 * 86_400_000))]);
+        for step in plan(&state, NOW) {
+            commit_at(&mut state, NOW, step.changes);
+        }
+        let corrected = Cluster {
+            meta: None,
+            requests: Vec::new(),
+            ..state.cluster().expect("initialized").clone()
+        };
+        assert_eq!(corrected, times_from(NOW));
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

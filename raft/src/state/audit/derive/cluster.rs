@@ -81,7 +81,13 @@ impl AuditRecordBuilder<'_> {
                 ("external signer address changed", &new.root_certificate)
             }
             (_, _) if old.previous_roots != new.previous_roots => {
-                ("previous root removed", &new.root_certificate)
+                let [before, after] =
+                    [old, new].map(|cluster| cluster.previous_roots.iter().map(|kept| &kept.root));
+                if before.eq(after) {
+                    ("retention of a previous root changed", &new.root_certificate)
+                } else {
+                    ("previous root removed", &new.root_certificate)
+                }
             }
             (_, _) if old.root_key != new.root_key || old.rotation != new.rotation => {
                 self.add(Action::KeyRing, key, "root key re-encrypted");
