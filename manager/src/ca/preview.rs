@@ -9,6 +9,7 @@ use super::rotation::{NewRootCa, RotationOptions};
 use super::trust;
 use crate::auth::users;
 use crate::queries;
+use crate::wall_clock::Lifetime;
 
 /// Returns the effects of a rotation to `next` that starts now.
 pub(crate) fn preview(
@@ -18,10 +19,12 @@ pub(crate) fn preview(
     options: RotationOptions,
     now_ms: i64,
 ) -> RotationPreview {
-    let active_users = state.all::<User>().filter(|user| now_ms < users::expiry(user));
+    let active_users = state
+        .all::<User>()
+        .filter(|user| now_ms < users::expiry_at(user, now_ms));
     let tokens = state
         .all::<JoinToken>()
-        .filter(|token| now_ms < token.expires_at && token.uses_left > 0);
+        .filter(|token| Lifetime::of_join_token(token).contains(now_ms) && token.uses_left > 0);
     RotationPreview {
         new_root: describe_root(cluster, next, now_ms),
         nodes: queries::machines(state)
@@ -88,7 +91,11 @@ fn on_user(user: &User, options: RotationOptions, now_ms: i64) -> Vec<RotationEf
         };
         effects.push(effect(&user.name, options.compromised, outcome));
     }
-    if user.login_tokens.iter().any(|token| now_ms < token.expires_at) {
+    if user
+        .login_tokens
+        .iter()
+        .any(|token| Lifetime::of_login_token(token).contains(now_ms))
+    {
         effects.push(effect(
             &user.name,
             true,
@@ -110,7 +117,9 @@ fn on_join_token(token: &JoinToken) -> RotationEffect {
 fn on_backups(cluster: &Cluster, options: RotationOptions, now_ms: i64) -> Option<RotationEffect> {
     let outcome = match options.compromised {
         true => "would restore the compromised root CA; create a new backup, and delete these",
-        false => "have the old root CA; create a new backup after the rotation",
+        false => {
+            "have the old root CA, so each worker would have to join again after a restore; create a new backup after the rotation"
+        }
     };
     (cluster.last_backup_at != 0).then(|| {
         let created = relative_time(cluster.last_backup_at, now_ms);

@@ -1,8 +1,9 @@
 //! Decides when the leader rotates the root CA by itself: at the age that the cluster's settings give, and always long before it
-//! expires. A root CA that has already expired is not handled here.
+//! expires. `controllers/root_validity.rs` replaces one that is outside its validity. Both replace only a generated root CA.
 
 use std::time::Duration;
 
+use bulkhead_identity::x509::authority::is_generated;
 use bulkhead_identity::x509::bundle::RootCertificate;
 use bulkhead_platform::environment::millis;
 use bulkhead_raft::state::State;
@@ -32,6 +33,8 @@ pub(crate) enum RotationObstacle<'a> {
     Intermediate,
     /// The next key must also stay outside the cluster.
     ExternalSigner,
+    /// An administrator has supplied the root CA, and a wrong clock must not discard it.
+    Supplied,
     /// The manager with this name has missed the last rotation.
     LaggingManager(&'a str),
 }
@@ -45,6 +48,8 @@ impl<'a> RootSchedule<'a> {
             Some(RotationObstacle::ExternalSigner)
         } else if root.intermediate_subject().is_some() {
             Some(RotationObstacle::Intermediate)
+        } else if !is_generated(&root) {
+            Some(RotationObstacle::Supplied)
         } else {
             rotation::find_lagging_manager(state).map(|node| RotationObstacle::LaggingManager(&node.name))
         };
@@ -104,8 +109,10 @@ impl ScheduleTimer {
 
 #[cfg(test)]
 mod tests {
+    use bulkhead_identity::PrivateKey;
     use bulkhead_proto::wire::{Cluster, ExternalSigner};
     use bulkhead_raft::state::replace;
+    use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, KeyUsagePurpose};
 
     use super::*;
     use crate::testing::{InitialCluster, commit};
@@ -157,6 +164,27 @@ mod tests {
         assert!(is_due(&state, jumped + 30 * DAY_MS));
         commit(&mut state, vec![replace(external)]);
         assert!(!is_due(&state, jumped + 30 * DAY_MS));
+    }
+
+    #[test]
+    fn supplied_root_is_left_to_the_administrator() {
+        let mut state = InitialCluster::new(NOW).state;
+        let mut cluster = state.cluster().expect("initialized").clone();
+        let generated = RootCertificate::from_der(&cluster.root_certificate).expect("a root");
+        let mut params = CertificateParams::default();
+        params.distinguished_name = DistinguishedName::new();
+        params
+            .distinguished_name
+            .push(DnType::OrganizationName, generated.cluster().to_string());
+        params.distinguished_name.push(DnType::CommonName, "Example");
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+        let key = PrivateKey::generate().expect("a key");
+        cluster.root_certificate = params.self_signed(&key).expect("signed").der().to_vec();
+        commit(&mut state, vec![replace(cluster)]);
+        let schedule = RootSchedule::of(&state).expect("no rotation");
+        assert_eq!(schedule.obstacle, Some(RotationObstacle::Supplied));
+        assert!(!schedule.should_rotate(schedule.due_at));
     }
 
     #[test]

@@ -69,8 +69,7 @@ fn due_for_rotation(state: &State, now_ms: i64) -> Option<&Cluster> {
 }
 
 fn start_rotation(cluster: &Cluster, ring: &KeyRing, now_ms: i64) -> Result<AtomicChangeSet, CaError> {
-    let mut started = rotation::after_exposure(cluster, ring, now_ms)?;
-    started.exposed = false;
+    let started = rotation::automatic(cluster, ring, now_ms)?;
     Ok(AtomicChangeSet::replacing(
         cluster,
         rotation::with_rotation(cluster, started),

@@ -125,6 +125,10 @@ fn blocked_root_rotation(observed: &Observation) -> Option<Condition> {
             "an external signer must hold the next key".to_owned(),
             "help ca rotate",
         ),
+        RotationObstacle::Supplied => (
+            "an administrator has supplied it, and must choose the next one".to_owned(),
+            "help ca rotate",
+        ),
         RotationObstacle::LaggingManager(name) => (
             format!("manager {name} has missed the last rotation; start it, or remove it"),
             "node ls",

@@ -86,6 +86,7 @@ fn scheduled_rotation(
     let is_due = || {
         RootSchedule::of(state).is_some_and(|schedule| schedule.should_rotate(now_ms))
             && !key_ring_renewal::is_rotating(state)
+            && !context.fresh.is_clock_skewed()
     };
     if !timer.poll(context.clock.monotonic(), is_due) {
         return None;
