@@ -16,6 +16,8 @@ pub enum SimulationScope {
     Core,
     /// A simulation of complete manager and worker daemons, including TLS, the API and an administrator.
     Wire,
+    /// A simulation of ten years of complete daemons, with outages, wrong clocks, rotations and restores.
+    Life,
 }
 
 /// A kind of event that is counted during a fault injection run.
@@ -175,6 +177,16 @@ const SIMULATED: &[(ChaosEventKind, &str, MinRate, MinRate)] = &[
     ),
 ];
 
+/// Returns the minimum frequency of an event in simulations of a cluster's life.
+fn min_rate_in_lives(counter: ChaosEventKind) -> MinRate {
+    match counter {
+        ChaosEventKind::ClusterPowerLosses => (1, 3),
+        ChaosEventKind::Replacements | ChaosEventKind::Rotations => (1, 10),
+        ChaosEventKind::ConvergenceChecks => (4, 1),
+        _ => NONE,
+    }
+}
+
 /// The number of times that each kind of event, such as a read or a fault, occurred in a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ChaosEventCounts(BTreeMap<ChaosEventKind, u64>);
@@ -216,10 +228,11 @@ impl ChaosEventCounts {
     pub fn coverage(&self, level: SimulationScope, runs: u64) -> Vec<RequiredEventCount> {
         let rows = SIMULATED.iter().map(|(counter, label, core, wire)| {
             let (share, of) = match level {
-                SimulationScope::Core => core,
-                SimulationScope::Wire => wire,
+                SimulationScope::Core => *core,
+                SimulationScope::Wire => *wire,
+                SimulationScope::Life => min_rate_in_lives(*counter),
             };
-            (share * runs / of, *share, label, self[*counter])
+            (share * runs / of, share, label, self[*counter])
         });
         rows.filter(|(_, share, ..)| *share > 0)
             .map(|(required, _, label, count)| RequiredEventCount {

@@ -77,13 +77,21 @@ pub enum InvariantRule {
     ServingTasksHandOver,
     /// No manager, even a partitioned one, serves a client whose key was revoked.
     RevokedClientsDenied,
+    /// After any outage, clock error or restore, the cluster returns with its nodes, labels, volumes, services and users.
+    /// A node needs at most one command.
+    ClusterReturns,
+    /// The key of a removed node, a superseded key and a certificate from a retired root CA never become valid again.
+    RetiredKeysStayOut,
+    /// A clock error that is corrected deletes no user, token or volume.
+    WrongClockDeletesNothing,
 }
 
 /// The bit flag for invariants that the Raft-only simulation checks. The other flags are for simulated
-/// daemons and for live clusters.
+/// daemons, for live clusters, and for the simulation of a cluster's life.
 pub const CORE: u8 = 1;
 pub const WIRE: u8 = 2;
 pub const LIVE: u8 = 4;
+pub const YEARS: u8 = 8;
 const DAEMON_LEVELS: u8 = WIRE | LIVE;
 const ALL: u8 = CORE | DAEMON_LEVELS;
 
@@ -120,8 +128,8 @@ impl InvariantRule {
                 "a watch receives every change once or is told to list again",
             ),
             Self::HonestMessagesAccepted => (CORE, "Raft messages from honest members are accepted"),
-            Self::NoPanic => (ALL, "consensus does not panic"),
-            Self::CrashRecovery => (ALL, "a daemon can restart from the state on its disk"),
+            Self::NoPanic => (ALL | YEARS, "consensus does not panic"),
+            Self::CrashRecovery => (ALL | YEARS, "a daemon can restart from the state on its disk"),
             Self::NoNeedlessElection => (
                 CORE | LIVE,
                 "no election or failed write that the fault does not require",
@@ -153,6 +161,9 @@ impl InvariantRule {
             Self::TasksSurviveOutages => (WIRE, "a worker's outage restarts no task without need"),
             Self::ServingTasksHandOver => (WIRE, "a serving task stops only if another one takes over"),
             Self::RevokedClientsDenied => (WIRE, "no manager serves a client whose key was revoked"),
+            Self::ClusterReturns => (YEARS, "a cluster with intact disks always comes back"),
+            Self::RetiredKeysStayOut => (YEARS, "removed nodes, superseded keys and retired roots stay out"),
+            Self::WrongClockDeletesNothing => (YEARS, "a corrected clock error deletes nothing"),
         }
     }
 }

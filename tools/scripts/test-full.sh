@@ -66,6 +66,7 @@ suite_chaos() {
     build
     "$debug/bulkhead-sim" run --seeds "${SEEDS:-1000}"
     "$debug/bulkhead-sim" run --seeds 100 --level wire --report chaos-report/wire
+    "$debug/bulkhead-sim" run --seeds "${SEEDS:-1000}" --level life --report chaos-report/life
     need_root
     ignored_tests e2e health::
     "$debug/bulkhead" chaos run --driver netns --minutes "${MINUTES:-3}" --report chaos-report/live

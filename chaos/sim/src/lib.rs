@@ -1,6 +1,7 @@
 //! The tests of Bulkhead that link its daemons, and are therefore not packaged. `sim` runs real Raft replicas in one
-//! thread, deterministically from a seed. `wire` runs complete daemons in one thread. `attack` replays attacks against
-//! real clusters. The history, the invariants and the report format are those of [`bulkhead_chaos`].
+//! thread, deterministically from a seed. `wire` runs complete daemons in one thread, for seconds or for years. `attack`
+//! replays attacks against real clusters. The history, the invariants and the report format are those of
+//! [`bulkhead_chaos`].
 
 mod attack;
 pub mod command;

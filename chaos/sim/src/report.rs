@@ -16,7 +16,7 @@ use serde::Serialize;
 use spans::{FaultTimeSpan, spans};
 
 use crate::counts::{ChaosEventCounts, ChaosEventKind};
-use crate::rules::{CORE, InvariantRule, InvariantViolation, WIRE};
+use crate::rules::{CORE, InvariantRule, InvariantViolation, WIRE, YEARS};
 use crate::sim::record::{SimEvent, SimRunResult};
 use crate::sim::{SimulationPlan, SimulationScope};
 
@@ -114,6 +114,7 @@ impl SimulationReport {
         let (level, levels) = match run_details.plan.level {
             SimulationScope::Core => ("core simulation", CORE),
             SimulationScope::Wire => ("simulation of complete daemons", WIRE),
+            SimulationScope::Life => ("simulation of ten years", YEARS),
         };
         Ok(Self {
             head: ReportHeader::new(level, !seeds.failed.is_empty(), &coverage)?,

@@ -10,6 +10,7 @@ mod client;
 mod cluster;
 pub(crate) mod fault;
 pub(crate) mod flood;
+pub(crate) mod host;
 mod hostile;
 mod nemesis;
 mod network;
@@ -88,6 +89,8 @@ pub(crate) struct SimulationPlan {
     pub(crate) without: BTreeSet<u32>,
     /// Whether the trace includes every message between replicas.
     pub(crate) every_message: bool,
+    /// Whether the daemons' logs are printed. A run then does not collect their warnings.
+    pub(crate) prints_logs: bool,
 }
 
 impl SimulationPlan {
@@ -96,6 +99,7 @@ impl SimulationPlan {
         match level {
             SimulationScope::Core => Self::for_core(seed),
             SimulationScope::Wire => Self::for_wire(seed),
+            SimulationScope::Life => Self::for_life(seed),
         }
     }
 
@@ -139,6 +143,7 @@ impl SimulationPlan {
             tolerated: false,
             without: BTreeSet::new(),
             every_message: false,
+            prints_logs: false,
         }
     }
 
@@ -162,6 +167,22 @@ impl SimulationPlan {
             flush_micros: if store.percent(20) { 30_000 } else { 3_000 },
             segment_bytes: 256 << 10,
             ..Self::for_severe_faults(seed)
+        }
+    }
+
+    /// Derives the parameters of a cluster's life from `seed`. It has episodes instead of a fault phase.
+    pub(crate) fn for_life(seed: u64) -> Self {
+        Self {
+            level: SimulationScope::Life,
+            members: match seed % 5 {
+                0 | 2 => 1,
+                1 | 3 => 3,
+                _ => 5,
+            },
+            workers: 2,
+            clients: 1,
+            fault_phase: Duration::ZERO,
+            ..Self::for_wire(seed)
         }
     }
 
@@ -200,7 +221,7 @@ impl SimulationPlan {
 
     /// Returns the election timeout, and the snapshot and log retention settings.
     pub(crate) fn timing(&self) -> RaftTiming {
-        let timeouts = if self.tolerated {
+        let timeouts = if self.tolerated || self.level == SimulationScope::Life {
             HeartbeatTimeouts::DEFAULT
         } else {
             HeartbeatTimeouts::SHORTEST
@@ -218,6 +239,7 @@ impl SimulationPlan {
         match self.level {
             SimulationScope::Core => run_single_threaded(self, simulate),
             SimulationScope::Wire => crate::wire::run(self),
+            SimulationScope::Life => crate::wire::life::run(self),
         }
     }
 }

@@ -9,6 +9,7 @@
 mod admin;
 mod image;
 mod ledger;
+pub(crate) mod life;
 mod machines;
 mod nemesis;
 mod outage;
@@ -56,9 +57,7 @@ const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// Panics if no temporary directory can be created for the daemons' files.
 pub(crate) fn run(plan: SimulationPlan) -> SimRunResult {
     capture_panics();
-    // Prefer tmpfs, where flushes are free.
-    let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
-    let directory = directory.expect("a temporary directory can be created");
+    let directory = create_directory();
     STEPPED.set(Duration::ZERO);
     let _world = world::install(plan.seed, SimClock::Turmoil);
     let record = SimRecorder::new(plan, SimClock::Turmoil);
@@ -71,6 +70,12 @@ pub(crate) fn run(plan: SimulationPlan) -> SimRunResult {
     };
     run.run_phases();
     record.report()
+}
+
+/// Creates the directory for the daemons' files. Prefers tmpfs, where flushes are free.
+fn create_directory() -> tempfile::TempDir {
+    let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir());
+    directory.expect("a temporary directory can be created")
 }
 
 thread_local! {
@@ -90,18 +95,23 @@ fn capture_panics() {
     PANICS.take();
 }
 
-/// Builds the simulation, with a host for each machine and one for the administrator.
-fn set_up(record: &SimRecorder, directory: &Path) -> (turmoil::Sim<'static>, Rc<SimAdminContext>) {
-    let mut sim = turmoil::Builder::new()
-        .simulation_duration(MAX_RUN_DURATION)
-        .tick_duration(TICK)
+/// Builds a healthy network without hosts, which advances by `tick` in each step and fails after `limit`.
+fn build_network(seed: u64, tick: Duration, limit: Duration) -> turmoil::Sim<'static> {
+    turmoil::Builder::new()
+        .simulation_duration(limit)
+        .tick_duration(tick)
         .epoch(UNIX_EPOCH + Duration::from_millis(START_MS))
-        .rng_seed(record.plan.seed)
+        .rng_seed(seed)
         .min_message_latency(MIN_LATENCY)
         .max_message_latency(MAX_LATENCY)
         .tcp_capacity(WINDOW)
         .enable_tokio_io() // a task's secrets are passed over a socket pair
-        .build();
+        .build()
+}
+
+/// Builds the simulation, with a host for each machine and one for the administrator.
+fn set_up(record: &SimRecorder, directory: &Path) -> (turmoil::Sim<'static>, Rc<SimAdminContext>) {
+    let mut sim = build_network(record.plan.seed, TICK, MAX_RUN_DURATION);
     let managers = (1..=record.plan.members).map(|id| (Role::Manager, id));
     let workers = (1..=record.plan.workers).map(|id| (Role::Worker, id));
     let machine = |(role, id)| {

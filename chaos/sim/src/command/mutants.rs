@@ -60,6 +60,9 @@ fn detector_for(bug: Bug) -> InjectedBugDetectionCheck {
         Bug::AcceptsWorkloadCertificateAsTask => {
             InjectedBugDetectionCheck::Campaign(&["attack", "--only", "leaked-workload-key"])
         }
+        Bug::ExpiredManagerStaysOut | Bug::FutureCertificatesAreKept => {
+            InjectedBugDetectionCheck::Seeds(SimulationScope::Life)
+        }
         Bug::KeepsStaleEndpoints => InjectedBugDetectionCheck::Scenario(SERVICE_TO_SERVICE_SCENARIO),
         _ => match bug.part() {
             InjectedBugSubsystem::Rotation => InjectedBugDetectionCheck::Tests(ROTATION_TESTS),
@@ -76,6 +79,7 @@ fn plan(level: SimulationScope, seed: u64) -> SimulationPlan {
     match level {
         SimulationScope::Core => SimulationPlan::for_core(seed),
         SimulationScope::Wire => SimulationPlan::small(seed),
+        SimulationScope::Life => SimulationPlan::for_life(seed),
     }
 }
 

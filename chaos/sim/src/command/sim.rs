@@ -1,6 +1,6 @@
 //! `bulkhead-sim run`: runs many seeds of a simulation, or replays one.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -24,8 +24,8 @@ const MAX_FAILED_SEEDS: usize = 10;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct SimArgs {
-    /// The scope of the simulation: only Raft (core), or complete daemons (wire). The default is core, or wire if
-    /// --nodes includes workers.
+    /// The scope of the simulation: only Raft (core), complete daemons (wire), or ten years of them (life). The
+    /// default is core, or wire if --nodes includes workers.
     #[arg(long, value_enum)]
     level: Option<SimulationScope>,
     /// Number of seeds to run.
@@ -121,6 +121,7 @@ impl SimArgs {
             .fault_phase_ms
             .map_or(plan.fault_phase, Duration::from_millis);
         plan.every_message = self.messages;
+        plan.prints_logs = self.log.is_some();
         let start = now();
         let report = plan.clone().run();
         for line in &report.lines {
@@ -139,12 +140,13 @@ impl SimArgs {
     fn sweep(&self, level: SimulationScope, out: &mut impl Write) -> anyhow::Result<SimulationReport> {
         let progress = match level {
             SimulationScope::Core => 100,
-            SimulationScope::Wire => 20,
+            SimulationScope::Wire | SimulationScope::Life => 20,
         };
         let end = self.from.saturating_add(self.seeds);
         let start = now();
         let (mut counts, mut done, mut elapsed_us) = (ChaosEventCounts::default(), 0_u64, 0_u64);
         let mut all_violations = Vec::new();
+        let mut histories = BTreeMap::new();
         let mut failed = 0;
         let run = |seed| self.plan(level, seed).run();
         sweep(self.from..end, jobs(self.jobs), run, |report| {
@@ -153,11 +155,19 @@ impl SimArgs {
             failed += usize::from(!report.violations.is_empty());
             elapsed_us += report.elapsed_us;
             all_violations.extend(violations_with_seed(&report));
+            // The traces of the other levels have thousands of lines.
+            if level == SimulationScope::Life && !report.violations.is_empty() {
+                histories.insert(report.seed, report.lines.join("\n"));
+            }
             if done.is_multiple_of(progress) {
                 eprintln!("{done} of {} seeds, {failed} failed", self.seeds);
             }
             failed < MAX_FAILED_SEEDS
         });
+        for (seed, history) in histories {
+            let command = replay_command(&self.plan(level, seed));
+            writeln!(out, "seed {seed}:\n{history}\nto replay: {command}\n")?;
+        }
         all_violations.sort_by_key(|(seed, violation)| (*seed, violation.at_us));
         print_violations(&all_violations, out)?;
         let seeds =
@@ -208,6 +218,7 @@ pub(super) fn shrink_failure(
         SimulationScope::Core => 400,
         // A run that waits for a timeout takes seconds.
         SimulationScope::Wire => 100,
+        SimulationScope::Life => 12,
     };
     let first = plan.clone().run();
     let rules: BTreeSet<_> = first.violations.iter().map(|violation| violation.rule).collect();
@@ -254,6 +265,7 @@ fn replay_command(plan: &SimulationPlan) -> String {
     let level = match plan.level {
         SimulationScope::Core => "",
         SimulationScope::Wire => " --level wire",
+        SimulationScope::Life => " --level life",
     };
     let mut command = format!("bulkhead-sim run{level} --replay {}", plan.seed);
     if !plan.without.is_empty() {

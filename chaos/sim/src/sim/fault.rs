@@ -354,7 +354,7 @@ impl InjectedFault {
         let rng = SimRng::new(plan.seed, FAULT_RNG_BASE + u64::from(number));
         let weighted = |kind: &FaultKind| match plan.level {
             SimulationScope::Core => repeat_n(kind.fault, kind.weights.0),
-            SimulationScope::Wire => repeat_n(kind.fault, kind.weights.1),
+            SimulationScope::Wire | SimulationScope::Life => repeat_n(kind.fault, kind.weights.1),
         };
         let mut fault = rng.pick(&Vec::from_iter(KINDS.iter().flat_map(weighted)))?;
         if plan.level == SimulationScope::Core

@@ -276,7 +276,7 @@ impl SimRecorder {
     }
 
     /// Returns the next fault's sequence number, starting at 1.
-    pub(super) fn next_fault_number(&self) -> u32 {
+    pub(crate) fn next_fault_number(&self) -> u32 {
         let mut inner = self.inner();
         inner.faults_drawn += 1;
         inner.faults_drawn

@@ -17,8 +17,8 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use turmoil::net::{TcpListener, TcpStream};
 
-use super::START_MS;
 use super::rng::SimRng;
+use super::{START_MS, host};
 
 /// The buffer size of a Unix socket.
 const LOCAL_BYTES: usize = 64 << 10;
@@ -42,6 +42,7 @@ struct SimEnvironment {
 
 /// Installs a new simulated environment for this thread, until the guard is dropped.
 pub(crate) fn install(seed: u64, clock: SimClock) -> SimulatedOsGuard {
+    host::reset();
     simulated::install(Rc::new(SimEnvironment {
         clock,
         entropy: SimRng::new(seed, 2),
@@ -117,7 +118,7 @@ thread_local! {
     pub(crate) static STEPPED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
 }
 
-/// The clock that all simulated machines share. There is no clock skew between them.
+/// The clock of the simulated machines. They share the monotonic time, and [`host`] can step their wall clocks.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum SimClock {
     /// A clock that reports the time elapsed on Tokio's clock since the contained `Instant`. When Tokio's
@@ -129,7 +130,8 @@ pub(crate) enum SimClock {
 
 impl Clock for SimClock {
     fn wall_millis(&self) -> u64 {
-        START_MS + u64::try_from(self.monotonic().as_millis()).unwrap_or(u64::MAX - START_MS)
+        let elapsed_ms = u64::try_from(self.monotonic().as_millis()).unwrap_or(u64::MAX - START_MS);
+        (START_MS + elapsed_ms).saturating_add_signed(host::wall_offset_ms())
     }
 
     fn monotonic(&self) -> Duration {

@@ -194,7 +194,7 @@ async fn bootstrap_cluster(context: &SimAdminContext) -> anyhow::Result<(UserCre
     let enrollment = initialized
         .user
         .context("the simulated administrator did not receive a certificate")?;
-    let admin = admin_credentials(key, enrollment)?;
+    let admin = UserCredentials::new(admin_login(key, enrollment)?)?;
     let mut control = admin.control(&context.addresses[0])?;
     for machine in others {
         let request = CreateJoinTokenRequest {
@@ -227,23 +227,23 @@ async fn bootstrap_cluster(context: &SimAdminContext) -> anyhow::Result<(UserCre
     Ok((admin, guest))
 }
 
-fn admin_credentials(key: PrivateKey, enrollment: EnrollResponse) -> anyhow::Result<UserCredentials> {
+/// Returns the login of the administrator that `init` has created for `key`.
+pub(super) fn admin_login(key: PrivateKey, enrollment: EnrollResponse) -> anyhow::Result<UserLogin> {
     let credentials = Credentials {
         key,
         certificate: Certificate::from_der(&enrollment.certificate)?,
         chain: enrollment.chain,
         bundle: TrustBundle::from_ders(enrollment.roots)?,
     };
-    UserCredentials::new(UserLogin {
+    Ok(UserLogin {
         credentials,
         name: enrollment.name,
         managers: enrollment.managers,
     })
 }
 
-/// Creates an image, a secret, the objects that clients compete to update, and the services. The service that
-/// is scaled later starts with one replica per worker.
-async fn create_workload(control: &mut Control, context: &SimAdminContext) -> anyhow::Result<()> {
+/// Uploads the test image. Only the caller's timeout limits the wait for the managers to store it.
+pub(super) async fn push_image(control: &mut Control) -> anyhow::Result<()> {
     let blobs = image::blobs();
     for blob in &blobs {
         let header = BlobHeader {
@@ -265,6 +265,13 @@ async fn create_workload(control: &mut Control, context: &SimAdminContext) -> an
     };
     // A manager that has just joined may not accept blob replicas yet.
     wait_until(async || control.create_image(request.clone()).await.is_ok()).await;
+    Ok(())
+}
+
+/// Creates an image, a secret, the objects that clients compete to update, and the services. The service that
+/// is scaled later starts with one replica per worker.
+async fn create_workload(control: &mut Control, context: &SimAdminContext) -> anyhow::Result<()> {
+    push_image(control).await?;
     let request = CreateSecretRequest {
         request_id: new_id()?,
         secret_id: new_id()?,

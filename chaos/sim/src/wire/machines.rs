@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use super::PORT;
 use super::sandbox::SimTaskLauncher;
 use crate::sim::SimulationPlan;
+use crate::sim::host::SimHost;
 use crate::sim::record::{LastObservedReplicaState, SimEventKind, SimRecorder};
 use crate::sim::rng::SimRng;
 use crate::sim::world::SimClock;
@@ -48,6 +49,8 @@ pub(super) struct SimDaemonMachine {
     pub(super) id: u64,
     pub(super) name: String,
     directory: PathBuf,
+    /// The machine's clock error and its daemon's warnings.
+    pub(super) host: Rc<SimHost>,
     /// The disk for a manager's Raft store. Everything else is in real files.
     pub(super) disk: SimFileSystem,
     /// The simulated task launcher, which is used if this machine is a worker.
@@ -73,9 +76,22 @@ impl SimDaemonMachine {
             name,
             ..Self::default()
         };
-        std::fs::create_dir_all(&machine.directory)?;
-        machine.disk.create_directory(&machine.directory)?;
+        machine.create_directory()?;
         Ok(machine)
+    }
+
+    fn create_directory(&self) -> std::io::Result<()> {
+        std::fs::create_dir_all(&self.directory)?;
+        self.disk.create_directory(&self.directory)
+    }
+
+    /// Empties the data directory of a machine that is off.
+    pub(super) fn erase(&self) -> std::io::Result<()> {
+        // The threads of a worker's database may still write to the old files, so a removal could fail.
+        let aside = self.directory.with_extension(self.incarnations.get().to_string());
+        std::fs::rename(&self.directory, aside)?;
+        self.disk.remove_directory(&self.directory)?;
+        self.create_directory()
     }
 
     pub(super) fn is_manager(&self) -> bool {
@@ -83,7 +99,16 @@ impl SimDaemonMachine {
     }
 
     pub(super) fn socket(&self) -> PathBuf {
-        self.directory.join("manager.sock")
+        self.directory.join(if self.is_manager() {
+            "manager.sock"
+        } else {
+            "worker.sock"
+        })
+    }
+
+    pub(super) fn key_file(&self) -> PathBuf {
+        self.directory
+            .join(if self.is_manager() { "keys" } else { "node.key" })
     }
 
     pub(super) fn replica(&self) -> Option<RaftReplica> {
@@ -94,8 +119,10 @@ impl SimDaemonMachine {
         std::fs::write(self.directory.join(JOIN_TOKEN), join_token)
     }
 
-    /// Runs the daemon until it exits or is killed. `managers` are the managers' addresses.
+    /// Runs the daemon until it exits or is killed. `managers` are the managers' addresses. If there are none, the
+    /// daemon joins only through its local socket.
     pub(super) async fn run(self: Rc<Self>, record: SimRecorder, managers: Rc<[String]>) -> turmoil::Result {
+        self.host.attach();
         self.incarnations.set(self.incarnations.get() + 1);
         let seed = record.plan.incarnation_seed(self.id, self.incarnations.get());
         record.note(format_args!("{} started", self.name));
@@ -112,22 +139,24 @@ impl SimDaemonMachine {
     }
 
     async fn run_manager(&self, plan: &SimulationPlan, seed: u64, managers: &[String]) -> Result<(), String> {
-        let own_address = usize::try_from(self.id - 1).map_or("", |at| &managers[at]);
+        let own_address = usize::try_from(self.id - 1).ok().and_then(|at| managers.get(at));
         let config = ManagerConfig {
             metrics_address: None,
             init: None,
             data: self.directory.clone(),
             socket: self.socket(),
-            join: (self.id > 1).then(|| UnattendedJoinOptions {
-                token_file: self.directory.join(JOIN_TOKEN),
-                request: JoinRequest {
-                    addresses: managers[..1].to_vec(),
-                    listen: format!("0.0.0.0:{PORT}"),
-                    advertise: own_address.to_owned(),
-                    name: self.name.clone(),
-                    ..Default::default()
-                },
-            }),
+            join: own_address
+                .filter(|_| self.id > 1)
+                .map(|own_address| UnattendedJoinOptions {
+                    token_file: self.directory.join(JOIN_TOKEN),
+                    request: JoinRequest {
+                        addresses: managers[..1].to_vec(),
+                        listen: format!("0.0.0.0:{PORT}"),
+                        advertise: own_address.clone(),
+                        name: self.name.clone(),
+                        ..Default::default()
+                    },
+                }),
             addresses: bulkhead_proto::wire::SetAddressesRequest::default(),
             unlock_key_file: None,
             host_key_file: None,
@@ -169,7 +198,7 @@ impl SimDaemonMachine {
             advertise: None,
             mesh_port: limits::MESH_PORT,
             join: managers.to_vec(),
-            token_file: Some(self.directory.join(JOIN_TOKEN)),
+            token_file: (!managers.is_empty()).then(|| self.directory.join(JOIN_TOKEN)),
             name: Some(self.name.clone()),
             host_key_file: None,
             send_logs: None,
