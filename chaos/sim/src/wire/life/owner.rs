@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use anyhow::Context as _;
 use bulkhead_identity::Credentials;
-use bulkhead_platform::environment::Clock as _;
 use bulkhead_proto::wire::{Node, NodeStatus};
 use tokio::time::sleep;
 
@@ -16,7 +15,6 @@ use super::episode::{ClockErrorScope, DAY_MS, Episode, HOUR_MS};
 use crate::counts::ChaosEventKind;
 use crate::rules::InvariantRule;
 use crate::sim::host::step_all_clocks;
-use crate::sim::world::SimClock;
 
 /// Lives through the episodes that the plan does not skip, and records the first violation.
 pub(super) async fn run(cluster: Rc<LifeCluster>, episodes: Vec<Episode>) -> turmoil::Result {
@@ -237,18 +235,13 @@ impl<'a> Owner<'a> {
     ) -> anyhow::Result<()> {
         let cluster = self.cluster;
         let (key, chunks) = cluster.back_up().await?;
-        let (saved, saved_root, saved_at) = (cluster.state()?, cluster.root()?, SimClock::Turmoil.now_ms());
+        let saved_root = cluster.root()?;
         self.run_for(days).await?;
         if replaces_manager {
             Box::pin(self.replace_manager()).await?;
             self.settle().await?;
         }
         let was_rotated = cluster.root()? != saved_root;
-        // The restored cluster accepts an unknown key only if its certificate is newer than all that the backup lists.
-        let may_need_join = |worker: &LifeMachine| {
-            let node = saved.named::<Node>(worker.name());
-            was_rotated || node.is_some_and(|node| node.keys.iter().any(|key| key.not_before > saved_at))
-        };
 
         let (managers, workers) = (cluster.managers(), cluster.workers());
         let rebooted = if reboots { workers.clone() } else { Vec::new() };
@@ -260,15 +253,15 @@ impl<'a> Owner<'a> {
         }
         cluster.restore(managers[0], &key, chunks).await?;
         cluster.power_on(&rebooted).await;
-        for &worker in &rebooted {
-            if !may_need_join(worker) {
+        if !was_rotated {
+            for &worker in &rebooted {
                 cluster.name_manager(worker).await?;
             }
         }
         cluster.wait_for_rotation(&saved_root).await?;
         for worker in workers {
             let status = cluster.state()?.named::<Node>(worker.name()).map(Node::status);
-            if may_need_join(worker) && status == Some(NodeStatus::Down) {
+            if was_rotated && status == Some(NodeStatus::Down) {
                 cluster.rejoin(worker).await?;
             }
         }
