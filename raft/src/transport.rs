@@ -29,7 +29,7 @@ use tonic::Status;
 use crate::encoding::{from_head, to_head};
 use bounds::WarningDeduplicator;
 
-pub use bounds::{InvalidMessageError, TermAndIndexLimits};
+pub use bounds::{INDEXES_PER_EPOCH, InvalidMessageError, TermAndIndexLimits};
 pub(crate) use leader_loss::FollowerViewOfLeader;
 pub use network::{DialError, MemberDialer, PendingCall, RaftClientFactory, RaftTransport, Requests};
 pub use rollback_detection::{LogRollbackDetector, LogRolledBackError, RollbackDetectionKey};
@@ -75,6 +75,10 @@ impl LocalRaftMember {
             rollback_detector: detector,
             log_throttle: WarningDeduplicator::default(),
         }
+    }
+
+    fn limits(&self) -> TermAndIndexLimits {
+        TermAndIndexLimits::now(self.binding.epoch)
     }
 
     fn encode_message(&self, to: u64, payload: &impl Message) -> RaftMessage {

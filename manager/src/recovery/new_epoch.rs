@@ -16,16 +16,12 @@ use bulkhead_proto::selector::ObjectSelector;
 use bulkhead_proto::wire::{self, Change, Cluster, Group, Node, Transaction, User, Volume};
 use bulkhead_proto::{NodeId, limits};
 use bulkhead_raft::state::{FatalApplyError, IntoObject, State, create, delete, replace};
+use bulkhead_raft::transport::INDEXES_PER_EPOCH;
 use prost::Message as _;
 
 use crate::ca::bootstrap::BootstrapError;
 use crate::controllers::orchestrator::removal;
 use crate::queries;
-
-/// Number of Raft log indexes reserved for each cluster epoch (the period between two recoveries). At 10,000
-/// commits per second, this many last three years. Exceeding the number is harmless, because the next epoch
-/// always starts above the last used index.
-const INDEXES_PER_EPOCH: u64 = 1_000_000_000_000;
 
 /// Options for starting a new cluster epoch, in which a cluster continues after a restore or a recovery from quorum
 /// loss.
@@ -401,6 +397,21 @@ mod tests {
         let second = recovered(&again, &[]).expect("recovered");
         assert!(second.report.index > first.report.index);
         assert_eq!(second.state.cluster().expect("a cluster").epoch, 3);
+    }
+
+    #[test]
+    fn log_indexes_after_many_recoveries_are_plausible_by_any_clock() {
+        use bulkhead_raft::transport::TermAndIndexLimits;
+
+        let mut initial = fixture();
+        for _ in 0..100 {
+            let RecoveredCluster { state, report } = recovered(&initial, &[]).expect("recovered");
+            for wall_ms in [0, NOW.unsigned_abs(), u64::MAX] {
+                let limit = TermAndIndexLimits::at(wall_ms, report.epoch).index;
+                assert!(report.index + INDEXES_PER_EPOCH < limit, "epoch {}", report.epoch);
+            }
+            initial.state = state;
+        }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! are, so they are validated here first.
 //!
 //! A term must not exceed what elections could have reached, and an index must not exceed what writes could
-//! have reached. Both limits depend only on the wall clock, not on any message or store. All members
+//! have reached. Both limits depend only on the wall clock and the cluster epoch, not on any message. All members
 //! therefore have the same limits, including new and long-absent ones, and no sequence of messages can raise
 //! them. A limit relative to a member's own term would not work: two steps would take that member to a term
 //! that no other member accepts.
@@ -32,11 +32,15 @@ const MAX_CLUSTER_AGE_MS: u64 = 1 << 44;
 /// millisecond, but is never below this value, even if the clock shows a date before 2025. Reaching this term
 /// takes at least 36 hours of continuous elections.
 const BASE_TERM_LIMIT: u64 = 1 << 20;
-/// Initial upper limit on the Raft log indexes that a member accepts from its peers. The limit grows by 1,000
-/// per millisecond, but is never below this value, even if the clock is wrong. Reaching this index takes four
-/// months at 100,000 commits per second.
+/// Initial upper limit on the Raft log indexes that a member accepts from its peers, counted from the start of the
+/// cluster epoch. The limit grows by 1,000 per millisecond, but is never below this value, even if the clock is wrong.
+/// Reaching this index takes four months at 100,000 commits per second.
 const BASE_INDEX_LIMIT: u64 = 1 << 40;
 const MAX_ENTRIES_PER_MS: u64 = 1_000;
+/// Number of Raft log indexes reserved for each cluster epoch (the period between two recoveries). At 10,000
+/// commits per second, this many last three years. Exceeding the number is harmless, because the next epoch
+/// always starts above the last used index.
+pub const INDEXES_PER_EPOCH: u64 = 1_000_000_000_000;
 /// Maximum number of Raft members for which a warning about invalid messages is logged. Each member is logged
 /// once.
 const MAX_LOGGED_MEMBERS: usize = 64;
@@ -115,20 +119,21 @@ pub struct TermAndIndexLimits {
 }
 
 impl TermAndIndexLimits {
-    /// Returns the highest plausible term and log index at the time `wall_ms`, in milliseconds since 1970.
-    pub fn at(wall_ms: u64) -> Self {
+    /// Returns the highest plausible term and log index of a cluster epoch at `wall_ms`, in milliseconds since 1970.
+    pub fn at(wall_ms: u64, epoch: u64) -> Self {
         let age_ms = wall_ms
             .saturating_sub(EARLIEST_CLUSTER_MS)
             .min(MAX_CLUSTER_AGE_MS);
+        let skipped = epoch.saturating_sub(1).saturating_mul(INDEXES_PER_EPOCH);
         Self {
             term: BASE_TERM_LIMIT + age_ms,
-            index: BASE_INDEX_LIMIT + age_ms * MAX_ENTRIES_PER_MS,
+            index: skipped.saturating_add(BASE_INDEX_LIMIT + age_ms * MAX_ENTRIES_PER_MS),
         }
     }
 
-    /// Returns the highest Raft term and log index that a peer can plausibly have reached by now.
-    pub fn now() -> Self {
-        Self::at(SystemClock::start().wall_millis())
+    /// Returns the highest Raft term and log index that a peer in a cluster epoch can plausibly have reached by now.
+    pub fn now(epoch: u64) -> Self {
+        Self::at(SystemClock::start().wall_millis(), epoch)
     }
 
     /// Returns an error if `term` is higher than any Raft term that the cluster can plausibly have reached.

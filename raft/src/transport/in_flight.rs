@@ -265,7 +265,7 @@ pub(super) mod tests {
         in_flight: &InFlightAppends,
         answer: AppendResponse,
     ) -> Result<Option<AppendResponse>, InvalidMessageError> {
-        in_flight.on_response(&TermAndIndexLimits::at(0), answer)
+        in_flight.on_response(&TermAndIndexLimits::at(0, 1), answer)
     }
 
     #[test]
@@ -327,7 +327,7 @@ pub(super) mod tests {
                 higher(Vote::new(u64::MAX, 3)),
                 Err(InvalidMessageError::Term {
                     term: u64::MAX,
-                    most: TermAndIndexLimits::at(0).term,
+                    most: TermAndIndexLimits::at(0, 1).term,
                 }),
             ),
         ] {

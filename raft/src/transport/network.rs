@@ -29,7 +29,7 @@ use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
 use super::batching::batch_appends;
-use super::bounds::{InvalidMessageError, TermAndIndexLimits};
+use super::bounds::InvalidMessageError;
 use super::in_flight::{AcknowledgedEntries, InFlightAppends};
 use super::message::{self, AppendResult};
 use super::{
@@ -271,7 +271,7 @@ impl RaftPeerClient {
     ) -> RpcResult<RaftVoteResponse> {
         let response = self.call_unary(method, message::from_vote_request(&request), limit);
         let response = message::to_vote_response(response.await?);
-        self.require_valid(TermAndIndexLimits::now().check_vote_response(&response))?;
+        self.require_valid(self.network.local.limits().check_vote_response(&response))?;
         Ok(votes::adjust_response(request.vote, self.target, response))
     }
 
@@ -300,7 +300,7 @@ impl RaftPeerClient {
             let result = result.map_err(|error| NetworkError::new(&error))?;
             // A response is withheld if a later one supersedes it.
             if let Some(delivered) =
-                self.require_valid(in_flight.on_response(&TermAndIndexLimits::now(), result))?
+                self.require_valid(in_flight.on_response(&self.network.local.limits(), result))?
             {
                 return Ok(Some(delivered));
             }
@@ -411,7 +411,7 @@ impl RaftNetworkV2<TypeConfig> for RaftPeerClient {
                 biased;
                 response = &mut sending => {
                     let peer_vote = to_vote(response?.vote);
-                    let checked = TermAndIndexLimits::now().check_term(peer_vote.leader_id().term);
+                    let checked = self.network.local.limits().check_term(peer_vote.leader_id().term);
                     let counts = votes::sanitize_vote(&vote, self.target, peer_vote);
                     if counts == vote {
                         self.network.acknowledged.add(self.target, vote, last);

@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
-use super::bounds::{InvalidMessageError, TermAndIndexLimits};
+use super::bounds::InvalidMessageError;
 use super::message::{from_append_result, from_vote_response, to_append, to_transfer, to_vote_request};
 use super::{CHUNK_TIMEOUT, MAX_SNAPSHOT_BYTES, Messages, PendingCall, RaftClientFactory, votes};
 use crate::encoding::{MalformedRaftMessageError, from_vote, to_head};
@@ -121,7 +121,7 @@ impl RaftService {
         let ballot = read(message.payload)?;
         if method == Method::RaftTransferLeader {
             let transfer = to_transfer(ballot);
-            self.require_valid(from, TermAndIndexLimits::now().check_transfer(from, &transfer))?;
+            self.require_valid(from, self.network.local.limits().check_transfer(from, &transfer))?;
             let taken = self
                 .raft
                 .handle_transfer_leader(transfer)
@@ -131,7 +131,10 @@ impl RaftService {
             return Ok(self.network.local.encode_message(from, &VoteMessage::default()));
         }
         let request = to_vote_request(ballot);
-        self.require_valid(from, TermAndIndexLimits::now().check_vote_request(from, &request))?;
+        self.require_valid(
+            from,
+            self.network.local.limits().check_vote_request(from, &request),
+        )?;
         let voted = match method {
             Method::RaftVote => self.raft.vote(votes::adjust_request(request)).await,
             _ if request.leadership_transfer => {
@@ -158,7 +161,7 @@ impl RaftService {
         let append = to_append(read(message.payload)?).map_err(malformed)?;
         self.require_valid(
             message.from,
-            TermAndIndexLimits::now().check_append(message.from, &append),
+            self.network.local.limits().check_append(message.from, &append),
         )?;
         Ok(append)
     }
@@ -215,7 +218,10 @@ impl RaftService {
         let head = next().await?.ok_or_else(missing)?;
         let from = head.from;
         let (vote, meta) = to_head(read(head.payload)?).map_err(malformed)?;
-        self.require_valid(from, TermAndIndexLimits::now().check_snapshot(from, &vote, &meta))?;
+        self.require_valid(
+            from,
+            self.network.local.limits().check_snapshot(from, &vote, &meta),
+        )?;
         let mut decoder =
             SnapshotDecoder::new(&next().await?.ok_or_else(missing)?.payload).map_err(invalid)?;
         let mut bytes = 0_usize;

@@ -50,7 +50,7 @@ impl MaliciousRaftMember {
     }
 
     fn term(&self) -> u64 {
-        self.near_one_of(&[0, 0, TermAndIndexLimits::now().term, u64::MAX])
+        self.near_one_of(&[0, 0, TermAndIndexLimits::now(EPOCH).term, u64::MAX])
     }
 
     /// Returns the ID of a Raft log entry that does not exist. Its term is usually at most `in_term`.
@@ -58,7 +58,7 @@ impl MaliciousRaftMember {
         let index = self.near_one_of(&[
             2 * UNREACHED_INDEX,
             2 * UNREACHED_INDEX,
-            TermAndIndexLimits::now().index,
+            TermAndIndexLimits::now(EPOCH).index,
             u64::MAX,
         ]);
         let latest = if self.rng.percent(90) { in_term } else { u64::MAX };

@@ -33,7 +33,7 @@ fn valid_raft_messages_pass_the_term_and_index_limits_at_any_wall_clock_time() {
     let (asks, leads) = (Vote::new(7, 2), Vote::new_committed(7, 2));
     let last = Some(log_id(6, 900));
     for wall_ms in [0, NOW_MS, u64::MAX] {
-        let bounds = TermAndIndexLimits::at(wall_ms);
+        let bounds = TermAndIndexLimits::at(wall_ms, 1);
         let appended = [
             append(leads, None, &[]),
             append(leads, None, &[log_id(0, 0), log_id(1, 1)]),
@@ -66,7 +66,7 @@ fn valid_raft_messages_pass_the_term_and_index_limits_at_any_wall_clock_time() {
 
 #[test]
 fn raft_messages_that_no_honest_member_would_send_are_rejected() {
-    let bounds = TermAndIndexLimits::at(NOW_MS);
+    let bounds = TermAndIndexLimits::at(NOW_MS, 1);
     let (asks, leads) = (Vote::new(7, 2), Vote::new_committed(7, 2));
     let last = Some(log_id(6, 900));
     let far = Err(InvalidMessageError::Term {
@@ -141,9 +141,9 @@ fn raft_messages_that_no_honest_member_would_send_are_rejected() {
 fn raft_message_validation_always_accepts_the_next_term_and_log_index() {
     let mut now_ms = NOW_MS;
     for _ in 0..1_000 {
-        let highest = TermAndIndexLimits::at(now_ms);
+        let highest = TermAndIndexLimits::at(now_ms, 1);
         now_ms += 1;
-        let next = TermAndIndexLimits::at(now_ms);
+        let next = TermAndIndexLimits::at(now_ms, 1);
         let elected = append(
             Vote::new_committed(highest.term + 1, 2),
             Some(log_id(highest.term, highest.index)),
@@ -151,6 +151,6 @@ fn raft_message_validation_always_accepts_the_next_term_and_log_index() {
         );
         assert_eq!(next.check_append(2, &elected), Ok(()));
     }
-    let last = TermAndIndexLimits::at(u64::MAX);
+    let last = TermAndIndexLimits::at(u64::MAX, 1);
     assert!(last.term < u64::MAX / 1_000 && last.index < u64::MAX / 1_000);
 }
