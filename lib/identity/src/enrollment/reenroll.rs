@@ -170,15 +170,16 @@ pub(crate) async fn fetch_current_roots(
 /// verify the cluster's root CA.
 pub fn rejoin_hint(role: Role, name: &str) -> String {
     // Without the socket, the machine's worker would leave too, and give up its volumes.
-    const MANAGER: &str = "sudo bulkhead --socket /var/lib/bulkhead-manager/manager.sock";
+    const SOCKET: &str = "/var/lib/bulkhead-manager/manager.sock";
+    let leave = format!("sudo bulkhead --socket {SOCKET} cluster leave --force");
     let token =
         format!("ssh MANAGER sudo bulkhead cluster join-token create --role {role} --for-node {name}");
     // Only a worker can join while it is a member.
     let command = match role {
         Role::Worker | Role::User => format!("sudo bulkhead join \"$({token})\""),
-        Role::Manager => format!("{MANAGER} cluster leave --force && sudo bulkhead join \"$({token})\""),
+        Role::Manager => format!("{leave} && sudo bulkhead join \"$({token})\""),
         Role::Standby => format!(
-            "{MANAGER} cluster leave --force && {token} -q | {MANAGER} join --token-file - --advertise HOST:PORT"
+            "{leave} && {token} -q | sudo bulkhead --socket {SOCKET} join --token-file - --advertise HOST:PORT"
         ),
     };
     format!("to rejoin with the same name, labels and volumes, run on this host: {command}")
