@@ -50,6 +50,8 @@ pub use leadership::LeadershipStatus;
 const MAX_PENDING_PROPOSALS: usize = 1_024;
 /// Interval between checks for whether all proposals have completed.
 const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Interval between checks for whether all members have acknowledged a heartbeat.
+const CONFIRM_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Time after which a pending proposal is reported as having an unknown outcome.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for which a call waits for a Raft membership change to commit. After a timeout, the next call resumes the
@@ -424,13 +426,33 @@ impl RaftReplica {
 
     /// Returns the current membership.
     pub fn members(&self) -> RaftMembership {
+        self.members_alive_within(self.0.election_timeout)
+    }
+
+    /// Like [`Self::members`], but a member is alive only if it acknowledges a message that is sent after this call.
+    /// Otherwise, one that has just failed would count for another election timeout. Waits for at most `limit`.
+    pub async fn confirmed_members(&self, limit: Duration) -> RaftMembership {
+        let asked = Instant::now();
+        let _stopped = self.0.raft.trigger().heartbeat().await;
+        loop {
+            let waited = asked.elapsed();
+            let confirmed = self.members_alive_within(waited.min(self.0.election_timeout));
+            if waited >= limit || confirmed.alive == self.members().alive {
+                return confirmed;
+            }
+            sleep(CONFIRM_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns the membership. A member is alive if it has acknowledged a message that is at most `max_age` old.
+    fn members_alive_within(&self, max_age: Duration) -> RaftMembership {
         let metrics = self.0.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
         let nodes = membership.nodes().map(|(id, member)| (*id, member.clone()));
         let matched = metrics.replication.iter().flatten();
         let index = |id: &Option<LogId>| id.map(|id| id.index);
         let acks = metrics.heartbeat.iter().flatten();
-        let recent = acks.filter(|(_, at)| at.is_some_and(|at| self.is_recent(&*at)));
+        let recent = acks.filter(|(_, at)| at.is_some_and(|at| is_younger(&*at, max_age)));
         // A leader always counts itself as alive.
         let own = metrics.heartbeat.is_some().then_some(self.0.member);
         RaftMembership {
@@ -450,7 +472,7 @@ impl RaftReplica {
 
     /// Returns whether a response received at `at` is at most one election timeout old.
     fn is_recent(&self, at: &impl openraft::Instant) -> bool {
-        at.elapsed() <= self.0.election_timeout
+        is_younger(at, self.0.election_timeout)
     }
 
     /// Returns the membership, or an error if this Raft replica is not the leader.
@@ -604,4 +626,8 @@ fn may_use_last_space(transaction: &[u8]) -> bool {
     let creates = |change: &Change| matches!(change.change, Some(Step::Create(_)));
     Transaction::decode(transaction)
         .is_ok_and(|transaction| transaction.term != 0 || !transaction.changes.iter().any(creates))
+}
+
+fn is_younger(at: &impl openraft::Instant, max_age: Duration) -> bool {
+    at.elapsed() <= max_age
 }

@@ -33,6 +33,10 @@ const RESYNC_INTERVAL: Duration = Duration::from_millis(500);
 /// Time limit for the leader's response before a forced removal, and for the leadership transfer that may follow.
 const PREPARE_REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Time for which the leader waits until the members confirm that they are alive. It is shorter than
+/// [`PREPARE_REMOVAL_TIMEOUT`].
+const CONFIRM_ALIVE_TIMEOUT: Duration = Duration::from_millis(1_500);
+
 /// Time for which a request waits until a manager's removal is complete. The leader continues afterward.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -97,8 +101,8 @@ pub(crate) async fn members_for_removal(
 /// Returns the members that are alive. If this manager is the `member` to remove, and the others have a quorum
 /// without it, starts a leadership transfer. Fails unless this manager is the leader.
 pub(crate) async fn prepare_removal(context: &ManagerContext, member: u64) -> Result<BTreeSet<u64>, Status> {
+    let members = context.replica.confirmed_members(CONFIRM_ALIVE_TIMEOUT).await;
     leading(context)?;
-    let members = context.replica.members();
     if member == context.replica.member() && membership::can_be_spared(member, &members) {
         let others = members
             .voters
@@ -113,8 +117,8 @@ pub(crate) async fn prepare_removal(context: &ManagerContext, member: u64) -> Re
 /// Handles a manager's request to leave by removing the manager from the desired voters in the cluster state.
 /// The leader's membership loop then changes the Raft configuration to match.
 pub(crate) async fn leave(context: &ManagerContext, member: u64) -> Result<(), Status> {
+    let members = context.replica.confirmed_members(CONFIRM_ALIVE_TIMEOUT).await;
     let (term, replica) = (leading(context)?, &context.replica);
-    let members = replica.members();
     if member == replica.member() && members.voters.len() > 1 {
         replica.transfer_leadership(None).await;
         let message = "the leader must transfer leadership before it leaves";

@@ -32,6 +32,7 @@ fn restarted_manager_rejects_a_peer_that_was_removed_while_it_was_offline() {
     };
     let (stolen, visited) = (key_file_of(&cluster, removed), key_file_of(&cluster, away));
     cluster.ok(&format!("dev kill {away}"));
+    // The removal now needs the vote of the removed manager, although the leader may not have missed `away` yet.
     let socket = cluster.socket(&leader);
     eventually("the manager is removed", || {
         let gone = cluster.run(&format!(

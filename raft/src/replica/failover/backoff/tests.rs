@@ -89,24 +89,46 @@ async fn start_all(disks: &[SimFileSystem], vote_delay: Duration) -> Vec<RaftRep
     replicas
 }
 
+/// Makes the first replica the leader of `size` voters.
+async fn form_cluster(replicas: &[RaftReplica], size: u64) {
+    let voters = BTreeSet::from_iter(1..=size);
+    let first = &replicas[0];
+    first.initialize(me()).await.expect("the cluster initializes");
+    wait_until_leading(first).await;
+    for id in 2..=size {
+        // The replica's view of the membership follows each change with a short delay.
+        sleep(ELECTION_TIMEOUT / 10).await;
+        first.add_learner(id, me()).await.expect("the learner catches up");
+    }
+    while first.reconcile_voters(&voters).await != Ok(VoterReconcileProgress::Settled) {
+        sleep(ELECTION_TIMEOUT / 10).await;
+    }
+    sleep(ELECTION_TIMEOUT).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn voter_that_has_just_failed_is_not_confirmed_as_alive() {
+    let disks = [(); 4].map(|()| SimFileSystem::new());
+    let replicas = start_all(&disks, Duration::ZERO).await;
+    form_cluster(&replicas, 4).await;
+    replicas[3].shutdown().await;
+    sleep(Duration::from_millis(10)).await;
+
+    assert_eq!(replicas[0].members().alive, BTreeSet::from([1, 2, 3, 4]));
+    let confirmed = replicas[0].confirmed_members(ELECTION_TIMEOUT / 2).await;
+    assert_eq!(confirmed.alive, BTreeSet::from([1, 2, 3]));
+    for replica in &replicas[..3] {
+        replica.shutdown().await;
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn managers_that_restart_together_elect_a_leader_although_votes_miss_the_deadline() {
     for (size, vote_delay) in [(3, ELECTION_TIMEOUT * 3 / 4), (5, ELECTION_TIMEOUT * 3 / 2)] {
         let voters = BTreeSet::from_iter(1..=size);
         let disks = Vec::from_iter(voters.iter().map(|_| SimFileSystem::new()));
         let replicas = start_all(&disks, Duration::ZERO).await;
-        let first = &replicas[0];
-        first.initialize(me()).await.expect("the cluster initializes");
-        wait_until_leading(first).await;
-        for id in 2..=size {
-            // The replica's view of the membership follows each change with a short delay.
-            sleep(ELECTION_TIMEOUT / 10).await;
-            first.add_learner(id, me()).await.expect("the learner catches up");
-        }
-        while first.reconcile_voters(&voters).await != Ok(VoterReconcileProgress::Settled) {
-            sleep(ELECTION_TIMEOUT / 10).await;
-        }
-        sleep(ELECTION_TIMEOUT).await;
+        form_cluster(&replicas, size).await;
         for (replica, disk) in replicas.iter().zip(&disks) {
             assert_eq!(replica.members().voters, voters);
             replica.shutdown().await;
