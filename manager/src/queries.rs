@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bulkhead_identity::Certificate;
+use bulkhead_platform::environment::millis;
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::ids::base32_lower;
 use bulkhead_proto::object::rollback_target;
@@ -15,6 +16,22 @@ use bulkhead_proto::wire::{
 };
 use bulkhead_proto::{NodeId, Role, limits};
 use bulkhead_raft::state::{ObjectKey, State, current_spec};
+
+/// Returns the replaced CAs for task certificates that are still trusted after a scheduled rotation, oldest first. That ends
+/// when their last certificates have expired, or when the clock is set back to before the rotation.
+pub(crate) fn kept_task_issuers(cluster: &Cluster, now_ms: i64) -> &[Vec<u8>] {
+    let configured_ms = cluster.settings.unwrap_or_default().task_certificate_validity_ms;
+    let validity = Duration::from_millis(configured_ms).max(limits::TASK_CERTIFICATE_VALIDITY);
+    match cluster.key_ring.last() {
+        Some(epoch)
+            if now_ms < epoch.created_at.saturating_add(millis(validity))
+                && !crate::wall_clock::is_ahead(epoch.created_at, now_ms) =>
+        {
+            &epoch.kept_issuers
+        }
+        Some(_) | None => &[],
+    }
+}
 
 /// Formats an id as base32.
 pub(crate) fn id_text(id: &[u8]) -> String {

@@ -122,7 +122,7 @@ pub(crate) fn next_step(
                 && GatedFeature::KeptTaskIssuers.is_enabled(cluster.feature_version)
                 && let Some(next) = new.key_ring.last_mut()
             {
-                next.kept_issuers = issuers_to_keep(ring, cluster)?;
+                next.kept_issuers = issuers_to_keep(ring, cluster, now)?;
             }
             new.root_exposed |= exposed;
             if exposed {
@@ -154,13 +154,10 @@ pub(crate) fn next_step(
 }
 
 /// Returns the CAs for task certificates that stay trusted after a scheduled rotation: the current one, and the one
-/// before it if that was kept too. A proxy presents no older certificate once it has renewed.
-fn issuers_to_keep(ring: &KeyRing, cluster: &Cluster) -> Result<Vec<Vec<u8>>, KeyRingError> {
+/// before it if that is still trusted. A proxy presents no older certificate once it has renewed.
+fn issuers_to_keep(ring: &KeyRing, cluster: &Cluster, now_ms: i64) -> Result<Vec<Vec<u8>>, KeyRingError> {
     let current = ring.issuers(cluster)?.pop().ok_or(KeyRingError::Empty)?;
-    let previous = cluster
-        .key_ring
-        .last()
-        .and_then(|newest| newest.kept_issuers.last());
+    let previous = queries::kept_task_issuers(cluster, now_ms).last();
     Ok(previous
         .cloned()
         .into_iter()
@@ -406,8 +403,12 @@ mod tests {
                 .pop()
                 .expect("an issuer");
             issuers.push(current.der().to_vec());
-            let kept = issuers_to_keep(&ring(1), &cluster).expect("issuers");
+            let kept = issuers_to_keep(&ring(1), &cluster, NOW).expect("issuers");
             assert_eq!(kept, issuers[round.saturating_sub(1)..]);
+            for days in [90, -90] {
+                let kept = issuers_to_keep(&ring(1), &cluster, NOW + days * 86_400_000).expect("issuers");
+                assert_eq!(kept, issuers[round..], "a retired CA is not trusted again");
+            }
             let epochs = ring(1).with_next_epoch(&cluster, &[(ring(1).node(), &recipient[..])], NOW);
             let mut next = epochs.expect("a key ring").pop().expect("an epoch");
             assert!(next.kept_issuers.is_empty(), "any other rotation keeps none");

@@ -5,12 +5,10 @@ use std::time::Duration;
 
 use bulkhead_identity::x509::csr::PublicKey;
 use bulkhead_identity::x509::workload::{SpiffeIdPath, WorkloadIdentity};
-use bulkhead_platform::environment::{blocking, millis};
+use bulkhead_platform::environment::blocking;
 use bulkhead_platform::rate_limit::{KeyedRateLimiter, RateLimit};
 use bulkhead_platform::sync::lock;
-use bulkhead_proto::wire::{
-    CertifyTasksRequest, CertifyTasksResponse, Cluster, ClusterSettings, Task, TaskKey,
-};
+use bulkhead_proto::wire::{CertifyTasksRequest, CertifyTasksResponse, ClusterSettings, Task, TaskKey};
 use bulkhead_proto::{ClusterId, Code, NodeId, limits};
 use tokio::sync::Semaphore;
 use tonic::Status;
@@ -127,17 +125,8 @@ fn sign(
     Ok(CertifyTasksResponse {
         certificates: certificates.map(Option::unwrap_or_default).collect(),
         issuers: issuers.iter().map(|issuer| issuer.der().to_vec()).collect(),
-        kept_issuers: kept_issuers(cluster, now),
+        kept_issuers: crate::queries::kept_task_issuers(cluster, now).to_vec(),
     })
-}
-
-/// Returns the replaced CAs that stay trusted after a scheduled rotation, until their last certificates have expired.
-fn kept_issuers(cluster: &Cluster, now_ms: i64) -> Vec<Vec<u8>> {
-    let configured_ms = cluster.settings.unwrap_or_default().task_certificate_validity_ms;
-    let validity = Duration::from_millis(configured_ms).max(limits::TASK_CERTIFICATE_VALIDITY);
-    let newest = cluster.key_ring.last();
-    let recent = newest.filter(|epoch| now_ms < epoch.created_at.saturating_add(millis(validity)));
-    recent.map_or_else(Vec::new, |epoch| epoch.kept_issuers.clone())
 }
 
 /// Returns the validity of a new certificate for this identity.
