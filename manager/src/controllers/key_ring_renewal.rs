@@ -124,6 +124,12 @@ pub(crate) fn next_step(
             {
                 next.kept_issuers = issuers_to_keep(ring, cluster, now)?;
             }
+            // A manager that leaves after a restore could certify itself as any worker, and a clock that is set back reopens
+            // the time for that. The restore itself has set `root_exposed` already.
+            new.denies_unlisted_keys |= exposed
+                && !cluster.root_exposed
+                && cluster.reenroll_until != 0
+                && GatedFeature::ForgottenManagers.is_enabled(cluster.feature_version);
             new.root_exposed |= exposed;
             if exposed {
                 new.pending_root_key = None;
@@ -460,6 +466,29 @@ mod tests {
             let object = ObjectKey::new(Kind::Secret, secret.id.as_slice().try_into().expect("an id"));
             let opened = ring(3).open(cluster(&state), object, secret.value.as_ref().expect("a value"));
             assert_eq!(opened, Err(KeyRingError::NoEnvelope(2)));
+        }
+    }
+
+    #[test]
+    fn manager_that_leaves_after_a_restore_ends_the_acceptance_of_unlisted_keys_for_good() {
+        for (what, root_exposed, reenroll_until, is_denied) in [
+            ("the managers that the restore has dropped", true, NOW + 1, false),
+            ("within the window", false, NOW + 1, true),
+            ("a clock could reopen the window", false, NOW - 1, true),
+            ("never restored", false, 0, false),
+        ] {
+            let restored = Cluster {
+                meta: None,
+                feature_version: 2,
+                root_exposed,
+                reenroll_until,
+                ..cluster(&state(0)).clone()
+            };
+            // The key ring still has an envelope for the second manager.
+            let mut state = testing::state([create(manager(1)), create(restored)]);
+            let (step, _) = next_step(&ring(1), &state, NOW).expect("planned").expect("due");
+            testing::commit(&mut state, step.changes);
+            assert_eq!(cluster(&state).denies_unlisted_keys, is_denied, "{what}");
         }
     }
 
