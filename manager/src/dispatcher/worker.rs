@@ -72,6 +72,21 @@ impl ConnectedWorker {
         )
     }
 
+    /// Fails if the worker `record` has used a newer key than the caller's. A connection may outlast its key, but a new
+    /// session on it could claim a newer disk, and so stop the real worker as a clone.
+    pub(super) fn check_key_is_current(&self, record: &Node) -> Result<(), Status> {
+        let (_, key) = self.caller.node_and_key()?;
+        if clone_detection::superseded(record, key).is_none() {
+            return Ok(());
+        }
+        self.audit_denial("session: the worker has replaced this key");
+        Err(Code::Conflict.to_status(
+            "this worker has used a newer key",
+            "run one worker per data directory; if there is no second worker, its key was copied: run \
+             `bulkhead node quarantine`",
+        ))
+    }
+
     /// Rejects a session from an outdated copy of the disk of the worker `record`, and returns the error.
     ///
     /// A hello that the worker has abandoned can arrive after those of its later sessions. Only a client that has

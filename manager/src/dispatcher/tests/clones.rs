@@ -1,6 +1,7 @@
 //! Tests of sessions from copies of a worker's disk.
 
 use bulkhead_identity::Identity;
+use bulkhead_proto::wire::SupersededKey;
 
 use super::*;
 use crate::testing::wait_until;
@@ -81,4 +82,22 @@ async fn competing_session_commits_the_generation_of_the_connected_worker_and_ne
     assert_eq!(code(&status), Code::Conflict.as_str());
     wait_until(|| stored() == 9).await;
     raise(&mut original, 10).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn key_that_was_just_replaced_cannot_claim_a_newer_disk() {
+    let manager = TestManager::start().await;
+    let identity = manager.add_node(Role::Worker, "worker-1").await;
+    let mut renewed = record(&manager, &identity);
+    renewed.superseded.push(SupersededKey {
+        key_id: identity.current().certificate.key_id().to_wire(),
+        at: i64::try_from(manager.clock.wall_millis()).expect("the time fits in i64"),
+        until: i64::MAX,
+    });
+    manager.commit(vec![bulkhead_raft::state::replace(renewed)]).await;
+
+    let mut thief = connect(&manager, &identity, u64::MAX).await;
+    let status = thief.next().await.expect_err("not even a welcome");
+    assert_eq!(code(&status), Code::Conflict.as_str());
+    assert_eq!(record(&manager, &identity).disk_generation, 0);
 }
