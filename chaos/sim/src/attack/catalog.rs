@@ -73,6 +73,14 @@ const CLUSTER_ATTACKS: &[AttackCase] = &[
         run: |fixture| retired_keys::forge_history(fixture).boxed_local(),
     },
     AttackCase {
+        name: "self-confirmed-join",
+        attack: "answers a worker's join with an old token, and confirms it at every manager's address",
+        capabilities: "a former manager's key, the key of a retired root, and control of the network",
+        expected: AttackBlockReason::Ignored,
+        slow: true,
+        run: |fixture| retired_keys::confirm_own_join(fixture).boxed_local(),
+    },
+    AttackCase {
         name: "removed-worker-years-later",
         attack: "opens a session and re-enrolls, three years after its removal",
         capabilities: "a removed worker's key",

@@ -1,5 +1,7 @@
 //! Attacks with keys and root CAs that the cluster has retired. Certificate dates stop none of them.
 
+use std::convert::Infallible;
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,6 +9,7 @@ use anyhow::ensure;
 use bulkhead_harness::client::poll_until;
 use bulkhead_harness::clock;
 use bulkhead_identity::enrollment::reenroll::{CertificateRenewalError, reenroll};
+use bulkhead_identity::enrollment::rejoin::confirm;
 use bulkhead_identity::peers::manager_search::{
     ManagerSearchError, request_current_list, request_list_from_known,
 };
@@ -16,15 +19,21 @@ use bulkhead_identity::{
     Certificate, CertificateAuthority, Credentials, Identity, PinnedKeys, PrivateKey, TrustBundle,
 };
 use bulkhead_platform::environment::{SystemClock, SystemEntropy};
+use bulkhead_proto::Method;
 use bulkhead_proto::wire::authentication_server::{Authentication, AuthenticationServer};
 use bulkhead_proto::wire::{
-    EnrollResponse, GetRootHistoryRequest, LoginRequest, NodeDescription, RenewCredentialRequest, RootHistory,
+    EnrollResponse, GetManagersRequest, GetManagersResponse, GetRootHistoryRequest, GetRootRequest,
+    GetRootResponse, LoginRequest, ManagerAddress, NodeDescription, RenewCredentialRequest, RootHistory,
 };
 use tokio::net::TcpListener;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
+use tonic::body::Body;
+use tonic::server::Grpc;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
+use tonic_prost::ProstCodec;
+use tower::service_fn;
 
 use super::client::StolenIdentity;
 use super::fixture::{AttackFixture, STEP_TIMEOUT, key_file, now_ms};
@@ -174,4 +183,73 @@ impl Authentication for ForgedHistory {
     ) -> Result<Response<RootHistory>, Status> {
         Ok(Response::new(self.0.clone()))
     }
+}
+
+/// Runs an attack in which a removed manager has answered a worker's join with an old token, and has certified the worker's new
+/// key with the retired root CA. It then confirms that join at the address of every manager that the worker knows.
+pub(super) async fn confirm_own_join(fixture: &mut AttackFixture) -> AttackResult {
+    let stolen = fixture.stolen_keys()?;
+    let (removed, worker) = (&stolen.former_manager[1], key_file(&fixture.cluster.workers[0])?);
+    let key = PrivateKey::generate()?;
+    let (subject, public) = (worker.subject(), public_key(&key.csr()?)?);
+    let certificate = stolen
+        .retired_root
+        .issue(&subject, &public, now_ms() - DAY_MS, now_ms() + DAY_MS)?;
+    let joined = Credentials {
+        key,
+        certificate: Certificate::from_der(&certificate)?,
+        chain: Vec::new(),
+        bundle: TrustBundle::from_ders(vec![stolen.retired_root.root_der().to_vec()])?,
+    };
+
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let address = listener.local_addr()?.to_string();
+    let mut known = vec![ManagerAddress {
+        node_id: removed.subject().node.to_wire(),
+        keys: vec![removed.credentials.key.key_id().to_wire()],
+        ..Default::default()
+    }];
+    // The worker's key file may still list the removed manager, whose response would then count twice.
+    let is_other = |manager: &&ManagerAddress| manager.node_id != removed.subject().node.to_wire();
+    known.extend(worker.managers.iter().filter(is_other).take(2).cloned());
+    for manager in &mut known {
+        manager.address.clone_from(&address);
+    }
+    let list = GetManagersResponse {
+        managers: known.clone(),
+        fresh: true,
+    };
+    let identity = Identity::new(removed.credentials.clone())?;
+    let connections = tls::incoming(listener, identity, Arc::new(SystemClock::start()), |_| true);
+    let service = service_fn(move |request| list_for_anyone(list.clone(), request));
+    let server = Server::builder().serve_with_incoming(service, connections);
+    let _server = AbortOnDropHandle::new(tokio::spawn(server));
+
+    ensure!(
+        Box::pin(confirm(&joined, &known[..1])).await.is_ok(),
+        "the attack proves nothing: even a worker that knows no other manager did not accept the confirmation"
+    );
+    Ok(match Box::pin(confirm(&joined, &known)).await {
+        Ok(_) => AttackOutcome::Succeeded("the worker took the join for confirmed".into()),
+        Err(_) => AttackOutcome::Blocked(AttackBlockReason::Ignored),
+    })
+}
+
+/// Handles a request to a fake manager that gives `list` to any key.
+async fn list_for_anyone(
+    list: GetManagersResponse,
+    request: http::Request<Body>,
+) -> Result<http::Response<Body>, Infallible> {
+    if request.uri().path() == Method::EnrollmentGetRoot.path() {
+        let root = service_fn(|_: Request<GetRootRequest>| {
+            ready(Ok::<_, Status>(Response::new(GetRootResponse::default())))
+        });
+        return Ok(Grpc::new(ProstCodec::default()).unary(root, request).await);
+    }
+    if request.uri().path() != Method::EnrollmentGetManagers.path() {
+        return Ok(Status::unimplemented("not a manager").into_http());
+    }
+    let managers =
+        service_fn(move |_: Request<GetManagersRequest>| ready(Ok::<_, Status>(Response::new(list.clone()))));
+    Ok(Grpc::new(ProstCodec::default()).unary(managers, request).await)
 }
