@@ -40,9 +40,10 @@ pub(crate) async fn run_maintenance(context: Arc<ManagerContext>, ca: ClusterCa,
 
 /// Commits the next due step of a root CA or key rotation. Returns `false` if no step is due or the commit failed.
 async fn step(context: &ManagerContext, ca: &ClusterCa, timer: &mut ScheduleTimer, term: u64) -> bool {
-    let (state, now) = (context.replica.state(), context.now_ms());
+    let (state, time) = (context.replica.state(), context.observed_time());
+    let now = time.now_ms;
     let signer = NewRootSigningReadiness::of(&state, ca.signers());
-    let planned = rotation::plan(&state, signer, now)
+    let planned = rotation::plan(&state, signer, time)
         .or_else(|| autolock::plan(&state))
         .or_else(|| autolock::plan_storage(&state, &context.key_ring))
         .or_else(|| scheduled_rotation(context, &state, timer, now));

@@ -51,8 +51,32 @@ fn previous_root_ca_is_kept_until_every_manager_has_a_certificate_from_its_succe
             &years_later,
             &ended,
             NewRootSigningReadiness::Ready,
-            NOW + 5 * YEAR,
+            ObservedTime::steady(NOW + 5 * YEAR),
         );
         assert_eq!(next.is_some(), is_dropped, "{at:?}");
+    }
+}
+
+#[test]
+fn clock_step_does_not_end_the_wait_of_a_rotation_for_its_nodes() {
+    let roots = roots();
+    let nodes = [
+        (Role::Manager, NodeRotationProgress::Uses),
+        (Role::Worker, NodeRotationProgress::Old),
+    ];
+    let nodes = nodes.map(|(role, at)| TestNode {
+        role,
+        at,
+        down: false,
+    });
+    let (stepped_ms, wait_ms) = (NOW + YEAR, DEADLINE - NOW);
+    for phase in [RotationPhase::Bundle, RotationPhase::Issue] {
+        let started = cluster(&roots, Some(rotation(&roots, phase, b"cross")));
+        let waiting = state(started.clone(), &nodes, &id(&roots.new), &id(&roots.old));
+        for (elapsed_ms, is_due) in [(0, false), (wait_ms - 1, false), (wait_ms, true)] {
+            let time = ObservedTime::new(stepped_ms + elapsed_ms, stepped_ms);
+            let next = next_step(&waiting, &started, NewRootSigningReadiness::Ready, time);
+            assert_eq!(next.is_some(), is_due, "{phase:?} {elapsed_ms}");
+        }
     }
 }

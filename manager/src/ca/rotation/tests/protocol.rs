@@ -19,6 +19,7 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 
 use super::{DEADLINE, NOW, NodeRotationProgress, TestNode, cluster, id, rotation, state};
 use crate::ca::rotation::*;
+use crate::wall_clock::ObservedTime;
 
 /// The sets of root CAs that a node can trust in the model: only the old one, both, or only the new one.
 const OLD: u8 = 0;
@@ -156,9 +157,14 @@ impl RootRotationTransitionTables {
         }];
         let step = |from: &Cluster| {
             let state = state(from.clone(), &through, &ids.1, &ids.0);
-            next_step(&state, from, NewRootSigningReadiness::Ready, NOW)
-                .expect("all nodes are done")
-                .0
+            next_step(
+                &state,
+                from,
+                NewRootSigningReadiness::Ready,
+                ObservedTime::steady(NOW),
+            )
+            .expect("all nodes are done")
+            .0
         };
         let started = cluster(&roots, Some(rotation(&roots, RotationPhase::Bundle, &cross)));
         let issuing = step(&started);
@@ -257,7 +263,12 @@ impl RootRotationTransitionTables {
         let here: Vec<TestNode> = reports.into_iter().enumerate().map(here).collect();
         let cluster = &self.clusters[usize::from(world.phase)];
         let state = state(cluster.clone(), &here, &self.new, &self.old);
-        let next = next_step(&state, cluster, NewRootSigningReadiness::Ready, DEADLINE);
+        let next = next_step(
+            &state,
+            cluster,
+            NewRootSigningReadiness::Ready,
+            ObservedTime::steady(DEADLINE),
+        );
         let found = next.is_some_and(|(next, _)| next.rotation != cluster.rotation);
         self.steps.insert(key, found);
         found

@@ -8,6 +8,7 @@ use crate::api::control::testing::assert_error;
 use crate::ca::rotation::{self, NewRootSigningReadiness, RotationOptions};
 use crate::ca::schedule::{RootSchedule, RotationObstacle};
 use crate::testing::{InitialCluster, commit};
+use crate::wall_clock::ObservedTime;
 
 const NOW: i64 = 1_700_000_000_000;
 
@@ -51,8 +52,12 @@ fn finish(initial: &mut InitialCluster, mut cluster: Cluster, mut started: Rotat
     started.set_phase(RotationPhase::Issue);
     cluster.rotation = Some(started);
     commit(&mut initial.state, vec![replace(manager), replace(cluster)]);
-    let (step, _) =
-        rotation::plan(&initial.state, NewRootSigningReadiness::Ready, NOW).expect("the last step");
+    let (step, _) = rotation::plan(
+        &initial.state,
+        NewRootSigningReadiness::Ready,
+        ObservedTime::steady(NOW),
+    )
+    .expect("the last step");
     commit(&mut initial.state, step.changes);
 }
 
