@@ -45,6 +45,8 @@ pub enum GatedFeature {
     KeptTaskIssuers,
     /// The field `Node.disk_low_since`.
     LowDiskReports,
+    /// The field `Node.health_port_closed_since`.
+    HealthPortReports,
     /// The fields `Node.disk_generation` and `clone_seen_at`. A worker of release 0.1 has no generation.
     DiskGenerations,
     /// The field `Node.stacks_over_share`.
@@ -122,6 +124,7 @@ impl GatedFeature {
             Self::TrustRootTracking => (2, "tracking the trust root of each worker"),
             Self::KeptTaskIssuers => (2, "keeping the previous CA for task certificates"),
             Self::LowDiskReports => (2, "storing which workers have a nearly full disk"),
+            Self::HealthPortReports => (2, "storing which workers cannot serve their health check"),
             Self::DiskGenerations => (2, "telling a node from its clones"),
             Self::StackShareReports => (2, "storing which stacks exceed their share of a worker"),
             Self::PathReports => (2, "storing which nodes a worker cannot reach"),

@@ -179,6 +179,8 @@ pub struct ManagerSession {
     pub stats_requests: mpsc::Sender<StatsReply>,
     /// The mesh listeners of other nodes that this node cannot reach, for the heartbeats.
     pub unreachable_addresses: watch::Receiver<Vec<String>>,
+    /// Whether the proxy cannot listen on `--health-address`, for the heartbeats.
+    pub is_health_port_closed: watch::Receiver<bool>,
     /// Sends queries for this node's usage, metrics and daemon logs.
     pub queries: mpsc::Sender<PendingQuery>,
     /// The agent's state, for the first message of a session.
@@ -439,6 +441,7 @@ impl ManagerSession {
                         now: self.clock.now_ms(),
                         disk_generation: *self.disk_generation.borrow(),
                         is_disk_low: self.agent_summary.borrow().is_disk_low,
+                        is_health_port_closed: *self.is_health_port_closed.borrow(),
                         unreachable_addresses: self.unreachable_addresses.borrow().clone(),
                         trust_root_digest: root.map_or_else(Vec::new, |digest| digest.as_bytes().to_vec()),
                     };

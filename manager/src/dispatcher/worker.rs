@@ -212,7 +212,8 @@ impl ConnectedWorker {
     }
 
     /// Plans the update of the worker's node object, if its TUF root has become outdated or current, its disk has become
-    /// nearly full or has room again, other stacks exceed their share of it, or it cannot reach other nodes.
+    /// nearly full or has room again, other stacks exceed their share of it, or it cannot reach other nodes or serve its
+    /// health check.
     pub(super) fn plan_heartbeat(
         &self,
         heartbeat: &Heartbeat,
@@ -224,6 +225,14 @@ impl ConnectedWorker {
             let is_stored = GatedFeature::LowDiskReports.is_enabled(state.cluster()?.feature_version);
             (is_stored && heartbeat.is_disk_low != (record.disk_low_since != 0)).then(|| Node {
                 disk_low_since: if heartbeat.is_disk_low { now_ms } else { 0 },
+                ..record.clone()
+            })
+        };
+        let with_health_port = || {
+            let is_stored = GatedFeature::HealthPortReports.is_enabled(state.cluster()?.feature_version);
+            let is_closed = heartbeat.is_health_port_closed;
+            (is_stored && is_closed != (record.health_port_closed_since != 0)).then(|| Node {
+                health_port_closed_since: if is_closed { now_ms } else { 0 },
                 ..record.clone()
             })
         };
@@ -243,6 +252,7 @@ impl ConnectedWorker {
             crate::trust::with_reported_root(&state, record, &heartbeat.trust_root_digest, now_ms);
         let new = with_root
             .or_else(with_disk)
+            .or_else(with_health_port)
             .or_else(with_stacks)
             .or_else(with_paths)?;
         self.spend(new.encoded_len());

@@ -55,6 +55,7 @@ conditions! {
     NodeNotReady: Node, Operators;
     NodeBootCheckFailed: Node, Operators;
     NodeDiskLow: Node, Operators;
+    NodeHealthPortClosed: Node, Operators;
     NodeClockSkewed: Node, Operators;
     NodeAddressRejected: Node, Operators;
     NodePortUnreachable: Node, Operators;

@@ -30,6 +30,7 @@ pub(super) fn conditions(observed: &Observation) -> Vec<Condition> {
             availability(observed, node),
             failed_boot_checks(node),
             low_disk(node),
+            closed_health_port(node),
             skewed_clock(node),
             rejected_address(node),
             overdue_certificate(observed, node),
@@ -162,6 +163,16 @@ fn low_disk(node: &Node) -> Option<Condition> {
             .since(node.disk_low_since)
             .because("stacks that take more space are paused, and then stopped; free some space or enlarge the disk")
             .suggest("volume ls")
+    })
+}
+
+fn closed_health_port(node: &Node) -> Option<Condition> {
+    (node.health_port_closed_since != 0 && node.status() != NodeStatus::Down).then(|| {
+        let summary = format!("worker {} cannot listen on its --health-address", node.name);
+        Condition::new(Code::NodeHealthPortClosed, Warning, summary)
+            .since(node.health_port_closed_since)
+            .because("load balancers send it no traffic; choose a free port on an address of its host")
+            .suggest(&format!("node logs {}", node.name))
     })
 }
 

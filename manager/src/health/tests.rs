@@ -576,6 +576,7 @@ fn add_troubled_nodes(cluster: &mut Observation) {
     });
     cluster.edit(&id("w4"), |node: &mut Node| {
         node.disk_low_since = START_MS;
+        node.health_port_closed_since = START_MS;
         node.stacks_over_share = vec!["bank".into()];
         node.clone_alarm = Some(CloneAlarm::default());
         node.keys.push(NodeKey {

@@ -132,6 +132,7 @@ async fn run_proxy(
         config: ProxyConfig::default(),
         port_errors: PortErrors::new(),
         has_reported_ports: false,
+        is_health_port_closed: false,
     };
     let mut serving = Box::pin(async {
         configured.cancelled().await;
@@ -192,6 +193,8 @@ struct ProxyState {
     port_errors: PortErrors,
     /// Whether the current worker has received `port_errors`.
     has_reported_ports: bool,
+    /// What the last report to a worker has said about the port of the health check.
+    is_health_port_closed: bool,
 }
 
 impl ProxyState {
@@ -325,11 +328,13 @@ impl ProxyState {
         }
     }
 
-    /// Tests the listeners, and returns whether a published port must be opened again.
+    /// Tests the listeners, and returns whether a published port must be opened again, or the worker must get a new report.
     fn retest_ports(&mut self) -> bool {
         self.health
             .listen(self.member.health_address.parse().ok(), &self.ports.mesh);
-        self.ports.close_broken_ports() || !self.port_errors.is_empty()
+        self.ports.close_broken_ports()
+            || !self.port_errors.is_empty()
+            || self.health.has_failed != self.is_health_port_closed
     }
 
     /// Opens and closes ports as configured, and returns those that could not be opened.
@@ -360,7 +365,10 @@ impl ProxyState {
             return Ok(());
         }
         let port_errors = self.update_ports();
-        let is_reported = self.has_reported_ports && port_errors == self.port_errors;
+        let is_reported = self.has_reported_ports
+            && port_errors == self.port_errors
+            && self.health.has_failed == self.is_health_port_closed;
+        self.is_health_port_closed = self.health.has_failed;
         self.port_errors = port_errors;
         if is_reported {
             return Ok(());
@@ -370,8 +378,11 @@ impl ProxyState {
             port: port.number(),
             reason: reason.clone(),
         });
-        let ports = ports.collect();
-        notify_worker(worker, From::FailedPorts(FailedPorts { ports })).await
+        let report = FailedPorts {
+            ports: ports.collect(),
+            is_health_port_closed: self.is_health_port_closed,
+        };
+        notify_worker(worker, From::FailedPorts(report)).await
     }
 }
 

@@ -83,8 +83,8 @@ pub(crate) struct HealthEndpoint {
     /// The address at which `listeners` are open.
     address: Option<SocketAddr>,
     listeners: Vec<(ListenerHandle, AbortOnDropHandle<()>)>,
-    /// Whether the last attempt to listen has failed, so that the error is logged only once.
-    has_failed: bool,
+    /// Whether the last attempt to listen has failed.
+    pub(crate) has_failed: bool,
 }
 
 impl HealthEndpoint {
@@ -101,6 +101,7 @@ impl HealthEndpoint {
 
     /// Opens, moves or closes the listeners. After a failure, the next call tries again.
     pub(crate) fn listen(&mut self, address: Option<SocketAddr>, mesh: &Arc<ServiceMesh>) {
+        self.has_failed &= address.is_some();
         if address == self.address {
             return;
         }

@@ -81,6 +81,8 @@ pub(crate) struct JoinedWorker {
     pub(crate) traffic_faults: ActiveTrafficFaults,
     /// The mesh listeners of other nodes that the connected proxy cannot reach.
     pub(crate) unreachable_addresses: watch::Sender<Vec<String>>,
+    /// Whether the proxy cannot listen on `--health-address`.
+    pub(crate) is_health_port_closed: watch::Sender<bool>,
 }
 
 /// Runs until the node has left the cluster or a component fails. If the node has just joined, `joined`
@@ -107,6 +109,7 @@ pub(crate) async fn run(
         proxy_watchdog: ProxyWatchdog::default(),
         traffic_faults: ActiveTrafficFaults::default(),
         unreachable_addresses: watch::Sender::default(),
+        is_health_port_closed: watch::Sender::default(),
         node,
         key_store,
     });
@@ -283,6 +286,7 @@ async fn spawn_components(
         init: node.init.clone(),
         stats_requests: count,
         unreachable_addresses: member.unreachable_addresses.subscribe(),
+        is_health_port_closed: member.is_health_port_closed.subscribe(),
         queries,
         agent_summary: agent.summary.subscribe(),
         inputs: inputs.clone(),

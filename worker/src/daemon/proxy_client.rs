@@ -185,6 +185,7 @@ async fn serve_proxy(
                 match message.ok_or(io::ErrorKind::InvalidData)? {
                     From::Pong(_) => member.proxy_watchdog.record_response(),
                     From::FailedPorts(received) => {
+                        member.is_health_port_closed.send_replace(received.is_health_port_closed);
                         let ports = received.ports.into_iter();
                         let ports = ports.map(|error| (HostPort::from_number(error.port), error.reason));
                         port_errors.send_replace(ports.collect());

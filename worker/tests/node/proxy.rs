@@ -163,6 +163,15 @@ async fn launcher_restart_during_a_proxy_upgrade_keeps_ports_and_connections_ope
     let old_proxy = proxies(&node)[0];
     let mut slow_client = TcpStream::connect(("127.0.0.1", node.port)).unwrap();
     slow_client.write_all(b"GET /health HTTP/1.0\r\n").unwrap();
+    // The server gives up on a silent client, so this one sends a header every second until `finish` is dropped.
+    let (finish, finished) = std::sync::mpsc::channel::<()>();
+    let slow_client = std::thread::spawn(move || {
+        while finished.recv_timeout(Duration::from_secs(1)) == Err(std::sync::mpsc::RecvTimeoutError::Timeout)
+        {
+            slow_client.write_all(b"X: y\r\n").unwrap();
+        }
+        slow_client
+    });
     let requests = ContinuousRequestClient::start(node.port);
     requests.wait_for_more(10).await;
     assert!(node.terminate());
@@ -181,6 +190,8 @@ async fn launcher_restart_during_a_proxy_upgrade_keeps_ports_and_connections_ope
     let _fourth_session = resume_session(&mut manager, &running).await;
     requests.wait_for_more(100).await;
 
+    drop(finish);
+    let mut slow_client = slow_client.join().unwrap();
     slow_client.write_all(b"\r\n").unwrap();
     assert!(std::io::read_to_string(slow_client).unwrap().contains("200 OK"));
     wait_until(|| !proxies(&node).contains(&old_proxy)).await;
@@ -204,12 +215,12 @@ async fn node_health_check_keeps_passing_while_the_worker_restarts_without_a_man
         availability: wire::Availability::Active.into(),
         ..Default::default()
     };
-    with_timeout(async {
+    Box::pin(with_timeout(async {
         while request_once(address.port()).is_err() {
             session.send(Down::Heartbeat(active())).await;
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-    })
+    }))
     .await;
 
     let checks = ContinuousRequestClient::start(address.port());
@@ -233,6 +244,23 @@ async fn watchdog_replaces_a_hung_proxy() {
     signal(hung_proxy, Signal::STOP);
     wait_until(|| !proxies(&node).contains(&hung_proxy)).await;
     node.get("/health").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn worker_reports_a_health_address_that_is_in_use_until_it_is_free() {
+    if !has_root() {
+        return;
+    }
+    let mut manager = FakeManager::start(&TestClusterIdentity::new()).await;
+    let mut node = TestNode::start_with_task_cgroup();
+    let occupant = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = occupant.local_addr().unwrap();
+    node.restart_with(&format!("--health-address {address}")).await;
+    let (_, mut session) = Box::pin(start_web_task(&node, &mut manager)).await;
+    Box::pin(session.wait_for_heartbeat(|beat| beat.is_health_port_closed)).await;
+    drop(occupant);
+    Box::pin(session.wait_for_heartbeat(|beat| !beat.is_health_port_closed)).await;
+    TcpStream::connect(address).expect("the proxy listens");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -189,6 +189,19 @@ impl FakeManagerSession {
         .await
     }
 
+    /// Waits for a heartbeat that `is_expected`.
+    pub async fn wait_for_heartbeat(&mut self, is_expected: impl Fn(&wire::Heartbeat) -> bool) {
+        with_timeout(async {
+            loop {
+                let up = self.up.message().await.unwrap().expect("the stream is open");
+                if matches!(&up.message, Some(Up::Heartbeat(beat)) if is_expected(beat)) {
+                    return;
+                }
+            }
+        })
+        .await
+    }
+
     /// Acknowledges reports until the task is reported in `state`.
     pub async fn wait_for_state(&mut self, task: &[u8], state: wire::TaskState) -> wire::TaskStatus {
         Box::pin(with_timeout(self.wait_for_state_unbounded(task, state))).await

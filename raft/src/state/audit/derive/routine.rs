@@ -45,6 +45,7 @@ pub(super) fn routine_fields(object: &Any) -> impl Iterator<Item = FieldNames> {
             "trusts",
             "trust_root_outdated_since",
             "disk_low_since",
+            "health_port_closed_since",
             "stacks_over_share",
             "unreachable_peers",
             "issuer",
