@@ -23,10 +23,10 @@ pub use error::{CleanupError, WorkerError};
 use crate::agent::run::stored::delete_stored_assignments;
 use crate::agent::trust::WorkerTrustStore;
 use crate::daemon::config::WorkerConfig;
-use crate::daemon::key_store::{KeyStore, KeyStoreError};
+use crate::daemon::key_store::{KeyStore, KeyStoreError, StoredMembership, remember_roots};
 use crate::daemon::node_description::describe_node;
 use bulkhead_identity::UnlockKey;
-use bulkhead_identity::enrollment::join::{self, JoinAttemptStore, JoinOptions};
+use bulkhead_identity::enrollment::join::{self, JoinAttemptStore, JoinOptions, JoinOutcome};
 use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTokenFile};
 use bulkhead_identity::keys::host_key;
 use bulkhead_launcher_client::{LauncherClient, LauncherConnection};
@@ -41,6 +41,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
+use tonic::Status;
 
 /// The format version of the worker's data directory. Raise it for any change that the previous release cannot read.
 const DATA_FORMAT_VERSION: u32 = 1;
@@ -164,7 +165,7 @@ async fn run_node(
     let host_keys = host_keys.unwrap_or_default();
     let membership = match KeyStore::open(&config.key_file(), &host_keys) {
         Ok(Some(key_store)) if clones::is_rejected(&config.data, key_store.identity.subject().node) => {
-            let key = clones::explain(&key_store.name);
+            let key = clones::explain(&key_store);
             tracing::error!("{}", key.detail);
             delete_stored_assignments(&config.records());
             stop_serving(&node.runtime)
@@ -172,11 +173,7 @@ async fn run_node(
                 .map_err(WorkerError::StopClone)?;
             tokio::select! {
                 biased;
-                joined = Box::pin(wait_for_join(&node, &host_keys, Some(&key), phase, &mut commands)) => {
-                    let joined = joined?;
-                    key_store.remember_roots()?;
-                    joined
-                }
+                joined = Box::pin(wait_for_join(&node, &host_keys, Some(&key), phase, &mut commands)) => joined?,
                 accepted = Box::pin(clones::wait_until_accepted(&node, &key_store)) => {
                     accepted.map_err(WorkerError::CloneFile)?;
                     None
@@ -194,11 +191,12 @@ async fn run_node(
             Box::pin(wait_for_join(&node, &host_keys, None, phase, &mut commands)).await?
         }
         // The TPM may return, so the key file and the tasks stay until an administrator joins the node again.
-        Err(KeyStoreError::Sealed(name)) => {
+        Err(KeyStoreError::Sealed(file)) => {
             let key = UnusableKey {
-                detail: KeyStoreError::Sealed(name.clone()).to_string(),
+                name: file.name.clone(),
+                membership: Box::new(StoredMembership::of_sealed(&file)?),
                 problem: "cannot open its sealed key",
-                name,
+                detail: KeyStoreError::Sealed(file).to_string(),
             };
             tracing::error!("{}", key.detail);
             Box::pin(wait_for_join(&node, &host_keys, Some(&key), phase, &mut commands)).await?
@@ -365,10 +363,6 @@ impl ClusterJoiner<'_> {
         steps: Option<ProgressSender>,
     ) -> Result<Option<KeyStore>, WorkerError> {
         let config = &self.node.config;
-        let join_error = |code, message: String, hint: &str| {
-            tracing::warn!(message, hint, "could not join the cluster");
-            error_status(code, tonic::Code::FailedPrecondition, message, hint)
-        };
         let advertised = advertise::parse_requested(config, &request.advertise);
         let failed = match (request.join_token.parse::<JoinToken>(), advertised) {
             (_, Err(reason)) => join_error(
@@ -384,7 +378,6 @@ impl ClusterJoiner<'_> {
             (Ok(join_token), Ok(advertised)) => {
                 let phase = ClusterMembershipState::Joining("enrolling".into());
                 self.phase.send_replace(phase);
-                let (to, from) = mpsc::channel(PROGRESS_QUEUE_CAPACITY);
                 // If no name is requested, the node is named after the host name in its description.
                 let requested = Some(request.name).filter(|name| !name.is_empty());
                 let trust_pin = join_token.trust_pin();
@@ -398,13 +391,10 @@ impl ClusterJoiner<'_> {
                     listen: String::new(),
                     advertise: request.advertise,
                 };
-                let (enrolled, ()) = tokio::join!(
-                    join::enroll(enrollment, &self.attempts, self.node.clock.as_ref(), to),
-                    local_api::forward_progress(from, steps.clone(), self.phase)
-                );
-                match enrolled {
+                match Box::pin(self.request_membership(enrollment, steps.clone())).await {
                     Ok(enrolled) => {
-                        if self.unusable_key.is_some() {
+                        if let Some(key) = self.unusable_key {
+                            remember_roots(&config.key_file(), &key.membership.bundle)?;
                             let cleared = clear_previous_membership(config, &self.node.runtime).await;
                             cleared.map_err(WorkerError::ClearMembership)?;
                         }
@@ -419,7 +409,7 @@ impl ClusterJoiner<'_> {
                         self.attempts.forget();
                         return Ok(Some(key_store));
                     }
-                    Err(error) => join_error(error.code(), error.to_string(), &error.hint()),
+                    Err(status) => status,
                 }
             }
         };
@@ -428,6 +418,37 @@ impl ClusterJoiner<'_> {
             drop(steps.send(Err(failed)).await); // the client may have disconnected
         }
         Ok(None)
+    }
+
+    /// Enrolls this worker, and stores no key. If the worker has a key file, an old token must not lead it to a removed manager.
+    async fn request_membership(
+        &self,
+        options: JoinOptions,
+        steps: Option<ProgressSender>,
+    ) -> Result<JoinOutcome, Status> {
+        let key_path = self.node.config.key_file();
+        let mut must_confirm = None;
+        if let Some(key) = self.unusable_key
+            && Box::pin(rejoin::needs_confirmation(&key.membership, &key_path, &options)).await?
+        {
+            must_confirm = Some(&key.membership.managers);
+        }
+        let (to, from) = mpsc::channel(PROGRESS_QUEUE_CAPACITY);
+        let (enrolled, ()) = tokio::join!(
+            Box::pin(join::enroll(
+                options,
+                &self.attempts,
+                self.node.clock.as_ref(),
+                to
+            )),
+            local_api::forward_progress(from, steps, self.phase)
+        );
+        let mut enrolled =
+            enrolled.map_err(|error| join_error(error.code(), error.to_string(), &error.hint()))?;
+        if let Some(known) = must_confirm {
+            Box::pin(rejoin::confirm_join(&mut enrolled, known)).await?;
+        }
+        Ok(enrolled)
     }
 
     /// Joins a cluster without an administrator's request. Resumes a join that was awaiting approval when the
@@ -459,4 +480,9 @@ impl ClusterJoiner<'_> {
             tokio::time::sleep(wait).await;
         }
     }
+}
+
+fn join_error(code: Code, message: String, hint: &str) -> Status {
+    tracing::warn!(message, hint, "could not join the cluster");
+    error_status(code, tonic::Code::FailedPrecondition, message, hint)
 }

@@ -97,6 +97,12 @@ pub struct LockedKeyFile {
     pub subject: CertificateSubject,
     /// The generation of the unlock key that decrypts the file.
     pub generation: u32,
+    /// The root CAs that the node trusts, in DER.
+    pub roots: Vec<Vec<u8>>,
+    /// The certificates that the node presents after its own, in DER.
+    pub chain: Vec<Vec<u8>>,
+    /// The last known managers.
+    pub managers: Vec<ManagerAddress>,
 }
 
 /// An error from reading or writing a key file.
@@ -210,6 +216,9 @@ impl KeyFile {
                     name: node.name,
                     subject: certificate?.subject(),
                     generation,
+                    roots: node.roots,
+                    chain: node.chain,
+                    managers: node.managers,
                 })));
             }
             (_, Some(unlock)) => {

@@ -94,10 +94,12 @@ pub(super) fn is_rejected(data: &Path, node: NodeId) -> bool {
     fs::read_to_string(data.join(REJECTION_FILE)).is_ok_and(|recorded| recorded == node.to_string())
 }
 
-/// Explains why a clone of the node `name` runs no tasks, and how it can become that node.
-pub(super) fn explain(name: &str) -> UnusableKey {
+/// Explains why a clone of the node in `key_store` runs no tasks, and how it can become that node.
+pub(super) fn explain(key_store: &KeyStore) -> UnusableKey {
+    let name = &key_store.name;
     UnusableKey {
-        name: name.to_owned(),
+        name: name.clone(),
+        membership: Box::new(key_store.membership()),
         problem: "is an outdated copy of its node",
         detail: format!(
             "this machine is a clone or an old snapshot of node {name}, so it runs no tasks. If the original still exists, \

@@ -6,7 +6,7 @@
 
 use crate::daemon::cert_renewal::next_rotation_step;
 use bulkhead_identity::enrollment::join::JoinOutcome;
-use bulkhead_identity::key_file::{self, KeyFile, KeyFileError};
+use bulkhead_identity::key_file::{self, KeyFile, KeyFileError, LockedKeyFile};
 use bulkhead_identity::root_rotation::RootRotationAction;
 use bulkhead_identity::{Credentials, CredentialsError, Identity, TrustBundle, TrustBundleError, UnlockKey};
 use bulkhead_platform::fs::remove_if_exists;
@@ -26,11 +26,12 @@ pub enum KeyStoreError {
     #[error(transparent)]
     File(#[from] KeyFileError),
     #[error(
-        "the key of node {0} is sealed to a TPM that is missing, has failed or was replaced. If the TPM works again, \
+        "the key of node {name} is sealed to a TPM that is missing, has failed or was replaced. If the TPM works again, \
          restart bulkhead-worker.service. Otherwise, rejoin with the same name, labels and volumes: \
-         sudo bulkhead join \"$(ssh MANAGER sudo bulkhead cluster join-token create --role worker --for-node {0})\""
+         sudo bulkhead join \"$(ssh MANAGER sudo bulkhead cluster join-token create --role worker --for-node {name})\"",
+        name = .0.name
     )]
-    Sealed(String),
+    Sealed(Box<LockedKeyFile>),
     #[error("could not write or remove the file 'node.exposed' in the worker's data directory")]
     ExposedKeyFile(#[source] std::io::Error),
     #[error("could not read or write the file 'node.roots' in the worker's data directory")]
@@ -41,6 +42,25 @@ pub enum KeyStoreError {
     InvalidCredentials(#[from] CredentialsError),
     #[error("invalid cluster root certificates")]
     InvalidRoots(#[from] TrustBundleError),
+}
+
+/// The parts of a key file by which the worker judges a join token. They are readable even if the file is sealed.
+#[derive(Debug, Clone)]
+pub(crate) struct StoredMembership {
+    pub(crate) bundle: TrustBundle,
+    pub(crate) chain: Vec<Vec<u8>>,
+    pub(crate) managers: Vec<ManagerAddress>,
+}
+
+impl StoredMembership {
+    /// Returns the membership in a key file that the worker cannot open.
+    pub(crate) fn of_sealed(file: &LockedKeyFile) -> Result<Self, KeyStoreError> {
+        Ok(Self {
+            bundle: TrustBundle::from_ders(file.roots.clone())?,
+            chain: file.chain.clone(),
+            managers: file.managers.clone(),
+        })
+    }
 }
 
 /// The store of the node's key and certificate. It keeps the key file consistent with the credentials in use,
@@ -71,7 +91,7 @@ impl KeyStore {
                 let opened = host_keys
                     .iter()
                     .find_map(|key| KeyFile::open(path, Some(key)).ok());
-                opened.ok_or(KeyStoreError::Sealed(locked.name))?
+                opened.ok_or(KeyStoreError::Sealed(locked))?
             }
             Err(error) => return Err(error.into()),
         };
@@ -161,30 +181,14 @@ impl KeyStore {
         self.path.with_extension("exposed")
     }
 
-    /// Returns the keys of the root CAs that this worker trusted before each change of its root CAs.
-    pub(crate) fn former_roots(&self) -> Result<Vec<KeyId>, KeyStoreError> {
-        let content = match std::fs::read(self.former_roots_path()) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-            content => content.map_err(KeyStoreError::FormerRootsFile)?,
-        };
-        let (keys, _) = content.as_chunks::<32>();
-        Ok(keys.iter().copied().map(KeyId::from_bytes).collect())
-    }
-
-    /// Adds the current root CAs to [`KeyStore::former_roots`]. Call this before the key file gets other root CAs.
-    pub(crate) fn remember_roots(&self) -> Result<(), KeyStoreError> {
-        let (mut keys, current) = (self.former_roots()?, self.identity.current());
-        for root in current.bundle.roots() {
-            if keys.len() < MAX_FORMER_ROOTS && !keys.contains(&root.key_id()) {
-                keys.push(root.key_id());
-            }
+    /// Returns the parts of the key file that are not secret.
+    pub(crate) fn membership(&self) -> StoredMembership {
+        let current = self.identity.current();
+        StoredMembership {
+            bundle: current.bundle.clone(),
+            chain: current.chain.clone(),
+            managers: self.managers(),
         }
-        let content: Vec<u8> = keys.into_iter().flat_map(KeyId::to_wire).collect();
-        key_file::replace(&self.former_roots_path(), &content).map_err(KeyStoreError::FormerRootsFile)
-    }
-
-    fn former_roots_path(&self) -> PathBuf {
-        self.path.with_extension("roots")
     }
 
     /// Replaces this node's key and certificate with renewed ones.
@@ -212,7 +216,7 @@ impl KeyStore {
             return Err(CredentialsError::Subject.into());
         }
         if credentials.bundle.key_ids() != file.credentials.bundle.key_ids() {
-            self.remember_roots()?;
+            remember_roots(&self.path, &file.credentials.bundle)?;
         }
         let new = KeyFile {
             credentials: credentials.clone(),
@@ -226,4 +230,30 @@ impl KeyStore {
         }
         Ok(())
     }
+}
+
+/// Returns the keys of the root CAs that the key file at `key_path` had before each change of its root CAs.
+pub(crate) fn former_roots(key_path: &Path) -> Result<Vec<KeyId>, KeyStoreError> {
+    let content = match std::fs::read(former_roots_path(key_path)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        content => content.map_err(KeyStoreError::FormerRootsFile)?,
+    };
+    let (keys, _) = content.as_chunks::<32>();
+    Ok(keys.iter().copied().map(KeyId::from_bytes).collect())
+}
+
+/// Adds the root CAs in `bundle` to [`former_roots`]. Call this before the key file gets other root CAs.
+pub(crate) fn remember_roots(key_path: &Path, bundle: &TrustBundle) -> Result<(), KeyStoreError> {
+    let mut keys = former_roots(key_path)?;
+    for root in bundle.roots() {
+        if keys.len() < MAX_FORMER_ROOTS && !keys.contains(&root.key_id()) {
+            keys.push(root.key_id());
+        }
+    }
+    let content: Vec<u8> = keys.into_iter().flat_map(KeyId::to_wire).collect();
+    key_file::replace(&former_roots_path(key_path), &content).map_err(KeyStoreError::FormerRootsFile)
+}
+
+fn former_roots_path(key_path: &Path) -> PathBuf {
+    key_path.with_extension("roots")
 }

@@ -1,6 +1,7 @@
 //! The worker's local API, on a Unix socket. An administrator on this host uses it to query the worker's status
 //! and to join or leave a cluster.
 
+use crate::daemon::key_store::StoredMembership;
 use crate::daemon::member::JoinedWorker;
 use crate::daemon::rejoin;
 use bulkhead_platform::grpc::{UnaryRequestCheckLayer, traced_server};
@@ -42,6 +43,8 @@ pub(crate) struct UnusableKey {
     pub(crate) problem: &'static str,
     /// The explanation, with the command that recovers the node.
     pub(crate) detail: String,
+    /// What the worker still knows about its cluster.
+    pub(crate) membership: Box<StoredMembership>,
 }
 
 /// A command from the local API to the worker's main loop.

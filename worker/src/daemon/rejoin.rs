@@ -6,7 +6,7 @@
 
 use crate::agent::run::stored::delete_stored_assignments;
 use crate::agent::trust::WorkerTrustStore;
-use crate::daemon::key_store::KeyStore;
+use crate::daemon::key_store::{KeyStore, StoredMembership, former_roots, remember_roots};
 use crate::daemon::local_api::{self, ClusterMembershipState, ProgressSender};
 use crate::daemon::member::JoinedWorker;
 use crate::daemon::{CleanupError, PROGRESS_QUEUE_CAPACITY, WorkerError, stop_serving};
@@ -19,7 +19,8 @@ use bulkhead_launcher_client::{LauncherClient, RuntimeError};
 use bulkhead_launcher_protocol::message::{Request, TaskSignal};
 use bulkhead_platform::error::error_chain;
 use bulkhead_proto::status_error::error_status;
-use bulkhead_proto::{Code, Role, wire};
+use bulkhead_proto::{Code, KeyId, Role, wire};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -81,23 +82,13 @@ pub(super) async fn enroll(
     let Some(join_token) = parsed.filter(|_| !is_connected) else {
         return Err(rejection(Code::AlreadyMember, is_member, LEAVE_HINT));
     };
-    let addresses = match join_token.hints() {
-        Some(hints) if request.addresses.is_empty() => hints.managers.clone(),
-        Some(_) | None => request.addresses,
-    };
+    let addresses = addresses_of(&join_token, &request.addresses);
     let (current, clock) = (member.key_store.identity.current(), member.node.clock.as_ref());
-    let former_roots = member.key_store.former_roots().map_err(|error| {
-        rejection(
-            Code::Internal,
-            error_chain(&error),
-            "check the worker's data directory",
-        )
-    })?;
+    let former = read_former_roots(&member.node.config.key_file())?;
     let known = member.key_store.managers();
-    let checked = check_token(&current, &former_roots, &join_token, &addresses).await;
-    let needs_confirmation =
-        matches!(checked, Err(RejoinError::OldRoot)) && is_denied(&current, &known).await;
-    if !needs_confirmation && let Err(error) = checked {
+    let checked = check_token(&current.bundle, &current.chain, &former, &join_token, &addresses).await;
+    let must_confirm = matches!(checked, Err(RejoinError::OldRoot)) && is_denied(&current, &known).await;
+    if !must_confirm && let Err(error) = checked {
         let hint = match error {
             RejoinError::OtherCluster => LEAVE_HINT.to_owned(),
             RejoinError::NoAddress | RejoinError::Dial(_) => advice(name),
@@ -128,13 +119,8 @@ pub(super) async fn enroll(
     );
     match enrolled {
         Ok(mut enrolled) => {
-            if needs_confirmation {
-                let confirmed = confirm(&enrolled.credentials, &known).await;
-                enrolled.managers = confirmed.map_err(|error| {
-                    let message = format!("the managers that this worker knows have not confirmed the join: {error}");
-                    let hint = "start the managers that are down and repeat the command; an old token may lead to a removed manager";
-                    rejection(Code::NotReady, message, hint)
-                })?;
+            if must_confirm {
+                Box::pin(confirm_join(&mut enrolled, &known)).await?;
             }
             Ok(NewMembership { enrolled, trust_pin })
         }
@@ -143,6 +129,55 @@ pub(super) async fn enroll(
         }
         Err(error) => Err(rejection(error.code(), error.to_string(), &error.hint())),
     }
+}
+
+/// Returns whether a worker that cannot use the key file at `key_path` needs [`confirm_join`] after a join with `options`.
+/// Only a root CA that it has never trusted needs none.
+pub(super) async fn needs_confirmation(
+    stored: &StoredMembership,
+    key_path: &Path,
+    options: &JoinOptions,
+) -> Result<bool, Status> {
+    let (token, former) = (&options.join_token, read_former_roots(key_path)?);
+    let addresses = addresses_of(token, &options.addresses);
+    match check_token(&stored.bundle, &stored.chain, &former, token, &addresses).await {
+        Ok(()) => Ok(false),
+        // The join reports why no manager is reachable.
+        Err(RejoinError::OldRoot | RejoinError::NoAddress | RejoinError::Dial(_)) => Ok(true),
+        Err(error @ RejoinError::OtherCluster) => Err(rejection(
+            Code::AlreadyMember,
+            format!("this worker has the key of a node, and has not used the token: {error}"),
+            "to join another cluster, run `bulkhead cluster leave --force` on it first",
+        )),
+    }
+}
+
+/// Checks that a majority of the `known` managers lists the key in `enrolled`, and replaces its list of managers with theirs.
+pub(super) async fn confirm_join(
+    enrolled: &mut JoinOutcome,
+    known: &[wire::ManagerAddress],
+) -> Result<(), Status> {
+    let confirmed = confirm(&enrolled.credentials, known).await;
+    enrolled.managers = confirmed.map_err(|error| {
+        let message = format!("the managers that this worker knows have not confirmed the join: {error}");
+        let hint = "start the managers that are down and repeat the command; if they were moved or replaced, run \
+            `bulkhead ca rotate` and create a new token, because an old one may lead to a removed manager";
+        rejection(Code::NotReady, message, hint)
+    })?;
+    Ok(())
+}
+
+/// Returns the addresses that were `given`, or else those in the token.
+fn addresses_of(token: &JoinToken, given: &[String]) -> Vec<String> {
+    match token.hints() {
+        Some(hints) if given.is_empty() => hints.managers.clone(),
+        Some(_) | None => given.to_vec(),
+    }
+}
+
+fn read_former_roots(key_path: &Path) -> Result<Vec<KeyId>, Status> {
+    let hint = "check the worker's data directory";
+    former_roots(key_path).map_err(|error| rejection(Code::Internal, error_chain(&error), hint))
 }
 
 fn rejection(code: Code, message: String, hint: &str) -> Status {
@@ -177,7 +212,10 @@ pub(super) async fn replace_membership(
     removed.map_err(WorkerError::ClearMembership)?;
     let cleared = WorkerTrustStore::prepare_rejoin(&node.config.records(), new.trust_pin);
     cleared.map_err(|error| WorkerError::ClearMembership(CleanupError::Records(error)))?;
-    member.key_store.remember_roots()?;
+    remember_roots(
+        &node.config.key_file(),
+        &member.key_store.identity.current().bundle,
+    )?;
     KeyStore::create(&node.config.key_file(), new.enrolled, &[])?;
     tracing::warn!(target: "audit", node = %node_id, "the host's administrator has joined this worker again, as a new node");
     report(wire::StepState::Done, node_id.to_wire()).await;

@@ -1,6 +1,7 @@
 //! Tests of joining a worker again that has lost its managers.
 
-use bulkhead_identity::CertificateAuthority;
+use bulkhead_identity::key_file::KeyFile;
+use bulkhead_identity::{CertificateAuthority, UnlockKey};
 
 use super::support::{DAY_MS, now_ms};
 use super::*;
@@ -94,4 +95,69 @@ async fn worker_rejoins_a_restored_cluster_but_not_a_removed_manager() {
         "a former root CA"
     );
     assert!(node.terminate());
+}
+
+/// Checks which tokens a worker accepts once `lock_out` has made its key file unusable. It gets that file's path and content.
+async fn check_tokens_of_locked_out_worker(lock_out: fn(&Path, KeyFile)) {
+    let cluster = TestClusterIdentity::new();
+    let mut lost = FakeManager::start(&cluster).await;
+    let removed = FakeManager::start(&cluster).await;
+    let foreign = FakeManager::start(&TestClusterIdentity::new()).await;
+    let mut restored = manager_with_root(&cluster, now_ms()).await;
+    let mut node = TestNode::start();
+    let (_, session) = Box::pin(join(&node, &mut lost)).await;
+    assert!(node.terminate());
+    drop((lost, session));
+    let path = node.data().join("worker/node.key");
+    let file = KeyFile::parse(&fs::read(&path).unwrap(), &path, None).unwrap();
+    let old_root = file.credentials.bundle.roots()[0].key_id();
+    lock_out(&path, file);
+    node.start_again();
+    Box::pin(with_timeout(async {
+        while !node.status().await.detail.contains("--for-node worker-1") {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    }))
+    .await;
+
+    let before = fs::read(&path).unwrap();
+    assert_eq!(rejoin(&node, &removed, &removed).await, Err(Some(Code::NotReady)));
+    assert_eq!(
+        rejoin(&node, &foreign, &foreign).await,
+        Err(Some(Code::AlreadyMember))
+    );
+    assert_eq!(fs::read(&path).unwrap(), before);
+
+    let new = rejoin(&node, &restored, &restored).await.unwrap();
+    assert_eq!(restored.session().await.node.to_wire(), new);
+    assert_eq!(
+        fs::read(path.with_extension("roots")).unwrap(),
+        old_root.to_wire()
+    );
+    assert!(node.terminate());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_token_does_not_lead_a_rejected_clone_to_a_removed_manager() {
+    if !has_root() {
+        return;
+    }
+    Box::pin(check_tokens_of_locked_out_worker(|path, file| {
+        let marker = path.with_file_name("clone-of");
+        fs::write(&marker, file.subject().node.to_string()).unwrap();
+        fs::set_permissions(&marker, fs::Permissions::from_mode(0o644)).unwrap();
+    }))
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_token_does_not_lead_a_worker_without_its_host_key_to_a_removed_manager() {
+    if !has_root() {
+        return;
+    }
+    Box::pin(check_tokens_of_locked_out_worker(|path, mut file| {
+        file.lock = UnlockKey::from_bytes(1, &[7; 32]);
+        fs::write(path, file.encode().unwrap().as_slice()).unwrap();
+    }))
+    .await;
 }

@@ -5,8 +5,8 @@
 //! A restored cluster creates a new root CA, whereas an old token names one that the node has trusted before. See
 //! `docs/decisions/0080-a-new-token-proves-a-restore.md`.
 //!
-//! A node that its managers deny can also use a token for a root CA that it has trusted. A majority of the managers that it
-//! knows must then confirm the new membership ([`confirm`]), which a removed manager cannot make them do.
+//! A node that its managers deny, or that cannot use its key, can also use a token for a root CA that it has trusted. A majority
+//! of the managers that it knows must then confirm the new membership ([`confirm`]), which a removed manager cannot make them do.
 
 use std::time::Duration;
 
@@ -44,13 +44,15 @@ pub enum RejoinError {
     OldRoot,
 }
 
-/// Checks that `token` names a root CA of the node's cluster that the node has never trusted. `former_roots` has the keys of
-/// its earlier root CAs. Fetches the token's root CA from one of `addresses`, and sends no part of the token.
+/// Checks that `token` names a root CA of the node's cluster that the node has never trusted. `bundle` and `chain` are from
+/// its key file, and `former_roots` has the keys of its earlier root CAs. Fetches the token's root CA from one of `addresses`, and
+/// sends no part of the token.
 ///
 /// # Errors
 /// See [`RejoinError`].
 pub async fn check_token(
-    current: &Credentials,
+    bundle: &TrustBundle,
+    chain: &[Vec<u8>],
     former_roots: &[KeyId],
     token: &JoinToken,
     addresses: &[String],
@@ -58,7 +60,7 @@ pub async fn check_token(
     let mut last = RejoinError::NoAddress;
     for address in addresses.iter().take(MAX_JOIN_ADDRESSES) {
         match Box::pin(fetch_root(token, address)).await {
-            Ok(named) => return check_root(current, former_roots, &named),
+            Ok(named) => return check_root(bundle, chain, former_roots, &named),
             Err(error) => last = error.into(),
         }
     }
@@ -108,14 +110,19 @@ async fn fetch_root(token: &JoinToken, address: &str) -> Result<TrustBundle, Dia
     Ok(named)
 }
 
-fn check_root(current: &Credentials, former_roots: &[KeyId], named: &TrustBundle) -> Result<(), RejoinError> {
+fn check_root(
+    bundle: &TrustBundle,
+    chain: &[Vec<u8>],
+    former_roots: &[KeyId],
+    named: &TrustBundle,
+) -> Result<(), RejoinError> {
     let is_named = |key: KeyId| named.roots().iter().any(|root| root.key_id() == key);
-    let mut trusted = current.bundle.roots().iter();
+    let mut trusted = bundle.roots().iter();
     // The cross-certificates also name root CAs from before the node has joined, or has started to keep a record.
     let is_old = trusted.any(|root| is_named(root.key_id()))
         || former_roots.iter().copied().any(is_named)
-        || current.chain.iter().any(|cross| named.issued(cross));
-    if named.cluster() != current.bundle.cluster() {
+        || chain.iter().any(|cross| named.issued(cross));
+    if named.cluster() != bundle.cluster() {
         Err(RejoinError::OtherCluster)
     } else if is_old {
         Err(RejoinError::OldRoot)
@@ -146,8 +153,9 @@ mod tests {
             ..credentials(&own, Role::Worker, 1)
         };
         let former_roots = [bundle(&former).roots()[0].key_id()];
-        let check =
-            |authority: &CertificateAuthority| check_root(&current, &former_roots, &bundle(authority));
+        let check = |authority: &CertificateAuthority| {
+            check_root(&current.bundle, &current.chain, &former_roots, &bundle(authority))
+        };
         for at_ms in [now - HOUR_MS, now + HOUR_MS] {
             assert!(check(&created(CLUSTER, at_ms)).is_ok(), "a restored cluster");
         }
