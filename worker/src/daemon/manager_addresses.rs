@@ -6,8 +6,12 @@ use bulkhead_proto::Code;
 use bulkhead_proto::status_error::error_status;
 use bulkhead_proto::wire::ManagerAddress;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::sleep;
 use tonic::Status;
+
+/// Interval at which a worker without a session considers the name in `--manager`.
+const NAME_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Applies and stores new manager addresses from the host's administrator. If the managers at those addresses have no
 /// quorum yet, [`search_while_disconnected`] tries the addresses later.
@@ -69,6 +73,37 @@ pub(super) async fn search_while_disconnected(member: Arc<JoinedWorker>) {
         if managers != known && member.managers.borrow().managers == known {
             tracing::info!(?found, "found managers at new addresses");
             replace_managers(&member, managers);
+        }
+    }
+}
+
+/// Takes the list of managers from the DNS name in `--manager`, whenever the worker has no session and most managers that it
+/// knows are gone.
+pub(super) async fn follow_name(member: Arc<JoinedWorker>, name: String) {
+    let mut last_error = None;
+    loop {
+        sleep(NAME_INTERVAL).await;
+        if member.connected.borrow().is_some() {
+            last_error = None;
+            continue;
+        }
+        let current = member.key_store.identity.current();
+        let known = member.managers.borrow().managers.clone();
+        let listed = Box::pin(manager_search::request_list_by_name(&current, &name, &known)).await;
+        // A session or a list that arrived during the request is newer.
+        let is_still_lost = member.connected.borrow().is_none() && member.managers.borrow().managers == known;
+        match listed {
+            Ok(Some(managers)) if is_still_lost && managers != known => {
+                tracing::warn!(target: "audit", %name, "most known managers are gone; accepting those at the name in --manager");
+                replace_managers(&member, managers);
+            }
+            Ok(_) => {}
+            Err(error) => {
+                if last_error.as_ref() != Some(&error) {
+                    tracing::warn!(%name, %error, "could not find the managers at the name in --manager");
+                }
+                last_error = Some(error);
+            }
         }
     }
 }

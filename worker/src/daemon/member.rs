@@ -345,6 +345,9 @@ async fn spawn_components(
     components.spawn(raising.map(Ok));
     components.spawn(report_outages(member.clone(), inputs).map(Ok));
     components.spawn(manager_addresses::search_while_disconnected(member.clone()).map(Ok));
+    if let Some(name) = node.config.manager.clone() {
+        components.spawn(manager_addresses::follow_name(member.clone(), name).map(Ok));
+    }
     components.spawn(rejoin::advise_while_disconnected(member.clone()).map(Ok));
     components.spawn(cert_renewal::run(member.clone()).map(Ok));
     components.spawn(agent.run(from_session, to_session, events));

@@ -1,9 +1,11 @@
 //! Tests of joining a worker again that has lost its managers.
 
 use bulkhead_identity::key_file::KeyFile;
+use bulkhead_identity::peers::manager_search::request_list_by_name;
 use bulkhead_identity::{CertificateAuthority, UnlockKey};
+use bulkhead_proto::{NodeId, Role};
 
-use super::support::{DAY_MS, now_ms};
+use super::support::{DAY_MS, now_ms, one_day_validity};
 use super::*;
 
 /// Starts a manager of `cluster` with another root CA, which was created at `created_ms`.
@@ -160,4 +162,50 @@ async fn old_token_does_not_lead_a_worker_without_its_host_key_to_a_removed_mana
         fs::write(path, file.encode().unwrap().as_slice()).unwrap();
     }))
     .await;
+}
+
+fn name_of(manager: &FakeManager) -> String {
+    format!("localhost:{}", manager.address.port())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn worker_that_was_off_while_all_managers_were_replaced_returns_through_their_name() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestClusterIdentity::new();
+    let mut old = FakeManager::start(&cluster).await;
+    let mut new = FakeManager::start(&cluster).await;
+    new.list_itself();
+    let mut node = TestNode::start();
+    let (_, session) = Box::pin(join(&node, &mut old)).await;
+    let id = session.node;
+    drop((old, session));
+    node.restart_with(&format!("--manager {}", name_of(&new))).await;
+    assert_eq!(new.session().await.node, id);
+    assert!(node.terminate());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn name_of_the_managers_overrules_neither_the_known_managers_nor_the_root_ca() {
+    let cluster = TestClusterIdentity::new();
+    let known = FakeManager::start(&cluster).await;
+    let other = FakeManager::start(&cluster).await;
+    let impostor = manager_with_root(&cluster, now_ms()).await;
+    let [present, found, _] = [&known, &other, &impostor].map(FakeManager::list_itself);
+    let gone = wire::ManagerAddress {
+        address: "127.0.0.1:1".into(),
+        ..present.clone()
+    };
+    let identity = cluster.identity(NodeId::from_bytes([1; 16]), Role::Worker, one_day_validity());
+    let current = identity.current();
+    for (entry, named, expected) in [
+        (present, &other, Some(None)),
+        (gone.clone(), &impostor, None),
+        (gone, &other, Some(Some(vec![found]))),
+    ] {
+        let (name, entries) = (name_of(named), [entry]);
+        let listed = Box::pin(request_list_by_name(&current, &name, &entries)).await;
+        assert_eq!(listed.ok(), expected);
+    }
 }

@@ -267,6 +267,8 @@ pub struct FakeManagerState {
     pub offsets: Mutex<Vec<u64>>,
     /// If not 0, the fake manager aborts the next blob download after this many bytes.
     pub break_after: Mutex<usize>,
+    /// The response to a request for the list of managers. If it is `None`, the fake manager denies the request.
+    listed: Mutex<Option<wire::ManagerAddress>>,
     pub join_token: JoinTokenSecret,
     sessions: mpsc::Sender<FakeManagerSession>,
     logs: mpsc::Sender<wire::LogUp>,
@@ -289,6 +291,7 @@ impl FakeManager {
             blobs: Mutex::default(),
             offsets: Mutex::default(),
             break_after: Mutex::default(),
+            listed: Mutex::default(),
             join_token: JoinTokenSecret::new(random::<JOIN_TOKEN_SECRET_BYTES>().into()),
             sessions: sessions_to,
             logs: logs_to,
@@ -325,6 +328,18 @@ impl FakeManager {
     /// Closes the sessions that workers have opened so far.
     pub fn discard_sessions(&mut self) {
         while self.sessions.try_recv().is_ok() {}
+    }
+
+    /// Makes this manager report itself as the cluster's only manager, and returns its entry.
+    pub fn list_itself(&self) -> wire::ManagerAddress {
+        let entry = wire::ManagerAddress {
+            node_id: self.node.to_wire(),
+            address: self.address.to_string(),
+            keys: vec![self.key.to_wire()],
+            ..Default::default()
+        };
+        *self.shared.listed.lock().unwrap() = Some(entry.clone());
+        entry
     }
 
     pub fn join_token(&self) -> String {
@@ -542,7 +557,13 @@ impl Enrollment for FakeManagerState {
         &self,
         _: Request<wire::GetManagersRequest>,
     ) -> Result<Response<wire::GetManagersResponse>, Status> {
-        Err(Status::permission_denied("these tests do not use re-enrollment"))
+        let listed = self.listed.lock().unwrap().clone();
+        let entry =
+            listed.ok_or_else(|| Status::permission_denied("this test does not list the managers"))?;
+        Ok(Response::new(wire::GetManagersResponse {
+            managers: vec![entry],
+            fresh: true,
+        }))
     }
 
     async fn reenroll(

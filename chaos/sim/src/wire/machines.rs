@@ -198,6 +198,7 @@ impl SimDaemonMachine {
             advertise: None,
             mesh_port: limits::MESH_PORT,
             join: managers.to_vec(),
+            manager: None,
             token_file: (!managers.is_empty()).then(|| self.directory.join(JOIN_TOKEN)),
             name: Some(self.name.clone()),
             host_key_file: None,

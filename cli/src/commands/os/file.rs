@@ -278,7 +278,10 @@ trust:
         assert_eq!((daemons.health_port, daemons.metrics_port), (Some(7445), None));
         assert_eq!(daemons.send_audit.as_deref(), Some("syslog+tls://logs:6514"));
         assert_eq!(daemons.send_audit_ca.as_deref(), Some("/etc/ca.pem"));
+        let named = with("manager: 'm.example:7443'").expect("the file is valid");
+        assert_eq!(named.daemons.manager.as_deref(), Some("m.example:7443"));
         for section in [
+            "manager: '192.0.2.1:7443'",
             "health_port: 80",
             "metrics_port: 7443",
             "health_port: 9000, metrics_port: 9000",

@@ -3,9 +3,10 @@
 //! An address only says where to connect. [`locate`] accepts an address after a manager has proved a pinned key
 //! there, so its candidates may come from any source. [`request_current_list`] also accepts managers whose keys
 //! are not pinned, because a restored cluster has only such managers. Its addresses must come from the host's
-//! administrator.
+//! administrator, as must the DNS name of [`request_list_by_name`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -21,7 +22,9 @@ use futures::future::join_all;
 use tokio::time::timeout;
 use tonic::Status;
 
-use super::manager_discovery::{ManagerList, QUERY_TIMEOUT, request_managers};
+use super::manager_discovery::{
+    ManagerDiscoveryQuorum, ManagerList, QUERY_TIMEOUT, query_managers, request_managers,
+};
 use crate::enrollment::reenroll::CertificateRenewalError;
 use crate::tls::ExpectedServerIdentity;
 use crate::{Credentials, PinnedKeys, key_file};
@@ -166,6 +169,39 @@ pub async fn request_current_list(
     addresses: &[String],
 ) -> Result<Vec<ManagerAddress>, ManagerSearchError> {
     request_list(current, addresses, &ExpectedServerIdentity::AnyManager).await
+}
+
+/// Returns whether `address` is a DNS name with a port. An IP address would outlive its manager, and so cannot stand for the cluster.
+pub fn is_name_with_port(address: &str) -> bool {
+    dial::split(address).is_ok_and(|(host, _)| host.parse::<IpAddr>().is_err())
+}
+
+/// Like [`request_current_list`], for a DNS name that the host's administrator keeps pointed at the current managers.
+///
+/// Returns `None` if a majority of the managers in `known` responds, even with a denial. Their pinned keys are the better evidence.
+///
+/// # Errors
+/// See [`ManagerSearchError`].
+pub async fn request_list_by_name(
+    current: &Credentials,
+    name: &str,
+    known: &[ManagerAddress],
+) -> Result<Option<Vec<ManagerAddress>>, ManagerSearchError> {
+    let pinned = PinnedKeys::from_list(known.to_vec());
+    let responses = Box::pin(query_managers(
+        current,
+        known,
+        &pinned,
+        ManagerDiscoveryQuorum::Majority,
+    ))
+    .await;
+    if responses.lists.len() + responses.denials > known.len() / 2 {
+        return Ok(None);
+    }
+    let addresses = [name.to_owned()];
+    Box::pin(request_current_list(current, &addresses))
+        .await
+        .map(Some)
 }
 
 /// Like [`request_current_list`], but accepts only the managers in `known`, so the addresses may be outdated.

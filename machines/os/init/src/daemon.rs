@@ -247,6 +247,7 @@ impl NodeDaemon {
             ],
             MachineRole::Worker => vec![
                 ("--health-address", address(settings.health_port)),
+                ("--manager", settings.manager.clone()),
                 ("--send-logs", settings.send_logs.clone()),
                 ("--send-logs-ca", file(settings.send_logs_ca.as_deref())),
             ],

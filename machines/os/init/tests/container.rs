@@ -204,11 +204,11 @@ fn removed_first_manager_does_not_create_the_cluster_again() {
 
 #[test]
 fn daemons_get_the_settings_and_the_trust_pin_of_their_image_and_not_of_the_host() {
-    let settings = r#"{"modules":[],"daemons":{"health_port":7445,"metrics_port":7446,
+    let settings = r#"{"modules":[],"daemons":{"health_port":7445,"metrics_port":7446,"manager":"m.example:7443",
         "send_logs":"file:/l","send_logs_ca":"/l.pem","send_audit":"file:/a","send_audit_ca":"/a.pem"}}"#;
     let worker = "--trust-file ROOT/etc/bulkhead/trust --allowlist ROOT/etc/bulkhead/allowlist --worker-uid 1879047936 -- \
-        --advertise=127.0.0.9 --metrics-address=0.0.0.0:7446 --health-address=0.0.0.0:7445 --send-logs=file:/l \
-        --send-logs-ca=ROOT/l.pem --name";
+        --advertise=127.0.0.9 --metrics-address=0.0.0.0:7446 --health-address=0.0.0.0:7445 --manager=m.example:7443 \
+        --send-logs=file:/l --send-logs-ca=ROOT/l.pem --name";
     let manager =
         ":7443 --metrics-address=0.0.0.0:7446 --send-audit=file:/a --send-audit-ca=ROOT/a.pem --name";
     for (role, expected) in [("worker", worker), ("manager", manager)] {

@@ -90,6 +90,9 @@ pub struct SystemConfig {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct DaemonSettings {
+    /// The DNS name and the port of a worker's `--manager`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub manager: Option<String>,
     /// The port of a worker's `--health-address`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health_port: Option<u16>,

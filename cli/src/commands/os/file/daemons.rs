@@ -1,6 +1,7 @@
 //! Reads the section `daemons` of `os.yml`. A daemon does not start with an invalid flag, so each value is checked here.
 
 use bulkhead_compose::YamlField;
+use bulkhead_identity::peers::manager_search::is_name_with_port;
 use bulkhead_os_protocol::system::DaemonSettings;
 use bulkhead_platform::log_sink::LogSink;
 use bulkhead_proto::limits::{MANAGER_PORT, MESH_PORT};
@@ -14,6 +15,7 @@ const KEYS: &[&str] = &[
     "send_logs_ca",
     "send_audit",
     "send_audit_ca",
+    "manager",
 ];
 /// The daemons have no capability to listen on a lower port.
 const MIN_PORT: u16 = 1024;
@@ -26,6 +28,7 @@ pub(super) fn read_daemons(section: YamlField<'_>) -> DaemonSettings {
     let (send_logs, send_logs_ca) = read_sink(section, "send_logs");
     let (send_audit, send_audit_ca) = read_sink(section, "send_audit");
     DaemonSettings {
+        manager: section.get("manager").and_then(read_manager_name),
         health_port,
         metrics_port: section
             .get("metrics_port")
@@ -35,6 +38,11 @@ pub(super) fn read_daemons(section: YamlField<'_>) -> DaemonSettings {
         send_audit,
         send_audit_ca,
     }
+}
+
+fn read_manager_name(field: YamlField<'_>) -> Option<String> {
+    let expected = "a DNS name and a port, such as cluster.example.com:7443";
+    field.parse(expected, |text| is_name_with_port(text).then(|| text.to_owned()))
 }
 
 fn read_port(field: YamlField<'_>, taken: Option<u16>) -> Option<u16> {
