@@ -37,7 +37,8 @@ pub enum GatedFeature {
     ProvisionalVolumes,
     /// Claiming an instance again derives no audit record, because managers aggregate these claims.
     AggregatedClaims,
-    /// The field `x-bulkhead-cluster` of the trust metadata. Release 0.1 would drop it when it signs a role again.
+    /// The fields `x-bulkhead-cluster` and `x-bulkhead-version-offset-days` of the trust metadata. Release 0.1 would drop them
+    /// when it signs a role again.
     NamedTrustMetadata,
     /// The field `Node.trust_root_outdated_since`.
     TrustRootTracking,

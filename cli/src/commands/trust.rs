@@ -75,6 +75,9 @@ enum TrustCommand {
         /// Roles such as root, targets, cluster or stack-NAME [default: all for which this machine has a key]
         #[arg(value_name = "ROLE", value_parser = role_name)]
         roles: Vec<String>,
+        /// Sign only the root, so that nodes accept this version of a role that was signed while the clocks were ahead
+        #[arg(long, value_name = "VERSION", conflicts_with = "roles")]
+        accept_version: Option<u64>,
     },
     /// Review a change that is waiting for more signatures, and add yours
     Approve(pending::TrustApproveArgs),
@@ -144,7 +147,11 @@ pub(crate) async fn run(args: TrustArgs, app: &mut CliInvocation<'_>) -> Result<
         TrustCommand::Publisher(command) => Box::pin(publishers::run(app, command)).await?,
         TrustCommand::Keygen => signers::generate_key(app)?,
         TrustCommand::Rotate(args) => Box::pin(signers::rotate(app, args)).await?,
-        TrustCommand::Renew { roles } => Box::pin(signers::renew(app, roles)).await?,
+        TrustCommand::Renew {
+            accept_version: Some(version),
+            ..
+        } => Box::pin(signers::accept_version(app, version)).await?,
+        TrustCommand::Renew { roles, .. } => Box::pin(signers::renew(app, roles)).await?,
         TrustCommand::Approve(args) => Box::pin(pending::approve(app, args)).await?,
         TrustCommand::Reject { change } => Box::pin(pending::reject(app, &change)).await?,
         TrustCommand::Import(args) => Box::pin(pending::import(app, args)).await?,

@@ -194,10 +194,15 @@ impl From<TrustError> for ClientError {
                 "sign the role in this cluster, with a CLI of this release; if nobody has imported it, a manager may be \
                  compromised",
             ),
-            TrustError::VersionAhead { .. } => (
-                Code::UnverifiedMetadata,
-                "synchronize this machine's clock; if it is right, a manager may be compromised",
-            ),
+            TrustError::VersionAhead { version, .. } => {
+                let help = TrustError::version_ahead_hint(*version);
+                return Self::new(
+                    Code::UnverifiedMetadata,
+                    "trust metadata",
+                    error.to_string(),
+                    help,
+                );
+            }
             TrustError::Expired { .. } => (Code::UnverifiedMetadata, "run 'bulkhead trust renew'"),
             _ => (
                 Code::UnverifiedMetadata,

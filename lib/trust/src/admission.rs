@@ -78,8 +78,8 @@ impl AdmissionDenial {
             Self::InvalidOsImage(_) | Self::NoOsImage(_) => {
                 "set the group's `image` to the output of `bulkhead os build`".to_owned()
             }
-            Self::Metadata(TrustError::VersionAhead { .. }) => {
-                "synchronize this machine's clock; if it is right, a manager may be compromised".to_owned()
+            Self::Metadata(TrustError::VersionAhead { version, .. }) => {
+                TrustError::version_ahead_hint(*version)
             }
             Self::Metadata(_) => "`bulkhead trust status` shows the state of the metadata".to_owned(),
         }

@@ -115,7 +115,8 @@ impl MetadataChange {
         source: &dyn MetadataSource,
         now_ms: i64,
     ) -> Result<(), TrustError> {
-        let by_time = u64::try_from(now_ms.saturating_add(MAX_AUTHOR_CLOCK_LEAD_MS)).unwrap_or(0);
+        let lead_ms = MAX_AUTHOR_CLOCK_LEAD_MS + repository.version_offset_ms();
+        let by_time = u64::try_from(now_ms.saturating_add(lead_ms)).unwrap_or(0);
         let has_key_holders =
             RootDocument::parse(&repository.role_file(role::ROOT, source)?)?.has_key_holders();
         for (name, file) in &self.files {

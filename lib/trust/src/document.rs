@@ -16,6 +16,10 @@ const SPEC_VERSION: &str = "1.0.34";
 /// The field in which a root or a targets role names its cluster.
 pub(crate) const CLUSTER_FIELD: &str = "x-bulkhead-cluster";
 
+/// The largest offset of versions from the time: a thousand years. Versions then stay far below the largest exact JSON number.
+pub(crate) const MAX_VERSION_OFFSET_DAYS: u32 = 365_000;
+pub(crate) const DAY_MS: i64 = 86_400_000;
+
 /// Formats milliseconds since the Unix epoch as TUF does: RFC 3339 in UTC, in whole seconds.
 pub(crate) fn format_time(time_ms: i64) -> String {
     let time = tuf_jiff::Timestamp::from_second(time_ms.div_euclid(1000));
@@ -229,6 +233,13 @@ pub struct RootDocument {
         skip_serializing_if = "Option::is_none"
     )]
     pub(crate) cluster: Option<String>,
+    /// See [`Self::version_offset_days`].
+    #[serde(
+        rename = "x-bulkhead-version-offset-days",
+        default,
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub(crate) offset_days: Option<u32>,
     keys: BTreeMap<String, PublicKey>,
     roles: BTreeMap<String, RoleKeyIds>,
 }
@@ -248,6 +259,19 @@ impl RootDocument {
     /// Returns whether users' keys sign this root. The managers can replace any other root at any time.
     pub fn has_key_holders(&self) -> bool {
         self.signers(role::ROOT) != self.signers(role::TIMESTAMP)
+    }
+
+    /// Returns the number of days that signers and clients add to their clocks wherever they take a version for a time. Only key
+    /// holders can set it, because the managers must not choose the versions of `trust init`.
+    pub fn version_offset_days(&self) -> Option<u32> {
+        let days = self.offset_days.filter(|_| self.has_key_holders())?;
+        Some(days.min(MAX_VERSION_OFFSET_DAYS))
+    }
+
+    /// Returns the [offset](Self::version_offset_days) of a TUF root metadata file in milliseconds, or 0 if it has none.
+    pub(crate) fn version_offset_ms_of(file: &[u8]) -> i64 {
+        let days = Self::parse(file).ok().and_then(|root| root.version_offset_days());
+        i64::from(days.unwrap_or(0)) * DAY_MS
     }
 
     /// Returns the version of this TUF root metadata.

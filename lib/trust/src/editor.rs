@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bulkhead_proto::{ClusterId, Digest};
 use serde::Serialize;
 
-use crate::document::{MetadataHeader, SignedEnvelope};
+use crate::document::{DAY_MS, MAX_VERSION_OFFSET_DAYS, MetadataHeader, SignedEnvelope};
 use crate::{
     ChangedMetadataFile, Delegation, MetadataChange, MetadataSource, RoleSigners, RootDocument, Target,
     TargetsDocument, TrustError, TrustPolicy, TrustedRepository, path, role,
@@ -228,6 +228,21 @@ impl<'a> RepositoryEditor<'a> {
         }
     }
 
+    /// Raises the root's [offset](RootDocument::version_offset_days), so that clients accept `version` at `now_ms`, and later
+    /// changes get higher versions. The offset never falls.
+    pub fn raise_version_offset(&mut self, version: u64, now_ms: i64) -> Result<(), TrustError> {
+        let lead_ms = version.saturating_sub(u64::try_from(now_ms).unwrap_or(0));
+        let days = u32::try_from(lead_ms.div_ceil(DAY_MS.unsigned_abs())).unwrap_or(u32::MAX);
+        if days > MAX_VERSION_OFFSET_DAYS {
+            let reason =
+                format!("no version may be more than {MAX_VERSION_OFFSET_DAYS} days ahead of the time");
+            return Err(TrustError::malformed(role::ROOT, reason));
+        }
+        let root = self.edit_root()?;
+        root.offset_days = root.offset_days.max(Some(days)).filter(|days| *days > 0);
+        Ok(())
+    }
+
     /// Makes the edited roles valid only in `cluster`. Call this after the last edit.
     ///
     /// A root that names a cluster requires that of every role, so an edited root gets the name only if no role is
@@ -252,6 +267,7 @@ impl<'a> RepositoryEditor<'a> {
     pub fn finish(self, now_ms: i64) -> MetadataChange {
         let named = self.repository.named_cluster().map(str::to_owned);
         let cluster = self.cluster.or(named);
+        let by_time = u64::try_from(now_ms.saturating_add(self.repository.version_offset_ms())).unwrap_or(0);
         let mut files = BTreeMap::new();
         if let Some(mut root) = self.root {
             let base_version = root.version();
@@ -261,9 +277,8 @@ impl<'a> RepositoryEditor<'a> {
         for (name, mut document) in self.roles {
             let base_version = document.header.version;
             document.header = MetadataHeader::next(&name, base_version, now_ms);
-            if let Some(lowest) = self.lowest_version {
-                document.header.version = base_version.saturating_add(1).max(lowest);
-            }
+            let lowest = self.lowest_version.unwrap_or(by_time);
+            document.header.version = base_version.saturating_add(1).max(lowest);
             document.role = Some(name.clone());
             if cluster.is_some() {
                 document.cluster.clone_from(&cluster);
@@ -276,7 +291,12 @@ impl<'a> RepositoryEditor<'a> {
     fn edit_root(&mut self) -> Result<&mut RootDocument, TrustError> {
         let root = match self.root.take() {
             Some(edited) => edited,
-            None => RootDocument::parse(&self.repository.role_file(role::ROOT, self.source)?)?,
+            None => {
+                let mut current = RootDocument::parse(&self.repository.role_file(role::ROOT, self.source)?)?;
+                // Key holders must not inherit an offset from the managers.
+                current.offset_days = current.version_offset_days();
+                current
+            }
         };
         Ok(self.root.insert(root))
     }

@@ -79,6 +79,14 @@ pub enum TrustError {
 }
 
 impl TrustError {
+    /// Returns what to do about [`Self::VersionAhead`].
+    pub fn version_ahead_hint(version: u64) -> String {
+        format!(
+            "synchronize this machine's clock; if the role was signed while the clocks were ahead, a holder of the root key \
+             runs `bulkhead trust renew --accept-version {version}`; otherwise a manager may be compromised"
+        )
+    }
+
     pub(crate) fn malformed(role: &str, reason: impl ToString) -> Self {
         Self::Malformed {
             role: role.to_owned(),

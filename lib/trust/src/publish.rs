@@ -106,6 +106,10 @@ pub fn publish(
     let timestamp: SnapshotOrTimestampDocument =
         parse_document(role::TIMESTAMP, &repository.role_file(role::TIMESTAMP, source)?)?;
     let mut files = MetadataFiles::default();
+    // A restored cluster gets the offset together with the versions that need it. `verify_change` verifies that root.
+    let new_root = change.files.get(role::ROOT);
+    let new_offset_ms = new_root.map_or(0, |root| RootDocument::version_offset_ms_of(&root.content));
+    let lead_ms = MAX_VERSION_LEAD_MS + repository.version_offset_ms().max(new_offset_ms);
     let mut root_version = repository.root_version();
     for root in &change.earlier_roots {
         root_version += 1;
@@ -130,7 +134,7 @@ pub fn publish(
         }
         // Versions never fall, so a version near the maximum would block the role permanently. The direct successor is
         // always allowed, because a leader whose clock was wrong may have signed the current version.
-        let by_time = u64::try_from(now_ms.saturating_add(MAX_VERSION_LEAD_MS)).unwrap_or(0);
+        let by_time = u64::try_from(now_ms.saturating_add(lead_ms)).unwrap_or(0);
         let successor = repository.listed_version(name).unwrap_or(0).saturating_add(1);
         if version > by_time.max(successor) {
             return Err(TrustError::malformed(

@@ -93,6 +93,8 @@ pub struct TrustedRepository {
     own_cluster: Option<String>,
     /// The time that limits the versions of targets roles, if the client has set it.
     now_ms: Option<i64>,
+    /// The version that [`Self::accept_version`] has set.
+    accepted_version: u64,
 }
 
 impl TrustedRepository {
@@ -117,6 +119,7 @@ impl TrustedRepository {
             kept_targets: None,
             own_cluster: None,
             now_ms: None,
+            accepted_version: 0,
         })
     }
 
@@ -126,7 +129,8 @@ impl TrustedRepository {
         self.own_cluster = Some(cluster.to_string());
     }
 
-    /// Rejects new versions of targets roles that are more than a day ahead of `now_ms` from now on.
+    /// Rejects new versions of targets roles that are more than a day ahead of `now_ms` from now on, after adding the root's
+    /// [offset](RootDocument::version_offset_days).
     ///
     /// A client that stores its accepted files needs this. It never forgets the version of such a role, so a stolen key
     /// could otherwise use up the versions. The other roles need no limit: a root's version rises in steps of one, and
@@ -135,10 +139,28 @@ impl TrustedRepository {
         self.now_ms = Some(now_ms);
     }
 
+    /// Raises the limit of [`Self::limit_versions`] as if the clock had reached `version`, which must not come from a manager.
+    pub fn accept_version(&mut self, version: u64) {
+        self.accepted_version = version;
+    }
+
+    /// Returns the [offset](RootDocument::version_offset_days) of the trusted root in milliseconds.
+    pub(crate) fn version_offset_ms(&self) -> i64 {
+        let root = self.accepted.get(role::ROOT);
+        root.map_or(0, |file| RootDocument::version_offset_ms_of(file))
+    }
+
     /// Applies the limit of [`Self::limit_versions`] to a version of a targets role.
     fn check_version_lead(&self, role: &str, version: u64) -> Result<(), TrustError> {
-        let accepted_from_ms = i64::try_from(version).unwrap_or(i64::MAX) - MAX_VERSION_LEAD_MS;
-        if self.now_ms.is_none_or(|now_ms| now_ms >= accepted_from_ms) {
+        let Some(now_ms) = self.now_ms else {
+            return Ok(());
+        };
+        let earliest_ms = i64::try_from(version).unwrap_or(i64::MAX) - MAX_VERSION_LEAD_MS;
+        if now_ms.max(i64::try_from(self.accepted_version).unwrap_or(0)) >= earliest_ms {
+            return Ok(());
+        }
+        let accepted_from_ms = earliest_ms - self.version_offset_ms();
+        if now_ms >= accepted_from_ms {
             return Ok(());
         }
         // After clocks that were ahead are corrected, each version is one above the last. The interval is fixed,

@@ -196,6 +196,71 @@ fn version_that_is_ahead_of_the_clock_rises_only_within_its_hour() {
 }
 
 #[test]
+fn version_offset_admits_a_version_from_the_future_and_keeps_the_limit_and_the_rollback_check() {
+    let mut repository = TestRepository::new();
+    repository.move_to_key_holders();
+    let mut client = repository.client();
+    // Each lookup is that of a client which the managers have told about a restore.
+    let mut find = |repository: &TestRepository| {
+        client.forget_snapshot();
+        let mut reloaded = TrustedRepository::from_accepted_files(
+            client.accepted_files().clone(),
+            RollbackCheck::EveryRole,
+        )?;
+        reloaded.limit_versions(NOW);
+        reloaded.refresh(&repository.files, ExpiryCheck::Skip)?;
+        let found = reloaded.find(PATH, &repository.files, ExpiryCheck::Skip)?;
+        client = reloaded;
+        Ok::<_, TrustError>(found.and_then(|entry| entry.target()))
+    };
+    let future_ms = NOW + 3_000 * DAY;
+    repository.now_ms = future_ms;
+    repository.change(&[1, 2], add(b"a")).expect("published");
+    repository.now_ms = NOW;
+    assert!(matches!(find(&repository), Err(TrustError::VersionAhead { .. })));
+
+    let raise =
+        |editor: &mut RepositoryEditor<'_>| editor.raise_version_offset(future_ms.unsigned_abs(), NOW);
+    assert!(repository.change(&[0], raise).is_err(), "the managers alone");
+    repository.change(&[1, 2], raise).expect("published");
+    assert_eq!(find(&repository), Ok(Some(Target::of(b"a"))));
+
+    // Versions are times again, and so rise by more than one.
+    let older = repository.clone();
+    repository.now_ms = NOW + DAY / 2;
+    let change = repository.prepare(&[1, 2], add(b"b"));
+    let checked = change.check_versions(&mut repository.client(), &repository.files, repository.now_ms);
+    assert_eq!(checked, Ok(()));
+    repository.publish(&change).expect("published");
+    let status = repository.client().role_status(role::CLUSTER, &repository.files);
+    assert_eq!(
+        status.map(|status| status.version),
+        Ok((future_ms + DAY / 2).unsigned_abs())
+    );
+    assert_eq!(find(&repository), Ok(Some(Target::of(b"b"))));
+    assert!(matches!(find(&older), Err(TrustError::Rollback { .. })));
+
+    repository.now_ms = NOW + 2 * DAY;
+    repository.change(&[1, 2], add(b"c")).expect("published");
+    assert!(matches!(find(&repository), Err(TrustError::VersionAhead { .. })));
+}
+
+#[test]
+fn version_offset_has_a_limit_and_is_not_inherited_from_the_managers() {
+    let mut repository = TestRepository::new();
+    let mut client = repository.client();
+    let mut editor = RepositoryEditor::new(&mut client, &repository.files);
+    assert!(editor.raise_version_offset(u64::MAX, NOW).is_err());
+
+    let future = (NOW + 3_000 * DAY).unsigned_abs();
+    let planted = repository.change(&[0], |editor| editor.raise_version_offset(future, NOW));
+    planted.expect("published");
+    assert_eq!(repository.client().version_offset_ms(), 0);
+    repository.move_to_key_holders();
+    assert_eq!(repository.client().version_offset_ms(), 0);
+}
+
+#[test]
 fn expired_metadata_is_published_only_if_it_expires_after_the_metadata_that_it_replaces() {
     let mut repository = TestRepository::new();
     repository.now_ms = NOW - 100 * DAY;

@@ -85,10 +85,8 @@ impl TrustDenial {
             Self::NoMetadata => {
                 format!("denied: {self}; upgrade the managers first, and check `bulkhead trust status`")
             }
-            Self::Rejected(TrustError::VersionAhead { .. }) => {
-                format!(
-                    "denied: {self}; synchronize this node's clock; if it is right, a manager may be compromised"
-                )
+            Self::Rejected(TrustError::VersionAhead { version, .. }) => {
+                format!("denied: {self}; {}", TrustError::version_ahead_hint(*version))
             }
             Self::Rejected(_) => {
                 format!(
@@ -336,9 +334,7 @@ impl WorkerTrustStore {
         let content = content.ok_or(TrustDenial::VolumeWriteNotAllowed)?;
         let source = (&files, &state.offered);
         let mut repository = current.clone();
-        if let Some(time) = state.time_for_versions(now_ms) {
-            repository.limit_versions(time);
-        }
+        state.version_limit(now_ms)(&mut repository);
         if repository.refresh(&source, ExpiryCheck::Skip).is_err() {
             repository = current.clone();
         }
@@ -423,9 +419,7 @@ impl TrustState {
         if let Some(cluster) = self.cluster {
             repository.expect_cluster(cluster);
         }
-        if let Some(time) = self.time_for_versions(now_ms) {
-            repository.limit_versions(time);
-        }
+        self.version_limit(now_ms)(&mut repository);
         // Expiry is checked for each task, together with the grace period.
         repository.refresh(&self.offered, ExpiryCheck::Skip)?;
         let lowest_version = self.record.join_pin.map_or(0, |pin| pin.policy_version);
@@ -454,13 +448,18 @@ impl TrustState {
         Ok(())
     }
 
-    /// Returns the time that limits new versions, or `None` while the managers hold all keys. A limit would then protect
-    /// nothing, because they can replace the root.
-    fn time_for_versions(&self, now_ms: i64) -> Option<i64> {
-        if let Some(pin) = self.record.join_pin {
-            return Some(now_ms.max(i64::try_from(pin.policy_version).unwrap_or(0)));
+    /// Returns a function that limits the new versions of a repository. It does nothing while the managers hold all keys. A
+    /// limit would then protect nothing, because they can replace the root.
+    fn version_limit(&self, now_ms: i64) -> impl FnOnce(&mut TrustedRepository) + use<> {
+        let pinned = self.record.join_pin.map(|pin| pin.policy_version);
+        let is_limited =
+            pinned.is_some() || self.level > Some(TrustLevel::Pinned) || self.host != HostTrustPin::default();
+        move |repository: &mut TrustedRepository| {
+            if is_limited {
+                repository.limit_versions(now_ms);
+                repository.accept_version(pinned.unwrap_or(0));
+            }
         }
-        (self.level > Some(TrustLevel::Pinned) || self.host != HostTrustPin::default()).then_some(now_ms)
     }
 
     /// Returns the trusted TUF metadata against which an update is verified.
@@ -517,13 +516,11 @@ impl TrustState {
             return Ok(());
         }
         let rejection = self.rejection.clone().map(TrustDenial::Rejected);
-        let time_for_versions = self.time_for_versions(now_ms);
+        let limit_versions = self.version_limit(now_ms);
         let (Some(repository), Some(level)) = (&mut self.repository, self.level) else {
             return Err(rejection.unwrap_or(TrustDenial::NoMetadata));
         };
-        if let Some(time) = time_for_versions {
-            repository.limit_versions(time);
-        }
+        limit_versions(&mut *repository);
         if let Some(minimum) = self.host.minimum_level.filter(|minimum| level < *minimum) {
             return Err(TrustDenial::LevelTooLow { level, minimum });
         }

@@ -370,6 +370,13 @@ async fn rotate_manager_key(
     Ok(())
 }
 
+pub(super) async fn accept_version(app: &mut CliInvocation<'_>, version: u64) -> Result<(), CliError> {
+    let client = app.client()?;
+    Box::pin(SigningSession::accept_version(&client, app, version)).await?;
+    app.info("next, run 'bulkhead trust renew'; a role that was signed while the clocks were ahead expires too late");
+    Ok(())
+}
+
 pub(super) async fn renew(app: &mut CliInvocation<'_>, mut roles: Vec<String>) -> Result<(), CliError> {
     let mut session = match open_verified(app).await {
         Err(error) if error.code() == Code::UnverifiedMetadata => {

@@ -69,9 +69,15 @@ impl RemoteTufRepository {
     }
 
     /// Like [`Self::open`], for a connection other than the selected one.
-    pub async fn open_with(
+    pub async fn open_with(connection: ApiConnection, pin: PinnedTrustMetadata) -> Result<Self, ClientError> {
+        Box::pin(Self::open_accepting(connection, pin, 0)).await
+    }
+
+    /// Like [`Self::open_with`], but accepts `version`, which the user has given, even if it is ahead of the clock.
+    pub(super) async fn open_accepting(
         mut connection: ApiConnection,
         pin: PinnedTrustMetadata,
+        version: u64,
     ) -> Result<Self, ClientError> {
         // The expected root may be older than the pinned one.
         let known_root = pin.root().filter(|_| !pin.has_expectations());
@@ -97,6 +103,7 @@ impl RemoteTufRepository {
         // A machine without stored versions has none that a huge one could replace.
         if remote.pin.files().contains_key(role::TARGETS) {
             remote.repository.limit_versions(text::now_ms());
+            remote.repository.accept_version(version);
         }
         remote.repository.refresh(&remote.files, ExpiryCheck::Skip)?;
         remote.update_pin()?;

@@ -188,6 +188,8 @@ fn statements(name: &str, file: &[u8]) -> Result<Vec<String>, TrustError> {
         };
         let roles = [role::ROOT, role::TARGETS, role::SNAPSHOT, role::TIMESTAMP];
         lines.extend(roles.into_iter().filter_map(keys_of).flatten());
+        let offset = root.version_offset_days();
+        lines.extend(offset.map(|days| format!("versions are {days} days ahead of the time")));
         return Ok(lines);
     }
     let document = TargetsDocument::parse(name, file)?;

@@ -85,6 +85,28 @@ impl SigningSession {
         Ok(session)
     }
 
+    /// Signs a root under which every client accepts `version`, which was signed while the clocks were ahead.
+    pub async fn accept_version(
+        client: &Client,
+        frontend: &mut dyn Frontend,
+        version: u64,
+    ) -> Result<TrustChangeOutcome, ClientError> {
+        let mut connection = client.connection.clone();
+        let pin = Box::pin(load_pin(client, &mut connection)).await?;
+        let remote = Box::pin(RemoteTufRepository::open_accepting(connection, pin, version)).await?;
+        let mut session = Self::new(remote, client.config.clone())?;
+        session.require_key_holders()?;
+        // A CLI of release 0.1 would drop the offset, and can no longer sign once the metadata names its cluster.
+        if session.remote.id_to_name().is_none() {
+            let reason = "accepting a version from the future needs feature version 2";
+            let help = "finish the upgrade; 'bulkhead status' shows the next step";
+            return Err(ClientError::new(Code::Unsupported, "trust renew", reason, help));
+        }
+        let now_ms = text::now_ms();
+        let edit = |editor: &mut RepositoryEditor<'_>| editor.raise_version_offset(version, now_ms);
+        Box::pin(session.submit(frontend, "accept a version from the future", edit)).await
+    }
+
     /// Starts a session on a repository that is already verified.
     pub fn new(remote: RemoteTufRepository, config: ClientConfig) -> Result<Self, ClientError> {
         Ok(Self {

@@ -239,6 +239,31 @@ fn worker_whose_clock_was_behind_applies_the_rejected_metadata_once_its_clock_is
 }
 
 #[test]
+fn worker_accepts_a_version_from_the_future_after_the_command_that_it_prints() {
+    let directory = tempdir().expect("a directory");
+    let mut repository = signed(0, b"web");
+    let holder = RoleSigners::any_of([Ed25519Signer::from_seed(&[1; 32]).public_key().clone()]);
+    repository.change_with(1, |editor| editor.set_top_level_signers(role::ROOT, &holder));
+    repository.set_policy(TrustLevel::Images, &[]);
+    let trust = WorkerTrustStore::open(directory.path(), None);
+    trust.update(repository.wire(), 1);
+
+    repository.now_ms += 3_000 * DAY;
+    repository.sign(b"new");
+    let version = repository.now_ms.unsigned_abs();
+    trust.update(repository.wire(), 1);
+    let denial = trust
+        .check(&image(b"new"), NOW)
+        .expect_err("the version is ahead");
+    assert!(denial.message().contains(&format!("--accept-version {version}")));
+
+    repository.now_ms = NOW;
+    repository.change_with(1, |editor| editor.raise_version_offset(version, NOW));
+    trust.update(repository.wire(), 1);
+    assert!(allows(&trust, b"new"));
+}
+
+#[test]
 fn revoked_image_stays_denied_after_a_worker_restart_or_a_faked_cluster_restore() {
     let directory = tempdir().expect("a directory");
     let mut repository = signed(0, b"web");
