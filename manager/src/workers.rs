@@ -14,6 +14,7 @@ mod host_ports;
 pub(crate) mod liveness;
 mod log_memory;
 mod lost_access;
+pub(crate) mod manager_rollback;
 pub mod node_tasks;
 pub(crate) mod ownership;
 pub(crate) mod paths;

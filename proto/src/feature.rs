@@ -50,6 +50,8 @@ pub enum GatedFeature {
     HealthPortReports,
     /// The fields `Node.disk_generation` and `clone_seen_at`. A worker of release 0.1 has no generation.
     DiskGenerations,
+    /// The field `Node.lost_state_epoch`.
+    ManagerRollbacks,
     /// The field `Node.stacks_over_share`.
     StackShareReports,
     /// The field `Node.unreachable_peers`, and a request for traffic statistics that names no task.
@@ -127,6 +129,7 @@ impl GatedFeature {
             Self::LowDiskReports => (2, "storing which workers have a nearly full disk"),
             Self::HealthPortReports => (2, "storing which workers cannot serve their health check"),
             Self::DiskGenerations => (2, "telling a node from its clones"),
+            Self::ManagerRollbacks => (2, "storing which workers have seen a lost state"),
             Self::StackShareReports => (2, "storing which stacks exceed their share of a worker"),
             Self::PathReports => (2, "storing which nodes a worker cannot reach"),
             Self::PriorityInPlace => (2, "changing a priority within a spec version"),

@@ -25,7 +25,7 @@ mod type_config;
 pub use membership::RaftMembership;
 pub use replica::{
     FatalReplicaError, LeadershipStatus, MembershipError, ProposeError, RaftReadError, RaftReplica,
-    ReplicaConfig, StartError, VoterReconcileProgress,
+    ReplicaConfig, SoleMemberLog, StartError, VoterReconcileProgress,
 };
 pub use state_machine::{Raft, Snapshot, StateMachine, StateSnapshotBuilder};
 pub use timing::RaftTiming;

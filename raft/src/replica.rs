@@ -143,6 +143,15 @@ pub enum FatalReplicaError {
     Stopped,
 }
 
+/// The end of the log of a cluster's only Raft member. No node can have seen a later index, unless the store was rolled back.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SoleMemberLog {
+    /// The last index of the log.
+    pub last_index: u64,
+    /// The last index when the replica started, or `None` if the membership has changed since.
+    pub last_index_at_start: Option<u64>,
+}
+
 /// A manager's Raft replica. Clones are handles to the same replica.
 #[derive(Clone)]
 pub struct RaftReplica(Arc<SharedReplicaState>);
@@ -156,6 +165,8 @@ struct SharedReplicaState {
     has_disk_space: AtomicBool,
     election_timeout: Duration,
     started_at: Instant,
+    /// The last index in the log or the snapshot when the replica started.
+    last_index_at_start: Option<u64>,
     proposals: Semaphore,
     watcher: Mutex<Option<JoinHandle<()>>>,
     snapshots: Arc<SnapshotStore>,
@@ -205,6 +216,8 @@ impl RaftReplica {
         {
             return Err(StartError::NoSnapshot { purged: purged.index });
         }
+        let index = |id: Option<LogId>| id.map(|id| id.index);
+        let last_index_at_start = index(log.checkpoint().last).max(index(machine.last));
         let view = machine.view.clone();
         let keeper = machine.snapshots.clone();
         let network = replica_config.network;
@@ -218,6 +231,7 @@ impl RaftReplica {
             has_disk_space: AtomicBool::new(store.has_disk_space()),
             election_timeout: timing.election_timeout,
             started_at: Instant::now(),
+            last_index_at_start,
             proposals: Semaphore::new(MAX_PENDING_PROPOSALS),
             watcher: Mutex::default(),
             snapshots: keeper,
@@ -427,6 +441,20 @@ impl RaftReplica {
     /// Returns the current membership.
     pub fn members(&self) -> RaftMembership {
         self.members_alive_within(self.0.election_timeout)
+    }
+
+    /// Returns the end of this replica's log, or `None` unless it is the only member.
+    pub fn sole_member_log(&self) -> Option<SoleMemberLog> {
+        let metrics = self.0.raft.metrics().borrow_watched().clone();
+        let membership = metrics.membership_config.membership();
+        let is_alone = membership.nodes().map(|(id, _)| *id).eq([self.0.member]);
+        let changed_at: Option<LogId> = *metrics.membership_config.log_id();
+        let is_unchanged_since = |index: &u64| changed_at.is_some_and(|id| id.index <= *index);
+        is_alone.then(|| SoleMemberLog {
+            // The metrics can lag behind the applied state.
+            last_index: metrics.last_log_index.unwrap_or(0).max(self.index()),
+            last_index_at_start: self.0.last_index_at_start.filter(is_unchanged_since),
+        })
     }
 
     /// Like [`Self::members`], but a member is alive only if it acknowledges a message that is sent after this call.

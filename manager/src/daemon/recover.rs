@@ -1,4 +1,5 @@
-//! Recovers the cluster from this manager alone, when the quorum is permanently lost.
+//! Recovers the cluster from this manager alone, when the quorum is permanently lost, or when it is the only manager and was
+//! rolled back.
 //!
 //! A preview first reports what the recovery would do. Then the member stops, and a new one starts on a store
 //! of the next epoch. That store is built from every entry of the old log, including those that this manager
@@ -21,6 +22,7 @@ use super::environment::ManagerEnvironment;
 use super::error::StartClusterError;
 use super::member::{ActiveManager, LOG_LOCK_RETRY_INTERVAL, LOG_LOCK_TIMEOUT};
 use crate::keys::key_ring::KeyRing;
+use crate::queries;
 use crate::recovery::new_epoch::{self, ClusterRecoveryError, ExcludeNodeError};
 use crate::status_error::failed_precondition;
 
@@ -38,8 +40,10 @@ pub(super) struct RecoveryOptions {
 
 /// Returns the effects that a recovery from quorum loss would have, based on the committed cluster state.
 pub(super) fn preview(member: &ActiveManager, options: &RecoveryOptions) -> Result<RecoverySummary, Status> {
+    // An only manager has a quorum even after a rollback, and its recovery leaves no other manager behind.
+    let has_peers = queries::managers(&member.replica.state()).count() > 1;
     // The known leader is no evidence: a leader that lost its quorum keeps reporting itself for a while.
-    if member.fresh.stale_for() < MIN_OUTAGE {
+    if has_peers && member.fresh.stale_for() < MIN_OUTAGE {
         return Err(failed_precondition(
             Code::Unsafe,
             "this manager was recently in contact with a leader that has a quorum, so no recovery is needed",

@@ -20,7 +20,7 @@ use crate::ca::clone_detection::ClonedNodeReport;
 use crate::ca::{clone_detection, trust};
 use crate::context::ManagerContext;
 use crate::plan::AtomicChangeSet;
-use crate::workers::{advertise, disk_generations, paths, session_fencing};
+use crate::workers::{advertise, disk_generations, manager_rollback, paths, session_fencing};
 
 /// Delay between attempts to commit a worker's update.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -85,6 +85,30 @@ impl ConnectedWorker {
             "run one worker per data directory; if there is no second worker, its key was copied: run \
              `bulkhead node quarantine`",
         ))
+    }
+
+    /// Fails if the worker `record` has seen a state that this manager has lost, and stores that. If the commit fails, the
+    /// worker's next attempt repeats it.
+    pub(super) async fn check_for_lost_state(
+        &self,
+        cluster: &Cluster,
+        record: &Node,
+        hello: &SessionHello,
+    ) -> Result<(), Status> {
+        let was_welcomed = self.context.sessions.welcomed().contains(&self.node);
+        let log = self.context.replica.sole_member_log();
+        if !manager_rollback::has_seen_lost_state(cluster, record, hello, log, was_welcomed) {
+            return Ok(());
+        }
+        // An old key must not lock out the worker.
+        self.check_key_is_current(record)?;
+        if let Some(step) = manager_rollback::plan_mark(cluster, record)
+            && self.throttle_delay().is_zero()
+        {
+            self.spend(record.encoded_len());
+            self.clone().commit_once(step).await?;
+        }
+        Err(manager_rollback::lost_state_error())
     }
 
     /// Rejects a session from an outdated copy of the disk of the worker `record`, and returns the error.

@@ -10,6 +10,7 @@ use bulkhead_proto::wire::{Availability, MemberStatus, Node, NodeStatus};
 use super::{Condition, ConditionCode as Code, MINUTE_MS, Observation};
 use crate::queries;
 use crate::versions::{self, MinorRelease};
+use crate::workers::manager_rollback;
 
 /// Time for which a cluster may tolerate no failure, for example while a manager restarts or a third one joins.
 const NO_TOLERANCE_GRACE_MS: i64 = 10 * MINUTE_MS;
@@ -17,6 +18,7 @@ const NO_TOLERANCE_GRACE_MS: i64 = 10 * MINUTE_MS;
 pub(super) fn conditions(observed: &Observation) -> Vec<Condition> {
     let mut conditions = quorum(observed);
     let voters = observed.members.iter().filter(|member| member.voter).count();
+    conditions.extend(rolled_back(observed));
     conditions.extend(manager_count(voters));
     conditions.extend(managers_run_tasks(observed));
     let descriptions = queries::machines(&observed.state).filter_map(|node| node.description.as_ref());
@@ -68,6 +70,24 @@ fn quorum(observed: &Observation) -> Vec<Condition> {
         conditions.push(condition.since(since).suggest("node ls"));
     }
     conditions
+}
+
+/// Returns a warning if workers have seen a state that the only manager has lost. It is not critical, because a worker can lie.
+fn rolled_back(observed: &Observation) -> Option<Condition> {
+    let cluster = observed.state.cluster()?;
+    let nodes = observed.state.nodes();
+    let marked = nodes.filter(|node| manager_rollback::is_marked(cluster, node) && node.quarantined_at == 0);
+    let names: BTreeSet<&str> = marked.map(|node| node.name.as_str()).collect();
+    (!names.is_empty()).then(|| {
+        let summary = "workers have seen a newer state than the manager, which may be a clone or an old snapshot";
+        Condition::new(Code::ManagerRolledBack, Warning, summary)
+            .because(&format!(
+                "start the original manager; if it is lost, accept the older state with this command on the manager's \
+                 machine; until then, these workers get no session: {}",
+                Vec::from_iter(names).join(", ")
+            ))
+            .suggest("cluster recover")
+    })
 }
 
 /// Returns advice if the cluster has only one voting manager, or an even number of them.

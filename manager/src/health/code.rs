@@ -43,6 +43,7 @@ conditions! {
     QuorumLost: Cluster, Anyone;
     NoFailureTolerance: Cluster, Anyone;
     ManagerUnreachable: Node, Anyone;
+    ManagerRolledBack: Cluster, Operators;
     ManagerCount: Cluster, Operators;
     ManagersRunTasks: Cluster, Operators;
     VersionSkew: Cluster, Operators;

@@ -652,6 +652,7 @@ fn every_code_is_raised_and_reaches_prometheus_without_the_names_of_users() {
     let others = [
         upgraded_cluster(),
         clock_tests::skewed(HOUR_MS),
+        clone_tests::rolled_back(),
         path_tests::blocked_cluster(2),
     ];
     for cluster in troubled_clusters().into_iter().chain(others) {

@@ -80,6 +80,7 @@ struct SessionTableState {
     identities: Arc<ValidIdentityFeed>,
     delegations: DelegationCache,
     generations: GenerationQueue,
+    welcomed: Mutex<BTreeSet<NodeId>>,
 }
 
 /// The stacks' shares of a resource of each worker.
@@ -220,6 +221,11 @@ impl WorkerSessionTable {
     /// Returns the queue of the disk generations to commit.
     pub(crate) fn generations(&self) -> &GenerationQueue {
         &self.0.generations
+    }
+
+    /// Locks the set of the workers to which this manager has sent a `Welcome` since its Raft replica started.
+    pub(crate) fn welcomed(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
+        lock(&self.0.welcomed)
     }
 
     /// Sets the other managers, which this manager asks about the worker sessions that they hold.

@@ -63,3 +63,25 @@ async fn large_raft_entries_trigger_a_snapshot_and_log_purge_based_on_their_size
     wait_until_leading(&restarted).await;
     assert_eq!(restarted.state().digest(), state.digest());
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_member_knows_where_its_log_ended_when_it_started() {
+    let store = store(&SimFileSystem::new(), "/raft", 1, 1);
+    let replica = start(&store).await;
+    assert_eq!(replica.sole_member_log(), None, "it is no member yet");
+    replica
+        .initialize(me())
+        .await
+        .expect("a single-member cluster initializes");
+    wait_until_leading(&replica).await;
+    let before = replica.propose(secret(1)).await.expect("committed").index;
+    let log = replica.sole_member_log().expect("the only member");
+    assert_eq!(log.last_index_at_start, None);
+    replica.shutdown().await;
+
+    let restarted = start(&store).await;
+    wait_until_leading(&restarted).await;
+    let after = restarted.propose(secret(2)).await.expect("committed").index;
+    let log = restarted.sole_member_log().expect("the only member");
+    assert_eq!((log.last_index_at_start, log.last_index), (Some(before), after));
+}

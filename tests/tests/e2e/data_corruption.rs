@@ -173,6 +173,44 @@ fn restored_data_directory_is_detected(cluster: &TestCluster) {
     }
 }
 
+#[test]
+fn rolled_back_only_manager_is_reported_and_a_recovery_brings_its_worker_back() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::with_fast_failover(1, 1);
+    cluster.pack("web:1");
+    let start = || {
+        cluster.ok("dev start manager-1");
+        cluster.until("manager-1", "ready");
+    };
+    let deploy = || {
+        cluster.ok("service create -d --name web web:1");
+        cluster.until_running("web", 1);
+    };
+    let (data, copy) = (cluster.data("manager-1"), cluster.directory().join("copy"));
+    cluster.ok("dev kill manager-1");
+    copy_dir(&data, &copy);
+    start();
+    deploy();
+
+    cluster.ok("dev kill manager-1");
+    fs::remove_dir_all(&data).expect("remove the data directory");
+    copy_dir(&copy, &data);
+    start();
+    eventually("the rollback is reported", || {
+        let status = cluster.run("status --format json");
+        let is_reported = status.out.contains("ManagerRolledBack");
+        is_reported.then_some(()).ok_or(status.describe())
+    });
+
+    let socket = cluster.socket("manager-1");
+    cluster.ok(&format!("--socket {} cluster recover -y", socket.display()));
+    deploy();
+    let status = cluster.run("status --format json");
+    assert!(!status.out.contains("ManagerRolledBack"), "{}", status.describe());
+}
+
 fn copy_dir(from: &Path, to: &Path) {
     let copied = Command::new("cp").arg("-a").args([from, to]).status();
     assert!(copied.is_ok_and(|status| status.success()), "{}", from.display());

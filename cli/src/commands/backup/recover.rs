@@ -235,17 +235,28 @@ pub(crate) async fn recover(options: RecoverArgs, app: &mut CliInvocation<'_>) -
          entries in its log"
     ));
     print_consequences(app, &summary);
-    app.info(
-        "changes that only the lost managers had committed will be lost. If a majority of the managers \
-         can still be started, do that instead. After the recovery, make sure that they never run again: \
-         they would form a separate cluster (split brain)",
-    );
+    let (warning, question) = if summary.managers.is_empty() {
+        (
+            "if this manager is a clone or an old snapshot, all later changes will be lost, and the workers will stop \
+             the tasks that it does not know. If the original can still be started, do that instead. After the \
+             recovery, make sure that it never runs again",
+            "Permanently continue with this manager's state?",
+        )
+    } else {
+        (
+            "changes that only the lost managers had committed will be lost. If a majority of the managers \
+             can still be started, do that instead. After the recovery, make sure that they never run again: \
+             they would form a separate cluster (split brain)",
+            "Permanently continue without the lost managers?",
+        )
+    };
+    app.info(warning);
     if options.dry_run {
         return app.show(String::new, || {
             RecoveryResult::new(&preview.cluster_id, &name, true, &summary)
         });
     }
-    app.confirm("Permanently continue without the lost managers?")?;
+    app.confirm(question)?;
     let response = request_recovery(&manager, &options.forget, false).await?;
     let recovered = response.summary.unwrap_or_default();
     let epoch = recovered.epoch;

@@ -1,4 +1,4 @@
-//! Tests of sessions from copies of a worker's disk.
+//! Tests of sessions from copies of a worker's disk, and to a copy of the only manager's disk.
 
 use bulkhead_identity::Identity;
 use bulkhead_proto::wire::SupersededKey;
@@ -100,4 +100,24 @@ async fn key_that_was_just_replaced_cannot_claim_a_newer_disk() {
     let status = thief.next().await.expect_err("not even a welcome");
     assert_eq!(code(&status), Code::Conflict.as_str());
     assert_eq!(record(&manager, &identity).disk_generation, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn worker_that_is_ahead_of_the_only_manager_stays_out_and_affects_no_other_worker() {
+    let manager = TestManager::start().await;
+    let ahead = manager.add_node(Role::Worker, "worker-1").await;
+    let other = manager.add_node(Role::Worker, "worker-2").await;
+    // The second attempt is that of a worker whose index the log has reached.
+    for seen_index in [u64::MAX, manager.replica.index()] {
+        let seen = SessionHello {
+            seen_epoch: 1,
+            seen_index,
+            ..hello(0)
+        };
+        let mut worker = TestWorkerClient::connect_with_hello(&manager, &ahead, seen).await;
+        let status = worker.next().await.expect_err("not even a welcome");
+        assert_eq!(code(&status), Code::Conflict.as_str());
+        wait_until(|| record(&manager, &ahead).lost_state_epoch == 1).await;
+    }
+    connect(&manager, &other, 0).await.assignments().await;
 }

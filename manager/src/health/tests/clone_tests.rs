@@ -39,3 +39,21 @@ fn clone_is_reported_with_both_addresses_until_it_stops_connecting() {
     }
     cluster.expect(&[]);
 }
+
+/// Returns a cluster in which the worker `w1` has seen a state that the manager has lost.
+pub(super) fn rolled_back() -> Observation {
+    let mut cluster = Observation::healthy();
+    cluster.edit_cluster(|cluster| cluster.epoch = 1);
+    cluster.edit(&id("w1"), |node: &mut Node| node.lost_state_epoch = 1);
+    cluster
+}
+
+#[test]
+fn rolled_back_manager_is_reported_with_the_workers_until_the_next_epoch() {
+    let mut cluster = rolled_back();
+    cluster.expect(&[("ManagerRolledBack", Warning)]);
+    let found = cluster.conditions().remove(0);
+    assert!(found.cause.ends_with(": w1"), "{found:?}");
+    assert_eq!(found.command, "bulkhead cluster recover");
+    cluster.edit_cluster(|cluster| cluster.epoch = 2).expect(&[]);
+}
