@@ -70,7 +70,7 @@ pub(crate) struct MoveSignerArgs {
 /// Flags of `ca rotate`.
 #[derive(Debug, Args)]
 pub(crate) struct RotateCaArgs {
-    /// Maximum time to wait for nodes. A node that misses the deadline can re-enroll with its key for 30 days
+    /// Maximum time to wait for nodes. A node that misses the deadline re-enrolls with its key when it returns
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = duration_in(limits::ROTATION_DEADLINE_RANGE))]
     deadline: Duration,
     /// The old root CA's key is compromised. It does not cross-sign the new root CA, so offline nodes must
