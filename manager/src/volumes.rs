@@ -3,6 +3,7 @@
 
 pub(crate) mod expiry;
 pub(crate) mod replacement;
+pub(crate) mod unknown;
 
 use bulkhead_platform::environment::Entropy;
 use bulkhead_proto::mount::may_use;
@@ -47,7 +48,9 @@ pub(crate) fn create(
     key: impl Fn() -> Result<Secret, Status>,
 ) -> Result<AtomicChangeSet, Status> {
     let mut step = AtomicChangeSet::default();
-    if !volume.replaces.is_empty() {
+    if volume.replaces.is_empty() {
+        unknown::check_name_is_free(state, &volume)?;
+    } else {
         step = replacement::begin(state, &mut volume)?;
     }
     if let Some(node) = state.by_id::<Node>(&volume.node_id) {

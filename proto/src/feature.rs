@@ -56,6 +56,8 @@ pub enum GatedFeature {
     StackShareReports,
     /// The field `Node.unreachable_peers`, and a request for traffic statistics that names no task.
     PathReports,
+    /// The field `Node.unknown_volumes`.
+    UnknownVolumes,
     /// Changing the priority of a spec version. The scheduler of release 0.1 relies on it being constant.
     PriorityInPlace,
     /// Keeping a `Volume.move` that the leader has given up. Release 0.1 would take it for a pending move.
@@ -132,6 +134,7 @@ impl GatedFeature {
             Self::ManagerRollbacks => (2, "storing which workers have seen a lost state"),
             Self::StackShareReports => (2, "storing which stacks exceed their share of a worker"),
             Self::PathReports => (2, "storing which nodes a worker cannot reach"),
+            Self::UnknownVolumes => (2, "storing the volumes that a restored cluster does not know"),
             Self::PriorityInPlace => (2, "changing a priority within a spec version"),
             Self::AbandonedMoves => (2, "storing why a volume's move was given up"),
             Self::VolumePermits => (2, "moving a volume with a signed permit"),

@@ -44,6 +44,10 @@ pub const MANAGER_PORT: u16 = 7443;
 pub const MESH_PORT: u16 = 7444;
 /// Maximum number of other nodes that a worker reports as unreachable.
 pub const MAX_UNREACHABLE_PEERS: usize = 8;
+/// Maximum number of volumes that a worker lists when it opens a session.
+pub const MAX_HELD_VOLUMES: usize = 4_096;
+/// Maximum number of one worker's unknown volumes that the managers store.
+pub const MAX_UNKNOWN_VOLUMES: usize = 256;
 /// Default validity of the certificates with which proxies authenticate tasks and ingress traffic. While no
 /// manager is reachable, traffic between nodes continues for at least this long, minus the renewal interval.
 pub const TASK_CERTIFICATE_VALIDITY: Duration = Duration::from_secs(25 * 3_600);

@@ -25,3 +25,4 @@ pub use plan::{AgentAction, AgentActionPlan, AgentState, plan};
 pub use reporter::TaskStatusReporter;
 pub use run::{AgentError, AgentMessage, AgentOutput, AgentStateSummary, BlobFetcher, WorkerAgent};
 pub(crate) use start::MeshSupport;
+pub use used_volumes::UsedVolumes;

@@ -15,7 +15,9 @@ mod volume_copies;
 pub use fetch::ManagerBlobFetcher;
 
 use crate::agent::trust::WorkerTrustStore;
-use crate::agent::{AgentMessage, AgentOutput, AgentStateSummary, AssignmentError, EpochAndCommitIndex};
+use crate::agent::{
+    AgentMessage, AgentOutput, AgentStateSummary, AssignmentError, EpochAndCommitIndex, UsedVolumes,
+};
 use budget::LogRateLimiter;
 use bulkhead_identity::peers::manager_directory::{KnownManagersCache, TrustedManagers};
 use bulkhead_identity::peers::manager_discovery::DiscoveryError;
@@ -173,6 +175,8 @@ pub struct ManagerSession {
     pub runtime: LauncherClient,
     /// The verified TUF metadata, which decides whether an `exec` request is allowed.
     pub trust: WorkerTrustStore,
+    /// The record of the volumes that have data on this node.
+    pub used_volumes: UsedVolumes,
     /// The client of `bulkhead-init`, if the worker runs under it.
     pub init: Option<InitClient>,
     /// Sends requests for this node's traffic statistics.
@@ -201,7 +205,7 @@ impl ManagerSession {
         let directory = KnownManagersCache::default();
         // Exec commands survive a reconnect.
         let mut execs = LogAndExecStreams::new();
-        let running = RunningExecs::default();
+        let running = RunningExecs::new(self.used_volumes.clone());
         let mut node_timeout = HeartbeatTimeouts::DEFAULT.node;
         loop {
             let Some(TrustedManagers { managers, expect }) = self.trusted_managers(&directory).await else {
@@ -336,6 +340,7 @@ impl ManagerSession {
             task_ids: summary.tasks.iter().map(|task| task.to_wire()).collect(),
             disk_generation,
             is_known_clone: false,
+            volumes: self.used_volumes.list(),
         });
         up.try_send(message(hello)).map_err(|_| SessionError::Closed)?;
         let mut client = DispatcherClient::new(channel.clone())

@@ -14,7 +14,7 @@ use bulkhead_proto::{KeyId, NodeId, Role, TaskId, wire};
 use bulkhead_worker::agent::trust::WorkerTrustStore;
 use bulkhead_worker::agent::{
     AgentMessage, AgentOutput, AgentStateSummary, AssignedImageLayer, BlobFetcher, EpochAndCommitIndex,
-    NodeAssignments,
+    NodeAssignments, UsedVolumes,
 };
 use bulkhead_worker::images::BlobStore;
 use bulkhead_worker::session::{ManagerBlobFetcher, ManagerConnection, ManagerSession, SessionVerdict};
@@ -99,6 +99,7 @@ impl WorkerUnderTest {
             runtime,
             // The directory is gone at once. No test here stores trust metadata.
             trust: WorkerTrustStore::open(tempfile::tempdir().unwrap().path(), None),
+            used_volumes: UsedVolumes::new(tempfile::tempdir().unwrap().path()),
             init: None,
             stats_requests: mpsc::channel(1).0,
             unreachable_addresses: watch::channel(Vec::new()).1,

@@ -9,7 +9,7 @@ use std::io::{self, Seek as _};
 use std::os::fd::AsFd as _;
 use std::time::Duration;
 
-use bulkhead_client::connection::ApiConnection;
+use bulkhead_client::connection::{ApiConnection, removal};
 use bulkhead_client::copy::{self, CopyRequest};
 use bulkhead_client::error::ResultExt as _;
 use bulkhead_client::trust::{DigestOrigin, SigningSession};
@@ -17,8 +17,10 @@ use bulkhead_client::volume::{VolumeLifetime, create, create_request, find, impo
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::copy_files::Way;
-use bulkhead_proto::wire::{CopyFiles, CreateVolumeRequest, Label, ListItem, Volume, VolumeMove};
-use bulkhead_proto::{Digest, limits};
+use bulkhead_proto::wire::{
+    CopyFiles, CreateVolumeRequest, Kind, Label, ListItem, RemoveRequest, Volume, VolumeMove,
+};
+use bulkhead_proto::{Digest, VolumeId, limits};
 use bulkhead_trust::{Target, TargetHasher, path};
 use clap::{Args, Subcommand};
 use serde::Serialize;
@@ -53,6 +55,9 @@ pub(crate) enum VolumeCommand {
         /// Size to reserve on the node's disk, like 10g [default: limited only by the disk]
         #[arg(long, value_parser = size_value)]
         size: Option<u64>,
+        /// Use the data of a volume on --node that a restored cluster does not know; 'bulkhead status' shows its ID
+        #[arg(long, value_name = "ID", requires = "node", conflicts_with = "size")]
+        recover: Option<VolumeId>,
         /// Set a label
         #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
         label: Vec<Label>,
@@ -73,6 +78,9 @@ pub(crate) enum VolumeCommand {
         /// Remove them immediately, even if their node does not respond; their data then stays on its disk
         #[arg(short, long)]
         force: bool,
+        /// Remove volumes on this worker that a restored cluster does not know; 'bulkhead status' shows their IDs
+        #[arg(long, conflicts_with = "force")]
+        node: Option<String>,
     },
     /// Write a volume's content to stdout as a tar archive that preserves ownership. The tasks that write to
     /// the volume are paused while it is read
@@ -139,6 +147,7 @@ pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> 
             name,
             node,
             size,
+            recover,
             label,
             owner,
         } => {
@@ -147,6 +156,7 @@ pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> 
             let request = CreateVolumeRequest {
                 stack,
                 size_bytes: size.unwrap_or_default(),
+                recover_id: recover.map(VolumeId::to_wire).unwrap_or_default(),
                 labels: label,
                 ..create_request(name.clone(), node)
             };
@@ -163,7 +173,10 @@ pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> 
         } => Box::pin(import(app, volume, node, replace, sign)).await,
         VolumeCommand::Ls(filters) => resource::ls::<Volume>(app, &filters).await,
         VolumeCommand::Inspect(args) => resource::inspect::<Volume>(app, &args.selectors).await,
-        VolumeCommand::Rm { volumes, force } => resource::rm(app, Volume::ABOUT, &volumes, force).await,
+        VolumeCommand::Rm { volumes, force, node } => match node {
+            Some(node) => Box::pin(remove_unknown(app, &node, &volumes)).await,
+            None => resource::rm(app, Volume::ABOUT, &volumes, force).await,
+        },
         VolumeCommand::Prune => {
             let mut connection = app.connect()?;
             let mut unused = resource::unused::<Volume>(&mut connection, |volume| &volume.stack).await?;
@@ -172,6 +185,30 @@ pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> 
             resource::prune(app, &mut connection, &unused, " and all their data").await
         }
     }
+}
+
+async fn remove_unknown(app: &mut CliInvocation<'_>, node: &str, ids: &[String]) -> Result<(), CliError> {
+    let mut connection = app.connect()?;
+    for selector in ids {
+        let subject = format!("volume {selector}");
+        // A manager of release 0.1 ignores the node, so it must not get the name of a volume that it knows.
+        let Some(id) = selector.parse::<VolumeId>().ok().filter(|_| !node.is_empty()) else {
+            let reason = "--node needs a worker and the full ID of a volume";
+            return Err(CliError::new(
+                Code::BadField,
+                subject,
+                reason,
+                "'bulkhead status' shows both",
+            ));
+        };
+        let request = RemoveRequest {
+            node: node.to_owned(),
+            ..removal(Kind::Volume, id.as_bytes())
+        };
+        connection.remove(&subject, request).await?;
+        app.show_item_name(&ObjectName::new(id.as_bytes(), selector.as_str()))?;
+    }
+    Ok(())
 }
 
 async fn export(app: &mut CliInvocation<'_>, volume: &str, pause: &PauseTasksArgs) -> Result<(), CliError> {

@@ -80,6 +80,8 @@ pub struct VolumeSnapshot {
     pub unsuitable_nodes: BTreeSet<Vec<u8>>,
     /// Whether the trust level forbids every worker to write a copy of it.
     pub is_import_denied: bool,
+    /// Whether only its node knows it, after a restore. It cannot be moved until an administrator recovers it.
+    pub is_unknown: bool,
 }
 
 impl ClusterSnapshot {

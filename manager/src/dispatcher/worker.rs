@@ -20,6 +20,7 @@ use crate::ca::clone_detection::ClonedNodeReport;
 use crate::ca::{clone_detection, trust};
 use crate::context::ManagerContext;
 use crate::plan::AtomicChangeSet;
+use crate::volumes::unknown;
 use crate::workers::{advertise, disk_generations, manager_rollback, paths, session_fencing};
 
 /// Delay between attempts to commit a worker's update.
@@ -146,7 +147,7 @@ impl ConnectedWorker {
     }
 
     /// Commits an update of the worker's node object. The update stores the worker's self-reported
-    /// description, the root CA of its certificate, and `session` as its current session.
+    /// description and unknown volumes, the root CA of its certificate, and `session` as its current session.
     pub(super) async fn commit_description(
         self,
         hello: SessionHello,
@@ -156,6 +157,8 @@ impl ConnectedWorker {
         let caller = &self.caller;
         let node = self.node;
         let description = sanitize_description(hello.description.unwrap_or_default());
+        // Only once, because the record of a volume whose deletion is in progress may be gone at the next attempt.
+        let unknown_volumes = unknown::to_store(&context.replica.state(), node.as_bytes(), hello.volumes);
         loop {
             let state = context.replica.state();
             let (Some(record), Some(cluster)) = (state.node(node), state.cluster()) else {
@@ -179,6 +182,7 @@ impl ConnectedWorker {
                 description: Some(description.clone()),
                 address: session_fencing::format_address(address),
                 session: Some(session.clone()),
+                unknown_volumes: unknown_volumes.clone(),
                 disk_generation: disk_generations::to_store(&state, record, hello.disk_generation),
                 ..with_trust(context, cluster, record, caller, &hello.trusts)
             };

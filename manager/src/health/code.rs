@@ -80,6 +80,7 @@ conditions! {
     StackOverShare: Stack, Anyone;
 
     VolumeMoveFailed: Volume, Anyone;
+    VolumeUnknown: Volume, Operators;
 
     RootCertificateExpiring: Cluster, Operators;
     RootRotationBlocked: Cluster, Operators;

@@ -5,6 +5,7 @@ mod clone_tests;
 mod path_tests;
 mod service_tests;
 mod version_tests;
+mod volume_tests;
 
 use std::collections::BTreeSet;
 
@@ -654,6 +655,7 @@ fn every_code_is_raised_and_reaches_prometheus_without_the_names_of_users() {
         clock_tests::skewed(HOUR_MS),
         clone_tests::rolled_back(),
         path_tests::blocked_cluster(2),
+        volume_tests::with_unknown_volume(false),
     ];
     for cluster in troubled_clusters().into_iter().chain(others) {
         raised.extend(cluster.conditions().into_iter().map(|found| found.code));

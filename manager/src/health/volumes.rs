@@ -1,15 +1,49 @@
 //! The conditions of volumes.
 
+use bulkhead_proto::stack_name;
 use bulkhead_proto::wire::Severity::Warning;
-use bulkhead_proto::wire::{Node, Volume};
+use bulkhead_proto::wire::{HeldVolume, Node, Volume};
 use bulkhead_raft::state::State;
 
 use super::{Condition, ConditionCode as Code, updated_at};
+use crate::queries::id_text;
+use crate::volumes::unknown;
 
 /// Returns the conditions of the volumes in `view`, which is the part of the state that the caller may read.
 pub(super) fn conditions(view: &State) -> Vec<Condition> {
     let volumes = view.volumes().filter(|volume| !volume.removing);
-    volumes.filter_map(|volume| failed_move(view, volume)).collect()
+    let mut conditions = Vec::from_iter(volumes.filter_map(|volume| failed_move(view, volume)));
+    for node in view.all::<Node>() {
+        conditions.extend(unknown::of_node(view, node).map(|volume| unknown_volume(view, node, volume)));
+    }
+    conditions
+}
+
+/// Returns the condition of a volume that only `node` knows. The dispatcher has validated its name.
+fn unknown_volume(view: &State, node: &Node, volume: &HeldVolume) -> Condition {
+    let (node, name, id) = (&node.name, &volume.name, id_text(&volume.id));
+    let (cause, command) = if unknown::has_lost_its_key(view, volume) {
+        (
+            format!(
+                "it is named {name}, and cannot be read: its encryption key was lost with the newer cluster state"
+            ),
+            format!("volume rm --node {node} {id}"),
+        )
+    } else {
+        // The stack may be newer than the backup too, and then does not reserve its prefix.
+        let stack = stack_name::prefix(name).map_or_else(String::new, |stack| format!(" --stack {stack}"));
+        (
+            format!(
+                "the node says that it is named {name}; once it is recovered, its services run there with their secrets"
+            ),
+            format!("volume create {name} --node {node} --recover {id}{stack}"),
+        )
+    };
+    let summary = format!("node {node} has a volume that the restored cluster does not know");
+    Condition::new(Code::VolumeUnknown, Warning, summary)
+        .about(&format!("{node}/{id}"))
+        .because(&cause)
+        .suggest(&command)
 }
 
 /// Returns a condition if the leader has given up the move of a volume. The next move or a cancellation ends it.

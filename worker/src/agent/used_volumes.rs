@@ -1,64 +1,107 @@
-//! The record of the volumes that tasks have used on this node, with the cluster epoch of the latest use.
+//! The record of the volumes that have data on this node.
 //!
-//! A restored cluster does not know a volume that was created after its backup. The data stays on the node, but a service with
-//! that volume name gets a new volume. This record keeps the service from starting on the empty one.
+//! A restored cluster does not know a volume that was created or moved after its backup, so the worker lists these volumes
+//! whenever it opens a session. The managers may have placed a task on a new volume of the same name before that. The worker
+//! rejects such a task itself.
 
 use super::assignment::AssignedTaskVolume;
 use bulkhead_identity::key_file::replace;
 use bulkhead_platform::fs::remove_if_exists;
-use bulkhead_proto::VolumeId;
+use bulkhead_proto::wire::HeldVolume;
+use bulkhead_proto::{VolumeId, limits};
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Name of the directory that has one file for each volume. The file is named by the volume's ID, and contains `EPOCH NAME`.
+/// Name of the directory that has one file for each volume. The file is named by the volume's ID, and contains
+/// `EPOCH HAS_SIZE NAME`. `EPOCH` is the cluster epoch in which a task has last used the volume.
 pub(super) const USED_VOLUMES_DIRECTORY: &str = "used-volumes";
+/// The epoch of an imported volume that no task has used.
+const NO_EPOCH: u64 = 0;
 
 /// The used volumes on disk.
-#[derive(Debug)]
-pub(super) struct UsedVolumes(PathBuf);
+#[derive(Debug, Clone)]
+pub struct UsedVolumes(PathBuf);
 
 impl UsedVolumes {
-    pub(super) fn new(records: &Path) -> Self {
+    /// Returns the record in the worker's directory of records.
+    pub fn new(records: &Path) -> Self {
         Self(records.join(USED_VOLUMES_DIRECTORY))
     }
 
     /// Records that a task starts with a volume. Fails with a message for the task's status if the volume is new, and this node
     /// has the data of another volume with the same name from another epoch.
     pub(super) fn claim(&self, volume: &AssignedTaskVolume, name: &str, epoch: u64) -> Result<(), String> {
-        let (path, content) = (self.0.join(volume.id.to_string()), format!("{epoch} {name}"));
-        let recorded = fs::read_to_string(&path).ok();
-        if recorded.is_none()
-            && !volume.has_data
-            && let Some(lost) = self.find_in_other_epoch(name, epoch)
+        let is_hidden =
+            |(used_in, other): &(u64, HeldVolume)| other.name == name && ![NO_EPOCH, epoch].contains(used_in);
+        if !volume.has_data
+            && !self.path(volume.id).exists()
+            && let Some((hidden, _)) = self.read().into_iter().find(|(_, entry)| is_hidden(entry))
         {
             return Err(format!(
-                "volume {name} is new, but this node has data under that name which the restored cluster does not know. Import the \
-                 directory launcher/volumes/{lost} with `bulkhead volume import {name} --replace`, or delete {} to ignore it",
-                self.0.join(lost.to_string()).display()
+                "volume {name} is new, but this node has other data under that name from before the cluster was restored; see \
+                 `bulkhead status`, or delete {} to ignore that data",
+                self.path(hidden).display()
             ));
         }
-        if recorded.as_ref() != Some(&content)
-            && let Err(error) = fs::create_dir_all(&self.0).and_then(|()| replace(&path, content.as_bytes()))
-        {
-            tracing::warn!(volume = %volume.id, %error, "could not record that a task uses a volume");
-        }
+        self.write(volume.id, epoch, volume.sized.is_some(), name);
         Ok(())
+    }
+
+    /// Records that files have been imported into a volume.
+    pub(crate) fn record_import(&self, volume: &HeldVolume) {
+        if let Ok(id) = VolumeId::try_from(&volume.id[..])
+            && !self.path(id).exists()
+        {
+            self.write(id, NO_EPOCH, volume.has_size, &volume.name);
+        }
     }
 
     /// Forgets a volume whose data has been deleted.
     pub(super) fn forget(&self, volume: VolumeId) {
-        if let Err(error) = remove_if_exists(&self.0.join(volume.to_string())) {
+        if let Err(error) = remove_if_exists(&self.path(volume)) {
             tracing::warn!(%volume, %error, "could not delete the record of a removed volume");
         }
     }
 
-    fn find_in_other_epoch(&self, name: &str, epoch: u64) -> Option<VolumeId> {
-        fs::read_dir(&self.0).ok()?.flatten().find_map(|entry| {
-            let volume: VolumeId = entry.file_name().to_str()?.parse().ok()?;
-            let content = fs::read_to_string(entry.path()).ok()?;
-            let (used_in, used_as) = content.split_once(' ')?;
-            (used_as == name && used_in.parse::<u64>().ok()? != epoch).then_some(volume)
-        })
+    /// Returns the volumes for the first message of a session.
+    pub(crate) fn list(&self) -> Vec<HeldVolume> {
+        let volumes = self.read().into_values().map(|(_, volume)| volume);
+        volumes.take(limits::MAX_HELD_VOLUMES).collect()
+    }
+
+    fn path(&self, volume: VolumeId) -> PathBuf {
+        self.0.join(volume.to_string())
+    }
+
+    fn write(&self, volume: VolumeId, epoch: u64, has_size: bool, name: &str) {
+        let (path, content) = (self.path(volume), format!("{epoch} {has_size} {name}"));
+        if name.len() <= limits::MAX_NAME_CHARS
+            && fs::read_to_string(&path).ok().as_ref() != Some(&content)
+            && let Err(error) = fs::create_dir_all(&self.0).and_then(|()| replace(&path, content.as_bytes()))
+        {
+            tracing::warn!(%volume, %error, "could not record that a volume has data");
+        }
+    }
+
+    /// Returns each readable entry, with the epoch of its latest use.
+    fn read(&self) -> BTreeMap<VolumeId, (u64, HeldVolume)> {
+        let parse = |file: fs::DirEntry| {
+            let id: VolumeId = file.file_name().to_str()?.parse().ok()?;
+            let content = fs::read_to_string(file.path()).ok()?;
+            let (epoch, rest) = content.split_once(' ')?;
+            let (has_size, name) = rest.split_once(' ')?;
+            let volume = HeldVolume {
+                id: id.to_wire(),
+                name: name.to_owned(),
+                has_size: has_size.parse().ok()?,
+            };
+            Some((id, (epoch.parse::<u64>().ok()?, volume)))
+        };
+        match fs::read_dir(&self.0) {
+            Ok(files) => files.flatten().filter_map(parse).collect(),
+            Err(_) => BTreeMap::new(),
+        }
     }
 }
 
@@ -85,5 +128,28 @@ mod tests {
         assert!(claim(5, true, "data", 2), "the data was imported");
         assert!(claim(2, false, "logs", 2), "the backup lists the volume");
         assert!(claim(6, false, "removed", 2));
+    }
+
+    #[test]
+    fn used_and_imported_volumes_are_listed_until_they_are_deleted() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let volumes = UsedVolumes::new(directory.path());
+        let held = |number: u8, name: &str, has_size: bool| HeldVolume {
+            id: vec![number; 16],
+            name: name.to_owned(),
+            has_size,
+        };
+        let new = |number: u8| AssignedTaskVolume {
+            id: VolumeId::from_bytes([number; 16]),
+            sized: None,
+            has_data: false,
+        };
+        assert!(volumes.list().is_empty());
+        volumes.record_import(&held(2, "moved", true));
+        volumes.record_import(&held(3, &"x".repeat(limits::MAX_NAME_CHARS + 1), false));
+        assert_eq!(volumes.claim(&new(1), "moved", 1), Ok(()));
+        assert_eq!(volumes.list(), [held(1, "moved", false), held(2, "moved", true)]);
+        volumes.forget(VolumeId::from_bytes([2; 16]));
+        assert_eq!(volumes.list(), [held(1, "moved", false)]);
     }
 }

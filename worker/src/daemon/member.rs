@@ -4,7 +4,7 @@
 use crate::agent::records::TaskRecords;
 use crate::agent::run::stored::{AssignmentStore, delete_stored_assignments};
 use crate::agent::trust::WorkerTrustStore;
-use crate::agent::{AgentError, AgentMessage, MeshSupport, WorkerAgent};
+use crate::agent::{AgentError, AgentMessage, MeshSupport, UsedVolumes, WorkerAgent};
 use crate::daemon::advertise;
 use crate::daemon::cert_renewal;
 use crate::daemon::clones;
@@ -283,6 +283,7 @@ async fn spawn_components(
         rejected: member.rejected.clone(),
         runtime: node.runtime.clone(),
         trust: trust.clone(),
+        used_volumes: UsedVolumes::new(&node.config.records()),
         init: node.init.clone(),
         stats_requests: count,
         unreachable_addresses: member.unreachable_addresses.subscribe(),

@@ -2,6 +2,7 @@
 //! command, and kills the process when its stream closes. Operations on the node itself use the same kind of stream.
 
 use super::volume_copies::VolumeCopies;
+use crate::agent::UsedVolumes;
 use crate::agent::exec::{self, ExecError, ExecInput, ExecProcess, exec_output};
 use crate::agent::trust::{SignedImport, WorkerTrustStore};
 use bulkhead_launcher_client::LauncherClient;
@@ -10,6 +11,7 @@ use bulkhead_platform::environment::Clock;
 use bulkhead_platform::fair_share::{BudgetLease, SharedBudget};
 use bulkhead_platform::init_client::InitClient;
 use bulkhead_proto::wire;
+use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
 use bulkhead_proto::wire::exec_input::Message as Down;
 use bulkhead_proto::wire::exec_output::Message as Up;
@@ -32,18 +34,18 @@ const OUTPUT_QUEUE_CAPACITY: usize = 4;
 pub(super) struct RunningExecs {
     copies: VolumeCopies,
     stack_shares: SharedBudget,
-}
-
-impl Default for RunningExecs {
-    fn default() -> Self {
-        Self {
-            copies: VolumeCopies::default(),
-            stack_shares: SharedBudget::new(MAX_EXECS),
-        }
-    }
+    used_volumes: UsedVolumes,
 }
 
 impl RunningExecs {
+    pub(super) fn new(used_volumes: UsedVolumes) -> Self {
+        Self {
+            copies: VolumeCopies::default(),
+            stack_shares: SharedBudget::new(MAX_EXECS),
+            used_volumes,
+        }
+    }
+
     /// Counts a command in a task toward the share of the task's stack, if it has one. Managers apply the same share, but a
     /// command can outlive its stream there, because the end of the stream waits behind the input that it has not read.
     fn admit(&self, request: &wire::ExecRequest) -> Result<Option<BudgetLease>, ExecError> {
@@ -68,6 +70,7 @@ pub(super) async fn serve(
     manager: Channel,
 ) -> Result<(), tonic::Status> {
     let (up, mut input) = open(request.stream, manager).await?;
+    let imported = imported_volume(&request);
     let started = async {
         if others >= MAX_EXECS {
             return Err(ExecError::TooMany(MAX_EXECS));
@@ -96,8 +99,23 @@ pub(super) async fn serve(
             ..Default::default()
         }),
     };
+    if let Some(volume) = &imported
+        && end.as_ref().is_some_and(|end| end.exit_code == Some(0))
+    {
+        running.used_volumes.record_import(volume);
+    }
     close(up, input, end).await;
     Ok(())
+}
+
+/// Returns the volume into which `request` copies files, if there is one.
+fn imported_volume(request: &wire::ExecRequest) -> Option<wire::HeldVolume> {
+    let way = request.command.as_ref()?.copy.as_ref()?.way.as_ref()?;
+    (!request.volume_id.is_empty() && !matches!(way, Way::Out(_))).then(|| wire::HeldVolume {
+        id: request.volume_id.clone(),
+        name: request.volume_name.clone(),
+        has_size: request.volume_bytes > 0,
+    })
 }
 
 /// Verifies the archive of an import whose extraction has succeeded. Returns the failure to report, if there is one.
@@ -233,7 +251,7 @@ mod tests {
 
     #[test]
     fn commands_of_one_stack_leave_room_for_those_of_another() {
-        let running = RunningExecs::default();
+        let running = RunningExecs::new(UsedVolumes::new(std::path::Path::new("unused")));
         let admit = |stack: &str| {
             let mut request = wire::ExecRequest::default();
             let task = request.task.get_or_insert_default();

@@ -128,6 +128,12 @@ impl<'a> GroupPass<'a> {
     pub(super) fn destination(&self, instance: &Instance, batch: &[&Instance]) -> Result<&'a [u8], String> {
         let cluster = self.goal.cluster;
         let volumes = cluster.volumes_of(instance);
+        if let Some(volume) = volumes.iter().find(|volume| volume.is_unknown) {
+            return Err(format!(
+                "an administrator to recover or remove volume {} on {}, as `bulkhead status` shows",
+                volume.name, instance.name
+            ));
+        }
         if let Some(volume) = volumes.iter().find(|volume| volume.is_import_denied) {
             return Err(format!(
                 "a key holder to move volume {0}, because the trust level is `services` and none of its services has \

@@ -305,6 +305,21 @@ fn worker_is_not_drained_while_the_trust_level_denies_the_import_of_its_volume()
 }
 
 #[test]
+fn worker_is_not_replaced_until_its_unknown_volume_is_recovered() {
+    let mut simulation = cluster(1);
+    let holder = simulation.instances(WORKERS).remove(0);
+    simulation.add_volume(&holder.id);
+    simulation.cluster.volumes[0].is_unknown = true;
+    simulation.edit(WORKERS, |spec| spec.template = template(2));
+    simulation.run(50);
+    let reason = &simulation.group(WORKERS).waiting_for;
+    assert!(reason.contains("recover or remove volume data-0"), "{reason}");
+    assert!(simulation.drained.is_empty());
+    simulation.cluster.volumes[0].is_unknown = false;
+    converge(&mut simulation);
+}
+
+#[test]
 fn large_batch_drains_only_four_workers_with_volumes_at_a_time() {
     let mut simulation = cluster(6);
     for holder in simulation.instances(WORKERS) {

@@ -48,6 +48,9 @@ pub(super) fn remove(
     now_ms: i64,
 ) -> Result<PlannedTransaction, Status> {
     let what = resolve_kind(request.kind())?;
+    if what.kind == Kind::Volume && !request.node.is_empty() {
+        return volumes::remove_unknown(state, request);
+    }
     match find_any(state, what, &request.selector)? {
         Any::Service(service) if request.force => services::remove_by_force(state, service),
         Any::Service(service) => Ok(services::remove(service)),

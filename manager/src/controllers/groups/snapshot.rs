@@ -13,6 +13,7 @@ use bulkhead_trust::TrustLevel;
 
 use crate::controllers::key_ring_renewal;
 use crate::controllers::scheduler::{PlacementRequest, may_use};
+use crate::volumes::unknown;
 use crate::workers::execs::definition_that_allows_writes;
 use crate::{stack_limits, trust};
 
@@ -107,7 +108,20 @@ fn describe_volumes(state: &State) -> Vec<VolumeSnapshot> {
             unsuitable_nodes,
             is_import_denied: *requires_definitions
                 && definition_that_allows_writes(state, &volume.name).is_empty(),
+            is_unknown: false,
         });
+    }
+    for node in state
+        .all::<Instance>()
+        .filter_map(|instance| state.by_id::<Node>(&instance.node_id))
+    {
+        snapshots.extend(unknown::of_node(state, node).map(|volume| VolumeSnapshot {
+            id: volume.id.clone(),
+            name: volume.name.clone(),
+            node_id: node.id.clone(),
+            is_unknown: true,
+            ..VolumeSnapshot::default()
+        }));
     }
     snapshots
 }

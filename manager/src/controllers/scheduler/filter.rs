@@ -145,6 +145,7 @@ impl ParsedConstraint {
 pub(crate) fn is_equivalent_for_scheduling(old: &wire::Node, new: &wire::Node) -> bool {
     (old.role, old.status, old.availability) == (new.role, new.status, new.availability)
         && old.companion_role == new.companion_role
+        && old.unknown_volumes == new.unknown_volumes
         && (&old.labels, &old.description) == (&new.labels, &new.description)
 }
 
@@ -293,6 +294,9 @@ fn missing_features<'r>(
 
 fn check_volume(constraint: &VolumeConstraint, node: &wire::Node) -> Option<NodeRejectionReason> {
     let volume = constraint.volume.clone();
+    if let Some(holder) = constraint.unknown_on.clone() {
+        return Some(NodeRejectionReason::VolumeUnknown { volume, holder });
+    }
     match &constraint.node_name {
         _ if constraint.removing => Some(NodeRejectionReason::VolumeRemoving { volume }),
         _ if constraint.node == node.id => None,

@@ -155,6 +155,11 @@ filter_reasons! {
         advice: format!("bulkhead volume rm {volume}; a new, empty volume is then created"),
         fix: node_action(9, format!("bulkhead volume rm {volume} (it is recreated empty)")),
     }
+    VolumeUnknown { volume: String, holder: String } in "volume" {
+        reason: format!("{holder} has data of volume {volume} that the restored cluster does not know"),
+        advice: "bulkhead status shows an administrator how to recover or remove it",
+        fix: node_action(3, format!("an administrator recovers volume {volume}, as 'bulkhead status' shows")),
+    }
     VolumeRemoving { volume: String } in "volume" {
         reason: format!("volume {volume} is being removed"),
         advice: "wait until the volume is removed",
@@ -208,6 +213,7 @@ impl NodeRejectionReason {
             Self::Constraint { .. } | Self::SelfReported { .. } | Self::ReplicaLimit { .. } => false,
             Self::HostPort { .. } | Self::LowPort { .. } | Self::NoLimit { .. } | Self::NoMesh => false,
             Self::VolumeElsewhere { .. } | Self::NoVolumeSize { .. } | Self::VolumeLost { .. } => false,
+            Self::VolumeUnknown { .. } => false,
             Self::NotGranted { .. } | Self::NotAllowlisted { .. } | Self::NotShared { .. } => false,
             Self::Platform { .. } | Self::ImagePlatform { .. } => false,
         }

@@ -1,6 +1,7 @@
 //! Places tasks that use volumes. A task runs on the node that holds its volumes, and a new volume is put on
 //! the node of its first task.
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 pub(crate) use bulkhead_proto::mount::{SLOT_PLACEHOLDER, may_use};
@@ -11,6 +12,7 @@ use sha2::{Digest as _, Sha256};
 use crate::ownership::new_owner;
 use crate::plan::AtomicChangeSet;
 use crate::stack_limits::disk;
+use crate::volumes::unknown;
 
 /// A volume that restricts where its tasks can run.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,6 +26,8 @@ pub(crate) struct VolumeConstraint {
     pub(crate) node_name: Option<String>,
     /// Whether the volume is being removed. No new task may use it.
     pub(crate) removing: bool,
+    /// The name of a worker that has [`unknown`] data of this name, while the volume has none. No new task may use it.
+    pub(crate) unknown_on: Option<String>,
 }
 
 /// Returns whether a spec mounts a named volume, which outlives its task.
@@ -45,12 +49,17 @@ fn volume_names(spec: &wire::ServiceSpec, slot: Option<u32>) -> impl Iterator<It
 pub(super) struct VolumePlacements<'a> {
     state: &'a State,
     placed: BTreeMap<String, wire::Volume>,
+    /// The result of [`unknown::holders`], which reads every node. Most passes do not need it.
+    holders: OnceCell<BTreeMap<&'a str, &'a str>>,
 }
 
 impl<'a> VolumePlacements<'a> {
     pub(super) fn new(state: &'a State) -> Self {
-        let placed = BTreeMap::new();
-        Self { state, placed }
+        Self {
+            state,
+            placed: BTreeMap::new(),
+            holders: OnceCell::new(),
+        }
     }
 
     fn find(&self, name: &str) -> Option<&wire::Volume> {
@@ -70,6 +79,7 @@ impl<'a> VolumePlacements<'a> {
                 node: volume.node_id.clone(),
                 node_name: node.map(|node| node.name.clone()),
                 removing: volume.removing,
+                unknown_on: None,
             }
         });
         // A new volume would have no size, which the stack's disk limit forbids. Its tasks wait like those of any
@@ -83,8 +93,28 @@ impl<'a> VolumePlacements<'a> {
                 node: Vec::new(),
                 node_name: None,
                 removing: true,
+                unknown_on: None,
             });
-        constraints.chain(missing).collect()
+        let hiding = volume_names(spec, slot).filter_map(|name| {
+            let holder = self.holder_of_unknown_data(&name)?;
+            Some(VolumeConstraint {
+                volume: name,
+                node: Vec::new(),
+                node_name: None,
+                removing: false,
+                unknown_on: Some(holder.to_owned()),
+            })
+        });
+        constraints.chain(missing).chain(hiding).collect()
+    }
+
+    /// Returns a worker that has unknown data named `name`, unless the cluster's own volume of that name has data.
+    fn holder_of_unknown_data(&self, name: &str) -> Option<&'a str> {
+        if self.find(name).is_some_and(|volume| volume.has_data) {
+            return None;
+        }
+        let holders = self.holders.get_or_init(|| unknown::holders(self.state));
+        holders.get(name).copied()
     }
 
     /// Binds the volumes of `task` to `node`, and creates those that do not exist yet. Returns the ids of the
@@ -396,6 +426,41 @@ mod tests {
             let explanation = explain(&cache, &[9; 16], &spec, None).expect("an id");
             assert_eq!(explanation.groups[0].0[0].to_string(), why);
             assert_eq!(explanation.schedulable_when_empty, fits_when_empty, "{name}");
+        }
+    }
+
+    #[test]
+    fn unknown_volume_keeps_a_task_from_an_empty_volume_but_does_not_attract_it() {
+        let mut state = cluster_with_pending_tasks(&["data"], 1);
+        let mut holder = state.by_id::<Node>(&[2; 16]).expect("a worker").clone();
+        holder.unknown_volumes.push(wire::HeldVolume {
+            id: vec![7; 16],
+            name: "data".into(),
+            has_size: false,
+        });
+        commit(&mut state, vec![], vec![replace(holder)]);
+        let volume = |id: u8, node: u8, has_data: bool| {
+            create(Volume {
+                id: vec![id; 16],
+                name: "data".into(),
+                node_id: vec![node; 16],
+                has_data,
+                ..Default::default()
+            })
+        };
+        for (listed, expected) in [
+            (None, None),
+            (Some(volume(8, 1, false)), None),
+            (Some(volume(8, 1, true)), Some(1)),
+            (Some(volume(7, 2, true)), Some(2)),
+        ] {
+            let (mut state, count) = (state.clone(), usize::from(listed.is_some()));
+            if let Some(listed) = listed {
+                commit(&mut state, vec![], vec![listed]);
+            }
+            run_pass(&mut state);
+            assert_eq!(nodes(&state), [expected]);
+            assert_eq!(state.volumes().count(), count);
         }
     }
 

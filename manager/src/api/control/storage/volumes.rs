@@ -3,10 +3,11 @@
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::permission::{Permission, UserAccess};
+use bulkhead_proto::selector::ObjectSelector;
 use bulkhead_proto::wire::object::Object as Any;
 use bulkhead_proto::wire::{
-    CreateVolumeRequest, MoveVolumeRequest, Node, ReplaceVolumeRequest, Secret, ServiceSpec, Volume,
-    VolumeMove,
+    CreateVolumeRequest, MoveVolumeRequest, Node, RemoveRequest, ReplaceVolumeRequest, Secret, ServiceSpec,
+    Volume, VolumeMove,
 };
 use bulkhead_proto::{Code, limits, stack_name};
 use bulkhead_raft::state::{State, current_spec};
@@ -20,7 +21,7 @@ use crate::api::control::remove::in_use;
 use crate::controllers::volume_mover;
 use crate::ownership::new_owner;
 use crate::queries;
-use crate::volumes::{self, live_tasks, mounting_services, replacement};
+use crate::volumes::{self, live_tasks, mounting_services, replacement, unknown};
 
 /// Plans the creation of a volume. If no node is given, the volume is bound to the node of the first task
 /// that uses it. `key` is called only for a fixed-size volume.
@@ -33,6 +34,17 @@ pub(crate) fn create(
     check::file_name(&request.name)?;
     check::labels(&request.labels)?;
     check_size(request.size_bytes)?;
+    if !request.recover_id.is_empty() {
+        let wanted = Volume {
+            id: request.recover_id.clone(),
+            name: request.name.clone(),
+            labels: request.labels.clone(),
+            stack: new_owner(state, &request.stack, &request.name),
+            ..Default::default()
+        };
+        let recovered = unknown::recover(state, find::<Node>(state, &request.node)?, wanted)?;
+        return Ok(PlannedTransaction::about(&request.recover_id).with_all(recovered));
+    }
     if let Some(original) = state.by_id::<Volume>(&request.replaces) {
         check_no_pending_move(state, original)?;
     }
@@ -197,6 +209,18 @@ pub(crate) fn remove(state: &State, volume: &Volume, force: bool) -> Result<Plan
         return Ok(PlannedTransaction::about(&volume.id).with_all(volumes::delete(state, volume)));
     }
     Ok(PlannedTransaction::edit(volume, |volume| volume.removing = true))
+}
+
+/// Plans the removal of a volume that only the worker `request.node` knows.
+pub(crate) fn remove_unknown(state: &State, request: &RemoveRequest) -> Result<PlannedTransaction, Status> {
+    let ObjectSelector::Id(Some(id)) = ObjectSelector::parse(&request.selector) else {
+        return Err(check::invalid(
+            "selector",
+            "an unknown volume is selected by its full ID",
+        ));
+    };
+    let removed = unknown::remove(state, find::<Node>(state, &request.node)?, &id)?;
+    Ok(PlannedTransaction::about(&id).with_all(removed))
 }
 
 #[cfg(test)]

@@ -48,6 +48,7 @@ pub(super) fn routine_fields(object: &Any) -> impl Iterator<Item = FieldNames> {
             "health_port_closed_since",
             "stacks_over_share",
             "unreachable_peers",
+            "unknown_volumes",
             "issuer",
             "superseded",
             "disk_generation",

@@ -1,0 +1,47 @@
+//! Tests of the condition of a volume that a restored cluster does not know.
+
+use super::*;
+use crate::queries::id_text;
+
+/// Returns a cluster in which `w1` has reported the unknown volume `shop_data`.
+pub(super) fn with_unknown_volume(has_size: bool) -> Observation {
+    let mut cluster = Observation::healthy();
+    cluster.edit(&id("w1"), |node: &mut Node| {
+        node.unknown_volumes.push(wire::HeldVolume {
+            id: id("data"),
+            name: "shop_data".into(),
+            has_size,
+        });
+    });
+    cluster
+}
+
+#[test]
+fn unknown_volume_is_reported_with_its_command_until_it_is_listed() {
+    let commands =
+        |cluster: &Observation| Vec::from_iter(cluster.conditions().into_iter().map(|found| found.command));
+    let volume = id_text(&id("data"));
+    assert_eq!(
+        commands(&with_unknown_volume(true)),
+        [format!("bulkhead volume rm --node w1 {volume}")]
+    );
+    let mut cluster = with_unknown_volume(false);
+    assert_eq!(
+        commands(&cluster),
+        [format!(
+            "bulkhead volume create shop_data --node w1 --recover {volume} --stack shop"
+        )]
+    );
+    assert!(
+        evaluate(&cluster, &user(UserRole::Deployer, "bank"))
+            .conditions
+            .is_empty()
+    );
+    cluster.add(Volume {
+        id: id("data"),
+        name: "shop_data".into(),
+        node_id: id("w1"),
+        ..Default::default()
+    });
+    assert!(commands(&cluster).is_empty());
+}

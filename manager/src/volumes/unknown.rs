@@ -1,0 +1,316 @@
+//! The volumes that a worker holds, but that a restored cluster does not list on it, because they were created, placed or moved
+//! after the backup.
+//!
+//! A report is the worker's own claim, and a volume attracts tasks with their secrets. So a report never creates a record by itself.
+//! It only keeps services from starting on an empty volume of that name, until an administrator recovers or removes the data.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bulkhead_proto::feature::GatedFeature;
+use bulkhead_proto::ids::ID_BYTES;
+use bulkhead_proto::wire::{HeldVolume, Node, Volume};
+use bulkhead_proto::{Code, limits, selector, stack_name};
+use bulkhead_raft::state::{IntoObject as _, State};
+use tonic::Status;
+
+use super::{check_no_live_tasks, check_node};
+use crate::auth::visibility::shows_all_stacks;
+use crate::plan::AtomicChangeSet;
+use crate::queries::{self, id_text};
+use crate::status_error::failed_precondition;
+
+/// Returns the value of `Node.unknown_volumes` for the worker `node`, which says that it holds `held`.
+pub(crate) fn to_store(state: &State, node: &[u8], held: Vec<HeldVolume>) -> Vec<HeldVolume> {
+    let is_restored = state.cluster().is_some_and(|cluster| cluster.epoch > 1);
+    if !is_restored || !GatedFeature::UnknownVolumes.is_enabled(queries::feature_version(state)) {
+        return Vec::new();
+    }
+    let mut ids = BTreeSet::new();
+    let unknown = held.into_iter().take(limits::MAX_HELD_VOLUMES).filter(|volume| {
+        volume.id.len() == ID_BYTES
+            && selector::validate_new_file_name(&volume.name).is_ok()
+            && !is_listed(state, node, &volume.id)
+            && ids.insert(volume.id.clone())
+    });
+    unknown.take(limits::MAX_UNKNOWN_VOLUMES).collect()
+}
+
+/// Returns the unknown volumes of a worker.
+pub(crate) fn of_node<'a>(state: &'a State, node: &'a Node) -> impl Iterator<Item = &'a HeldVolume> {
+    let reported = node.unknown_volumes.iter();
+    reported.filter(move |volume| !is_listed(state, &node.id, &volume.id))
+}
+
+/// Returns the name of each unknown volume, with the name of a worker that holds it.
+pub(crate) fn holders(state: &State) -> BTreeMap<&str, &str> {
+    let state = state.unrestricted();
+    let mut holders = BTreeMap::new();
+    for node in state.all::<Node>() {
+        holders.extend(of_node(state, node).map(|volume| (volume.name.as_str(), node.name.as_str())));
+    }
+    holders
+}
+
+/// Returns whether nobody can decrypt an unknown volume.
+pub(crate) fn has_lost_its_key(state: &State, volume: &HeldVolume) -> bool {
+    volume.has_size && state.unrestricted().by_id::<Volume>(&volume.id).is_none()
+}
+
+/// Fails if the new, empty `volume` would take the name of an unknown one.
+pub(super) fn check_name_is_free(state: &State, volume: &Volume) -> Result<(), Status> {
+    let name = volume.name.as_str();
+    let Some(node) = holders(state).remove(name) else {
+        return Ok(());
+    };
+    // The error must not reveal the volumes of other stacks. The commit denies such a name in any case.
+    let is_own =
+        stack_name::prefix(name) == Some(volume.stack.as_str()) && state.shows(&volume.clone().into_object());
+    if !(is_own || shows_all_stacks(state)) || state.named::<Volume>(name).is_some() {
+        return Ok(());
+    }
+    Err(Code::InUse.to_status(
+        format!("node {node} has data of volume {name} that the restored cluster does not know"),
+        "`bulkhead status` shows an administrator how to recover or remove it",
+    ))
+}
+
+/// Plans to list the unknown volume `wanted.id` on `node`, with the name, stack and labels of `wanted`. A volume that has this name
+/// is renamed and keeps its data, and its owner, labels and sharing apply instead.
+pub(crate) fn recover(state: &State, node: &Node, mut wanted: Volume) -> Result<AtomicChangeSet, Status> {
+    if is_listed(state, &node.id, &wanted.id) {
+        return Ok(AtomicChangeSet::default()); // an earlier attempt of this request has succeeded
+    }
+    let (held, mut step) = take(node, &wanted.id)?;
+    if has_lost_its_key(state, held) {
+        return Err(failed_precondition(
+            Code::Invalid,
+            format!(
+                "volume {} cannot be recovered: it has a size, and its encryption key was lost with the newer cluster state",
+                held.name
+            ),
+            format!(
+                "restore a newer backup of the cluster, or delete the data: `bulkhead volume rm --node {} {}`",
+                node.name,
+                id_text(&held.id)
+            ),
+        ));
+    }
+    if let Some(listed) = state.by_id::<Volume>(&wanted.id) {
+        // The backup is from before the volume's first task, or its node has joined again under another id.
+        if state.by_id::<Node>(&listed.node_id).is_some() {
+            return Err(same_id_error(listed));
+        }
+        check_node(state, listed, node)?;
+        step.append(AtomicChangeSet::editing(listed, |listed| {
+            listed.node_id.clone_from(&node.id);
+            listed.has_data = true;
+            listed.replacement.clear();
+        }));
+        return Ok(step);
+    }
+    if let Some(other) = state.named::<Volume>(&wanted.name) {
+        check_no_live_tasks(state, other)?;
+        step.append(AtomicChangeSet::editing(other, |other| {
+            other.name = format!("{:.50}-{:.12}", other.name, id_text(&other.id));
+        }));
+        wanted.stack.clone_from(&other.stack);
+        wanted.labels.clone_from(&other.labels);
+        wanted.shared_with.clone_from(&other.shared_with);
+    }
+    check_node(state, &wanted, node)?;
+    step.create(Volume {
+        node_id: node.id.clone(),
+        has_data: true,
+        ..wanted
+    });
+    Ok(step)
+}
+
+/// Plans that `node` deletes the data of its unknown volume `id`.
+pub(crate) fn remove(state: &State, node: &Node, id: &[u8]) -> Result<AtomicChangeSet, Status> {
+    let (_, mut step) = take(node, id)?;
+    if let Some(listed) = state.by_id::<Volume>(id) {
+        return Err(same_id_error(listed));
+    }
+    step.create(Volume {
+        id: id.to_vec(),
+        name: format!("unknown-{}", id_text(id)),
+        node_id: node.id.clone(),
+        removing: true,
+        ..Volume::default()
+    });
+    Ok(step)
+}
+
+fn is_listed(state: &State, node: &[u8], id: &[u8]) -> bool {
+    let volume = state.unrestricted().by_id::<Volume>(id);
+    volume.is_some_and(|volume| volume.node_id == node)
+}
+
+/// Returns a reported volume, and the change that ends its report. Like any change of a node, only an administrator can commit it.
+fn take<'a>(node: &'a Node, id: &[u8]) -> Result<(&'a HeldVolume, AtomicChangeSet), Status> {
+    let Some(held) = node.unknown_volumes.iter().find(|volume| volume.id == id) else {
+        return Err(Code::NotFound.to_status(
+            format!("node {} reports no unknown volume with this ID", node.name),
+            "`bulkhead status` shows the unknown volumes to an administrator",
+        ));
+    };
+    let step = AtomicChangeSet::editing(node, |node| node.unknown_volumes.retain(|volume| volume.id != id));
+    Ok((held, step))
+}
+
+fn same_id_error(listed: &Volume) -> Status {
+    Code::InUse.to_status(
+        format!(
+            "the cluster already has a volume with this ID, named {}",
+            listed.name
+        ),
+        "export that volume if you need its data, remove it, and repeat the command",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::permission::UserAccess;
+    use bulkhead_proto::wire::{Cluster, Role, RoleBinding, UserRole};
+
+    use super::*;
+    use crate::ownership::check_changes;
+    use crate::testing::objects::{apply_changes, assert_error, node, state, volume};
+    use crate::volumes::create;
+
+    const HOLDER: [u8; 16] = [4; 16];
+
+    fn held(id: u8, name: &str) -> HeldVolume {
+        HeldVolume {
+            id: vec![id; 16],
+            name: name.into(),
+            has_size: false,
+        }
+    }
+
+    fn new_volume(id: u8, name: &str) -> Volume {
+        Volume {
+            id: vec![id; 16],
+            name: name.into(),
+            ..Volume::default()
+        }
+    }
+
+    fn commit(state: &mut State, step: AtomicChangeSet) {
+        let request = u128::from(state.index()).to_be_bytes();
+        apply_changes(state, &request, step);
+    }
+
+    fn holder(state: &State) -> &Node {
+        state.by_id(&HOLDER).expect("a worker")
+    }
+
+    /// Returns a cluster in the epoch `epoch`, in which the worker `holder` has said that it holds `report`.
+    fn cluster(epoch: u64, report: Vec<HeldVolume>) -> State {
+        let mut state = state([
+            node(4, "holder", Role::Worker),
+            node(5, "other", Role::Worker),
+            volume(20, "known", 4),
+            volume(21, "moved", 5),
+            new_volume(22, "unplaced").into_object(),
+        ]);
+        let before: &Cluster = state.cluster().expect("a cluster");
+        let step = AtomicChangeSet::editing(before, |cluster| cluster.epoch = epoch);
+        commit(&mut state, step);
+        let stored = to_store(&state, &HOLDER, report);
+        let step = AtomicChangeSet::editing(holder(&state), |node| node.unknown_volumes = stored);
+        commit(&mut state, step);
+        state
+    }
+
+    #[test]
+    fn report_is_validated_limited_and_stored_only_after_a_restore() {
+        let mut report = vec![
+            held(20, "known"),
+            held(30, "data"),
+            held(30, "twice"),
+            held(31, "a;b"),
+        ];
+        report.push(HeldVolume {
+            id: vec![1],
+            ..held(0, "short")
+        });
+        assert!(holder(&cluster(1, report.clone())).unknown_volumes.is_empty());
+        assert_eq!(holder(&cluster(2, report)).unknown_volumes, [held(30, "data")]);
+
+        let many = (0..1_000_u128).map(|id| HeldVolume {
+            id: id.to_be_bytes().to_vec(),
+            ..held(0, "data")
+        });
+        let state = cluster(2, many.collect());
+        assert_eq!(holder(&state).unknown_volumes.len(), limits::MAX_UNKNOWN_VOLUMES);
+    }
+
+    #[test]
+    fn only_an_administrator_recovers_a_volume_and_no_empty_one_takes_its_name_meanwhile() {
+        let mut state = cluster(2, vec![held(30, "data")]);
+        let empty = create(&state, new_volume(40, "data"), || {
+            unreachable!("the volume has no size")
+        });
+        assert_error(
+            &empty.expect_err("it would hide the data"),
+            Code::InUse,
+            "node holder",
+            "status",
+        );
+
+        let step = recover(&state, holder(&state), new_volume(30, "data")).expect("planned");
+        let deployer = UserAccess::new("ana", &[RoleBinding::new(UserRole::Deployer, "")]);
+        assert!(check_changes(&state, &deployer, &step.changes).is_err());
+        assert!(check_changes(&state, &UserAccess::admin("root"), &step.changes).is_ok());
+        commit(&mut state, step);
+        let data = state.named::<Volume>("data").expect("recovered");
+        assert!(data.id == [30; 16] && data.node_id == HOLDER && data.has_data);
+        assert!(holders(&state).is_empty());
+        let retry = recover(&state, holder(&state), new_volume(30, "data"));
+        assert!(retry.is_ok_and(|step| step.changes.is_empty()));
+    }
+
+    #[test]
+    fn volume_that_was_moved_or_placed_after_the_backup_is_recovered_and_nothing_is_deleted() {
+        let mut state = cluster(
+            2,
+            vec![held(30, "moved"), held(22, "unplaced"), held(21, "stolen")],
+        );
+        let stolen = recover(&state, holder(&state), new_volume(21, "stolen"));
+        assert_error(
+            &stolen.expect_err("it is on another node"),
+            Code::InUse,
+            "named moved",
+            "export",
+        );
+        for (id, name) in [(30, "moved"), (22, "unplaced")] {
+            let step = recover(&state, holder(&state), new_volume(id, name)).expect("planned");
+            commit(&mut state, step);
+            let recovered = state.named::<Volume>(name).expect("recovered");
+            assert!(recovered.id == [id; 16] && recovered.node_id == HOLDER, "{name}");
+        }
+        let renamed = state.by_id::<Volume>(&[21; 16]).expect("kept");
+        assert!(renamed.name.starts_with("moved-") && !renamed.removing);
+    }
+
+    #[test]
+    fn volume_whose_key_is_lost_can_only_be_removed() {
+        let sized = HeldVolume {
+            has_size: true,
+            ..held(30, "data")
+        };
+        let mut state = cluster(2, vec![sized]);
+        let error = recover(&state, holder(&state), new_volume(30, "data")).expect_err("no key");
+        assert_error(&error, Code::Invalid, "encryption key", "volume rm --node holder");
+        assert!(remove(&state, holder(&state), &[20; 16]).is_err());
+        let step = remove(&state, holder(&state), &[30; 16]).expect("planned");
+        commit(&mut state, step);
+        let removed = state
+            .by_id::<Volume>(&[30; 16])
+            .expect("listed until its node confirms");
+        assert!(removed.removing && removed.node_id == HOLDER);
+        assert!(holders(&state).is_empty());
+    }
+}
