@@ -38,7 +38,7 @@ pub(super) struct StackArgs {
     /// Shell command that verifies the application after the faults; it must exit with 0
     #[arg(long, value_name = "COMMAND")]
     check: Option<String>,
-    /// Fail if requests fail for longer than this after any one fault [default: 5s, unless another threshold is set]
+    /// Fail if requests fail for longer than this after any one fault [default: 5s, unless a success rate is set]
     #[arg(long, value_name = "DURATION", value_parser = scenario_value::<ScenarioDuration>)]
     max_downtime: Option<ScenarioDuration>,
     /// Fail if the 99th percentile of the response times exceeds this

@@ -14,7 +14,7 @@ use crate::live::micros;
 use crate::live::scenario::ScenarioExpectations;
 use crate::report::rank;
 
-/// The limit on the downtime of each fault if the user sets no threshold for requests.
+/// The limit on the downtime of each fault if the user limits neither the downtime nor the success rate.
 const DEFAULT_MAX_DOWNTIME: Duration = Duration::from_secs(5);
 
 /// Everything that was observed during a fault injection run against a user's stack.
@@ -136,7 +136,7 @@ impl StackRunResult {
             required: format!("at most {}", duration_text(micros(limit))),
             is_met: measured_us.is_some_and(|measured| measured <= micros(limit)),
         };
-        let uses_default = !self.probes.is_empty() && !expect.limits_requests();
+        let uses_default = !self.probes.is_empty() && expect.success_rate.is_none();
         let max_downtime = expect
             .downtime
             .map(|limit| limit.0)
@@ -334,6 +334,10 @@ pub(super) mod tests {
             ("{latency: 2ms}", 0..0, true),
             ("{latency: 1ms}", 0..0, false),
             ("{latency: 1s}", 0..60, false),
+            ("{latency: 1s}", 10..15, true),
+            ("{latency: 1s}", 10..16, false),
+            ("{hangs: 0}", 10..16, false),
+            ("{latency: 1s, success_rate: 0%}", 10..16, true),
         ] {
             let mut result = run(&[("kill", "worker-1", 10..20)], outage);
             result.expect = serde_saphyr::from_str(thresholds).expect(thresholds);
@@ -348,7 +352,7 @@ pub(super) mod tests {
 
     #[test]
     fn limit_on_hangs_accepts_errors_but_not_timeouts() {
-        let mut result = run(&[("kill", "worker-1", 10..20)], 10..20);
+        let mut result = run(&[("kill", "worker-1", 10..20)], 10..15);
         result.expect.hangs = Some(0);
         assert!(result.has_passed());
         result.requests[200].error = Some(format!("{NO_RESPONSE} 5s"));

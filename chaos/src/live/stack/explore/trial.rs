@@ -77,7 +77,7 @@ impl Trial {
         }
         let may_hang = self.faults.iter().any(|fault| excuses_hangs(fault, model));
         ScenarioExpectations {
-            // Without any threshold on requests, the default limit on downtime would apply.
+            // Without a success rate, the default limit on downtime would apply.
             success_rate: thresholds.success_rate.or(Some(Percent::ZERO)),
             hangs: (!may_hang).then_some(0),
             ..thresholds
