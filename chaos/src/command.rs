@@ -11,6 +11,7 @@ use anyhow::Context as _;
 use bulkhead_harness::{TestClusterConfig, TestNetworkKind};
 use bulkhead_proto::Exit;
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Parser, Subcommand};
 
 use crate::live::{FaultInjectionDeniedError, clean_up, default_journal_dir, guard_journal, load_balancer};
@@ -82,7 +83,7 @@ pub fn run_command<A: Parser>(run: impl FnOnce(A) -> anyhow::Result<ChaosRunVerd
         Ok(arguments) => arguments,
         Err(error) => {
             let failed = error.use_stderr();
-            let _printed = error.print(); // there is nowhere else to report a failure to print
+            let _printed = without_probe_value(error).print(); // there is nowhere else to report a failure to print
             return ExitCode::from(if failed { EXIT_HARNESS_ERROR } else { 0 });
         }
     };
@@ -96,6 +97,15 @@ pub fn run_command<A: Parser>(run: impl FnOnce(A) -> anyhow::Result<ChaosRunVerd
             ExitCode::from(EXIT_HARNESS_ERROR)
         }
     }
+}
+
+/// Removes the value of a rejected `--probe` from a usage error, because it may hold a credential.
+fn without_probe_value(mut error: clap::Error) -> clap::Error {
+    let is_probe = matches!(error.get(ContextKind::InvalidArg), Some(ContextValue::String(flag)) if flag.starts_with("--probe "));
+    if is_probe && error.kind() == ErrorKind::ValueValidation {
+        error.insert(ContextKind::InvalidValue, ContextValue::String("...".to_owned()));
+    }
+    error
 }
 
 /// The locations of a cluster's binaries and data.
@@ -174,4 +184,18 @@ pub fn nodes(text: &str) -> Result<(u8, u8), String> {
     parsed.ok_or_else(|| {
         format!("expected MANAGERS+WORKERS, e.g. 3+3, with 1 to 9 managers and at most {MAX_WORKERS} workers")
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rejected_probe_is_not_echoed() {
+        for probe in ["http://u:hunter2@host/", "{body: hunter2, mehtod: POST}"] {
+            let error = ChaosArgs::try_parse_from(["chaos", "run", "--probe", probe]).expect_err(probe);
+            let text = without_probe_value(error).to_string();
+            assert!(text.contains("--probe") && !text.contains("hunter2"), "{text}");
+        }
+    }
 }

@@ -70,7 +70,7 @@ impl FromStr for Probe {
 }
 
 impl Probe {
-    /// If a word of the command line is a probe with a literal header or body, returns it with a variable in place of the value.
+    /// If a word of the command line is a probe with literal text in a header or body, returns it with a variable in place of the value.
     /// A shell expands `${NAME}` in double quotes, so the value may be a credential even if the user has not typed it.
     pub(crate) fn redact_argument(word: &str) -> Option<String> {
         let text = word.strip_prefix("--probe=").unwrap_or(word);
@@ -78,12 +78,12 @@ impl Probe {
         let mut keys: ProbeKeys = serde_saphyr::from_str(text).ok()?;
         let mut has_changed = false;
         for (name, value) in &mut keys.headers {
-            if !value.contains("${") && !PUBLIC_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
+            if has_literal_text(value) && !PUBLIC_HEADERS.contains(&name.to_ascii_lowercase().as_str()) {
                 *value = format!("${{{}}}", name.to_ascii_uppercase().replace('-', "_"));
                 has_changed = true;
             }
         }
-        if let Some(body) = keys.body.as_mut().filter(|body| !body.contains("${")) {
+        if let Some(body) = keys.body.as_mut().filter(|body| has_literal_text(body)) {
             *body = "${BODY}".to_owned();
             has_changed = true;
         }
@@ -93,7 +93,10 @@ impl Probe {
     /// Parses a probe. `variable` returns the value of an environment variable.
     fn parse(text: &str, variable: &dyn Fn(&str) -> Option<String>) -> anyhow::Result<Self> {
         let mut keys: ProbeKeys = if text.trim_start().starts_with('{') {
-            serde_saphyr::from_str(text).map_err(|error| anyhow::anyhow!("{error}"))?
+            // The lines after the first quote the probe.
+            serde_saphyr::from_str(text).map_err(|error| {
+                anyhow::anyhow!("{}", error.to_string().lines().next().unwrap_or_default())
+            })?
         } else {
             ProbeKeys {
                 url: Some(text.to_owned()),
@@ -168,6 +171,18 @@ impl HttpProbe {
             tls,
         })
     }
+}
+
+/// Returns whether `value` is anything but one variable, which may follow a common authentication scheme.
+fn has_literal_text(value: &str) -> bool {
+    let credential = value
+        .strip_prefix("Bearer ")
+        .or_else(|| value.strip_prefix("Basic "))
+        .unwrap_or(value);
+    let name = credential
+        .strip_prefix("${")
+        .and_then(|rest| rest.strip_suffix('}'));
+    name.is_none_or(|name| name.contains('}'))
 }
 
 /// Replaces each `${NAME}` with an environment variable, so that a credential need not be an argument.
@@ -253,12 +268,35 @@ mod tests {
     fn body_takes_variables_and_a_literal_one_is_not_in_the_command_that_repeats_a_run() {
         let text = "{url: 'http://localhost/', method: POST, body: 'password=${TOKEN}'}";
         assert_eq!(http(text).body, "password=hunter2");
-        assert_eq!(Probe::redact_argument(text), None);
+        assert!(
+            !Probe::redact_argument(text)
+                .expect("literal text")
+                .contains("password")
+        );
         let redacted = Probe::redact_argument(&text.replace("${TOKEN}", "hunter2")).expect("a literal body");
         assert!(
             redacted.contains("${BODY}") && !redacted.contains("hunter2"),
             "{redacted}"
         );
+    }
+
+    #[test]
+    fn literal_text_beside_a_variable_is_not_in_the_command_that_repeats_a_run() {
+        let probe = |value: &str| {
+            format!("{{url: 'http://localhost/', headers: {{Cookie: '{value}'}}, body: '{value}'}}")
+        };
+        for value in [
+            "session=hunter2; csrf=${X}",
+            "${X}hunter2${Y}",
+            "Bearer hunter2${X}",
+            "hunter2 ${X}",
+        ] {
+            let redacted = Probe::redact_argument(&probe(value)).expect(value);
+            assert!(!redacted.contains("hunter2"), "{redacted}");
+        }
+        for value in ["${X}", "Bearer ${X}"] {
+            assert_eq!(Probe::redact_argument(&probe(value)), None);
+        }
     }
 
     #[test]
