@@ -5,6 +5,7 @@ use std::fs;
 use std::io::Write as _;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use bulkhead_harness::client::{Control, ManagerClients, UserCredentials};
@@ -22,6 +23,7 @@ use super::fault::FaultAction;
 use super::hosting::NodeDeploymentKind;
 use super::journal::{FaultUndoJournal, UndoAction};
 use super::scenario::ClusterSize;
+use super::services::ServiceFaultUndo;
 use super::temporary::TemporaryCluster;
 
 /// A node of the target cluster.
@@ -94,6 +96,8 @@ pub(super) struct LiveCluster {
     /// The path of the `bulkhead-probe` binary.
     pub(super) probe: String,
     pub(super) backend: ClusterBackend,
+    /// The directory of the user's context, if the cluster outlives the run.
+    pub(super) context_dir: Option<PathBuf>,
 }
 
 /// The system that runs the nodes' daemons.
@@ -128,7 +132,11 @@ impl LiveCluster {
             ClusterKind::Context {
                 directory,
                 cli_binary,
-            } => Self::connect(ClusterAccess::of_context(directory, cli_binary)).await,
+            } => {
+                let mut cluster = Self::connect(ClusterAccess::of_context(directory, cli_binary)).await?;
+                cluster.context_dir = Some(std::path::absolute(directory)?);
+                Ok(cluster)
+            }
         }
     }
 
@@ -162,6 +170,7 @@ impl LiveCluster {
             environment: Vec::new(),
             probe: config.binary("bulkhead-probe")?.display().to_string(),
             backend: ClusterBackend::Namespaces(Box::new(test_cluster)),
+            context_dir: None,
         })
     }
 
@@ -206,12 +215,30 @@ impl LiveCluster {
 
     /// Creates a new set of connections, one to each manager.
     pub(super) fn client(&self) -> anyhow::Result<ManagerClients> {
+        ManagerClients::new(self.admin.clone(), self.endpoints())
+    }
+
+    /// Returns the addresses of the managers' control API.
+    fn endpoints(&self) -> Vec<String> {
         let managers = self.nodes.iter().filter(|node| node.manager);
-        let endpoints = match &self.backend {
+        match &self.backend {
             ClusterBackend::Dev(dev) => dev.endpoints.clone(),
             _ => managers.map(|node| format!("{}:{PORT}", node.address)).collect(),
+        }
+    }
+
+    /// Records a fault of a service that ends within `lasts`, and returns the entry's number. A temporary cluster needs no
+    /// entry, because its removal ends the fault.
+    pub(super) fn journal_service_fault(
+        &self,
+        journal: &mut FaultUndoJournal,
+        lasts: Duration,
+    ) -> anyhow::Result<Option<usize>> {
+        let Some(directory) = &self.context_dir else {
+            return Ok(None);
         };
-        ManagerClients::new(self.admin.clone(), endpoints)
+        let fault = ServiceFaultUndo::new(directory.clone(), self.endpoints(), lasts)?;
+        journal.record(UndoAction::Service { fault }).map(Some)
     }
 
     /// Opens a new connection to the first manager.

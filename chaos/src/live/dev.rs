@@ -113,6 +113,7 @@ pub(super) async fn open(access: ClusterAccess) -> anyhow::Result<LiveCluster> {
         admin,
         cli_command,
         environment: access.environment,
+        context_dir: None,
         probe: access
             .cli_binary
             .with_file_name("bulkhead-probe")

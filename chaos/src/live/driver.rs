@@ -374,7 +374,18 @@ impl<'a> LiveFaultInjector<'a> {
             FaultAction::Service(kind) => {
                 let fault = active.settings.to_service_fault(kind, lasts, &self.stack);
                 let required = services::RequiredWorkers::after(self.done.iter().map(|done| done.fault));
+                if kind.lasts() {
+                    let at_most = lasts + services::MAX_INJECTION_TIME;
+                    active
+                        .undo
+                        .extend(self.cluster.journal_service_fault(self.journal, at_most)?);
+                }
                 let lasts = Box::pin(services::inject(self.managers_by_health()?, fault, required)).await?;
+                // The end is known now. The entry that has it stays in the journal, and does nothing once it has expired.
+                if let Some(estimate) = active.undo.pop() {
+                    self.cluster.journal_service_fault(self.journal, lasts)?;
+                    self.journal.mark_reverted(estimate)?;
+                }
                 active.until = Instant::now() + lasts; // by then, the workers have ended it
                 return Ok(());
             }
@@ -690,9 +701,16 @@ impl<'a> LiveFaultInjector<'a> {
     /// rules, runs its undo log entries, and restarts the nodes that it stopped.
     async fn revert(&mut self, mut active: ActiveFault) -> anyhow::Result<()> {
         active.tasks.shutdown().await; // no process gets SIGSTOP after this
-        if matches!(active.fault.action, FaultAction::Service(_)) && Instant::now() < active.until {
+        if matches!(active.fault.action, FaultAction::Service(_))
+            && (Instant::now() < active.until || !active.undo.is_empty())
+        {
             // Only a run that stops reverts a fault early, so the other faults may end too.
             Box::pin(services::end_all(self.managers_by_health()?)).await;
+            // Only a failed injection has an entry here. Another failure to end it would hide the reason.
+            active
+                .undo
+                .drain(..)
+                .try_for_each(|undo| self.journal.mark_reverted(undo))?;
         }
         if active.fault.is_network_fault() {
             self.links.remove(&active.number);

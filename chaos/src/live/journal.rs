@@ -18,6 +18,7 @@ use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
 use serde::{Deserialize, Serialize};
 
+use super::services::ServiceFaultUndo;
 use super::{compose, links, temporary};
 
 /// Returns the default directory for the undo logs that record injected faults. For root, a reboot clears
@@ -50,6 +51,8 @@ pub(super) enum UndoAction {
     },
     /// Removes this tool's nftables rules from a container.
     Rules { container: String },
+    /// Ends the faults of services through the API.
+    Service { fault: ServiceFaultUndo },
     /// Restores a process to the state that it had before a fault. `started` is the process's start time,
     /// which guards against PID reuse.
     Process {
@@ -78,6 +81,7 @@ impl fmt::Display for UndoAction {
             }
             Self::Run { what, .. } => f.write_str(what),
             Self::Rules { container } => write!(f, "the network rules of container {container}"),
+            Self::Service { .. } => f.write_str("the fault of a service"),
             Self::Process { pid, was, .. } => match was {
                 ProcessStateBeforeFault::Running => write!(f, "the pause of process {pid}"),
                 ProcessStateBeforeFault::Opening(_) => write!(f, "the open file limit of process {pid}"),
@@ -119,6 +123,7 @@ impl UndoAction {
                 0 => Ok(()), // the network namespace is gone with the container
                 pid => NetworkNamespace::of(pid)?.tool(links::NFT, &links::no_rules()),
             },
+            Self::Service { fault } => fault.perform(),
             Self::Process { pid, started, was } => {
                 let is_same_process = || system::started(*pid) == Some(*started);
                 if !is_same_process() {
@@ -491,6 +496,27 @@ mod tests {
         assert!(!cluster.exists() && others.is_dir());
         let (_, open) = parse_journal(&fs::read_to_string(path).expect("kept"));
         assert_eq!(open, [UndoAction::Remove { directory: others }]);
+    }
+
+    #[test]
+    fn cleanup_fails_while_a_service_fault_that_it_cannot_end_lasts() {
+        for (seconds, has_expired) in [(600, false), (0, true)] {
+            let directory = tempfile::tempdir().expect("create a temporary directory");
+            let state = directory.path().join("state");
+            let lasts = std::time::Duration::from_secs(seconds);
+            let fault = ServiceFaultUndo::new(directory.path().join("gone"), Vec::new(), lasts)
+                .expect("a valid time");
+            let mut journal = FaultUndoJournal::begin(&state).expect("a journal");
+            journal.record(UndoAction::Service { fault }).expect("written");
+            // Without its first line, the journal belongs to no running process.
+            let text = fs::read_to_string(&journal.path).expect("the file exists");
+            fs::write(&journal.path, text.split_once('\n').expect("two lines").1).expect("written");
+            let mut out = Vec::new();
+            assert_eq!(clean_up(&state, &mut out).is_ok(), has_expired);
+            let out = String::from_utf8_lossy(&out);
+            assert_eq!(out.contains("may last until"), !has_expired, "{out}");
+            assert_eq!(journal.path.exists(), !has_expired);
+        }
     }
 
     #[test]

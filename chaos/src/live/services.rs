@@ -1,11 +1,13 @@
 //! Injects faults into the services of a stack. They need only the cluster's API, so they work on every kind of cluster.
-//! The workers end them, so they need no entry in the undo log. No fault is injected twice, even if a response is lost.
+//! The workers end them, and the undo log can end them early. No fault is injected twice, even if a response is lost.
 
 use std::hash::{BuildHasher as _, RandomState};
+use std::path::PathBuf;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use bulkhead_harness::client::{Control, new_id};
+use anyhow::Context as _;
+use bulkhead_harness::client::{Control, UserCredentials, new_id};
 use bulkhead_proto::object::current_spec;
 use bulkhead_proto::status_error;
 use bulkhead_proto::text::printable;
@@ -13,6 +15,8 @@ use bulkhead_proto::wire::{
     FaultKind, GetClusterStatusRequest, InjectFaultRequest, Kind, ListRequest, Service, ServiceFault,
     UpdateServiceRequest,
 };
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
@@ -26,6 +30,11 @@ const INJECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time for which requests are retried, because another fault may have caused an election.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The longest time that an injection can take, with all its attempts.
+pub(super) const MAX_INJECTION_TIME: Duration = RETRY_TIMEOUT
+    .saturating_add(RETRY_DELAY)
+    .saturating_add(REQUEST_TIMEOUT)
+    .saturating_add(INJECTION_TIMEOUT);
 /// The shortest duration that the cluster accepts. The end of a scenario can leave less of a fault.
 const MIN_DURATION_MS: u64 = 100;
 
@@ -62,13 +71,69 @@ impl RequiredWorkers {
     }
 }
 
+/// What another process needs to end a run's faults of services.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct ServiceFaultUndo {
+    context_dir: PathBuf,
+    managers: Vec<String>,
+    run_id: u64,
+    /// The Unix time in milliseconds by which the workers have ended the fault.
+    until_ms: i64,
+}
+
+impl ServiceFaultUndo {
+    /// Describes a fault of this run that ends within `lasts`.
+    pub(super) fn new(context_dir: PathBuf, managers: Vec<String>, lasts: Duration) -> anyhow::Result<Self> {
+        Ok(Self {
+            context_dir,
+            managers,
+            run_id: *RUN_ID,
+            until_ms: Timestamp::now().checked_add(lasts)?.as_millisecond(),
+        })
+    }
+
+    /// Ends the run's faults, unless this one has expired. Fails unless every worker confirms that.
+    pub(super) fn perform(&self) -> anyhow::Result<()> {
+        let until = Timestamp::from_millisecond(self.until_ms)?;
+        if Timestamp::now() >= until {
+            return Ok(());
+        }
+        // The caller may be inside a runtime, where no other can run.
+        let end = || -> anyhow::Result<()> { crate::command::runtime()?.block_on(Box::pin(self.end())) };
+        let ended = std::thread::scope(|scope| scope.spawn(end).join());
+        let ended = ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        ended.with_context(|| format!("the fault may last until {until:.0}"))
+    }
+
+    async fn end(&self) -> anyhow::Result<()> {
+        let user = UserCredentials::load(&self.context_dir)?;
+        let managers = self.managers.iter().map(|address| user.control(address));
+        let managers = managers.collect::<anyhow::Result<Vec<Control>>>()?;
+        let fault = ServiceFault {
+            kind: FaultKind::EndAll.into(),
+            ..ServiceFault::default()
+        };
+        inject_for_run(self.run_id, managers, fault, RequiredWorkers::All).await?;
+        Ok(())
+    }
+}
+
 /// Injects a fault, and returns the time after which it has ended.
 pub(super) async fn inject(
+    managers: Vec<Control>,
+    fault: ServiceFault,
+    required: RequiredWorkers,
+) -> anyhow::Result<Duration> {
+    inject_for_run(*RUN_ID, managers, fault, required).await
+}
+
+async fn inject_for_run(
+    run_id: u64,
     managers: Vec<Control>,
     mut fault: ServiceFault,
     required: RequiredWorkers,
 ) -> anyhow::Result<Duration> {
-    fault.run_id = *RUN_ID;
+    fault.run_id = run_id;
     if fault.kind().lasts() {
         fault.duration_ms = fault.duration_ms.max(MIN_DURATION_MS);
     }
