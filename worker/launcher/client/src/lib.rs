@@ -286,10 +286,10 @@ impl LauncherClient {
         }
     }
 
-    /// Opens the task's log files, oldest first.
+    /// Opens the task's log files, oldest first. A task that is just starting has none yet.
     pub async fn logs(&self, task: TaskId) -> Result<Vec<OwnedFd>, RuntimeError> {
         match self.call(Request::Logs { task }, vec![]).await? {
-            (LauncherReply::Logs, files) if !files.is_empty() && files.len() <= 2 => Ok(files),
+            (LauncherReply::Logs, files) if files.len() <= 2 => Ok(files),
             _ => Err(RuntimeError::UnexpectedResponse),
         }
     }

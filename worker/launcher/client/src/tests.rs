@@ -183,6 +183,16 @@ async fn launcher_client_reads_all_pages_of_the_task_list() {
 }
 
 #[tokio::test]
+async fn task_that_is_just_starting_has_no_log_files() {
+    let (runtime, far, _events, _driver) = connected();
+    let (files, ()) = tokio::join!(runtime.logs(task("a")), async {
+        let (envelope, _) = far.next().await;
+        far.reply(envelope.id, Ok(LauncherReply::Logs), &[]);
+    });
+    assert!(files.expect("not an error").is_empty());
+}
+
+#[tokio::test]
 async fn launcher_response_of_the_wrong_type_is_an_error() {
     let (runtime, far, _events, _driver) = connected();
     let (socket, ()) = tokio::join!(runtime.sockets(task("a"), 1, false), async {
