@@ -108,6 +108,8 @@ pub enum GatedFeature {
     SplitRoutes,
     /// The field `Service.removal_forced`.
     ForcedRemoval,
+    /// The mark in the text of a join token for a named worker. Release 0.1 would reject the token.
+    MarkedJoinTokens,
 }
 
 impl GatedFeature {
@@ -162,6 +164,7 @@ impl GatedFeature {
             Self::WithdrawnReferences => (2, "removing an object that was withdrawn from another stack"),
             Self::SplitRoutes => (2, "splitting the routes of a node into several messages"),
             Self::ForcedRemoval => (2, "forcing the removal of a service"),
+            Self::MarkedJoinTokens => (2, "proving a restore with a join token"),
         }
     }
 

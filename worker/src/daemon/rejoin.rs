@@ -87,11 +87,15 @@ pub(super) async fn enroll(
     let former = read_former_roots(&member.node.config.key_file())?;
     let known = member.key_store.managers();
     let checked = check_token(&current.bundle, &current.chain, &former, &join_token, &addresses).await;
-    let must_confirm = matches!(checked, Err(RejoinError::OldRoot)) && is_denied(&current, &known).await;
+    let may_be_old = matches!(
+        checked,
+        Err(RejoinError::OldRoot | RejoinError::NotForNamedWorker)
+    );
+    let must_confirm = may_be_old && is_denied(&current, &known).await;
     if !must_confirm && let Err(error) = checked {
         let hint = match error {
             RejoinError::OtherCluster => LEAVE_HINT.to_owned(),
-            RejoinError::NoAddress | RejoinError::Dial(_) => advice(name),
+            RejoinError::NotForNamedWorker | RejoinError::NoAddress | RejoinError::Dial(_) => advice(name),
             RejoinError::OldRoot => format!(
                 "start the managers that are down; if they were replaced, run `bulkhead ca rotate` on a current one; {}",
                 advice(name)
@@ -132,7 +136,7 @@ pub(super) async fn enroll(
 }
 
 /// Returns whether a worker that cannot use the key file at `key_path` needs [`confirm_join`] after a join with `options`.
-/// Only a root CA that it has never trusted needs none.
+/// Only a token that passes [`check_token`] needs none.
 pub(super) async fn needs_confirmation(
     stored: &StoredMembership,
     key_path: &Path,
@@ -143,7 +147,12 @@ pub(super) async fn needs_confirmation(
     match check_token(&stored.bundle, &stored.chain, &former, token, &addresses).await {
         Ok(()) => Ok(false),
         // The join reports why no manager is reachable.
-        Err(RejoinError::OldRoot | RejoinError::NoAddress | RejoinError::Dial(_)) => Ok(true),
+        Err(
+            RejoinError::OldRoot
+            | RejoinError::NotForNamedWorker
+            | RejoinError::NoAddress
+            | RejoinError::Dial(_),
+        ) => Ok(true),
         Err(error @ RejoinError::OtherCluster) => Err(rejection(
             Code::AlreadyMember,
             format!("this worker has the key of a node, and has not used the token: {error}"),
@@ -161,7 +170,7 @@ pub(super) async fn confirm_join(
     enrolled.managers = confirmed.map_err(|error| {
         let message = format!("the managers that this worker knows have not confirmed the join: {error}");
         let hint = "start the managers that are down and repeat the command; if they were moved or replaced, run \
-            `bulkhead ca rotate` and create a new token, because an old one may lead to a removed manager";
+            `bulkhead ca rotate` and create a new token with --for-node, because an old one may lead to a removed manager";
         rejection(Code::NotReady, message, hint)
     })?;
     Ok(())

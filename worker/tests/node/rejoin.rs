@@ -21,8 +21,16 @@ async fn rejoin(
     issuer: &FakeManager,
     manager: &FakeManager,
 ) -> Result<Vec<u8>, Option<Code>> {
+    rejoin_with(node, issuer.join_token_for_node(), manager).await
+}
+
+async fn rejoin_with(
+    node: &TestNode,
+    join_token: String,
+    manager: &FakeManager,
+) -> Result<Vec<u8>, Option<Code>> {
     let request = wire::JoinRequest {
-        join_token: issuer.join_token(),
+        join_token,
         addresses: vec![manager.address.to_string()],
         ..Default::default()
     };
@@ -81,6 +89,13 @@ async fn worker_rejoins_a_restored_cluster_but_not_a_removed_manager() {
         unused,
         "an impostor at the address"
     );
+    // The worker has no record of a root CA that was retired while it ran release 0.1.
+    let unrecorded = manager_with_root(&cluster, now_ms() - DAY_MS).await;
+    assert_eq!(
+        rejoin_with(&node, unrecorded.join_token(), &unrecorded).await,
+        unused,
+        "a token of release 0.1"
+    );
     let tasks = || fs::read_dir(node.data().join("launcher/tasks")).unwrap().count();
     assert_eq!((node.status().await.node_id, tasks()), (old, 1));
 
@@ -127,6 +142,12 @@ async fn check_tokens_of_locked_out_worker(lock_out: fn(&Path, KeyFile)) {
     assert_eq!(
         rejoin(&node, &foreign, &foreign).await,
         Err(Some(Code::AlreadyMember))
+    );
+    let unrecorded = manager_with_root(&cluster, now_ms() - DAY_MS).await;
+    assert_eq!(
+        rejoin_with(&node, unrecorded.join_token(), &unrecorded).await,
+        Err(Some(Code::NotReady)),
+        "a token of release 0.1"
     );
     assert_eq!(fs::read(&path).unwrap(), before);
 

@@ -7,7 +7,9 @@
 )]
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
-use bulkhead_identity::enrollment::join_token::{JOIN_TOKEN_SECRET_BYTES, JoinToken, JoinTokenSecret};
+use bulkhead_identity::enrollment::join_token::{
+    JOIN_TOKEN_SECRET_BYTES, JoinToken, JoinTokenMetadata, JoinTokenSecret,
+};
 use bulkhead_identity::x509::csr;
 use bulkhead_identity::{
     Certificate, CertificateAuthority, CertificateSubject, ConnectInfo, Credentials, Identity, PeerIdentity,
@@ -347,6 +349,16 @@ impl FakeManager {
         JoinToken::new(self.cluster.authority.root_der(), secret)
             .to_text()
             .to_string()
+    }
+
+    /// Returns a token as `join-token create --for-node` prints it.
+    pub fn join_token_for_node(&self) -> String {
+        let hints = JoinTokenMetadata {
+            is_for_named_worker: true,
+            ..JoinTokenMetadata::new(self.cluster.id, Role::Worker, [self.address.to_string()])
+        };
+        let token: JoinToken = self.join_token().parse().unwrap();
+        token.with_hints(hints).to_text().to_string()
     }
 
     pub fn add_blob(&self, bytes: &[u8]) -> Digest {

@@ -304,7 +304,10 @@ mod tests {
     fn join_token_with_many_long_addresses_stays_within_size_limit() {
         let addresses = (0..40).map(|number| format!("{}{number}:7443", "m".repeat(200)));
         let cluster = bulkhead_proto::ClusterId::from_bytes([7; 16]);
-        let hints = JoinTokenMetadata::new(cluster, bulkhead_proto::Role::Manager, addresses);
+        let hints = JoinTokenMetadata {
+            is_for_named_worker: true,
+            ..JoinTokenMetadata::new(cluster, bulkhead_proto::Role::Worker, addresses)
+        };
         let pin = JoinTrustPin {
             root_digest: Digest::of(b"a TUF root"),
             policy_version: 7,

@@ -5,7 +5,10 @@
 //! A restored cluster creates a new root CA, whereas an old token names one that the node has trusted before. See
 //! `docs/decisions/0080-a-new-token-proves-a-restore.md`.
 //!
-//! A node that its managers deny, or that cannot use its key, can also use a token for a root CA that it has trusted. A majority
+//! Release 0.1 has kept no record of its root CAs. The token must therefore be for a named worker, which that release cannot
+//! have created or used.
+//!
+//! A node that its managers deny, or that cannot use its key, can also use any other token of its cluster. A majority
 //! of the managers that it knows must then confirm the new membership ([`confirm`]), which a removed manager cannot make them do.
 
 use std::time::Duration;
@@ -42,11 +45,16 @@ pub enum RejoinError {
         "the join token names a root CA that this node has trusted before, so it may lead to a removed manager"
     )]
     OldRoot,
+    /// The token may be from release 0.1, and name a root CA that the node has trusted without a record.
+    #[error(
+        "the join token was not created with --for-node at feature version 2 or later, so it may lead to a removed manager"
+    )]
+    NotForNamedWorker,
 }
 
-/// Checks that `token` names a root CA of the node's cluster that the node has never trusted. `bundle` and `chain` are from
-/// its key file, and `former_roots` has the keys of its earlier root CAs. Fetches the token's root CA from one of `addresses`, and
-/// sends no part of the token.
+/// Checks that `token` is for a named worker, and names a root CA of the node's cluster that the node has never trusted. `bundle`
+/// and `chain` are from its key file, and `former_roots` has the keys of its earlier root CAs. Fetches the token's root CA from one
+/// of `addresses`, and sends no part of the token.
 ///
 /// # Errors
 /// See [`RejoinError`].
@@ -60,7 +68,13 @@ pub async fn check_token(
     let mut last = RejoinError::NoAddress;
     for address in addresses.iter().take(MAX_JOIN_ADDRESSES) {
         match Box::pin(fetch_root(token, address)).await {
-            Ok(named) => return check_root(bundle, chain, former_roots, &named),
+            Ok(named) => {
+                check_root(bundle, chain, former_roots, &named)?;
+                let is_for_named_worker = token.hints().is_some_and(|hints| hints.is_for_named_worker);
+                return is_for_named_worker
+                    .then_some(())
+                    .ok_or(RejoinError::NotForNamedWorker);
+            }
             Err(error) => last = error.into(),
         }
     }

@@ -5,6 +5,7 @@ use bulkhead_identity::enrollment::join_token::{
     JOIN_TOKEN_SECRET_BYTES, JoinToken as JoinTokenText, JoinTokenMetadata, JoinTokenSecret,
 };
 use bulkhead_platform::environment::millis;
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{
     CreateJoinTokenRequest, CreateJoinTokenResponse, Instance, JoinToken, Kind, Node, Role,
 };
@@ -148,13 +149,34 @@ pub(crate) fn token_text(
     role: bulkhead_proto::Role,
     secret: JoinTokenSecret,
 ) -> Result<String, Status> {
+    token_text_for_node(state, role, "", secret)
+}
+
+/// Returns [`token_text`] for a token that is bound to the node name `for_node`, unless that is empty.
+fn token_text_for_node(
+    state: &State,
+    role: bulkhead_proto::Role,
+    for_node: &str,
+    secret: JoinTokenSecret,
+) -> Result<String, Status> {
     let cluster = cluster(state)?;
     let id = ClusterId::try_from(&*cluster.id);
     let id = id.map_err(|error| internal("has a malformed cluster id", &error))?;
     let managers = ca::manager_addresses(state).into_iter();
-    let hints = JoinTokenMetadata::new(id, role, managers.map(|manager| manager.address));
+    let hints = JoinTokenMetadata {
+        is_for_named_worker: needs_mark(role, for_node, cluster.feature_version),
+        ..JoinTokenMetadata::new(id, role, managers.map(|manager| manager.address))
+    };
     let token = JoinTokenText::new(ca::trust::join_token_root(cluster), secret).with_hints(hints);
     Ok(token.to_text().to_string())
+}
+
+/// Returns whether a token gets the mark with which it can prove a restore to a worker.
+///
+/// Before the feature version is raised, a worker may run release 0.1 or return to it. It could not read the token, and would
+/// keep no record of the token's root CA.
+fn needs_mark(role: bulkhead_proto::Role, for_node: &str, feature_version: u32) -> bool {
+    role.runs_tasks() && !for_node.is_empty() && GatedFeature::MarkedJoinTokens.is_enabled(feature_version)
 }
 
 impl ControlService {
@@ -191,7 +213,7 @@ impl ControlService {
                 return Ok(CreateJoinTokenResponse {
                     index,
                     id: request.join_token_id,
-                    join_token: token_text(&state, role, secret)?,
+                    join_token: token_text_for_node(&state, role, &request.for_node, secret)?,
                     expires_at: created.expires_at,
                     replaces_id: created.replaces_id.clone(),
                     managers: ca::manager_addresses(&state),
@@ -221,6 +243,15 @@ mod tests {
             role: Role::Worker.into(),
             ..Default::default()
         }
+    }
+
+    #[test]
+    fn only_a_token_for_a_named_worker_is_marked_and_only_from_feature_version_2() {
+        use bulkhead_proto::Role::{Manager, Worker};
+        assert!(needs_mark(Worker, "db-1", 2));
+        assert!(!needs_mark(Worker, "db-1", 1));
+        assert!(!needs_mark(Worker, "", 2));
+        assert!(!needs_mark(Manager, "db-1", 2));
     }
 
     #[test]
