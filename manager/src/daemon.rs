@@ -160,7 +160,7 @@ pub async fn run_on(
             _ => DaemonError::LocalSocket(config.socket.clone(), error),
         })?;
     let (failed, mut failures) = mpsc::channel(4);
-    let attempts = JoinAttemptStore::persistent(&environment.pending_join_path(), config.role);
+    let attempts = JoinAttemptStore::persistent(&environment.pending_join_path());
     let daemon = Arc::new(ManagerDaemon {
         environment,
         role: config.role,
@@ -366,9 +366,11 @@ impl ManagerDaemon {
         mut tasks: BackgroundTaskSet,
         mut stop_requests: mpsc::Receiver<ManagerStopReason>,
     ) {
+        let _stopped = member.stopped.clone().drop_guard();
         let end = tokio::select! {
             biased;
             () = self.stop.cancelled() => ManagerStopReason::Stop,
+            () = member.left.cancelled() => ManagerStopReason::Left,
             Some(reason) = stop_requests.recv() => reason,
             found = member.rollback_detector.rolled_back() => ManagerStopReason::RolledBack(found),
             () = member.trusted_peers.replaced(member.replica.member()) => ManagerStopReason::Replaced,
@@ -456,6 +458,7 @@ impl ManagerDaemon {
         tracing::info!(node.id = %standby.key_store.identity.subject().node, "started as a standby: this node runs no Raft replica until it is promoted to manager");
         let (daemon, waiting) = (self.clone(), standby.clone());
         self.work.spawn(async move {
+            let _stopped = waiting.stopped.clone().drop_guard();
             let running = Box::pin(addresses::run_standby(&daemon, &waiting));
             match daemon.stop.run_until_cancelled(running).await {
                 None => {}

@@ -182,7 +182,7 @@ async fn run_node(
         }
         Ok(Some(key_store)) => {
             // The worker may have exited after writing the key file but before clearing the pending join.
-            JoinAttemptStore::persistent(&config.joining_file(), Role::Worker).forget();
+            JoinAttemptStore::persistent(&config.joining_file()).forget();
             Some((key_store, None))
         }
         Ok(None) => {
@@ -276,7 +276,7 @@ async fn wait_for_join(
         node,
         host_keys,
         unusable_key,
-        attempts: JoinAttemptStore::persistent(&config.joining_file(), Role::Worker),
+        attempts: JoinAttemptStore::persistent(&config.joining_file()),
         phase,
     };
     let mut automatic_join = std::pin::pin!(joiner.join_automatically());

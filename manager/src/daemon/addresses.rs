@@ -162,7 +162,8 @@ pub(super) fn set_candidates(daemon: &ManagerDaemon, addresses: &[String]) -> Re
 pub(super) async fn run_standby(daemon: &ManagerDaemon, standby: &StandbyManager) -> Option<KeyFile> {
     tokio::select! {
         biased;
-        promoted = Box::pin(standby.run()) => promoted,
+        () = standby.left.cancelled() => None,
+        promoted = Box::pin(standby.run()) => Some(promoted),
         never = Box::pin(search_while_disconnected(daemon, standby)) => match never {},
     }
 }

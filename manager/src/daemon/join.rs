@@ -84,10 +84,13 @@ pub(super) fn build_enrollment(daemon: &ManagerDaemon, request: JoinRequest) -> 
         "copy the whole join token, or create a new one: bulkhead cluster join-token create --role manager";
     let join_token = request.join_token.trim().parse::<JoinToken>();
     let join_token = join_token.map_err(|error| malformed(Code::BadJoinToken, error.to_string(), hint))?;
+    // A demoted manager is a standby although its daemon was not started as one, and must be able to return as one.
+    let token_role = join_token.hints().map(|hints| hints.role);
+    let standby_role = token_role.filter(|role| role.is_promotable());
     Ok(JoinOptions {
         join_token,
         addresses: request.addresses,
-        role: daemon.role,
+        role: standby_role.unwrap_or(daemon.role),
         description: describe_host(&daemon.environment),
         listen: addresses.listen,
         advertise: addresses.advertise,
@@ -152,7 +155,7 @@ pub(super) async fn join_cluster(
     let started = async {
         let keys = save_keys(daemon, enrolled, StandbyRecord { listen, advertise })?;
         let node = Some(keys.subject().node);
-        if daemon.role.is_promotable() {
+        if keys.subject().role.is_promotable() {
             let detail = format!("waiting for 'bulkhead node promote {}'", keys.name);
             let standby = daemon.start_standby(keys)?;
             report(step("standby", StepState::Done, &detail, node)).await;

@@ -16,6 +16,7 @@ use futures::StreamExt as _;
 use futures::stream::BoxStream;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::{Request, Response, Status, Streaming, async_trait};
 use zeroize::Zeroizing;
@@ -155,13 +156,14 @@ impl local_server::Local for UnixSocketService {
         let (deregistered, name) = match self.0.stage() {
             DaemonStage::Member(member) => {
                 let deregistered = check_result(voting::leave(&member).await)?;
-                // The response is still sent, because the servers drain their requests in flight.
-                let _ending = member.end.try_send(ManagerStopReason::Left); // a full queue already holds a reason to stop
+                member.left.cancel();
+                self.wait_until_left(&member.stopped).await?;
                 (deregistered, member.key_store.name())
             }
             DaemonStage::Standby(standby) => {
                 let deregistered = check_result(standby.withdraw().await)?;
                 standby.left.cancel();
+                self.wait_until_left(&standby.stopped).await?;
                 (deregistered, standby.key_store.name())
             }
             DaemonStage::Locked(locked) if force => {
@@ -308,6 +310,23 @@ impl local_server::Local for UnixSocketService {
 }
 
 impl UnixSocketService {
+    /// Waits until the manager or standby that leaves has stopped, so that a join can follow at once. Fails if it was already
+    /// stopping for another reason, and so has kept its data.
+    async fn wait_until_left(&self, stopped: &CancellationToken) -> Result<(), Status> {
+        stopped.cancelled().await;
+        match self.0.stage() {
+            DaemonStage::Empty(_) => Ok(()),
+            DaemonStage::Entering(_)
+            | DaemonStage::Locked(_)
+            | DaemonStage::Member(_)
+            | DaemonStage::Standby(_) => Err(failed_precondition(
+                Code::NotReady,
+                "this manager was stopping or restarting, and still has its cluster data",
+                "run `bulkhead cluster leave --force` again",
+            )),
+        }
+    }
+
     /// Runs an operation that starts the Raft replica and its listener to completion, even if the client
     /// disconnects.
     ///

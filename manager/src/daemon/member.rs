@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bulkhead_identity::LocalConnection;
-use bulkhead_identity::enrollment::reenroll::rejoin_hint;
+use bulkhead_identity::enrollment::reenroll::{RejoiningDaemon, rejoin_hint};
 use bulkhead_identity::key_file::{KeyFile, ManagerKeyFileState};
 use bulkhead_identity::tls::{self, ExpectedServerIdentity, Incoming};
 use bulkhead_identity::{Certificate, ConnectInfo, PeerIdentity, PinnedKeys};
@@ -16,7 +16,7 @@ use bulkhead_platform::grpc::{UnaryRequestCheckLayer, traced_server};
 use bulkhead_platform::net::{AcceptedConnection, DuplexIo, NetworkListener};
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::Node;
-use bulkhead_proto::{NodeId, Role, limits};
+use bulkhead_proto::{NodeId, limits};
 use bulkhead_raft::encryption::DataKeys;
 use bulkhead_raft::log_store::OpenStoreError;
 use bulkhead_raft::store::RaftStoreConfig;
@@ -79,6 +79,10 @@ pub(super) struct ActiveManager {
     pub(super) end: mpsc::Sender<ManagerStopReason>,
     /// A token that is canceled when this manager stops running as a cluster member.
     pub(super) stop: CancellationToken,
+    /// Canceled when the manager has left the cluster. It then stops and its data is removed.
+    pub(super) left: CancellationToken,
+    /// Canceled when the manager has stopped, and the daemon is in its next stage.
+    pub(super) stopped: CancellationToken,
     /// The error of the last failed attempt to get a new certificate while no other manager accepted this
     /// manager's certificate.
     pub(super) reenroll_error: watch::Sender<Option<String>>,
@@ -115,7 +119,7 @@ impl ActiveManager {
                 "{no_contact}; the other managers do not readmit it ({why}). If they have moved, run \
                  `bulkhead node update {name} --manager ADDRESS` here. If they reject its key or it cannot verify their \
                  root CA: {}",
-                rejoin_hint(Role::Manager, &name)
+                rejoin_hint(RejoiningDaemon::Manager, &name)
             ),
         }
     }
@@ -263,6 +267,8 @@ impl ActiveManager {
         let incoming = ReceiverStream::new(connections).map(Ok::<_, io::Error>);
         let routes = services.local.add_service(local::server(daemon));
         let served = serve(traced_server(), services.authz, routes, incoming, stop.clone());
+        let left = CancellationToken::new();
+        let served = serve_until_left(Box::pin(served), left.clone(), stop.clone());
         tasks.spawn("the server of the local socket", served);
         common.spawn_controllers(&mut tasks);
         tasks.spawn(
@@ -283,6 +289,8 @@ impl ActiveManager {
             local: sender,
             end,
             stop,
+            left,
+            stopped: CancellationToken::new(),
             reenroll_error: watch::Sender::default(),
         });
         Ok((member, tasks))
@@ -384,6 +392,18 @@ async fn serve<T>(
             error = error_chain(&error),
             "a gRPC server of this manager failed"
         );
+    }
+}
+
+/// Runs the server of the local socket. After a leave, it does not wait for its requests, because the leave request waits for
+/// the manager to stop. Each connection has its own task, so those requests still get their responses.
+async fn serve_until_left(
+    served: impl Future<Output = ()>,
+    left: CancellationToken,
+    stop: CancellationToken,
+) {
+    if left.run_until_cancelled(served).await.is_none() {
+        stop.cancelled().await; // an earlier exit would count as a failure
     }
 }
 

@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bulkhead_identity::enrollment::reenroll::RejoiningDaemon;
 use bulkhead_identity::enrollment::renewal::CertificateRenewal;
 use bulkhead_identity::key_file::KeyFile;
 use bulkhead_identity::peers::manager_directory::KnownManagersCache;
@@ -44,6 +45,8 @@ pub(super) struct StandbyManager {
     manager_directory: KnownManagersCache,
     /// Canceled when the standby has left the cluster. It then stops and its data is removed.
     pub(super) left: CancellationToken,
+    /// Canceled when the standby has stopped, and the daemon is in its next stage.
+    pub(super) stopped: CancellationToken,
 }
 
 impl StandbyManager {
@@ -65,6 +68,7 @@ impl StandbyManager {
             connected: AtomicBool::new(false),
             manager_directory: KnownManagersCache::default(),
             left: CancellationToken::new(),
+            stopped: CancellationToken::new(),
             environment,
         })
     }
@@ -74,9 +78,8 @@ impl StandbyManager {
         self.connected.load(Ordering::Relaxed)
     }
 
-    /// Runs until the standby is promoted, and returns its manager key file. Returns `None` if it leaves the
-    /// cluster.
-    pub(super) async fn run(&self) -> Option<KeyFile> {
+    /// Runs until the standby is promoted, and returns its manager key file.
+    pub(super) async fn run(&self) -> KeyFile {
         let now = Instant::now();
         let (mut last, mut not_before, mut tries_from) = (now, now, now);
         let mut connection = None;
@@ -90,7 +93,7 @@ impl StandbyManager {
                     last = now;
                     match self.handle_response(&response, now >= tries_from).await {
                         Ok(None) => {}
-                        Ok(promoted) => return promoted,
+                        Ok(Some(promoted)) => return promoted,
                         Err(error) => {
                             tries_from = now + RETRY_DELAY;
                             tracing::warn!(
@@ -110,9 +113,7 @@ impl StandbyManager {
                 }
                 None => {}
             }
-            self.left
-                .run_until_cancelled(sleep(limits::WORKER_HEARTBEAT_INTERVAL))
-                .await?;
+            sleep(limits::WORKER_HEARTBEAT_INTERVAL).await;
         }
     }
 
@@ -233,6 +234,7 @@ impl StandbyManager {
     /// few managers have since confirmed who the current managers are.
     async fn trusted_managers(&self) -> Vec<ManagerTarget> {
         let current = self.key_store.identity.current();
+        let addresses = self.key_store.addresses();
         let file = self.key_store.file();
         let trusted = self
             .manager_directory
@@ -242,7 +244,7 @@ impl StandbyManager {
             tracing::warn!(
                 %error,
                 "this standby cannot return to its cluster: {}",
-                error.hint(current.certificate.subject().role, &file.name)
+                error.hint(RejoiningDaemon::Standby(&addresses), &file.name)
             );
             Vec::new()
         })

@@ -151,6 +151,16 @@ fn joining_node_withholds_its_token_from_the_wrong_cluster_and_foreign_users_are
     let rejected = cluster.run("--context other node ls");
     assert!([8, 9].contains(&rejected.code), "{}", rejected.describe());
     assert!(!rejected.out.contains("manager-1"), "{}", rejected.describe());
+
+    // A manager can join as soon as it has left, and its leave does not wait for a timeout.
+    let join_token = ours.create("--role manager");
+    let socket = socket.display();
+    let join = format!("join --socket {socket} --token-file - --name returned --listen {address}");
+    cluster.ok(&format!("cluster leave --force -y --socket {socket}"));
+    cluster.run_with_input(&join, join_token.as_bytes()).success();
+    assert_eq!(cluster.list("node ls").len(), 2);
+    let log = foreign_manager.log();
+    assert!(!log.contains("did not stop in time"), "{log}");
 }
 
 #[test]

@@ -201,10 +201,8 @@ fn manager_leaves_and_rejoins(cluster: &TestCluster) {
         !cluster.ok("node ls").contains(&node),
         "the node is no longer listed"
     );
-    eventually("the manager has deleted its cluster data", || {
-        let kept = ["keys", "raft", "images"].map(|name| cluster.data(&node).join(name).exists());
-        (kept == [false; 3]).then_some(()).ok_or(format!("{kept:?}"))
-    });
+    let kept = ["keys", "raft", "images"].map(|name| cluster.data(&node).join(name).exists());
+    assert_eq!(kept, [false; 3], "the manager has deleted its cluster data");
     eventually("secrets are re-encrypted and the root is rotated", || {
         let (phase, issuer) = root(cluster);
         let renewed = phase.is_null() && issuer != before;

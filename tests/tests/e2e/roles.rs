@@ -109,9 +109,19 @@ fn manager_demotion_preserves_quorum_and_promotion_waits_for_the_standby_manager
     assert_eq!(role(&cluster, "manager-2"), "manager");
     cluster.ok("dev start standby-1");
     until_listed(&cluster, "standby-1", "ready");
+    let address = text(&cluster.json("node inspect manager-2")[0], "address");
     cluster.ok("node demote manager-2 --clean");
     let socket = cluster.socket("manager-2");
+    let token = cluster.ok("cluster join-token create --role standby -q");
     cluster.ok(&format!("cluster leave -y --socket {}", socket.display()));
+    // The demoted manager can join as a standby as soon as it has left.
+    let join = format!(
+        "--socket {} join --token-file - --name spare --listen {address}",
+        socket.display()
+    );
+    cluster.run_with_input(&join, token.as_bytes()).success();
+    until_listed(&cluster, "spare", "ready");
+    assert_eq!(role(&cluster, "spare"), "standby");
     eventually("the node is no longer listed", || {
         let listed = cluster.list("node ls --filter name=manager-2");
         listed.is_empty().then_some(()).ok_or(format!("{listed:?}"))

@@ -5,7 +5,9 @@ use crate::daemon::key_store::{KeyStore, KeyStoreError};
 use crate::daemon::member::JoinedWorker;
 use crate::session::{ManagerConnection, is_rejection};
 use bulkhead_identity::Identity;
-use bulkhead_identity::enrollment::reenroll::{CertificateRenewalError, reenroll, rejoin_hint};
+use bulkhead_identity::enrollment::reenroll::{
+    CertificateRenewalError, RejoiningDaemon, reenroll, rejoin_hint,
+};
 use bulkhead_identity::enrollment::renewal;
 use bulkhead_identity::enrollment::renewal::CertificateRenewal;
 use bulkhead_identity::peers::manager_directory::{KnownManagersCache, TrustedManagers};
@@ -181,9 +183,9 @@ async fn reenroll_with_any_manager(member: &JoinedWorker, directory: &KnownManag
     let _guard = key_store.renewal_lock.lock().await;
     let current = key_store.identity.current();
     let trusted = directory.trusted_managers(&current, &key_store.managers()).await;
-    let (role, name) = (current.certificate.subject().role, &key_store.name);
+    let (daemon, name) = (RejoiningDaemon::Worker, &key_store.name);
     let TrustedManagers { managers, expect } = trusted.unwrap_or_else(|error| {
-        tracing::warn!(%error, "this node cannot return to its cluster: {}", error.hint(role, name));
+        tracing::warn!(%error, "this node cannot return to its cluster: {}", error.hint(daemon, name));
         TrustedManagers::empty()
     });
     for manager in managers {
@@ -204,7 +206,7 @@ async fn reenroll_with_any_manager(member: &JoinedWorker, directory: &KnownManag
                 {
                     member.rejected.send_replace(true);
                 }
-                tracing::warn!(manager = manager.address, error = %error_chain(&error), "this node cannot return to its cluster: {}", rejoin_hint(role, name));
+                tracing::warn!(manager = manager.address, error = %error_chain(&error), "this node cannot return to its cluster: {}", rejoin_hint(daemon, name));
             }
             Err(error) => {
                 is_decided |= !error.is_undecided();

@@ -13,7 +13,7 @@ use crate::daemon::{CleanupError, PROGRESS_QUEUE_CAPACITY, WorkerError, stop_ser
 use crate::session::ManagerConnection;
 use bulkhead_identity::enrollment::join::{self, JoinAttemptStore, JoinOptions, JoinOutcome};
 use bulkhead_identity::enrollment::join_token::{JoinToken, JoinTrustPin};
-use bulkhead_identity::enrollment::reenroll::rejoin_hint;
+use bulkhead_identity::enrollment::reenroll::{RejoiningDaemon, rejoin_hint};
 use bulkhead_identity::enrollment::rejoin::{RejoinError, check_token, confirm, is_denied};
 use bulkhead_launcher_client::{LauncherClient, RuntimeError};
 use bulkhead_launcher_protocol::message::{Request, TaskSignal};
@@ -46,7 +46,7 @@ pub(super) struct NewMembership {
 pub(super) fn advice(name: &str) -> String {
     format!(
         "if the cluster was restored from a backup, wait about a minute until it has rotated its root CA; {}",
-        rejoin_hint(Role::Worker, name)
+        rejoin_hint(RejoiningDaemon::Worker, name)
     )
 }
 

@@ -21,6 +21,7 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 
 use crate::enrollment::renewal::CertificateRenewal;
+use crate::key_file::StandbyRecord;
 use crate::x509::certificate::parse;
 use crate::x509::key_rollover::COMPATIBLE_ROLLOVER_NOTES;
 use crate::x509::root_history::verify_roots;
@@ -166,20 +167,33 @@ pub(crate) async fn fetch_current_roots(
     verify_roots(pinned, history.get_ref()).ok_or(CertificateRenewalError::UntrustedRoot)
 }
 
+/// The daemon for which [`rejoin_hint`] returns a command.
+#[derive(Debug, Clone, Copy)]
+pub enum RejoiningDaemon<'a> {
+    /// A worker, which can join while it is a member.
+    Worker,
+    /// A manager, which must leave first.
+    Manager,
+    /// A standby, which must leave first, and keeps these addresses.
+    Standby(&'a StandbyRecord),
+}
+
 /// Returns what to do on a node that cannot return by itself, because the cluster does not accept its key or it cannot
 /// verify the cluster's root CA.
-pub fn rejoin_hint(role: Role, name: &str) -> String {
+pub fn rejoin_hint(daemon: RejoiningDaemon<'_>, name: &str) -> String {
     // Without the socket, the machine's worker would leave too, and give up its volumes.
     const SOCKET: &str = "/var/lib/bulkhead-manager/manager.sock";
     let leave = format!("sudo bulkhead --socket {SOCKET} cluster leave --force");
-    let token =
-        format!("ssh MANAGER sudo bulkhead cluster join-token create --role {role} --for-node {name}");
-    // Only a worker can join while it is a member.
-    let command = match role {
-        Role::Worker | Role::User => format!("sudo bulkhead join \"$({token})\""),
-        Role::Manager => format!("{leave} && sudo bulkhead join \"$({token})\""),
-        Role::Standby => format!(
-            "{leave} && {token} -q | sudo bulkhead --socket {SOCKET} join --token-file - --advertise HOST:PORT"
+    let token = |role: Role| {
+        format!("ssh MANAGER sudo bulkhead cluster join-token create --role {role} --for-node {name}")
+    };
+    let command = match daemon {
+        RejoiningDaemon::Worker => format!("sudo bulkhead join \"$({})\"", token(Role::Worker)),
+        RejoiningDaemon::Manager => format!("{leave} && sudo bulkhead join \"$({})\"", token(Role::Manager)),
+        RejoiningDaemon::Standby(StandbyRecord { listen, advertise }) => format!(
+            "{leave} && {} -q | sudo bulkhead --socket {SOCKET} join --token-file - \
+             --listen '{listen}' --advertise '{advertise}'",
+            token(Role::Standby)
         ),
     };
     format!("to rejoin with the same name, labels and volumes, run on this host: {command}")

@@ -9,12 +9,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bulkhead_proto::wire::{GetManagersRequest, GetManagersResponse, ManagerAddress};
-use bulkhead_proto::{Code, NodeId, Role, status_error};
+use bulkhead_proto::{Code, NodeId, status_error};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use tokio::time::timeout;
 
-use crate::enrollment::reenroll::{CertificateRenewalError, SignaturePurpose, fetch_challenge, rejoin_hint};
+use crate::enrollment::reenroll::{
+    CertificateRenewalError, RejoiningDaemon, SignaturePurpose, fetch_challenge, rejoin_hint,
+};
 use crate::{Credentials, PinnedKeys, tls};
 
 /// Timeout of the query to one manager.
@@ -118,14 +120,14 @@ pub enum DiscoveryError {
 
 impl DiscoveryError {
     /// Returns what to do on the worker or standby `name`.
-    pub fn hint(&self, role: Role, name: &str) -> String {
+    pub fn hint(&self, daemon: RejoiningDaemon<'_>, name: &str) -> String {
         if matches!(self, Self::TooFewResponses { .. } | Self::Disputed) {
             format!(
                 "start the managers that are down; if they were moved, replaced or restored, run on this host: \
                  sudo bulkhead node update {name} --manager ADDRESS"
             )
         } else {
-            rejoin_hint(role, name)
+            rejoin_hint(daemon, name)
         }
     }
 }
@@ -487,7 +489,9 @@ mod tests {
             responses.add(Err(answer));
             let (worker, known) = (NodeId::from_bytes([9; 16]), list(&FIVE[..1]));
             let selected = select_trusted(worker, &known, &responses, ManagerDiscoveryQuorum::Majority);
-            selected.expect_err("no list").hint(Role::Worker, "db-1")
+            selected
+                .expect_err("no list")
+                .hint(RejoiningDaemon::Worker, "db-1")
         };
         let denied = CertificateRenewalError::Rpc(Box::new(tonic::Status::permission_denied("")));
         for answer in [denied, CertificateRenewalError::UntrustedRoot] {

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
 
 use bulkhead_platform::sync::lock;
+use bulkhead_proto::RequestId;
 use bulkhead_proto::wire::JoinRequest;
-use bulkhead_proto::{RequestId, Role};
 use prost::Message;
 use sha2::{Digest as _, Sha256};
 use zeroize::{ZeroizeOnDrop, Zeroizing};
@@ -37,11 +37,11 @@ pub(super) struct JoinAttempt {
 }
 
 impl JoinAttemptStore {
-    /// Creates the tracker of join attempts for a daemon with `role`. A join that awaits approval is stored
+    /// Creates the tracker of join attempts for a daemon. A join that awaits approval is stored
     /// in `file`, which only its owner can read. If `file` exists and is readable, the stored join is resumed
     /// ([`JoinAttemptStore::pending`]).
-    pub fn persistent(file: &Path, role: Role) -> Self {
-        let found = read(file, role).unwrap_or_else(|reason| {
+    pub fn persistent(file: &Path) -> Self {
+        let found = read(file).unwrap_or_else(|reason| {
             tracing::warn!(file = %file.display(), reason, "cannot resume an earlier join that was awaiting approval");
             None
         });
@@ -62,7 +62,7 @@ impl JoinAttemptStore {
     /// Returns the last join attempt if it had the same parameters, otherwise a new one. Returns `None` if the random
     /// number generator fails.
     pub(super) fn attempt_for(&self, request: &JoinOptions) -> Option<JoinAttempt> {
-        let digest = digest_request(request.role, &to_join_request(request));
+        let digest = digest_request(&to_join_request(request));
         let mut last = self.last();
         if last
             .as_ref()
@@ -134,12 +134,10 @@ fn to_join_request(request: &JoinOptions) -> JoinRequest {
 }
 
 /// Returns a digest of the join parameters that affect the new node, to recognize a repeated join attempt.
-fn digest_request(role: Role, join_request: &JoinRequest) -> [u8; 32] {
+fn digest_request(join_request: &JoinRequest) -> [u8; 32] {
     let mut digest = Sha256::new();
-    let role = role.as_str();
     for part in [
         join_request.join_token.trim(),
-        role,
         &join_request.advertise,
         &join_request.name,
     ] {
@@ -161,7 +159,7 @@ struct PersistedJoinAttempt {
     request_id: Vec<u8>,
 }
 
-fn read(file: &Path, role: Role) -> Result<Option<(JoinRequest, JoinAttempt)>, &'static str> {
+fn read(file: &Path) -> Result<Option<(JoinRequest, JoinAttempt)>, &'static str> {
     let bytes = match key_file::read(file) {
         Ok(bytes) => bytes,
         Err(key_file::KeyFileError::Missing(_)) => return Ok(None),
@@ -173,7 +171,7 @@ fn read(file: &Path, role: Role) -> Result<Option<(JoinRequest, JoinAttempt)>, &
         .take()
         .ok_or("the file holds no join request")?;
     let attempt = JoinAttempt {
-        request_digest: digest_request(role, &join_request),
+        request_digest: digest_request(&join_request),
         key: PrivateKey::from_pkcs8(&stored.key).map_err(|_| "its private key is not valid")?,
         request_id: stored.request_id[..]
             .try_into()

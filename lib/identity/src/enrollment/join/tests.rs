@@ -364,7 +364,7 @@ async fn join_that_awaits_approval_survives_node_restart() {
     let directory = tempfile::tempdir().expect("a directory");
     let file = directory.path().join("joining");
     let clock = SystemClock::start();
-    let attempts = JoinAttemptStore::persistent(&file, Role::Worker);
+    let attempts = JoinAttemptStore::persistent(&file);
     assert!(attempts.pending().is_none());
     let (send, mut steps) = mpsc::channel::<JoinProgress>(64);
     let waits = async {
@@ -398,7 +398,7 @@ async fn join_that_awaits_approval_survives_node_restart() {
     );
 
     *manager.waits.lock().expect("waits") = 1;
-    let attempts = JoinAttemptStore::persistent(&file, Role::Worker);
+    let attempts = JoinAttemptStore::persistent(&file);
     let pending = attempts.pending().expect("the join resumes");
     let join_token = pending.join_token.parse().expect("a join token");
     let addresses: Vec<&str> = pending.addresses.iter().map(String::as_str).collect();
@@ -407,11 +407,7 @@ async fn join_that_awaits_approval_survives_node_restart() {
     let enrolled = enrolled.expect("approved");
     assert_eq!(enrolled.credentials.certificate.key_id(), key);
     // The credentials may not reach the disk, so after a restart the daemon must still be the same node.
-    assert!(
-        JoinAttemptStore::persistent(&file, Role::Worker)
-            .pending()
-            .is_some()
-    );
+    assert!(JoinAttemptStore::persistent(&file).pending().is_some());
     let copy = directory.path().join("another name of the file");
     std::fs::hard_link(&file, &copy).expect("a link");
     attempts.forget();
