@@ -13,7 +13,7 @@ use http_body::Frame;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::{Bytes, http::Request};
-use tonic::transport::Server;
+use tonic::transport::{Endpoint, Server};
 use tower::Layer;
 use tower::util::MapRequest;
 
@@ -25,6 +25,16 @@ const PREFIX_BYTES: u64 = 5;
 /// Returns a server that runs each RPC, including its layers, in a [`logging::rpc_span`].
 pub fn traced_server() -> Server {
     Server::builder().trace_fn(|request| logging::rpc_span(request.uri().path()))
+}
+
+/// Returns `endpoint` unchanged, except in a simulation. There, its connections never forget a stream that they have reset:
+/// `h2` does that after a second of real time, and then answers each late frame of the stream.
+pub fn without_real_time(endpoint: Endpoint) -> Endpoint {
+    #[cfg(feature = "simulated")]
+    if crate::simulated::world().is_some() {
+        return endpoint.http2_reset_stream_duration(std::time::Duration::MAX);
+    }
+    endpoint
 }
 
 /// A tower layer that rejects a gRPC request unless it has exactly one message. The check applies to all

@@ -217,7 +217,8 @@ fn may_connect(uid: u32, own: u32) -> bool {
 /// that RPC fails with a [`DialError`] as its cause.
 pub fn connect(path: &Path) -> Channel {
     let path = path.to_owned();
-    Endpoint::from_static("http://local").connect_with_connector_lazy(tower::service_fn(move |_| {
+    let endpoint = crate::grpc::without_real_time(Endpoint::from_static("http://local"));
+    endpoint.connect_with_connector_lazy(tower::service_fn(move |_| {
         let path = path.clone();
         async move {
             let stream = dial::dial(&path).await;

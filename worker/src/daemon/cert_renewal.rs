@@ -104,6 +104,7 @@ async fn wait_until_due(member: &JoinedWorker) {
             return;
         }
         tokio::select! {
+            biased;
             Ok(()) = updates.changed() => {}
             Ok(()) = changed.changed() => {}
             () = sleep(CLOCK_CHECK_INTERVAL) => {}

@@ -78,6 +78,7 @@ pub(crate) async fn run(
     while configs.has_changed().is_ok() {
         if !configs.borrow_and_update().as_deref().is_some_and(is_needed) {
             tokio::select! {
+                biased;
                 _ = configs.changed() => {} // an error ends the loop
                 // No proxy runs, so no traffic was counted.
                 Some(reply) = stats_requests.recv() => drop(reply.send(Vec::new())),

@@ -83,6 +83,7 @@ pub(crate) async fn run(
             continue;
         }
         tokio::select! {
+            biased;
             changed = sources.changed() => if changed.is_err() { return },
             () = sleep(POLL_INTERVAL) => {}
         }

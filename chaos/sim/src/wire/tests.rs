@@ -5,9 +5,17 @@ use crate::sim::{SimulationPlan, SimulationScope};
 
 #[test]
 fn simulation_with_the_same_seed_produces_the_same_trace() {
-    let [one, again, other] = [7, 7, 8].map(|seed| SimulationPlan::small(seed).run().digest);
-    assert_eq!(one, again);
-    assert_ne!(one, other);
+    let [one, again, other] = [7, 7, 8].map(|seed| SimulationPlan::small(seed).run());
+    let first_difference = one
+        .lines
+        .iter()
+        .zip(&again.lines)
+        .find(|(left, right)| left != right);
+    assert_eq!(
+        one.digest, again.digest,
+        "the traces first differ at {first_difference:?}"
+    );
+    assert_ne!(one.digest, other.digest);
 }
 
 #[test]

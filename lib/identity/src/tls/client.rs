@@ -26,6 +26,7 @@ use crate::x509::certificate::{MAX_CERTIFICATE_BYTES, manager_name};
 use crate::x509::key_rollover::key_lineage;
 use crate::x509::verifier::verifying_servers;
 use crate::{Credentials, Identity, PinnedKeys, TrustBundle};
+use bulkhead_platform::grpc::without_real_time;
 use bulkhead_platform::net::Stream;
 use bulkhead_platform::net::dial::{self, DialError};
 
@@ -165,7 +166,7 @@ fn endpoint(address: &str) -> Result<Endpoint, DialError> {
     };
     let endpoint =
         Endpoint::from_shared(uri).map_err(|_| DialError::Address(address.chars().take(64).collect()))?;
-    Ok(endpoint
+    Ok(without_real_time(endpoint)
         .connect_timeout(DIAL_TIMEOUT)
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_INTERVAL)
