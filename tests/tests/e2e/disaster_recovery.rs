@@ -171,6 +171,74 @@ fn scheduled_backup_restores_the_cluster_and_its_volume_on_new_hosts() {
     assert!(cluster.ok("service ls").contains("db"));
 }
 
+#[test]
+fn volumes_that_are_newer_than_the_backup_are_recovered_or_removed() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::with_fast_failover(1, 1);
+    let run_until_it_reads = |service: &str, flags: &str, word: &str| {
+        cluster.ok(&format!(
+            "service create -d --name {service} --restart-condition none --volume data:/data {flags} \
+             --entrypoint /bin/bulkhead-probe web:1 keep /data {word}"
+        ));
+        eventually("the task finds the data", || {
+            let log = cluster.run(&format!("service logs {service}")).out;
+            log.contains("precious").then_some(()).ok_or(log)
+        });
+    };
+    // Returns the command that `status` suggests for each unknown volume.
+    let until_unknown = |count: usize| {
+        eventually(&format!("{count} volumes are unknown"), || {
+            let output = cluster.run("status --format json");
+            let status: serde_json::Value =
+                serde_json::from_str(&output.out).map_err(|_| output.describe())?;
+            let conditions = status["conditions"].as_array().into_iter().flatten();
+            let unknown = conditions.filter(|found| found["code"] == "VolumeUnknown");
+            let commands = Vec::from_iter(unknown.map(|found| text(found, "command")));
+            (commands.len() == count)
+                .then_some(commands)
+                .ok_or_else(|| output.describe())
+        })
+    };
+    let socket = format!("--socket {}", cluster.socket("manager-1").display());
+    cluster.ok(&format!("{socket} backup key create -o recovery.key"));
+    cluster.ok("backup create -o before.backup");
+    cluster.pack("web:1");
+    run_until_it_reads("db", "--volume scratch:/scratch", "precious");
+
+    cluster.ok("dev kill manager-1");
+    empty_dir(&cluster.data("manager-1"));
+    cluster.ok("dev start manager-1");
+    cluster.ok(&restore(&cluster, "before.backup", "recovery.key"));
+    let commands = until_unknown(2);
+    let command_for = |name: &str| {
+        let prefix = format!("bulkhead volume create {name} --node worker-1 --recover ");
+        let found = commands.iter().find(|command| command.starts_with(&prefix));
+        found
+            .expect("a command that recovers it")
+            .trim_start_matches("bulkhead ")
+    };
+    let hiding = cluster.run("volume create data");
+    assert_ne!(hiding.code, 0, "{}", hiding.describe());
+    hiding.assert_contains("worker-1 has data of volume data");
+
+    cluster.ok(command_for("data"));
+    let (_, scratch_id) = command_for("scratch").rsplit_once(' ').expect("an ID");
+    cluster.ok(&format!("volume rm --node worker-1 {scratch_id}"));
+    eventually("the worker deletes only the removed volume", || {
+        let directory = cluster.data("worker-1").join("launcher/volumes");
+        let stored = fs::read_dir(directory).expect("list the volumes").count();
+        let listed = cluster.list("volume ls");
+        (stored == 1 && listed.len() == 1)
+            .then_some(())
+            .ok_or(format!("{stored} {listed:?}"))
+    });
+    until_unknown(0);
+    cluster.pack("web:1");
+    run_until_it_reads("reader", "", "");
+}
+
 /// A worker whose data directory was erased joins as a new node. It gets none of the old node's assignments,
 /// and the old node's tasks move to other nodes.
 #[test]
