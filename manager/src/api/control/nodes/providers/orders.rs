@@ -1,8 +1,11 @@
 //! Decides which machines a provider must create, start or destroy. An order follows from the state and the provider's
 //! list alone, so it is repeated until a list shows its effect.
 
+use std::cell::LazyCell;
+use std::collections::BTreeSet;
+
 use bulkhead_proto::wire::{
-    Instance, InstancePhase, MachineAction, MachineOrder, MachineState, Node, Volume,
+    AuditAction, Instance, InstancePhase, Kind, MachineAction, MachineOrder, MachineState, Node, Volume,
 };
 use bulkhead_proto::{limits, selector};
 use bulkhead_raft::state::State;
@@ -40,20 +43,37 @@ pub(super) fn plan(state: &State, inventory: &MachineInventory<'_>) -> Vec<Machi
     fitting.collect()
 }
 
-/// Returns the names of the machines that the cluster does not know.
+/// Returns the names of the machines that exist although the cluster has ordered their destruction and deleted their instances.
 ///
-/// A machine of another epoch may be newer than a restored state, so it is never an orphan. Neither is a machine with the
-/// name of a node, such as the first manager before its group adopts it.
+/// Any other machine without an instance may be newer than a restored state, or than a manager's disk that was rolled back,
+/// even if that state had a pending instance of its name. Such a machine can hold volumes, so it is never an orphan. Neither
+/// is a machine with the name of a node, such as the first manager before its group adopts it.
 pub(super) fn orphans<'a>(state: &State, inventory: &MachineInventory<'a>) -> impl Iterator<Item = &'a str> {
     let epoch = state.cluster().map(|cluster| cluster.epoch);
     let of_epoch = inventory
         .existing()
         .filter(move |report| Some(report.epoch) == epoch);
-    of_epoch.map(|report| report.name.as_str()).filter(|name| {
+    let destroyed = LazyCell::new(move || destroyed_instances(state));
+    of_epoch.map(|report| report.name.as_str()).filter(move |name| {
         selector::validate_name(name).is_ok()
             && state.named::<Instance>(name).is_none()
             && state.named::<Node>(name).is_none()
+            && destroyed.contains(*name)
     })
+}
+
+/// Returns the names of the instances that have entered the phase `Destroying`, as far as the audit log reaches back.
+fn destroyed_instances(state: &State) -> BTreeSet<&str> {
+    let records = state.unrestricted().audit().records();
+    let orders = records.filter(|record| {
+        record.action() == AuditAction::Remove
+            && record.detail.starts_with("requested: ")
+            && record
+                .object
+                .as_ref()
+                .is_some_and(|object| object.kind() == Kind::Instance)
+    });
+    orders.map(|record| record.name.as_str()).collect()
 }
 
 fn choose_action(state: &State, instance: &Instance, machine: MachineState) -> Option<MachineAction> {

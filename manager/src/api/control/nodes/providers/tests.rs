@@ -13,7 +13,7 @@ use bulkhead_proto::wire::{
     RemoveUserRequest, RoleBinding, User, UserRole, Volume,
 };
 use bulkhead_proto::{NodeId, limits, status_error};
-use bulkhead_raft::state::{create, replace};
+use bulkhead_raft::state::{create, delete, replace};
 use bulkhead_trust::TrustPolicy;
 use tonic::transport::Channel;
 
@@ -412,14 +412,33 @@ async fn stopped_machine_in_quarantine_is_not_started() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_an_unknown_machine_of_the_current_epoch_is_destroyed_as_an_orphan() {
+async fn only_a_machine_of_a_destroyed_instance_of_the_current_epoch_is_destroyed_as_an_orphan() {
     let cluster = ProviderTestCluster::start().await;
+    for (id, name, last_phase) in [
+        (30, "orphan", InstancePhase::Destroying),
+        (31, "newer", InstancePhase::Destroying),
+        (32, "manager-1", InstancePhase::Destroying),
+        (33, "pending-in-a-snapshot", InstancePhase::Pending),
+    ] {
+        let mut deleted = Instance {
+            meta: None,
+            id: vec![id; 16],
+            name: name.into(),
+            ..cluster.instance()
+        };
+        cluster.manager.commit(vec![create(deleted.clone())]).await;
+        deleted.set_phase(last_phase);
+        cluster.manager.commit(vec![replace(deleted.clone())]).await;
+        cluster.manager.commit(vec![delete(&deleted)]).await;
+    }
     let other_epoch = MachineReport {
         epoch: 2,
         ..running("newer")
     };
     let machines = vec![
         running("orphan"),
+        running("after-a-snapshot"),
+        running("pending-in-a-snapshot"),
         running("manager-1"),
         running("\u{1b}"),
         other_epoch,
