@@ -56,7 +56,7 @@ pub enum GatedFeature {
     StackShareReports,
     /// The field `Node.unreachable_peers`, and a request for traffic statistics that names no task.
     PathReports,
-    /// The field `Node.unknown_volumes`.
+    /// The fields `Node.unknown_volumes` and `volumes_reported_epoch`.
     UnknownVolumes,
     /// Changing the priority of a spec version. The scheduler of release 0.1 relies on it being constant.
     PriorityInPlace,

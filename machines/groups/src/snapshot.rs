@@ -15,6 +15,9 @@ pub struct ClusterSnapshot {
     pub nodes: BTreeMap<Vec<u8>, NodeSnapshot>,
     /// The volumes on the instances' nodes, including nodes that have been removed.
     pub volumes: Vec<VolumeSnapshot>,
+    /// The ids of the worker instances that have not reported their volumes since the cluster state may have gone back in
+    /// time. `volumes` may lack some of theirs.
+    pub unreported_instances: BTreeSet<Vec<u8>>,
     /// Whether a rotation of the key ring or the root CA is due or in progress.
     pub is_rotating_keys: bool,
     /// Whether the Raft voters differ from the desired voters.

@@ -2,6 +2,7 @@
 
 mod faults;
 mod properties;
+mod restore;
 mod scenarios;
 mod simulation;
 mod specs;

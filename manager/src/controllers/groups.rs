@@ -110,6 +110,14 @@ async fn run_pass(context: &ManagerContext, term: u64, state: &State, copier: &m
     };
     let mut cluster = snapshot::build(state, &raft);
     cluster.missing_images = copier.check(state, &raft);
+    if let Some(index) = context
+        .replica
+        .sole_member_log()
+        .and_then(|log| log.last_index_at_start)
+    {
+        let absent = snapshot::absent_since_start(state, index, &context.sessions.welcomed());
+        cluster.unreported_instances.extend(absent);
+    }
     // A machine is destroyed with its disk, so only the time that the managers have observed counts.
     cluster.steady_since_ms = time.steady_since_ms;
     let reached_at = |instance: &Instance| {

@@ -158,7 +158,7 @@ impl ConnectedWorker {
         let node = self.node;
         let description = sanitize_description(hello.description.unwrap_or_default());
         // Only once, because the record of a volume whose deletion is in progress may be gone at the next attempt.
-        let unknown_volumes = unknown::to_store(&context.replica.state(), node.as_bytes(), hello.volumes);
+        let volumes = unknown::to_store(&context.replica.state(), node.as_bytes(), hello.volumes);
         loop {
             let state = context.replica.state();
             let (Some(record), Some(cluster)) = (state.node(node), state.cluster()) else {
@@ -182,7 +182,8 @@ impl ConnectedWorker {
                 description: Some(description.clone()),
                 address: session_fencing::format_address(address),
                 session: Some(session.clone()),
-                unknown_volumes: unknown_volumes.clone(),
+                unknown_volumes: volumes.unknown.clone(),
+                volumes_reported_epoch: volumes.epoch,
                 disk_generation: disk_generations::to_store(&state, record, hello.disk_generation),
                 ..with_trust(context, cluster, record, caller, &hello.trusts)
             };

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::ids::ID_BYTES;
-use bulkhead_proto::wire::{HeldVolume, Node, Volume};
+use bulkhead_proto::wire::{HeldVolume, Instance, Node, Role, Volume};
 use bulkhead_proto::{Code, limits, selector, stack_name};
 use bulkhead_raft::state::{IntoObject as _, State};
 use tonic::Status;
@@ -17,22 +17,69 @@ use super::{check_no_live_tasks, check_node};
 use crate::auth::visibility::shows_all_stacks;
 use crate::plan::AtomicChangeSet;
 use crate::queries::{self, id_text};
+use crate::recovery::new_epoch::first_index;
 use crate::status_error::failed_precondition;
+use crate::workers::manager_rollback;
 
-/// Returns the value of `Node.unknown_volumes` for the worker `node`, which says that it holds `held`.
-pub(crate) fn to_store(state: &State, node: &[u8], held: Vec<HeldVolume>) -> Vec<HeldVolume> {
-    let is_restored = state.cluster().is_some_and(|cluster| cluster.epoch > 1);
-    if !is_restored || !GatedFeature::UnknownVolumes.is_enabled(queries::feature_version(state)) {
-        return Vec::new();
+/// What the cluster stores of a worker's list of its volumes.
+#[derive(Debug, Default)]
+pub(crate) struct VolumeReport {
+    /// The value of `Node.unknown_volumes`.
+    pub(crate) unknown: Vec<HeldVolume>,
+    /// The value of `Node.volumes_reported_epoch`. It is 0 if a limit may have cut the list off.
+    pub(crate) epoch: u64,
+}
+
+/// Returns what to store for the worker `node`, which says that it holds `held`.
+pub(crate) fn to_store(state: &State, node: &[u8], held: Vec<HeldVolume>) -> VolumeReport {
+    let epoch = state.cluster().map_or(0, |cluster| cluster.epoch);
+    if epoch <= 1 || !GatedFeature::UnknownVolumes.is_enabled(queries::feature_version(state)) {
+        return VolumeReport::default();
     }
+    let lists_all = held.len() < limits::MAX_HELD_VOLUMES;
     let mut ids = BTreeSet::new();
-    let unknown = held.into_iter().take(limits::MAX_HELD_VOLUMES).filter(|volume| {
+    let mut valid = held.into_iter().take(limits::MAX_HELD_VOLUMES).filter(|volume| {
         volume.id.len() == ID_BYTES
             && selector::validate_new_file_name(&volume.name).is_ok()
             && !is_listed(state, node, &volume.id)
             && ids.insert(volume.id.clone())
     });
-    unknown.take(limits::MAX_UNKNOWN_VOLUMES).collect()
+    let unknown = valid.by_ref().take(limits::MAX_UNKNOWN_VOLUMES).collect();
+    let is_complete = lists_all && valid.next().is_none();
+    VolumeReport {
+        unknown,
+        epoch: if is_complete { epoch } else { 0 },
+    }
+}
+
+/// Returns whether the machine of `instance` may hold volumes that the cluster has lost track of, and has not reported them.
+pub(crate) fn is_unreported(state: &State, instance: &Instance) -> bool {
+    let state = state.unrestricted();
+    let Some(cluster) = state.cluster().filter(|_| instance.role() == Role::Worker) else {
+        return false;
+    };
+    let node = state.by_id::<Node>(&instance.node_id);
+    let created_index = instance.meta.as_ref().map_or(0, |meta| meta.created_index);
+    let predates_epoch = cluster.epoch > 1 && created_index < first_index(cluster.epoch);
+    (predates_epoch && node.is_none_or(|node| node.volumes_reported_epoch != cluster.epoch))
+        || node.is_some_and(|node| manager_rollback::is_marked(cluster, node))
+}
+
+/// Fails if the removal of `node` would make its group destroy volumes that the cluster does not list.
+pub(crate) fn check_removal_loses_nothing(state: &State, node: &Node) -> Result<(), Status> {
+    let instance = instance_of(state, &node.id);
+    if instance
+        .is_some_and(|instance| is_unreported(state, instance) || of_node(state, node).next().is_some())
+    {
+        return Err(Code::InUse.to_status(
+            format!(
+                "node {} may hold volumes that the cluster does not know, and its group would destroy them",
+                node.name
+            ),
+            "bring the node back and recover them as `bulkhead status` shows, or repeat with --force to discard their data",
+        ));
+    }
+    Ok(())
 }
 
 /// Returns the unknown volumes of a worker.
@@ -98,7 +145,7 @@ pub(crate) fn recover(state: &State, node: &Node, mut wanted: Volume) -> Result<
     if let Some(listed) = state.by_id::<Volume>(&wanted.id) {
         // The backup is from before the volume's first task, or its node has joined again under another id.
         if state.by_id::<Node>(&listed.node_id).is_some() {
-            return Err(same_id_error(listed));
+            return Err(same_id_error(state, listed, node));
         }
         check_node(state, listed, node)?;
         step.append(AtomicChangeSet::editing(listed, |listed| {
@@ -130,7 +177,7 @@ pub(crate) fn recover(state: &State, node: &Node, mut wanted: Volume) -> Result<
 pub(crate) fn remove(state: &State, node: &Node, id: &[u8]) -> Result<AtomicChangeSet, Status> {
     let (_, mut step) = take(node, id)?;
     if let Some(listed) = state.by_id::<Volume>(id) {
-        return Err(same_id_error(listed));
+        return Err(same_id_error(state, listed, node));
     }
     step.create(Volume {
         id: id.to_vec(),
@@ -140,6 +187,11 @@ pub(crate) fn remove(state: &State, node: &Node, id: &[u8]) -> Result<AtomicChan
         ..Volume::default()
     });
     Ok(step)
+}
+
+fn instance_of<'a>(state: &'a State, node: &[u8]) -> Option<&'a Instance> {
+    let mut instances = state.unrestricted().all::<Instance>();
+    instances.find(|instance| instance.node_id == node)
 }
 
 fn is_listed(state: &State, node: &[u8], id: &[u8]) -> bool {
@@ -159,20 +211,26 @@ fn take<'a>(node: &'a Node, id: &[u8]) -> Result<(&'a HeldVolume, AtomicChangeSe
     Ok((held, step))
 }
 
-fn same_id_error(listed: &Volume) -> Status {
+fn same_id_error(state: &State, listed: &Volume, holder: &Node) -> Status {
+    let (name, holder) = (&listed.name, &holder.name);
+    let remedy = if state.by_id::<Node>(&listed.node_id).is_some() {
+        format!("scale its services to 0, give it another ID with `bulkhead volume move {name} {holder}`")
+    } else {
+        "remove that volume".to_owned()
+    };
     Code::InUse.to_status(
+        format!("the cluster already has a volume with this ID, named {name}"),
         format!(
-            "the cluster already has a volume with this ID, named {}",
-            listed.name
+            "{remedy}, and repeat the command; if the node's claim is false, run `bulkhead node rm --force {holder}`"
         ),
-        "export that volume if you need its data, remove it, and repeat the command",
     )
 }
 
 #[cfg(test)]
 mod tests {
+    use bulkhead_groups::{first_instance, new_group};
     use bulkhead_proto::permission::UserAccess;
-    use bulkhead_proto::wire::{Cluster, Role, RoleBinding, UserRole};
+    use bulkhead_proto::wire::{Cluster, GroupSpec, RoleBinding, UserRole};
 
     use super::*;
     use crate::ownership::check_changes;
@@ -219,9 +277,49 @@ mod tests {
         let step = AtomicChangeSet::editing(before, |cluster| cluster.epoch = epoch);
         commit(&mut state, step);
         let stored = to_store(&state, &HOLDER, report);
-        let step = AtomicChangeSet::editing(holder(&state), |node| node.unknown_volumes = stored);
+        let step = AtomicChangeSet::editing(holder(&state), |node| {
+            (node.unknown_volumes, node.volumes_reported_epoch) = (stored.unknown, stored.epoch);
+        });
         commit(&mut state, step);
         state
+    }
+
+    /// Makes the worker `node` a machine of a group.
+    fn add_instance(state: &mut State, node: [u8; 16]) {
+        let spec = GroupSpec {
+            role: Role::Worker.into(),
+            size: 1,
+            ..GroupSpec::default()
+        };
+        let group = new_group([7; 16], "workers", &spec);
+        let instance = Instance {
+            node_id: node.to_vec(),
+            ..first_instance(&group, 1, [0; 16]).expect("the group has a size")
+        };
+        let mut step = AtomicChangeSet::default();
+        step.create(group);
+        step.create(instance);
+        commit(state, step);
+    }
+
+    #[test]
+    fn removal_is_denied_only_if_a_group_could_destroy_volumes_that_the_cluster_does_not_know() {
+        let (silent, unknown) = ([5; 16], vec![held(30, "data")]);
+        for (what, epoch, report, member, removed, is_denied) in [
+            ("no restore", 1, Vec::new(), silent, silent, false),
+            ("no report", 2, Vec::new(), silent, silent, true),
+            ("an empty report", 2, Vec::new(), HOLDER, HOLDER, false),
+            ("an unknown volume", 2, unknown.clone(), HOLDER, HOLDER, true),
+            ("no group", 2, unknown, silent, HOLDER, false),
+        ] {
+            let mut state = cluster(epoch, report);
+            add_instance(&mut state, member);
+            let result = check_removal_loses_nothing(&state, state.by_id(&removed).expect("a worker"));
+            assert_eq!(result.is_err(), is_denied, "{what}");
+            if let Err(error) = result {
+                assert_error(&error, Code::InUse, "its group would destroy them", "--force");
+            }
+        }
     }
 
     #[test]
@@ -245,6 +343,35 @@ mod tests {
         });
         let state = cluster(2, many.collect());
         assert_eq!(holder(&state).unknown_volumes.len(), limits::MAX_UNKNOWN_VOLUMES);
+    }
+
+    #[test]
+    fn machine_from_before_a_restore_is_unreported_until_a_complete_report_in_this_epoch() {
+        let instance = |node_id: &[u8]| Instance {
+            role: Role::Worker.into(),
+            node_id: node_id.to_vec(),
+            ..Instance::default()
+        };
+        assert!(!is_unreported(&cluster(1, Vec::new()), &instance(&[5; 16])));
+
+        let mut state = cluster(2, Vec::new());
+        assert!(!is_unreported(&state, &instance(&HOLDER)));
+        assert!(is_unreported(&state, &instance(&[5; 16])));
+        assert!(is_unreported(&state, &instance(&[])));
+        let mut newer = instance(&[]);
+        newer.meta.get_or_insert_default().created_index = first_index(2);
+        assert!(!is_unreported(&state, &newer));
+
+        let before: &Cluster = state.cluster().expect("a cluster");
+        let step = AtomicChangeSet::editing(before, |cluster| cluster.epoch = 3);
+        commit(&mut state, step);
+        assert!(is_unreported(&state, &instance(&HOLDER)));
+
+        let too_many = (0..1_000_u128).map(|id| HeldVolume {
+            id: id.to_be_bytes().to_vec(),
+            ..held(0, "data")
+        });
+        assert!(is_unreported(&cluster(2, too_many.collect()), &instance(&HOLDER)));
     }
 
     #[test]
@@ -283,7 +410,7 @@ mod tests {
             &stolen.expect_err("it is on another node"),
             Code::InUse,
             "named moved",
-            "export",
+            "volume move moved holder",
         );
         for (id, name) in [(30, "moved"), (22, "unplaced")] {
             let step = recover(&state, holder(&state), new_volume(id, name)).expect("planned");

@@ -128,6 +128,13 @@ impl<'a> GroupPass<'a> {
     pub(super) fn destination(&self, instance: &Instance, batch: &[&Instance]) -> Result<&'a [u8], String> {
         let cluster = self.goal.cluster;
         let volumes = cluster.volumes_of(instance);
+        if self.awaits_report(instance) {
+            return Err(format!(
+                "a report of all volumes on {0}, which it sends when it connects at feature version 2; \
+                 `bulkhead node rm --force {0}` discards them",
+                instance.name
+            ));
+        }
         if let Some(volume) = volumes.iter().find(|volume| volume.is_unknown) {
             return Err(format!(
                 "an administrator to recover or remove volume {} on {}, as `bulkhead status` shows",

@@ -152,6 +152,10 @@ impl GroupPass<'_> {
 
     /// Starts the removal of an instance that has a machine.
     pub(super) fn retire(&mut self, instance: &Instance, reason: &str) {
+        if instance.node_id.is_empty() && self.awaits_report(instance) {
+            // It may have joined in the part of the history that the cluster has lost.
+            return self.retain_until_report(instance);
+        }
         let phase = if instance.node_id.is_empty() {
             InstancePhase::Destroying
         } else {
@@ -172,16 +176,44 @@ impl GroupPass<'_> {
         } else if self.must_keep(instance) {
             self.retain_for_volumes(instance);
         } else {
-            self.retire(instance, "its node is down, and its volumes were removed");
+            self.retire(instance, "its node is down, and it has no volumes to keep");
         }
     }
 
-    /// Returns whether destroying the instance would destroy the only copy of a volume.
+    /// Returns whether destroying the instance could destroy the only copy of a volume.
     pub(super) fn must_keep(&self, instance: &Instance) -> bool {
-        !self.goal.cluster.volumes_of(instance).is_empty() && !is_injected(PlannerBug::IgnoresVolumes)
+        let has_volumes = !self.goal.cluster.volumes_of(instance).is_empty();
+        (has_volumes || self.awaits_report(instance)) && !is_injected(PlannerBug::IgnoresVolumes)
+    }
+
+    /// Returns whether the instance may hold volumes that the cluster does not know. The wait for its report also ends
+    /// if the machine is gone, or if an administrator has removed its node.
+    pub(super) fn awaits_report(&self, instance: &Instance) -> bool {
+        let cluster = self.goal.cluster;
+        cluster.unreported_instances.contains(&instance.id)
+            && machine_state(instance) != MachineState::Gone
+            && (instance.node_id.is_empty() || cluster.node_of(instance).is_some())
+    }
+
+    fn retain_until_report(&mut self, instance: &Instance) {
+        let name = &instance.name;
+        let release = if instance.node_id.is_empty() {
+            "destroy its machine yourself".to_owned()
+        } else {
+            format!("run `bulkhead node rm --force {name}`")
+        };
+        let reason =
+            format!("it may hold volumes that the cluster does not know; to discard them, {release}");
+        self.retain(instance, &reason);
+        if self.group.removing {
+            self.wait_for(format!("{name} to return: {reason}"));
+        }
     }
 
     pub(super) fn retain_for_volumes(&mut self, instance: &Instance) {
+        if self.awaits_report(instance) {
+            return self.retain_until_report(instance);
+        }
         let volumes = volume_names(&self.goal.cluster.volumes_of(instance));
         self.retain(instance, &format!("its node is unavailable, and holds {volumes}"));
         if self.group.removing {

@@ -29,6 +29,7 @@ use crate::controllers::orchestrator::removal;
 use crate::replication::membership;
 use crate::status_error::failed_precondition;
 use crate::versions;
+use crate::volumes::unknown;
 
 /// Returns the worker node on the same machine as `node`, or `node` itself if the machine has only one role.
 fn worker_record<'a>(state: &'a State, node: &'a Node) -> &'a Node {
@@ -326,6 +327,9 @@ fn remove_record(
             ),
             "remove unneeded volumes with `bulkhead volume rm`, or repeat with --force to discard their data",
         ));
+    }
+    if !request.force {
+        unknown::check_removal_loses_nothing(state, node)?;
     }
     let plan = plan_removal(state, node, now_ms)?;
     let is_clean = request.clean && node.role().is_raft_member();

@@ -4,8 +4,9 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_groups::{ClusterSnapshot, ManagerSnapshot, NodeSnapshot, VolumeSnapshot};
+use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::{
-    Availability, Cluster, Group, Instance, Kind, Node, Service, Task, Volume, VolumeMove,
+    Availability, Cluster, Group, Instance, Kind, Node, Role, Service, Task, Volume, VolumeMove,
 };
 use bulkhead_raft::RaftMembership;
 use bulkhead_raft::state::{ObjectKey, State, current_spec};
@@ -34,10 +35,34 @@ pub(super) fn build(state: &State, raft: &RaftMembership) -> ClusterSnapshot {
             .map(|node| (node.id.clone(), describe_node(state, raft, node)))
             .collect(),
         volumes: describe_volumes(state),
+        unreported_instances: state
+            .all::<Instance>()
+            .filter(|instance| unknown::is_unreported(state, instance))
+            .map(|instance| instance.id.clone())
+            .collect(),
         is_rotating_keys: key_ring_renewal::is_rotating(state),
         is_changing_voters: raft.joint || raft.voters != desired_voters,
         ..Default::default()
     }
+}
+
+/// Returns the ids of the worker instances that existed when the only manager started with `index_at_start`, and that it has
+/// not welcomed since. The manager may have started from an old copy of its disk, which only such a worker could reveal.
+pub(super) fn absent_since_start(
+    state: &State,
+    index_at_start: u64,
+    welcomed: &BTreeSet<NodeId>,
+) -> Vec<Vec<u8>> {
+    let is_absent = |instance: &&Instance| {
+        instance.role() == Role::Worker
+            && instance
+                .meta
+                .as_ref()
+                .is_some_and(|meta| meta.created_index <= index_at_start)
+            && !NodeId::try_from(instance.node_id.as_slice()).is_ok_and(|node| welcomed.contains(&node))
+    };
+    let absent = state.all::<Instance>().filter(is_absent);
+    absent.map(|instance| instance.id.clone()).collect()
 }
 
 fn describe_node(state: &State, raft: &RaftMembership, node: &Node) -> NodeSnapshot {

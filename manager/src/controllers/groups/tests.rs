@@ -177,6 +177,20 @@ fn volume_does_not_move_to_a_node_that_a_service_without_tasks_excludes() {
 }
 
 #[test]
+fn worker_from_before_the_start_of_the_only_manager_is_absent_until_it_is_welcomed() {
+    let state = state(volume_with_service().0);
+    let absent = |index, welcomed: &[u8]| {
+        let welcomed = welcomed
+            .iter()
+            .map(|id| bulkhead_proto::NodeId::from_bytes([*id; 16]));
+        snapshot::absent_since_start(&state, index, &welcomed.collect()).len()
+    };
+    assert_eq!(absent(state.index(), &[2]), 1);
+    assert_eq!(absent(state.index(), &[8]), 0);
+    assert_eq!(absent(0, &[]), 0, "it was created after the start");
+}
+
+#[test]
 fn import_at_the_trust_level_services_needs_a_signed_service_that_allows_exec() {
     let InitialCluster { mut state, ring, .. } = InitialCluster::new(NOW);
     let (holder, mut service) = volume_with_service();

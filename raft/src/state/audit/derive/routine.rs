@@ -49,6 +49,7 @@ pub(super) fn routine_fields(object: &Any) -> impl Iterator<Item = FieldNames> {
             "stacks_over_share",
             "unreachable_peers",
             "unknown_volumes",
+            "volumes_reported_epoch",
             "issuer",
             "superseded",
             "disk_generation",

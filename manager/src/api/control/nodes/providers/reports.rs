@@ -122,7 +122,8 @@ impl<'a> MachineInventory<'a> {
             }
             None => {
                 let has_existed = exists(&status) || !instance.node_id.is_empty();
-                let is_final = has_existed || instance.phase() == InstancePhase::Destroying;
+                let is_final = has_existed
+                    || [InstancePhase::Retained, InstancePhase::Destroying].contains(&instance.phase());
                 // An older list may be from before the machine was created.
                 if is_final && self.seen_index >= instance.version() {
                     status.set_state(MachineState::Gone);
