@@ -56,7 +56,7 @@ pub enum GatedFeature {
     StackShareReports,
     /// The field `Node.unreachable_peers`, and a request for traffic statistics that names no task.
     PathReports,
-    /// The fields `Node.unknown_volumes` and `volumes_reported_epoch`.
+    /// The fields `Node.unknown_volumes`, `Node.volumes_reported_epoch` and `Instance.must_report_volumes`.
     UnknownVolumes,
     /// Changing the priority of a spec version. The scheduler of release 0.1 relies on it being constant.
     PriorityInPlace,

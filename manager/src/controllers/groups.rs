@@ -26,6 +26,7 @@ use tracing::Instrument as _;
 use self::image_copy::ImageCopier;
 use crate::context::ManagerContext;
 use crate::images::ImageRegistry;
+use crate::volumes::unknown;
 
 /// Interval between passes while an instance starts or drains, or a group waits.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -116,6 +117,13 @@ async fn run_pass(context: &ManagerContext, term: u64, state: &State, copier: &m
         .and_then(|log| log.last_index_at_start)
     {
         let absent = snapshot::absent_since_start(state, index, &context.sessions.welcomed());
+        if let Some(changes) = unknown::request_reports(state, &absent)
+            && let Ok(outcome) = context.proposer.propose_in_term(term, changes).await
+            && outcome.rejection.is_none()
+        {
+            context.replica.wait_applied(outcome.index).await;
+            return POLL_INTERVAL;
+        }
         cluster.unreported_instances.extend(absent);
     }
     // A machine is destroyed with its disk, so only the time that the managers have observed counts.

@@ -20,7 +20,7 @@ use crate::ca::clone_detection::ClonedNodeReport;
 use crate::ca::{clone_detection, trust};
 use crate::context::ManagerContext;
 use crate::plan::AtomicChangeSet;
-use crate::volumes::unknown;
+use crate::volumes::unknown::VolumeReport;
 use crate::workers::{advertise, disk_generations, manager_rollback, paths, session_fencing};
 
 /// Delay between attempts to commit a worker's update.
@@ -158,7 +158,7 @@ impl ConnectedWorker {
         let node = self.node;
         let description = sanitize_description(hello.description.unwrap_or_default());
         // Only once, because the record of a volume whose deletion is in progress may be gone at the next attempt.
-        let volumes = unknown::to_store(&context.replica.state(), node.as_bytes(), hello.volumes);
+        let volumes = VolumeReport::new(&context.replica.state(), node.as_bytes(), hello.volumes);
         loop {
             let state = context.replica.state();
             let (Some(record), Some(cluster)) = (state.node(node), state.cluster()) else {
@@ -178,15 +178,14 @@ impl ConnectedWorker {
                 context.record_denial(caller, "advertised address: belongs to another node or is not routable");
                 caller.ip()
             });
-            let new = Node {
+            let mut new = Node {
                 description: Some(description.clone()),
                 address: session_fencing::format_address(address),
                 session: Some(session.clone()),
-                unknown_volumes: volumes.unknown.clone(),
-                volumes_reported_epoch: volumes.epoch,
                 disk_generation: disk_generations::to_store(&state, record, hello.disk_generation),
                 ..with_trust(context, cluster, record, caller, &hello.trusts)
             };
+            let mut step = volumes.store(&state, &mut new);
             if new == *record {
                 return Ok(());
             }
@@ -200,7 +199,7 @@ impl ConnectedWorker {
                 continue;
             }
             self.spend(new.encoded_len());
-            let step = AtomicChangeSet::replacing(record, new);
+            step.append(AtomicChangeSet::replacing(record, new));
             match context.proposer.commit(&caller.actor, request, step).await {
                 Ok(None) => {}
                 Ok(Some(_)) => return Ok(()),

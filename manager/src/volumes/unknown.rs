@@ -21,35 +21,84 @@ use crate::recovery::new_epoch::first_index;
 use crate::status_error::failed_precondition;
 use crate::workers::manager_rollback;
 
-/// What the cluster stores of a worker's list of its volumes.
-#[derive(Debug, Default)]
+/// Maximum number of instances that one transaction asks for a report.
+const MAX_REQUESTED_REPORTS: usize = 32;
+
+/// The valid part of a worker's list of its volumes.
+#[derive(Debug)]
 pub(crate) struct VolumeReport {
-    /// The value of `Node.unknown_volumes`.
-    pub(crate) unknown: Vec<HeldVolume>,
-    /// The value of `Node.volumes_reported_epoch`. It is 0 if a limit may have cut the list off.
-    pub(crate) epoch: u64,
+    unknown: Vec<HeldVolume>,
+    /// Whether no limit can have cut the list off.
+    is_complete: bool,
 }
 
-/// Returns what to store for the worker `node`, which says that it holds `held`.
-pub(crate) fn to_store(state: &State, node: &[u8], held: Vec<HeldVolume>) -> VolumeReport {
-    let epoch = state.cluster().map_or(0, |cluster| cluster.epoch);
-    if epoch <= 1 || !GatedFeature::UnknownVolumes.is_enabled(queries::feature_version(state)) {
-        return VolumeReport::default();
+impl VolumeReport {
+    /// Returns the report of the worker `node`, which says that it holds `held`.
+    pub(crate) fn new(state: &State, node: &[u8], held: Vec<HeldVolume>) -> Self {
+        let lists_all = held.len() < limits::MAX_HELD_VOLUMES;
+        let mut ids = BTreeSet::new();
+        let mut valid = held.into_iter().take(limits::MAX_HELD_VOLUMES).filter(|volume| {
+            volume.id.len() == ID_BYTES
+                && selector::validate_new_file_name(&volume.name).is_ok()
+                && !is_listed(state, node, &volume.id)
+                && ids.insert(volume.id.clone())
+        });
+        let unknown = valid.by_ref().take(limits::MAX_UNKNOWN_VOLUMES).collect();
+        let is_complete = lists_all && valid.next().is_none();
+        Self { unknown, is_complete }
     }
-    let lists_all = held.len() < limits::MAX_HELD_VOLUMES;
-    let mut ids = BTreeSet::new();
-    let mut valid = held.into_iter().take(limits::MAX_HELD_VOLUMES).filter(|volume| {
-        volume.id.len() == ID_BYTES
-            && selector::validate_new_file_name(&volume.name).is_ok()
-            && !is_listed(state, node, &volume.id)
-            && ids.insert(volume.id.clone())
-    });
-    let unknown = valid.by_ref().take(limits::MAX_UNKNOWN_VOLUMES).collect();
-    let is_complete = lists_all && valid.next().is_none();
-    VolumeReport {
-        unknown,
-        epoch: if is_complete { epoch } else { 0 },
+
+    /// Stores the report in `node` if the cluster may have lost track of its volumes. Returns what must be committed with it.
+    pub(crate) fn store(&self, state: &State, node: &mut Node) -> AtomicChangeSet {
+        let mut step = AtomicChangeSet::default();
+        if !is_enabled(state) {
+            return step;
+        }
+        let epoch = state.cluster().map_or(0, |cluster| cluster.epoch);
+        let instance = instance_of(state, &node.id);
+        let is_requested = instance.is_some_and(|instance| instance.must_report_volumes);
+        if epoch > 1 || is_requested || !node.unknown_volumes.is_empty() {
+            node.unknown_volumes.clone_from(&self.unknown);
+        }
+        node.volumes_reported_epoch = if epoch > 1 && self.is_complete { epoch } else { 0 };
+        if let Some(instance) = instance {
+            step.unless_changed(instance);
+            if is_requested && self.is_complete {
+                step.replace(Instance {
+                    must_report_volumes: false,
+                    ..instance.clone()
+                });
+            }
+        }
+        step
     }
+}
+
+/// Plans to store that the instances with the ids `absent` must report their volumes. Only a manager's memory tells that they
+/// have not connected since its start, and that ends with its next restart, or when another manager joins.
+pub(crate) fn request_reports(state: &State, absent: &[Vec<u8>]) -> Option<AtomicChangeSet> {
+    if !is_enabled(state) {
+        return None;
+    }
+    let mut step = AtomicChangeSet::default();
+    let instances = absent.iter().filter_map(|id| state.by_id::<Instance>(id));
+    for instance in instances
+        .filter(|instance| !instance.must_report_volumes)
+        .take(MAX_REQUESTED_REPORTS)
+    {
+        // A worker reports only when its session is committed, which changes its node.
+        if let Some(node) = state.by_id::<Node>(&instance.node_id) {
+            step.unless_changed(node);
+        }
+        step.append(AtomicChangeSet::editing(instance, |instance| {
+            instance.must_report_volumes = true;
+        }));
+    }
+    step.if_any()
+}
+
+fn is_enabled(state: &State) -> bool {
+    GatedFeature::UnknownVolumes.is_enabled(queries::feature_version(state))
 }
 
 /// Returns whether the machine of `instance` may hold volumes that the cluster has lost track of, and has not reported them.
@@ -61,7 +110,8 @@ pub(crate) fn is_unreported(state: &State, instance: &Instance) -> bool {
     let node = state.by_id::<Node>(&instance.node_id);
     let created_index = instance.meta.as_ref().map_or(0, |meta| meta.created_index);
     let predates_epoch = cluster.epoch > 1 && created_index < first_index(cluster.epoch);
-    (predates_epoch && node.is_none_or(|node| node.volumes_reported_epoch != cluster.epoch))
+    instance.must_report_volumes
+        || (predates_epoch && node.is_none_or(|node| node.volumes_reported_epoch != cluster.epoch))
         || node.is_some_and(|node| manager_rollback::is_marked(cluster, node))
 }
 
@@ -276,12 +326,15 @@ mod tests {
         let before: &Cluster = state.cluster().expect("a cluster");
         let step = AtomicChangeSet::editing(before, |cluster| cluster.epoch = epoch);
         commit(&mut state, step);
-        let stored = to_store(&state, &HOLDER, report);
-        let step = AtomicChangeSet::editing(holder(&state), |node| {
-            (node.unknown_volumes, node.volumes_reported_epoch) = (stored.unknown, stored.epoch);
-        });
-        commit(&mut state, step);
+        connect(&mut state, report);
         state
+    }
+
+    fn connect(state: &mut State, report: Vec<HeldVolume>) {
+        let mut new = holder(state).clone();
+        let mut step = VolumeReport::new(state, &HOLDER, report).store(state, &mut new);
+        step.append(AtomicChangeSet::replacing(holder(state), new));
+        commit(state, step);
     }
 
     /// Makes the worker `node` a machine of a group.
@@ -319,6 +372,26 @@ mod tests {
             if let Err(error) = result {
                 assert_error(&error, Code::InUse, "its group would destroy them", "--force");
             }
+        }
+    }
+
+    #[test]
+    fn worker_that_was_absent_at_a_start_of_the_only_manager_reports_whenever_it_returns() {
+        let mut state = cluster(1, Vec::new());
+        add_instance(&mut state, HOLDER);
+        let instance = |state: &State| instance_of(state, &HOLDER).cloned().expect("an instance");
+        connect(&mut state, vec![held(30, "data")]);
+        assert!(holders(&state).is_empty(), "nothing can have been lost");
+
+        let absent = [instance(&state).id];
+        let step = request_reports(&state, &absent).expect("planned");
+        commit(&mut state, step);
+        assert!(request_reports(&state, &absent).is_none());
+        assert!(is_unreported(&state, &instance(&state)));
+        for _ in 0..2 {
+            connect(&mut state, vec![held(30, "data")]);
+            assert!(!is_unreported(&state, &instance(&state)));
+            assert_eq!(holder(&state).unknown_volumes, [held(30, "data")]);
         }
     }
 

@@ -28,6 +28,7 @@ impl AuditRecordBuilder<'_> {
             "reason",
             "healthy_since",
             "machine",
+            "must_report_volumes",
         ]);
         if old.phase != new.phase && new.phase() == InstancePhase::Destroying {
             self.add(Action::Remove, key, format!("requested: {}", new.reason));
