@@ -56,6 +56,8 @@ pub enum GatedFeature {
     StackShareReports,
     /// The field `Node.unreachable_peers`, and a request for traffic statistics that names no task.
     PathReports,
+    /// A join token that has both `instance_id` and `replaces_id`, and the order `MachineAction::Rejoin`.
+    GroupRejoins,
     /// The fields `Node.unknown_volumes`, `Node.volumes_reported_epoch` and `Instance.must_report_volumes`.
     UnknownVolumes,
     /// Changing the priority of a spec version. The scheduler of release 0.1 relies on it being constant.
@@ -136,6 +138,7 @@ impl GatedFeature {
             Self::ManagerRollbacks => (2, "storing which workers have seen a lost state"),
             Self::StackShareReports => (2, "storing which stacks exceed their share of a worker"),
             Self::PathReports => (2, "storing which nodes a worker cannot reach"),
+            Self::GroupRejoins => (2, "rejoining the workers of a node group"),
             Self::UnknownVolumes => (2, "storing the volumes that a restored cluster does not know"),
             Self::PriorityInPlace => (2, "changing a priority within a spec version"),
             Self::AbandonedMoves => (2, "storing why a volume's move was given up"),

@@ -2,6 +2,7 @@
 //! stops it.
 
 mod advertise;
+mod boot_token;
 pub(crate) mod cert_renewal;
 mod clones;
 pub mod config;
@@ -56,6 +57,8 @@ const JOIN_BACKOFF: BackoffPolicy = BackoffPolicy {
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time to remove the tasks that remain from a cluster that this node no longer belongs to.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Capacity of the command queue.
+const COMMAND_QUEUE_CAPACITY: usize = 4;
 /// Capacity of the queue of join progress updates.
 const PROGRESS_QUEUE_CAPACITY: usize = 16;
 
@@ -104,9 +107,13 @@ pub async fn run(
     let (phase, watched) = watch::channel(ClusterMembershipState::Uninitialized);
     let (drain, drained) = oneshot::channel::<()>();
     let drained = async { drop(drained.await) };
-    let opened = local_api::serve(&config.socket(), watched, drained);
-    let (server, commands) = opened.map_err(WorkerError::OpenLocalSocket)?;
+    let (sender, commands) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
+    let opened = local_api::serve(&config.socket(), watched, sender.clone(), drained);
+    let server = opened.map_err(WorkerError::OpenLocalSocket)?;
     let mut server = std::pin::pin!(server);
+    let token = config.rejoin_token_file.as_deref();
+    let token = token.and_then(|path| boot_token::take(path, &config.data));
+    let boot_rejoin = Box::pin(boot_token::rejoin(token, phase.subscribe(), sender));
     let node = NodeContext {
         config,
         description: wire::NodeDescription::default(),
@@ -141,6 +148,7 @@ pub async fn run(
             served.map_err(WorkerError::LocalSocket)?;
             return Err(WorkerError::ComponentExited(None));
         }
+        never = boot_rejoin => match never {},
         outcome = run_node(node, machine.launcher.events, &phase, commands) => outcome,
     };
     drop(drain);

@@ -2,6 +2,7 @@
 
 pub(crate) mod commit;
 pub(crate) mod follow;
+mod rejoin;
 pub(crate) mod view;
 
 use bulkhead_client::connection::{ApiConnection, Control, removal};
@@ -11,6 +12,7 @@ use bulkhead_proto::wire::{Group, Kind, ListItem, ListRequest, UpdateGroupReques
 use clap::{Args, Subcommand};
 
 use self::follow::GroupWaitOptions;
+use self::rejoin::RejoinArgs;
 use crate::app::{CliInvocation, ObjectName};
 use crate::error::{CliError, Exit};
 use crate::machines::cluster_file::ClusterFileArgs;
@@ -53,6 +55,8 @@ pub(crate) enum GroupCommand {
         #[command(flatten)]
         waiting: GroupWaitOptions,
     },
+    /// Restart workers that are down with new join tokens, such as after a restore. They keep their names, labels and volumes
+    Rejoin(RejoinArgs),
     /// Drain and destroy the machines of groups, and remove the groups. Volumes move to other workers first
     #[command(visible_alias = "rm")]
     Destroy {
@@ -94,6 +98,7 @@ pub(crate) async fn run(command: GroupCommand, app: &mut CliInvocation<'_>) -> R
         GroupCommand::Rollback { group, waiting } => {
             update(app, &group, Change::Rollback(true), waiting).await?
         }
+        GroupCommand::Rejoin(args) => Box::pin(rejoin::run(args, app)).await?,
         GroupCommand::Destroy { which, waiting } => destroy(app, &which.selectors, waiting).await?,
     }
     Ok(Exit::Done)

@@ -334,12 +334,18 @@ impl Provider for DockerDriver {
         Ok(volume.into_machine(MachineState::Running))
     }
 
+    fn stop(&self, name: &MachineName) -> Result<(), ProviderError> {
+        let container = self.object_name(name);
+        if self.running_containers()?.contains(&container) {
+            docker(&["container", "stop", &container], &[]).run()?;
+        }
+        Ok(())
+    }
+
     fn destroy(&self, name: &MachineName) -> Result<(), ProviderError> {
         let object = self.object_name(name);
         // The shutdown is slow, so it happens without the lock. If it fails, the removal kills the container or reports why not.
-        if self.running_containers()?.contains(&object)
-            && let Err(error) = docker(&["container", "stop", &object], &[]).run()
-        {
+        if let Err(error) = self.stop(name) {
             tracing::warn!(machine = %name, %error, "could not shut the machine down");
         }
         let _lock = self.scope.lock()?;

@@ -191,6 +191,10 @@ impl Provider for ExecDriver {
         Ok(machine)
     }
 
+    fn stop(&self, name: &MachineName) -> Result<(), ProviderError> {
+        self.call::<IgnoredAny>("stop", name_only(name)).map(drop)
+    }
+
     fn destroy(&self, name: &MachineName) -> Result<(), ProviderError> {
         self.call::<IgnoredAny>("destroy", name_only(name)).map(drop)
     }

@@ -53,6 +53,9 @@ pub trait Provider: fmt::Debug + Send + Sync {
     /// data, address and epoch. A call that is interrupted leaves either nothing, or a machine that `list` shows.
     fn create(&self, request: &CreateRequest<'_>) -> Result<Machine, ProviderError>;
 
+    /// Shuts a machine down, and returns once it has stopped. It keeps its data. Succeeds if the machine does not run.
+    fn stop(&self, name: &MachineName) -> Result<(), ProviderError>;
+
     /// Shuts a machine down and removes it with its data. Succeeds if the machine does not exist.
     ///
     /// The last machine takes the shared resources with it, such as the network.

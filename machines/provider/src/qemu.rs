@@ -272,14 +272,21 @@ impl Provider for QemuDriver {
         Ok(record.to_machine(name.clone(), MachineState::Running))
     }
 
-    fn destroy(&self, name: &MachineName) -> Result<(), ProviderError> {
+    fn stop(&self, name: &MachineName) -> Result<(), ProviderError> {
         let directory = self.directory(name);
-        // The shutdown is slow, so it happens without the lock.
         if let Some(process) = QemuProcess::find(&directory)?
             && let Err(error) = process.shut_down(&directory)
         {
             tracing::warn!(machine = %name, %error, "could not shut the machine down, so it is killed");
+            process.kill()?;
         }
+        Ok(())
+    }
+
+    fn destroy(&self, name: &MachineName) -> Result<(), ProviderError> {
+        let directory = self.directory(name);
+        // The shutdown is slow, so it happens without the lock.
+        self.stop(name)?;
         let _lock = self.scope.lock()?;
         // An interrupted `create` may have left a QEMU that has no pid file yet. Without the disk, it exits.
         let disk = directory.join(DATA_DISK_FILE);

@@ -689,9 +689,7 @@ impl Service for ControlService {
         request: Request<wire::UpdateGroupRequest>,
     ) -> ControlResult<wire::GroupPlans> {
         let (caller, request) = split(request)?;
-        self.scale_or_roll_back(&caller, &request)
-            .await
-            .map(Response::new)
+        self.change_one_group(&caller, &request).await.map(Response::new)
     }
 
     async fn sync_machines(

@@ -10,6 +10,7 @@ use bulkhead_raft::state::State;
 
 use crate::controllers::orchestrator::removal;
 use crate::plan::AtomicChangeSet;
+use crate::recovery::new_epoch;
 
 /// Returns the node that a join token with this role and node name replaces, or `None` if the machine with that
 /// name has no daemon of that role.
@@ -27,15 +28,30 @@ pub(crate) fn node_to_replace<'a>(state: &'a State, name: &str, role: Role) -> O
     })
 }
 
+/// Returns whether a node is down, or is suspect and has had no session since a restore or a recovery. If many workers
+/// cannot return to a restored cluster, the leader never marks them as down.
+pub(crate) fn is_away(state: &State, node: &Node) -> bool {
+    match node.status() {
+        NodeStatus::Down => true,
+        NodeStatus::Suspect => {
+            let epoch = state.cluster().map_or(0, |cluster| cluster.epoch);
+            let session = node.session.as_ref();
+            session.is_some_and(|session| session.member_id < new_epoch::first_index(epoch))
+        }
+        NodeStatus::Unspecified | NodeStatus::Unknown | NodeStatus::Ready | NodeStatus::NotReady => false,
+    }
+}
+
 /// Returns whether a reinstalled machine may replace this node now. Returns `false` for a node that is
-/// connected or only suspect, because it was not reinstalled, and for a machine in quarantine, which must not
+/// connected or has only missed some heartbeats, because it was not reinstalled, and for a machine in quarantine, which must not
 /// pass on its volumes.
 ///
 /// A clone gets its original quarantined too. A token that was created after such a quarantine is the administrator's
 /// choice of the real machine.
 pub(super) fn is_replaceable(state: &State, node: &Node, join_token: &JoinToken) -> bool {
     let is_connected = match node.status() {
-        NodeStatus::Ready | NodeStatus::NotReady | NodeStatus::Suspect => true,
+        NodeStatus::Ready | NodeStatus::NotReady => true,
+        NodeStatus::Suspect => !is_away(state, node),
         NodeStatus::Unspecified | NodeStatus::Unknown | NodeStatus::Down => false,
     };
     let is_free = match node.quarantined_at {

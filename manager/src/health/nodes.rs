@@ -9,6 +9,7 @@ use bulkhead_proto::wire::Severity::{Critical, Notice, Warning};
 use bulkhead_proto::wire::{Availability, Group, Instance, InstancePhase, Node, NodeStatus, UpdateState};
 
 use super::{Condition, ConditionCode as Code, MINUTE_MS, Observation, created_at};
+use crate::ca::takeover;
 use crate::queries;
 use crate::recovery::new_epoch;
 
@@ -116,7 +117,22 @@ fn availability(observed: &Observation, node: &Node) -> Option<Condition> {
     };
     let summary = format!("{} {} is {state}", describe::role(node.role()), node.name);
     let condition = Condition::new(code, severity, summary).since(since);
-    if code == Code::NodeDown && may_need_rejoin(observed, node) {
+    let (state, name) = (&observed.state, &node.name);
+    let can_rejoin = node.quarantined_at == 0 && takeover::is_away(state, node);
+    let instance = state.users_of::<Instance>(node).next();
+    let group = instance.and_then(|instance| state.by_id::<Group>(&instance.group_id));
+    if let Some(group) = group.filter(|_| can_rejoin && node.role().runs_tasks()) {
+        let cause = format!(
+            "{cause}; if the cluster was restored, or the machine has missed the replacement of all managers, this command \
+             restarts it with a new join token"
+        );
+        return Some(
+            condition
+                .because(&cause)
+                .suggest(&format!("group rejoin {} {name}", group.name)),
+        );
+    }
+    if can_rejoin && may_need_rejoin(observed, node) {
         let cause = "it has not connected since the cluster was restored or recovered; if it is running, run `sudo bulkhead join \
                      TOKEN` on it, with a token from this command";
         let command = format!("cluster join-token create --role worker --for-node {}", node.name);
@@ -136,7 +152,6 @@ fn may_need_rejoin(observed: &Observation, node: &Node) -> bool {
     };
     session.member_id < new_epoch::first_index(cluster.epoch)
         && cluster.epoch > 1
-        && node.quarantined_at == 0
         && observed.state.users_of::<Instance>(node).next().is_none()
 }
 

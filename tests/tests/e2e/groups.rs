@@ -168,6 +168,65 @@ fn stopped_machine_with_a_revoked_image_does_not_start_even_without_managers() {
     machines.down();
 }
 
+#[test]
+#[ignore = "runs in `make test-full ONLY=groups`"]
+fn worker_that_missed_the_replacement_of_all_managers_rejoins_with_its_volume() {
+    if !has_root() || !has_tool("jq") {
+        return;
+    }
+    let machines = GroupCluster::new(MachineProvider::Namespaces);
+    let cluster = &machines.cluster;
+    machines.edit("replace_after: 5s", "replace_after: 1h");
+    machines.up();
+    machines.deploy();
+    let holder = text(&cluster.list("volume ls")[0], "node");
+    let node = || {
+        let mut workers = cluster.list("node ls --filter role=worker").into_iter();
+        workers
+            .find(|worker| text(worker, "name") == holder)
+            .expect("the node exists")
+    };
+    let old = node();
+    cluster
+        .run(&format!("group rejoin workers {holder}"))
+        .assert_contains("its node is not down");
+
+    machines.set_link(&holder, "down");
+    machines.edit(
+        "image: good-image\n    labels: {generation: 1}",
+        "image: good-image\n    labels: {generation: 2}",
+    );
+    let before = machines.instances();
+    cluster.ok("group commit --detach");
+    within(REPLACEMENT_TIMEOUT, "all managers are replaced", || {
+        let left = &before & &machines.existing();
+        (left.len() == 2).then_some(()).ok_or(format!("{left:?}"))
+    });
+    machines.set_link(&holder, "up");
+    let command = format!("group rejoin workers {holder}");
+    cluster.run("status").assert_contains(&command);
+    run_after_rotation(&machines, &command);
+    let new = node();
+    assert_eq!(new["state"], "ready");
+    assert_ne!(new["id"], old["id"]);
+    assert_eq!(new["labels"], old["labels"]);
+    machines.assert_rows_are_kept();
+    machines.down();
+}
+
+/// Runs a `group rejoin` command, and repeats it only while the cluster rejects it because of a key rotation.
+fn run_after_rotation(machines: &GroupCluster, command: &str) {
+    let output = within(REPLACEMENT_TIMEOUT, "the last rotation has finished", || {
+        let output = machines.cluster.run(command);
+        if output.err.contains("is rotating its keys") {
+            Err(output.describe())
+        } else {
+            Ok(output)
+        }
+    });
+    output.success();
+}
+
 fn interrupt_up_once_the_first_machine_exists(machines: &GroupCluster) {
     let mut command = machines.cluster.command("cluster up");
     let mut up = command

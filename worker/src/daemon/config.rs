@@ -39,6 +39,9 @@ pub struct WorkerConfig {
     /// contacts the managers that the token lists. A member of a cluster ignores the file
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
+    /// File with a join token with which a member rejoins if it finds no manager that accepts it; set by bulkhead-init
+    #[arg(long, value_name = "FILE")]
+    pub rejoin_token_file: Option<PathBuf>,
     /// File with the host keys, with which the worker encrypts its key file; set by the launcher
     #[arg(long, value_name = "FILE")]
     pub host_key_file: Option<PathBuf>,

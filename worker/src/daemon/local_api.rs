@@ -16,8 +16,6 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-/// Capacity of the command queue.
-const COMMAND_QUEUE_CAPACITY: usize = 4;
 /// Capacity of the queue of join progress updates.
 const PROGRESS_QUEUE_CAPACITY: usize = 16;
 
@@ -110,17 +108,14 @@ struct LocalApi {
     commands: mpsc::Sender<LocalApiCommand>,
 }
 
-/// Returns a future that serves the worker's local Unix socket until `stop` completes. Also returns the
-/// channel on which the commands from that socket's clients arrive.
+/// Returns a future that serves the worker's local Unix socket until `stop` completes. It sends the
+/// commands from that socket's clients to `commands`.
 pub(crate) fn serve<F: Future<Output = ()> + Send + 'static>(
     path: &Path,
     node_phase: watch::Receiver<ClusterMembershipState>,
+    commands: mpsc::Sender<LocalApiCommand>,
     stop: F,
-) -> io::Result<(
-    impl Future<Output = Result<(), tonic::transport::Error>> + use<F>,
-    mpsc::Receiver<LocalApiCommand>,
-)> {
-    let (commands, receiver) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
+) -> io::Result<impl Future<Output = Result<(), tonic::transport::Error>> + use<F>> {
     let incoming = bulkhead_identity::listen_local(path, DaemonKind::Worker)?;
     let service = LocalServer::new(LocalApi {
         phase: node_phase,
@@ -131,7 +126,7 @@ pub(crate) fn serve<F: Future<Output = ()> + Send + 'static>(
         .layer(UnaryRequestCheckLayer)
         .add_service(service)
         .serve_with_incoming_shutdown(incoming, stop);
-    Ok((server, receiver))
+    Ok(server)
 }
 
 impl LocalApi {

@@ -57,7 +57,13 @@ pub(super) async fn advise_while_disconnected(member: Arc<JoinedWorker>) {
     while connected.wait_for(Option::is_none).await.is_ok() {
         let reconnected = || ManagerConnection::wait(member.connected.subscribe());
         if timeout(ADVISE_AFTER, reconnected()).await.is_err() {
-            let hint = advice(&member.key_store.name);
+            let name = &member.key_store.name;
+            let hint = match member.node.init {
+                Some(_) => format!(
+                    "if the cluster was restored or all its managers were replaced, run `bulkhead group rejoin GROUP {name}`"
+                ),
+                None => advice(name),
+            };
             tracing::warn!("this worker has no session with a manager; {hint}");
             reconnected().await;
         }

@@ -200,6 +200,7 @@ impl SimDaemonMachine {
             join: managers.to_vec(),
             manager: None,
             token_file: (!managers.is_empty()).then(|| self.directory.join(JOIN_TOKEN)),
+            rejoin_token_file: None,
             name: Some(self.name.clone()),
             host_key_file: None,
             send_logs: None,

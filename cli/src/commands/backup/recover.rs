@@ -166,7 +166,7 @@ pub(crate) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
     app.info(
         "a worker that has joined or has seen a root CA rotation since the backup does not return by itself. When the root CA \
          has been rotated, in about a minute, run 'sudo bulkhead join TOKEN' on it, with a token from 'bulkhead cluster join-token create \
-         --role worker --for-node NAME'",
+         --role worker --for-node NAME'. For the workers of a node group, run 'bulkhead group rejoin GROUP' instead",
     );
     app.info(
         "next: a root CA rotation starts automatically ('bulkhead ca status'); create a backup when \

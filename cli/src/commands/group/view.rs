@@ -349,6 +349,7 @@ fn action(step: &GroupPlanStep) -> &'static str {
         GroupPlanAction::Create => "create",
         GroupPlanAction::Replace => "replace",
         GroupPlanAction::Destroy => "destroy",
+        GroupPlanAction::Rejoin => "rejoin",
     }
 }
 

@@ -41,7 +41,8 @@ impl GroupPass<'_> {
         if self.goal.is_partitioned() {
             self.wait_for(
                 "nodes to reconnect: too many are down while their machines run, which suggests a network \
-                 partition; `bulkhead node rm --force` replaces one anyway",
+                 partition; `bulkhead node rm --force` replaces one anyway, and after a restore, `bulkhead group rejoin` \
+                 brings workers back",
             );
         }
         self.complete_update(ready.len());

@@ -65,6 +65,10 @@ impl MachinePaths {
         self.run.join("join-token")
     }
 
+    fn rejoin_token_file(&self) -> PathBuf {
+        self.run.join("rejoin-token")
+    }
+
     fn bootstrap_file(&self) -> PathBuf {
         self.run.join("bootstrap.json")
     }
@@ -104,6 +108,13 @@ impl NodeDaemon {
         self.paths.data.join(self.role_name())
     }
 
+    fn key_file(&self) -> PathBuf {
+        self.data_directory().join(match self.role {
+            MachineRole::Manager => "keys",
+            MachineRole::Worker => "worker/node.key",
+        })
+    }
+
     /// Creates the daemon's directories. Unless the machine has entered a cluster before, writes the file with which it does so.
     pub(crate) fn prepare(&self, enrollment: &Enrollment) -> Result<(), InitError> {
         create_shared_directory(&self.paths.run)?;
@@ -120,9 +131,9 @@ impl NodeDaemon {
             }
             MachineRole::Worker => {} // the launcher creates its own
         }
-        self.remove_enrollment_files()?;
+        self.remove_secret_files()?;
         if self.complete_enrollment()? {
-            return Ok(());
+            return self.offer_rejoin(enrollment);
         }
         let written = match enrollment {
             Enrollment::JoinToken(token) if token.is_empty() => return Err(InitError::NoEnrollment),
@@ -139,17 +150,28 @@ impl NodeDaemon {
         ))
     }
 
+    /// Passes the configuration's token to a worker that has a key. The worker decides whether it may use the token.
+    fn offer_rejoin(&self, enrollment: &Enrollment) -> Result<(), InitError> {
+        match (self.role, enrollment) {
+            (MachineRole::Worker, Enrollment::JoinToken(token))
+                if !token.is_empty() && self.key_file().exists() =>
+            {
+                let path = self.paths.rejoin_token_file();
+                self.create_secret_file(&path)
+                    .and_then(|mut file| file.write_all(token.as_bytes()))
+                    .context(format!("write {}", path.display()))
+            }
+            (MachineRole::Worker | MachineRole::Manager, _) => Ok(()),
+        }
+    }
+
     /// Returns whether the machine has entered a cluster, and if so, deletes the file with which it did.
     ///
     /// The answer stays `true` after the node is removed and has deleted its key. Otherwise, the first manager would create the
     /// cluster a second time at its next boot.
     pub(crate) fn complete_enrollment(&self) -> Result<bool, InitError> {
         let marker = self.paths.enrolled_marker();
-        let key_file = self.data_directory().join(match self.role {
-            MachineRole::Manager => "keys",
-            MachineRole::Worker => "worker/node.key",
-        });
-        if !marker.exists() && !key_file.exists() {
+        if !marker.exists() && !self.key_file().exists() {
             return Ok(false);
         }
         self.remove_enrollment_files()?;
@@ -160,8 +182,14 @@ impl NodeDaemon {
         Ok(true)
     }
 
+    /// Deletes all files that [`Self::prepare`] has written into the run directory.
+    pub(crate) fn remove_secret_files(&self) -> Result<(), InitError> {
+        self.remove_enrollment_files()?;
+        remove_if_present(&self.paths.rejoin_token_file())
+    }
+
     /// Deletes the join token or the bootstrap file.
-    pub(crate) fn remove_enrollment_files(&self) -> Result<(), InitError> {
+    fn remove_enrollment_files(&self) -> Result<(), InitError> {
         remove_if_present(&self.paths.token_file())?;
         remove_if_present(&self.paths.bootstrap_file())
     }
@@ -225,6 +253,7 @@ impl NodeDaemon {
         command.args(self.optional_flags());
         for (flag, file) in [
             ("--token-file", self.paths.token_file()),
+            ("--rejoin-token-file", self.paths.rejoin_token_file()),
             ("--bootstrap-file", self.paths.bootstrap_file()),
         ] {
             if file.exists() {

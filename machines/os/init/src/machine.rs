@@ -148,7 +148,7 @@ impl<'a> NodeMachine<'a> {
 
     /// Deletes the files in the run directory, which may outlive a container.
     pub(crate) fn clean_up(self) -> Result<(), InitError> {
-        self.daemon.remove_enrollment_files()?;
+        self.daemon.remove_secret_files()?;
         crate::daemon::remove_if_present(&self.daemon.paths.socket())
     }
 

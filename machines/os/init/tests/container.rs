@@ -187,6 +187,37 @@ fn manager_runs_without_privileges_and_its_token_is_deleted_after_the_join() {
 }
 
 #[test]
+fn worker_gets_the_token_for_a_rejoin_only_while_it_has_a_key() {
+    let Some(mut machine) = TestMachine::start("worker", TOKEN, PRINT_ARGUMENTS) else {
+        return;
+    };
+    let (key, token) = (
+        machine.path("data/worker/worker/node.key"),
+        machine.path("run/rejoin-token"),
+    );
+    machine.shut_down();
+    fs::create_dir_all(machine.path("data/worker/worker")).expect("create the directory");
+    fs::write(&key, "").expect("join");
+    machine.boot();
+    let arguments = machine.line("arguments: ", 0);
+    assert!(
+        arguments.contains(" --rejoin-token-file ") && !arguments.contains(" --token-file "),
+        "{arguments}"
+    );
+    assert_eq!(fs::read_to_string(&token).expect("read"), "SECRET");
+    assert_eq!(
+        fs::metadata(&token).expect("the token exists").mode() & 0o777,
+        0o400
+    );
+
+    machine.shut_down();
+    assert!(!token.exists());
+    fs::remove_file(&key).expect("leave the cluster");
+    machine.boot();
+    assert!(!machine.line("arguments: ", 0).contains("token-file"));
+}
+
+#[test]
 fn removed_first_manager_does_not_create_the_cluster_again() {
     let Some(mut machine) = TestMachine::start("manager", BOOTSTRAP, PRINT_ARGUMENTS) else {
         return;

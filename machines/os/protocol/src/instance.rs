@@ -24,7 +24,8 @@ pub struct InstanceConfig {
     pub name: String,
     /// The daemon that the machine runs.
     pub role: MachineRole,
-    /// How the machine enters the cluster. A machine that is already a member ignores it.
+    /// How the machine enters the cluster. A manager that is already a member ignores it. Such a worker uses a
+    /// new token only if it finds no manager that accepts it.
     pub enrollment: Enrollment,
     /// A static network configuration. Without it, the machine uses DHCP. A container ignores it.
     #[serde(default, skip_serializing_if = "Option::is_none")]

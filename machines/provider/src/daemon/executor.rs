@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::{CreateRequest, Machine, MachineName, Provider, ProviderError};
+use crate::{CreateRequest, Machine, MachineName, MachineState, Provider, ProviderError};
 use bulkhead_os_builder::OsImageDirectory;
 use bulkhead_os_protocol::instance::{Enrollment, InstanceConfig, MachineRole};
 use bulkhead_platform::environment::blocking;
@@ -109,8 +109,13 @@ impl OrderExecutor {
                 self.call(move |driver| driver.destroy(&name)).await
             }
             (MachineAction::Create, Some(instance)) => self.create(name, epoch, &instance).await,
+            (MachineAction::Rejoin, Some(instance)) if instance.role() == Role::Worker => {
+                Box::pin(self.rejoin(name, epoch, &instance)).await
+            }
             (MachineAction::Start, _) => self.start(name, epoch).await,
-            (MachineAction::Create, None) | (MachineAction::Unspecified, _) => Err(unknown_order()),
+            (MachineAction::Create, None) | (MachineAction::Rejoin | MachineAction::Unspecified, _) => {
+                Err(unknown_order())
+            }
         }
     }
 
@@ -133,6 +138,44 @@ impl OrderExecutor {
             })
         };
         self.call(create).await.map(drop)
+    }
+
+    /// Restarts a machine with its disk and a new join token. It stops the machine only after everything that could keep it
+    /// from starting again has been checked.
+    async fn rejoin(&self, name: MachineName, epoch: u64, instance: &Instance) -> Result<(), ClientError> {
+        let template = instance.template.clone().unwrap_or_default();
+        let image = match template.image.clone() {
+            Some(wanted) => Some(self.find_image(wanted).await?),
+            None => None,
+        };
+        let identity = image.as_ref().map(OsImageIdentity::of);
+        if self.directory.image_records().image_of(&name)? != identity {
+            let error =
+                ProviderError::UnusableImage(format!("machine {name} was created with another image"));
+            return Err(provider_error(&self.directory.name, &error));
+        }
+        let verified = Box::pin(self.verify(identity)).await?;
+        let config = self.claim(&name, instance, &verified).await?;
+        let restart = move |driver: &dyn Provider| {
+            let request = CreateRequest {
+                name,
+                epoch,
+                settings: &settings_of(&template),
+                image: image.as_ref(),
+                config: Some(&config),
+            };
+            driver.validate(request.settings, request.image)?;
+            let machines = driver.list()?;
+            let machine = machines.iter().find(|machine| machine.name == request.name);
+            match machine.map(|machine| machine.state) {
+                // A new machine would take over the node without the data of its volumes.
+                None => return Err(ProviderError::NotFound(request.name.clone())),
+                Some(MachineState::Running) => driver.stop(&request.name)?,
+                Some(MachineState::Stopped) => {}
+            }
+            driver.create(&request)
+        };
+        self.call(restart).await.map(drop)
     }
 
     /// Starts a stopped machine after verifying the image that it was created with. The order may name another one.

@@ -144,6 +144,12 @@ impl MachineOperation {
             {
                 MachineState::Unspecified
             }
+            // A group replaces a machine that has stopped.
+            Some(providers::MachineState::Stopped)
+                if self.is_running && self.action == MachineAction::Rejoin =>
+            {
+                MachineState::Running
+            }
             Some(providers::MachineState::Stopped) => MachineState::Stopped,
             // The managers delete the record of a machine that is gone, so its console output must arrive first.
             None if is_destroy && self.is_running => MachineState::Stopped,
@@ -220,6 +226,19 @@ mod tests {
         assert!(!starts(&mut ledger, MachineAction::Destroy, &[], 100));
         finish(&mut ledger, "", "", 100);
         assert_eq!(status(&ledger, &[stopped("a")]).state(), MachineState::Stopped);
+    }
+
+    #[test]
+    fn machine_that_restarts_to_rejoin_is_reported_as_stopped_only_if_that_fails() {
+        let (mut ledger, machines) = (OperationLedger::default(), [stopped("a")]);
+        assert!(starts(&mut ledger, MachineAction::Rejoin, &machines, 0));
+        assert_eq!(status(&ledger, &machines).state(), MachineState::Running);
+        finish(&mut ledger, "no capacity", "", 1);
+        let failed = status(&ledger, &machines);
+        assert_eq!(
+            (failed.state(), &*failed.error),
+            (MachineState::Stopped, "no capacity")
+        );
     }
 
     #[test]

@@ -105,6 +105,10 @@ impl Provider for ImageRecordingDriver {
         self.driver.create(request)
     }
 
+    fn stop(&self, name: &MachineName) -> Result<(), ProviderError> {
+        self.driver.stop(name)
+    }
+
     fn destroy(&self, name: &MachineName) -> Result<(), ProviderError> {
         self.driver.destroy(name)?;
         self.records.remove(name).map_err(record_error)
@@ -152,6 +156,10 @@ mod tests {
                 state: MachineState::Running,
                 address: None,
             })
+        }
+
+        fn stop(&self, _: &MachineName) -> Result<(), ProviderError> {
+            Ok(())
         }
 
         fn destroy(&self, _: &MachineName) -> Result<(), ProviderError> {

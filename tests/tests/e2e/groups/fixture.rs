@@ -185,6 +185,18 @@ impl GroupCluster {
         kill_and_wait(pid.expect("the machine has started").trim());
     }
 
+    /// Disconnects a machine from its network with `down`, or connects it with `up`.
+    pub(super) fn set_link(&self, name: &str, state: &str) {
+        let pid = fs::read_to_string(subdirectories(&self.path("m"))[0].join(name).join("pid"));
+        let namespace = format!(
+            "--net=/proc/{}/ns/net",
+            pid.expect("the machine has started").trim()
+        );
+        let mut command = Command::new("nsenter");
+        command.args([namespace.as_str(), "ip", "link", "set", "dev", "eth0", state]);
+        CommandOutput::run(&mut command, b"").success();
+    }
+
     /// Kills the process that holds the provider's lock.
     pub(super) fn kill_provider(&self) {
         let lock = self.state().join("clusters/demo/providers/local/lock");

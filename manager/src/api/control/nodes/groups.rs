@@ -1,11 +1,13 @@
 //! The methods with which administrators change node groups. The leader's planner does the rest.
 
 mod plan;
+pub(super) mod rejoin;
 mod removal;
 #[cfg(test)]
 mod tests;
 
 use bulkhead_platform::environment::random;
+use bulkhead_proto::wire::update_group_request::Change as RequestedChange;
 use bulkhead_proto::wire::{
     CommitGroupsRequest, Group, GroupPlan, GroupPlans, Instance, InstancePhase, Kind, ListItem, Node,
     NodeStatus, UpdateGroupRequest,
@@ -52,11 +54,14 @@ impl ControlService {
         .await
     }
 
-    pub(crate) async fn scale_or_roll_back(
+    pub(crate) async fn change_one_group(
         &self,
         caller: &Principal,
         request: &UpdateGroupRequest,
     ) -> Result<GroupPlans, Status> {
+        if let Some(RequestedChange::Rejoin(workers)) = &request.change {
+            return Box::pin(self.rejoin_workers(caller, request, &workers.names)).await;
+        }
         let decide = |state: &State| {
             let group = find::<Group>(state, &request.selector)?;
             // A second rollback would undo the first. The leader overwrites the group's own record of its last request.
@@ -67,6 +72,26 @@ impl ControlService {
         };
         self.change_groups(caller, Some(&request.request_id), decide)
             .await
+    }
+
+    async fn rejoin_workers(
+        &self,
+        caller: &Principal,
+        request: &UpdateGroupRequest,
+        names: &[String],
+    ) -> Result<GroupPlans, Status> {
+        let id = request_id(&request.request_id)?;
+        for _ in 0..MAX_PLAN_ATTEMPTS {
+            let (state, now_ms) = (self.state(), self.now());
+            let group = find::<Group>(&state, &request.selector)?;
+            let issuer = IssuingUser::of(&state, caller, now_ms)?;
+            let (transaction, plan) = rejoin::plan(&state, &issuer, group, names, now_ms)?;
+            if let Some(index) = self.commit(caller, id, Kind::Group, transaction).await? {
+                let plans = vec![plan];
+                return Ok(GroupPlans { index, plans });
+            }
+        }
+        Err(conflict_error("the group"))
     }
 
     /// Checks and commits the changes that `decide` returns, and predicts their effect. Without a request id, this is a

@@ -128,7 +128,8 @@ fn check_not_in_group(state: &State, node: &Node) -> Result<(), Status> {
             "node {} belongs to a node group, so no other node can replace it or share its machine",
             node.name
         ),
-        "use a machine outside the groups, or add one with `bulkhead group scale`",
+        "`bulkhead group rejoin GROUP` brings back its workers; for another node, use a machine outside the groups, or add \
+         one with `bulkhead group scale`",
     ))
 }
 

@@ -78,7 +78,7 @@ impl ControlService {
         request: &SyncMachinesRequest,
     ) -> Result<SyncMachinesResponse, Status> {
         let context = &self.context;
-        let inventory = MachineInventory::from_request(caller.access.name(), request)?;
+        let inventory = MachineInventory::from_request(caller.access.name(), request, self.now())?;
         // A replica that lags could mistake a new machine for an orphan. `seen_index` alone does not rule that out,
         // because a provider forgets it when it restarts.
         let state = self.state();
@@ -120,8 +120,9 @@ impl ControlService {
         let are_claims_aggregated =
             GatedFeature::AggregatedClaims.is_enabled(queries::feature_version(&self.state()));
         let plan = |state: &State| {
-            let provider = IssuingUser::of_provider(state, caller, self.now())?;
-            let instance = claim::find_claimable(state, &provider, &request.instance_id)?;
+            let now_ms = self.now();
+            let provider = IssuingUser::of_provider(state, caller, now_ms)?;
+            let instance = claim::find_claimable(state, &provider, &request.instance_id, now_ms)?;
             if !lock(&self.provider_limits.claims).try_spend(instance.key(), 1, context.clock.monotonic()) {
                 let why = format!("instance {} has been claimed too often", instance.name);
                 return Err(Code::Busy.to_status(why, "wait a minute and try again"));
@@ -133,7 +134,7 @@ impl ControlService {
             if instance.phase() == InstancePhase::Pending {
                 self.charge_new_machine(caller, state, instance)?;
             }
-            let mut step = claim::plan(state, &provider, instance, &secret, self.now())?;
+            let mut step = claim::plan(state, &provider, instance, &secret, now_ms)?;
             if is_repeated && !are_claims_aggregated {
                 step.preconditions.extend(audit::quota(state, &caller.access));
             }

@@ -107,7 +107,7 @@ pub(super) fn update(
         Some(RequestedChange::Rollback(true)) => {
             GroupChange::of(group, bulkhead_groups::rollback(group, now_ms))
         }
-        Some(RequestedChange::Rollback(false)) | None => {
+        Some(RequestedChange::Rollback(false) | RequestedChange::Rejoin(_)) | None => {
             Err(check::invalid("change", "request a size or a rollback"))
         }
     }

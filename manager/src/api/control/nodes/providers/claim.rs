@@ -10,6 +10,7 @@ use bulkhead_proto::wire::{Instance, InstancePhase, JoinToken, User};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
+use super::super::groups::rejoin;
 use super::{active_group, is_served_by};
 use crate::api::control::access::users::{IssuingUser, LastingAccess};
 use crate::api::control::change::new_id;
@@ -20,11 +21,12 @@ use crate::status_error::failed_precondition;
 /// Maximum validity of an instance's join token, which anyone who can read the machine's user data can use.
 const MAX_TOKEN_VALIDITY: Duration = Duration::from_secs(15 * 60);
 
-/// Returns the instance with this id if it belongs to the provider and waits for its node.
+/// Returns the instance with this id if it belongs to the provider and waits for its node or must rejoin.
 pub(super) fn find_claimable<'a>(
     state: &'a State,
     provider: &IssuingUser<'_>,
     id: &[u8],
+    now_ms: i64,
 ) -> Result<&'a Instance, Status> {
     let hint = "request the current orders again";
     let instance = state
@@ -43,7 +45,8 @@ pub(super) fn find_claimable<'a>(
         | InstancePhase::Destroying
         | InstancePhase::Retained => false,
     };
-    if !is_waiting || active_group(state, instance).is_none() {
+    let is_new = is_waiting && active_group(state, instance).is_some();
+    if !is_new && rejoin::pending(state, instance, now_ms).is_none() {
         let why = format!(
             "instance {} has joined, is being destroyed, or belongs to a suspended group",
             instance.name
@@ -71,21 +74,34 @@ pub(super) fn plan(
 ) -> Result<AtomicChangeSet, Status> {
     let spec = active_group(state, instance).and_then(|group| group.spec.as_ref());
     let join_timeout = Duration::from_millis(spec.map_or(0, |spec| spec.join_timeout_ms));
+    let unclaimed = match rejoin::pending(state, instance, now_ms) {
+        // A claim never extends the administrator's request.
+        Some(request) => JoinToken {
+            meta: None,
+            expires_at: request
+                .expires_at
+                .min(now_ms.saturating_add(millis(MAX_TOKEN_VALIDITY))),
+            ..request.clone()
+        },
+        None => JoinToken {
+            id: instance.id.clone(),
+            instance_id: instance.id.clone(),
+            role: instance.role,
+            for_node: instance.name.clone(),
+            labels: instance
+                .template
+                .iter()
+                .flat_map(|template| template.labels.clone())
+                .collect(),
+            expires_at: now_ms.saturating_add(millis(join_timeout.min(MAX_TOKEN_VALIDITY))),
+            uses_left: 1,
+            ..Default::default()
+        },
+    };
     let token = JoinToken {
-        id: instance.id.clone(),
-        instance_id: instance.id.clone(),
-        role: instance.role,
-        for_node: instance.name.clone(),
-        labels: instance
-            .template
-            .iter()
-            .flat_map(|template| template.labels.clone())
-            .collect(),
         secret_hash: secret.hash().to_vec(),
-        expires_at: now_ms.saturating_add(millis(join_timeout.min(MAX_TOKEN_VALIDITY))),
-        uses_left: 1,
         issued_by: provider.issued_by()?,
-        ..Default::default()
+        ..unclaimed
     };
     let mut step = AtomicChangeSet::editing(instance, |instance| {
         if instance.phase() == InstancePhase::Pending {

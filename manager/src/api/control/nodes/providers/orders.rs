@@ -1,17 +1,18 @@
-//! Decides which machines a provider must create, start or destroy. An order follows from the state and the provider's
+//! Decides which machines a provider must create, start, rejoin or destroy. An order follows from the state and the provider's
 //! list alone, so it is repeated until a list shows its effect.
 
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
 use bulkhead_proto::wire::{
-    AuditAction, Instance, InstancePhase, Kind, MachineAction, MachineOrder, MachineState, Node, Volume,
+    AuditAction, Group, Instance, InstancePhase, JoinToken, Kind, MachineAction, MachineOrder, MachineState,
+    MachineStatus, Node, Volume,
 };
 use bulkhead_proto::{limits, selector};
 use bulkhead_raft::state::State;
 use prost::Message as _;
 
-use super::active_group;
+use super::super::groups::rejoin;
 use super::reports::MachineInventory;
 
 /// Maximum size of the orders in one response. Further orders follow once these are done.
@@ -20,10 +21,14 @@ const MAX_ORDER_BYTES: usize = limits::MAX_MESSAGE_BYTES / 2;
 /// Returns the orders for the provider's instances and orphans.
 pub(super) fn plan(state: &State, inventory: &MachineInventory<'_>) -> Vec<MachineOrder> {
     let for_instances = inventory.instances(state).filter_map(|(instance, machine)| {
+        let action = match rejoin::pending(state, instance, inventory.now_ms) {
+            Some(token) => needs_token(token, &machine).then_some(MachineAction::Rejoin),
+            None => choose_action(state, instance, machine.state()),
+        };
         Some(MachineOrder {
-            action: choose_action(state, instance, machine.state())?.into(),
+            action: action?.into(),
             name: instance.name.clone(),
-            group: active_group(state, instance)?.name.clone(),
+            group: state.by_id::<Group>(&instance.group_id)?.name.clone(),
             instance: Some(Instance {
                 meta: None,
                 ..instance.clone()
@@ -74,6 +79,16 @@ fn destroyed_instances(state: &State) -> BTreeSet<&str> {
                 .is_some_and(|object| object.kind() == Kind::Instance)
     });
     orders.map(|record| record.name.as_str()).collect()
+}
+
+/// Returns whether a machine that must rejoin has not yet booted with `token`. One that has is not restarted again, even if
+/// it fails to join.
+fn needs_token(token: &JoinToken, machine: &MachineStatus) -> bool {
+    match machine.state() {
+        MachineState::Running => token.secret_hash.is_empty() || !machine.error.is_empty(),
+        MachineState::Stopped => true,
+        MachineState::Unspecified | MachineState::Gone => false,
+    }
 }
 
 fn choose_action(state: &State, instance: &Instance, machine: MachineState) -> Option<MachineAction> {

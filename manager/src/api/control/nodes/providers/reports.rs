@@ -12,7 +12,7 @@ use bulkhead_raft::state::{State, StateObject as _};
 use prost::Message as _;
 use tonic::Status;
 
-use super::super::groups::MAX_INSTANCES;
+use super::super::groups::{MAX_INSTANCES, rejoin};
 use super::{active_group, is_served_by};
 use crate::api::control::check;
 use crate::plan::AtomicChangeSet;
@@ -30,11 +30,17 @@ pub(super) struct MachineInventory<'a> {
     provider: &'a str,
     /// The Raft log index that the provider had seen before it listed its machines.
     seen_index: u64,
+    /// The time at which the list arrived.
+    pub(super) now_ms: i64,
     reports: BTreeMap<&'a str, &'a MachineReport>,
 }
 
 impl<'a> MachineInventory<'a> {
-    pub(super) fn from_request(provider: &'a str, request: &'a SyncMachinesRequest) -> Result<Self, Status> {
+    pub(super) fn from_request(
+        provider: &'a str,
+        request: &'a SyncMachinesRequest,
+        now_ms: i64,
+    ) -> Result<Self, Status> {
         if request.machines.len() > MAX_REPORTS {
             return Err(check::over_limit(
                 "machines",
@@ -44,6 +50,7 @@ impl<'a> MachineInventory<'a> {
         Ok(Self {
             provider,
             seen_index: request.seen_index,
+            now_ms,
             reports: request
                 .machines
                 .iter()
@@ -61,13 +68,16 @@ impl<'a> MachineInventory<'a> {
     }
 
     /// Returns the provider's instances, each with the status of its machine according to this list. A suspended group
-    /// may be meant for an earlier user with this name, so its instances are left out.
+    /// may be meant for an earlier user with this name, so its instances are left out, unless an administrator has since
+    /// asked that they rejoin.
     pub(super) fn instances<'s>(
         &self,
         state: &'s State,
     ) -> impl Iterator<Item = (&'s Instance, MachineStatus)> {
         let own = state.all::<Instance>().filter(move |instance| {
-            is_served_by(instance, self.provider) && active_group(state, instance).is_some()
+            is_served_by(instance, self.provider)
+                && (active_group(state, instance).is_some()
+                    || rejoin::pending(state, instance, self.now_ms).is_some())
         });
         own.map(|instance| (instance, self.status_of(instance)))
     }

@@ -1,5 +1,7 @@
 //! Tests of what a provider can and cannot do, over mTLS against a real manager without control loops.
 
+mod rejoin;
+
 use std::sync::Arc;
 
 use bulkhead_identity::Identity;
