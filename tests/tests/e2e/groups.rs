@@ -10,7 +10,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use bulkhead_proto::Digest;
-use bulkhead_tests::{eventually, has_root, has_tool, text, within};
+use bulkhead_tests::{SpawnedManager, eventually, has_root, has_tool, text, within};
 
 use self::fixture::{GroupCluster, MachineProvider};
 
@@ -212,6 +212,73 @@ fn worker_that_missed_the_replacement_of_all_managers_rejoins_with_its_volume() 
     assert_eq!(new["labels"], old["labels"]);
     machines.assert_rows_are_kept();
     machines.down();
+}
+
+/// Follows "Bring the workers of node groups back" in `docs/how-to/back-up-and-restore.md`.
+#[test]
+#[ignore = "runs in `make test-full ONLY=groups`"]
+fn workers_rejoin_with_their_volumes_after_the_restore_of_a_backup_from_before_a_rotation() {
+    if !has_root() || !has_tool("jq") {
+        return;
+    }
+    let machines = GroupCluster::new(MachineProvider::Namespaces);
+    let cluster = &machines.cluster;
+    machines.up();
+    machines.deploy();
+    let nodes = |role: &str, field: &str| {
+        let nodes = cluster.list(&format!("node ls --filter role={role}"));
+        BTreeSet::from_iter(nodes.iter().map(|node| text(node, field)))
+    };
+    let (managers, workers, old_ids) = (
+        nodes("manager", "name"),
+        nodes("worker", "name"),
+        nodes("worker", "id"),
+    );
+    let socket = machines.manager_socket(managers.first().expect("a manager"));
+    cluster.ok(&format!(
+        "--socket {} backup key create -o recovery.key",
+        socket.display()
+    ));
+    cluster.ok("backup create -o before.backup");
+    let old_root = text(&cluster.json("ca status"), "issuer");
+    cluster.ok("ca rotate --yes");
+    for name in &managers {
+        machines.kill(name);
+    }
+
+    let manager = SpawnedManager::manager(cluster, "restored");
+    cluster.ok(&format!(
+        "--context restored --socket {} backup restore before.backup --recovery-key recovery.key --listen {}.1:7443 --name restored",
+        manager.socket().display(),
+        cluster.machine_network()
+    ));
+    cluster.ok("context use restored");
+    within(
+        REPLACEMENT_TIMEOUT,
+        "the restored cluster has rotated its root CA",
+        || {
+            let status = cluster.json("ca status");
+            let is_rotated = status["phase"].is_null() && text(&status, "issuer") != old_root;
+            is_rotated.then_some(()).ok_or(status.to_string())
+        },
+    );
+    cluster.pack("web:1");
+    let mut provider = machines.restart_provider_with_a_new_token();
+    run_after_rotation(&machines, "group rejoin workers");
+
+    assert_eq!(
+        cluster
+            .list("node ls --filter role=worker --filter state=ready")
+            .len(),
+        2
+    );
+    assert_eq!(nodes("worker", "name"), workers);
+    assert!(nodes("worker", "id").is_disjoint(&old_ids));
+    machines.assert_rows_are_kept();
+    drop(manager);
+    cluster.ok("context rm restored --yes");
+    machines.down();
+    provider.wait().expect("`cluster down` has stopped the provider");
 }
 
 /// Runs a `group rejoin` command, and repeats it only while the cluster rejects it because of a key rotation.

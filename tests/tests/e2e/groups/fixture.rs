@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{scope, sleep};
@@ -206,6 +206,30 @@ impl GroupCluster {
         };
         let provider = subdirectories(Path::new("/proc")).into_iter().find(holds_lock);
         kill_and_wait(&file_name(&provider.expect("the provider runs")));
+    }
+
+    /// Stops the provider, deletes its credential, and starts it with a new login token. `cluster down` stops it.
+    pub(super) fn restart_provider_with_a_new_token(&self) -> Child {
+        self.kill_provider();
+        let directory = self.state().join("clusters/demo/providers/local");
+        fs::remove_dir_all(directory.join("contexts")).expect("the provider has a credential");
+        let token = self.cluster.ok("user token local");
+        fs::write(self.path("provider.token"), token).expect("the directory is writable");
+        let log = fs::File::options().append(true).open(directory.join("log"));
+        self.cluster
+            .binary("bulkhead-provider")
+            .args(["run", "local", "--token-file", "provider.token"])
+            .stdin(Stdio::null())
+            .stderr(log.expect("the provider has a log"))
+            .spawn()
+            .expect("the provider starts")
+    }
+
+    /// Returns the local socket of the manager on a machine.
+    pub(super) fn manager_socket(&self, name: &str) -> PathBuf {
+        subdirectories(&self.path("m"))[0]
+            .join(name)
+            .join("data/manager/manager.sock")
     }
 
     /// Runs `change` while requests for the secret are sent, and asserts that none fails. Like a load balancer, the loop
