@@ -154,7 +154,7 @@ pub(crate) fn token_text(
 }
 
 /// Returns [`token_text`] for a token that is bound to the node name `for_node`, unless that is empty.
-fn token_text_for_node(
+pub(super) fn token_text_for_node(
     state: &State,
     role: bulkhead_proto::Role,
     for_node: &str,

@@ -26,7 +26,7 @@ use tonic::Status;
 
 use self::reports::MachineInventory;
 use super::groups::MAX_INSTANCES;
-use super::join_tokens::token_text;
+use super::join_tokens::token_text_for_node;
 use crate::api::control::access::users::IssuingUser;
 use crate::api::control::change::cluster;
 use crate::api::control::observability::audit;
@@ -151,9 +151,15 @@ impl ControlService {
             .ok_or_else(contention_error)?;
         let role = Role::from_wire(instance.role())
             .ok_or_else(|| check::invalid("role", "the instance has no role"))?;
+        // A machine keeps its first token in its configuration, so only that of a rejoin may prove a restore.
+        let for_node = if instance.node_id.is_empty() {
+            ""
+        } else {
+            instance.name.as_str()
+        };
         Ok(ClaimInstanceResponse {
             index: index.unwrap_or_default(),
-            join_token: token_text(&state, role, secret)?,
+            join_token: token_text_for_node(&state, role, for_node, secret)?,
         })
     }
 

@@ -163,3 +163,16 @@ async fn request_to_rejoin_ends_when_its_administrator_loses_the_role() {
     assert_eq!(cluster.orders_while_running().await, []);
     assert_eq!(claim(&cluster.cloud).await, Err(Some(Code::Conflict)));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_the_instance_token_of_a_rejoin_is_marked() {
+    let is_marked = |token: &str| {
+        let token: JoinTokenText = token.parse().expect("a join token");
+        token.hints().is_some_and(|hints| hints.is_for_named_worker)
+    };
+    let fresh = ProviderTestCluster::start().await;
+    assert!(!is_marked(&claim(&fresh.cloud).await.expect("pending")));
+    let cluster = ProviderTestCluster::with_down_worker().await;
+    cluster.rejoin().await.expect("it is down");
+    assert!(is_marked(&claim(&cluster.cloud).await.expect("requested")));
+}
