@@ -28,7 +28,11 @@ pub(super) fn plan(
         .by_id::<Instance>(&join_token.instance_id)
         .filter(is_waiting)
         .ok_or_else(|| AdmissionError::InstanceNotStarting(join_token.for_node.clone()))?;
-    let mut step = AtomicChangeSet::editing(instance, |instance| instance.node_id = node.to_wire());
+    let mut step = AtomicChangeSet::editing(instance, |instance| {
+        // The old node's report of unknown volumes is deleted with it, so the group must wait for a new one.
+        instance.must_report_volumes |= !instance.node_id.is_empty();
+        instance.node_id = node.to_wire();
+    });
     // Another claim replaces the token's secret, and the state machine does not check secrets.
     step.unless_changed(join_token);
     Ok(step)

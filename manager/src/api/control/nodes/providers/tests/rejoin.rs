@@ -69,7 +69,9 @@ async fn worker_of_a_suspended_group_rejoins_with_its_labels_and_volumes() {
     );
     assert_eq!(claim(&cluster.other).await, Err(Some(Code::NotFound)));
     let token = claim(&cluster.cloud).await.expect("requested");
+    assert!(!cluster.instance().must_report_volumes);
     assert_eq!(cluster.join(&token, NAME).await.as_deref(), Ok(NAME));
+    assert!(cluster.instance().must_report_volumes);
 
     let (state, new) = (cluster.manager.replica.state(), cluster.node());
     assert_ne!(new.id, old.id);
