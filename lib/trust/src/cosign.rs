@@ -28,12 +28,17 @@ pub const MAX_SIGNATURE_BLOB_BYTES: usize = 64 << 10;
 const MAX_PAYLOAD_BYTES: usize = 8 << 10;
 /// Maximum number of cosign signatures that are read from one OCI manifest or one Sigstore bundle.
 const MAX_SIGNATURES: usize = 32;
+/// Maximum number of manifests that are read from one list of referrers.
+const MAX_REFERRERS: usize = 32;
 
 const SIMPLE_SIGNING_MEDIA_TYPE: &str = "application/vnd.dev.cosign.simplesigning.v1+json";
+/// The artifact type of a referrer from `cosign sign --registry-referrers-mode oci-1-1`.
+const SIMPLE_SIGNING_ARTIFACT_TYPE: &str = "application/vnd.dev.cosign.artifact.sig.v1+json";
 const SIMPLE_SIGNING_TYPE: &str = "cosign container image signature";
 const SIGNATURE_ANNOTATION: &str = "dev.cosignproject.cosign/signature";
 /// The prefix that the media types of all versions of the Sigstore bundle format share.
 const BUNDLE_MEDIA_TYPE: &str = "application/vnd.dev.sigstore.bundle";
+const PREDICATE_ANNOTATION: &str = "dev.sigstore.bundle.predicateType";
 const IN_TOTO_PAYLOAD_TYPE: &str = "application/vnd.in-toto+json";
 /// The in-toto predicate type that `cosign sign` writes. A statement with another predicate type is an
 /// attestation, such as a scan result, and does not approve the image.
@@ -48,6 +53,25 @@ pub fn signature_tag(digest: Digest) -> String {
 /// API (OCI distribution specification 1.1, "Referrers Tag Schema").
 pub fn referrers_tag(digest: Digest) -> String {
     format!("sha256-{}", digest.hex())
+}
+
+/// Returns the manifests to search for signatures, from a list of an image's referrers. Returns none if the input is not an index.
+///
+/// Those that are marked as signatures come first, so that SBOMs and scan results do not use up the limit. The others follow,
+/// because not every registry or client copies the artifact type and the annotations into the list.
+pub fn referrers_to_search(list: &[u8]) -> Vec<Digest> {
+    let list: Value = serde_json::from_slice(list).unwrap_or_default();
+    let referrers = list["manifests"].as_array().into_iter().flatten();
+    let (marked, others): (Vec<&Value>, Vec<&Value>) = referrers.partition(|referrer| {
+        referrer["artifactType"] == SIMPLE_SIGNING_ARTIFACT_TYPE
+            || referrer["annotations"][PREDICATE_ANNOTATION] == SIGNATURE_PREDICATE
+    });
+    marked
+        .into_iter()
+        .chain(others)
+        .filter_map(|referrer| referrer["digest"].as_str()?.parse::<Digest>().ok())
+        .take(MAX_REFERRERS)
+        .collect()
 }
 
 /// A layer of an OCI manifest that may hold cosign signatures.

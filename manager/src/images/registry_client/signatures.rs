@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bulkhead_oci::image::{find_manifest, parse_index};
-use bulkhead_oci::{ImageReference, OciImageIndex, media_type};
+use bulkhead_oci::{ImageReference, media_type};
 use bulkhead_proto::platform::ARCHITECTURES;
 use bulkhead_proto::wire::ImageSignature;
 use bulkhead_proto::{Digest, limits};
@@ -18,8 +18,6 @@ use super::{ImageTransfer, RemoteRegistryError};
 
 /// Timeout for finding all cosign signatures of one image in its registry.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of manifests that are read from one response of a registry's referrers API.
-const MAX_REFERRERS: usize = 32;
 
 /// The trusted publishers whose cosign signature an image needs.
 pub(crate) struct ExpectedPublishers {
@@ -90,10 +88,8 @@ impl ImageTransfer {
             let list = self
                 .read_if_present(&path, media_type::INDEX, limits::MAX_MANIFEST_BYTES)
                 .await?;
-            let list = list.and_then(|list| OciImageIndex::parse(&list).ok().flatten());
-            let entries = list.into_iter().flat_map(|list| list.manifests);
-            let digests = entries.filter_map(|entry| entry.descriptor.digest.parse::<Digest>().ok());
-            manifests.extend(digests.take(MAX_REFERRERS).map(|digest| digest.to_string()));
+            let referrers = cosign::referrers_to_search(&list.unwrap_or_default());
+            manifests.extend(referrers.iter().map(Digest::to_string));
         }
         let accept = media_type::MANIFESTS.join(", ");
         for tag_or_digest in manifests {

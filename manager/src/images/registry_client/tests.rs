@@ -251,6 +251,46 @@ async fn cosign_signature_is_found_through_the_referrers_api_or_the_fallback_tag
     }
 }
 
+#[tokio::test]
+async fn cosign_signature_is_found_behind_many_other_referrers() {
+    let publisher = Ed25519Signer::from_seed(&[1; 32]);
+    let [(_, referrer), blob] = signature_files(&publisher, Digest::of(&manifest()));
+    let entry = |content: &[u8], artifact_type: &str, predicate_type: &str| {
+        serde_json::json!({
+            "digest": Digest::of(content).to_string(),
+            "size": content.len(),
+            "artifactType": artifact_type,
+            "annotations": { "dev.sigstore.bundle.predicateType": predicate_type },
+        })
+    };
+    let bundle = "application/vnd.dev.sigstore.bundle.v0.3+json";
+    let scan = entry(
+        b"a scan result",
+        bundle,
+        "https://cosign.sigstore.dev/attestation/vuln/v1",
+    );
+    for (artifact_type, predicate_type, expected) in [
+        (bundle, "https://sigstore.dev/cosign/sign/v1", 1),
+        ("application/vnd.dev.cosign.artifact.sig.v1+json", "", 1),
+        // The number of requests is still limited.
+        ("application/spdx+json", "", 0),
+    ] {
+        let mut manifests = vec![scan.clone(); 40];
+        manifests.push(entry(&referrer, artifact_type, predicate_type));
+        let list = serde_json::json!({ "manifests": manifests }).to_string();
+        let files = vec![
+            (
+                format!("referrers/{}", Digest::of(&manifest())),
+                list.into_bytes(),
+            ),
+            (format!("manifests/{}", Digest::of(&referrer)), referrer.clone()),
+            blob.clone(),
+        ];
+        let (_, count) = signed_root(&manifest(), files, &publisher).await;
+        assert_eq!(count, expected, "{artifact_type}");
+    }
+}
+
 /// Starts a registry in which the tag names an index with these architectures. It holds the blobs of `available` only,
 /// and counts the downloads.
 async fn serve_index(
