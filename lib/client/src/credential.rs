@@ -213,7 +213,8 @@ impl ClientCredential {
                 // Another cluster may have taken over this one address.
                 Err(CertificateRenewalError::UntrustedRoot) => {
                     let reason = "this credential cannot verify the managers' root CA: the root was rotated as \
-                        compromised, or the managers belong to another cluster";
+                        compromised, the cluster was restored from a backup that is older than this credential's root, \
+                        or the managers belong to another cluster";
                     let help = format!(
                         "log in again with a token from 'bulkhead user token {}', which an administrator or root on \
                          a manager can run",
