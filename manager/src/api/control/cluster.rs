@@ -280,7 +280,7 @@ pub(super) fn validate_rotation(
                 "cannot start another root CA rotation: manager {manager} has no certificate from the \
                  current root CA yet and would be locked out"
             ),
-            "start that manager and wait until it has rejoined, or remove it: `bulkhead node rm --force`",
+            format!("start that manager and wait until it has rejoined, or remove it: `bulkhead node rm --force {manager}`"),
         ));
     }
     Ok(RotationOptions {
@@ -541,7 +541,7 @@ mod tests {
         let status = validate_rotation(&rotating, &request(0), None).expect_err("the second");
         assert_error(&status, Code::Conflict, "in progress", "ca status");
         let status = validate_rotation(&cluster(), &request(0), Some("m2")).expect_err("m2 could not rejoin");
-        assert_error(&status, Code::Unsafe, "manager m2", "node rm --force");
+        assert_error(&status, Code::Unsafe, "manager m2", "node rm --force m2");
         let compromised = RotateRootRequest {
             compromised: true,
             ..request(0)
