@@ -115,14 +115,13 @@ impl FoundingManager {
         has_worker: bool,
         actor: &str,
     ) -> Result<RestoreResponse, StartClusterError> {
+        let before = &backup.cluster().ok_or(StartClusterError::EmptyBackup)?;
         self.initial_members.ring = self.initial_members.ring.with_keys(backup.keys);
         let ring = &self.initial_members.ring;
         if let Some(key) = backup.unlock_key {
             ring.hold_unlock_key(key);
         }
         let now_ms = self.daemon.environment.clock.now_ms();
-        let before = backup.state.cluster();
-        let before = before.ok_or(StartClusterError::EmptyBackup)?;
         let mut cluster = restore::with_local_root(before, ring, now_ms)?;
         cluster.key_ring = ring.with_envelopes_for(before, ring.node(), &ring.public())?;
         let options = new_epoch::ClusterRecoveryOptions {

@@ -215,9 +215,9 @@ impl local_server::Local for UnixSocketService {
         let bootstrap = FoundingManager::new(&self.0, options.name, addresses, Some(admin));
         let bootstrap = bootstrap.map_err(recover::recovery_error)?;
         self.run_to_completion(Box::pin(async move {
-            let restored = bootstrap
-                .restore(entering, backup, &options.forget, options.has_worker, &actor)
-                .await;
+            let restored =
+                Box::pin(bootstrap.restore(entering, backup, &options.forget, options.has_worker, &actor))
+                    .await;
             restored.map_err(recover::recovery_error)
         }))
         .await

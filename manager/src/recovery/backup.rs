@@ -9,6 +9,8 @@ use bulkhead_identity::UnlockKey;
 use bulkhead_identity::backup::{BackupDecryptor, BackupEncryptionError, BackupEncryptor, BackupError};
 use bulkhead_identity::keys::recovery_key::{BackupAuthenticationKey, RecoveryKey};
 use bulkhead_platform::environment::{Entropy, random};
+use bulkhead_proto::Digest;
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{BackupChunk, BackupHeader, BackupKey, BackupManifest, Cluster};
 use bulkhead_raft::state::{self, SnapshotDecoder, SnapshotError, State};
 use prost::Message as _;
@@ -132,6 +134,14 @@ fn encode(state: &State, keys: &[(u32, EpochKey)], unlock_key: Option<&UnlockKey
     encoded
 }
 
+/// Records in `cluster` that its latest backup was created at `at`, and has the root CA certificate with the digest `root`.
+pub(crate) fn record_backup(cluster: &mut Cluster, at: i64, root: Digest) {
+    cluster.last_backup_at = at;
+    if GatedFeature::BackupRoots.is_enabled(cluster.feature_version) {
+        cluster.last_backup_root = root.as_bytes().to_vec();
+    }
+}
+
 /// The contents of a backup.
 #[derive(Debug)]
 pub(crate) struct ClusterBackup {
@@ -143,6 +153,16 @@ pub(crate) struct ClusterBackup {
     pub(crate) keys: Vec<(u32, EpochKey)>,
     /// The active unlock key, if it was withheld from the state.
     pub(crate) unlock_key: Option<UnlockKey>,
+}
+
+impl ClusterBackup {
+    /// Returns the cluster object with this backup as its latest one. The state in a backup knows only the earlier ones.
+    pub(crate) fn cluster(&self) -> Option<Cluster> {
+        let mut cluster = self.state.cluster()?.clone();
+        let root = Digest::of(&cluster.root_certificate);
+        record_backup(&mut cluster, self.header.at, root);
+        Some(cluster)
+    }
 }
 
 /// An error from reading a backup.
@@ -388,5 +408,21 @@ mod tests {
         let cluster = state.cluster().expect("the cluster is initialized");
         let result = create_backup(&state, cluster, &foreign_ring, &SystemEntropy, 5, 0).map(drop);
         assert!(matches!(result, Err(CreateBackupError::KeyRing(_))));
+    }
+
+    #[test]
+    fn restored_cluster_counts_the_backup_that_it_came_from() {
+        let key = RecoveryKey::generate(&SystemEntropy).expect("random");
+        let (state, ring) = cluster_with_secrets(Some(&key));
+        let file = parts(&state, &ring).expect("the backup is created").concat();
+        let backup = read(&file, &key).expect("the backup is complete");
+        let mut cluster = backup.cluster().expect("the cluster is initialized");
+        assert_eq!(cluster.last_backup_at, 5);
+        let root = Digest::of(&cluster.root_certificate);
+        for (feature_version, expected) in [(1, Vec::new()), (2, root.as_bytes().to_vec())] {
+            (cluster.feature_version, cluster.last_backup_root) = (feature_version, Vec::new());
+            record_backup(&mut cluster, 5, root);
+            assert_eq!(cluster.last_backup_root, expected);
+        }
     }
 }

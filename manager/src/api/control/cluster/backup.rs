@@ -17,7 +17,7 @@ use crate::context::ManagerContext;
 use crate::keys::autolock;
 use crate::keys::key_ring::KeyRing;
 use crate::plan::AtomicChangeSet;
-use crate::recovery::backup::{CreateBackupError, create_backup};
+use crate::recovery::backup::{CreateBackupError, create_backup, record_backup};
 use crate::status_error::{failed_precondition, internal};
 
 /// Sets the recovery key, to which future backups are encrypted, to the public key in the request. Returns
@@ -124,12 +124,7 @@ pub(crate) fn create(
 async fn record_success(context: Arc<ManagerContext>, actor: String, request: RequestId, root: Digest) {
     let now_ms = context.now_ms();
     let recorded = context.change(&actor, request, |state| {
-        let record = |cluster: &mut Cluster| {
-            cluster.last_backup_at = now_ms;
-            if GatedFeature::BackupRoots.is_enabled(cluster.feature_version) {
-                cluster.last_backup_root = root.as_bytes().to_vec();
-            }
-        };
+        let record = |cluster: &mut Cluster| record_backup(cluster, now_ms, root);
         Ok(AtomicChangeSet::editing(cluster(state)?, record).if_any())
     });
     if let Err(status) = recorded.await {
