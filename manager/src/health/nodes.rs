@@ -95,6 +95,13 @@ fn availability(observed: &Observation, node: &Node) -> Option<Condition> {
     }
     let since = node.status_since.max(created_at(node));
     let (code, state, is_problem) = match node.status() {
+        NodeStatus::Ready if new_epoch::is_readiness_outdated(&observed.state, node) => {
+            let summary = format!("worker {} is not ready", node.name);
+            let condition = Condition::new(Code::NodeNotReady, Notice, summary);
+            return Some(
+                condition.because("it has not connected since the cluster was restored or recovered"),
+            );
+        }
         NodeStatus::Ready => return None,
         NodeStatus::Down => (Code::NodeDown, "down", true),
         NodeStatus::NotReady => (Code::NodeNotReady, "not ready", true),

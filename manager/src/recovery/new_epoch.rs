@@ -199,6 +199,17 @@ pub(crate) fn first_index(epoch: u64) -> u64 {
         .saturating_add(1)
 }
 
+/// Returns whether a worker's status `Ready` dates from before a restore or a recovery. The status stays until the worker has
+/// missed its heartbeats, so that its tasks are left alone, but users must not be told that the worker is ready.
+pub(crate) fn is_readiness_outdated(state: &State, node: &Node) -> bool {
+    let epoch = state.cluster().map_or(0, |cluster| cluster.epoch);
+    let session = node.session.as_ref();
+    epoch > 1
+        && node.role() == wire::Role::Worker
+        && node.status() == wire::NodeStatus::Ready
+        && session.is_some_and(|session| session.member_id < first_index(epoch))
+}
+
 /// Returns `user` without its login tokens, and without the credentials from a forgotten user that expires. These would
 /// otherwise lose their expiry.
 fn without_revoked_access(user: &User, forgotten: &[&User]) -> User {

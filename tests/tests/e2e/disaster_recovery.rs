@@ -36,7 +36,7 @@ fn cluster_is_restored_from_backup_on_empty_manager() {
     assert_eq!(restored.code, 0, "{}", restored.describe());
     let restored =
         restored.assert_contains("permanently removed: the managers manager-1, manager-2, manager-3");
-    restored.assert_contains("rejoining automatically: worker-1, worker-2");
+    restored.assert_contains("expected to reconnect: worker-1, worker-2");
 
     // The workers rejoin automatically, and their tasks never stopped.
     eventually("the workers are ready", || {

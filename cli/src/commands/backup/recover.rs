@@ -328,14 +328,14 @@ fn print_consequences(app: &mut CliInvocation<'_>, summary: &RecoverySummary) {
         app.info(&text::joined(&[notice, &workers], ": the workers and standbys "));
     } else if !workers.is_empty() && summary.reenroll_until == 0 {
         app.info(&format!(
-            "rejoining automatically: {workers}; a manager is forgotten, so workers whose key is newer than the restored \
+            "expected to reconnect: {workers}; a manager is forgotten, so workers whose key is newer than the restored \
              state must join again"
         ));
     } else if !workers.is_empty() {
         let until = text::date(summary.reenroll_until);
         app.info(&format!(
-            "rejoining automatically: {workers}; workers whose key is newer than the restored state \
-             can do so only until {until}"
+            "expected to reconnect: {workers}; workers whose key is newer than the restored state \
+             can do so only until {until}; 'bulkhead node ls' shows which are ready"
         ));
     }
     if summary.join_tokens > 0 {
