@@ -30,9 +30,12 @@ pub(super) fn conditions(observed: &Observation) -> Vec<Condition> {
 
 fn quorum(observed: &Observation) -> Vec<Condition> {
     if !observed.has_quorum {
-        let cause = "a majority of the managers is stopped, locked or cut off from this one";
+        let cause = "a majority of the managers is stopped, locked or cut off from this one; start, unlock or reconnect \
+                     them, and recover the cluster only if they are permanently lost";
         return vec![
-            Condition::new(Code::QuorumLost, Critical, "the managers have no quorum").because(cause),
+            Condition::new(Code::QuorumLost, Critical, "the managers have no quorum")
+                .because(cause)
+                .suggest("help cluster recover"),
         ];
     }
     let changed_at = |member: &MemberStatus| {

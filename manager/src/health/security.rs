@@ -317,9 +317,13 @@ fn signatures(observed: &Observation, access: &UserAccess) -> Vec<Condition> {
             role.role,
             expiry(observed, role.expires_at)
         );
-        Condition::new(Code::TrustMetadataExpiring, Warning, summary)
-            .about(&role.role)
-            .suggest("trust renew")
+        let condition = Condition::new(Code::TrustMetadataExpiring, Warning, summary).about(&role.role);
+        // Nothing can be renewed without a quorum, and the next leader renews the roles whose keys it holds.
+        if observed.has_quorum {
+            condition.suggest("trust renew")
+        } else {
+            condition
+        }
     }));
     if trust::needs_manual_key_rotation(state) {
         let summary = "a former manager knows the managers' signing key";

@@ -348,6 +348,21 @@ fn lost_quorum_has_a_cause() {
 }
 
 #[test]
+fn lost_quorum_has_a_next_step_and_no_renewal_is_suggested_meanwhile() {
+    let [_, mut cluster] = troubled_clusters();
+    for (has_quorum, code, command) in [
+        (true, "TrustMetadataExpiring", "bulkhead trust renew"),
+        (false, "TrustMetadataExpiring", ""),
+        (false, "QuorumLost", "bulkhead help cluster recover"),
+    ] {
+        cluster.has_quorum = has_quorum;
+        let conditions = cluster.conditions();
+        let found = conditions.iter().find(|found| found.code == code);
+        assert_eq!(found.expect("the condition is reported").command, command);
+    }
+}
+
+#[test]
 fn group_whose_provider_keeps_refusing_to_create_a_machine_is_failing() {
     const ERROR: &str = "OS image demo is not signed";
     let mut cluster = Observation::healthy();
