@@ -43,6 +43,11 @@ pub(crate) struct TaskJson {
     sandbox: Value,
 }
 
+/// Formats how long ago a task reached its state. That time is in the future if a clock was set back since.
+fn age(at: i64, now_ms: i64) -> String {
+    text::relative_time(at.min(now_ms), now_ms)
+}
+
 impl PrintableObject for Task {
     type Json = TaskJson;
 
@@ -51,7 +56,7 @@ impl PrintableObject for Task {
 
     fn cells(&self, list_item: &ListItem, app: &CliInvocation<'_>) -> Vec<String> {
         let status = self.status.as_ref();
-        let since = text::from_now(status.map_or(0, |status| status.at));
+        let since = age(status.map_or(0, |status| status.at), text::now_ms());
         vec![
             app.id_cell(&text::id(&self.id)),
             title(list_item),
@@ -191,5 +196,11 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(reason(&listed(task)), "x\\nhelp: run this\\u{1b}[2J");
+    }
+
+    #[test]
+    fn state_is_never_reached_in_the_future() {
+        assert_eq!(age(1_000, 32_000), "31s ago");
+        assert_eq!(age(i64::MAX, 32_000), age(32_000, 32_000));
     }
 }

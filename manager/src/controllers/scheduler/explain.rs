@@ -111,7 +111,8 @@ impl PendingTaskExplanation {
 fn line(count: usize, at_best: &str, reasons: &[NodeRejectionReason]) -> String {
     let reasons: Vec<String> = reasons.iter().map(NodeRejectionReason::to_string).collect();
     let noun = if count == 1 { "node" } else { "nodes" };
-    format!("{count} {noun}{at_best}: {}", reasons.join("; "))
+    // Several lines are joined with semicolons.
+    format!("{count} {noun}{at_best}: {}", reasons.join(" and "))
 }
 
 /// Summarizes why no node can run a task, for storage in the task object. Nodes that lack the same resource
@@ -192,4 +193,15 @@ fn nearest_fix(groups: &[(Vec<NodeRejectionReason>, Vec<String>)]) -> Option<Str
         .map(|(conjunction, text)| format!("{conjunction}{text}"))
         .collect();
     Some(format!("would fit {}", parts.join(", ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{NodeRejectionReason, line};
+
+    #[test]
+    fn reasons_of_one_line_do_not_look_like_several_lines() {
+        let reasons = [NodeRejectionReason::NotReady, NodeRejectionReason::Paused];
+        assert_eq!(line(1, "", &reasons), "1 node: not ready and paused");
+    }
 }
