@@ -30,7 +30,7 @@ use bulkhead_identity::x509::template::{CertificateTemplate, CertificateTemplate
 use bulkhead_identity::{Certificate, CertificateSubject, PrivateKey};
 use bulkhead_platform::environment::{SystemEntropy, millis, random};
 use bulkhead_platform::error::error_chain;
-use bulkhead_proto::wire::{Cluster, ExternalSigner, ManagerAddress, Node, NodeKey};
+use bulkhead_proto::wire::{Cluster, ExternalSigner, ManagerAddress, ManagerListVersion, Node, NodeKey};
 use bulkhead_proto::{ClusterId, Code, KeyId, NodeId, Role, limits};
 use bulkhead_raft::state::State;
 use tonic::Status;
@@ -320,6 +320,15 @@ pub fn manager_addresses(state: &State) -> Vec<ManagerAddress> {
             keys: current_keys(node),
         })
         .collect()
+}
+
+/// Returns the managers in `state`, with its epoch and index.
+pub(crate) fn manager_list_version(state: &State) -> ManagerListVersion {
+    ManagerListVersion {
+        epoch: state.cluster().map_or(0, |cluster| cluster.epoch),
+        index: state.index(),
+        managers: manager_addresses(state),
+    }
 }
 
 /// Returns the ids of a node's valid keys: the one in use, and those from renewals in progress.

@@ -16,6 +16,7 @@ mod join;
 mod key_store;
 mod local;
 mod maintenance;
+mod manager_history;
 mod member;
 mod metrics_endpoint;
 mod readmit;
@@ -345,6 +346,7 @@ impl ManagerDaemon {
         let own = || member.clone();
         tasks.spawn("peer watermarks", maintenance::persist_watermarks(own()));
         tasks.spawn("renewal", maintenance::renew_when_due(own()));
+        tasks.spawn("the history of managers", manager_history::record_changes(own()));
         tasks.spawn("trust", maintenance::follow_trust(own()));
         tasks.spawn("store re-encryption", maintenance::reseal_on_request(own()));
         tasks.spawn("manager addresses", addresses::follow(self.clone(), own()));

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bulkhead_identity::KeyError;
 use bulkhead_identity::enrollment::reenroll::{ChallengeIssuer, SignaturePurpose};
+use bulkhead_identity::peers::manager_history::MAX_HISTORY_BYTES;
 use bulkhead_identity::peers::manager_search::check_addresses;
 use bulkhead_identity::x509::csr::{self, PublicKey};
 use bulkhead_platform::environment::SystemEntropy;
@@ -52,7 +53,7 @@ const MAX_RATE_LIMITED_NODES: usize = 4_096;
 const MAX_CONCURRENT_ISSUES: usize = 64;
 
 /// Maximum size of an enrollment request, which any unauthenticated client can send.
-const MAX_REQUEST_BYTES: usize = 4 * limits::MAX_CSR_BYTES + (64 << 10);
+const MAX_REQUEST_BYTES: usize = 4 * limits::MAX_CSR_BYTES + (64 << 10) + MAX_HISTORY_BYTES;
 
 /// Error message for a caller whose node or key the cluster does not know.
 const NOT_LISTED: &str = "the cluster does not list this node with this key";
@@ -459,7 +460,7 @@ impl Enrollment for EnrollmentService {
     }
 
     /// Returns the list of managers to a known node that was offline. The list is returned even if this
-    /// manager's Raft replica is out of date. Other callers are denied.
+    /// manager's Raft replica is out of date, and then also to a manager that has joined since. Other callers are denied.
     async fn get_managers(
         &self,
         request: Request<wire::GetManagersRequest>,
@@ -487,6 +488,18 @@ impl Enrollment for EnrollmentService {
             }
             checked => checked.map(|proved| proved.record),
         };
+        let list = || {
+            let (managers, fresh) = (manager_addresses(&state), context.fresh.is_fresh());
+            Response::new(wire::GetManagersResponse { managers, fresh })
+        };
+        if matches!(proved, Err(KeyPossessionProofError::Unknown))
+            && !context.fresh.is_fresh()
+            && let Some(history) = &request.history
+            && claim.is_newcomer(&state, history)
+        {
+            self.addresses.record_history(history.clone());
+            return Ok(list());
+        }
         let error = match proved {
             Ok(record) if record.quarantined_at == 0 => {
                 if record.role().is_raft_member()
@@ -495,9 +508,7 @@ impl Enrollment for EnrollmentService {
                 {
                     self.addresses.record_announcement(node, &request.advertise);
                 }
-                let managers = manager_addresses(&state);
-                let fresh = context.fresh.is_fresh();
-                return Ok(Response::new(wire::GetManagersResponse { managers, fresh }));
+                return Ok(list());
             }
             Ok(_) => KeyPossessionProofError::Unknown,
             Err(error) => error,

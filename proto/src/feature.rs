@@ -21,6 +21,8 @@ pub enum GatedFeature {
     CompleteLogs,
     /// More than 16 key rollover notes in a manager's chain. Release 0.1 would reject its handshakes and its key file.
     LongKeyHistory,
+    /// The fields `Cluster.manager_history` and `GetManagersRequest.history`.
+    ManagerHistory,
     /// A root CA with a subject of a company's choice, which release 0.1 would reject, and the fields of `Cluster` for it.
     IntermediateCa,
     /// The field `ClusterSettings.root_rotation_ms`.
@@ -121,6 +123,7 @@ impl GatedFeature {
             Self::StoredPullPolicy => (2, "storing a service's pull policy"),
             Self::CompleteLogs => (2, "detecting a truncated log"),
             Self::LongKeyHistory => (2, "keeping a long history of a manager's keys"),
+            Self::ManagerHistory => (2, "keeping a signed history of the managers"),
             Self::IntermediateCa => (2, "using an intermediate CA"),
             Self::RootRotationSchedule => (2, "rotating the root CA on a schedule"),
             Self::ManagerReboots => (2, "storing a manager's reboot"),

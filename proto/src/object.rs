@@ -557,6 +557,7 @@ fn hide_keys(cluster: &mut wire::Cluster) {
     cluster.trust_keys.clear();
     cluster.backup_authentication_key = None;
     cluster.root_history.clear(); // too long for lists
+    cluster.manager_history = None; // likewise
     cluster
         .autolock
         .iter_mut()

@@ -2,4 +2,5 @@
 
 pub mod manager_directory;
 pub mod manager_discovery;
+pub mod manager_history;
 pub mod manager_search;

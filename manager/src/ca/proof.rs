@@ -5,13 +5,15 @@
 
 use bulkhead_identity::Certificate;
 use bulkhead_identity::enrollment::reenroll::{self, SignaturePurpose};
+use bulkhead_identity::peers::manager_history;
+use bulkhead_identity::tls::pinned_keys::has_any_key;
 use bulkhead_identity::x509::key_rollover::key_lineage;
-use bulkhead_proto::wire::{Node, NodeKey};
+use bulkhead_proto::wire::{ManagerHistory, Node, NodeKey};
 use bulkhead_proto::{KeyId, NodeId};
 use bulkhead_raft::state::State;
 use rustls::pki_types::CertificateDer;
 
-use super::{clone_detection, listed_key, renewal, trust};
+use super::{clone_detection, listed_key, manager_list_version, renewal, trust};
 
 /// The node identity that a caller claims, with the certificate and signature that should prove it. The only
 /// thing verified so far is that this manager issued the challenge.
@@ -109,6 +111,30 @@ impl UnverifiedNodeIdentity<'_> {
         let node = NodeId::try_from(self.node_id).map_err(|_| KeyPossessionProofError::Unknown)?;
         let record = state.node(node).filter(|record| record.role().is_raft_member());
         let record = record.ok_or(KeyPossessionProofError::Unknown)?;
+        let is_superseded = |key: KeyId| clone_detection::superseded(record, key).is_some();
+        let lineage = self.proved_keys(state, node)?;
+        let mut current = lineage.into_iter().take_while(|key| !is_superseded(*key));
+        if current.any(|key| listed_key(record, key).is_some()) {
+            Ok(record)
+        } else {
+            Err(KeyPossessionProofError::Unknown)
+        }
+    }
+
+    /// Returns whether the caller has become a manager after the stale `state`, according to `history`.
+    pub(crate) fn is_newcomer(&self, state: &State, history: &ManagerHistory) -> bool {
+        let node = NodeId::try_from(self.node_id).ok();
+        let Some(keys) = node.and_then(|node| self.proved_keys(state, node).ok()) else {
+            return false;
+        };
+        let managers = manager_history::follow(history, &manager_list_version(state)).unwrap_or_default();
+        managers
+            .iter()
+            .any(|manager| manager.node_id == self.node_id && has_any_key(manager, &keys))
+    }
+
+    /// Returns the key that the caller has proved to hold as `node`, followed by its earlier keys.
+    fn proved_keys(&self, state: &State, node: NodeId) -> Result<Vec<KeyId>, KeyPossessionProofError> {
         let certificate = Certificate::from_der(self.certificate)
             .ok()
             .filter(|certificate| {
@@ -123,14 +149,7 @@ impl UnverifiedNodeIdentity<'_> {
             .verify_at(self.certificate, self.chain, certificate.not_before_ms())
             .map_err(|_| KeyPossessionProofError::Unknown)?;
         let chain: Vec<CertificateDer<'_>> = self.chain.iter().map(|der| der.as_slice().into()).collect();
-        let is_superseded = |key: KeyId| clone_detection::superseded(record, key).is_some();
-        let lineage = key_lineage(certificate.key_id(), &chain);
-        let mut current = lineage.into_iter().take_while(|key| !is_superseded(*key));
-        if current.any(|key| listed_key(record, key).is_some()) {
-            Ok(record)
-        } else {
-            Err(KeyPossessionProofError::Unknown)
-        }
+        Ok(key_lineage(certificate.key_id(), &chain))
     }
 }
 
@@ -138,7 +157,7 @@ impl UnverifiedNodeIdentity<'_> {
 mod tests {
     use bulkhead_identity::x509::key_rollover::MAX_ROLLOVER_NOTES;
     use bulkhead_identity::{CertificateAuthority, CertificateSubject, Credentials, TrustBundle};
-    use bulkhead_proto::wire::{Cluster, SupersededKey};
+    use bulkhead_proto::wire::{Cluster, ManagerAddress, SupersededKey};
     use bulkhead_proto::{ClusterId, Role};
     use bulkhead_raft::state::create;
 
@@ -210,6 +229,82 @@ mod tests {
         assert!(!is_accepted(&genuine, &superseded), "a copied chain");
         for impostor in [renewed(&superseded), renewed(&credentials())] {
             assert!(!is_accepted(&impostor, &impostor));
+        }
+    }
+
+    #[test]
+    fn stale_manager_denies_a_forged_or_removed_caller_that_presents_a_history() {
+        let cluster = ClusterId::from_bytes([9; 16]);
+        let authority = CertificateAuthority::generate(cluster, 0).expect("a root");
+        let manager = |node: u8| {
+            let subject = CertificateSubject {
+                cluster,
+                node: NodeId::from_bytes([node; 16]),
+                role: Role::Manager,
+            };
+            let (key, public) = testing::generate_key();
+            let der = authority.issue(&subject, &public, 0, 1_000).expect("signed");
+            Credentials {
+                key,
+                certificate: Certificate::from_der(&der).expect("a certificate"),
+                chain: Vec::new(),
+                bundle: TrustBundle::from_ders(vec![authority.root_der().to_vec()]).expect("a root"),
+            }
+        };
+        let [listed, newcomer, removed, forged_listed, forged_newcomer] = [1, 2, 3, 1, 2].map(manager);
+        let state = testing::state([
+            create(Cluster {
+                id: cluster.to_wire(),
+                root_certificate: authority.root_der().to_vec(),
+                ..Default::default()
+            }),
+            create(Node {
+                id: listed.certificate.subject().node.to_wire(),
+                name: "manager".into(),
+                role: Role::Manager.to_wire().into(),
+                address: "127.0.0.1:1".into(),
+                member_id: 1,
+                keys: vec![NodeKey {
+                    key_id: listed.key.key_id().to_wire(),
+                    ..Default::default()
+                }],
+                ..Default::default()
+            }),
+        ]);
+        let adding = |added: &Credentials, signer: &Credentials| {
+            let mut list = manager_list_version(&state);
+            list.index += 1;
+            list.managers.push(ManagerAddress {
+                node_id: added.certificate.subject().node.to_wire(),
+                keys: vec![added.key.key_id().to_wire()],
+                ..Default::default()
+            });
+            manager_history::append(ManagerHistory::default(), &list, signer).expect("signed")
+        };
+        let is_accepted = |caller: &Credentials, signer: &Credentials, history: &ManagerHistory| {
+            let message = SignaturePurpose::Discovery.message(&caller.certificate, b"challenge");
+            let signature = rcgen::SigningKey::sign(&signer.key, &message).expect("signed");
+            let node_id = caller.certificate.subject().node.to_wire();
+            let claim = UnverifiedNodeIdentity {
+                node_id: &node_id,
+                key_id: &[],
+                certificate: caller.certificate.der(),
+                chain: &caller.chain,
+                challenge: b"challenge",
+                purpose: SignaturePurpose::Discovery,
+                signature: &signature,
+            };
+            claim.is_newcomer(&state, history)
+        };
+        let genuine = adding(&newcomer, &listed);
+        assert!(is_accepted(&newcomer, &newcomer, &genuine));
+        assert!(
+            !is_accepted(&newcomer, &removed, &genuine),
+            "a copied certificate"
+        );
+        for impostor in [&removed, &forged_listed, &forged_newcomer] {
+            assert!(!is_accepted(impostor, impostor, &genuine));
+            assert!(!is_accepted(impostor, impostor, &adding(impostor, impostor)));
         }
     }
 }

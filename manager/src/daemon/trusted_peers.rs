@@ -5,13 +5,17 @@
 //! its state may predate a removal, and an attacker may hold the removed manager's key. It therefore first
 //! asks the other managers for the current list, and accepts no peer until enough of them have responded. A
 //! new member with an empty state uses the list that it received at admission.
+//!
+//! If too few of the managers that it knew respond, it asks their successors, as far as a new manager has proved them
+//! with the signed history of managers.
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use bulkhead_identity::peers::manager_discovery::{
-    DiscoveryError, ManagerDiscoveryQuorum, query_managers, select_trusted,
+    DiscoveryError, ManagerDiscoveryQuorum, query_peers, select_trusted,
 };
+use bulkhead_identity::peers::manager_history;
 use bulkhead_identity::tls::pinned_keys::has_any_key;
 use bulkhead_identity::{ConnectInfo, Identity, PeerIdentity, PinnedKeys};
 use bulkhead_platform::backoff::BackoffPolicy;
@@ -157,26 +161,43 @@ impl TrustedPeers {
     }
 
     async fn discover(&self, addresses: &ManagerAddressBook) -> Result<(), DiscoveryError> {
-        let listed = addresses.resolve_all(self.listed());
-        let current = self.identity.current();
-        let responses = query_managers(
-            &current,
-            &listed,
-            &PinnedKeys::from_list(listed.clone()),
-            ManagerDiscoveryQuorum::IncludingSelf,
-        )
-        .await;
-        let managers = select_trusted(
-            self.identity.subject().node,
-            &listed,
-            &responses,
-            ManagerDiscoveryQuorum::IncludingSelf,
-        )?;
+        let managers = match self.confirm(addresses.resolve_all(self.listed())).await {
+            // The managers that this one knew take precedence, because a single manager can sign a history.
+            Err(error @ (DiscoveryError::TooFewResponses { .. } | DiscoveryError::UntrustedRoot)) => {
+                let successors = self.successors(addresses).ok_or(error)?;
+                self.confirm(addresses.resolve_all(successors)).await?
+            }
+            confirmed => confirmed?,
+        };
         *self.lock_discovered() = Some(DiscoveredManagerList {
             managers,
             at: self.clock.monotonic(),
         });
         Ok(())
+    }
+
+    /// Asks the managers in `listed` for the current list of managers.
+    async fn confirm(&self, listed: Vec<ManagerAddress>) -> Result<Vec<ManagerAddress>, DiscoveryError> {
+        let history = self.running.get().and_then(|(replica, _)| {
+            let state = replica.state();
+            state.cluster()?.manager_history.clone()
+        });
+        let current = self.identity.current();
+        let responses = Box::pin(query_peers(&current, &listed, history.as_ref())).await;
+        let own = self.identity.subject().node;
+        select_trusted(own, &listed, &responses, ManagerDiscoveryQuorum::IncludingSelf)
+    }
+
+    /// Returns the managers that have succeeded those in the local state, if a new manager has presented a history that
+    /// leads to them, and if this manager is still one of them.
+    fn successors(&self, addresses: &ManagerAddressBook) -> Option<Vec<ManagerAddress>> {
+        let (replica, _) = self.running.get()?;
+        let history = addresses.presented_history()?;
+        let managers = manager_history::follow(&history, &ca::manager_list_version(&replica.state()))?;
+        let is_member = managers
+            .iter()
+            .any(|manager| manager.member_id == replica.member());
+        is_member.then_some(managers)
     }
 
     /// Returns the managers in the local state, however old it is, or those from the key file if the state is

@@ -162,6 +162,7 @@ pub(crate) fn start_new_epoch<T: IntoObject>(
         root_exposed: true,
         reenroll_until,
         denies_unlisted_keys,
+        manager_history: None,
         ..options.cluster.clone()
     })];
     changes.extend(initial_members(&state)?.into_iter().map(create));

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::NodeId;
-use bulkhead_proto::wire::ManagerAddress;
+use bulkhead_proto::wire::{ManagerAddress, ManagerHistory};
 use bulkhead_raft::RaftMemberInfo;
 
 /// Time for which an address at which a manager has authenticated takes precedence over the address in its
@@ -29,6 +29,8 @@ struct ManagerAddresses {
     found: BTreeMap<NodeId, (String, Duration)>,
     /// The addresses that managers have announced, which are not verified yet.
     announced: BTreeMap<NodeId, String>,
+    /// The history with which a manager that this one does not list has last introduced itself.
+    presented: Option<Arc<ManagerHistory>>,
 }
 
 impl ManagerAddressBook {
@@ -80,6 +82,16 @@ impl ManagerAddressBook {
         if self.address(node).as_deref() != Some(address) {
             lock(&self.0).announced.insert(node, address.to_owned());
         }
+    }
+
+    /// Records the history with which a manager that this one does not list has introduced itself.
+    pub(crate) fn record_history(&self, history: ManagerHistory) {
+        lock(&self.0).presented = Some(Arc::new(history));
+    }
+
+    /// Returns the last recorded history. The caller must verify it against the current state.
+    pub(crate) fn presented_history(&self) -> Option<Arc<ManagerHistory>> {
+        lock(&self.0).presented.clone()
     }
 
     /// Removes and returns the announced addresses, so that the caller can verify them.

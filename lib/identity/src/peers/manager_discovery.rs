@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use bulkhead_proto::wire::{GetManagersRequest, GetManagersResponse, ManagerAddress};
+use bulkhead_proto::wire::{GetManagersRequest, GetManagersResponse, ManagerAddress, ManagerHistory};
 use bulkhead_proto::{Code, NodeId, status_error};
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -173,7 +173,14 @@ pub fn select_trusted(
         responses: usable,
         needed,
     };
-    let named = count.responses.iter().flat_map(|answer| &answer.managers);
+    // Member ids only increase. If a stale response names an earlier member that this manager does not list, this
+    // manager has seen its removal.
+    let newest_known = known.iter().map(|manager| manager.member_id).max();
+    let named = count.responses.iter().flat_map(|answer| {
+        let is_any_accepted = answer.fresh || quorum == ManagerDiscoveryQuorum::Majority;
+        let managers = answer.managers.iter();
+        managers.filter(move |manager| is_any_accepted || Some(manager.member_id) > newest_known)
+    });
     let mut trusted: Vec<ManagerAddress> = Vec::new();
     for manager in known.iter().chain(named) {
         if !trusted.iter().any(|other| is_same(other, manager)) {
@@ -245,6 +252,33 @@ pub async fn query_managers(
     known: &PinnedKeys,
     quorum: ManagerDiscoveryQuorum,
 ) -> ManagerDiscoveryResponses {
+    query_each(current, managers, known, quorum, None).await
+}
+
+/// Like [`query_managers`], for a manager that asks its peers. It presents `history` to those that do not know it yet.
+pub async fn query_peers(
+    current: &Credentials,
+    managers: &[ManagerAddress],
+    history: Option<&ManagerHistory>,
+) -> ManagerDiscoveryResponses {
+    let known = PinnedKeys::from_list(managers.to_vec());
+    query_each(
+        current,
+        managers,
+        &known,
+        ManagerDiscoveryQuorum::IncludingSelf,
+        history,
+    )
+    .await
+}
+
+async fn query_each(
+    current: &Credentials,
+    managers: &[ManagerAddress],
+    known: &PinnedKeys,
+    quorum: ManagerDiscoveryQuorum,
+    history: Option<&ManagerHistory>,
+) -> ManagerDiscoveryResponses {
     let own = current.certificate.subject().node;
     let mut queries = Vec::new();
     for ManagerAddress { node_id, address, .. } in managers.iter().take(MAX_MANAGERS) {
@@ -252,7 +286,7 @@ pub async fn query_managers(
             continue;
         };
         queries.push(async move {
-            query_manager(current, node, address, known)
+            query_manager(current, node, address, known, history)
                 .await
                 .inspect_err(|error| {
                     let manager = address;
@@ -318,9 +352,11 @@ async fn query_manager(
     node: NodeId,
     address: &str,
     known: &PinnedKeys,
+    history: Option<&ManagerHistory>,
 ) -> Result<ManagerList, CertificateRenewalError> {
     let expect = tls::ExpectedServerIdentity::Manager(node, known.clone());
-    let GetManagersResponse { managers, fresh } = request_managers(current, address, expect, "").await?;
+    let GetManagersResponse { managers, fresh } =
+        request_managers(current, address, expect, "", history).await?;
     Ok(ManagerList {
         responder: node,
         managers,
@@ -335,6 +371,7 @@ pub(super) async fn request_managers(
     address: &str,
     expect: tls::ExpectedServerIdentity,
     advertise: &str,
+    history: Option<&ManagerHistory>,
 ) -> Result<GetManagersResponse, CertificateRenewalError> {
     let (mut client, challenge) = fetch_challenge(current, address, expect).await?;
     let message = SignaturePurpose::Discovery.message(&current.certificate, &challenge);
@@ -345,6 +382,7 @@ pub(super) async fn request_managers(
         certificate: current.certificate.der().to_vec(),
         chain: current.chain.clone(),
         advertise: advertise.to_owned(),
+        history: history.cloned(),
         challenge,
     };
     let mut response = client.get_managers(request).await.map_err(Box::new)?.into_inner();
@@ -537,6 +575,13 @@ mod tests {
             Ok(before.to_vec()),
             "after a power cut"
         );
+    }
+
+    #[test]
+    fn stale_response_does_not_bring_back_a_manager_whose_removal_this_manager_has_seen() {
+        let known = [(1, 1), (3, 3), (4, 4)];
+        let stale = response_from(3, false, &[(1, 1), (2, 2), (3, 3), (4, 4)]);
+        assert_eq!(trusted(&known, &[stale]), Ok(known.to_vec()));
     }
 
     #[test]

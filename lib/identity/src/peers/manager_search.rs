@@ -231,7 +231,7 @@ async fn request_list(
         queries.push(async move {
             let response = timeout(
                 QUERY_TIMEOUT,
-                request_managers(current, address, expect.clone(), ""),
+                request_managers(current, address, expect.clone(), "", None),
             )
             .await;
             (
@@ -312,6 +312,7 @@ async fn query(
         address,
         ExpectedServerIdentity::Pinned(identify),
         advertise,
+        None,
     )
     .await?;
     Ok(ManagerList {

@@ -1,6 +1,6 @@
 //! The commands that the cluster's owner runs as root on its machines. Each sends the same requests as the CLI.
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, anyhow};
 use bulkhead_harness::client::{new_id, new_user};
 use bulkhead_identity::enrollment::join_token::JoinToken;
 use bulkhead_identity::keys::recovery_key::RecoveryKey;
@@ -108,15 +108,16 @@ impl LifeCluster {
         let joined = once("join", async {
             let mut local = machine.local();
             let mut steps = local.join(request).await?.into_inner();
+            // As in the CLI, a step may fail at one manager's address if the join then succeeds at another.
+            let mut outcome = Err(anyhow!("the daemon aborted the join"));
             while let Some(step) = steps.message().await? {
-                ensure!(
-                    step.state() != StepState::Failed,
-                    "{}: {}",
-                    step.step,
-                    step.detail
-                );
+                if step.state() == StepState::Failed {
+                    outcome = Err(anyhow!("{}: {}", step.step, step.detail));
+                } else if !step.node_id.is_empty() {
+                    outcome = Ok(());
+                }
             }
-            anyhow::Ok(())
+            outcome
         });
         joined
             .await

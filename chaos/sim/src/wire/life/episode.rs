@@ -33,7 +33,14 @@ pub(super) enum Episode {
         replaces_manager: bool,
     },
     /// The largest minority of the managers is off. The cluster allows only one rotation meanwhile.
-    ManagerAbsence { days: i64, rotates: bool },
+    ///
+    /// With `replaces_manager`, that is the rotation after a replacement, and the minority returns while the other
+    /// managers that it knew are off.
+    ManagerAbsence {
+        days: i64,
+        rotates: bool,
+        replaces_manager: bool,
+    },
     /// A new manager joins and an old one is removed, which rotates the root CA.
     ReplaceManager,
     /// The last worker is lost and removed, and a new one joins.
@@ -111,9 +118,10 @@ fn draw_episode(plan: &SimulationPlan, rng: &SimRng) -> Episode {
             rotations: rng.below(7),
             replaces_manager: rng.percent(30),
         },
-        6 | 7 if plan.members >= 3 => Episode::ManagerAbsence {
+        kind @ (6 | 7) if plan.members >= 3 => Episode::ManagerAbsence {
             days,
             rotates: rng.percent(50),
+            replaces_manager: kind == 7,
         },
         8 => Episode::ReplaceManager,
         9 if plan.workers >= 2 => Episode::ReplaceWorker,

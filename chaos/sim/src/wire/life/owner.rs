@@ -10,7 +10,7 @@ use bulkhead_proto::wire::{Node, NodeStatus};
 use tokio::time::sleep;
 
 use super::checks::{self, ShortLivedRecords};
-use super::cluster::{LifeCluster, LifeMachine};
+use super::cluster::{LifeCluster, LifeMachine, retry};
 use super::episode::{ClockErrorScope, DAY_MS, Episode, HOUR_MS};
 use crate::counts::ChaosEventKind;
 use crate::rules::InvariantRule;
@@ -130,7 +130,7 @@ impl<'a> Owner<'a> {
                     .context("there is no worker")?;
                 cluster.power_off(&[worker]).await;
                 if replaces_manager {
-                    Box::pin(self.replace_manager()).await?;
+                    Box::pin(self.replace_manager(&[])).await?;
                 }
                 for _ in 0..rotations {
                     cluster.rotate().await?;
@@ -142,18 +142,29 @@ impl<'a> Owner<'a> {
                     cluster.name_manager(worker).await?;
                 }
             }
-            Episode::ManagerAbsence { days, rotates } => {
+            Episode::ManagerAbsence {
+                days,
+                rotates,
+                replaces_manager,
+            } => {
                 let mut absent = cluster.managers();
                 cluster.rng.shuffle(&mut absent);
                 absent.truncate((absent.len() - 1) / 2);
                 cluster.power_off(&absent).await;
-                if rotates {
+                let known = cluster.managers();
+                if replaces_manager {
+                    Box::pin(self.replace_manager(&absent)).await?;
+                } else if rotates {
                     cluster.rotate().await?;
                 }
                 self.run_for(days).await?;
-                cluster.power_on(&absent).await;
+                if replaces_manager {
+                    Box::pin(self.return_to_newcomer(&absent, known)).await?;
+                } else {
+                    cluster.power_on(&absent).await;
+                }
             }
-            Episode::ReplaceManager => Box::pin(self.replace_manager()).await?,
+            Episode::ReplaceManager => Box::pin(self.replace_manager(&[])).await?,
             Episode::ReplaceWorker => {
                 let worker = cluster.workers().pop().context("there is no worker")?;
                 cluster.power_off(&[worker]).await;
@@ -212,13 +223,42 @@ impl<'a> Owner<'a> {
         cluster.record.note("all clocks are right");
     }
 
-    async fn replace_manager(&mut self) -> anyhow::Result<()> {
+    /// Boots the `absent` managers while the others that they have `known` are off, and waits until they commit an entry.
+    async fn return_to_newcomer(
+        &self,
+        absent: &[&LifeMachine],
+        mut known: Vec<&LifeMachine>,
+    ) -> anyhow::Result<()> {
+        let cluster = self.cluster;
+        known.retain(|manager| manager.is_member.get() && manager.is_on.get());
+        known.truncate(absent.len());
+        cluster.power_off(&known).await;
+        let index = cluster.state()?.index();
+        cluster.power_on(absent).await;
+        retry("the quorum with a new manager", async || {
+            for manager in absent {
+                if manager
+                    .daemon
+                    .replica()
+                    .is_none_or(|replica| replica.index() <= index)
+                {
+                    return Err(cluster.stuck("a manager that was off has not caught up"));
+                }
+            }
+            Ok(())
+        })
+        .await?;
+        cluster.power_on(&known).await;
+        Ok(())
+    }
+
+    /// Replaces a manager that is not one of the `absent` ones.
+    async fn replace_manager(&mut self, absent: &[&LifeMachine]) -> anyhow::Result<()> {
         let cluster = self.cluster;
         let root = cluster.root()?;
-        let old = cluster
-            .rng
-            .pick(&cluster.managers())
-            .context("there is no manager")?;
+        let mut present = cluster.managers();
+        present.retain(|manager| absent.iter().all(|other| other.daemon.id != manager.daemon.id));
+        let old = cluster.rng.pick(&present).context("there is no manager")?;
         let spare = cluster.machines.iter().find(|machine| !machine.is_member.get());
         cluster.add(spare.context("there is no spare machine")?).await?;
         self.copy_keys(&[old])?;
@@ -238,7 +278,7 @@ impl<'a> Owner<'a> {
         let saved_root = cluster.root()?;
         self.run_for(days).await?;
         if replaces_manager {
-            Box::pin(self.replace_manager()).await?;
+            Box::pin(self.replace_manager(&[])).await?;
             self.settle().await?;
         }
         let was_rotated = cluster.root()? != saved_root;

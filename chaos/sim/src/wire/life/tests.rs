@@ -37,6 +37,18 @@ fn three_managers_return_after_40_days_without_power() {
 }
 
 #[test]
+fn managers_that_missed_a_replacement_form_a_quorum_with_the_new_manager() {
+    for managers in [3, 5] {
+        let episode = Episode::ManagerAbsence {
+            days: 100,
+            rotates: false,
+            replaces_manager: true,
+        };
+        assert_survives(managers, episode);
+    }
+}
+
+#[test]
 fn worker_returns_with_its_volume_to_a_backup_from_before_a_root_rotation() {
     assert_survives(
         1,

@@ -21,6 +21,7 @@ impl AuditRecordBuilder<'_> {
         fields: &mut ChangedFields,
     ) {
         fields.remove(&["requests"]); // metadata, which only detects retries
+        fields.remove(&["manager_history"]); // repeats changes of nodes, which have their own records
         fields.remove(self.audit_rotation(key, old, new));
         let registered = |(old, new): (Option<&Node>, &Node)| {
             old.is_some_and(|node| node.envelope_key != new.envelope_key)
