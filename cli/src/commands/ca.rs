@@ -422,10 +422,11 @@ fn format_text(status: &RotationStatus) -> String {
             "an administrator"
         };
         out.push(format!("expires   {}", when(status.expires_at)));
-        out.push(format!(
-            "next      a rotation by {who} is due {}",
-            when(status.due_at)
-        ));
+        out.push(if status.paused.is_empty() {
+            format!("next      a rotation by {who} is due {}", when(status.due_at))
+        } else {
+            "next      a rotation is due, but cannot start".to_owned()
+        });
     }
     if status.phase() != RotationPhase::Unspecified {
         out.push(format!("new root  {}", root(&status.next)));

@@ -309,10 +309,13 @@ fn report_manager_exposure(secrets: Vec<Secret>, app: &mut CliInvocation<'_>) {
         cluster state until the host is wiped",
     );
     app.info(
-        "the former manager could decrypt every secret and the root key: the key ring and the root \
-         CA are rotated automatically",
+        "the former manager could decrypt every secret and the root key: the cluster rotates the key ring, \
+         and then the root CA, unless an external signer holds its key (then block the manager there)",
     );
-    app.info("('bulkhead status' and 'bulkhead ca status' show the progress)");
+    app.info(
+        "the root CA is not rotated while a manager that missed the last rotation is away; \
+         'bulkhead status' and 'bulkhead ca status' show the progress, and what it waits for",
+    );
     if !secrets.is_empty() {
         let names = Vec::from_iter(secrets.into_iter().map(|secret| secret.name)).join(", ");
         app.info(&format!(

@@ -1,5 +1,6 @@
 //! Decides when the leader rotates the root CA by itself: at the age that the cluster's settings give, and always long before it
 //! expires. `controllers/root_validity.rs` replaces one that is outside its validity. Both replace only a generated root CA.
+//! `controllers/key_ring_renewal.rs` replaces any root CA whose key a former manager could decrypt.
 
 use std::time::Duration;
 
@@ -22,6 +23,8 @@ const CONFIRMING_CHECKS: u32 = 5;
 pub(crate) struct RootSchedule<'a> {
     pub(crate) due_at: i64,
     pub(crate) expires_at: i64,
+    /// Whether a former manager could decrypt the key. The rotation is then due since the key ring's last rotation.
+    pub(crate) is_exposed: bool,
     /// Why the leader cannot start the rotation.
     pub(crate) obstacle: Option<RotationObstacle<'a>>,
 }
@@ -44,30 +47,55 @@ impl<'a> RootSchedule<'a> {
     pub(crate) fn of(state: &'a State) -> Option<Self> {
         let cluster = state.cluster().filter(|cluster| cluster.rotation.is_none())?;
         let root = RootCertificate::from_der(&cluster.root_certificate).ok()?;
-        let obstacle = if cluster.external_signer.is_some() {
+        let is_exposed = rotation::is_exposed(cluster);
+        let lagging =
+            rotation::find_lagging_manager(state).map(|node| RotationObstacle::LaggingManager(&node.name));
+        let obstacle = if is_exposed {
+            lagging
+        } else if cluster.external_signer.is_some() {
             Some(RotationObstacle::ExternalSigner)
         } else if root.intermediate_subject().is_some() {
             Some(RotationObstacle::Intermediate)
         } else if !is_generated(&root) {
             Some(RotationObstacle::Supplied)
         } else {
-            rotation::find_lagging_manager(state).map(|node| RotationObstacle::LaggingManager(&node.name))
+            lagging
         };
         let interval_ms = cluster
             .settings
             .as_ref()
             .map_or(0, |settings| settings.root_rotation_ms);
+        let due_at = match cluster.key_ring.last() {
+            Some(newest) if is_exposed => newest.created_at,
+            _ => due_at(root.not_before_ms(), root.not_after_ms(), interval_ms),
+        };
         Some(Self {
-            due_at: due_at(root.not_before_ms(), root.not_after_ms(), interval_ms),
+            due_at,
             expires_at: root.not_after_ms(),
+            is_exposed,
             obstacle,
         })
     }
 
-    /// Returns whether the leader should start a rotation.
+    /// Returns whether the leader should start a rotation because of the root CA's age.
     pub(crate) fn should_rotate(&self, now_ms: i64) -> bool {
-        self.obstacle.is_none() && (self.due_at..self.expires_at).contains(&now_ms)
+        !self.is_exposed && self.obstacle.is_none() && (self.due_at..self.expires_at).contains(&now_ms)
     }
+
+    /// Returns the name of the manager for which a rotation that is due waits.
+    pub(crate) fn awaited_manager(&self, now_ms: i64) -> Option<&'a str> {
+        match self.obstacle {
+            Some(RotationObstacle::LaggingManager(name)) if self.is_exposed || self.due_at <= now_ms => {
+                Some(name)
+            }
+            _ => None,
+        }
+    }
+}
+
+/// Says why a rotation waits for the manager `name`, and how to end the wait.
+pub(crate) fn describe_wait(name: &str) -> String {
+    format!("manager {name} has missed the last rotation; start it, or remove it")
 }
 
 /// Counts from the root CA's own dates, so a new root CA is never due, however far the clock has jumped.
@@ -185,6 +213,17 @@ mod tests {
         let schedule = RootSchedule::of(&state).expect("no rotation");
         assert_eq!(schedule.obstacle, Some(RotationObstacle::Supplied));
         assert!(!schedule.should_rotate(schedule.due_at));
+
+        let mut cluster = state.cluster().expect("initialized").clone();
+        cluster.root_exposed = true;
+        commit(&mut state, vec![replace(cluster)]);
+        let schedule = RootSchedule::of(&state).expect("no rotation");
+        assert_eq!(
+            (schedule.obstacle, schedule.due_at),
+            (None, NOW),
+            "unless a former manager knows its key"
+        );
+        assert!(!schedule.should_rotate(NOW), "the key ring is rotated first");
     }
 
     #[test]

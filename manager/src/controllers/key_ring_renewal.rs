@@ -91,7 +91,6 @@ fn due_action(state: &State, now_ms: i64) -> Option<KeyRingRotationAction> {
     } else {
         Duration::from_millis(u64::try_from(now_ms.saturating_sub(newest.created_at)).unwrap_or(0))
     };
-    // Wait for managers that missed the last root rotation: they could not rejoin after a second one.
     let is_recovering = cluster.reenroll_until > now_ms;
     let wait = if is_recovering {
         RECOVERY_ROOT_ROTATION_DELAY
@@ -99,6 +98,8 @@ fn due_action(state: &State, now_ms: i64) -> Option<KeyRingRotationAction> {
         ROOT_ROTATION_DELAY
     };
     let exposed = rotation::is_exposed(cluster) && cluster.rotation.is_none() && age >= wait;
+    // Raft accepts only one previous root CA, and re-enrollment needs a quorum. After a second rotation, a manager
+    // that missed the last one could therefore not restore a lost quorum. `RootRotationBlocked` reports the wait.
     if exposed && rotation::find_lagging_manager(state).is_none() {
         return Some(KeyRingRotationAction::RotateRoot);
     }

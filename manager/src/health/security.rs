@@ -11,7 +11,7 @@ use bulkhead_proto::{Digest, limits};
 
 use super::{Condition, ConditionCode as Code, DAY_MS, HOUR_MS, MINUTE_MS, Observation, created_at};
 use crate::auth::{users, visibility};
-use crate::ca::schedule::{RootSchedule, RotationObstacle};
+use crate::ca::schedule::{RootSchedule, RotationObstacle, describe_wait};
 use crate::controllers::key_ring_renewal;
 use crate::keys::autolock;
 use crate::{ca, trust};
@@ -21,6 +21,8 @@ const ROOT_EXPIRY_WARNING_MS: i64 = 90 * DAY_MS;
 const ROOT_EXPIRY_CRITICAL_MS: i64 = 7 * DAY_MS;
 /// Time within which a root rotation should finish, unless its deadline is later.
 const ROTATION_GRACE_MS: i64 = 2 * HOUR_MS;
+/// Time within which the leader should start to replace a root CA whose key a former manager could decrypt.
+const EXPOSED_ROOT_GRACE_MS: i64 = 10 * MINUTE_MS;
 /// Maximum age of the latest backup. It allows a daily backup to fail once.
 const MAX_BACKUP_AGE_MS: i64 = 2 * DAY_MS;
 /// Time within which a connected worker should accept a new TUF root and report that.
@@ -34,7 +36,7 @@ pub(super) fn conditions(observed: &Observation, access: &UserAccess) -> Vec<Con
     };
     let found = [
         root_expiry(observed, cluster),
-        blocked_root_rotation(observed),
+        exposed_root(observed, cluster).or_else(|| blocked_root_rotation(observed)),
         replaced_intermediate(cluster),
         root_rotation(observed, cluster),
         key_ring_rotation(observed, cluster),
@@ -114,6 +116,34 @@ fn root_expiry(observed: &Observation, cluster: &Cluster) -> Option<Condition> {
     Some(condition)
 }
 
+/// Returns a critical condition if something holds up the rotation that is owed for a former manager.
+fn exposed_root(observed: &Observation, cluster: &Cluster) -> Option<Condition> {
+    let (since, cause, command) = if let Some(rotation) = &cluster.rotation {
+        // Even if a signer holds the current key, the former manager could decrypt the next one.
+        let is_owed = rotation.exposed
+            || ca::rotation::is_exposed(cluster)
+            || (cluster.root_exposed && rotation.root_key.is_some());
+        if !is_owed || !observed.has_lasted(rotation.started_at, ROTATION_GRACE_MS) {
+            return None;
+        }
+        let cause = "the rotation in progress has not finished".to_owned();
+        (rotation.started_at, cause, "ca status")
+    } else {
+        let schedule = RootSchedule::of(&observed.state).filter(|schedule| schedule.is_exposed)?;
+        if let Some(name) = schedule.awaited_manager(observed.now_ms) {
+            (schedule.due_at, describe_wait(name), "node ls")
+        } else if observed.has_lasted(schedule.due_at, EXPOSED_ROOT_GRACE_MS) {
+            let cause = "the leader has not started the rotation; its log gives the reason".to_owned();
+            (schedule.due_at, cause, "ca rotate")
+        } else {
+            return None;
+        }
+    };
+    let summary = "a former manager may know the root CA's key, and the rotation that replaces it is held up";
+    let condition = Condition::new(Code::RootRotationBlocked, Critical, summary);
+    Some(condition.since(since).because(&cause).suggest(command))
+}
+
 fn blocked_root_rotation(observed: &Observation) -> Option<Condition> {
     let schedule = RootSchedule::of(&observed.state).filter(|schedule| schedule.due_at <= observed.now_ms)?;
     let (cause, command) = match schedule.obstacle? {
@@ -129,10 +159,7 @@ fn blocked_root_rotation(observed: &Observation) -> Option<Condition> {
             "an administrator has supplied it, and must choose the next one".to_owned(),
             "help ca rotate",
         ),
-        RotationObstacle::LaggingManager(name) => (
-            format!("manager {name} has missed the last rotation; start it, or remove it"),
-            "node ls",
-        ),
+        RotationObstacle::LaggingManager(name) => (describe_wait(name), "node ls"),
     };
     let summary = format!(
         "the root CA is due for a rotation that the cluster cannot start, and {}",

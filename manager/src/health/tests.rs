@@ -3,6 +3,7 @@ mod backup_tests;
 mod clock_tests;
 mod clone_tests;
 mod path_tests;
+mod root_tests;
 mod service_tests;
 mod version_tests;
 mod volume_tests;
