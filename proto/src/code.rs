@@ -211,8 +211,8 @@ codes! {
     /// The caller presented an old key of a node that has since switched to a newer key, so the caller is
     /// probably a clone of that node.
     SupersededKey = "BH-E0097", Denied, "superseded key";
-    /// The caller's disk is an outdated copy of a worker's disk.
-    OutdatedDisk = "BH-E0459", Denied, "outdated copy of a node";
+    /// The caller's disk has diverged from the one with which the worker last connected.
+    OutdatedDisk = "BH-E0459", Denied, "diverged disk of a node";
     /// The user's expiry time has passed.
     UserExpired = "BH-E0200", Denied, "user expired";
     /// The login token is unknown, used or expired.

@@ -635,18 +635,21 @@ pub(crate) fn clone_warning(node: &Node) -> Option<String> {
             "managers are not quarantined automatically: see docs/how-to/lost-and-compromised-nodes.md, \
              then run 'bulkhead node update --clear-alarm {name}'"
         ),
-        (0, _) => "it is rejected: see docs/how-to/lost-and-compromised-nodes.md".to_owned(),
+        (0, _) => {
+            "the client is rejected; before you choose one, see docs/how-to/lost-and-compromised-nodes.md"
+                .to_owned()
+        }
         _ => format!(
             "the node is quarantined: 'bulkhead node inspect --exposure {name}' lists the secrets that it held"
         ),
     };
     let evidence = if clone.key_id.is_empty() {
-        "an outdated disk"
+        "a diverged disk"
     } else {
         "an old key"
     };
     Some(format!(
-        "a client at {from} connected with {evidence} of {name} at {at}, so it is a clone or an old backup of that node; {next}"
+        "a client at {from} connected with {evidence} of {name} at {at}, so the node was cloned or rolled back, and either machine may be the original; {next}"
     ))
 }
 

@@ -66,7 +66,7 @@ async fn commit_alarm(context: &ManagerContext, report: &ClonedNodeReport) {
             match context.change(&actor, request, decide).await {
                 Ok(None) => return,
                 Ok(Some(_)) => {
-                    tracing::error!(target: "audit", %node, ?key, ?address, "a clone of a node has connected, with an old key or an outdated disk");
+                    tracing::error!(target: "audit", %node, ?key, ?address, "a second machine has connected as a node, with an old key or a diverged disk");
                     return;
                 }
                 Err(error) => {

@@ -69,21 +69,34 @@ fn clone_alarm(node: &Node) -> Option<Condition> {
         "" => "an unknown address",
         address => address,
     };
-    let evidence = if alarm.key_id.is_empty() {
-        "it has an outdated copy of the node's disk"
-    } else {
-        "it has an old key of the node"
-    };
     let next = match (node.quarantined_at, node.clone_seen_at) {
         (0, 0) => "managers are not quarantined automatically",
+        (0, _) if node.role().runs_tasks() => {
+            "before the node renews its key, switch off the machine that you do not keep; to keep the rejected one, \
+             then run `sudo bulkhead join` on it with a `--for-node` token"
+        }
         (0, _) => "switch the clone off before the node renews its key",
         _ => "the node is quarantined; join the machine that you trust with a new `--for-node` token",
     };
+    let evidence = if alarm.key_id.is_empty() {
+        "an outdated copy of the node's disk"
+    } else {
+        "an old key of the node"
+    };
+    // A worker runs its tasks without a manager, so the machine that the managers saw last need not have the newest data.
+    let cause = if node.role().runs_tasks() {
+        format!(
+            "the disks at {own} (connected first) and {from} (rejected) have diverged; either may be the original, and \
+             both may have data that the other lacks, so delete neither and compare their volumes; {next}"
+        )
+    } else {
+        format!(
+            "the clone at {from} is rejected because it has {evidence}; the node was last seen at {own}; {next}"
+        )
+    };
     let condition = Condition::new(Code::NodeCloned, Critical, format!("node {name} has a clone"))
         .since(alarm.at)
-        .because(&format!(
-            "the clone at {from} is rejected because {evidence}; the node was last seen at {own}; {next}"
-        ))
+        .because(&cause)
         .suggest(&format!("node inspect --exposure {name}"));
     Some(condition)
 }

@@ -2,8 +2,9 @@
 //!
 //! A worker's disk holds a counter, its generation. The worker raises it every few seconds, but only in a session that
 //! was committed, and syncs it before it reports it. The managers store a generation that the worker has reported, and
-//! reject a lower one. The stored value is therefore never above that of the disk that ran last, whichever writes were
-//! lost, and a rejected copy can never catch up.
+//! reject a lower one. The stored value is therefore never above that of the disk that connected last, whichever writes were
+//! lost, and a rejected copy can never catch up. Tasks also write without a session, so the generation does not say which
+//! disk is the original or has the newest data, and no message may claim that.
 //!
 //! A manager keeps the latest generation in memory. It commits it only if [`is_due`] says so, if the session ends, or if
 //! another client opens a session as the same worker. See `docs/decisions/0081-only-the-latest-disk-continues.md`.
@@ -60,10 +61,10 @@ pub(crate) fn plan_raise(state: &State, node: NodeId, reported: u64) -> Option<A
 pub(crate) fn outdated_disk_error(record: &Node) -> Status {
     let (name, address) = (&record.name, &record.address);
     Code::OutdatedDisk.to_status(
-        format!("this disk is an outdated copy of node {name}, which has since run at {address}"),
+        format!("this disk has diverged from the one with which node {name} last connected, at {address}"),
         format!(
-            "switch this machine off; if the original is lost, join it with a token from `bulkhead cluster join-token \
-             create --role worker --for-node {name}`"
+            "compare the volumes of both, because each may have data that the other lacks; to keep this one, switch the other \
+             off, and join with a token from `bulkhead cluster join-token create --role worker --for-node {name}`"
         ),
     )
 }

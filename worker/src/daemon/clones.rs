@@ -94,17 +94,19 @@ pub(super) fn is_rejected(data: &Path, node: NodeId) -> bool {
     fs::read_to_string(data.join(REJECTION_FILE)).is_ok_and(|recorded| recorded == node.to_string())
 }
 
-/// Explains why a clone of the node in `key_store` runs no tasks, and how it can become that node.
+/// Explains why a rejected machine runs no tasks, and how it can become the node in `key_store`. It may be the original.
 pub(super) fn explain(key_store: &KeyStore) -> UnusableKey {
     let name = &key_store.name;
     UnusableKey {
         name: name.clone(),
         membership: Box::new(key_store.membership()),
-        problem: "is an outdated copy of its node",
+        problem: "has diverged from its node",
         detail: format!(
-            "this machine is a clone or an old snapshot of node {name}, so it runs no tasks. If the original still exists, \
-             switch this machine off. If it is lost, or if this is the original and its key was stolen, take over the node's \
-             name, labels and volumes, with the data of this disk: sudo bulkhead join \"$(ssh MANAGER sudo bulkhead cluster join-token create --role worker --for-node {name})\""
+            "another copy of this disk has connected as node {name}, so this machine runs no tasks. Either may be the original, \
+             and both may have data that the other lacks: delete neither, and compare their volumes (launcher/volumes in the \
+             data directory). To keep the other one, switch this machine off. To keep this one, or if the other is lost or a \
+             thief's, switch the other off and take over the node's name, labels and volumes, with the data of this disk: \
+             sudo bulkhead join \"$(ssh MANAGER sudo bulkhead cluster join-token create --role worker --for-node {name})\""
         ),
     }
 }

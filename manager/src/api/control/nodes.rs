@@ -87,7 +87,7 @@ pub(super) fn update(state: &State, request: &UpdateNodeRequest) -> Result<Plann
         );
         let hint = match node.clone_seen_at {
             0 => rejoin_hint(),
-            _ => "switch the clone off; the alarm ends a minute later".to_owned(),
+            _ => "switch off the machine that you do not keep, after comparing the volumes of both; `bulkhead status` shows the next step".to_owned(),
         };
         return Err(failed_precondition(Code::Invalid, why, hint));
     }

@@ -40,6 +40,28 @@ fn clone_is_reported_with_both_addresses_until_it_stops_connecting() {
     cluster.expect(&[]);
 }
 
+#[test]
+fn neither_machine_of_a_cloned_worker_is_called_the_original() {
+    let longest_address = "2001:db8:aaaa:bbbb:cccc:dddd:eeee:ffff";
+    let mut cluster = Observation::healthy();
+    cluster.edit(&id("w1"), |node: &mut Node| {
+        node.address = longest_address.into();
+        node.clone_seen_at = START_MS;
+        node.clone_alarm = Some(CloneAlarm {
+            at: START_MS,
+            key_id: Vec::new(),
+            address: longest_address.into(),
+        });
+    });
+    let cause = cluster.conditions().remove(0).cause;
+    assert!(
+        cause.contains("both may have data that the other lacks"),
+        "{cause}"
+    );
+    assert!(!cause.contains("clone") && !cause.contains("outdated"), "{cause}");
+    assert!(cause.ends_with("`--for-node` token"), "{cause}");
+}
+
 /// Returns a cluster in which the worker `w1` has seen a state that the manager has lost.
 pub(super) fn rolled_back() -> Observation {
     let mut cluster = Observation::healthy();

@@ -43,7 +43,7 @@ impl AuditRecordBuilder<'_> {
             && old.clone_alarm != new.clone_alarm
         {
             let mut detail = if clone.key_id.is_empty() {
-                "outdated copy of the disk connected".to_owned()
+                "diverged disk connected".to_owned()
             } else {
                 "superseded key presented".to_owned()
             };
