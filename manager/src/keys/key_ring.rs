@@ -5,7 +5,7 @@
 //! key. The state, its snapshots and its backups therefore contain no plaintext. Epoch keys are unwrapped on
 //! first use and zeroized when the ring is dropped.
 
-use std::collections::btree_map::{BTreeMap, Entry};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use bulkhead_identity::UnlockKey;
@@ -67,6 +67,14 @@ pub enum KeyRingError {
     Entropy(#[from] EntropyError),
 }
 
+/// A decrypted key of the key ring.
+#[derive(Debug)]
+struct CachedEpochKey {
+    key: EpochKey,
+    /// The envelope that held the key, or `None` for a key from a backup.
+    envelope: Option<Envelope>,
+}
+
 /// One manager's handle to the key ring, the cluster's set of keys for encrypting secrets. Clones share the
 /// cache of decrypted keys.
 #[derive(Debug, Clone)]
@@ -74,7 +82,7 @@ pub struct KeyRing {
     node: NodeId,
     key: Arc<EnvelopeKey>,
     entropy: Arc<dyn Entropy>,
-    epoch_keys: Arc<Mutex<BTreeMap<u32, EpochKey>>>,
+    epoch_keys: Arc<Mutex<BTreeMap<u32, CachedEpochKey>>>,
     /// The unlock keys that the replicated state may lack, oldest first.
     unlock_keys: Arc<Mutex<Vec<UnlockKey>>>,
 }
@@ -201,7 +209,8 @@ impl KeyRing {
     /// Returns a key ring that uses these plaintext keys, one per key version (epoch), instead of decrypting
     /// this manager's stored copies. Restoring a backup uses this.
     pub fn with_keys(mut self, keys: impl IntoIterator<Item = (u32, EpochKey)>) -> Self {
-        self.epoch_keys = Arc::new(Mutex::new(keys.into_iter().collect()));
+        let cached = |(epoch, key)| (epoch, CachedEpochKey { key, envelope: None });
+        self.epoch_keys = Arc::new(Mutex::new(keys.into_iter().map(cached).collect()));
         self
     }
 
@@ -291,18 +300,33 @@ impl KeyRing {
     }
 
     /// Calls `work` with the plaintext encryption key of the key version `epoch`. The key is decrypted on
-    /// first use and then cached, which is safe because a version's key never changes.
+    /// first use and then cached with its envelope. The version alone does not identify a key: `cluster` may
+    /// be a proposal that is never committed, and the next proposal has another key with the same version.
     fn with_epoch<T>(
         &self,
         cluster: &Cluster,
         epoch: u32,
         work: impl FnOnce(&EpochKey) -> T,
     ) -> Result<T, KeyRingError> {
-        let mut opened = lock(&self.epoch_keys);
-        Ok(work(match opened.entry(epoch) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(unknown) => unknown.insert(self.open_envelope(cluster, epoch)?),
-        }))
+        let of_epoch = cluster.key_ring.iter().find(|entry| entry.epoch == epoch);
+        let mut envelopes = of_epoch.into_iter().flat_map(|entry| &entry.envelopes);
+        let own = envelopes.find(|envelope| envelope.node_id == self.node.as_bytes());
+        let mut cache = lock(&self.epoch_keys);
+        if let Some(cached) = cache.get(&epoch)
+            && cached
+                .envelope
+                .as_ref()
+                .zip(own)
+                .is_none_or(|(opened, own)| opened == own)
+        {
+            return Ok(work(&cached.key));
+        }
+        let own = own.ok_or(KeyRingError::NoEnvelope(epoch))?;
+        let key = self.open_envelope(cluster, epoch, own)?;
+        let result = work(&key);
+        let envelope = Some(own.clone());
+        cache.insert(epoch, CachedEpochKey { key, envelope });
+        Ok(result)
     }
 
     fn envelope(
@@ -334,11 +358,7 @@ impl KeyRing {
     }
 
     /// Decrypts the key of a key ring epoch from the copy that is encrypted to this manager (its envelope).
-    fn open_envelope(&self, cluster: &Cluster, epoch: u32) -> Result<EpochKey, KeyRingError> {
-        let of_epoch = cluster.key_ring.iter().find(|entry| entry.epoch == epoch);
-        let mut envelopes = of_epoch.into_iter().flat_map(|entry| &entry.envelopes);
-        let own = envelopes.find(|envelope| envelope.node_id == self.node.as_bytes());
-        let own = own.ok_or(KeyRingError::NoEnvelope(epoch))?;
+    fn open_envelope(&self, cluster: &Cluster, epoch: u32, own: &Envelope) -> Result<EpochKey, KeyRingError> {
         let decrypt_error = KeyRingError::Decrypt(epoch);
         let opened = hpke::single_shot_open::<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>(
             &OpModeR::Base,
@@ -410,6 +430,27 @@ mod tests {
             ring(2).open(&cluster, CLUSTER, &sealed),
             Err(KeyRingError::NoEnvelope(1))
         );
+    }
+
+    #[test]
+    fn key_of_a_rejected_proposal_is_not_used_for_the_version_that_is_committed() {
+        let leader = ring(1);
+        let before = cluster(&leader);
+        let recipients = [(node(1), &leader.public()[..]), (node(2), &ring(2).public()[..])];
+        let propose = || Cluster {
+            key_ring: leader
+                .with_next_epoch(&before, &recipients, 0)
+                .expect("a key ring"),
+            ..before.clone()
+        };
+        let (rejected, committed) = (propose(), propose());
+        for state in [&rejected, &committed, &rejected, &committed] {
+            let sealed = leader.seal(state, SECRET, b"hunter2").expect("encrypted");
+            for other in [ring(1), ring(2)] {
+                let opened = other.open(state, SECRET, &sealed).expect("has the same key");
+                assert_eq!(opened.as_slice(), b"hunter2");
+            }
+        }
     }
 
     #[test]
