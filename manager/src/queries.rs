@@ -79,6 +79,21 @@ pub fn tasks_of(state: &State, node: NodeId) -> impl Iterator<Item = &Task> {
     state.users(ObjectKey::new(Kind::Node, *node.as_bytes()))
 }
 
+/// Returns whether a worker has had a session, but the leader has not determined its status yet, as after a restore or a
+/// recovery. Such a worker gets no new tasks. It keeps its tasks, its traffic and its name, and can become suspect or down.
+pub(crate) fn is_connecting(node: &Node) -> bool {
+    node.role().runs_tasks() && node.status() == NodeStatus::Unknown && node.session.is_some()
+}
+
+/// Returns whether a worker or a standby has connected to the cluster, and has not been marked as down since.
+pub(crate) fn is_live(node: &Node) -> bool {
+    match node.status() {
+        NodeStatus::Ready | NodeStatus::NotReady | NodeStatus::Suspect => true,
+        NodeStatus::Unknown => is_connecting(node),
+        NodeStatus::Unspecified | NodeStatus::Down => false,
+    }
+}
+
 /// Returns whether a task's node is down, so that the task's last reported state may be outdated.
 pub fn is_on_down_node(state: &State, task: &Task) -> bool {
     let node = state.by_id::<Node>(&task.node_id);

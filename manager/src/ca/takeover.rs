@@ -10,6 +10,7 @@ use bulkhead_raft::state::State;
 
 use crate::controllers::orchestrator::removal;
 use crate::plan::AtomicChangeSet;
+use crate::queries;
 use crate::recovery::new_epoch;
 
 /// Returns the node that a join token with this role and node name replaces, or `None` if the machine with that
@@ -49,11 +50,7 @@ pub(crate) fn is_away(state: &State, node: &Node) -> bool {
 /// A clone gets its original quarantined too. A token that was created after such a quarantine is the administrator's
 /// choice of the real machine.
 pub(super) fn is_replaceable(state: &State, node: &Node, join_token: &JoinToken) -> bool {
-    let is_connected = match node.status() {
-        NodeStatus::Ready | NodeStatus::NotReady => true,
-        NodeStatus::Suspect => !is_away(state, node),
-        NodeStatus::Unspecified | NodeStatus::Unknown | NodeStatus::Down => false,
-    };
+    let is_connected = queries::is_live(node) && !is_away(state, node);
     let is_free = match node.quarantined_at {
         0 => !is_connected,
         at => {

@@ -247,12 +247,7 @@ impl LeaderLoop<'_> {
 /// Returns the workers that have sent heartbeats and are not down.
 fn live_workers(state: &State) -> Vec<NodeId> {
     let tracked = state.nodes().filter(|node| node.role().sends_heartbeats());
-    let live = tracked.filter(|node| {
-        matches!(
-            node.status(),
-            NodeStatus::Ready | NodeStatus::NotReady | NodeStatus::Suspect
-        )
-    });
+    let live = tracked.filter(|node| queries::is_live(node));
     live.filter_map(|node| node.id[..].try_into().ok()).collect()
 }
 

@@ -108,20 +108,13 @@ fn availability(observed: &Observation, node: &Node) -> Option<Condition> {
     }
     let since = node.status_since.max(created_at(node));
     let (code, state, is_problem) = match node.status() {
-        NodeStatus::Ready if new_epoch::is_readiness_outdated(&observed.state, node) => {
-            let summary = format!("worker {} is not ready", node.name);
-            let condition = Condition::new(Code::NodeNotReady, Notice, summary);
-            return Some(
-                condition.because("it has not connected since the cluster was restored or recovered"),
-            );
-        }
         NodeStatus::Ready => return None,
         NodeStatus::Down => (Code::NodeDown, "down", true),
         NodeStatus::NotReady => (Code::NodeNotReady, "not ready", true),
         NodeStatus::Unspecified | NodeStatus::Unknown | NodeStatus::Suspect => (
             Code::NodeNotReady,
             "not ready",
-            observed.has_lasted(since, NODE_GRACE_MS),
+            is_missing_since_restore(observed, node) || observed.has_lasted(since, NODE_GRACE_MS),
         ),
     };
     // An administrator drains a worker before its maintenance.
@@ -152,7 +145,7 @@ fn availability(observed: &Observation, node: &Node) -> Option<Condition> {
                 .suggest(&format!("group rejoin {} {name}", group.name)),
         );
     }
-    if can_rejoin && may_need_rejoin(observed, node) {
+    if can_rejoin && instance.is_none() && is_missing_since_restore(observed, node) {
         let cause = "it has not connected since the cluster was restored or recovered; if it is running, run `sudo bulkhead join \
                      TOKEN` on it, with a token from this command";
         let command = format!("cluster join-token create --role worker --for-node {}", node.name);
@@ -165,14 +158,12 @@ fn availability(observed: &Observation, node: &Node) -> Option<Condition> {
     )
 }
 
-/// Returns whether a worker's last session was in an earlier epoch, and a join token can replace its node.
-fn may_need_rejoin(observed: &Observation, node: &Node) -> bool {
+/// Returns whether a node's last session was in an earlier epoch.
+fn is_missing_since_restore(observed: &Observation, node: &Node) -> bool {
     let (Some(cluster), Some(session)) = (observed.state.cluster(), &node.session) else {
         return false;
     };
-    session.member_id < new_epoch::first_index(cluster.epoch)
-        && cluster.epoch > 1
-        && observed.state.users_of::<Instance>(node).next().is_none()
+    session.member_id < new_epoch::first_index(cluster.epoch) && cluster.epoch > 1
 }
 
 fn failed_boot_checks(node: &Node) -> Option<Condition> {

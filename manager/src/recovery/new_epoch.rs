@@ -3,7 +3,7 @@
 //!
 //! The epoch is incremented, so managers and workers ignore managers of the old epoch. One manager becomes
 //! the only voter, with a new member id. The other managers' records and keys are deleted, as are all join
-//! tokens and login tokens, which may have been used or revoked since.
+//! tokens and login tokens, which may have been used or revoked since. No worker is ready until it has reconnected.
 //! Node groups are suspended, so that they destroy no machine before an administrator has looked at the result.
 //! The key ring and the root are rotated next, because the lost managers or anyone with the backup
 //! could decrypt them. Log indexes start far above any that the old epoch can have reached, so no version,
@@ -13,7 +13,7 @@ use bulkhead_platform::environment::millis;
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::ids::base32_lower;
 use bulkhead_proto::selector::ObjectSelector;
-use bulkhead_proto::wire::{self, Change, Cluster, Group, Node, Transaction, User, Volume};
+use bulkhead_proto::wire::{self, Change, Cluster, Group, Node, NodeStatus, Transaction, User, Volume};
 use bulkhead_proto::{NodeId, limits};
 use bulkhead_raft::state::{FatalApplyError, IntoObject, State, create, delete, replace};
 use bulkhead_raft::transport::INDEXES_PER_EPOCH;
@@ -120,6 +120,7 @@ pub(crate) fn start_new_epoch<T: IntoObject>(
             forgotten.push(node);
         }
     }
+    changes.extend(reset_worker_statuses(from, &forgotten, options.now_ms));
     // A record's member id never changes, so the surviving manager gets a new record too.
     changes.extend(queries::managers(from).map(delete));
     changes.extend(from.join_tokens().map(delete));
@@ -200,15 +201,24 @@ pub(crate) fn first_index(epoch: u64) -> u64 {
         .saturating_add(1)
 }
 
-/// Returns whether a worker's status `Ready` dates from before a restore or a recovery. The status stays until the worker has
-/// missed its heartbeats, so that its tasks are left alone, but users must not be told that the worker is ready.
-pub(crate) fn is_readiness_outdated(state: &State, node: &Node) -> bool {
-    let epoch = state.cluster().map_or(0, |cluster| cluster.epoch);
-    let session = node.session.as_ref();
-    epoch > 1
-        && node.role() == wire::Role::Worker
-        && node.status() == wire::NodeStatus::Ready
-        && session.is_some_and(|session| session.member_id < first_index(epoch))
+/// Returns the changes that make the status of each ready worker unknown until it reconnects. The status `Suspect` would
+/// take traffic away from its tasks, and a root CA rotation would not wait for it. See [`queries::is_connecting`].
+fn reset_worker_statuses(state: &State, forgotten: &[&Node], now_ms: i64) -> Vec<Change> {
+    let is_outdated = |node: &&Node| {
+        node.role().runs_tasks()
+            && node.status() == NodeStatus::Ready
+            && node.session.is_some()
+            && forgotten.iter().all(|other| other.id != node.id)
+    };
+    let reset = |node: &Node| {
+        replace(Node {
+            status: NodeStatus::Unknown.into(),
+            status_reason: "it has not connected since the cluster was restored or recovered".to_owned(),
+            status_since: now_ms,
+            ..node.clone()
+        })
+    };
+    state.nodes().filter(is_outdated).map(reset).collect()
 }
 
 /// Returns `user` without its login tokens, and without the credentials from a forgotten user that expires. These would
@@ -515,6 +525,27 @@ mod tests {
             let state = recovered(&initial, &["guest"]).expect("recovered").state;
             let heir = state.named::<User>("heir").expect("kept");
             assert_eq!(heir.credentials.len(), credentials_left);
+        }
+    }
+
+    #[test]
+    fn recovery_makes_only_ready_workers_unknown_and_keeps_their_tasks() {
+        for (before, after) in [
+            (NodeStatus::Ready, NodeStatus::Unknown),
+            (NodeStatus::Down, NodeStatus::Down),
+        ] {
+            let mut initial = fixture();
+            let mut worker = initial.state.named::<Node>("worker-2").expect("listed").clone();
+            worker.set_status(before);
+            worker.session.get_or_insert_default().member_id = 1;
+            apply(&mut initial.state, 21, vec![replace(worker)]);
+            let state = recovered(&initial, &[]).expect("recovered").state;
+            let worker = state.named::<Node>("worker-2").expect("kept");
+            assert_eq!(worker.status(), after);
+            assert_eq!(queries::is_connecting(worker), before == NodeStatus::Ready);
+            assert!(state.tasks().eq(initial.state.tasks()));
+            let state = recovered(&initial, &["worker-2"]).expect("recovered").state;
+            assert!(state.named::<Node>("worker-2").is_none());
         }
     }
 

@@ -2,8 +2,7 @@
 
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
-    Kind, ListItem, ListRequest, ListResponse, MachineView, Node, NodeStatus, Object, Service,
-    object::Object as Any,
+    Kind, ListItem, ListRequest, ListResponse, MachineView, Node, Object, Service, object::Object as Any,
 };
 use bulkhead_raft::state::{IntoObject as _, State, StateObject as _};
 use prost::Message as _;
@@ -13,7 +12,6 @@ use super::access::grants;
 use super::nodes::groups;
 use super::object::{all_from, companion, current_spec, find_any, node_name, resolve_kind};
 use super::workloads::{services, tasks};
-use crate::recovery::new_epoch;
 use crate::volumes::mounting_services;
 
 /// Maximum size of a page: half of the gRPC message size limit, so that one more large object still fits.
@@ -100,11 +98,7 @@ fn machine_view(state: &State, node: &Node) -> MachineView {
     let shown = |node: &Node| {
         let mut object = node.shown().into_any();
         state.redact(&mut object);
-        let mut shown = Node::of_any(&object).cloned().expect("redaction keeps the kind");
-        if new_epoch::is_readiness_outdated(state, node) {
-            shown.set_status(NodeStatus::Unknown);
-        }
-        shown
+        Node::of_any(&object).cloned().expect("redaction keeps the kind")
     };
     MachineView::of(&shown(node), companion(state, node).map(shown))
 }
@@ -179,12 +173,10 @@ mod tests {
 
 #[cfg(test)]
 mod machine_tests {
-    use bulkhead_proto::wire::{Cluster, JoinToken, OsCheck, Role};
-    use bulkhead_raft::state::replace;
+    use bulkhead_proto::wire::{JoinToken, NodeStatus, OsCheck, Role};
 
     use super::*;
     use crate::api::control::testing::{node, state, viewer_of};
-    use crate::testing::{InitialCluster, commit};
 
     /// Returns a cluster whose only machine runs a ready worker and a manager.
     fn cluster(manager_status: NodeStatus, passed: bool) -> State {
@@ -242,26 +234,5 @@ mod machine_tests {
         let views = views(&viewer_of("shop", &cluster(NodeStatus::Ready, false)));
         let manager = views[0].companion.as_ref().expect("a manager");
         assert_eq!((&*views[0].state, &*manager.status_reason), ("ready", ""));
-    }
-
-    #[test]
-    fn restored_worker_is_not_listed_as_ready_before_it_connects() {
-        let mut restored = InitialCluster::new(1_700_000_000_000).state;
-        let record = Cluster {
-            epoch: 2,
-            ..restored.cluster().expect("initialized").clone()
-        };
-        commit(&mut restored, vec![replace(record)]);
-        let mut worker = Node {
-            id: vec![50; 16],
-            name: "a".into(),
-            role: Role::Worker.into(),
-            status: NodeStatus::Ready.into(),
-            ..Default::default()
-        };
-        for (epoch, expected) in [(1, "unknown"), (2, "ready")] {
-            worker.session.get_or_insert_default().member_id = new_epoch::first_index(epoch);
-            assert_eq!(machine_view(&restored, &worker).state, expected);
-        }
     }
 }

@@ -26,6 +26,7 @@ use super::object::{StateObject, companion, find, label};
 use crate::auth::authz::Principal;
 use crate::ca::ClusterCa;
 use crate::controllers::orchestrator::removal;
+use crate::queries;
 use crate::replication::membership;
 use crate::status_error::failed_precondition;
 use crate::versions;
@@ -301,11 +302,7 @@ fn remove_record(
     }
     let tasks = state.users_of::<Task>(node).filter(|task| task.is_live()).count();
     let is_drained = node.availability() == Availability::Drain && tasks == 0;
-    let is_connected = matches!(
-        node.status(),
-        NodeStatus::Ready | NodeStatus::NotReady | NodeStatus::Suspect
-    );
-    if node.role().runs_tasks() && is_connected && !is_drained && !request.force {
+    if node.role().runs_tasks() && queries::is_live(node) && !is_drained && !request.force {
         return Err(Code::InUse.to_status(
             format!(
                 "cannot remove node {}: it is still connected and has {tasks} tasks",

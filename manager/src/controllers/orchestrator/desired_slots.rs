@@ -14,6 +14,7 @@ use super::availability::{StopCause, StopRule, closed_node};
 use super::drain;
 use super::replicated::Slots;
 use crate::controllers::scheduler::PlacementRequest;
+use crate::queries::is_connecting;
 
 /// The slots of a service that should have a task. A slot is the numbered position of one replica.
 #[derive(Debug, PartialEq)]
@@ -85,7 +86,8 @@ fn global_slots(
         return BTreeSet::new();
     };
     let workers = state.nodes().filter(|node| node.role().runs_tasks());
-    let workers = workers.filter(|node| node.status() == NodeStatus::Ready || node.is_silent());
+    let workers =
+        workers.filter(|node| node.status() == NodeStatus::Ready || node.is_silent() || is_connecting(node));
     let (mut free, mut paused) = (BTreeSet::new(), BTreeSet::new());
     for node in workers.filter(|node| request.suits(node)) {
         match node.availability() {

@@ -46,17 +46,21 @@ fn worker_that_has_not_returned_since_a_restore_is_shown_with_the_command_that_r
 }
 
 #[test]
-fn restored_worker_is_not_ready_until_it_has_a_session_in_the_new_epoch() {
+fn worker_that_has_not_connected_since_a_restore_is_a_warning_at_once() {
     let connect = |epoch: u64| {
         move |node: &mut Node| {
             node.session.get_or_insert_default().member_id = crate::recovery::new_epoch::first_index(epoch);
         }
     };
-    Observation::healthy()
-        .edit(&id("w1"), connect(1))
-        .expect(&[])
-        .edit_cluster(|cluster| cluster.epoch = 2)
-        .expect(&[("NodeNotReady", Notice)])
-        .edit(&id("w1"), connect(2))
-        .expect(&[]);
+    for status in [NodeStatus::Unknown, NodeStatus::Suspect] {
+        Observation::healthy()
+            .edit(&id("w1"), connect(1))
+            .set_status("w1", status)
+            .expect(&[("NodeNotReady", Notice)])
+            .edit_cluster(|cluster| cluster.epoch = 2)
+            .expect(&[("NodeNotReady", Warning)])
+            .edit(&id("w1"), connect(2))
+            .set_status("w1", NodeStatus::Ready)
+            .expect(&[]);
+    }
 }

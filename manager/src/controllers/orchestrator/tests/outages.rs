@@ -52,6 +52,26 @@ fn node_that_is_missing_heartbeats_keeps_its_tasks_but_gets_no_new_ones() {
 }
 
 #[test]
+fn worker_that_has_not_reconnected_after_a_restore_keeps_its_tasks() {
+    for global in [false, true] {
+        let spec = ServiceSpec {
+            global,
+            ..TestCluster::spec(2, "good")
+        };
+        let mut cluster = TestCluster::with_service(2, spec);
+        cluster.run(5);
+        let tasks = cluster.tasks();
+        assert_eq!(cluster.running(), [(1, 1), (2, 1)]);
+        cluster.change_node(1, |node| {
+            node.set_status(NodeStatus::Unknown);
+            node.session.get_or_insert_default().member_id = 1;
+        });
+        cluster.run(20);
+        assert_eq!(cluster.tasks(), tasks, "global: {global}");
+    }
+}
+
+#[test]
 fn task_on_a_down_node_is_kept_if_the_node_returns_before_the_task_is_replaced() {
     let at_most_once = with_policy(RestartPolicy {
         once: true,
