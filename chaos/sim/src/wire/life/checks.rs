@@ -12,8 +12,8 @@ use bulkhead_identity::{Credentials, Identity, user};
 use bulkhead_platform::environment::{Clock as _, SystemEntropy};
 use bulkhead_proto::TaskId;
 use bulkhead_proto::wire::{
-    CreateLoginTokenRequest, CreateVolumeRequest, GetCurrentUserRequest, JoinToken, Node, NodeStatus, Role,
-    Service, Task, TaskState, User, Volume,
+    AuditAction, CreateLoginTokenRequest, CreateVolumeRequest, GetCurrentUserRequest, GetRotationRequest,
+    JoinToken, Node, NodeStatus, Role, Service, Task, TaskState, User, Volume,
 };
 use bulkhead_raft::state::State;
 use futures::future::try_join_all;
@@ -21,7 +21,7 @@ use tonic::transport::Channel;
 
 use super::cluster::{LifeCluster, LifeMachine, once, retry};
 use super::commands::{SECRET, SECRET_VALUE, SERVICE, VOLUME};
-use super::episode::DAY_MS;
+use super::episode::{ClockErrorScope, DAY_MS, HOUR_MS};
 use crate::counts::ChaosEventKind;
 use crate::rules::InvariantRule;
 use crate::sim::world::SimClock;
@@ -200,10 +200,18 @@ pub(super) struct ShortLivedRecords {
     name: String,
     user: Credentials,
     join_token_id: Vec<u8>,
+    /// Whether the leader may rotate the root CA in this episode, which deletes the join token.
+    may_rotate: bool,
 }
 
 impl ShortLivedRecords {
-    pub(super) async fn create(cluster: &LifeCluster, episode: u32) -> anyhow::Result<Self> {
+    /// Creates the records before the clocks in `scope` are stepped by `step_ms`.
+    pub(super) async fn create(
+        cluster: &LifeCluster,
+        episode: u32,
+        step_ms: i64,
+        scope: ClockErrorScope,
+    ) -> anyhow::Result<Self> {
         let name = format!("short-lived-{episode}");
         let user = cluster.add_user(&name, 30 * DAY_MS.unsigned_abs()).await?;
         let request = CreateLoginTokenRequest {
@@ -222,11 +230,13 @@ impl ShortLivedRecords {
             ..Default::default()
         };
         cluster.create_volume(volume).await?;
+        let may_rotate = Box::pin(may_rotate(cluster, step_ms, scope)).await?;
         let join_token_id = cluster.create_join_token(Role::Worker, "").await?.id;
         Ok(Self {
             name,
             user,
             join_token_id,
+            may_rotate,
         })
     }
 
@@ -242,7 +252,8 @@ impl ShortLivedRecords {
             ),
             (
                 "join token",
-                state.by_id::<JoinToken>(&self.join_token_id).is_some(),
+                state.by_id::<JoinToken>(&self.join_token_id).is_some()
+                    || (self.may_rotate && is_deleted_by_rotation(&state, &self.join_token_id)),
             ),
             (
                 "provisional volume",
@@ -262,6 +273,39 @@ impl ShortLivedRecords {
         })
         .await
     }
+}
+
+/// Returns whether the root CA is due for a rotation by the right clock, or is invalid by a wrong clock that the leader believes.
+/// The error is too short to start a scheduled rotation.
+async fn may_rotate(cluster: &LifeCluster, step_ms: i64, scope: ClockErrorScope) -> anyhow::Result<bool> {
+    let status = retry("ca status", async || {
+        Ok(cluster
+            .control()?
+            .get_rotation(GetRotationRequest {})
+            .await?
+            .into_inner())
+    })
+    .await?;
+    let now_ms = SimClock::Turmoil.now_ms();
+    // No episode lasts an hour. During a rotation, `due_at` is 0.
+    if status.due_at <= now_ms + HOUR_MS {
+        return Ok(true);
+    }
+    let root = RootCertificate::from_der(&cluster.root()?)?;
+    let is_outvoted = scope == ClockErrorScope::OneMachine && cluster.managers().len() >= 3;
+    let is_valid = (root.not_before_ms()..root.not_after_ms() - HOUR_MS).contains(&(now_ms + step_ms));
+    Ok(!is_valid && !is_outvoted)
+}
+
+/// Returns whether a step of a root CA rotation has deleted the object `id`, rather than its expiry.
+fn is_deleted_by_rotation(state: &State, id: &[u8]) -> bool {
+    let records = || state.audit().records();
+    let removal = records().find(|record| {
+        record.action() == AuditAction::Remove && record.object.as_ref().is_some_and(|object| object.id == id)
+    });
+    removal.is_some_and(|removal| {
+        records().any(|record| record.index == removal.index && record.action() == AuditAction::Rotate)
+    })
 }
 
 /// Tries the `replaced` keys of removed and current nodes, and the administrator's first certificate if its root CA is

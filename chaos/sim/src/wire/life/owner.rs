@@ -112,7 +112,8 @@ impl<'a> Owner<'a> {
                 reboots: false,
             } => step_all_clocks(-hours * HOUR_MS),
             Episode::WrongClocks { hours, scope } => {
-                let records = Box::pin(ShortLivedRecords::create(cluster, number)).await?;
+                let records =
+                    Box::pin(ShortLivedRecords::create(cluster, number, hours * HOUR_MS, scope)).await?;
                 self.step_and_correct(hours * HOUR_MS, scope).await;
                 self.settle().await?;
                 return records.check(cluster).await;
