@@ -311,3 +311,34 @@ async fn standby_reports_its_feature_version_and_one_of_the_first_release_counts
         .await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn secret_that_cannot_be_decrypted_is_retried_once_per_heartbeat() {
+    let manager = TestManager::start().await;
+    let identity = manager.add_node(Role::Worker, "worker-1").await;
+    let mut worker = TestWorkerClient::connect(&manager, &identity).await;
+    assert!(worker.assignments().await.complete);
+    // The secret has no value.
+    manager
+        .commit(service(7, vec![]).into_iter().map(create).collect())
+        .await;
+    let assigned = task(7, 7, identity.subject().node, TaskState::Assigned);
+    manager.commit(vec![create(assigned)]).await;
+    assert!(worker.assignments().await.secrets.is_empty());
+
+    let (mut heartbeats, mut retries) = (0, 0);
+    while heartbeats < 4 {
+        match worker.next().await.expect("open").expect("open") {
+            Down::Heartbeat(_) => heartbeats += 1,
+            Down::Assignments(update) => {
+                retries += 1;
+                let applied = Up::Applied(bulkhead_proto::wire::Applied {
+                    sequence: update.sequence,
+                });
+                worker.up.send(message(applied)).await.expect("open");
+            }
+            _ => {}
+        }
+    }
+    assert!((2..=12).contains(&retries), "{retries} retries");
+}
