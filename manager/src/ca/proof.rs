@@ -156,7 +156,7 @@ impl UnverifiedNodeIdentity<'_> {
 #[cfg(test)]
 mod tests {
     use bulkhead_identity::x509::key_rollover::MAX_ROLLOVER_NOTES;
-    use bulkhead_identity::{CertificateAuthority, CertificateSubject, Credentials, TrustBundle};
+    use bulkhead_identity::{CertificateAuthority, CertificateSubject, Credentials};
     use bulkhead_proto::wire::{Cluster, ManagerAddress, SupersededKey};
     use bulkhead_proto::{ClusterId, Role};
     use bulkhead_raft::state::create;
@@ -172,16 +172,7 @@ mod tests {
             role: Role::Manager,
         };
         let authority = CertificateAuthority::generate(subject.cluster, 0).expect("a root");
-        let credentials = || {
-            let (key, public) = testing::generate_key();
-            let der = authority.issue(&subject, &public, 0, 1_000).expect("signed");
-            Credentials {
-                key,
-                certificate: Certificate::from_der(&der).expect("a certificate"),
-                chain: Vec::new(),
-                bundle: TrustBundle::from_ders(vec![authority.root_der().to_vec()]).expect("a root"),
-            }
-        };
+        let credentials = || testing::credentials(&authority, subject.role, 1);
         let renewed = |previous: &Credentials| {
             let next = credentials().with_rollover_from(previous, MAX_ROLLOVER_NOTES);
             next.expect("signed")
@@ -236,21 +227,7 @@ mod tests {
     fn stale_manager_denies_a_forged_or_removed_caller_that_presents_a_history() {
         let cluster = ClusterId::from_bytes([9; 16]);
         let authority = CertificateAuthority::generate(cluster, 0).expect("a root");
-        let manager = |node: u8| {
-            let subject = CertificateSubject {
-                cluster,
-                node: NodeId::from_bytes([node; 16]),
-                role: Role::Manager,
-            };
-            let (key, public) = testing::generate_key();
-            let der = authority.issue(&subject, &public, 0, 1_000).expect("signed");
-            Credentials {
-                key,
-                certificate: Certificate::from_der(&der).expect("a certificate"),
-                chain: Vec::new(),
-                bundle: TrustBundle::from_ders(vec![authority.root_der().to_vec()]).expect("a root"),
-            }
-        };
+        let manager = |node: u8| testing::credentials(&authority, Role::Manager, node);
         let [listed, newcomer, removed, forged_listed, forged_newcomer] = [1, 2, 3, 1, 2].map(manager);
         let state = testing::state([
             create(Cluster {
