@@ -123,7 +123,10 @@ impl UnverifiedNodeIdentity<'_> {
 
     /// Returns whether the caller has become a manager after the stale `state`, according to `history`.
     pub(crate) fn is_newcomer(&self, state: &State, history: &ManagerHistory) -> bool {
-        let node = NodeId::try_from(self.node_id).ok();
+        // Otherwise any worker or user could make this manager verify a chain and a history of its own rollover notes.
+        let is_manager = Certificate::from_der(self.certificate)
+            .is_ok_and(|certificate| certificate.subject().role.is_raft_member());
+        let node = NodeId::try_from(self.node_id).ok().filter(|_| is_manager);
         let Some(keys) = node.and_then(|node| self.proved_keys(state, node).ok()) else {
             return false;
         };
@@ -279,6 +282,8 @@ mod tests {
             !is_accepted(&newcomer, &removed, &genuine),
             "a copied certificate"
         );
+        let worker = testing::credentials(&authority, Role::Worker, 4);
+        assert!(!is_accepted(&worker, &worker, &adding(&worker, &listed)));
         for impostor in [&removed, &forged_listed, &forged_newcomer] {
             assert!(!is_accepted(impostor, impostor, &genuine));
             assert!(!is_accepted(impostor, impostor, &adding(impostor, impostor)));
