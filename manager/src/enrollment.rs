@@ -496,7 +496,13 @@ impl Enrollment for EnrollmentService {
             && !context.fresh.is_fresh()
             && let Some(history) = &request.history
             && claim.is_newcomer(&state, history)
+            && let Ok(node) = NodeId::try_from(request.node_id.as_slice())
         {
+            tracing::warn!(target: "audit", %node, manager = %context.node, address = format_ip(caller.ip()), "accepted an unknown manager because of the signed history of managers");
+            let what = "the list of managers, by its signed history";
+            context
+                .notes
+                .record_read(&format!("manager/{node}"), caller.ip(), what);
             self.addresses.record_history(history.clone());
             return Ok(list());
         }

@@ -165,7 +165,14 @@ impl TrustedPeers {
             // The managers that this one knew take precedence, because a single manager can sign a history.
             Err(error @ (DiscoveryError::TooFewResponses { .. } | DiscoveryError::UntrustedRoot)) => {
                 let successors = self.successors(addresses).ok_or(error)?;
-                self.confirm(addresses.resolve_all(successors)).await?
+                let confirmed = self.confirm(addresses.resolve_all(successors)).await?;
+                let nodes = confirmed
+                    .iter()
+                    .filter_map(|manager| NodeId::try_from(manager.node_id.as_slice()).ok());
+                let trusted = nodes.map(|node| node.to_string()).collect::<Vec<_>>().join(",");
+                let manager = self.identity.subject().node;
+                tracing::warn!(target: "audit", %manager, trusted, "trusting the managers that the signed history names");
+                confirmed
             }
             confirmed => confirmed?,
         };
