@@ -23,6 +23,7 @@ mod floods;
 mod host;
 mod impostor;
 mod lying_manager;
+mod manager_history;
 mod mesh_client;
 mod other_ports;
 mod other_stacks;

@@ -15,13 +15,15 @@ use super::{
     administrators, audit_log, budgets, call_floods, cli_responses, credentials, demoted_manager, floods,
     host, impostor, other_stacks, unauthenticated, workers,
 };
-use super::{false_addresses, other_ports, retired_keys, revoked_tasks};
+use super::{false_addresses, manager_history, other_ports, retired_keys, revoked_tasks};
 use super::{stack_files, stored_data};
 
 const SEIZE_LEADERSHIP: &str = "requests votes, becomes leader and commits a join token";
 const LAST_TERM: &str = "votes in the highest possible term to prevent further elections";
 const FORGE_WATERMARKS: &str =
     "forges log watermarks so that each member believes it was restored from a copy";
+const PRESENT_HISTORY: &str =
+    "presents a forged, a replayed and an oversized history to a manager without a quorum";
 const RETIRED_ROOT_KEY: &str = "the key of a retired root";
 const JOIN_TOKEN: &str = "a worker join token";
 const NETWORK_ACCESS: &str = "network access only";
@@ -71,6 +73,30 @@ const CLUSTER_ATTACKS: &[AttackCase] = &[
         expected: AttackBlockReason::Closed,
         slow: false,
         run: |fixture| retired_keys::forge_history(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "stranger-manager-history",
+        attack: PRESENT_HISTORY,
+        capabilities: "network access, and a copy of the history of managers",
+        expected: Coded(Code::UnknownCaller),
+        slow: true,
+        run: |fixture| manager_history::from_stranger(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "worker-manager-history",
+        attack: PRESENT_HISTORY,
+        capabilities: "a worker's key, and a copy of the history of managers",
+        expected: Coded(Code::UnknownCaller),
+        slow: true,
+        run: |fixture| manager_history::from_worker(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "removed-manager-history",
+        attack: PRESENT_HISTORY,
+        capabilities: "a removed manager's key, and a copy of the history",
+        expected: Coded(Code::UnknownCaller),
+        slow: true,
+        run: |fixture| manager_history::from_removed_manager(fixture).boxed_local(),
     },
     AttackCase {
         name: "self-confirmed-join",

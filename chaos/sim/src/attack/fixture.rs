@@ -134,13 +134,19 @@ impl AttackFixture {
 
     /// Starts a cluster with one manager and the image `probe:1`, for an attack whose effects would disturb the later ones.
     pub(super) async fn separate_cluster(&self, workers: u8) -> anyhow::Result<TestCluster> {
+        let cluster = Box::pin(self.separate_cluster_of(1, workers)).await?;
+        cluster.pack_probe("probe:1").await?;
+        Ok(cluster)
+    }
+
+    /// Like [`Self::separate_cluster`], with several managers and without an image.
+    pub(super) async fn separate_cluster_of(&self, managers: u8, workers: u8) -> anyhow::Result<TestCluster> {
         let config = TestClusterConfig {
             prefix: "s",
             timeouts: HeartbeatTimeouts::DEFAULT,
             ..self.cluster.config().clone()
         };
-        let (cluster, _) = TestCluster::up_from_host(&config, 1, workers, SEPARATE_FIRST_HOST).await?;
-        cluster.pack_probe("probe:1").await?;
+        let (cluster, _) = TestCluster::up_from_host(&config, managers, workers, SEPARATE_FIRST_HOST).await?;
         Ok(cluster)
     }
 
@@ -319,7 +325,7 @@ pub(super) fn demotion(name: &str) -> anyhow::Result<NodeRequest> {
 }
 
 /// Demotes a manager, and waits until it is a standby (a manager node that is no longer a Raft member).
-async fn demote(mut control: Control, name: &str) -> anyhow::Result<()> {
+pub(super) async fn demote(mut control: Control, name: &str) -> anyhow::Result<()> {
     let request = demotion(name)?;
     retry_unavailable(STEP_TIMEOUT, async || control.change_node(request.clone()).await).await?;
     let is_standby = |node: &Node| node.name == name && node.role() == Role::Standby;
