@@ -124,28 +124,14 @@ fn signed_message(list: &[u8]) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::{ClusterId, NodeId, Role};
+    use bulkhead_proto::Role;
 
     use super::*;
+    use crate::testing::{authority, credentials};
     use crate::x509::key_rollover::MAX_ROLLOVER_NOTES;
-    use crate::{Certificate, CertificateAuthority, CertificateSubject, PrivateKey, TrustBundle};
 
     fn manager(node: u8) -> Credentials {
-        let subject = CertificateSubject {
-            cluster: ClusterId::from_bytes([9; 16]),
-            node: NodeId::from_bytes([node; 16]),
-            role: Role::Manager,
-        };
-        let authority = CertificateAuthority::generate(subject.cluster, 0).expect("a root");
-        let key = PrivateKey::generate().expect("random");
-        let public = crate::x509::csr::public_key(&key.csr().expect("signed")).expect("a key");
-        let der = authority.issue(&subject, &public, 0, 1_000).expect("signed");
-        Credentials {
-            key,
-            certificate: Certificate::from_der(&der).expect("a certificate"),
-            chain: Vec::new(),
-            bundle: TrustBundle::from_ders(vec![authority.root_der().to_vec()]).expect("a root"),
-        }
+        credentials(&authority(), Role::Manager, node)
     }
 
     fn renewed(previous: &Credentials) -> Credentials {
