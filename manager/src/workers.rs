@@ -31,4 +31,5 @@ pub(crate) mod trust_metadata;
 
 pub use heartbeats::WorkerHeartbeats;
 pub use reports::{StatusReportCommitter, StatusReportSender, reports};
+pub(crate) use sessions::SessionEntry;
 pub use sessions::WorkerSessionTable;

@@ -33,7 +33,9 @@ pub(crate) mod workloads;
 pub(crate) mod write_turns;
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use bulkhead_identity::ConnectInfo;
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::limits;
 use bulkhead_proto::permission::Permission;
@@ -88,6 +90,8 @@ pub(crate) struct ControlService {
     pub(crate) cpu: Arc<CpuBudget>,
     /// The limits on the writes that providers cause.
     pub(crate) provider_limits: Arc<providers::ProviderRateLimits>,
+    /// When this manager has first issued the join token of each instance.
+    pub(crate) first_claims: Arc<providers::FirstClaimTimes>,
 }
 
 impl ControlService {
@@ -696,8 +700,10 @@ impl Service for ControlService {
         &self,
         request: Request<wire::SyncMachinesRequest>,
     ) -> ControlResult<wire::SyncMachinesResponse> {
+        let connection = request.extensions().get::<ConnectInfo>();
+        let connected_at = connection.map_or(Duration::MAX, |info| info.opened_at);
         let (caller, request) = split(request)?;
-        self.exchange_machine_reports(&caller, &request)
+        self.exchange_machine_reports(&caller, connected_at, &request)
             .await
             .map(Response::new)
     }

@@ -19,6 +19,7 @@ use bulkhead_platform::logging::reconcile_span;
 use bulkhead_proto::wire::{Cluster, Group, GroupPlanStep, Instance, InstancePhase, Node, Volume};
 use bulkhead_raft::RaftMembership;
 use bulkhead_raft::state::State;
+use futures::future::join_all;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
@@ -111,12 +112,12 @@ async fn run_pass(context: &ManagerContext, term: u64, state: &State, copier: &m
     };
     let mut cluster = snapshot::build(state, &raft);
     cluster.missing_images = copier.check(state, &raft);
-    if let Some(index) = context
-        .replica
-        .sole_member_log()
-        .and_then(|log| log.last_index_at_start)
-    {
-        let absent = snapshot::absent_since_start(state, index, &context.sessions.welcomed());
+    let sole_log = context.replica.sole_member_log();
+    let mut absent = Vec::new();
+    if let Some(log) = &sole_log {
+        absent = snapshot::unvouched_instances(state, log.last_index_at_start, |node| {
+            context.sessions.has_accounted_session(node)
+        });
         if let Some(changes) = unknown::request_reports(state, &absent)
             && let Ok(outcome) = context.proposer.propose_in_term(term, changes).await
             && outcome.rejection.is_none()
@@ -124,7 +125,7 @@ async fn run_pass(context: &ManagerContext, term: u64, state: &State, copier: &m
             context.replica.wait_applied(outcome.index).await;
             return POLL_INTERVAL;
         }
-        cluster.unreported_instances.extend(absent);
+        cluster.unreported_instances.extend(absent.iter().cloned());
     }
     // A machine is destroyed with its disk, so only the time that the managers have observed counts.
     cluster.steady_since_ms = time.steady_since_ms;
@@ -136,7 +137,8 @@ async fn run_pass(context: &ManagerContext, term: u64, state: &State, copier: &m
     cluster.max_age_reached_at = state.all::<Instance>().filter_map(reached_at).collect();
     let output = bulkhead_groups::plan(&cluster, now_ms, seed);
     for step in &output.steps {
-        if execute(context, term, state, &raft, step).await {
+        let is_safe = sole_log.is_none() || confirm_removals(context, state, step, &absent).await;
+        if is_safe && execute(context, term, state, &raft, step).await {
             break;
         }
     }
@@ -149,6 +151,28 @@ async fn run_pass(context: &ManagerContext, term: u64, state: &State, copier: &m
         .wake_at_ms
         .map(|at_ms| Duration::from_millis(at_ms.abs_diff(now_ms)));
     until_deadline.map_or(longest, |delay| delay.min(longest))
+}
+
+/// Returns whether the sessions on which `step` relies to remove workers are still alive. It relies on none for the instances
+/// in `absent`, whose machines are gone.
+async fn confirm_removals(
+    context: &ManagerContext,
+    state: &State,
+    step: &GroupStep,
+    absent: &[Vec<u8>],
+) -> bool {
+    let mut confirmations = Vec::new();
+    for action in &step.actions {
+        if let GroupAction::RemoveWorker { node_id } = action
+            && let Some(node) = state.by_id::<Node>(node_id)
+            && !state
+                .users_of::<Instance>(node)
+                .any(|instance| absent.contains(&instance.id))
+        {
+            confirmations.push(context.sessions.confirm_accounted_session(node));
+        }
+    }
+    !join_all(confirmations).await.contains(&false)
 }
 
 /// Executes a step. Returns whether it was committed. The next pass plans any other step again.

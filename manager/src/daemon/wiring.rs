@@ -136,6 +136,7 @@ impl ManagerComponents {
             write_turns: Arc::default(),
             cpu: Arc::default(),
             provider_limits: Arc::default(),
+            first_claims: Arc::default(),
             peers: self.peers.clone(),
         }
     }

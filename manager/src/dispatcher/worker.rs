@@ -151,14 +151,13 @@ impl ConnectedWorker {
     pub(super) async fn commit_description(
         self,
         hello: SessionHello,
+        volumes: VolumeReport,
         session: WorkerSession,
     ) -> Result<(), Status> {
         let context = &self.context;
         let caller = &self.caller;
         let node = self.node;
         let description = sanitize_description(hello.description.unwrap_or_default());
-        // Only once, because the record of a volume whose deletion is in progress may be gone at the next attempt.
-        let volumes = VolumeReport::new(&context.replica.state(), node.as_bytes(), hello.volumes);
         loop {
             let state = context.replica.state();
             let (Some(record), Some(cluster)) = (state.node(node), state.cluster()) else {

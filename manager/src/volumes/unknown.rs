@@ -48,6 +48,11 @@ impl VolumeReport {
         Self { unknown, is_complete }
     }
 
+    /// Returns whether the report leaves no volume out, and has none that the feature version cannot store.
+    pub(crate) fn accounts_for_all(&self, state: &State) -> bool {
+        self.is_complete && (self.unknown.is_empty() || is_enabled(state))
+    }
+
     /// Stores the report in `node` if the cluster may have lost track of its volumes. Returns what must be committed with it.
     pub(crate) fn store(&self, state: &State, node: &mut Node) -> AtomicChangeSet {
         let mut step = AtomicChangeSet::default();
@@ -57,7 +62,11 @@ impl VolumeReport {
         let epoch = state.cluster().map_or(0, |cluster| cluster.epoch);
         let instance = instance_of(state, &node.id);
         let is_requested = instance.is_some_and(|instance| instance.must_report_volumes);
-        if epoch > 1 || is_requested || !node.unknown_volumes.is_empty() {
+        // The only manager may have been rolled back without noticing it.
+        let is_alone = state
+            .cluster()
+            .is_some_and(|cluster| cluster.desired_voters.len() == 1);
+        if epoch > 1 || is_requested || (is_alone && instance.is_some()) || !node.unknown_volumes.is_empty() {
             node.unknown_volumes.clone_from(&self.unknown);
         }
         node.volumes_reported_epoch = if epoch > 1 && self.is_complete { epoch } else { 0 };
@@ -74,8 +83,8 @@ impl VolumeReport {
     }
 }
 
-/// Plans to store that the instances with the ids `absent` must report their volumes. Only a manager's memory tells that they
-/// have not connected since its start, and that ends with its next restart, or when another manager joins.
+/// Plans to store that the instances with the ids `absent` must report their volumes. Only a manager's memory tells that nothing
+/// vouches for them, and that ends with its next restart, or when another manager joins.
 pub(crate) fn request_reports(state: &State, absent: &[Vec<u8>]) -> Option<AtomicChangeSet> {
     if !is_enabled(state) {
         return None;
@@ -97,7 +106,8 @@ pub(crate) fn request_reports(state: &State, absent: &[Vec<u8>]) -> Option<Atomi
     step.if_any()
 }
 
-fn is_enabled(state: &State) -> bool {
+/// Returns whether the feature version can store reports, and the requests for them.
+pub(crate) fn is_enabled(state: &State) -> bool {
     GatedFeature::UnknownVolumes.is_enabled(queries::feature_version(state))
 }
 
@@ -121,15 +131,17 @@ pub(crate) fn check_removal_loses_nothing(state: &State, node: &Node) -> Result<
     if instance
         .is_some_and(|instance| is_unreported(state, instance) || of_node(state, node).next().is_some())
     {
-        return Err(Code::InUse.to_status(
-            format!(
-                "node {} may hold volumes that the cluster does not know, and its group would destroy them",
-                node.name
-            ),
-            "bring the node back and recover them as `bulkhead status` shows, or repeat with --force to discard their data",
-        ));
+        return Err(removal_error(&node.name));
     }
     Ok(())
+}
+
+/// Returns the error for the removal of a group's worker that may hold unknown volumes.
+pub(crate) fn removal_error(name: &str) -> Status {
+    Code::InUse.to_status(
+        format!("node {name} may hold volumes that the cluster does not know, and its group would destroy them"),
+        "bring the node back and recover them as `bulkhead status` shows, or repeat with --force to discard their data",
+    )
 }
 
 /// Returns the unknown volumes of a worker.
@@ -284,7 +296,7 @@ mod tests {
 
     use super::*;
     use crate::ownership::check_changes;
-    use crate::testing::objects::{apply_changes, assert_error, node, state, volume};
+    use crate::testing::objects::{apply_changes, assert_error, node, state, state_at_version, volume};
     use crate::volumes::create;
 
     const HOLDER: [u8; 16] = [4; 16];
@@ -392,6 +404,32 @@ mod tests {
             connect(&mut state, vec![held(30, "data")]);
             assert!(!is_unreported(&state, &instance(&state)));
             assert_eq!(holder(&state).unknown_volumes, [held(30, "data")]);
+        }
+    }
+
+    #[test]
+    fn only_manager_stores_the_report_of_a_machine_of_a_group_without_having_asked() {
+        let mut state = cluster(1, Vec::new());
+        let before: &Cluster = state.cluster().expect("a cluster");
+        let step = AtomicChangeSet::editing(before, |cluster| cluster.desired_voters = vec![1]);
+        commit(&mut state, step);
+        connect(&mut state, vec![held(30, "data")]);
+        assert!(holders(&state).is_empty(), "no group can destroy it");
+        add_instance(&mut state, HOLDER);
+        connect(&mut state, vec![held(30, "data")]);
+        assert_eq!(holder(&state).unknown_volumes, [held(30, "data")]);
+    }
+
+    #[test]
+    fn unknown_volume_is_not_accounted_for_at_feature_version_1() {
+        for (version, report, expected) in [
+            (1, Vec::new(), true),
+            (1, vec![held(30, "data")], false),
+            (2, vec![held(30, "data")], true),
+        ] {
+            let state = state_at_version(version, [node(4, "holder", Role::Worker)]);
+            let report = VolumeReport::new(&state, &HOLDER, report);
+            assert_eq!(report.accounts_for_all(&state), expected, "{version}: {report:?}");
         }
     }
 

@@ -140,6 +140,8 @@ pub(crate) struct SharedSessionState {
     last_received: Mutex<Instant>,
     /// The latest disk generation that the worker has reported since the session was committed.
     generation: AtomicU64,
+    /// The session's id, if the cluster knows all volumes of the worker once the session is committed.
+    accounted_id: OnceLock<Vec<u8>>,
 }
 
 struct LogStream {
@@ -170,6 +172,11 @@ impl SessionEntry {
     /// Records that a message was received from the worker.
     pub(crate) fn record_activity(&self) {
         *lock(&self.link.last_received) = Instant::now();
+    }
+
+    /// Records that the commit of this session, which has the id `id`, accounts for all volumes of the worker.
+    pub(crate) fn record_accounted(&self, id: &[u8]) {
+        self.link.accounted_id.get_or_init(|| id.to_vec());
     }
 
     /// Records a disk generation of the worker, and returns the highest of this session.
@@ -206,6 +213,7 @@ impl WorkerSessionTable {
             requests: sender,
             last_received: Mutex::new(Instant::now()),
             generation: AtomicU64::new(0),
+            accounted_id: OnceLock::new(),
         });
         if let Some(previous) = self.open().insert(node, link.clone()) {
             previous.replaced.cancel();
@@ -243,6 +251,28 @@ impl WorkerSessionTable {
         if let Some(generation) = link.map(|link| link.generation.load(Ordering::Relaxed)) {
             self.generations().push(node, generation);
         }
+        self.keeps_sending(node).await
+    }
+
+    /// Returns whether the committed session of the worker `record` is open here, and has accounted for all its volumes.
+    pub(crate) fn has_accounted_session(&self, record: &Node) -> bool {
+        let (Ok(node), Some(stored)) = (NodeId::try_from(record.id.as_slice()), &record.session) else {
+            return false;
+        };
+        let link = self.open().get(&node).cloned();
+        link.is_some_and(|link| link.accounted_id.get() == Some(&stored.id))
+    }
+
+    /// Like [`Self::has_accounted_session`], but waits for another message on that session. A snapshot of the manager's memory
+    /// contains sessions that have ended long ago.
+    pub(crate) async fn confirm_accounted_session(&self, record: &Node) -> bool {
+        let Ok(node) = NodeId::try_from(record.id.as_slice()) else {
+            return false;
+        };
+        self.keeps_sending(node).await && self.has_accounted_session(record)
+    }
+
+    async fn keeps_sending(&self, node: NodeId) -> bool {
         let started = Instant::now();
         loop {
             let last_received = self.open().get(&node).map(|link| *lock(&link.last_received));
@@ -536,6 +566,33 @@ mod tests {
 
     use super::*;
     use crate::controllers::orchestrator::revision;
+
+    #[tokio::test]
+    async fn only_a_committed_session_that_still_sends_confirms_the_volumes_of_its_worker() {
+        let (table, node) = (WorkerSessionTable::default(), NodeId::from_bytes([1; 16]));
+        let record = |session: u8| Node {
+            id: node.to_wire(),
+            session: Some(bulkhead_proto::wire::WorkerSession {
+                id: vec![session; 16],
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        let (committed, earlier) = (record(2), record(3));
+        let entry = table.register(node);
+        assert!(!table.has_accounted_session(&committed));
+        entry.record_accounted(&[2; 16]);
+        assert!(table.has_accounted_session(&committed) && !table.has_accounted_session(&earlier));
+        assert!(!table.confirm_accounted_session(&committed).await, "it is silent");
+        let heartbeat = async {
+            sleep(2 * IN_FLIGHT_GRACE).await;
+            entry.record_activity();
+        };
+        let (is_confirmed, ()) = tokio::join!(table.confirm_accounted_session(&committed), heartbeat);
+        assert!(is_confirmed);
+        drop(entry);
+        assert!(!table.has_accounted_session(&committed));
+    }
 
     #[test]
     fn one_stack_cannot_take_all_relayed_execs() {

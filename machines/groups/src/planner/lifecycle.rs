@@ -21,6 +21,10 @@ impl GroupPass<'_> {
         match instance.phase() {
             InstancePhase::Pending if instance.template != *self.goal.template() => self.cancel(instance),
             InstancePhase::Pending => self.wait_for_provider(instance, "create"),
+            // The doubt has come up after the decision, and before the provider got the order.
+            InstancePhase::Destroying if instance.must_report_volumes && self.awaits_report(instance) => {
+                self.retain_until_report(instance);
+            }
             InstancePhase::Destroying => self.advance_destroying(instance),
             InstancePhase::Unspecified => {}
             _ if self.advance_excluded(instance) => {}

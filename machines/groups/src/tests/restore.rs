@@ -92,3 +92,24 @@ fn machine_that_may_have_joined_after_the_backup_is_kept() {
     assert_eq!(worker.phase(), InstancePhase::Retained);
     assert!(simulation.machines.contains_key(&worker.id));
 }
+
+#[test]
+fn destruction_of_a_machine_that_may_have_joined_is_taken_back() {
+    let mut simulation = Simulation::start(1, &spec(Role::Worker, 0));
+    simulation.edit(WORKERS, |spec| {
+        (spec.size, spec.template) = (1, template(BROKEN_IMAGE));
+    });
+    simulation.run(2);
+    restore(&mut simulation);
+    let id = simulation.instances(WORKERS).remove(0).id;
+    let mut cluster = simulation.cluster.clone();
+    for instance in cluster.instances.iter_mut().filter(|instance| instance.id == id) {
+        instance.set_phase(InstancePhase::Destroying);
+        instance.must_report_volumes = true;
+    }
+    let steps = crate::plan(&cluster, 0, [0; 16]).steps;
+    assert!(steps.iter().flat_map(|step| &step.actions).any(|action| matches!(
+        action,
+        crate::GroupAction::UpdateInstance(new) if new.id == id && new.phase() == InstancePhase::Retained
+    )));
+}

@@ -3,7 +3,7 @@
 use bulkhead_proto::Code;
 use bulkhead_proto::object::{KINDS, noun};
 use bulkhead_proto::wire::{
-    ChangeResponse, Kind, RemoveRequest, change::Change as Step, object::Object as Any,
+    ChangeResponse, Instance, Kind, Node, RemoveRequest, change::Change as Step, object::Object as Any,
 };
 use bulkhead_raft::RaftMembership;
 use bulkhead_raft::state::{ObjectKey, State};
@@ -14,11 +14,12 @@ use super::change::{PlannedTransaction, conflict_error};
 use super::images::registries;
 use super::nodes;
 use super::nodes::groups;
-use super::object::{find_any, labelled, resolve_kind};
+use super::object::{companion, find, find_any, labelled, resolve_kind};
 use super::storage::volumes;
 use super::workloads::services;
 use super::{ControlResult, ControlService};
 use crate::controllers::raft_membership;
+use crate::volumes::unknown;
 
 impl ControlService {
     /// Commits the removal of an object. For a manager, also waits until its machine can be switched off.
@@ -30,12 +31,34 @@ impl ControlService {
         let is_forced = request.get_ref().force && kind == Kind::Node;
         let manager = nodes::affected_member(&self.state(), selector).filter(|_| is_forced);
         let members = self.raft_members(selector, is_forced).await?;
-        let decide = |state: &_, request: &_| remove(state, request, &members, self.now());
+        let unvouched = Box::pin(self.find_unvouched_worker(request.get_ref())).await;
+        let decide = |state: &_, request: &_| {
+            let plan = remove(state, request, &members, self.now())?;
+            match &unvouched {
+                Some(name) => Err(unknown::removal_error(name)),
+                None => Ok(plan),
+            }
+        };
         let response = self.change(request, kind, decide).await?;
         if let Some(member) = manager {
             raft_membership::wait_until_removed(&self.context, &self.peers, member).await?;
         }
         Ok(response)
+    }
+
+    /// Returns the name of the group's worker that `request` removes without force, if this is the only manager and no live
+    /// session accounts for the worker's volumes. The state cannot tell that at feature version 1, or right after a rollback.
+    async fn find_unvouched_worker(&self, request: &RemoveRequest) -> Option<String> {
+        if request.force || request.kind() != Kind::Node || self.context.replica.sole_member_log().is_none() {
+            return None;
+        }
+        let state = self.state();
+        let node = find::<Node>(&state, &request.selector).ok()?;
+        let worker = [node].into_iter().chain(companion(&state, node)).find(|record| {
+            record.role().runs_tasks() && state.users_of::<Instance>(*record).next().is_some()
+        })?;
+        let is_vouched = self.context.sessions.confirm_accounted_session(worker).await;
+        (!is_vouched).then(|| worker.name.clone())
     }
 }
 

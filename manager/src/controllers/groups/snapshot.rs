@@ -4,9 +4,9 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_groups::{ClusterSnapshot, ManagerSnapshot, NodeSnapshot, VolumeSnapshot};
-use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::{
-    Availability, Cluster, Group, Instance, Kind, Node, Role, Service, Task, Volume, VolumeMove,
+    Availability, Cluster, Group, Instance, InstancePhase, Kind, Node, Role, Service, Task, Volume,
+    VolumeMove,
 };
 use bulkhead_raft::RaftMembership;
 use bulkhead_raft::state::{ObjectKey, State, current_spec};
@@ -46,23 +46,32 @@ pub(super) fn build(state: &State, raft: &RaftMembership) -> ClusterSnapshot {
     }
 }
 
-/// Returns the ids of the worker instances that existed when the only manager started with `index_at_start`, and that it has
-/// not welcomed since. The manager may have started from an old copy of its disk, which only such a worker could reveal.
-pub(super) fn absent_since_start(
+/// Returns the ids of the worker instances of which the only manager cannot know that the state lists all their volumes. It may
+/// have been rolled back at any time, so only an open session vouches for a worker.
+///
+/// The connection of its provider vouches for a machine that has not joined, if the feature version can store the lack of it.
+/// That connection has ended if the machine is older than the manager's start at `index_at_start`.
+pub(super) fn unvouched_instances(
     state: &State,
-    index_at_start: u64,
-    welcomed: &BTreeSet<NodeId>,
+    index_at_start: Option<u64>,
+    has_session: impl Fn(&Node) -> bool,
 ) -> Vec<Vec<u8>> {
-    let is_absent = |instance: &&Instance| {
-        instance.role() == Role::Worker
-            && instance
-                .meta
-                .as_ref()
-                .is_some_and(|meta| meta.created_index <= index_at_start)
-            && !NodeId::try_from(instance.node_id.as_slice()).is_ok_and(|node| welcomed.contains(&node))
+    let is_unvouched = |instance: &&Instance| {
+        if !instance.node_id.is_empty() {
+            return state
+                .by_id::<Node>(&instance.node_id)
+                .is_some_and(|node| !has_session(node));
+        }
+        let created_index = instance.meta.as_ref().map_or(0, |meta| meta.created_index);
+        !unknown::is_enabled(state) || index_at_start.is_some_and(|index| created_index <= index)
     };
-    let absent = state.all::<Instance>().filter(is_absent);
-    absent.map(|instance| instance.id.clone()).collect()
+    let workers = state
+        .all::<Instance>()
+        .filter(|instance| instance.role() == Role::Worker && instance.phase() != InstancePhase::Destroying);
+    workers
+        .filter(is_unvouched)
+        .map(|instance| instance.id.clone())
+        .collect()
 }
 
 fn describe_node(state: &State, raft: &RaftMembership, node: &Node) -> NodeSnapshot {

@@ -177,17 +177,29 @@ fn volume_does_not_move_to_a_node_that_a_service_without_tasks_excludes() {
 }
 
 #[test]
-fn worker_from_before_the_start_of_the_only_manager_is_absent_until_it_is_welcomed() {
+fn only_manager_counts_a_worker_as_unreported_whenever_it_has_no_session() {
     let state = state(volume_with_service().0);
-    let absent = |index, welcomed: &[u8]| {
-        let welcomed = welcomed
-            .iter()
-            .map(|id| bulkhead_proto::NodeId::from_bytes([*id; 16]));
-        snapshot::absent_since_start(&state, index, &welcomed.collect()).len()
+    let unvouched = |connected: u8| {
+        snapshot::unvouched_instances(&state, Some(0), |node| node.id == [connected; 16]).len()
     };
-    assert_eq!(absent(state.index(), &[2]), 1);
-    assert_eq!(absent(state.index(), &[8]), 0);
-    assert_eq!(absent(0, &[]), 0, "it was created after the start");
+    assert_eq!(unvouched(2), 1, "also if it was created after the start");
+    assert_eq!(unvouched(8), 0);
+}
+
+#[test]
+fn machine_that_has_not_joined_is_unreported_after_a_start_and_at_feature_version_1() {
+    use bulkhead_raft::state::IntoObject as _;
+
+    for (version, index_at_start, expected) in [(2, None, 0), (2, Some(0), 0), (2, Some(9), 1), (1, None, 1)]
+    {
+        let objects = [
+            workers(1).into_object(),
+            instance(InstancePhase::Starting).into_object(),
+        ];
+        let state = crate::testing::objects::state_at_version(version, objects);
+        let unvouched = snapshot::unvouched_instances(&state, index_at_start, |_| true);
+        assert_eq!(unvouched.len(), expected, "{version}, {index_at_start:?}");
+    }
 }
 
 #[test]

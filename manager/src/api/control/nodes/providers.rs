@@ -9,6 +9,7 @@ mod reports;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -36,6 +37,7 @@ use crate::plan::AtomicChangeSet;
 use crate::queries;
 use crate::status_error::contention_error;
 use crate::trust::os_images;
+use crate::volumes::unknown;
 
 /// The rate at which the reports about one machine are written to the Raft log. A change beyond it is written later,
 /// because each request lists all machines again.
@@ -70,11 +72,34 @@ impl Default for ProviderRateLimits {
     }
 }
 
+/// The times on the monotonic clock at which this process has handled the first claims of instances that have not joined.
+/// No machine is older than that claim.
+#[derive(Debug, Default)]
+pub(crate) struct FirstClaimTimes(Mutex<BTreeMap<Vec<u8>, Duration>>);
+
+impl FirstClaimTimes {
+    fn record(&self, state: &State, instance: &Instance, now: Duration) {
+        let mut times = lock(&self.0);
+        times.retain(|id, _| {
+            state
+                .by_id::<Instance>(id)
+                .is_some_and(|claimed| claimed.node_id.is_empty())
+        });
+        times.insert(instance.id.clone(), now);
+    }
+
+    fn is_claimed_since(&self, instance: &Instance, since: Duration) -> bool {
+        lock(&self.0).get(&instance.id).is_some_and(|at| *at >= since)
+    }
+}
+
 impl ControlService {
-    /// Stores what has changed about the caller's machines, and returns the work that is left for it.
+    /// Stores what has changed about the caller's machines, and returns the work that is left for it. `connected_at` is the
+    /// time of the caller's connection on the monotonic clock.
     pub(crate) async fn exchange_machine_reports(
         &self,
         caller: &Principal,
+        connected_at: Duration,
         request: &SyncMachinesRequest,
     ) -> Result<SyncMachinesResponse, Status> {
         let context = &self.context;
@@ -88,6 +113,20 @@ impl ControlService {
             || self.state().index() < request.seen_index
         {
             return Err(stale_replica_error());
+        }
+        if context.replica.sole_member_log().is_some() {
+            let plan = |state: &State| {
+                let unwitnessed = inventory.unwitnessed(state, |instance| {
+                    self.first_claims.is_claimed_since(instance, connected_at)
+                });
+                Ok(unknown::request_reports(state, &unwitnessed))
+            };
+            // No order may be given before all of them are stored, which can take several transactions.
+            while context
+                .change(&caller.actor, self.own_request()?, plan)
+                .await?
+                .is_some()
+            {}
         }
         let may_write = |instance: &Instance| {
             lock(&self.provider_limits.reports).try_spend(instance.key(), 1, context.clock.monotonic())
@@ -133,6 +172,8 @@ impl ControlService {
             })?;
             if instance.phase() == InstancePhase::Pending {
                 self.charge_new_machine(caller, state, instance)?;
+                self.first_claims
+                    .record(state, instance, context.clock.monotonic());
             }
             let mut step = claim::plan(state, &provider, instance, &secret, now_ms)?;
             if is_repeated && !are_claims_aggregated {

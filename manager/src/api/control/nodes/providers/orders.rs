@@ -96,6 +96,8 @@ fn choose_action(state: &State, instance: &Instance, machine: MachineState) -> O
     let holds_volume = || node.is_some_and(|node| state.users_of::<Volume>(node).next().is_some());
     match (instance.phase(), machine) {
         (InstancePhase::Unspecified, _) | (_, MachineState::Gone) => None,
+        // It may have joined in a lost history, so the planner takes its decision back.
+        (InstancePhase::Destroying, _) if instance.must_report_volumes && instance.node_id.is_empty() => None,
         (InstancePhase::Destroying, _) => Some(MachineAction::Destroy),
         (InstancePhase::Pending | InstancePhase::Starting, MachineState::Unspecified) => {
             instance.node_id.is_empty().then_some(MachineAction::Create)

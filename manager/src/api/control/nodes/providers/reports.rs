@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use bulkhead_proto::limits;
 use bulkhead_proto::text::{printable, printable_lines};
 use bulkhead_proto::wire::{
-    Instance, InstancePhase, MachineReport, MachineState, MachineStatus, SyncMachinesRequest,
+    Instance, InstancePhase, MachineReport, MachineState, MachineStatus, Role, SyncMachinesRequest,
 };
 use bulkhead_raft::state::{State, StateObject as _};
 use prost::Message as _;
@@ -80,6 +80,25 @@ impl<'a> MachineInventory<'a> {
                     || rejoin::pending(state, instance, self.now_ms).is_some())
         });
         own.map(|instance| (instance, self.status_of(instance)))
+    }
+
+    /// Returns the ids of the worker instances whose machine exists, has not joined, and is not known to be younger than the
+    /// provider's connection.
+    ///
+    /// Such a machine may have joined in a history that the only manager has lost. A younger one cannot have, because no TLS
+    /// connection survives a rollback of one of its ends.
+    pub(super) fn unwitnessed(&self, state: &State, is_younger: impl Fn(&Instance) -> bool) -> Vec<Vec<u8>> {
+        let instances = self
+            .existing()
+            .filter_map(|report| state.named::<Instance>(&report.name));
+        let unwitnessed = instances.filter(|instance| {
+            is_served_by(instance, self.provider)
+                && instance.role() == Role::Worker
+                && instance.node_id.is_empty()
+                && instance.started_at != 0
+                && !is_younger(instance)
+        });
+        unwitnessed.map(|instance| instance.id.clone()).collect()
     }
 
     /// Returns the changes that store the statuses which have changed. `may_write` is the rate limit. It never delays

@@ -348,6 +348,55 @@ async fn machine_is_ordered_until_it_is_reported_and_never_again_after_it_vanish
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_manager_destroys_a_machine_that_has_not_joined_only_if_it_is_younger_than_the_connection() {
+    let cluster = ProviderTestCluster::start().await;
+    let cloud = &cluster.cloud;
+    claim(cloud).await.expect("pending");
+    cluster
+        .edit_instance(|instance| instance.set_phase(InstancePhase::Destroying))
+        .await;
+    assert_eq!(
+        cluster.sync(cloud, vec![running(NAME)]).await,
+        only(MachineAction::Destroy, NAME)
+    );
+    // The wall clock is set back, and the machine's provider opens another connection.
+    let bindings = vec![RoleBinding::new(UserRole::Provisioner, "")];
+    let user = cluster.manager.add_user("later", bindings).await;
+    cluster
+        .edit_instance(|instance| {
+            instance.started_at += 600_000;
+            instance.template.get_or_insert_default().provider = "later".into();
+        })
+        .await;
+    let later = ControlClient::new(cluster.manager.channel(&user));
+    assert_eq!(cluster.sync(&later, vec![running(NAME)]).await, []);
+    assert!(cluster.instance().must_report_volumes);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_manager_removes_a_worker_of_a_group_without_a_session_only_by_force() {
+    let cluster = ProviderTestCluster::start().await;
+    let token = claim(&cluster.cloud).await.expect("pending");
+    cluster.join(&token, "").await.expect("admitted");
+    assert!(!cluster.instance().must_report_volumes);
+    let mut admin = ControlClient::new(cluster.manager.channel(&cluster.manager.admin));
+    for (force, expected) in [(false, Err(Some(Code::InUse))), (true, Ok(()))] {
+        let request = wire::RemoveRequest {
+            request_id: cluster.manager.request_id().expect("random").to_wire(),
+            kind: Kind::Node.into(),
+            selector: NAME.into(),
+            force,
+            ..Default::default()
+        };
+        let removed = admin.remove_object(request).await;
+        assert_eq!(
+            removed.map(drop).map_err(|status| status_error::code(&status)),
+            expected
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn destroyed_machine_becomes_gone_and_keeps_the_escaped_end_of_its_console() {
     let cluster = ProviderTestCluster::start().await;
     let cloud = &cluster.cloud;
