@@ -158,6 +158,8 @@ pub struct ManagerSession {
     /// The managers' addresses, the trusted root CAs and the root CA that signs new certificates. The session keeps
     /// them up to date.
     pub managers: watch::Sender<wire::Managers>,
+    /// Decides which managers to trust. The session records each contact in it.
+    pub directory: Arc<KnownManagersCache>,
     /// Publishes the current connection to other components.
     pub connected: watch::Sender<Option<ManagerConnection>>,
     /// Publishes the list of tasks and workers whose certificates are not revoked. It is `None` until a
@@ -202,7 +204,7 @@ impl ManagerSession {
     /// the retry delays.
     pub async fn run(mut self, seed: u64) {
         let mut retry = ReconnectPolicy::new(seed);
-        let directory = KnownManagersCache::default();
+        let directory = self.directory.clone();
         // Exec commands survive a reconnect.
         let mut execs = LogAndExecStreams::new();
         let running = RunningExecs::new(self.used_volumes.clone());

@@ -94,6 +94,7 @@ impl WorkerUnderTest {
             identities: watch::Sender::default(),
             availability: watch::Sender::default(),
             verdict,
+            directory: Arc::default(),
             disk_generation: watch::channel(GENERATION).1,
             rejected: watch::Sender::default(),
             runtime,

@@ -10,7 +10,7 @@ use bulkhead_identity::enrollment::reenroll::{
 };
 use bulkhead_identity::enrollment::renewal;
 use bulkhead_identity::enrollment::renewal::CertificateRenewal;
-use bulkhead_identity::peers::manager_directory::{KnownManagersCache, TrustedManagers};
+use bulkhead_identity::peers::manager_directory::TrustedManagers;
 use bulkhead_identity::root_rotation::{self, AnnouncedRootCertificates, RootRotationAction};
 use bulkhead_platform::environment::random;
 use bulkhead_platform::error::error_chain;
@@ -155,21 +155,12 @@ async fn try_renew(
 /// a manager.
 async fn reenroll_when_disconnected(member: &JoinedWorker) {
     let mut connected = member.connected.subscribe();
-    let directory = KnownManagersCache::default();
     loop {
-        let mut served = false;
-        let is_over = |session: &Option<ManagerConnection>| {
-            served |= session.is_some();
-            if served {
-                directory.record_contact();
-            }
-            session.is_none()
-        };
-        let _ = connected.wait_for(is_over).await; // `member` keeps the sender alive
+        let _ = connected.wait_for(Option::is_none).await; // `member` keeps the sender alive
         let is_disconnected = timeout(REENROLL_AFTER, ManagerConnection::wait(connected.clone()))
             .await
             .is_err();
-        if is_disconnected && reenroll_with_any_manager(member, &directory).await {
+        if is_disconnected && reenroll_with_any_manager(member).await {
             sleep(REENROLL_RETRY_DELAY).await;
         }
     }
@@ -177,13 +168,16 @@ async fn reenroll_when_disconnected(member: &JoinedWorker) {
 
 /// Requests re-enrollment from each manager in turn. Returns whether any manager accepted or denied the
 /// request.
-async fn reenroll_with_any_manager(member: &JoinedWorker, directory: &KnownManagersCache) -> bool {
+async fn reenroll_with_any_manager(member: &JoinedWorker) -> bool {
     let key_store = &member.key_store;
     let entropy = &*member.node.entropy;
     let mut is_decided = false;
     let _guard = key_store.renewal_lock.lock().await;
     let current = key_store.identity.current();
-    let trusted = directory.trusted_managers(&current, &key_store.managers()).await;
+    let trusted = member
+        .directory
+        .trusted_managers(&current, &key_store.managers())
+        .await;
     let (daemon, name) = (RejoiningDaemon::Worker, &key_store.name);
     let TrustedManagers { managers, expect } = trusted.unwrap_or_else(|error| {
         tracing::warn!(%error, "this node cannot return to its cluster: {}", error.hint(daemon, name));

@@ -21,6 +21,7 @@ use crate::logs::forward;
 use crate::session::{ManagerBlobFetcher, ManagerConnection, ManagerSession, SessionVerdict};
 use crate::usage::UsageMonitor;
 use bulkhead_identity::enrollment::join::JoinAttemptStore;
+use bulkhead_identity::peers::manager_directory::KnownManagersCache;
 use bulkhead_identity::peers::manager_search::{load_candidates, store_candidates};
 use bulkhead_launcher_protocol::message::LauncherEvent;
 use bulkhead_platform::environment::random;
@@ -70,6 +71,8 @@ pub(crate) struct JoinedWorker {
     /// The latest information from the managers: their addresses, the trusted root CAs and the generation
     /// number of the cluster's keys.
     pub(crate) managers: watch::Sender<wire::Managers>,
+    /// Decides which managers to trust, for the session and for re-enrollment.
+    pub(crate) directory: Arc<KnownManagersCache>,
     /// The tasks and workers whose certificates are not revoked, or `None` until a manager has sent the list.
     pub(crate) identities: watch::Sender<Option<ValidIdentities>>,
     /// Additional addresses at which to look for the managers, from `--join` or from the host's
@@ -100,6 +103,7 @@ pub(crate) async fn run(
             managers: key_store.managers(),
             ..Default::default()
         }),
+        directory: Arc::default(),
         connected: watch::Sender::default(),
         verdict: watch::Sender::default(),
         rejected: watch::Sender::default(),
@@ -279,6 +283,7 @@ async fn spawn_components(
         identities: member.identities.clone(),
         availability: watch::Sender::default(),
         verdict: member.verdict.clone(),
+        directory: member.directory.clone(),
         disk_generation,
         rejected: member.rejected.clone(),
         runtime: node.runtime.clone(),

@@ -60,6 +60,20 @@ fn worker_returns_with_its_volume_to_a_backup_from_before_a_root_rotation() {
     );
 }
 
+/// In this life, a worker re-enrolls and opens a session just before all managers are lost.
+#[test]
+fn worker_whose_first_session_was_short_returns_to_a_restored_cluster() {
+    let plan = SimulationPlan::for_life(309);
+    let mut episodes = draw(&plan);
+    episodes.truncate(3);
+    assert!(matches!(
+        episodes[..],
+        [.., Episode::WorkerAbsence { .. }, Episode::Restore { .. }]
+    ));
+    let report = run_episodes(plan, episodes);
+    assert!(report.violations.is_empty(), "{}", report.explain());
+}
+
 /// `make test-full ONLY=chaos` runs more seeds.
 #[test]
 fn clusters_of_one_three_and_five_managers_survive_ten_years() {
