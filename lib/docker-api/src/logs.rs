@@ -24,8 +24,9 @@ pub fn encode(line: &LogLine, source: LogSource<'_>, query: &QueryParameters) ->
     }
     let mut prefix = String::new();
     if query.is_enabled("timestamps") {
-        prefix += view::time(line.at).as_deref().unwrap_or("1970-01-01T00:00:00Z");
-        prefix += " ";
+        // Docker prints nine digits, so that timestamps sort as text.
+        let time = jiff::Timestamp::from_millisecond(line.at).unwrap_or(jiff::Timestamp::UNIX_EPOCH);
+        prefix = format!("{time:.9} ");
     }
     if query.is_enabled("details") {
         let LogSource { service_id, node_id } = source;
@@ -44,4 +45,28 @@ pub fn encode_error(reason: &str) -> Vec<u8> {
 fn frame(stream_number: u8, payload: &[u8]) -> Vec<u8> {
     let length = u32::try_from(payload.len()).unwrap_or(u32::MAX).to_be_bytes();
     [&[stream_number, 0, 0, 0], &length, payload].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timestamps_have_a_fixed_width() {
+        let query = QueryParameters::parse("stdout=1&timestamps=1");
+        let source = LogSource {
+            service_id: "",
+            node_id: "",
+        };
+        for (at, expected) in [
+            (1_000, "1970-01-01T00:00:01.000000000Z \n"),
+            (1_500, "1970-01-01T00:00:01.500000000Z \n"),
+        ] {
+            let line = LogLine {
+                at,
+                ..Default::default()
+            };
+            assert_eq!(&encode(&line, source, &query)[8..], expected.as_bytes());
+        }
+    }
 }

@@ -221,7 +221,7 @@ impl<'a> LogEntry<'a> {
         Self {
             task,
             task_id: text::id(&line.task_id),
-            at: text::time(line.at),
+            at: timestamp(line),
             stream: if line.stderr { "stderr" } else { "stdout" },
             text: String::from_utf8_lossy(&line.text)
                 .trim_end_matches('\n')
@@ -230,8 +230,14 @@ impl<'a> LogEntry<'a> {
     }
 }
 
+/// Returns the time of a line in UTC. The fraction has a fixed width, so that timestamps sort as text.
+fn timestamp(line: &LogLine) -> Option<String> {
+    let time = jiff::Timestamp::from_millisecond(line.at).ok()?;
+    Some(format!("{time:.3}"))
+}
+
 fn render(line: &LogLine, title: &str, timestamps: bool) -> String {
-    let at = match text::time(line.at) {
+    let at = match timestamp(line) {
         Some(time) if timestamps => format!("{time} "),
         _ => String::new(),
     };
@@ -269,8 +275,9 @@ mod tests {
             text: b"hi \x1b[2J\n".to_vec(),
         };
         assert_eq!(render(&line, "web.1@w1", false), "web.1@w1 | hi \\u{1b}[2J\n");
-        assert!(render(&line, "web.1@w1", true).starts_with("1970-01-01T00:00:01Z web.1@w1"));
+        assert!(render(&line, "web.1@w1", true).starts_with("1970-01-01T00:00:01.000Z web.1@w1"));
         let json = json!(LogEntry::new(&line, "web.1@w1"));
+        assert_eq!(json["at"], "1970-01-01T00:00:01.000Z");
         assert_eq!(
             (&json["stream"], &json["text"]),
             (&json!("stderr"), &json!("hi \u{1b}[2J"))
