@@ -749,7 +749,8 @@ impl Service for ControlService {
         logs::authorize(&state, &caller.access, &request)?;
         let (service, detail) = logs::audit_target(&state, &request)?;
         self.record(&caller, AuditAction::Read, service, detail).await?;
-        logs::logs(&state, &request, self).map(Response::new)
+        let views = logs::user_views(self.clone(), caller);
+        logs::logs(&state, &request, self, views).map(Response::new)
     }
 
     type ExecStream = ExecOutputStream;

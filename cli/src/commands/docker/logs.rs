@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use bulkhead_client::connection::{ApiConnection, Control};
+use bulkhead_client::connection::{ApiConnection, Control, RequestSideEffect, RequestTimeouts};
 use bulkhead_client::error::from_status;
 use bulkhead_docker_api::logs::{self, LogSource};
 use bulkhead_docker_api::{Body, DockerObject, QueryParameters};
 use bulkhead_proto::wire::{LogLine, LogsRequest, LogsResponse, Task};
 use futures::StreamExt as _;
-use tonic::Status;
+use futures::stream::unfold;
+use tonic::{Status, Streaming};
 
 use crate::error::CliError;
 use crate::output::text;
@@ -35,31 +36,83 @@ pub(super) async fn stream(
             object.id().to_owned()
         }
     };
-    let tasks = connection
-        .list(crate::commands::service::tasks(&service_id))
-        .await?;
-    let tasks = tasks.iter().filter_map(|item| item.of::<Task>());
-    let node_by_task: BTreeMap<_, _> = tasks
-        .map(|task| (task.id.clone(), text::id(&task.node_id)))
-        .collect();
-    let encode = move |response: Result<LogsResponse, Status>| {
-        let error = error_frame(&response);
-        let encode_line = |line: &LogLine| {
-            let node_id = node_by_task.get(&line.task_id).map_or("", String::as_str);
-            logs::encode(
-                line,
-                LogSource {
-                    service_id: &service_id,
-                    node_id,
-                },
-                &query,
-            )
-        };
-        let lines = response.iter().flat_map(|response| &response.lines);
-        lines.flat_map(encode_line).chain(error).collect()
+    let open = async |mut control: Control| {
+        let response = control.logs(request.clone()).await;
+        response.map(|response| response.map(|responses| (control, responses)))
     };
-    let lines = connection.query("logs", request, Control::logs).await?;
-    Ok(super::streaming_body(lines.map(Ok), encode))
+    let (control, responses) = connection
+        .call(RequestSideEffect::Read, RequestTimeouts::default(), "logs", open)
+        .await?;
+    let encoder = LogEncoder {
+        control,
+        responses,
+        service_id,
+        query,
+        node_by_task: BTreeMap::new(),
+    };
+    let frames = unfold(Box::new(encoder), |mut encoder| async move {
+        Some((encoder.next_frames().await?, encoder))
+    });
+    Ok(super::streaming_body(frames.map(Ok), |frames: Vec<u8>| frames))
+}
+
+/// Converts a manager's log stream to Docker's.
+struct LogEncoder {
+    /// The manager that sends the logs, and therefore knows their tasks.
+    control: Control,
+    responses: Streaming<LogsResponse>,
+    service_id: String,
+    query: QueryParameters,
+    node_by_task: BTreeMap<Vec<u8>, String>,
+}
+
+impl LogEncoder {
+    /// Returns the frames of the next response, or `None` at the end of the stream.
+    async fn next_frames(&mut self) -> Option<Vec<u8>> {
+        let response = self.responses.message().await.transpose()?;
+        let lines: &[LogLine] = match &response {
+            Ok(response) => &response.lines,
+            Err(_) => &[],
+        };
+        let has_new_task = lines
+            .iter()
+            .any(|line| !self.node_by_task.contains_key(&line.task_id));
+        if has_new_task {
+            self.list_tasks().await;
+        }
+        let mut frames = Vec::new();
+        for line in lines {
+            // A task that has been removed meanwhile has no node, and is not looked up again.
+            let source = LogSource {
+                service_id: &self.service_id,
+                node_id: self
+                    .node_by_task
+                    .entry(line.task_id.clone())
+                    .or_default()
+                    .as_str(),
+            };
+            frames.extend(logs::encode(line, source, &self.query));
+        }
+        frames.extend(error_frame(&response));
+        Some(frames)
+    }
+
+    /// Records the nodes of the service's tasks. If that fails, lines are still sent, without their node.
+    async fn list_tasks(&mut self) {
+        let mut request = crate::commands::service::tasks(&self.service_id);
+        while let Ok(page) = self.control.list_objects(request.clone()).await {
+            let page = page.into_inner();
+            for task in page.objects.iter().filter_map(|item| item.of::<Task>()) {
+                if !task.node_id.is_empty() {
+                    self.node_by_task.insert(task.id.clone(), text::id(&task.node_id));
+                }
+            }
+            if page.next.is_empty() {
+                return;
+            }
+            request.after = page.next;
+        }
+    }
 }
 
 /// Returns the frame that tells the client that lines are missing, or nothing if `response` does not say so.

@@ -147,7 +147,7 @@ impl ControlService {
     /// Checks the caller's credential and permission again, now that the request's body has arrived. The authorization
     /// layer does that only for the methods that need a quorum, and a client can withhold the body until it is revoked.
     /// Returns the caller's current permissions.
-    fn authorize_again(&self, caller: &Principal, method: Method) -> Result<UserAccess, Status> {
+    pub(crate) fn authorize_again(&self, caller: &Principal, method: Method) -> Result<UserAccess, Status> {
         let Some(certificate) = &caller.certificate else {
             return Ok(caller.access.clone()); // the kernel has authenticated a caller on the local socket
         };

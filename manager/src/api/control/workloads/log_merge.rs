@@ -5,10 +5,13 @@ use std::time::Duration;
 
 use bulkhead_proto::wire::{LogLine, LogsResponse};
 use futures::future::{join_all, select_all};
-use futures::stream::{self, BoxStream};
+use futures::stream::{self, BoxStream, Fuse};
 use futures::{FutureExt as _, StreamExt as _};
 use tokio::time::{Instant, timeout};
+use tonic::Status;
 
+/// Maximum number of logs that one request reads at a time.
+pub(crate) const MAX_MERGED_LOGS: usize = 256;
 /// Time to wait for a task that sends no log lines when the logs of several tasks are merged. Lines that the
 /// task sends later are forwarded as they arrive.
 const IDLE_LOG_TIMEOUT: Duration = Duration::from_millis(200);
@@ -18,6 +21,9 @@ const IDLE_LOG_TIMEOUT: Duration = Duration::from_millis(200);
 const MAX_HOLD_TIMES: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(60)];
 /// Total size of buffered lines at which a response is sent.
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
+
+/// The logs that join a merge after it has begun. An error ends the merge.
+pub(crate) type AddedLogs = BoxStream<'static, Result<BoxStream<'static, LogsResponse>, Status>>;
 
 /// One task's log stream, as an input of the merge.
 struct LogSource {
@@ -33,6 +39,15 @@ struct LogSource {
 }
 
 impl LogSource {
+    fn new(parts: BoxStream<'static, LogsResponse>) -> Self {
+        Self {
+            parts: Some(parts),
+            lines: VecDeque::new(),
+            is_late: false,
+            last_received: Instant::now(),
+        }
+    }
+
     fn is_awaited(&self) -> bool {
         self.lines.is_empty() && self.parts.is_some() && !self.is_late
     }
@@ -81,57 +96,76 @@ async fn next_nonempty(parts: &mut BoxStream<'static, LogsResponse>) -> Option<L
     }
 }
 
-/// Merges the logs of several tasks into one stream, which ends when every log has ended.
+/// Merges the logs of several tasks into one stream, which ends when `added` and every log have ended. An added log
+/// waits while [`MAX_MERGED_LOGS`] others are open.
 pub(crate) fn merged(
     logs: Vec<BoxStream<'static, LogsResponse>>,
+    added: AddedLogs,
     follow: bool,
-) -> BoxStream<'static, LogsResponse> {
+) -> BoxStream<'static, Result<LogsResponse, Status>> {
     let held = if follow {
         MAX_HOLD_TIMES[0]
     } else {
         MAX_HOLD_TIMES[1]
     };
-    let log = |parts| LogSource {
-        parts: Some(parts),
-        lines: VecDeque::new(),
-        is_late: false,
-        last_received: Instant::now(),
-    };
-    let logs: Vec<LogSource> = logs.into_iter().map(log).collect();
-    let next = move |(mut logs, last_response): (Vec<LogSource>, Instant)| async move {
+    let logs: Vec<LogSource> = logs.into_iter().map(LogSource::new).collect();
+    let next = move |merge: (Vec<LogSource>, Fuse<AddedLogs>, Instant)| async move {
+        let (mut logs, mut added, last_response) = merge;
         // Time during which the client was not reading does not count as hold time.
         logs.iter_mut()
             .for_each(|log| log.last_received += last_response.elapsed());
-        Some((next_response(&mut logs, held).await?, (logs, Instant::now())))
+        let response = next_response(&mut logs, &mut added, held).await.transpose()?;
+        Some((response, (logs, added, Instant::now())))
     };
-    stream::unfold((logs, Instant::now()), next).boxed()
+    stream::unfold((logs, added.fuse(), Instant::now()), next).boxed()
 }
 
 /// Returns the next response of the merged stream: log lines, and notices about unavailable logs. Returns
 /// `None` after all logs have ended.
-async fn next_response(logs: &mut Vec<LogSource>, held: Duration) -> Option<LogsResponse> {
+async fn next_response(
+    logs: &mut Vec<LogSource>,
+    added: &mut Fuse<AddedLogs>,
+    held: Duration,
+) -> Result<Option<LogsResponse>, Status> {
     let mut missing = Vec::new();
     loop {
+        while logs.len() < MAX_MERGED_LOGS {
+            let Some(log) = added.next().now_or_never().flatten() else {
+                break;
+            };
+            logs.push(LogSource::new(log?));
+        }
         missing.extend(join_all(logs.iter_mut().map(LogSource::fill)).await.concat());
+        logs.retain(|log| log.parts.is_some());
         let lines = take_oldest_lines(logs, held);
         if !lines.is_empty() || !missing.is_empty() {
-            return Some(LogsResponse {
+            return Ok(Some(LogsResponse {
                 lines,
                 missing,
                 ..Default::default()
-            });
+            }));
         }
-        logs.retain(|log| log.parts.is_some());
-        if logs.is_empty() {
-            return None;
+        let has_logs = !logs.is_empty();
+        let may_add = logs.len() < MAX_MERGED_LOGS && !added.is_done();
+        if !has_logs && !may_add {
+            return Ok(None);
         }
         if !logs.iter().any(LogSource::is_awaited) {
-            let parts = logs.iter_mut().filter_map(|log| log.parts.as_mut());
-            let next: Vec<_> = parts.map(|parts| parts.next()).collect();
-            let (part, number, _) = select_all(next).await;
-            missing.extend(logs[number].receive(part));
+            tokio::select! {
+                biased;
+                log = added.next(), if may_add => logs.extend(log.transpose()?.map(LogSource::new)),
+                (part, number) = next_of_any(logs), if has_logs => missing.extend(logs[number].receive(part)),
+            }
         }
     }
+}
+
+/// Returns the next message of any log, and the position of that log. There must be a log, and none may have ended.
+async fn next_of_any(logs: &mut [LogSource]) -> (Option<LogsResponse>, usize) {
+    let parts = logs.iter_mut().filter_map(|log| log.parts.as_mut());
+    let next: Vec<_> = parts.map(|parts| parts.next()).collect();
+    let (part, number, _) = select_all(next).await;
+    (part, number)
 }
 
 /// Removes and returns the buffered lines of all logs, oldest first. Stops when the merge must wait for a log
@@ -180,8 +214,8 @@ mod tests {
             every(1, &[0]).boxed(),
             stream::iter([part(&[7]), part(&[8])]).boxed(),
         ];
-        let lines = merged(logs, true)
-            .flat_map(|part| stream::iter(part.lines))
+        let lines = merged(logs, stream::empty().boxed(), true)
+            .flat_map(|part| stream::iter(part.expect("no error").lines))
             .map(|line| line.at);
         let others: Vec<i64> = lines
             .filter(|at| std::future::ready(*at > 0))
@@ -207,7 +241,10 @@ mod tests {
             slow.boxed(),
             stream::iter([gone]).boxed(),
         ];
-        let responses: Vec<LogsResponse> = merged(logs, false).collect().await;
+        let responses: Vec<LogsResponse> = merged(logs, stream::empty().boxed(), false)
+            .map(|part| part.expect("no error"))
+            .collect()
+            .await;
         let times: Vec<i64> = responses
             .iter()
             .flat_map(|part| &part.lines)
@@ -216,5 +253,20 @@ mod tests {
         assert_eq!(times, [1, 3, 4, 5, 6, 7, 9, 2]);
         let missing: Vec<&String> = responses.iter().flat_map(|part| &part.missing).collect();
         assert_eq!(missing, ["gone"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn added_log_waits_until_the_merge_has_room() {
+        let (start, lifetime) = (Instant::now(), Duration::from_secs(9));
+        let quiet = |_| {
+            stream::once(tokio::time::sleep(lifetime))
+                .map(|()| part(&[]))
+                .boxed()
+        };
+        let logs = (0..MAX_MERGED_LOGS).map(quiet).collect();
+        let added = stream::iter([Ok(stream::iter([part(&[1])]).boxed())]).boxed();
+        let first = merged(logs, added, true).next().await;
+        assert_eq!(first.expect("a response").expect("no error"), part(&[1]));
+        assert!(start.elapsed() >= lifetime);
     }
 }

@@ -2,35 +2,40 @@
 //!
 //! Unreachable logs are reported in the response and do not delay the others. A log counts as complete only if its worker
 //! says so, because the stream of a worker that is lost ends like any other.
+//!
+//! A request that follows a service or a stack also gets the tasks that start later, until the service or stack is removed.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bulkhead_platform::sync::lock;
-use bulkhead_proto::NodeId;
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::{
     LogLine, LogRequest, LogUp, LogsRequest, LogsResponse, Node, ObjectRef, RelayLogsRequest, Service, Task,
     TaskState,
 };
+use bulkhead_proto::{Method, NodeId};
 use bulkhead_raft::state::State;
-use futures::stream::{BoxStream, FuturesUnordered, iter, once, unfold};
+use futures::stream::{BoxStream, FuturesUnordered, empty, iter, once, unfold};
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
 
-use super::log_merge::merged;
+use super::log_merge::{AddedLogs, MAX_MERGED_LOGS, merged};
 use crate::api::control::object::{StateObject as _, current_spec, find, find_if_named, id_text};
 use crate::api::control::{ControlService, check};
+use crate::auth::authz::Principal;
+use crate::auth::visibility;
 use crate::images::PeerManagerChannels as _;
 use crate::queries;
 use crate::replication::peers;
 use crate::workers::assignments::may_still_run;
 use crate::workers::execs::with_guard;
 
-/// Maximum number of tasks whose logs one request collects. The newest tasks take precedence.
-const MAX_TASKS_PER_REQUEST: usize = 256;
+/// Minimum time between two searches for the new tasks of a followed service or stack.
+const NEW_TASK_INTERVAL: Duration = Duration::from_millis(250);
 /// Time limit for another manager to report whether it has the worker's session.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Idle time after which a worker's stream is abandoned, unless the worker has responded and the log is being followed.
@@ -45,6 +50,9 @@ const CONNECTION_LOST: &str = "the connection to the worker was lost";
 
 /// The stream on which a worker sends the log lines of a task.
 type LogStream = BoxStream<'static, Result<LogUp, Status>>;
+
+/// The successive states of the cluster as a user may read them, each with the user's permissions at that time.
+type UserViews = BoxStream<'static, Result<(State, UserAccess), Status>>;
 
 /// The interface for requesting task logs from workers. Tests substitute a fake.
 pub(crate) trait WorkerLogClient: Clone + Send + Sync + 'static {
@@ -140,18 +148,42 @@ pub(crate) fn audit_target(
     })
 }
 
-/// Returns a log query for each task that a logs request selects.
+/// Returns the caller's view after each change of the cluster state, or an error once the caller may not read logs.
+pub(crate) fn user_views(control: ControlService, caller: Principal) -> UserViews {
+    let next = |(control, caller, index): (ControlService, Principal, u64)| async move {
+        sleep(NEW_TASK_INTERVAL).await;
+        control.context.replica.wait_applied(index + 1).await;
+        let state = control.state();
+        let index = state.index();
+        let access = control.authorize_again(&caller, Method::ControlLogs);
+        let view = access.map(|access| (visibility::view(state, &access), access));
+        Some((view, (control, caller, index)))
+    };
+    unfold((control, caller, 0), next).boxed()
+}
+
+/// Returns the services of a stack.
+fn services_of<'a>(state: &'a State, stack: &str) -> Vec<&'a Service> {
+    let is_its = |service: &&Service| current_spec(service).is_some_and(|spec| spec.stack == stack);
+    state.all::<Service>().filter(is_its).collect()
+}
+
+/// Returns the tasks of these services.
+fn tasks_of<'a>(state: &'a State, services: &[&'a Service]) -> Vec<&'a Task> {
+    services
+        .iter()
+        .flat_map(|service| state.users_of(*service))
+        .collect()
+}
+
+/// Returns a log query for each task that a logs request selects. At the limit, the newest tasks take precedence.
 fn select_tasks(state: &State, request: &LogsRequest) -> Result<Vec<LogQuery>, Status> {
     let mut tasks: Vec<&Task> = match (&*request.service, &*request.task, &*request.stack) {
         (service, "", "") if !service.is_empty() => {
             state.users_of(find::<Service>(state, service)?).collect()
         }
         ("", task, "") if !task.is_empty() => vec![find(state, task)?],
-        ("", "", stack) if !stack.is_empty() => {
-            let is_its =
-                |task: &&Task| queries::newest_spec_of(state, task).is_some_and(|spec| spec.stack == stack);
-            state.tasks().filter(is_its).collect()
-        }
+        ("", "", stack) if !stack.is_empty() => tasks_of(state, &services_of(state, stack)),
         _ => {
             return Err(check::invalid(
                 "service, task, stack",
@@ -169,39 +201,134 @@ fn select_tasks(state: &State, request: &LogsRequest) -> Result<Vec<LogQuery>, S
     let placed = tasks
         .iter()
         .filter_map(|task| LogQuery::for_task(state, task, request.clone()));
-    Ok(placed.take(MAX_TASKS_PER_REQUEST).collect())
+    Ok(placed.take(MAX_MERGED_LOGS).collect())
 }
 
-/// Streams the logs of the selected tasks, merged by time.
+/// The search for the tasks that a followed service or stack starts after the request.
+struct NewTaskFinder {
+    /// The ID of the followed service, or `None` for a stack. A later service with the same name is not followed.
+    service_id: Option<Vec<u8>>,
+    stack: String,
+    since: i64,
+    /// The IDs of the existing tasks that had a node at the time of the request, or have been found since.
+    known: BTreeSet<Vec<u8>>,
+}
+
+impl NewTaskFinder {
+    fn new(state: &State, request: &LogsRequest) -> Result<Self, Status> {
+        let service = find_if_named::<Service>(state, &request.service)?;
+        let mut finder = Self {
+            service_id: service.map(|service| service.id.clone()),
+            stack: request.stack.clone(),
+            since: request.since,
+            known: BTreeSet::new(),
+        };
+        let tasks = tasks_of(state, &finder.services(state));
+        let placed = tasks.iter().filter(|task| !task.node_id.is_empty());
+        finder.known = placed.map(|task| task.id.clone()).collect();
+        Ok(finder)
+    }
+
+    fn services<'a>(&self, state: &'a State) -> Vec<&'a Service> {
+        match &self.service_id {
+            Some(id) => state.by_id::<Service>(id).into_iter().collect(),
+            None => services_of(state, &self.stack),
+        }
+    }
+
+    /// Returns a query for the whole log of each task that has started since the last call, and whether the task may have
+    /// no log. Returns `None` if the service or stack has been removed.
+    fn find(&mut self, state: &State, access: &UserAccess) -> Result<Option<Vec<(LogQuery, bool)>>, Status> {
+        let services = self.services(state);
+        if services.is_empty() {
+            return Ok(None);
+        }
+        for service in &services {
+            let stack = current_spec(service).map_or("", |spec| spec.stack.as_str());
+            access.require(Permission::Logs, stack)?;
+        }
+        let request = LogRequest {
+            follow: true,
+            since: self.since,
+            ..Default::default()
+        };
+        let mut previous = std::mem::take(&mut self.known);
+        let mut found = Vec::new();
+        for task in tasks_of(state, &services) {
+            if let Some(id) = previous.take(&task.id) {
+                self.known.insert(id);
+            } else if task.state() >= TaskState::Starting
+                && let Some(query) = LogQuery::for_task(state, task, request.clone())
+            {
+                self.known.insert(task.id.clone());
+                let has_run = matches!(
+                    task.state(),
+                    TaskState::Running | TaskState::Complete | TaskState::Failed
+                );
+                found.push((query, !has_run));
+            }
+        }
+        Ok(Some(found))
+    }
+
+    /// Returns the logs of the tasks that start in `views`. `open` takes what [`Self::find`] returns for a task.
+    fn into_logs(
+        mut self,
+        views: UserViews,
+        open: impl Fn(LogQuery, bool) -> BoxStream<'static, LogsResponse> + Send + 'static,
+    ) -> AddedLogs {
+        let found = views.map(move |view| view.and_then(|(state, access)| self.find(&state, &access)));
+        tokio_stream::StreamExt::map_while(found, Result::transpose)
+            .map_ok(|tasks| iter(tasks).map(Ok::<_, Status>))
+            .try_flatten()
+            .map_ok(move |(query, is_unstarted)| open(query, is_unstarted))
+            .boxed()
+    }
+}
+
+/// Streams the logs of the selected tasks, merged by time. A followed service or stack gets its new tasks from `views`.
 pub(crate) fn logs(
     state: &State,
     request: &LogsRequest,
     workers: &impl WorkerLogClient,
+    views: UserViews,
 ) -> Result<BoxStream<'static, Result<LogsResponse, Status>>, Status> {
     let marks_end = GatedFeature::CompleteLogs.is_enabled(queries::feature_version(state));
     let incomplete = Arc::new(Mutex::new(Vec::new()));
-    let each = select_tasks(state, request)?.into_iter().map(|query| {
-        let task = state.by_id::<Task>(&query.request.task_id);
+    let (workers, shared_incomplete) = (workers.clone(), incomplete.clone());
+    let open = move |query: LogQuery, is_unstarted: bool| {
         let log = TaskLog {
-            is_unstarted: task.is_some_and(|task| {
-                matches!(
-                    task.state(),
-                    TaskState::Assigned | TaskState::Preparing | TaskState::Ready
-                )
-            }),
+            is_unstarted,
             workers: workers.clone(),
             query,
             parts: None,
             ended: None,
             attempts: 0,
+            is_last_attempt: false,
             progress: LogProgress::Requested,
             is_loss_reported: false,
             marks_end,
-            incomplete: incomplete.clone(),
+            incomplete: shared_incomplete.clone(),
         };
         unfold(log, |mut log| async move { Some((log.next().await?, log)) }).boxed()
+    };
+    let each = select_tasks(state, request)?.into_iter().map(|query| {
+        let task = state.by_id::<Task>(&query.request.task_id);
+        let is_unstarted = task.is_some_and(|task| {
+            matches!(
+                task.state(),
+                TaskState::Assigned | TaskState::Preparing | TaskState::Ready
+            )
+        });
+        open(query, is_unstarted)
     });
-    let lines = merged(each.collect(), request.follow);
+    let existing: Vec<_> = each.collect();
+    let added = if request.follow && request.task.is_empty() {
+        NewTaskFinder::new(state, request)?.into_logs(views, open)
+    } else {
+        empty().boxed()
+    };
+    let lines = merged(existing, added, request.follow);
     let last = once(async move {
         let incomplete_task_ids = std::mem::take(&mut *lock(&incomplete));
         iter((!incomplete_task_ids.is_empty()).then(|| LogsResponse {
@@ -209,7 +336,7 @@ pub(crate) fn logs(
             ..Default::default()
         }))
     });
-    Ok(lines.chain(last.flatten()).map(Ok).boxed())
+    Ok(lines.chain(last.flatten().map(Ok)).boxed())
 }
 
 /// How far the latest request for a log has come.
@@ -225,6 +352,10 @@ enum LogProgress {
 
 /// The log stream of one task. If the client follows the log, the stream stays open as long as the task can
 /// produce output. If the worker reconnects to any manager, the stream resumes after the last line received.
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "the facts are independent of each other"
+)]
 struct TaskLog<W> {
     workers: W,
     query: LogQuery,
@@ -233,6 +364,8 @@ struct TaskLog<W> {
     /// A stream that has ended with lines. It keeps them counted against their stack until they are passed on.
     ended: Option<LogStream>,
     attempts: u64,
+    /// Whether the task had stopped before the latest request.
+    is_last_attempt: bool,
     /// Whether the task had not started at the time of the request, and has sent no line since. It has no log to miss.
     is_unstarted: bool,
     progress: LogProgress,
@@ -251,16 +384,19 @@ impl<W: WorkerLogClient> TaskLog<W> {
         drop(self.ended.take());
         loop {
             if self.parts.is_none() && !self.connect().await {
-                if self.progress != LogProgress::Complete {
-                    lock(&self.incomplete).push(self.query.request.task_id.clone());
+                let mut incomplete = lock(&self.incomplete);
+                if self.progress != LogProgress::Complete && incomplete.len() < MAX_MERGED_LOGS {
+                    incomplete.push(self.query.request.task_id.clone());
                 }
                 return None;
             }
             match self.read().await {
                 Ok(None) => {}
-                Ok(Some(part)) if self.is_unstarted && part.lines.is_empty() && !part.error.is_empty() => {
-                    self.progress = LogProgress::Complete;
-                }
+                // The task has no log yet.
+                Ok(Some(part))
+                    if self.is_unstarted
+                        && part.lines.is_empty()
+                        && self.progress == LogProgress::Complete => {}
                 Ok(Some(part)) => {
                     self.is_unstarted &= part.lines.is_empty();
                     let why = Some(part.error).filter(|error| !error.is_empty());
@@ -279,11 +415,13 @@ impl<W: WorkerLogClient> TaskLog<W> {
     async fn connect(&mut self) -> bool {
         let LogQuery { node, request, .. } = &mut self.query;
         if self.attempts > 0 {
-            if !request.follow {
+            if !request.follow || self.is_last_attempt {
                 return false;
             }
             sleep(RETRY_DELAY).await;
-            if !self.workers.may_write(&request.task_id) {
+            self.is_last_attempt = !self.workers.may_write(&request.task_id);
+            // A task that had no log may have started and stopped since the previous request.
+            if self.is_last_attempt && !self.is_unstarted {
                 return false;
             }
             request.tail = None;
@@ -348,237 +486,4 @@ impl<W: WorkerLogClient> TaskLog<W> {
 }
 
 #[cfg(test)]
-mod tests {
-    use bulkhead_proto::Code;
-    use bulkhead_proto::wire::Role;
-
-    use super::*;
-    use crate::api::control::testing::{assert_error, image, node, service, state, task};
-
-    #[derive(Clone)]
-    struct FakeWorkers;
-
-    impl WorkerLogClient for FakeWorkers {
-        fn may_write(&self, _: &[u8]) -> bool {
-            true
-        }
-
-        async fn open(&self, node: NodeId, request: &LogRequest) -> Option<LogStream> {
-            let line = LogLine {
-                task_id: request.task_id.clone(),
-                text: b"hello".to_vec(),
-                ..Default::default()
-            };
-            let part = LogUp {
-                lines: vec![line],
-                ..Default::default()
-            };
-            let last = LogUp {
-                error: "the log is corrupt".into(),
-                ..Default::default()
-            };
-            (node.as_bytes() == &[4; 16]).then(|| futures::stream::iter([Ok(part), Ok(last)]).boxed())
-        }
-    }
-
-    fn fixture() -> State {
-        let on = |id: u8, node: u8| task(id, 9, |task| task.node_id = vec![node; 16]);
-        state([
-            node(4, "here", Role::Worker),
-            node(5, "gone", Role::Worker),
-            image(1, "web:1"),
-            service(9, "shop", 2, |spec| spec.image_id = vec![1; 16]),
-            on(20, 4),
-            on(21, 5),
-            task(22, 9, |_| {}),
-        ])
-    }
-
-    fn request(service: &str) -> LogsRequest {
-        LogsRequest {
-            service: service.into(),
-            ..Default::default()
-        }
-    }
-
-    #[tokio::test]
-    async fn logs_request_reports_unreachable_workers_and_still_delivers_other_logs() {
-        let parts = logs(&fixture(), &request("shop"), &FakeWorkers).expect("a stream");
-        let parts: Vec<LogsResponse> = parts.map(|part| part.expect("no error")).collect().await;
-        let lines: Vec<_> = parts.iter().flat_map(|part| &part.lines).collect();
-        assert_eq!((lines.len(), &lines[0].text[..]), (1, &b"hello"[..]));
-        let mut missing: Vec<&String> = parts.iter().flat_map(|part| &part.missing).collect();
-        missing.sort();
-        assert_eq!(missing.len(), 2, "{missing:?}");
-        assert!(
-            missing
-                .iter()
-                .any(|reason| reason.contains(&format!("node gone: {WORKER_UNREACHABLE}"))),
-            "{missing:?}"
-        );
-        assert!(
-            missing
-                .iter()
-                .any(|reason| reason.contains("node here: the log is corrupt")),
-            "{missing:?}"
-        );
-    }
-
-    /// A worker that has no log of any task.
-    #[derive(Clone)]
-    struct EmptyWorker;
-
-    impl WorkerLogClient for EmptyWorker {
-        fn may_write(&self, _: &[u8]) -> bool {
-            true
-        }
-
-        async fn open(&self, _: NodeId, _: &LogRequest) -> Option<LogStream> {
-            let part = LogUp {
-                error: "not found".into(),
-                ..Default::default()
-            };
-            Some(futures::stream::iter([Ok(part)]).boxed())
-        }
-    }
-
-    #[tokio::test]
-    async fn log_is_missing_only_if_its_task_has_started() {
-        for (reached, expected) in [(TaskState::Ready, 0), (TaskState::Running, 1)] {
-            let cluster = state([
-                node(4, "here", Role::Worker),
-                image(1, "web:1"),
-                service(9, "shop", 1, |spec| spec.image_id = vec![1; 16]),
-                task(20, 9, |task| {
-                    task.node_id = vec![4; 16];
-                    task.status.get_or_insert_default().set_state(reached);
-                }),
-            ]);
-            let parts = logs(&cluster, &request("shop"), &EmptyWorker).expect("a stream");
-            let parts: Vec<LogsResponse> = parts.map(|part| part.expect("no error")).collect().await;
-            assert_eq!(parts.iter().flat_map(|part| &part.missing).count(), expected);
-        }
-    }
-
-    /// A worker whose stream ends after these messages.
-    #[derive(Clone)]
-    struct ScriptedWorker(Vec<LogUp>);
-
-    impl WorkerLogClient for ScriptedWorker {
-        fn may_write(&self, _: &[u8]) -> bool {
-            false
-        }
-
-        async fn open(&self, _: NodeId, _: &LogRequest) -> Option<LogStream> {
-            Some(iter(self.0.clone()).map(Ok).boxed())
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn log_is_complete_only_if_its_worker_says_so() {
-        let part = |complete, error: &str| LogUp {
-            complete,
-            error: error.into(),
-            ..Default::default()
-        };
-        for (parts, notices, is_complete) in [
-            (vec![], 1, false),
-            (vec![part(false, "")], 1, false),
-            (vec![part(false, ""), part(false, "too many logs")], 1, false),
-            (vec![part(false, ""), part(true, "no such task")], 1, true),
-            (vec![part(false, ""), part(true, "")], 0, true),
-        ] {
-            for follow in [false, true] {
-                let one = LogsRequest {
-                    task: id_text(&[20; 16]),
-                    follow,
-                    ..Default::default()
-                };
-                let responses = logs(&fixture(), &one, &ScriptedWorker(parts.clone())).expect("a stream");
-                let responses: Vec<LogsResponse> =
-                    responses.map(|part| part.expect("no error")).collect().await;
-                let missing = responses.iter().flat_map(|part| &part.missing).count();
-                let incomplete = responses
-                    .iter()
-                    .flat_map(|part| &part.incomplete_task_ids)
-                    .count();
-                assert_eq!((missing, incomplete == 0), (notices, is_complete), "{parts:?}");
-            }
-        }
-    }
-
-    /// A worker that starts a new session after each line. It records its requests in order.
-    #[derive(Clone, Default)]
-    struct ReconnectingWorker(Arc<Mutex<Vec<LogRequest>>>);
-    impl WorkerLogClient for ReconnectingWorker {
-        fn may_write(&self, _: &[u8]) -> bool {
-            self.0.lock().expect("no panic").len() < 3
-        }
-
-        async fn open(&self, _: NodeId, request: &LogRequest) -> Option<LogStream> {
-            let mut requests = self.0.lock().expect("no panic");
-            let at = 10 * i64::try_from(requests.len()).expect("few") + 10;
-            let line = LogLine {
-                task_id: request.task_id.clone(),
-                at,
-                ..Default::default()
-            };
-            requests.push(request.clone());
-            let part = LogUp {
-                lines: vec![line],
-                ..Default::default()
-            };
-            Some(futures::stream::iter([Ok(part)]).boxed())
-        }
-    }
-
-    #[tokio::test]
-    async fn following_a_task_log_resumes_after_the_worker_reconnects_and_ends_when_the_task_stops() {
-        let worker = ReconnectingWorker::default();
-        let one = LogsRequest {
-            task: id_text(&[20; 16]),
-            follow: true,
-            tail: Some(2),
-            ..Default::default()
-        };
-        let parts = logs(&fixture(), &one, &worker).expect("a stream");
-        let parts: Vec<LogsResponse> = parts.map(|part| part.expect("no error")).collect().await;
-        let lines: Vec<i64> = parts
-            .iter()
-            .flat_map(|part| &part.lines)
-            .map(|line| line.at)
-            .collect();
-        assert_eq!(lines, [10, 20, 30]);
-        let requests = worker.0.lock().expect("no panic");
-        let requests: Vec<_> = requests
-            .iter()
-            .map(|request| (request.tail, request.since))
-            .collect();
-        assert_eq!(requests, [(Some(2), 0), (None, 11), (None, 21)]);
-    }
-
-    #[test]
-    fn logs_request_must_name_exactly_one_of_service_task_or_stack() {
-        let check = |service: &str, task: &str, code| {
-            let logs_request = LogsRequest {
-                task: task.into(),
-                ..request(service)
-            };
-            assert_error(
-                &select_tasks(&fixture(), &logs_request).expect_err("refused"),
-                code,
-                "",
-                "",
-            );
-        };
-        check("", "", Code::BadField);
-        check("shop", "x", Code::BadField);
-        check("nope", "", Code::NotFound);
-        assert_eq!(
-            select_tasks(&fixture(), &request("shop"))
-                .expect("two placed")
-                .len(),
-            2
-        );
-    }
-}
+mod tests;
