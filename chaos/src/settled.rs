@@ -99,12 +99,13 @@ pub fn is_machine(node: &Node) -> bool {
     matches!(node.role(), Role::Manager | Role::Worker)
 }
 
-/// Lists all tasks of the services. Returns `None` if a request fails.
+/// Lists all tasks of the services, including terminated ones. Returns `None` if a request fails.
 pub async fn tasks_of(control: &mut Control, services: &[String]) -> Option<Vec<ListItem>> {
     let mut all = Vec::new();
     for service in services {
         let request = ListRequest {
             service: service.clone(),
+            all: true,
             ..ListRequest::of(Kind::Task)
         };
         let response = timeout(RPC_TIMEOUT, control.list_objects(request))

@@ -8,6 +8,9 @@ use crate::wire::{
     Availability, DesiredState, Node, NodeStatus, Role, Severity, Task, TaskState, TaskStatus,
 };
 
+/// The eviction reason of a task that the leader moves off a node that runs most replicas of its service.
+pub const SPREAD_EVICTION_REASON: &str = "evicted to spread the replicas over more nodes";
+
 /// Formats an object ID. An empty ID gives an empty string.
 pub fn id(bytes: &[u8]) -> String {
     base32_lower().encode(bytes)

@@ -102,6 +102,7 @@ prints 5 value 'count(up)' || fail "service discovery has lost targets"
 step "restarting the nodes"
 bulkhead dev start manager-1 manager-2 worker-2 >/dev/null
 expect_scrapes 5
-eventually "both replicas are reported on one node" fires ServiceOnOneNode/web
-bulkhead service rebalance web >/dev/null
+crowded='bulkhead_condition{code="ServiceOnOneNode", name="web"}'
+eventually "both replicas are reported on one node" value "max(max_over_time(${crowded}[10m]))"
+eventually "the replicas spread out by themselves" value "absent($crowded)"
 eventually "the alerts are resolved" prints "" firing

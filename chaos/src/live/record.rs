@@ -79,6 +79,8 @@ pub(super) struct ClusterObservations {
     pub(super) requests: Vec<ServiceRequestRecord>,
     /// Tasks, by ID.
     pub(super) runs: BTreeMap<Vec<u8>, ObservedTask>,
+    /// The IDs of the tasks that the leader has evicted to spread a crowded service.
+    pub(super) spread_tasks: BTreeSet<Vec<u8>>,
     /// When the latest successful request for the list of tasks was sent.
     pub(super) tasks_requested_us: u64,
     pub(super) events: Vec<ChaosRunEvent>,

@@ -102,7 +102,8 @@ impl<'a> ExpectedFaultEffects<'a> {
         }
     }
 
-    /// Returns a violation for each task that stopped although no injected fault explains it.
+    /// Returns a violation for each task that stopped although no injected fault explains it. The leader may also
+    /// move a replica off a crowded node.
     pub(super) fn needless_task_stops(&self) -> Vec<InvariantViolation> {
         let violation = |task: &ObservedTask| {
             let gone_us = task
@@ -112,7 +113,12 @@ impl<'a> ExpectedFaultEffects<'a> {
             let rule = InvariantRule::TasksKeepRunning;
             Some(InvariantViolation::new(rule, gone_us, evidence))
         };
-        self.run.observed.runs.values().filter_map(violation).collect()
+        let observed = &self.run.observed;
+        let unmoved = observed
+            .runs
+            .iter()
+            .filter(|(id, _)| !observed.spread_tasks.contains(*id));
+        unmoved.map(|(_, task)| task).filter_map(violation).collect()
     }
 
     /// Returns a violation for each election that no injected fault explains.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bulkhead_harness::client::ManagerClients;
 use bulkhead_harness::{status, system};
+use bulkhead_proto::describe::SPREAD_EVICTION_REASON;
 use bulkhead_proto::wire::{ClusterStatus, ListItem, Task};
 use data_encoding::HEXLOWER;
 use tokio::task::JoinSet;
@@ -113,6 +114,7 @@ async fn tasks(mut managers: ManagerClients, services: Vec<String>, record: Arc<
         };
         let requested_us = record.now_us();
         if let Some(mut tasks) = tasks_of(&mut control, &services).await {
+            record_spread(&mut record.observations(), &tasks);
             tasks.retain(is_running);
             record_running(&mut record.observations(), &tasks, requested_us, record.now_us());
             for service in &services {
@@ -129,6 +131,15 @@ async fn tasks(mut managers: ManagerClients, services: Vec<String>, record: Arc<
             }
         }
         sleep(2 * POLL_INTERVAL).await;
+    }
+}
+
+/// Records which of `tasks` the leader has evicted to spread a crowded service.
+fn record_spread(observed: &mut ClusterObservations, tasks: &[ListItem]) {
+    for task in tasks.iter().filter_map(ListItem::of::<Task>) {
+        if task.eviction_reason == SPREAD_EVICTION_REASON {
+            observed.spread_tasks.insert(task.id.clone());
+        }
     }
 }
 

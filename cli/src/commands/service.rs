@@ -73,8 +73,8 @@ pub(crate) enum ServiceCommand {
         #[arg(long, value_name = "NUMBER")]
         to: Option<u64>,
     },
-    /// Move tasks to less loaded nodes, for example after nodes rejoin. The cluster never does this
-    /// automatically, because a move restarts the task
+    /// Move tasks to less loaded nodes, for example after nodes rejoin. The cluster does this by
+    /// itself only if one node runs most replicas of a service
     Rebalance(rebalance::RebalanceArgs),
     /// Restart the tasks of services, following their update policies
     Restart {

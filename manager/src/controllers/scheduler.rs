@@ -5,6 +5,7 @@
 //! [`SchedulerCache`] that the caller maintains.
 
 mod cache;
+pub(crate) mod crowding;
 mod explain;
 mod filter;
 mod filter_reason;

@@ -178,7 +178,7 @@ fn single_point_of_failure(
         ),
         (true, true) => (
             format!("All {replicas} replicas of {name} ran on {place}"),
-            "Replicas that leave a failed node do not move back when it returns. Set \
+            "Replicas that leave a failed node spread out only a minute after it returns. Set \
              `deploy.placement.max_replicas_per_node`, or run `bulkhead service rebalance` after an outage.",
         ),
     };

@@ -30,8 +30,8 @@ const MAX_STEPS_PER_PASS: usize = 4_096;
 /// Maximum number of services that one reconciliation pass examines. A limit on the number of changes is not
 /// enough, because a new leader examines every service and most need no change.
 const MAX_SERVICES_PER_PASS: usize = 256;
-/// Interval between sweeps for expired objects. It can be coarse, because expired join tokens are kept for a
-/// day.
+/// Interval between sweeps for expired objects and crowded services. It can be coarse, because a sweep that finds an
+/// earlier deadline moves the next one forward.
 const EXPIRY_SWEEP_INTERVAL_MS: i64 = 60_000;
 
 /// The leader's pending work, and the scheduler cache that plans are based on.
@@ -124,6 +124,7 @@ impl WorkQueue {
             plan = orchestrator::delete_expired(state, time);
             plan.append(orchestrator::plan_image_retention(state, time));
             plan.append(volumes::expiry::plan(state, time));
+            plan.append(scheduler::crowding::plan(&self.cache, now_ms));
             let latest = now_ms + EXPIRY_SWEEP_INTERVAL_MS;
             self.next_sweep_ms = plan.wake_at_ms.take().map_or(latest, |at| at.min(latest));
         }

@@ -4,6 +4,7 @@ mod availability;
 mod cases;
 mod cluster;
 mod converge;
+mod crowding;
 mod outages;
 mod planned_moves;
 mod updates;

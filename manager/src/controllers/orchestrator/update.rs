@@ -162,7 +162,7 @@ pub(super) fn monitor_deadline(running: &wire::Task, policy: &UpdatePolicy) -> i
 
 /// Returns the time at which the next replica may be replaced: the update delay after the monitor period of
 /// this running task.
-pub(super) fn delay_deadline(running: &wire::Task, policy: &UpdatePolicy) -> i64 {
+pub(crate) fn delay_deadline(running: &wire::Task, policy: &UpdatePolicy) -> i64 {
     monitor_deadline(running, policy).saturating_add(i64::try_from(policy.delay_ms).unwrap_or(i64::MAX))
 }
 

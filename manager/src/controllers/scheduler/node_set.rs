@@ -99,6 +99,12 @@ impl NodeSet {
         hosting.map(|(_, node)| *node).chain(failures)
     }
 
+    /// Returns whether a retained task of a service has failed on a node at `since_ms` or later.
+    pub(super) fn has_failed_since(&self, node: Id, service: Id, since_ms: i64) -> bool {
+        let recent = (service, node, since_ms, Id::MIN)..=(service, node, i64::MAX, Id::MAX);
+        self.failures.range(recent).next().is_some()
+    }
+
     /// Returns whether a service keeps failing on a node.
     pub(super) fn keeps_failing(&self, node: Id, service: Id, now_ms: i64) -> bool {
         let since = now_ms.saturating_sub(FAILURE_WINDOW_MS).saturating_add(1);

@@ -1,9 +1,9 @@
-//! Finds tasks that should move to another node, for example after nodes have rejoined. Tasks move only on
-//! request, because every move is a restart.
+//! Finds tasks that should move to another node, for example after nodes have rejoined. These tasks move only on
+//! request, because every move is a restart. The leader itself makes only the moves of [`super::crowding`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bulkhead_proto::wire::{DesiredState, Service, Task};
+use bulkhead_proto::wire::{DesiredState, Service, ServiceSpec, Task};
 use bulkhead_raft::state::current_spec;
 
 use super::cache::{SchedulerCache, id};
@@ -58,6 +58,12 @@ pub(crate) fn plan<'a>(
     moves
 }
 
+/// Returns whether the tasks of a spec may move for the sake of balance.
+pub(super) fn can_rebalance(spec: &ServiceSpec) -> bool {
+    let has_placement_strategy = spec.global || spec.pack || !spec.spread.is_empty();
+    !has_placement_strategy && can_overlap_when_moved(spec) && !has_volumes(spec)
+}
+
 fn plan_for_service<'a>(
     cache: &'a SchedulerCache,
     service: &'a Service,
@@ -66,10 +72,7 @@ fn plan_for_service<'a>(
     moved_away: &mut BTreeMap<NodeIndex, u64>,
     now_ms: i64,
 ) -> Vec<PlannedTaskMove<'a>> {
-    let movable = current_spec(service).filter(|spec| {
-        let has_placement_strategy = spec.global || spec.pack || !spec.spread.is_empty();
-        !has_placement_strategy && !service.removing && can_overlap_when_moved(spec) && !has_volumes(spec)
-    });
+    let movable = current_spec(service).filter(|spec| !service.removing && can_rebalance(spec));
     let request = movable.and_then(|spec| PlacementRequest::new(cache.state(), &service.id, spec));
     let Some(request) = request else {
         return Vec::new();

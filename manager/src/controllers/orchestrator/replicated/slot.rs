@@ -2,6 +2,7 @@
 //! the rule in the module `availability` allows it.
 
 use bulkhead_platform::environment::millis;
+use bulkhead_proto::describe::SPREAD_EVICTION_REASON;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{self, DesiredState, TaskState, UpdateState};
 use bulkhead_raft::state::StateObject as _;
@@ -110,6 +111,13 @@ impl ReconcilePass<'_> {
             return Some(task::reinstate(self.state, old, latest_task, self.now_ms));
         }
         let old = *predecessors.iter().find(|old| is_available(self.state, old))?;
+        if self.gives_up_spreading(old, latest_task) {
+            let staying = wire::Task {
+                eviction_reason: String::new(),
+                ..old.clone()
+            };
+            return Some(task::reinstate(self.state, &staying, latest_task, self.now_ms));
+        }
         let is_needless = old.spec_version == latest_task.spec_version || self.is_up_to_date(old);
         if !is_needless || self.eviction(old) != EvictionDecision::No {
             return None;
@@ -120,6 +128,24 @@ impl ReconcilePass<'_> {
         let mut step = task::reinstate(self.state, old, latest_task, self.now_ms);
         permit.require_valid(&mut step);
         Some(step)
+    }
+
+    /// Returns whether the task's only reason to move is that the leader spreads its service. Nobody asked for that
+    /// move, so the task never stops without a successor.
+    fn is_only_spread(&self, task: &wire::Task) -> bool {
+        task.eviction_reason == SPREAD_EVICTION_REASON && !drain::must_move(self.state, task)
+    }
+
+    /// Returns whether `old` stays instead of being spread: its replacement has failed, or would interrupt it while
+    /// another replica is unavailable.
+    fn gives_up_spreading(&self, old: &wire::Task, replacement: &wire::Task) -> bool {
+        if !self.is_only_spread(old) || old.spec_version != replacement.spec_version {
+            return false;
+        }
+        let tasks = self.state.users_of::<wire::Task>(self.service);
+        let is_degraded =
+            tasks.filter(|task| is_available(self.state, task)).count() < self.spec.replicas as usize;
+        !replacement.is_live() || (replacement.desired() == DesiredState::Ready && is_degraded)
     }
 
     /// Returns whether `interim`, which has replaced a lost task of the old spec and is the only live predecessor of
@@ -189,7 +215,9 @@ impl ReconcilePass<'_> {
             }
             EvictionDecision::Graceful => match self.replacement_state(false) {
                 Some(DesiredState::Running) => EvictionDecision::Graceful,
-                Some(_) if drain::can_move(self.state, task, self.spec.replicas) => {
+                Some(_)
+                    if self.is_only_spread(task) || drain::can_move(self.state, task, self.spec.replicas) =>
+                {
                     EvictionDecision::Graceful
                 }
                 Some(_) | None => EvictionDecision::Immediate,
@@ -304,6 +332,7 @@ impl ReconcilePass<'_> {
     fn stop_cause(&self, old: &wire::Task, tasks: &[&wire::Task], is_service_degraded: bool) -> StopCause {
         match self.eviction(old) {
             EvictionDecision::No => StopCause::Replaced,
+            EvictionDecision::Graceful if self.is_only_spread(old) => StopCause::Replaced,
             EvictionDecision::Graceful => StopCause::Moved {
                 deadline_ms: eviction_deadline(tasks, old),
                 is_service_degraded,

@@ -1,6 +1,7 @@
 //! Property test: for any sequence of events, the invariants of [`super::cluster`] hold after each commit, and
 //! once the faults stop the cluster converges to the desired state.
 
+use bulkhead_proto::describe::SPREAD_EVICTION_REASON;
 use bulkhead_proto::wire::{
     Availability, DesiredState, RestartCondition, RestartPolicy, Task, TaskState, UpdatePolicy, UpdateState,
 };
@@ -186,6 +187,10 @@ proptest! {
             cluster.revise(spec(replicas, "last", start_first));
         }
         cluster.run(60);
+        // The leader may just have begun to move a crowded replica.
+        if cluster.tasks().iter().any(|task| task.eviction_reason == SPREAD_EVICTION_REASON) {
+            cluster.run(300);
+        }
         let service = cluster.service().expect("never removed");
         let newest = service.versions.last().expect("one").number;
         let expected: Vec<_> = (1..=replicas).map(|slot| (slot, newest)).collect();
