@@ -199,6 +199,7 @@ fn assemble(reader: &mut StackFileReader<'_>, whole: &YamlNode, options: &LoadOp
             reader.fields(node, SERVICE, &mut builder);
             dependencies.insert(name, builder.depends_on.clone());
             let mut service = builder.finish(reader, name);
+            service.has_deploy_section = node.get("deploy").is_some();
             read_build(reader, node, &mut service, options);
             check_image(reader, &service, node);
             application.services.push(service);

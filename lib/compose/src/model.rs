@@ -105,6 +105,9 @@ pub struct ServiceDefinition {
     /// The condition under which a deployment pulls the image, if the file specifies one.
     #[serde(skip)]
     pub pull_policy: Option<PullPolicy>,
+    /// Whether the service has a `deploy` section, which marks it as written for Swarm.
+    #[serde(skip)]
+    pub(crate) has_deploy_section: bool,
     /// The instructions for building the service's image, if a deployment builds it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub build: Option<BuildDefinition>,

@@ -117,9 +117,9 @@ pub struct InvalidServiceError {
 /// applied as requested.
 pub fn service_of(document: &Value) -> Result<(ServiceSpec, Vec<String>), InvalidServiceError> {
     let mut application = read_document(&document.to_string().replace('$', "$$"));
-    // The document describes a Swarm service, which always has a restart policy.
+    // The document describes a Swarm service.
     for service in &mut application.services {
-        service.shown.entry("restart").or_insert(serde_json::json!({}));
+        service.has_deploy_section = true;
     }
     let describe = |finding: &StackFileFinding| format!("{} ({})", finding.what, finding.help);
     let specs = build_specs("", &application);
@@ -187,8 +187,7 @@ fn spec(
     }
     if let Some(condition) = implied_restart_condition(application, service) {
         spec.restart.get_or_insert_default().condition = condition.into();
-        // Such a file was probably written for Swarm, whose default is to restart.
-        if condition == RestartCondition::None && (spec.global || spec.replicas > 1) {
+        if condition == RestartCondition::None && spec.replicas > 1 && !is_awaited(application, service) {
             notes.push(
                 "as under Compose, a replica that exits is not restarted; set 'restart: always'".to_owned(),
             );
@@ -205,9 +204,15 @@ fn implied_restart_condition(
 ) -> Option<RestartCondition> {
     match service.shown.get("restart") {
         Some(policy) if policy.get("condition").is_some() => None,
+        // Endless retries would hide a failed migration from the deployment.
+        _ if is_awaited(application, service) => {
+            match service.spec.restart.unwrap_or_default().max_attempts {
+                0 => Some(RestartCondition::None),
+                _ => Some(RestartCondition::OnFailure),
+            }
+        }
         _ if is_job(service) => Some(RestartCondition::OnFailure),
-        None => Some(RestartCondition::None),
-        Some(_) => is_awaited(application, service).then_some(RestartCondition::OnFailure),
+        _ => (!service.has_deploy_section).then_some(RestartCondition::None),
     }
 }
 

@@ -517,7 +517,7 @@ services:
   b-always: {image: \"a:1\", restart: always, depends_on: {e-awaited: {condition: service_completed_successfully}}}
   c-policy: {image: \"a:1\", entrypoint: null, deploy: {restart_policy: {delay: 1s}}}
   d-job: {image: \"a:1\", deploy: {mode: replicated-job}}
-  e-awaited: {image: \"a:1\", deploy: {restart_policy: {delay: 1s}}}
+  e-awaited: {image: \"a:1\", deploy: {restart_policy: {max_attempts: 3}}}
 ";
     let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("stack.yml");
@@ -540,6 +540,36 @@ services:
         (&migrate.command[..], &migrate.arguments[..]),
         (&[String::new()][..], &["up".to_owned()][..])
     );
+}
+
+#[test]
+fn service_with_a_deploy_section_restarts_as_under_swarm_unless_it_says_otherwise() {
+    use RestartCondition::{Any, None as Never, OnFailure};
+    let awaited = "depends_on: {a: {condition: service_completed_successfully}}";
+    for (keys, of_other, expected) in [
+        ("deploy: {replicas: 2}", "", Any),
+        ("deploy: {}", "", Any),
+        ("scale: 2, mem_limit: 64m", "", Never),
+        ("restart: 'no', deploy: {replicas: 2}", "", Never),
+        ("restart: 'no', deploy: {restart_policy: {delay: 1s}}", "", Never),
+        (
+            "restart: always, deploy: {restart_policy: {condition: none}}",
+            "",
+            Never,
+        ),
+        ("deploy: {mode: global-job}", "", OnFailure),
+        ("deploy: {replicas: 1}", awaited, Never),
+        ("deploy: {mode: replicated-job}", awaited, Never),
+        ("deploy: {restart_policy: {delay: 1s}}", awaited, Never),
+    ] {
+        let text =
+            format!("services:\n  a: {{image: 'a:1', {keys}}}\n  b:\n    image: a:1\n    {of_other}\n");
+        let application = crate::loader::read_document(&text);
+        assert_eq!(application.errors, [], "{text}");
+        let specs = crate::build_specs("shop", &application);
+        let policy = specs.services[0].restart.unwrap_or_default();
+        assert_eq!(bulkhead_proto::restart::condition(&policy), expected, "{text}");
+    }
 }
 
 #[test]

@@ -41,8 +41,11 @@ pub(crate) const DEPLOY: &[SchemaKey<ServiceBuilder>] = &[
     .export(|object| exported(PLACEMENT, &mut object.spec)),
     SchemaKey::custom("resources", resources).export(|object| exported(RESOURCES, &mut object.spec)),
     SchemaKey::<ServiceBuilder>::custom("restart_policy", |reader, node, to| {
-        reader.service.shown.remove("restart");
-        to.spec.restart = defaults().restart;
+        // Only a condition of its own overrides the key `restart`.
+        if node.get("condition").is_some() {
+            reader.service.shown.remove("restart");
+            to.spec.restart = defaults().restart;
+        }
         reader.part("restart", node, RESTART, to.spec.restart.get_or_insert_default());
     })
     .export(|object| exported(RESTART, object.spec.restart.get_or_insert_default())),

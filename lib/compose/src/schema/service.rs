@@ -84,7 +84,7 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
     SchemaKey::alias("mem_limit", "as deploy.resources.limits.memory"),
     SchemaKey::alias("mem_reservation", "as deploy.resources.reservations.memory"),
     SchemaKey::alias("pids_limit", "as deploy.resources.limits.pids"),
-    SchemaKey::custom("restart", restart).note("used if deploy.restart_policy is missing; the default is no"),
+    SchemaKey::custom("restart", restart).note("used unless deploy.restart_policy has a condition; the default is no, or always with a deploy section"),
     SchemaKey::<ServiceBuilder>::custom("deploy", |reader, node, to| reader.fields(node, DEPLOY, to))
         .export(|object| exported(DEPLOY, object)),
     SchemaKey::alias("scale", "as deploy.replicas"),
@@ -501,7 +501,14 @@ fn restart(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBu
             return reader.bad_value(&node.location, format!("'{text}' is not a valid condition"), help);
         }
     };
-    let attempts: Option<u32> = attempts.parse().ok();
+    let attempts = match attempts.parse::<u32>() {
+        Ok(attempts) => Some(attempts),
+        Err(_) if attempts.is_empty() => None,
+        Err(_) => {
+            let what = format!("'{attempts}' is not a number of attempts");
+            return reader.bad_value(&node.location, what, "write it like on-failure:3");
+        }
+    };
     let policy = to.spec.restart.get_or_insert_default();
     policy.condition = condition.into();
     policy.max_attempts = attempts.unwrap_or(0);
