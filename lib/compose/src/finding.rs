@@ -119,8 +119,6 @@ kinds! {
     UnsetVariable = "unset-variable", Warned;
     /// A stack file with a default name is not read, because another file takes precedence.
     UnusedFile = "unused-file", Warned;
-    /// A key that has no effect, so that the application may behave differently than under Compose.
-    NotApplied = "not-applied", Warned;
     /// A key that has no effect and is safe to ignore.
     Ignored = "ignored", Warned;
 }

@@ -33,10 +33,8 @@ fn rows<T>(path: &str, keys: &[SchemaKey<T>]) -> String {
     let row = |(name, key): (&str, &SchemaKey<T>)| {
         let support = match key.support {
             ComposeKeySupportLevel::Supported => "supported",
-            ComposeKeySupportLevel::NotApplied => "not applied, with a warning",
             ComposeKeySupportLevel::Denied => "denied",
             ComposeKeySupportLevel::IgnoredWithWarning => "ignored with a warning",
-            ComposeKeySupportLevel::Ignored => "ignored",
             ComposeKeySupportLevel::Unsupported => "unsupported (error)",
         };
         format!("| `{path}{name}` | {support} | {} |\n", key.note)
@@ -46,11 +44,73 @@ fn rows<T>(path: &str, keys: &[SchemaKey<T>]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// The keys that code outside of their table applies.
+    fn read_elsewhere<T>(keys: &[SchemaKey<T>]) -> Vec<&'static str> {
+        keys.iter()
+            .filter(|key| key.is_read_elsewhere())
+            .map(|key| key.names)
+            .collect()
+    }
+
+    #[test]
+    fn every_key_is_read_rejected_or_reported() {
+        let unread = [
+            read_elsewhere(loader::FILE),
+            read_elsewhere(service::SERVICE),
+            read_elsewhere(build::BUILD),
+            read_elsewhere(service::HEALTH),
+            read_elsewhere(deploy::DEPLOY),
+            read_elsewhere(deploy::PLACEMENT),
+            read_elsewhere(deploy::AMOUNTS),
+            read_elsewhere(deploy::RESTART),
+            read_elsewhere(deploy::UPDATE),
+            read_elsewhere(resource::NETWORK),
+            read_elsewhere(resource::VOLUME),
+            read_elsewhere(resource::CONFIG),
+            read_elsewhere(resource::SECRET),
+        ];
+        assert_eq!(
+            unread.concat().join(" "),
+            "name services networks volumes configs secrets include extends profiles build context"
+        );
+        for row in key_reference().lines().skip(2) {
+            let cells: Vec<&str> = row.split('|').map(str::trim).collect();
+            let (key, support, note) = (
+                cells[1].trim_matches('`').replace("NAME", "a"),
+                cells[2],
+                cells[3],
+            );
+            if matches!(support, "supported" | "denied") {
+                continue;
+            }
+            assert!(!note.is_empty(), "{key} has no hint");
+            // A build needs a directory.
+            if key.contains(".build.") {
+                continue;
+            }
+            let mut file = json!({ "services": { "a": { "image": "a:1" } } });
+            *key.split('.').fold(&mut file, |map, name| &mut map[name]) = json!("true");
+            let application = loader::read_document(&file.to_string());
+            let findings = match support {
+                "ignored with a warning" => &application.warned,
+                _ => &application.errors,
+            };
+            assert!(
+                findings.iter().any(|finding| finding.key == key),
+                "{key}: {findings:?}"
+            );
+        }
+    }
+
     #[test]
     fn documentation_contains_up_to_date_table_of_stack_file_keys() {
         let page = include_str!("../../../docs/reference/stack-files.md");
         assert!(
-            page.contains(&super::key_reference()),
+            page.contains(&key_reference()),
             "update the page with the output of 'bulkhead help stack-keys'"
         );
     }

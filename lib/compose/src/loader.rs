@@ -55,7 +55,7 @@ pub struct LoadOptions {
 }
 
 pub(crate) const FILE: &[SchemaKey<ComposeApplication>] = &[
-    SchemaKey::unread("version").ignored(""),
+    SchemaKey::unread("version").ignored_with_warning("it is obsolete"),
     SchemaKey::unread("name")
         .note("the stack's name, unless the command line or COMPOSE_PROJECT_NAME gives another"),
     SchemaKey::unread("services networks volumes configs secrets include"),

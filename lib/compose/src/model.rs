@@ -251,6 +251,13 @@ impl ResourceDefinition {
         own.or_else(|| options.find_map(|option| option.strip_prefix("size=")))
     }
 
+    /// Returns whether a volume's options make it a bind mount.
+    pub(crate) fn is_bind_mount(&self) -> bool {
+        self.option("o")
+            .split(',')
+            .any(|option| matches!(option, "bind" | "rbind"))
+    }
+
     /// Returns whether this is Docker's predefined `host` network.
     pub(crate) fn is_host_network(&self) -> bool {
         self.external && self.name == "host"

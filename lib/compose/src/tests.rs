@@ -210,7 +210,7 @@ fn stack_file_warnings_are_reported_once_per_location() {
     let text = "\
 x-both: &both
   image: web
-  mac_address: web
+  tty: true
   environment: {DB_PASSWORD: secret, NOTE: \"$NOSUCH\"}
 services:
   a:
@@ -222,7 +222,7 @@ services:
 ";
     let expected = [
         "latest :2 x-both.image",
-        "not-applied :3 x-both.mac_address",
+        "ignored :3 x-both.tty",
         "password-in-environment :4 x-both.environment.DB_PASSWORD",
         "unset-variable :4 x-both.environment.NOTE",
         "loopback-port :8 services.a.ports[0]",
@@ -612,4 +612,72 @@ volumes:
     assert_eq!(specs.errors.len(), 1, "{:?}", specs.errors);
     assert!(specs.errors[0].starts_with("volume c: "), "{:?}", specs.errors);
     assert_eq!(specs.services[0].tmpfs[0].size_bytes, 1 << 20);
+}
+
+#[test]
+fn cpu_quota_sets_the_cpu_limit() {
+    for (keys, cpu_millis) in [
+        ("cpu_quota: 50000", 500),
+        ("cpu_quota: 100ms, cpu_period: 50000, mem_limit: 64m", 2_000),
+        ("cpu_quota: 50000, cpus: 3", 3_000),
+        ("cpu_quota: -1", 0),
+    ] {
+        let application =
+            crate::loader::read_document(&format!("services:\n  a: {{image: 'a:1', {keys}}}\n"));
+        assert_eq!(application.errors, [], "{keys}");
+        let limit = application.services[0].spec.limit.unwrap_or_default();
+        assert_eq!(limit.cpu_millis, cpu_millis, "{keys}");
+    }
+}
+
+#[test]
+fn value_that_would_not_take_effect_is_rejected() {
+    for (service, rest, key) in [
+        (
+            "deploy: {endpoint_mode: dnsrr}",
+            "",
+            "services.a.deploy.endpoint_mode",
+        ),
+        (
+            "deploy: {resources: {reservations: {pids: 9}}}",
+            "",
+            "services.a.deploy.resources.reservations",
+        ),
+        ("restart: 'on-failure:often'", "", "services.a.restart"),
+        ("tmpfs: ['/run:ro']", "", "services.a.tmpfs[0]"),
+        (
+            "",
+            "volumes: {v: {driver_opts: {sise: 1g}}}",
+            "volumes.v.driver_opts.sise",
+        ),
+        (
+            "",
+            "volumes: {v: {driver_opts: {o: 'size=1g,uid=5'}}}",
+            "volumes.v.driver_opts.o",
+        ),
+        (
+            "",
+            "volumes: {v: {driver_opts: {device: /dev/sdb}}}",
+            "volumes.v.driver_opts.device",
+        ),
+        (
+            "",
+            "volumes: {v: {driver_opts: {type: tmpfs, size: large}}}",
+            "volumes.v.driver_opts",
+        ),
+        ("", "networks: {n: {driver: macvlan}}", "networks.n.driver"),
+        (
+            "",
+            "networks: {n: {driver_opts: {parent: eth0}}}",
+            "networks.n.driver_opts.parent",
+        ),
+    ] {
+        let text = format!("services:\n  a:\n    image: a:1\n    {service}\n{rest}\n");
+        let errors = crate::loader::read_document(&text).errors;
+        assert_eq!(
+            Vec::from_iter(errors.iter().map(|error| error.key.as_str())),
+            [key],
+            "{text}"
+        );
+    }
 }

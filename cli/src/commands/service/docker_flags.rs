@@ -10,8 +10,8 @@ use clap::Args;
 /// Flags that only Docker implements.
 #[derive(Debug, Args)]
 pub(super) struct UnsupportedDockerFlags {
-    #[arg(long, hide = true, value_parser = ["vip", "dnsrr"])]
-    endpoint_mode: Option<String>,
+    #[arg(long = "endpoint-mode", value_name = "MODE", hide = true, value_parser = endpoint_mode)]
+    _endpoint_mode: Option<String>,
     #[arg(long, hide = true)]
     log_driver: Option<String>,
     #[arg(long, hide = true)]
@@ -33,11 +33,6 @@ impl UnsupportedDockerFlags {
     pub(super) fn notes(&self) -> impl Iterator<Item = String> {
         let flags = [
             (
-                self.endpoint_mode.as_deref() == Some("dnsrr"),
-                "--endpoint-mode",
-                "a service has one stable address; tasks.NAME resolves to the addresses of its tasks",
-            ),
-            (
                 self.log_driver.is_some() || !self.log_opt.is_empty(),
                 "--log-driver or --log-opt",
                 "use 'bulkhead service logs', or forward all logs of a worker with its --send-logs flag",
@@ -55,6 +50,14 @@ impl UnsupportedDockerFlags {
         ];
         let set = flags.into_iter().filter(|(is_set, ..)| *is_set);
         set.map(|(_, flag, reason)| format!("{flag} has no effect: {reason}"))
+    }
+}
+
+/// Accepts only the endpoint mode that every service has.
+fn endpoint_mode(mode: &str) -> Result<String, &'static str> {
+    match mode {
+        "vip" => Ok(mode.to_owned()),
+        _ => Err("only vip is supported; remove the flag, and resolve tasks.NAME for the tasks' addresses"),
     }
 }
 

@@ -656,6 +656,11 @@ mod tests {
     }
 
     #[test]
+    fn endpoint_mode_dnsrr_is_rejected() {
+        assert!(parsed("--name web --endpoint-mode dnsrr web:1").is_err());
+    }
+
+    #[test]
     fn service_update_add_and_rm_flags_change_individual_list_entries() {
         let spec = |flags: &str| created(&format!("--name web {flags}")).expect(flags);
         for (before, change, after) in [

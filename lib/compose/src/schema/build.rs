@@ -109,7 +109,7 @@ pub(crate) const BUILD: &[SchemaKey<BuildDefinition>] = &[
     SchemaKey::unread("cache_from cache_to").ignored_with_warning("the builder uses its local cache"),
     SchemaKey::unread("provenance sbom").ignored_with_warning("the cluster stores no attestations"),
     SchemaKey::unread("ulimits").ignored_with_warning("the builder uses its own limits"),
-    SchemaKey::unread("isolation").ignored("for Windows"),
+    SchemaKey::unread("isolation").ignored_with_warning("for Windows"),
 ];
 
 impl BuildDefinition {
@@ -316,7 +316,7 @@ fn secrets(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut BuildDefi
     const SECRET: &[SchemaKey<BuildSecret>] = &[
         SchemaKey::field("source", Text(|object| &mut object.source)),
         SchemaKey::field("target", Text(|object| &mut object.id)),
-        SchemaKey::unread("uid gid mode").ignored("the Dockerfile sets them"),
+        SchemaKey::unread("uid gid mode").ignored_with_warning("the Dockerfile sets them"),
     ];
     for item in reader.items(node, "write secrets: [NAME]") {
         let mut secret = BuildSecret::default();

@@ -19,6 +19,8 @@ pub(crate) struct ServiceBuilder {
     pub(crate) labels: model::StringMap,
     pub(crate) sysctls: model::StringMap,
     pub(crate) container_name: String,
+    /// The period that `cpu_quota` refers to.
+    pub(crate) cpu_period_us: Option<u64>,
     /// The environment variables. If a name occurs twice, the later variable wins.
     pub(crate) environment: Vec<KeyValueEntry>,
     /// The `stack config` output for all mounts.

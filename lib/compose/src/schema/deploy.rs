@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::finding::StackFileFindingKind;
 use crate::schema::builder::ServiceBuilder;
 use crate::schema::field::ComposeSchemaField::{
-    Cpus, DefaultedTime, DisplayOnly, Limit, Number, Order, Pairs, Parallelism, Ratio, Size, Text, Time, Word,
+    Cpus, DefaultedTime, Limit, Number, Order, Pairs, Parallelism, Ratio, Size, Text, Time, Word,
 };
 use crate::schema::host_access::{DEVICE_NOTE, GPU_HINT};
 use crate::schema::key::{SchemaKey, exported};
@@ -30,11 +30,17 @@ pub(crate) const DEPLOY: &[SchemaKey<ServiceBuilder>] = &[
     SchemaKey::<ServiceBuilder>::field("labels", Pairs(|object| &mut object.labels))
         .note("merged with the service's own labels")
         .export(|_| Value::Null),
-    SchemaKey::field(
-        "endpoint_mode",
-        DisplayOnly(|reader, node| reader.word(node, &["vip", "dnsrr"]).into()),
-    )
-    .note("a service has one stable address either way; tasks.NAME resolves to the addresses of its tasks"),
+    SchemaKey::<ServiceBuilder>::custom("endpoint_mode", |reader, node, _| {
+        let mode = reader.word(node, &["vip", "dnsrr"]);
+        if mode == Some("dnsrr") {
+            let what =
+                "endpoint_mode dnsrr is not supported: a service's name resolves to one stable address";
+            let help = "remove the key; clients that need the addresses of the tasks resolve tasks.NAME";
+            reader.add(StackFileFindingKind::Unsupported, &node.location, what, help);
+        }
+        reader.show("endpoint_mode", mode);
+    })
+    .note("vip; instead of dnsrr, resolve tasks.NAME to get the addresses of the tasks"),
     SchemaKey::<ServiceBuilder>::custom("placement", |reader, node, to| {
         reader.fields(node, PLACEMENT, &mut to.spec)
     })
@@ -91,15 +97,28 @@ const PREFERENCE: &[SchemaKey<String>] = &[SchemaKey::field("spread", Text(|obje
 
 const RESOURCES: &[SchemaKey<ServiceSpec>] = &[
     SchemaKey::<ServiceSpec>::custom("limits", |reader, node, to| {
-        // Generic resources have no limit apart from their reservation.
         let mut limits = (to.limit.unwrap_or_default(), Vec::new());
         reader.part("limits", node, AMOUNTS, &mut limits);
+        if !limits.1.is_empty() {
+            reader.bad_value(
+                &node.location,
+                "generic resources have no limit",
+                "move generic_resources to reservations",
+            );
+        }
         to.limit = Some(limits.0);
     })
     .export(|object| exported(AMOUNTS, &mut (object.limit.unwrap_or_default(), Vec::new()))),
     SchemaKey::<ServiceSpec>::custom("reservations", |reader, node, to| {
         let mut reserved = reserved(to);
         reader.part("reservations", node, AMOUNTS, &mut reserved);
+        if reserved.0.pids > 0 {
+            reader.bad_value(
+                &node.location,
+                "processes cannot be reserved",
+                "move pids to limits",
+            );
+        }
         (to.reservation, to.resources) = (Some(reserved.0), reserved.1);
     })
     .export(|object| exported(AMOUNTS, &mut reserved(object))),
@@ -134,7 +153,7 @@ pub(crate) const AMOUNTS: &[SchemaKey<ResourceAmounts>] = &[
         let shown = to.1.iter().map(|resource| (&*resource.name, resource.amount));
         reader.show("generic", shown.collect::<Value>());
     })
-    .note("countable resources that each node's administrator declares")
+    .note("only under reservations: countable resources that each node's administrator declares")
     .export(|object| object.1.iter().map(generic_json).collect()),
 ];
 

@@ -42,8 +42,6 @@ pub(crate) enum ComposeSchemaField<T: 'static> {
     Word(KeywordToEnumMap, FieldAccessor<T, i32>),
     /// Whether the new task starts before the old one stops.
     Order(FieldAccessor<T, bool>),
-    /// A value that is not stored in the spec. The function only parses it for `stack config`.
-    DisplayOnly(fn(&mut StackFileReader<'_>, &YamlNode) -> Value),
 }
 
 impl<T> ComposeSchemaField<T> {
@@ -94,7 +92,6 @@ impl<T> ComposeSchemaField<T> {
                 *accessor(to) = order != 0;
                 UPDATE_ORDER.word(order).into()
             }
-            Self::DisplayOnly(read) => read(reader, node),
         })
     }
 
@@ -131,7 +128,6 @@ impl<T> ComposeSchemaField<T> {
             }
             Self::Word(words, accessor) => (*accessor(of) != 0).then(|| words.word(*accessor(of))).into(),
             Self::Order(accessor) => accessor(of).then(|| UPDATE_ORDER.word(1)).into(),
-            Self::DisplayOnly(_) => Value::Null,
         }
     }
 }
@@ -149,7 +145,7 @@ fn thousandths(number: u64) -> f64 {
 }
 
 /// Converts thousandths of a CPU to a JSON number, as an integer if possible.
-fn cpus_json(thousandths: u64) -> Value {
+pub(super) fn cpus_json(thousandths: u64) -> Value {
     match thousandths % 1_000 {
         0 => (thousandths / 1_000).into(),
         _ => self::thousandths(thousandths).into(),

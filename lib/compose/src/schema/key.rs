@@ -10,20 +10,15 @@ use crate::schema::field::ComposeSchemaField;
 use crate::schema::reader::StackFileReader;
 use crate::syntax::yaml::{YamlNode, YamlValue};
 
-/// The level of support for a key.
+/// The level of support for a key. No level accepts a key and ignores it silently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ComposeKeySupportLevel {
     /// The key is fully supported.
     Supported,
-    /// The key has no effect, although the application may rely on it. The user gets a separate warning for
-    /// it.
-    NotApplied,
     /// The key requests something that the sandbox denies.
     Denied,
-    /// The key is ignored with a warning that needs no action.
+    /// The key cannot change how the application behaves here. It is ignored with a warning that needs no action.
     IgnoredWithWarning,
-    /// The key is ignored silently, which is harmless.
-    Ignored,
     /// The key has no equivalent, and using it is an error.
     Unsupported,
 }
@@ -88,6 +83,12 @@ impl<T> SchemaKey<T> {
         Self::new(name, ComposeKeyHandler::Alias).note(note)
     }
 
+    /// Returns whether the key is accepted without a warning, although its table does not read it.
+    #[cfg(test)]
+    pub(crate) fn is_read_elsewhere(&self) -> bool {
+        matches!(self.handler, ComposeKeyHandler::Unread) && self.support == ComposeKeySupportLevel::Supported
+    }
+
     /// Sets the function that `stack export` uses for the key. Null and empty values are omitted.
     pub(crate) const fn export(mut self, write: fn(&mut T) -> Json) -> Self {
         self.export = Some(write);
@@ -106,20 +107,12 @@ impl<T> SchemaKey<T> {
         self.with(ComposeKeySupportLevel::Supported, note)
     }
 
-    pub(crate) const fn not_applied(self, note: &'static str) -> Self {
-        self.with(ComposeKeySupportLevel::NotApplied, note)
-    }
-
     pub(crate) const fn denied(self, note: &'static str) -> Self {
         self.with(ComposeKeySupportLevel::Denied, note)
     }
 
     pub(crate) const fn ignored_with_warning(self, note: &'static str) -> Self {
         self.with(ComposeKeySupportLevel::IgnoredWithWarning, note)
-    }
-
-    pub(crate) const fn ignored(self, note: &'static str) -> Self {
-        self.with(ComposeKeySupportLevel::Ignored, note)
     }
 
     pub(crate) const fn unsupported(self, note: &'static str) -> Self {
@@ -182,15 +175,7 @@ impl StackFileReader<'_> {
     fn report_support<T>(&mut self, key: &SchemaKey<T>, name: &str, location: &SourceLocation) {
         let note = key.note;
         match key.support {
-            ComposeKeySupportLevel::Supported
-            | ComposeKeySupportLevel::Denied
-            | ComposeKeySupportLevel::Ignored => {}
-            ComposeKeySupportLevel::NotApplied => self.add(
-                StackFileFindingKind::NotApplied,
-                location,
-                format!("{name} has no effect"),
-                note,
-            ),
+            ComposeKeySupportLevel::Supported | ComposeKeySupportLevel::Denied => {}
             ComposeKeySupportLevel::IgnoredWithWarning => self.add(
                 StackFileFindingKind::Ignored,
                 location,

@@ -20,6 +20,7 @@ use crate::value::file::{SECRETS_DIR, file_mode, secret_reference, user_id};
 use crate::value::mount::ServiceMount;
 
 const VOLUME_HINT: &str = "write NAME:/path for a volume, or ./file:/path for a file next to the stack file";
+const TMPFS_NOTE: &str = "a tmpfs is private to its task, and all of the task's users can write to it";
 pub(crate) const LIST_HINT: &str = "write each mount on a line that begins with '- '";
 
 /// A mount as the file specifies it.
@@ -48,19 +49,19 @@ const LONG_SYNTAX: &[SchemaKey<MountSpec>] = &[
         reader.fields(node, VOLUME_OPTIONS, to)
     }),
     SchemaKey::custom("tmpfs", |reader, node, to| reader.fields(node, TMPFS_OPTIONS, to)),
-    SchemaKey::unread("bind").ignored("mount propagation options do not apply"),
-    SchemaKey::unread("consistency").ignored("applies only to non-Linux systems"),
+    SchemaKey::unread("bind").ignored_with_warning("mount propagation options do not apply"),
+    SchemaKey::unread("consistency").ignored_with_warning("applies only to non-Linux systems"),
 ];
 
 const VOLUME_OPTIONS: &[SchemaKey<MountSpec>] = &[
     SchemaKey::field("nocopy", Bool(|object| &mut object.no_copy)),
-    SchemaKey::unread("labels").ignored(""),
+    SchemaKey::unread("labels").ignored_with_warning("volumes have no labels"),
     SchemaKey::unread("subpath").unsupported("mount the volume whole, or use a separate volume"),
 ];
 
 const TMPFS_OPTIONS: &[SchemaKey<MountSpec>] = &[
     SchemaKey::field("size", Size(|object| object.size.get_or_insert_default())),
-    SchemaKey::unread("mode").ignored(""),
+    SchemaKey::unread("mode").ignored_with_warning(TMPFS_NOTE),
 ];
 
 /// Reads a service's `volumes`.
@@ -277,6 +278,7 @@ fn normalize(path: &str) -> String {
 pub(crate) fn tmpfs(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
     for (location, text) in reader.texts(node) {
         let (target, options) = text.split_once(':').unwrap_or((&text, ""));
+        report_tmpfs_options(reader, &location, options);
         let size = options.split(',').find_map(|option| option.strip_prefix("size="));
         match size.map(crate::value::quantity::size).transpose() {
             Ok(size) if target.starts_with('/') => {
@@ -291,6 +293,28 @@ pub(crate) fn tmpfs(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut 
             _ => {
                 let what = format!("'{text}' is not a valid tmpfs mount");
                 reader.bad_value(&location, what, "write /path, or /path:size=64m");
+            }
+        }
+    }
+}
+
+/// Reports the comma-separated mount options of a tmpfs that differ from how every tmpfs is mounted.
+pub(super) fn report_tmpfs_options(
+    reader: &mut StackFileReader<'_>,
+    location: &SourceLocation,
+    options: &str,
+) {
+    for option in options.split(',') {
+        match option.split_once('=').map_or(option, |(name, _)| name) {
+            "" | "size" | "rw" | "nosuid" | "nodev" | "noexec" => {}
+            "mode" | "uid" | "gid" | "noatime" | "relatime" | "defaults" => {
+                let what = format!("the tmpfs option '{option}' has no effect");
+                reader.add(StackFileFindingKind::Ignored, location, what, TMPFS_NOTE);
+            }
+            _ => {
+                let what = format!("the tmpfs option '{option}' is not supported");
+                let help = "remove the option, or mount a volume instead";
+                reader.add(StackFileFindingKind::Unsupported, location, what, help);
             }
         }
     }

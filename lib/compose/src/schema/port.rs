@@ -38,7 +38,7 @@ const PORT: &[SchemaKey<PublishSpec>] = &[
         }
     }),
     SchemaKey::field("host_ip", Text(|object| object.address.get_or_insert_default())),
-    SchemaKey::unread("name app_protocol").ignored(""),
+    SchemaKey::unread("name app_protocol").ignored_with_warning("it only documents the port"),
 ];
 
 /// Reads a service's `ports`.

@@ -6,9 +6,11 @@ use crate::model::{ComposeApplication, ResourceDefinition, Resources};
 use crate::schema::field::ComposeSchemaField::{Bool, Text};
 use crate::schema::host_access::report_host_network;
 use crate::schema::key::SchemaKey;
+use crate::schema::mount::report_tmpfs_options;
 use crate::schema::reader::StackFileReader;
 use crate::syntax::merge::keyed;
 use crate::syntax::yaml::YamlNode;
+use crate::value::quantity;
 
 const NAME: SchemaKey<ResourceDefinition> =
     SchemaKey::<ResourceDefinition>::field("name", Text(|object| &mut object.name))
@@ -21,13 +23,24 @@ const LABELS: SchemaKey<ResourceDefinition> =
 pub(crate) const NETWORK: &[SchemaKey<ResourceDefinition>] = &[
     NAME,
     EXTERNAL,
-    LABELS,
+    LABELS.ignored_with_warning("networks have no labels"),
     SchemaKey::<ResourceDefinition>::field("internal", Bool(|object| &mut object.internal))
-        .note("each service declares its own egress either way"),
-    SchemaKey::custom("driver_opts", options).note("traffic between nodes is always encrypted"),
-    SchemaKey::unread("driver").ignored("there is one kind of network"),
-    SchemaKey::unread("attachable enable_ipv4").ignored(""),
-    SchemaKey::unread("enable_ipv6").ignored("services reach each other over IPv4 and IPv6"),
+        .ignored_with_warning("each service declares its own egress either way"),
+    SchemaKey::custom("driver_opts", network_options).ignored_with_warning(
+        "traffic between nodes is always encrypted; options that would change behavior are errors",
+    ),
+    SchemaKey::<ResourceDefinition>::custom("driver", |reader, node, _| {
+        let Some(driver) = reader.text(node) else { return };
+        if !matches!(&*driver, "" | "bridge" | "overlay" | "default") {
+            let what = format!("network driver '{driver}' is not supported");
+            let help = "omit the driver, and publish ports; or use network_mode: host, which needs a grant";
+            reader.add(StackFileFindingKind::Unsupported, &node.location, what, help);
+        }
+    })
+    .note("bridge or overlay, which are the same"),
+    SchemaKey::unread("attachable").ignored_with_warning("only services are attached to networks"),
+    SchemaKey::unread("enable_ipv4").ignored_with_warning("services reach each other over IPv4 and IPv6"),
+    SchemaKey::unread("enable_ipv6").ignored_with_warning("services reach each other over IPv4 and IPv6"),
     SchemaKey::unread("ipam")
         .ignored_with_warning("networks have no IPAM settings: services have stable addresses and DNS names"),
 ];
@@ -35,8 +48,8 @@ pub(crate) const NETWORK: &[SchemaKey<ResourceDefinition>] = &[
 pub(crate) const VOLUME: &[SchemaKey<ResourceDefinition>] = &[
     NAME,
     EXTERNAL,
-    LABELS,
-    SchemaKey::custom("driver_opts", options)
+    LABELS.ignored_with_warning("volumes have no labels"),
+    SchemaKey::custom("driver_opts", volume_options)
         .note("size limits the volume; bind mounts and network file systems are denied"),
     SchemaKey::custom("driver", |reader, node, _| {
         let Some(driver) = reader.text(node) else { return };
@@ -72,7 +85,7 @@ pub(crate) const SECRET: &[SchemaKey<ResourceDefinition>] = &[
     SchemaKey::custom("file", file),
     SchemaKey::<ResourceDefinition>::custom("environment", environment).note(VARIABLE),
     SchemaKey::unread("driver").unsupported(DRIVER),
-    SchemaKey::unread("driver_opts").ignored(DRIVER),
+    SchemaKey::unread("driver_opts").unsupported(DRIVER),
     SchemaKey::unread("template_driver").unsupported("store the value in its final form"),
 ];
 
@@ -84,8 +97,57 @@ fn external(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut Resource
     }
 }
 
-fn options(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ResourceDefinition) {
+/// Rejects the options of a network that could change how its services behave.
+fn network_options(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ResourceDefinition) {
+    for (name, value, location) in reader.pairs(node) {
+        let value = value.unwrap_or_default();
+        match (name.trim_start_matches("com.docker.network."), &*value) {
+            ("encrypted" | "driver.mtu" | "bridge.name" | "enable_ipv6", _)
+            | ("bridge.enable_icc" | "bridge.enable_ip_masquerade", "true")
+            | ("bridge.host_binding_ipv4", "0.0.0.0") => {}
+            _ => report_option(
+                reader,
+                &location,
+                &name,
+                "remove the option; networks have no settings",
+            ),
+        }
+        to.driver_opts.insert(name, value);
+    }
+}
+
+/// Rejects the options of a volume that would not take effect. [`report_host_access`] denies other file systems.
+fn volume_options(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ResourceDefinition) {
+    const HELP: &str = "remove the option; a volume has only a size, as in driver_opts: {size: 1g}";
     to.driver_opts = reader.plain_pairs(node);
+    let is_tmpfs = to.option("type") == "tmpfs";
+    if to.is_bind_mount() || !matches!(to.option("type"), "" | "none" | "tmpfs") {
+        return;
+    }
+    for (name, _, location) in reader.pairs(node) {
+        match &*name {
+            "type" | "size" => {}
+            "device" if is_tmpfs => {}
+            "o" if is_tmpfs => report_tmpfs_options(reader, &location, to.option("o")),
+            "o" => {
+                let mut options = to.option("o").split(',');
+                if let Some(option) =
+                    options.find(|option| !option.is_empty() && !option.starts_with("size="))
+                {
+                    report_option(reader, &location, option, HELP);
+                }
+            }
+            _ => report_option(reader, &location, &name, HELP),
+        }
+    }
+    if is_tmpfs && let Some(Err(error)) = to.size().map(quantity::size) {
+        reader.bad_value(&node.location, error.to_string(), error.hint());
+    }
+}
+
+fn report_option(reader: &mut StackFileReader<'_>, location: &SourceLocation, option: &str, help: &str) {
+    let what = format!("the driver option '{option}' is not supported");
+    reader.add(StackFileFindingKind::Unsupported, location, what, help);
 }
 
 fn environment(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ResourceDefinition) {
@@ -152,11 +214,7 @@ pub(crate) fn report_host_access(
         let at = |option: &str| location(&["volumes", name, "driver_opts", option]);
         let kind = volume.option("type");
         let device = volume.option("device");
-        if volume
-            .option("o")
-            .split(',')
-            .any(|option| matches!(option, "bind" | "rbind"))
-        {
+        if volume.is_bind_mount() {
             let has_device = volume.driver_opts.contains_key("device");
             let written = if has_device { "device" } else { "o" };
             let what =

@@ -7,12 +7,14 @@ use bulkhead_proto::wire::{
 };
 use serde_json::{Map, Value as Json, json};
 
+use crate::error::ComposeError;
 use crate::finding::StackFileFindingKind;
 use crate::json::without_empty;
 use crate::model::ServiceDefinition;
 use crate::schema::builder::ServiceBuilder;
 use crate::schema::deploy::DEPLOY;
 use crate::schema::field::ComposeSchemaField::{Bool, DefaultedTime, Number, Pairs, Size, Text, Texts, Time};
+use crate::schema::field::cpus_json;
 use crate::schema::host_access::{DEVICE_NOTE, GPU_HINT, GRANT_DEVICE, report_host_network};
 use crate::schema::key::{SchemaKey, exported};
 use crate::schema::reader::StackFileReader;
@@ -21,7 +23,7 @@ use crate::syntax::yaml::YamlNode;
 use crate::value::keyword::RESTART_CONDITION;
 use crate::value::mount::ServiceMount;
 use crate::value::pull_policy::PullPolicy;
-use crate::value::quantity::nonzero;
+use crate::value::quantity::{millis, nonzero};
 use crate::value::service as value;
 
 const NODE_MANAGED_NOTE: &str = "managed by the node";
@@ -46,7 +48,7 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
     SchemaKey::custom("pull_policy", pull_policy)
         .note("by default, each deployment checks whether the tag of a pulled image has moved")
         .export(|object| json!(object.spec.pull_policy)),
-    SchemaKey::unread("pull_refresh_after").not_applied("write pull_policy: every_DURATION"),
+    SchemaKey::unread("pull_refresh_after").unsupported("write pull_policy: every_DURATION"),
     SchemaKey::custom("platform", platform)
         .note("its tasks run only on nodes of this platform, like linux/arm64")
         .export(|object| json!(object.spec.platform)),
@@ -80,6 +82,9 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
         .note("none, or the default; host needs a grant, and service:NAME is denied")
         .export(|object| object.spec.host_network.then_some("host").into()),
     SchemaKey::custom("depends_on", depends_on).note("at the first start of the stack"),
+    SchemaKey::<ServiceBuilder>::custom("cpu_period", |reader, node, to| to.cpu_period_us = reader.quantity(node, microseconds))
+        .note("the period of cpu_quota; the default is 100ms"),
+    SchemaKey::custom("cpu_quota", cpu_quota).note("divided by cpu_period, it is the CPU limit, unless cpus sets one"),
     SchemaKey::alias("cpus", "as deploy.resources.limits.cpus"),
     SchemaKey::alias("mem_limit", "as deploy.resources.limits.memory"),
     SchemaKey::alias("mem_reservation", "as deploy.resources.reservations.memory"),
@@ -196,27 +201,27 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
     })
     .denied(""),
     SchemaKey::unread("external_links")
-        .not_applied("services in the same network find each other by name"),
+        .unsupported("services in the same network find each other by name"),
     SchemaKey::unread("expose")
         .ignored_with_warning("services in the same network can reach all of each other's ports"),
     SchemaKey::unread("logging")
         .ignored_with_warning("use 'bulkhead service logs'; logs are limited in size"),
     SchemaKey::unread("develop").ignored_with_warning("it only applies to development machines"),
-    SchemaKey::unread("mac_address").not_applied("a task has no network interface of its own"),
+    SchemaKey::unread("mac_address").unsupported("a task has no network interface of its own"),
     SchemaKey::unread("oom_kill_disable")
-        .not_applied("a task that exceeds its memory limit is killed"),
+        .ignored_with_warning("as under Docker with cgroup v2, a task that exceeds its memory limit is killed"),
     SchemaKey::unread("cpu_shares")
         .ignored_with_warning("reserve CPUs with deploy.resources.reservations.cpus"),
-    SchemaKey::unread("cpu_quota cpu_period cpu_count cpu_percent")
-        .not_applied("limit CPUs with deploy.resources.limits.cpus"),
+    SchemaKey::unread("cpu_count cpu_percent")
+        .ignored_with_warning("for Windows; limit CPUs with deploy.resources.limits.cpus"),
     SchemaKey::unread("oom_score_adj mem_swappiness memswap_limit cpu_rt_runtime cpu_rt_period")
         .ignored_with_warning(NODE_MANAGED_NOTE),
-    SchemaKey::unread("cpuset cgroup_parent blkio_config").not_applied(NODE_MANAGED_NOTE),
-    SchemaKey::unread("storage_opt").not_applied("use a volume with a size instead"),
-    SchemaKey::unread("annotations").ignored("for other tools"),
-    SchemaKey::unread("attach").ignored("for 'docker compose up'"),
-    SchemaKey::unread("stdin_open tty").ignored("a service has no terminal; 'bulkhead exec -it' gives one"),
-    SchemaKey::unread("isolation").ignored("for Windows"),
+    SchemaKey::unread("cpuset cgroup_parent blkio_config").unsupported(NODE_MANAGED_NOTE),
+    SchemaKey::unread("storage_opt").unsupported("use a volume with a size instead"),
+    SchemaKey::unread("annotations").ignored_with_warning("for other tools"),
+    SchemaKey::unread("attach").ignored_with_warning("for 'docker compose up'"),
+    SchemaKey::unread("stdin_open tty").ignored_with_warning("a service has no terminal; 'bulkhead exec -it' gives one"),
+    SchemaKey::unread("isolation").ignored_with_warning("for Windows"),
     SchemaKey::unread("device_cgroup_rules").unsupported(DEVICE_NOTE),
     SchemaKey::unread("volumes_from").unsupported("name the volumes in both services"),
     SchemaKey::custom("runtime", runtime).note("runc, or the default; every task runs in the cluster's own sandbox"),
@@ -229,6 +234,33 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
     SchemaKey::unread("post_start").unsupported("do it in the image's entrypoint script"),
     SchemaKey::unread("pre_stop").unsupported("do it in the application when it receives the stop signal"),
 ];
+
+/// Parses a number of microseconds, or a duration with a unit.
+fn microseconds(text: &str) -> Result<u64, ComposeError> {
+    let number = text.strip_suffix("us").unwrap_or(text).parse();
+    number.or_else(|_| millis(text).map(|ms| ms.saturating_mul(1_000)))
+}
+
+/// Reads `cpu_quota` as a CPU limit. A quota of 0 or -1 sets none.
+fn cpu_quota(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
+    const DEFAULT_PERIOD_US: u64 = 100_000;
+    if node.text() == Some("-1") {
+        return;
+    }
+    let Some(quota_us) = reader.quantity(node, microseconds).filter(|quota| *quota > 0) else {
+        return;
+    };
+    let period_us = to
+        .cpu_period_us
+        .filter(|period| *period > 0)
+        .unwrap_or(DEFAULT_PERIOD_US);
+    let cpu_millis = quota_us.saturating_mul(1_000).div_ceil(period_us);
+    to.spec.limit.get_or_insert_default().cpu_millis = cpu_millis;
+    reader.show(
+        "resources",
+        json!({ "limits": { "cpus": cpus_json(cpu_millis) } }),
+    );
+}
 
 pub(crate) const HEALTH: &[SchemaKey<HealthCheck>] = &[
     SchemaKey::<HealthCheck>::custom("test", |reader, node, to| {
@@ -411,10 +443,11 @@ fn networks(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceB
     const NETWORK: &[SchemaKey<Vec<String>>] = &[
         SchemaKey::field("aliases", Texts(|list| list)),
         SchemaKey::unread("ipv4_address ipv6_address")
-            .not_applied("a service has one stable address, which the cluster assigns: use its name"),
+            .unsupported("a service has one stable address, which the cluster assigns: use its name"),
         SchemaKey::unread("link_local_ips mac_address")
-            .not_applied("a task has no network interface of its own"),
-        SchemaKey::unread("interface_name priority gw_priority driver_opts").ignored(""),
+            .unsupported("a task has no network interface of its own"),
+        SchemaKey::unread("interface_name priority gw_priority driver_opts")
+            .ignored_with_warning("a task has no network interface of its own"),
     ];
     let mut shown = Map::new();
     for (name, value) in reader.named(node, "write networks: [NAME]").entries() {
