@@ -6,6 +6,7 @@
 
 mod cache;
 pub(crate) mod crowding;
+mod deadlock;
 mod explain;
 mod filter;
 mod filter_reason;
@@ -20,6 +21,7 @@ mod reservations;
 mod volumes;
 
 pub(crate) use cache::{SchedulerCache, needs_node};
+pub(crate) use deadlock::find_deadlocked_updates;
 pub(crate) use explain::explain;
 pub(crate) use filter::{PlacementRequest, is_equivalent_for_scheduling};
 pub(crate) use placement::plan;

@@ -2,6 +2,8 @@
 
 mod slot;
 
+pub(crate) use slot::starts_first;
+
 use std::cell::OnceCell;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};

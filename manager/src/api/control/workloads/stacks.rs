@@ -27,7 +27,7 @@ use crate::api::control::object::{StateObject, current_spec};
 use crate::api::control::{ControlService, check, ids};
 use crate::auth::authz::{Principal, stale_replica_error};
 use crate::controllers::orchestrator::revision;
-use crate::controllers::scheduler::{SchedulerCache, explain};
+use crate::controllers::scheduler::{SchedulerCache, explain, find_deadlocked_updates};
 use crate::keys::key_ring::KeyRing;
 use crate::ownership;
 use crate::status_error::failed_precondition;
@@ -138,6 +138,7 @@ fn plan_deployment(
     let objects = objects::plan(state, request, context, &with)?;
     let mut problems = take_problems(&with, "");
     let (changes, written) = plan_services(&objects.state, request, context, &with, &mut problems)?;
+    with.collect(check_update_order(&objects.state, &written))?;
     let plan = add_services(state, objects.plan, written);
     with.collect(check_size(&plan))?;
     problems.extend(take_problems(&with, ""));
@@ -358,6 +359,22 @@ fn add_services(
         };
     }
     plan
+}
+
+/// Checks that the updates of a deployment do not wait for each other.
+fn check_update_order(state: &State, written: &[WrittenService<'_>]) -> Result<(), Status> {
+    let services: Vec<&Service> = written.iter().map(|(_, new)| new).collect();
+    let names = find_deadlocked_updates(state.unrestricted(), &services);
+    if names.is_empty() {
+        return Ok(());
+    }
+    Err(Code::InUse.to_status(
+        format!(
+            "the updates of {} would wait for each other: each needs a port or a reservation that another still holds",
+            names.join(", ")
+        ),
+        "scale one of them to 0 with `bulkhead service scale`, and deploy again; or add a worker",
+    ))
 }
 
 /// Checks that a plan fits in one transaction.

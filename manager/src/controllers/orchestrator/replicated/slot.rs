@@ -475,7 +475,7 @@ fn first_after<'a>(tasks: &[&'a wire::Task], old: &wire::Task) -> Option<&'a wir
 
 /// Returns whether an update starts a new task before it stops the old one. Returns `false` if both tasks
 /// would write to one volume, or if the service is global or has a per-node replica limit.
-fn starts_first(spec: &wire::ServiceSpec, policy: &wire::UpdatePolicy) -> bool {
+pub(crate) fn starts_first(spec: &wire::ServiceSpec, policy: &wire::UpdatePolicy) -> bool {
     let mut volumes = spec.volumes.iter();
     let writes = volumes.any(|mount| !mount.source.is_empty() && !mount.read_only);
     policy.start_first && !writes && !spec.global && spec.max_replicas_per_node == 0
