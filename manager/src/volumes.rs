@@ -2,6 +2,7 @@
 //! its content.
 
 pub(crate) mod expiry;
+pub(crate) mod loss;
 pub(crate) mod replacement;
 pub(crate) mod unknown;
 

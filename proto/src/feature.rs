@@ -62,6 +62,8 @@ pub enum GatedFeature {
     GroupRejoins,
     /// The fields `Node.unknown_volumes`, `Node.volumes_reported_epoch` and `Instance.must_report_volumes`.
     UnknownVolumes,
+    /// The field `Volume.is_lost`.
+    LostVolumes,
     /// Changing the priority of a spec version. The scheduler of release 0.1 relies on it being constant.
     PriorityInPlace,
     /// Keeping a `Volume.move` that the leader has given up. Release 0.1 would take it for a pending move.
@@ -143,6 +145,7 @@ impl GatedFeature {
             Self::PathReports => (2, "storing which nodes a worker cannot reach"),
             Self::GroupRejoins => (2, "rejoining the workers of a node group"),
             Self::UnknownVolumes => (2, "storing the volumes that a restored cluster does not know"),
+            Self::LostVolumes => (2, "storing which volumes have lost their data"),
             Self::PriorityInPlace => (2, "changing a priority within a spec version"),
             Self::AbandonedMoves => (2, "storing why a volume's move was given up"),
             Self::VolumePermits => (2, "moving a volume with a signed permit"),

@@ -10,9 +10,11 @@ mod exec_streams;
 mod fetch;
 mod log_streams;
 mod retry;
+mod stored_volumes;
 mod volume_copies;
 
 pub use fetch::ManagerBlobFetcher;
+pub(crate) use stored_volumes::list_stored_volumes;
 
 use crate::agent::trust::WorkerTrustStore;
 use crate::agent::{
@@ -179,6 +181,8 @@ pub struct ManagerSession {
     pub trust: WorkerTrustStore,
     /// The record of the volumes that have data on this node.
     pub used_volumes: UsedVolumes,
+    /// The latest listing of the volumes on this node's disk. Each is sent in one heartbeat.
+    pub stored_volumes: watch::Receiver<wire::StoredVolumes>,
     /// The client of `bulkhead-init`, if the worker runs under it.
     pub init: Option<InitClient>,
     /// Sends requests for this node's traffic statistics.
@@ -444,7 +448,10 @@ impl ManagerSession {
                         return Err(SessionError::NewTrustRoot);
                     }
                     let root = self.agent_summary.borrow().trust_root_digest;
+                    let is_listed = self.stored_volumes.has_changed().unwrap_or(false);
+                    let stored_volumes = is_listed.then(|| self.stored_volumes.borrow_and_update().clone());
                     let beat = wire::Heartbeat {
+                        stored_volumes,
                         now: self.clock.now_ms(),
                         disk_generation: *self.disk_generation.borrow(),
                         is_disk_low: self.agent_summary.borrow().is_disk_low,

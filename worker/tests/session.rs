@@ -101,6 +101,7 @@ impl WorkerUnderTest {
             // The directory is gone at once. No test here stores trust metadata.
             trust: WorkerTrustStore::open(tempfile::tempdir().unwrap().path(), None),
             used_volumes: UsedVolumes::new(tempfile::tempdir().unwrap().path()),
+            stored_volumes: watch::channel(wire::StoredVolumes::default()).1,
             init: None,
             stats_requests: mpsc::channel(1).0,
             unreachable_addresses: watch::channel(Vec::new()).1,

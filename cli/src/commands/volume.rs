@@ -330,6 +330,7 @@ impl PrintableObject for Volume {
                 (true, _) => "not used yet".into(),
                 (false, "") => "lost with its node".into(),
                 (false, node) if self.removing => format!("{node}, being removed"),
+                (false, node) if self.is_lost => format!("{node}, data lost"),
                 (false, node) if !self.replaces.is_empty() => format!("{node}, unfinished copy"),
                 (false, node) if self.expires_at != 0 => format!("{node}, not deployed"),
                 (false, node) => match &self.r#move {
@@ -362,6 +363,7 @@ impl PrintableObject for Volume {
                 (true, ..) => "removing",
                 (_, true, _) => "unused",
                 (_, _, true) => "lost",
+                _ if self.is_lost => "data-lost",
                 _ if self.r#move.as_ref().is_some_and(VolumeMove::is_active) => "moving",
                 _ => "ready",
             },

@@ -20,6 +20,7 @@ use crate::ca::clone_detection::ClonedNodeReport;
 use crate::ca::{clone_detection, trust};
 use crate::context::ManagerContext;
 use crate::plan::AtomicChangeSet;
+use crate::volumes::loss::VolumeLossDetector;
 use crate::volumes::unknown::VolumeReport;
 use crate::workers::{advertise, disk_generations, manager_rollback, paths, session_fencing};
 
@@ -240,14 +241,21 @@ impl ConnectedWorker {
 
     /// Plans the update of the worker's node object, if its TUF root has become outdated or current, its disk has become
     /// nearly full or has room again, other stacks exceed their share of it, or it cannot reach other nodes or serve its
-    /// health check.
+    /// health check. The update of its lost volumes comes first.
     pub(super) fn plan_heartbeat(
         &self,
         heartbeat: &Heartbeat,
         stacks_over_share: Option<&[String]>,
+        volume_losses: &mut VolumeLossDetector,
     ) -> Option<AtomicChangeSet> {
         let (state, now_ms) = (self.context.replica.state(), self.context.now_ms());
         let record = state.node(self.node)?;
+        if let Some(listing) = &heartbeat.stored_volumes
+            && let Some(step) = volume_losses.plan(&state, self.node, listing)
+        {
+            self.spend(step.changes.iter().map(prost::Message::encoded_len).sum());
+            return Some(step);
+        }
         let with_disk = || {
             let is_stored = GatedFeature::LowDiskReports.is_enabled(state.cluster()?.feature_version);
             (is_stored && heartbeat.is_disk_low != (record.disk_low_since != 0)).then(|| Node {
@@ -286,7 +294,7 @@ impl ConnectedWorker {
         Some(AtomicChangeSet::replacing(record, new))
     }
 
-    /// Tries once to commit a change of the worker's node object.
+    /// Tries once to commit a change of the worker's node object or its volumes.
     pub(super) async fn commit_once(self, step: AtomicChangeSet) -> Result<(), Status> {
         if let Some(request) = self.context.request_id()
             && let Err(error) = self

@@ -79,6 +79,7 @@ conditions! {
 
     StackOverShare: Stack, Anyone;
 
+    VolumeLost: Volume, Anyone;
     VolumeMoveFailed: Volume, Anyone;
     VolumeUnknown: Volume, Operators;
 

@@ -672,6 +672,7 @@ fn every_code_is_raised_and_reaches_prometheus_without_the_names_of_users() {
         clone_tests::rolled_back(),
         path_tests::blocked_cluster(2),
         volume_tests::with_unknown_volume(false),
+        volume_tests::with_lost_volume(),
     ];
     for cluster in troubled_clusters().into_iter().chain(others) {
         raised.extend(cluster.conditions().into_iter().map(|found| found.code));

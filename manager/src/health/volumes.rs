@@ -1,7 +1,7 @@
 //! The conditions of volumes.
 
 use bulkhead_proto::stack_name;
-use bulkhead_proto::wire::Severity::Warning;
+use bulkhead_proto::wire::Severity::{Critical, Warning};
 use bulkhead_proto::wire::{HeldVolume, Node, Volume};
 use bulkhead_raft::state::State;
 
@@ -11,12 +11,28 @@ use crate::volumes::unknown;
 
 /// Returns the conditions of the volumes in `view`, which is the part of the state that the caller may read.
 pub(super) fn conditions(view: &State) -> Vec<Condition> {
-    let volumes = view.volumes().filter(|volume| !volume.removing);
-    let mut conditions = Vec::from_iter(volumes.filter_map(|volume| failed_move(view, volume)));
+    let mut conditions = Vec::new();
+    for volume in view.volumes().filter(|volume| !volume.removing) {
+        conditions.extend(lost_data(view, volume));
+        conditions.extend(failed_move(view, volume));
+    }
     for node in view.all::<Node>() {
         conditions.extend(unknown::of_node(view, node).map(|volume| unknown_volume(view, node, volume)));
     }
     conditions
+}
+
+/// Returns a condition if the node of a volume does not find its directory.
+fn lost_data(view: &State, volume: &Volume) -> Option<Condition> {
+    let node = view
+        .unrestricted()
+        .by_id::<Node>(&volume.node_id)
+        .filter(|_| volume.is_lost)?;
+    let summary = format!("the data of volume {} is lost", volume.name);
+    let condition = Condition::new(Code::VolumeLost, Critical, summary)
+        .about(&volume.name)
+        .because(&format!("its directory is missing on node {}", node.name));
+    Some(condition.suggest("help backup restore"))
 }
 
 /// Returns the condition of a volume that only `node` knows. The dispatcher has validated its name.

@@ -122,6 +122,9 @@ fn volume_with_lost_data_cannot_be_mounted_or_exported_until_it_is_restored() {
     });
     let archive = cluster.command("volume export data").output().expect("it runs");
     assert!(archive.status.success());
+    cluster
+        .run_with_input("volume import imported --node worker-1", &archive.stdout)
+        .success();
 
     let volumes = cluster.data("worker-1").join("launcher/volumes");
     for volume in std::fs::read_dir(volumes).expect("list the volumes") {
@@ -135,6 +138,15 @@ fn volume_with_lost_data_cannot_be_mounted_or_exported_until_it_is_restored() {
     eventually("the task is rejected", || {
         let tasks = cluster.ok("service ps second --no-trunc");
         tasks.contains(missing).then_some(()).ok_or(tasks)
+    });
+
+    cluster.run("volume export imported").assert_contains(missing);
+    eventually("the volumes with data are reported as lost", || {
+        let states = ["data", "imported", "unused"]
+            .map(|name| text(&cluster.list(&format!("volume inspect {name}"))[0], "state"));
+        (states == ["data-lost", "data-lost", "ready"])
+            .then_some(())
+            .ok_or(states.join(" "))
     });
 
     // An import that fails must not leave an empty volume behind.

@@ -56,6 +56,7 @@ pub(crate) fn probe(
         fallbacks: Vec::new(),
         trust_file,
         has_outdated_proxy: false,
+        lists_volumes: true,
         sandbox_error: None,
     };
     note_fallbacks(&mut host_info, is_root, wants_network);

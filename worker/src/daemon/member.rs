@@ -18,7 +18,9 @@ use crate::daemon::proxy_watchdog::ProxyWatchdog;
 use crate::daemon::{NodeContext, WorkerError, reject_commands, rejoin, remove_all_tasks, stop_serving};
 use crate::images::BlobStore;
 use crate::logs::forward;
-use crate::session::{ManagerBlobFetcher, ManagerConnection, ManagerSession, SessionVerdict};
+use crate::session::{
+    ManagerBlobFetcher, ManagerConnection, ManagerSession, SessionVerdict, list_stored_volumes,
+};
 use crate::usage::UsageMonitor;
 use bulkhead_identity::enrollment::join::JoinAttemptStore;
 use bulkhead_identity::peers::manager_directory::KnownManagersCache;
@@ -275,6 +277,7 @@ async fn spawn_components(
     let (to_session, outputs) = mpsc::channel(CHANNEL_CAPACITY);
     let generation = clones::load_generation(&node.config.data).map_err(WorkerError::CloneFile)?;
     let (generation, disk_generation) = watch::channel(generation);
+    let (listings, stored_volumes) = watch::channel(bulkhead_proto::wire::StoredVolumes::default());
     let session = ManagerSession {
         identity: member.key_store.identity.clone(),
         description: node.description.clone(),
@@ -289,6 +292,7 @@ async fn spawn_components(
         runtime: node.runtime.clone(),
         trust: trust.clone(),
         used_volumes: UsedVolumes::new(&node.config.records()),
+        stored_volumes,
         init: node.init.clone(),
         stats_requests: count,
         unreachable_addresses: member.unreachable_addresses.subscribe(),
@@ -346,6 +350,7 @@ async fn spawn_components(
         components.spawn(reporter.clone().serve_metrics(listener).map(Ok));
     }
     components.spawn(reporter.serve_queries(pending_queries).map(Ok));
+    components.spawn(list_stored_volumes(node.runtime.clone(), listings).map(Ok));
     components.spawn(session.run(seed).map(Ok));
     let raising = clones::raise_generation(node.config.data.clone(), generation, member.verdict.subscribe());
     components.spawn(raising.map(Ok));

@@ -121,6 +121,7 @@ impl SimTaskLauncher {
             | Request::EndFaults { .. }
             | Request::MeasureTasks { .. }
             | Request::MeasureVolume { .. }
+            | Request::Volumes { .. }
             | Request::Inspect { .. } => {
                 return Err(LauncherError::new(
                     LauncherErrorCode::Unsupported,

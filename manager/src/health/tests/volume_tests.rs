@@ -45,3 +45,26 @@ fn unknown_volume_is_reported_with_its_command_until_it_is_listed() {
     });
     assert!(commands(&cluster).is_empty());
 }
+
+/// Returns a cluster in which `w1` has lost the directory of the volume `shop_data`.
+pub(super) fn with_lost_volume() -> Observation {
+    let mut cluster = Observation::healthy();
+    cluster.add(Volume {
+        id: id("data"),
+        name: "shop_data".into(),
+        node_id: id("w1"),
+        has_data: true,
+        is_lost: true,
+        ..Default::default()
+    });
+    cluster
+}
+
+#[test]
+fn lost_volume_is_reported() {
+    let conditions = with_lost_volume().conditions();
+    assert_eq!(
+        Vec::from_iter(conditions.into_iter().map(|found| found.code)),
+        ["VolumeLost"]
+    );
+}

@@ -328,6 +328,25 @@ impl LauncherClient {
         Err(RuntimeError::UnexpectedResponse)
     }
 
+    /// Lists the named volumes whose directory exists.
+    pub async fn volumes(&self) -> Result<Vec<VolumeId>, RuntimeError> {
+        let mut all: Vec<VolumeId> = Vec::new();
+        loop {
+            let after = all.last().cloned();
+            let (reply, _) = self.call(Request::Volumes { after }, vec![]).await?;
+            match reply {
+                LauncherReply::Volumes { volumes, more: false } => {
+                    all.extend(volumes);
+                    return Ok(all);
+                }
+                LauncherReply::Volumes { volumes, more: true } if volumes.last() > all.last() => {
+                    all.extend(volumes)
+                }
+                _ => return Err(RuntimeError::UnexpectedResponse),
+            }
+        }
+    }
+
     /// Measures the disk space of a volume that a running task uses. This can take seconds.
     pub async fn measure_volume(&self, volume: VolumeId) -> Result<VolumeSpace, RuntimeError> {
         match self.call(Request::MeasureVolume { volume }, vec![]).await?.0 {

@@ -120,6 +120,11 @@ pub enum Request {
         /// The volume's id.
         volume: VolumeId,
     },
+    /// Lists the named volumes whose directory exists. Reply: [`LauncherReply::Volumes`].
+    Volumes {
+        /// The pagination cursor: only volumes after this id are listed.
+        after: Option<VolumeId>,
+    },
     /// Lists the unpacked layers. Reply: [`LauncherReply::Layers`].
     Layers {
         /// The pagination cursor: only layers after this id are listed.
@@ -303,6 +308,13 @@ pub enum LauncherReply {
     Measurements {
         /// The tasks, ordered by id.
         tasks: Vec<TaskMeasurement>,
+        /// Whether another page follows.
+        more: bool,
+    },
+    /// The reply to `Volumes`: one page of the named volumes.
+    Volumes {
+        /// The ids, in order.
+        volumes: Vec<VolumeId>,
         /// Whether another page follows.
         more: bool,
     },

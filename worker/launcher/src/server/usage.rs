@@ -25,6 +25,15 @@ impl LauncherServer {
         LauncherReply::Measurements { tasks, more }
     }
 
+    /// Returns one page of the named volumes that exist.
+    pub(super) fn list_volumes(&self, after: Option<&VolumeId>) -> HandlerResult {
+        let named = self.volumes.named();
+        let named = named.step_as(LauncherErrorCode::Internal, "list the volumes")?;
+        let rest = named.into_iter().filter(|id| Some(id) > after);
+        let (volumes, more) = page(rest.filter(|id| self.volumes.exists(id.as_str())));
+        Ok(Some(LauncherReply::Volumes { volumes, more }))
+    }
+
     /// Measures a volume. Its own file system knows the result, and otherwise a confined process visits the files.
     pub(super) fn measure_volume(&mut self, requester: RequestReplyAddress, id: &VolumeId) -> HandlerResult {
         let name = id.as_str();

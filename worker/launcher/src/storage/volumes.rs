@@ -14,6 +14,7 @@ use crate::storage::reserve::check_reserve;
 use bulkhead_launcher_protocol::message::{LauncherError, TaskId, TaskSpec, VolumeId, VolumeSpace};
 use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
 use std::fs;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -68,6 +69,18 @@ impl VolumeStore {
         let entries = fs::read_dir(&self.directory)?;
         let names = entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()));
         names.collect()
+    }
+
+    /// Returns the ids of the named volumes that have a directory. There are none if the store's own directory is lost.
+    pub(crate) fn named(&self) -> io::Result<BTreeSet<VolumeId>> {
+        let names = match self.existing() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            names => names?,
+        };
+        Ok(names
+            .into_iter()
+            .filter_map(|name| VolumeId::try_from(name).ok())
+            .collect())
     }
 
     /// Returns the path of a volume's directory.

@@ -8,12 +8,12 @@ use bulkhead_proto::permission::Permission;
 use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::exec_input::Message;
 use bulkhead_proto::wire::{
-    AuditAction, DesiredState, ExecCommand, ExecInput, ExecStart, Kind, Service, Task, TaskState, Volume,
-    exec_output,
+    AuditAction, DesiredState, ExecCommand, ExecInput, ExecOutput, ExecStart, Kind, Service, Task, TaskState,
+    Volume, exec_output,
 };
-use bulkhead_proto::{Code, limits};
+use bulkhead_proto::{Code, RequestId, limits};
 use bulkhead_raft::state::State;
-use futures::TryStreamExt as _;
+use futures::{StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -24,6 +24,7 @@ use crate::api::control::object::{StateObject as _, find, node_name};
 use crate::api::control::{ControlService, check, ids};
 use crate::auth::authz::Principal;
 use crate::context::ManagerContext;
+use crate::plan::AtomicChangeSet;
 use crate::queries;
 use crate::volumes::replacement;
 use crate::workers::execs::{ExecOutputStream, ExecTarget, with_guard};
@@ -224,9 +225,45 @@ impl ControlService {
                 caller.actor.clone(),
                 volume.id.clone(),
             ),
+            ExecTarget::Volume(volume) if is_import && !volume.has_data => record_data_once_filled(
+                output,
+                self.context.clone(),
+                caller.actor.clone(),
+                self.own_request()?,
+                volume.id.clone(),
+            ),
             ExecTarget::Volume(_) | ExecTarget::Task(_) => output,
         })
     }
+}
+
+/// Returns the output of an import, which reports success only once `Volume.has_data` is committed. The node would otherwise
+/// replace a lost directory with an empty one.
+fn record_data_once_filled(
+    output: ExecOutputStream,
+    context: Arc<ManagerContext>,
+    actor: String,
+    request: RequestId,
+    volume_id: Vec<u8>,
+) -> ExecOutputStream {
+    let record = move |part: ExecOutput| {
+        let filled = is_success(&part).then(|| (context.clone(), actor.clone(), volume_id.clone()));
+        async move {
+            if let Some((context, actor, id)) = filled {
+                let decide = |state: &State| {
+                    let volume = crate::volumes::existing(state, &id)?;
+                    Ok(AtomicChangeSet::editing(volume, |volume| volume.has_data = true).if_any())
+                };
+                context.change(&actor, request, decide).await?;
+            }
+            Ok::<_, Status>(part)
+        }
+    };
+    output.and_then(record).boxed()
+}
+
+fn is_success(part: &ExecOutput) -> bool {
+    matches!(&part.message, Some(exec_output::Message::End(end)) if end.exit_code == Some(0))
 }
 
 /// Returns the output of an import into a replacement. Removes the replacement if the output is dropped before it has
@@ -248,7 +285,7 @@ fn abandon_unless_filled(
         }
     });
     let watched = output.inspect_ok(move |part| {
-        if matches!(&part.message, Some(exec_output::Message::End(end)) if end.exit_code == Some(0)) {
+        if is_success(part) {
             on_success.cancel();
         }
     });

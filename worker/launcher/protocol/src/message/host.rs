@@ -65,6 +65,9 @@ pub struct HostInfo {
     /// Whether the node's ports are still served by a proxy that the next `ConnectWorkerAndProxy` request replaces.
     #[serde(default)]
     pub has_outdated_proxy: bool,
+    /// Whether the launcher knows [`super::Request::Volumes`]. A launcher of release 0.1 disconnects a worker that sends it.
+    #[serde(default)]
+    pub lists_volumes: bool,
     /// The reason why the launcher could not start a sandbox at startup, and how to fix it. While this is
     /// set, no task can start.
     pub sandbox_error: Option<String>,
