@@ -1,6 +1,7 @@
 //! The changes to named volumes that both the API and the leader plan. The node that hosts a volume stores and deletes
 //! its content.
 
+pub(crate) mod companions;
 pub(crate) mod expiry;
 pub(crate) mod loss;
 pub(crate) mod replacement;

@@ -68,6 +68,8 @@ pub enum GatedFeature {
     PriorityInPlace,
     /// Keeping a `Volume.move` that the leader has given up. Release 0.1 would take it for a pending move.
     AbandonedMoves,
+    /// The field `MoveVolumeRequest.others`.
+    JointMoves,
     /// The field `VolumeMove.permit`.
     VolumePermits,
     /// A task of the old spec next to an update's waiting replacement. A leader of release 0.1 could start both.
@@ -148,6 +150,7 @@ impl GatedFeature {
             Self::LostVolumes => (2, "storing which volumes have lost their data"),
             Self::PriorityInPlace => (2, "changing a priority within a spec version"),
             Self::AbandonedMoves => (2, "storing why a volume's move was given up"),
+            Self::JointMoves => (2, "moving several volumes together"),
             Self::VolumePermits => (2, "moving a volume with a signed permit"),
             Self::InterimTasks => (2, "running the old spec while an update waits"),
             Self::SharedSignerHealth => (2, "asking all managers about an external signer"),

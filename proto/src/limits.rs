@@ -46,6 +46,8 @@ pub const MESH_PORT: u16 = 7444;
 pub const MAX_UNREACHABLE_PEERS: usize = 8;
 /// Maximum number of volumes that a worker lists when it opens a session.
 pub const MAX_HELD_VOLUMES: usize = 4_096;
+/// Maximum number of volumes that move together.
+pub const MAX_MOVED_VOLUMES: usize = 256;
 /// Maximum number of one worker's unknown volumes that the managers store.
 pub const MAX_UNKNOWN_VOLUMES: usize = 256;
 /// Default validity of the certificates with which proxies authenticate tasks and ingress traffic. While no

@@ -21,6 +21,21 @@ pub fn may_use(mount: &VolumeMount, name: &str) -> bool {
     slot.is_some_and(|digits| !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit()))
 }
 
+/// Returns whether one replica of `spec` may mount both the volume `name` and the volume `other`.
+pub fn may_use_both(spec: &ServiceSpec, name: &str, other: &str) -> bool {
+    let mut mounts = spec.volumes.iter().filter(|mount| may_use(mount, name));
+    mounts.any(|mount| {
+        let slot = mount
+            .source
+            .split_once(SLOT_PLACEHOLDER)
+            .and_then(|(before, after)| name.strip_prefix(before)?.strip_suffix(after));
+        spec.volumes.iter().any(|second| match slot {
+            Some(slot) => second.source.replace(SLOT_PLACEHOLDER, slot) == other,
+            None => may_use(second, other),
+        })
+    })
+}
+
 /// Returns the names of the volumes that the replica in `slot` mounts, in the order of the spec.
 pub fn volume_names(spec: &ServiceSpec, slot: u32) -> Vec<String> {
     let named = spec.volumes.iter().filter(|mount| !mount.source.is_empty());

@@ -1,5 +1,6 @@
 //! The leader's loop that moves the volumes whose `move` field is set, by `bulkhead volume move` or by a node group. It
-//! creates a replacement on the destination, copies the files, and then replaces the original.
+//! creates a replacement on the destination, copies the files, and then replaces the original. The volumes of one task form a batch, whose
+//! originals are replaced in one transaction.
 //!
 //! The original is unchanged until the last step, and the destination has synced the copy to its disk by then. Only that
 //! step lets the source delete its data. An attempt does not outlive the leader's term. The loop removes every replacement
@@ -14,7 +15,7 @@ use std::time::Duration;
 
 use bulkhead_platform::environment::random;
 use bulkhead_platform::logging::reconcile_span;
-use bulkhead_proto::wire::RejectionCode;
+use bulkhead_proto::wire::{RejectionCode, Volume};
 use bulkhead_raft::state::State;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -59,12 +60,12 @@ struct VolumeMover {
 impl VolumeMover {
     /// Starts attempts and removes abandoned replacements until the term ends, which aborts the running attempts.
     async fn lead(&self, ticker: &mut Ticker) {
-        let mut running: Vec<(MoveAttempt, AbortOnDropHandle<()>)> = Vec::new();
+        let mut running: Vec<(Vec<MoveAttempt>, AbortOnDropHandle<()>)> = Vec::new();
         // The number of attempts for each volume.
         let mut counts: BTreeMap<Vec<u8>, u32> = BTreeMap::new();
         while ticker.next().await && self.context.leading() == Some(self.term) {
             running.retain(|(_, task)| !task.is_finished());
-            let attempts: Vec<&MoveAttempt> = running.iter().map(|(attempt, _)| attempt).collect();
+            let attempts: Vec<&MoveAttempt> = running.iter().flat_map(|(batch, _)| batch).collect();
             let removal = self.commit(|state| Ok(plan::discard_abandoned(state, &attempts)));
             if let Err(error) = removal.await {
                 tracing::warn!(
@@ -77,38 +78,45 @@ impl VolumeMover {
                 attempts.iter().any(|attempt| attempt.volume_id == *id) || plan::is_being_retried(&state, id)
             });
             for volume in plan::due_volumes(&state, &attempts, self.context.now_ms()) {
-                let Ok(replacement_id) = random(&*self.context.entropy) else {
+                let start = |volume: &Volume| {
+                    let replacement_id = random(&*self.context.entropy).ok()?;
+                    let count = counts.entry(volume.id.clone()).or_default();
+                    let attempt = MoveAttempt::new(volume, replacement_id, *count);
+                    *count = attempt.number;
+                    Some(attempt)
+                };
+                let batch: Option<Vec<MoveAttempt>> =
+                    plan::batch_of(&state, volume).into_iter().map(start).collect();
+                let Some(batch) = batch else {
                     break; // the next pass tries again
                 };
-                let count = counts.entry(volume.id.clone()).or_default();
-                let attempt = MoveAttempt::new(volume, replacement_id, *count);
-                *count = attempt.number;
                 let span = reconcile_span("volume mover", Some(self.term));
                 span.record("object.id", id_text(&volume.id));
-                let task = self.clone().run_attempt(attempt.clone());
-                running.push((
-                    attempt,
-                    AbortOnDropHandle::new(tokio::spawn(task.instrument(span))),
-                ));
+                let task = self.clone().run_batch(batch.clone());
+                running.push((batch, AbortOnDropHandle::new(tokio::spawn(task.instrument(span)))));
             }
         }
     }
 
-    /// Runs one attempt. If it fails, stores the reason in the volume.
-    async fn run_attempt(self, attempt: MoveAttempt) {
-        let volume = id_text(&attempt.volume_id);
-        let Err(error) = Box::pin(self.move_volume(&attempt)).await else {
+    /// Runs one attempt for each volume of a batch. If one fails, none is moved, and each stores the reason.
+    async fn run_batch(self, batch: Vec<MoveAttempt>) {
+        let volume = Vec::from_iter(batch.iter().map(|attempt| id_text(&attempt.volume_id))).join(" ");
+        let Err(error) = Box::pin(self.move_batch(&batch)).await else {
             tracing::info!(target: "audit", volume, "moved a volume to another worker");
             return;
         };
         tracing::warn!(volume, error = error.message(), "could not move a volume");
         let stored = self.commit(|state| {
-            Ok(plan::record_failure(
-                state,
-                &attempt,
-                &error,
-                self.context.now_ms(),
-            ))
+            let mut step = AtomicChangeSet::default();
+            for attempt in &batch {
+                step.append(plan::record_failure(
+                    state,
+                    attempt,
+                    &error,
+                    self.context.now_ms(),
+                ));
+            }
+            Ok(step)
         });
         if let Err(error) = stored.await {
             tracing::debug!(
@@ -119,7 +127,16 @@ impl VolumeMover {
         }
     }
 
-    async fn move_volume(&self, attempt: &MoveAttempt) -> Result<(), Status> {
+    async fn move_batch(&self, batch: &[MoveAttempt]) -> Result<(), Status> {
+        plan::check_batch_is_complete(&self.context.replica.state(), batch)?;
+        for attempt in batch {
+            self.fill_replacement(attempt).await?;
+        }
+        let actor = self.context.proposer.own_actor();
+        self.commit(|state| plan::finish_batch(state, batch, actor)).await
+    }
+
+    async fn fill_replacement(&self, attempt: &MoveAttempt) -> Result<(), Status> {
         let context = &self.context;
         let actor = context.proposer.own_actor();
         let key = NewVolumeEncryptionKey::generate(&*context.entropy)?;
@@ -135,7 +152,7 @@ impl VolumeMover {
             copied = copy::copy_volume(context, &self.peers, attempt) => copied?,
             reason = self.wait_until_obsolete(attempt) => return Err(reason),
         }
-        self.commit(|state| plan::finish(state, attempt, actor)).await
+        Ok(())
     }
 
     /// Waits until a copy can no longer replace its original, and returns the reason.

@@ -1,8 +1,10 @@
 //! `volume move`: asks the leader to move a volume, and follows its progress.
 
 use bulkhead_client::connection::{ApiConnection, Control};
+use bulkhead_client::error::from_status;
 use bulkhead_client::volume::signing::VolumePermitSigner;
-use bulkhead_proto::wire::{MoveVolumeRequest, Node, Volume, VolumeMove};
+use bulkhead_proto::feature::GatedFeature;
+use bulkhead_proto::wire::{MoveVolumeRequest, MovedVolume, Node, Volume, VolumeMove};
 use clap::Args;
 
 use crate::app::{CliInvocation, ObjectName};
@@ -23,8 +25,11 @@ pub(crate) struct MoveVolumeArgs {
     /// The worker that will store the volume
     #[arg(required_unless_present = "cancel")]
     node: Option<String>,
+    /// Also move this volume; may be repeated. The volumes of one task can only move together
+    #[arg(long = "with", value_name = "VOLUME")]
+    others: Vec<String>,
     /// Cancel the volume's move, or clear the error of a move that has failed
-    #[arg(long, conflicts_with_all = ["node", "detach", "wait_timeout"])]
+    #[arg(long, conflicts_with_all = ["node", "others", "detach", "wait_timeout"])]
     cancel: bool,
     #[command(flatten)]
     waiting: WaitOptions,
@@ -38,18 +43,21 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, args: MoveVolumeArgs) -> Re
         _ => None,
     };
     let subject = format!("volume {}", volume.name);
-    let mut permit = None;
-    let has_copy = |node: &&Node| !volume.node_id.is_empty() && node.id != volume.node_id;
-    if let Some(node) = destination.as_ref().filter(has_copy) {
-        let client = app.client()?;
-        if let Some(signer) = Box::pin(VolumePermitSigner::open(&client, app, &volume.name)).await? {
-            permit = Box::pin(signer.sign(app, &args.volume, &volume, node, None))
-                .await?
-                .permit;
-        }
+    let mut volumes = vec![(args.volume.as_str(), volume.clone())];
+    if !args.others.is_empty() {
+        // An older manager would move only the first volume.
+        GatedFeature::JointMoves
+            .require(connection.status().await?.feature_version)
+            .map_err(|error| from_status(&error.into(), &subject))?;
     }
+    for name in &args.others {
+        volumes.push((name.as_str(), connection.get(name).await?));
+    }
+    let mut others = Box::pin(sign_permits(app, &volumes, destination.as_ref())).await?;
+    let permit = others.remove(0).permit;
     let request = MoveVolumeRequest {
         permit,
+        others,
         dry_run: false,
         request_id: text::new_id().to_vec(),
         selector: text::id(&volume.id),
@@ -60,7 +68,7 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, args: MoveVolumeArgs) -> Re
     };
     connection.change(&subject, request, Control::move_volume).await?;
     let mut id = volume.id.clone();
-    match destination {
+    match &destination {
         None => app.info(&format!("{subject} stays on its node")),
         Some(node) if node.id == volume.node_id => {
             let is_moving = volume.r#move.as_ref().is_some_and(VolumeMove::is_active);
@@ -81,7 +89,43 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, args: MoveVolumeArgs) -> Re
             }
         }
     }
+    if let Some(node) = destination.as_ref().filter(|_| !args.waiting.detach) {
+        for (_, other) in &volumes[1..] {
+            let subject = format!("volume {}", other.name);
+            let moved = wait_until_moved(app, &mut connection, &other.name, &node.id);
+            wait::with_timeout(args.waiting.patience, &subject, PROGRESS_HINT, Box::pin(moved)).await?;
+            app.info(&format!("{subject} is now on {}", node.name));
+        }
+    }
     app.show_name(&ObjectName::new(&id, &volume.name))
+}
+
+/// Returns the entry of the request for each of `volumes`, with a permit if its copy needs one. Each volume comes with what the
+/// user has called it.
+async fn sign_permits(
+    app: &mut CliInvocation<'_>,
+    volumes: &[(&str, Volume)],
+    destination: Option<&Node>,
+) -> Result<Vec<MovedVolume>, CliError> {
+    let mut entries = Vec::from_iter(volumes.iter().map(|(_, volume)| MovedVolume {
+        selector: text::id(&volume.id),
+        permit: None,
+    }));
+    for (index, (name, volume)) in volumes.iter().enumerate() {
+        let Some(node) = destination.filter(|node| !volume.node_id.is_empty() && node.id != volume.node_id)
+        else {
+            continue;
+        };
+        let client = app.client()?;
+        if let Some(signer) = Box::pin(VolumePermitSigner::open(&client, app, &volume.name)).await? {
+            let mut others = entries.clone();
+            others.remove(index);
+            entries[index].permit = Box::pin(signer.sign(app, name, volume, node, None, others))
+                .await?
+                .permit;
+        }
+    }
+    Ok(entries)
 }
 
 /// Waits until the volume `name` is on the node `destination`. Returns the new ID that the move gives it.

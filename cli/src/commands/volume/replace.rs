@@ -57,7 +57,9 @@ pub(crate) async fn restore(app: &mut CliInvocation<'_>, args: RestoreVolumesArg
         if let Some(signer) = Box::pin(VolumePermitSigner::open(&client, app, name)).await? {
             let destination: Node = connection.get(&node).await?;
             let digest = hash_archive(stored.clone(), key.clone()).await?;
-            signed = Some(Box::pin(signer.sign(app, name, &original, &destination, Some(digest))).await?);
+            signed = Some(
+                Box::pin(signer.sign(app, name, &original, &destination, Some(digest), Vec::new())).await?,
+            );
         }
         let key = key.clone();
         let fill = async |connection: &mut ApiConnection, import: CopyRequest| {

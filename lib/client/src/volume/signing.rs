@@ -4,7 +4,8 @@ use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::mount::may_use;
 use bulkhead_proto::object::{StateObject as _, current_spec};
 use bulkhead_proto::wire::{
-    CreateVolumeRequest, MoveVolumeRequest, Node, Service, SignedArchive, Volume, VolumeMount, VolumePermit,
+    CreateVolumeRequest, MoveVolumeRequest, MovedVolume, Node, Service, SignedArchive, Volume, VolumeMount,
+    VolumePermit,
 };
 use bulkhead_proto::{Digest, NodeId, stack_name};
 use bulkhead_trust::{SignedContent, Target, TrustLevel};
@@ -52,7 +53,8 @@ impl VolumePermitSigner {
     }
 
     /// Permits `node` to fill one replacement of `volume`, with the archive that has the digest `archive`, or else with any
-    /// archive. `name` is what the user has called the volume. Signs nothing if the managers would deny the operation.
+    /// archive. `name` is what the user has called the volume. `others` are the volumes that move with it. Signs nothing
+    /// if the managers would deny the operation.
     pub async fn sign(
         mut self,
         frontend: &mut dyn Frontend,
@@ -60,6 +62,7 @@ impl VolumePermitSigner {
         volume: &Volume,
         node: &Node,
         archive: Option<Digest>,
+        others: Vec<MovedVolume>,
     ) -> Result<SignedArchive, ClientError> {
         let subject = format!("volume {name}");
         if volume.name != name {
@@ -70,7 +73,7 @@ impl VolumePermitSigner {
             let help = "specify the name instead of an ID; if you did, that manager may be compromised";
             return Err(ClientError::new(Code::NotSigned, subject, reason, help));
         }
-        Box::pin(self.dry_run(&subject, volume, node, archive)).await?;
+        Box::pin(self.dry_run(&subject, volume, node, archive, others)).await?;
         let signed = SignedArchive {
             stack: volume.stack.clone(),
             digest: archive.map_or_else(Vec::new, |digest| digest.as_bytes().to_vec()),
@@ -111,6 +114,7 @@ impl VolumePermitSigner {
         volume: &Volume,
         node: &Node,
         archive: Option<Digest>,
+        others: Vec<MovedVolume>,
     ) -> Result<(), ClientError> {
         let connection = &mut self.0.remote.connection;
         // An older manager would ignore `dry_run`.
@@ -133,6 +137,7 @@ impl VolumePermitSigner {
                 node,
                 permit: None,
                 dry_run: true,
+                others,
             };
             connection.change(subject, request, Control::move_volume).await?;
         }

@@ -8,20 +8,20 @@ use std::time::Duration;
 
 use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_platform::environment::millis;
-use bulkhead_proto::Code;
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{
     AuditAction, AuditNote, Instance, InstancePhase, Label, Node, NodeStatus, Secret, SignedArchive, Volume,
     VolumeMove, change::Change,
 };
+use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::{State, StateObject as _};
 use tonic::Status;
 
 use crate::plan::AtomicChangeSet;
 use crate::queries::{feature_version, id_text, node_name};
 use crate::status_error::code;
-use crate::volumes::{self, replacement};
+use crate::volumes::{self, companions, replacement};
 
 /// The delay after a failed attempt. Each attempt adds audit records, so a move that keeps failing is retried rarely.
 const RETRY_BACKOFF: BackoffPolicy = BackoffPolicy {
@@ -100,6 +100,56 @@ pub(super) fn due_volumes<'a>(state: &'a State, running: &[&MoveAttempt], now_ms
         .filter(is_due)
         .filter(|volume| sources.insert(&volume.node_id))
         .collect()
+}
+
+/// Returns the due `volume`, followed by those that a user has asked to move with it. A node group moves one volume at a time.
+pub(super) fn batch_of<'a>(state: &'a State, volume: &'a Volume) -> Vec<&'a Volume> {
+    let destination = |volume: &'a Volume| {
+        let wanted = volume.r#move.as_ref().filter(|wanted| wanted.is_active());
+        wanted.map(|wanted| &wanted.node_id)
+    };
+    let mut batch = tied_volumes(state, volume);
+    batch.retain(|&other| destination(other) == destination(volume));
+    batch
+}
+
+fn tied_volumes<'a>(state: &'a State, volume: &'a Volume) -> Vec<&'a Volume> {
+    if is_moved_by_group(state, volume) {
+        return vec![volume];
+    }
+    companions::moving_with(state, volume, limits::MAX_MOVED_VOLUMES)
+}
+
+/// Fails if `batch` would leave a volume behind that a task needs. The services may have changed since the request.
+pub(super) fn check_batch_is_complete(state: &State, batch: &[MoveAttempt]) -> Result<(), Status> {
+    let Some(first) = batch.first() else {
+        return Ok(());
+    };
+    let is_moved = |volume: &Volume| batch.iter().any(|attempt| attempt.volume_id == volume.id);
+    if tied_volumes(state, original(state, first)?)
+        .into_iter()
+        .all(is_moved)
+    {
+        return Ok(());
+    }
+    // The other volume may belong to a stack that the readers of this one cannot see.
+    Err(obstacle(
+        "a service mounts it together with a volume that is not being moved".to_owned(),
+    ))
+}
+
+/// Plans the one transaction in which all volumes of `batch` change their node.
+pub(super) fn finish_batch(
+    state: &State,
+    batch: &[MoveAttempt],
+    actor: &str,
+) -> Result<AtomicChangeSet, Status> {
+    check_batch_is_complete(state, batch)?;
+    let mut step = AtomicChangeSet::default();
+    for attempt in batch {
+        step.append(finish(state, attempt, actor)?);
+    }
+    Ok(step)
 }
 
 /// Plans the removal of the leader's replacements that no running attempt fills.
@@ -183,7 +233,7 @@ pub(super) fn check_copying(state: &State, attempt: &MoveAttempt) -> Result<(), 
 }
 
 /// Plans the step that replaces the original with its complete copy.
-pub(super) fn finish(state: &State, attempt: &MoveAttempt, actor: &str) -> Result<AtomicChangeSet, Status> {
+fn finish(state: &State, attempt: &MoveAttempt, actor: &str) -> Result<AtomicChangeSet, Status> {
     original(state, attempt)?;
     // The source deletes its data after this step, so the only other copy must not be on a node that has just failed.
     check_node_is_up(state, &attempt.destination_id, "destination")?;

@@ -7,7 +7,7 @@ use bulkhead_proto::selector::ObjectSelector;
 use bulkhead_proto::wire::object::Object as Any;
 use bulkhead_proto::wire::{
     CreateVolumeRequest, MoveVolumeRequest, Node, RemoveRequest, ReplaceVolumeRequest, Secret, ServiceSpec,
-    Volume, VolumeMove,
+    Volume, VolumeMove, VolumePermit,
 };
 use bulkhead_proto::{Code, limits, stack_name};
 use bulkhead_raft::state::{State, current_spec};
@@ -20,8 +20,9 @@ use crate::api::control::object::{describe, find, find_if_named, label};
 use crate::api::control::remove::in_use;
 use crate::controllers::volume_mover;
 use crate::ownership::new_owner;
+use crate::plan::AtomicChangeSet;
 use crate::queries;
-use crate::volumes::{self, live_tasks, mounting_services, replacement, unknown};
+use crate::volumes::{self, companions, live_tasks, mounting_services, replacement, unknown};
 
 /// Plans the creation of a volume. If no node is given, the volume is bound to the node of the first task
 /// that uses it. `key` is called only for a fixed-size volume.
@@ -146,7 +147,110 @@ fn plan_move(
     if state.unrestricted().audit().has_request(&request.request_id) {
         return Ok(PlannedTransaction::default());
     }
-    let volume = volumes::existing(state, &find::<Volume>(state, &request.selector)?.id)?;
+    if request.others.len() >= limits::MAX_MOVED_VOLUMES {
+        return Err(too_many_volumes());
+    }
+    let select = |selector: &str| volumes::existing(state, &find::<Volume>(state, selector)?.id);
+    let first = select(&request.selector)?;
+    let mut moved = vec![(first, request.permit)];
+    for other in &request.others {
+        let volume = select(&other.selector)?;
+        if moved.iter().any(|(known, _)| known.id == volume.id) {
+            return Err(check::invalid(
+                "others",
+                &format!("volume {} is listed twice", volume.name),
+            ));
+        }
+        moved.push((volume, other.permit));
+    }
+    let destination = find_if_named::<Node>(state, &request.node)?;
+    let mut plan = PlannedTransaction::about(&first.id);
+    for (volume, permit) in &moved {
+        let part = plan_volume_move(state, access, volume, destination, *permit)?;
+        plan.preconditions.extend(part.preconditions);
+        plan.changes.extend(part.changes);
+    }
+    let moved: Vec<&Volume> = moved.into_iter().map(|(volume, _)| volume).collect();
+    if let Some(destination) = destination {
+        check_nothing_is_separated(state, &moved, destination)?;
+    }
+    // The others cannot finish their move without a volume that stays.
+    let stays = |volume: &Volume| destination.is_none_or(|node| node.id == volume.node_id);
+    let mut canceled = moved.clone();
+    for volume in moved
+        .iter()
+        .filter(|volume| stays(volume) && volume.r#move.is_some())
+    {
+        for other in companions::moving_with(state, volume, limits::MAX_MOVED_VOLUMES) {
+            if other.r#move.is_some() && canceled.iter().all(|known| known.id != other.id) {
+                access.require(Permission::Deploy, &other.stack)?;
+                plan = plan.with_all(AtomicChangeSet::editing(other, |other| other.r#move = None));
+                canceled.push(other);
+            }
+        }
+    }
+    Ok(plan)
+}
+
+fn too_many_volumes() -> Status {
+    let reason = format!("at most {} volumes can move together", limits::MAX_MOVED_VOLUMES);
+    check::over_limit("others", &reason)
+}
+
+/// Fails if a task could no longer run once the volumes `moved`, and only those, are on `destination`.
+fn check_nothing_is_separated(state: &State, moved: &[&Volume], destination: &Node) -> Result<(), Status> {
+    let all = state.unrestricted();
+    let mut needed = moved.to_vec();
+    for volume in moved.iter().filter(|volume| volume.node_id != destination.id) {
+        let tied = if volume.node_id.is_empty() {
+            companions::mounted_with(all, volume)
+        } else {
+            companions::moving_with(all, volume, limits::MAX_MOVED_VOLUMES)
+        };
+        for other in tied {
+            let is_elsewhere = !other.node_id.is_empty() && other.node_id != destination.id;
+            if is_elsewhere && needed.iter().all(|known| known.id != other.id) {
+                needed.push(other);
+            }
+        }
+        if needed.len() > limits::MAX_MOVED_VOLUMES {
+            return Err(too_many_volumes());
+        }
+    }
+    let (name, left) = (&moved[0].name, &needed[moved.len()..]);
+    if left.is_empty() {
+        return Ok(());
+    }
+    if !left.iter().all(|volume| state.contains(*volume)) {
+        return Err(Code::InUse.to_status(
+            format!("a service mounts volume {name} together with a volume of another stack"),
+            "ask an administrator to move them together",
+        ));
+    }
+    let names = |volumes: &[&Volume], separator: &str| {
+        Vec::from_iter(volumes.iter().map(|volume| volume.name.as_str())).join(separator)
+    };
+    Err(Code::InUse.to_status(
+        format!(
+            "the move would separate volume {name} from {}, but a task needs all its volumes on one node",
+            names(left, ", ")
+        ),
+        format!(
+            "move them together: `bulkhead volume move {name} {} --with {}`",
+            destination.name,
+            names(&needed[1..], " --with ")
+        ),
+    ))
+}
+
+/// Plans the part of a move that concerns one volume.
+fn plan_volume_move(
+    state: &State,
+    access: &UserAccess,
+    volume: &Volume,
+    destination: Option<&Node>,
+    permit: Option<VolumePermit>,
+) -> Result<PlannedTransaction, Status> {
     access.require(Permission::Deploy, &volume.stack)?;
     if volume_mover::is_moved_by_group(state.unrestricted(), volume) {
         return Err(Code::InUse.to_status(
@@ -157,7 +261,6 @@ fn plan_move(
             "wait until `bulkhead volume ls` shows the new node",
         ));
     }
-    let destination = find_if_named::<Node>(state, &request.node)?;
     let Some(destination) = destination.filter(|node| node.id != volume.node_id) else {
         return Ok(PlannedTransaction::edit(volume, |volume| volume.r#move = None));
     };
@@ -176,12 +279,12 @@ fn plan_move(
         return Ok(placed.unless_changed(destination));
     }
     volume_mover::check_nodes_are_up(state.unrestricted(), &volume.node_id, &destination.id)?;
-    if request.permit.is_some() {
+    if permit.is_some() {
         GatedFeature::VolumePermits.require(queries::feature_version(state))?;
     }
     let wanted = VolumeMove {
         node_id: destination.id.clone(),
-        permit: request.permit,
+        permit,
         ..VolumeMove::default()
     };
     Ok(PlannedTransaction::edit(volume, |volume| {
@@ -335,6 +438,46 @@ mod tests {
             node: node.into(),
             permit: None,
             dry_run: false,
+            others: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn volumes_of_one_task_are_moved_and_canceled_only_together() {
+        let mount = |source: &str| VolumeMount {
+            source: source.into(),
+            path: format!("/{}", &source[..3]),
+            read_only: false,
+        };
+        let mut state = state([
+            node(4, "old", Role::Worker),
+            node(5, "new", Role::Worker),
+            image(1, "web:1"),
+            service(9, "shop", 0, |spec| {
+                spec.image_id = vec![1; 16];
+                spec.volumes = vec![mount("data-{{.Task.Slot}}"), mount("logs-{{.Task.Slot}}")];
+            }),
+            volume(20, "data-1", 4),
+            volume(21, "logs-1", 4),
+            volume(22, "logs-2", 4),
+        ]);
+        let admin = UserAccess::admin("root");
+        let mut request = move_request(1, "data-1", "new");
+        let error = request_move(&state, &admin, &request).expect_err("logs-1 would stay");
+        let command = "`bulkhead volume move data-1 new --with logs-1`";
+        assert_error(&error, Code::InUse, "would separate", command);
+
+        request.others.push(bulkhead_proto::wire::MovedVolume {
+            selector: "logs-1".into(),
+            permit: None,
+        });
+        for (request, expected) in [(request, 2), (move_request(2, "logs-1", ""), 0)] {
+            let decided = plan(request_move(&state, &admin, &request).expect("planned"));
+            apply_plan(&mut state, &request.request_id, decided);
+            assert_eq!(
+                state.volumes().filter(|volume| volume.r#move.is_some()).count(),
+                expected
+            );
         }
     }
 

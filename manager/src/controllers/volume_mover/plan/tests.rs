@@ -320,3 +320,37 @@ fn move_that_is_given_up_is_removed_while_managers_of_release_0_1_may_lead() {
     commit(&mut state, failed);
     assert_eq!(data(&state).r#move, None);
 }
+
+#[test]
+fn volumes_of_one_task_change_their_node_in_one_transaction() {
+    let mount = |source: &str| bulkhead_proto::wire::VolumeMount {
+        source: source.into(),
+        path: format!("/{source}"),
+        read_only: false,
+    };
+    let mut state = state([
+        node(4, "old", Role::Worker),
+        node(5, "new", Role::Worker),
+        image(1, "web:1"),
+        service(9, "shop", 0, |spec| {
+            spec.image_id = vec![1; 16];
+            spec.volumes = vec![mount("data"), mount("logs")];
+        }),
+        volume(20, "data", 4),
+        volume(21, "logs", 4),
+    ]);
+    move_to(&mut state, "data", 5);
+    move_to(&mut state, "logs", 5);
+    let numbered = (30_u8..).zip(batch_of(&state, data(&state)));
+    let batch = Vec::from_iter(numbered.map(|(id, volume)| MoveAttempt::new(volume, [id; 16], 0)));
+    for attempt in &batch {
+        let begun = try_begin(&state, attempt).expect("the move can start");
+        commit(&mut state, begun);
+    }
+    assert!(finish_batch(&state, &batch[..1], "manager/leader").is_err());
+    let finished = finish_batch(&state, &batch, "manager/leader").expect("both are copied");
+    commit(&mut state, finished);
+    for name in ["data", "logs"] {
+        assert_eq!(state.named::<Volume>(name).expect(name).node_id, [5; 16]);
+    }
+}
