@@ -326,10 +326,14 @@ impl Service for ControlService {
         request: Request<wire::CreateBackupRequest>,
     ) -> ControlResult<Self::CreateBackupStream> {
         let (caller, request) = split(request)?;
-        let chunks = backup::create(&self.context, &caller.actor, self.own_request()?, request.volumes)?;
+        let chunks = backup::create(&self.context, &caller.actor, request.volumes)?;
         self.record(&caller, AuditAction::Export, None, "backup".to_owned())
             .await?;
         Ok(Response::new(chunks))
+    }
+
+    async fn confirm_backup(&self, r: Request<wire::ConfirmBackupRequest>) -> ControlResult<ChangeResponse> {
+        backup::confirm(&self.context, split(r)?).await
     }
 
     async fn update_node(&self, request: Request<wire::UpdateNodeRequest>) -> ControlResult<ChangeResponse> {

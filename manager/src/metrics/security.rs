@@ -32,7 +32,7 @@ pub(super) fn collect(scrape: &mut Scrape, state: &State, now_ms: i64) {
     );
     scrape.gauge(
         "bulkhead_backup_last_success_timestamp_seconds",
-        "Time at which any manager last sent a complete backup of the cluster state, or 0 if none has",
+        "Creation time of the latest backup that a client has confirmed as stored, or 0 if there is none",
         state.cluster().map(|cluster| to_seconds(cluster.last_backup_at)),
     );
 }

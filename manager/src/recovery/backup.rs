@@ -82,6 +82,7 @@ pub(crate) fn create_backup(
     let (mut sealer, head) = BackupEncryptor::begin(&header, authentication.as_ref(), entropy)?;
     let head = BackupChunk {
         data: head,
+        root_digest: Digest::of(&cluster.root_certificate).as_bytes().to_vec(),
         volume_key: authentication
             .filter(|_| volumes > 0)
             .map_or_else(Vec::new, |key| key.for_volumes(&header.id).expose().to_vec()),
@@ -94,7 +95,7 @@ pub(crate) fn create_backup(
         let chunk = chunks.next()?;
         Some(BackupChunk {
             data: sealer.chunk(&chunk, chunks.peek().is_none()),
-            volume_key: Vec::new(),
+            ..BackupChunk::default()
         })
     });
     Ok(std::iter::once(head).chain(sealed))

@@ -156,7 +156,7 @@ impl Method {
             M::ControlLogs => users(InStack(Permission::Logs), B::STREAM),
             M::ControlExec => users(InStack(Permission::Exec), B::STREAM),
             M::ControlListAudit => users(InCluster(Permission::Audit), B::READ),
-            M::ControlCreateBackup => users(InCluster(Permission::Backup), B::BACKUP),
+            M::ControlCreateBackup | M::ControlConfirmBackup => users(InCluster(Permission::Backup), B::BACKUP),
 
             M::ControlCreateObject | M::ControlRemoveObject
             | M::ControlCreateService | M::ControlUpdateService

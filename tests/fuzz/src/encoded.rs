@@ -179,7 +179,7 @@ const REQUEST_DECODERS: &[fn(&[u8])] = every_request!(
     ReadIndexRequest RecoverRequest RegisterEnvelopeKeyRequest RelayLogsRequest RemoveRequest RenewRequest RestoreRequest
     ReenrollRequest RevokeAllJoinTokensRequest RotateKeyRingRequest RotateRootRequest RotateUnlockKeyRequest SessionUp
     SetRecoveryKeyRequest ReadmitRequest UnlockRequest UpdateClusterRequest UpdateNodeRequest UpdateServiceRequest WatchRequest
-    AnnounceRestartRequest DeregisterRequest CreateRequest GetServiceProgressRequest CaCsrRequest
+    AnnounceRestartRequest DeregisterRequest CreateRequest GetServiceProgressRequest CaCsrRequest ConfirmBackupRequest
 );
 
 pub(crate) fn requests() -> Vec<Vec<u8>> {

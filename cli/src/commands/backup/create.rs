@@ -8,12 +8,14 @@ use std::time::Duration;
 
 use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_client::error::from_status;
-use bulkhead_client::{copy, volume};
+use bulkhead_client::{Event, Frontend as _, copy, volume};
 use bulkhead_identity::backup::{BackupError, BackupPartScanner};
 use bulkhead_identity::keys::recovery_key::BackupAuthenticationKey;
 use bulkhead_proto::ClusterId;
 use bulkhead_proto::permission::Permission;
-use bulkhead_proto::wire::{BackupHeader, CreateBackupRequest, Kind, ListItem, ListRequest, Volume};
+use bulkhead_proto::wire::{
+    BackupHeader, ConfirmBackupRequest, CreateBackupRequest, Kind, ListItem, ListRequest, Volume,
+};
 use clap::Args;
 use tokio::time::timeout;
 
@@ -65,7 +67,16 @@ pub(super) async fn run(args: &CreateBackupArgs, app: &mut CliInvocation<'_>) ->
     if is_stdout {
         let help = "pipe the backup to a command, or use -o to specify a file";
         let output = app.raw_output("a backup")?.into_file(help)?;
-        return write_backup(args, app, &output).await.map(drop);
+        let written = write_backup(args, app, &output).await?;
+        if output.metadata().is_ok_and(|metadata| metadata.is_file()) {
+            output
+                .sync_all()
+                .map_err(|error| unwritable(&args.output, &error))?;
+            Box::pin(written.confirm(app)).await;
+        } else {
+            app.info("a backup to a pipe does not count as the cluster's last backup, because it may not be stored");
+        }
+        return Ok(());
     }
     let path = if is_directory {
         write_to_directory(args, app).await?
@@ -84,8 +95,9 @@ async fn write_to_file(args: &CreateBackupArgs, app: &mut CliInvocation<'_>) -> 
     let path = &args.output;
     let failed = |error| unwritable(path, &error);
     let draft = BackupFileDraft::create(path).map_err(failed)?;
-    write_backup(args, app, draft.as_file()).await?;
+    let written = write_backup(args, app, draft.as_file()).await?;
     draft.publish().map_err(failed)?;
+    Box::pin(written.confirm(app)).await;
     Ok(path.clone())
 }
 
@@ -96,9 +108,10 @@ async fn write_to_directory(
     let failed = |error| unwritable(&args.output, &error);
     let directory = BackupDirectory::lock(&args.output).map_err(failed)?;
     let draft = directory.create_draft().map_err(failed)?;
-    let header = write_backup(args, app, draft.as_file()).await?;
-    let header = not_in_future(header, text::now_ms());
+    let written = write_backup(args, app, draft.as_file()).await?;
+    let header = not_in_future(written.header.clone(), text::now_ms());
     let name = directory.publish(draft, &header).map_err(failed)?;
+    Box::pin(written.confirm(app)).await;
     if let Some(keep) = args.keep {
         for deleted in directory.delete_oldest(&header, keep).map_err(failed)? {
             app.info(&format!("deleted the old backup {deleted}"));
@@ -107,21 +120,57 @@ async fn write_to_directory(
     Ok(args.output.join(name))
 }
 
-/// Writes a whole backup to `output`, and returns its header.
+/// A backup that is written, but may not be on disk yet.
+struct WrittenBackup {
+    header: BackupHeader,
+    /// Empty if the manager is too old for a confirmation.
+    root_digest: Vec<u8>,
+}
+
+impl WrittenBackup {
+    /// Tells the cluster that the backup is stored durably. The backup is valid even if this fails.
+    async fn confirm(self, app: &mut CliInvocation<'_>) {
+        if self.root_digest.is_empty() {
+            return;
+        }
+        let request = ConfirmBackupRequest {
+            request_id: text::new_id().to_vec(),
+            at: self.header.at,
+            root_digest: self.root_digest,
+        };
+        let confirmed = match app.connect() {
+            Ok(mut connection) => {
+                connection
+                    .change("backup", request, Control::confirm_backup)
+                    .await
+            }
+            Err(error) => Err(error),
+        };
+        if let Err(error) = confirmed {
+            let message = format!(
+                "the backup is stored, but the cluster may still report the previous one: {}",
+                error.reason()
+            );
+            app.report(Event::Warning { message });
+        }
+    }
+}
+
+/// Writes a whole backup to `output`.
 async fn write_backup(
     args: &CreateBackupArgs,
     app: &mut CliInvocation<'_>,
     output: &File,
-) -> Result<BackupHeader, CliError> {
+) -> Result<WrittenBackup, CliError> {
     let mut connection = app.connect()?;
     let volumes = chosen_volumes(args, &mut connection).await?;
     let count = u32::try_from(volumes.len()).unwrap_or(u32::MAX);
-    let (header, volume_key) = write_state(&mut connection, count, output, &args.output).await?;
+    let (written, volume_key) = write_state(&mut connection, count, output, &args.output).await?;
     for (part, volume) in (1..).zip(volumes) {
         let request = args.pause.export_request(&volume.name, text::id(&volume.id));
         let header = BackupHeader {
             part,
-            ..header.clone()
+            ..written.header.clone()
         };
         let output = output
             .try_clone()
@@ -141,7 +190,7 @@ async fn write_backup(
             .await?
             .report(app);
     }
-    Ok(header)
+    Ok(written)
 }
 
 /// Returns the volumes to back up, sorted by name.
@@ -188,13 +237,13 @@ fn check_volume_name(name: &str, volume: &Volume) -> Result<(), CliError> {
     ))
 }
 
-/// Downloads the encrypted cluster state to `output`. Returns its header, and the key that authenticates the volumes.
+/// Downloads the encrypted cluster state to `output`. Also returns the key that authenticates the volumes.
 async fn write_state(
     connection: &mut ApiConnection,
     volumes: u32,
     output: &File,
     path: &Path,
-) -> Result<(BackupHeader, Option<BackupAuthenticationKey>), CliError> {
+) -> Result<(WrittenBackup, Option<BackupAuthenticationKey>), CliError> {
     let output = output.try_clone().map_err(|error| unwritable(path, &error))?;
     // A manager decides how much it sends.
     let mut output = FreeSpaceCheckingWriter(output);
@@ -205,6 +254,7 @@ async fn write_state(
         .await?;
     // A manager has the key of the volumes, so it could otherwise append volumes of its choice to the state.
     let (mut scanner, mut volume_key) = (BackupPartScanner::default(), None);
+    let mut root_digest = None;
     loop {
         let Ok(chunk) = timeout(CHUNK_TIMEOUT, chunks.message()).await else {
             let reason = format!(
@@ -217,6 +267,7 @@ async fn write_state(
             break;
         };
         volume_key = volume_key.or_else(|| BackupAuthenticationKey::from_bytes(&chunk.volume_key));
+        root_digest.get_or_insert(chunk.root_digest);
         scanner.push(&chunk.data).map_err(invalid_state)?;
         output
             .write_all(&chunk.data)
@@ -226,7 +277,8 @@ async fn write_state(
     if !is_requested(&header, cluster, volumes) {
         return Err(invalid_state(BackupError::Header));
     }
-    Ok((header, volume_key))
+    let root_digest = root_digest.unwrap_or_default();
+    Ok((WrittenBackup { header, root_digest }, volume_key))
 }
 
 fn invalid_state(error: BackupError) -> CliError {

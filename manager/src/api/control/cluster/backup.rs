@@ -1,18 +1,22 @@
 //! The recovery key, and the backups that are encrypted to it.
 
-use std::future::ready;
 use std::sync::Arc;
 
 use bulkhead_identity::keys::recovery_key::{self, BackupAuthenticationKey};
 use bulkhead_proto::feature::GatedFeature;
-use bulkhead_proto::wire::{BackupChunk, Cluster, RecoveryKey, Sealed, SetRecoveryKeyRequest};
-use bulkhead_proto::{Code, Digest, RequestId};
+use bulkhead_proto::wire::{
+    BackupChunk, ChangeResponse, Cluster, ConfirmBackupRequest, RecoveryKey, Sealed, SetRecoveryKeyRequest,
+};
+use bulkhead_proto::{Code, Digest};
+use bulkhead_raft::state::State;
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
-use tonic::Status;
+use tonic::{Response, Status};
 
+use crate::api::control::change::request_id;
 use crate::api::control::check;
 use crate::api::control::cluster;
+use crate::auth::authz::Principal;
 use crate::context::ManagerContext;
 use crate::keys::autolock;
 use crate::keys::key_ring::KeyRing;
@@ -70,11 +74,10 @@ fn seal_authentication_key(cluster: &Cluster, key: &[u8], ring: &KeyRing) -> Res
 }
 
 /// Streams a backup of the latest state. `volumes` is the number of volumes that the client appends to it.
-/// After the last chunk, the backup's time is committed with the id `request`.
+/// The backup counts only after [`confirm`].
 pub(crate) fn create(
     context: &Arc<ManagerContext>,
     actor: &str,
-    request: RequestId,
     volumes: u32,
 ) -> Result<BoxStream<'static, Result<BackupChunk, Status>>, Status> {
     let state = context.replica.state();
@@ -112,27 +115,36 @@ pub(crate) fn create(
             Err(crate::auth::authz::stale_replica_error())
         }
     };
-    // The server stops reading the stream after an error, so this runs only for a complete backup.
-    let root = Digest::of(&cluster.root_certificate);
-    let recorded = stream::once(record_success(context.clone(), actor.to_owned(), request, root));
-    let chunks = stream::iter(parts).map(sent);
-    Ok(chunks.chain(recorded.filter_map(|()| ready(None))).boxed())
+    Ok(stream::iter(parts).map(sent).boxed())
 }
 
-/// Stores the time of a complete backup and the digest of its root CA in the cluster state, from which every manager
-/// reports them. The backup is valid even if this fails.
-async fn record_success(context: Arc<ManagerContext>, actor: String, request: RequestId, root: Digest) {
-    let now_ms = context.now_ms();
-    let recorded = context.change(&actor, request, |state| {
-        let record = |cluster: &mut Cluster| record_backup(cluster, now_ms, root);
-        Ok(AtomicChangeSet::editing(cluster(state)?, record).if_any())
-    });
-    if let Err(status) = recorded.await {
-        tracing::warn!(
-            error = status.message(),
-            "cannot record the time of a backup; the metrics still show the previous one"
-        );
+/// Stores the time and the root CA of a backup that its client has stored. Every manager reports them from the cluster state.
+pub(crate) async fn confirm(
+    context: &ManagerContext,
+    (caller, request): (Principal, ConfirmBackupRequest),
+) -> Result<Response<ChangeResponse>, Status> {
+    let id = request_id(&request.request_id)?;
+    let root = <[u8; 32]>::try_from(&request.root_digest[..]);
+    let root = Digest::from_bytes(root.map_err(|_| check::invalid("root_digest", "must have 32 bytes"))?);
+    if request.at <= 0 {
+        return Err(check::invalid("at", "must be the time in the backup's header"));
     }
+    // A time in the future would silence the warning about an old backup.
+    let now_ms = context.now_ms();
+    let at = request.at.min(now_ms);
+    let decide = |state: &State| {
+        let old = cluster(state)?;
+        // A slow backup must not hide a newer one.
+        if at < old.last_backup_at && old.last_backup_at <= now_ms {
+            return Ok(None);
+        }
+        Ok(AtomicChangeSet::editing(old, |cluster| record_backup(cluster, at, root)).if_any())
+    };
+    let committed = context.change(&caller.actor, id, decide).await?;
+    Ok(Response::new(ChangeResponse {
+        index: committed.unwrap_or_else(|| context.replica.state().index()),
+        ..ChangeResponse::default()
+    }))
 }
 
 #[cfg(test)]

@@ -144,7 +144,7 @@ async fn removed_user_cannot_finish_an_earlier_request_for_daemon_logs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_a_complete_backup_sets_the_time_of_the_last_backup() {
+async fn only_a_confirmed_backup_sets_the_time_of_the_last_backup() {
     let manager = TestManager::start().await;
     let backup = user(&manager, "backup", UserRole::Backup).await;
     let cluster = || manager.replica.state().cluster().expect("a cluster").clone();
@@ -167,5 +167,19 @@ async fn only_a_complete_backup_sets_the_time_of_the_last_backup() {
         .await;
     let before_ms = manager.now_ms();
     assert_eq!(call(&backup, Method::ControlCreateBackup).await.code(), None);
-    assert!(cluster().last_backup_at >= before_ms);
+    assert_eq!(cluster().last_backup_at, 0, "the client may fail to store it");
+
+    let confirm = async |id: u8, at: i64| {
+        let request = wire::ConfirmBackupRequest {
+            request_id: vec![id; 16],
+            at,
+            root_digest: vec![7; 32],
+        };
+        let mut client = wire::control_client::ControlClient::new(backup.clone());
+        client.confirm_backup(request).await.expect("confirmed");
+        cluster().last_backup_at
+    };
+    assert_eq!(confirm(1, before_ms).await, before_ms);
+    assert_eq!(confirm(2, before_ms - 1).await, before_ms, "an older backup");
+    assert!(confirm(3, i64::MAX).await <= manager.now_ms());
 }
