@@ -37,6 +37,8 @@ pub enum GatedFeature {
     DiskLimits,
     /// The field `Volume.expires_at`.
     ProvisionalVolumes,
+    /// An upload below `mount::LOCAL_FILES_PREFIX`. A launcher of release 0.1 would not apply it to its volume.
+    LocalEdits,
     /// Claiming an instance again derives no audit record, because managers aggregate these claims.
     AggregatedClaims,
     /// The fields `x-bulkhead-cluster` and `x-bulkhead-version-offset-days` of the trust metadata. Release 0.1 would drop them
@@ -134,6 +136,7 @@ impl GatedFeature {
             Self::FormerWorkerAvailability => (2, "keeping the availability of a machine's removed worker"),
             Self::ManagerRelay => (2, "relaying a request to another manager"),
             Self::DiskLimits => (2, "limiting the disk space of a stack or of its volumes"),
+            Self::LocalEdits => (2, "a writable local directory with files and without x-persist"),
             Self::ProvisionalVolumes => (2, "the expiry of volumes"),
             Self::AggregatedClaims => (2, "aggregating a provider's audit records"),
             Self::NamedTrustMetadata => (2, "naming the cluster in its trust metadata"),

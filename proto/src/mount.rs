@@ -10,6 +10,17 @@ const SANDBOX_PATHS: [&str; 5] = ["/proc", "/sys", "/dev", "/tmp", "/run/secrets
 /// The placeholder for the slot number in a volume name, as in Docker.
 pub const SLOT_PLACEHOLDER: &str = "{{.Task.Slot}}";
 
+/// The start of the path of an upload whose files the launcher applies to a volume. A number and the volume's mount point follow.
+pub const LOCAL_FILES_PREFIX: &str = "/.bulkhead-local/";
+
+/// Returns whether the edits of a local directory are applied to the volume of `mount` when a task of `spec` starts.
+pub fn follows_local_files(spec: &ServiceSpec, mount: &VolumeMount) -> bool {
+    let uploads = spec.uploads.iter();
+    uploads
+        .filter_map(|upload| upload.path.strip_prefix(LOCAL_FILES_PREFIX))
+        .any(|rest| rest.trim_start_matches(|letter: char| letter.is_ascii_digit()) == mount.path)
+}
+
 /// Returns whether any replica of a service with `mount` may use the volume `name`.
 pub fn may_use(mount: &VolumeMount, name: &str) -> bool {
     let Some((before, after)) = mount.source.split_once(SLOT_PLACEHOLDER) else {

@@ -95,6 +95,8 @@ step "starting another stack from a local data directory"
 bulkhead stack rm -y shop >/dev/null
 mkdir data
 bulkhead volume export shop_local.data | tar -x -C data --numeric-owner
+# A database is too large to upload with each deployment.
+sed -i 's|"./data:\([^"]*\)"|{type: bind, source: ./data, target: \1, x-persist: true}|' compose.yaml
 stack=copy
 deploy
 check_and_add_rows 5000

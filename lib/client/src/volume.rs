@@ -1,5 +1,6 @@
 //! Creates volumes, and replaces their content.
 
+mod idle;
 mod seed;
 pub mod signing;
 

@@ -26,6 +26,13 @@ pub enum ComposeError {
         target: String,
         reason: String,
     },
+    /// The writable local directory at `target` cannot be uploaded, so its edits could not be applied to its volume.
+    #[error("{reason}")]
+    UnfollowedDirectory {
+        service: String,
+        target: String,
+        reason: String,
+    },
     /// The stack may not read the local file that would be at `target` in the service's tasks.
     #[error("{reason}")]
     DeniedFile {
@@ -42,7 +49,7 @@ impl ComposeError {
         match self {
             Self::InvalidQuantity { .. } => Code::BadQuantity,
             Self::InvalidConstraint { .. } => Code::BadField,
-            Self::UnreadableFile { .. } => Code::Unreadable,
+            Self::UnreadableFile { .. } | Self::UnfollowedDirectory { .. } => Code::Unreadable,
             Self::DeniedFile { .. } => Code::Denied,
         }
     }
@@ -52,7 +59,9 @@ impl ComposeError {
         match self {
             Self::InvalidQuantity { quantity, .. } => (*quantity).to_owned(),
             Self::InvalidConstraint { .. } => "constraint".to_owned(),
-            Self::UnreadableFile { service, target, .. } | Self::DeniedFile { service, target, .. } => {
+            Self::UnreadableFile { service, target, .. }
+            | Self::UnfollowedDirectory { service, target, .. }
+            | Self::DeniedFile { service, target, .. } => {
                 format!("{service}: {target}")
             }
         }
@@ -64,6 +73,9 @@ impl ComposeError {
             Self::InvalidQuantity { hint, .. } | Self::DeniedFile { hint, .. } => hint,
             Self::InvalidConstraint { .. } => {
                 "keys: node.id, node.name, node.hostname, node.role, node.labels.NAME"
+            }
+            Self::UnfollowedDirectory { .. } => {
+                "set x-persist: true in the mount's long syntax; only the first deployment then copies the directory"
             }
             Self::UnreadableFile { .. } => {
                 "put large files into the image, or into a volume with 'bulkhead volume import'"

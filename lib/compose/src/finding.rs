@@ -76,8 +76,6 @@ kinds! {
     UndefinedSecret = "undefined-secret", Error;
     /// Services that depend on each other in a cycle.
     DependencyCycle = "dependency-cycle", Error;
-    /// A writable local path whose purpose is unclear: it may hold either data or configuration.
-    AmbiguousMount = "ambiguous-mount", Error;
     /// A privileged container.
     Privileged = "privileged", Denied;
     /// An additional Linux capability.
@@ -110,9 +108,8 @@ kinds! {
     Latest = "latest", Warned;
     /// A port that is reachable only from the task's own node.
     LoopbackPort = "loopback-port", Warned;
-    /// A writable mount of files that are uploaded with the stack. Each task writes to its own temporary
-    /// copy.
-    WritableCopy = "writable-copy", Warned;
+    /// A local path without `:ro` that is mounted read-only, because writes to it could not be kept.
+    ReadOnlyMount = "read-only-mount", Warned;
     /// A service in a profile that is not enabled.
     Profile = "profile", Warned;
     /// A variable without a value.

@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use bulkhead_oci::write_tar;
+use bulkhead_oci::{TarContent, write_tar_entries};
 use bulkhead_proto::wire::FileOwner;
 
 use crate::error::ComposeError;
@@ -23,8 +23,8 @@ const MAX_ENTRIES: usize = 10_000;
 /// The name of the file with which a layer hides the content that lower layers have in a directory.
 const OPAQUE_WHITEOUT: &str = ".wh..wh..opq";
 
-/// The entries of the layer, by path without the leading '/'. An entry without content is a directory.
-type LayerEntries = BTreeMap<String, (Option<Vec<u8>>, FileOwner)>;
+/// The entries of the layer, by path without the leading '/'.
+type LayerEntries = BTreeMap<String, (TarContent<Vec<u8>>, FileOwner)>;
 
 /// Builds the tar layer with a service's files, or returns `None` if it has none.
 pub fn build_layer(
@@ -51,7 +51,14 @@ pub fn build_layer(
     };
     for local in &service.local_files {
         let added = add_local_path(application, service, local, &mut entries);
-        added.map_err(|error| unreadable(&local.target, error))?;
+        added.map_err(|error| match error {
+            LocalFileError::Io(error) if local.staging_path.is_some() => ComposeError::UnfollowedDirectory {
+                service: service.name.clone(),
+                target: local.target.clone(),
+                reason: error.to_string(),
+            },
+            error => unreadable(&local.target, error),
+        })?;
     }
     let configs = service.spec.configs.iter();
     for config in configs.filter(|config| !application.is_cluster_config(&config.name)) {
@@ -60,7 +67,8 @@ pub fn build_layer(
             Some(resource) => resource_content(application, resource, variables, MAX_TOTAL_BYTES),
             None => Err(io::Error::other("the config is not defined").into()),
         };
-        let added = content.and_then(|content| Ok(add(&mut entries, &config.path, Some(content), owner)?));
+        let added = content
+            .and_then(|content| Ok(add(&mut entries, &config.path, TarContent::File(content), owner)?));
         added.map_err(|error| unreadable(&config.path, error))?;
     }
     if entries.is_empty() {
@@ -70,13 +78,15 @@ pub fn build_layer(
     for path in entries.keys().cloned().collect::<Vec<_>>() {
         for (end, _) in path.match_indices('/') {
             let directory = entries.entry(path[..end].to_owned());
-            directory.or_insert((None, owned_by_root(0o755)));
+            directory.or_insert((TarContent::Directory, owned_by_root(0o755)));
         }
     }
     let entries = entries
-        .iter()
-        .map(|(path, (content, owner))| (path.as_str(), content.as_deref(), *owner));
-    Ok(Some(write_tar(entries).expect("writing to memory cannot fail")))
+        .into_iter()
+        .map(|(path, (content, owner))| (path, content, owner));
+    Ok(Some(
+        write_tar_entries(entries).expect("writing to memory cannot fail"),
+    ))
 }
 
 /// Returns the content of a config or secret that the stack file defines. A file may have at most `limit` bytes.
@@ -114,42 +124,71 @@ fn add_local_path(
         .filter_map(|path| below(path, &local.target))
         .collect();
     // A bind mount hides the image's files. A nested volume such as `node_modules` still needs them as its content.
-    let hides_image = skipped.is_empty();
+    let hides_image = skipped.is_empty() || local.staging_path.is_some();
     let in_volumes = local.excluded.iter();
     skipped.extend(in_volumes.map(|path| below(path, &local.source).unwrap_or_else(|| path.into())));
+    let is_staged = local.staging_path.is_some();
+    let top = local.staging_path.as_ref().unwrap_or(&local.target);
     let add_entry = |LocalDirectoryEntry { name, metadata, kind }| {
         let target = match name.to_str() {
             None => return Err(io::Error::other("the name is not UTF-8")),
-            Some("") => local.target.clone(),
-            Some(name) => format!("{}/{name}", local.target),
+            Some("") => top.clone(),
+            Some(name) => format!("{top}/{name}"),
         };
-        match kind {
-            LocalDirectoryEntryKind::File(file) => {
-                let is_executable = metadata.permissions().mode() & 0o100 > 0;
-                let owner = owned_by_root(if is_executable { 0o755 } else { 0o644 });
-                add(entries, &target, Some(read_file(file, MAX_TOTAL_BYTES)?), owner)
-            }
+        let local_mode = metadata.permissions().mode();
+        let owner = owned_by_root(match is_staged {
+            true if target == *top => 0o700, // only the launcher reads these files
+            true => local_mode & 0o777,
+            false => uploaded_mode(local_mode, metadata.is_dir()),
+        });
+        let content = match kind {
+            LocalDirectoryEntryKind::File(file) => TarContent::File(read_file(file, MAX_TOTAL_BYTES)?),
             LocalDirectoryEntryKind::Directory => {
-                if hides_image && target == local.target {
+                if hides_image && target == *top {
                     let whiteout = format!("{target}/{OPAQUE_WHITEOUT}");
-                    add(entries, &whiteout, Some(Vec::new()), owned_by_root(0o644))?;
+                    add(
+                        entries,
+                        &whiteout,
+                        TarContent::File(Vec::new()),
+                        owned_by_root(0o644),
+                    )?;
                 }
-                add(entries, &target, None, owned_by_root(0o755))
+                TarContent::Directory
             }
-            LocalDirectoryEntryKind::Symlink(_) => Err(io::Error::other(
-                "symbolic links are not uploaded; put the file itself there",
-            )),
-            LocalDirectoryEntryKind::Special => Err(io::Error::other("not a file or directory")),
-        }
+            LocalDirectoryEntryKind::Symlink(target) => TarContent::Symlink(target),
+            // A socket or pipe holds no data, and the first copy skips it too.
+            LocalDirectoryEntryKind::Special if is_staged => return Ok(()),
+            LocalDirectoryEntryKind::Special => return Err(io::Error::other("not a file or directory")),
+        };
+        add(entries, &target, content, owner)
     };
     let source = application.directory.join(&local.source);
     application.file_access.walk(&source, &skipped, add_entry)
 }
 
-fn add(entries: &mut LayerEntries, path: &str, content: Option<Vec<u8>>, owner: FileOwner) -> io::Result<()> {
+/// Returns the mode of an uploaded entry. Root owns it, so it must be readable for all. The umask has no effect on it.
+fn uploaded_mode(local_mode: u32, is_directory: bool) -> u32 {
+    let is_executable = is_directory || local_mode & 0o100 != 0;
+    let mode = if is_executable { 0o755 } else { 0o644 };
+    if local_mode & 0o002 == 0 {
+        mode
+    } else {
+        mode | 0o022
+    }
+}
+
+fn add(
+    entries: &mut LayerEntries,
+    path: &str,
+    content: TarContent<Vec<u8>>,
+    owner: FileOwner,
+) -> io::Result<()> {
     entries.insert(path.trim_start_matches('/').to_owned(), (content, owner));
-    let contents = entries.values().flat_map(|(content, _)| content);
-    if contents.map(Vec::len).sum::<usize>() > MAX_TOTAL_BYTES || entries.len() > MAX_ENTRIES {
+    let sizes = entries.values().map(|(content, _)| match content {
+        TarContent::File(bytes) => bytes.len(),
+        TarContent::Directory | TarContent::Symlink(_) => 0,
+    });
+    if sizes.sum::<usize>() > MAX_TOTAL_BYTES || entries.len() > MAX_ENTRIES {
         let limit = format!("{} MiB and {MAX_ENTRIES} entries", MAX_TOTAL_BYTES >> 20);
         return Err(io::Error::other(format!(
             "files uploaded with a stack are limited to {limit}"
@@ -186,6 +225,7 @@ mod tests {
             source: "conf".into(),
             target: "/conf".into(),
             excluded: Vec::new(),
+            staging_path: None,
         };
         let mut service = ServiceDefinition {
             name: "web".into(),
@@ -235,6 +275,15 @@ mod tests {
         assert_eq!(listing, expected);
 
         std::os::unix::fs::symlink("/etc/passwd", directory.path().join("conf/link")).expect("linked");
-        assert!(build_layer(&application, &service, &none).is_err());
+        let archive = build_layer(&application, &service, &none).expect("the layer is built");
+        let archive = archive.expect("the layer is not empty");
+        let mut tar = tar::Archive::new(&archive[..]);
+        let entries = tar.entries().expect("a tar").flatten();
+        let links = Vec::from_iter(entries.filter_map(|entry| entry.link_name_bytes().map(|to| to.to_vec())));
+        assert_eq!(links, [b"/etc/passwd".to_vec()], "the link is not followed");
+        assert_eq!(
+            [0o777, 0o775, 0o700].map(|mode| uploaded_mode(mode, true)),
+            [0o777, 0o755, 0o755]
+        );
     }
 }

@@ -1,17 +1,16 @@
 //! Decides how a cluster provides the mounts of local paths, such as `./data:/data`.
 //!
-//! A path becomes either a volume of the stack, or files that are uploaded with each deployment. The decision is made
-//! once for each path, so services that share a directory under Docker also share its volume. If the purpose of a
-//! writable path is unclear, the stack file is rejected.
+//! A write to such a mount is kept in a volume of the stack, or it fails. The decision is made once for each path, so
+//! services that share a directory under Docker also share its volume. Names play no part in it.
 
 mod path;
-mod purpose;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use bulkhead_proto::mount::LOCAL_FILES_PREFIX;
 use bulkhead_proto::wire::UploadMount;
 
 use crate::finding::StackFileFindingKind;
@@ -20,7 +19,7 @@ use crate::model::{ComposeApplication, LocalDirectory, LocalFile, ServiceDefinit
 use crate::schema::reader::StackFileReader;
 use crate::value::mount::ServiceMount;
 pub(crate) use path::LocalPath;
-use purpose::{LocalMountPurpose, LocalPathContent};
+use path::LocalPathContent;
 
 /// A mount of a local path, as the stack file specifies it.
 #[derive(Debug, Clone)]
@@ -28,10 +27,23 @@ pub(crate) struct LocalMount {
     pub(crate) source: LocalPath,
     pub(crate) target: String,
     pub(crate) read_only: bool,
-    /// The value of the mount's `x-persist` key, which chooses between a volume (`true`) and uploaded files
-    /// (`false`).
+    /// The value of the mount's `x-persist` key, which chooses between a volume that is copied once (`true`) and
+    /// a temporary copy for each task (`false`).
     pub(crate) persist: Option<bool>,
     pub(crate) location: SourceLocation,
+}
+
+/// How the cluster provides a local path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Storage {
+    /// A volume, to which each deployment applies the local edits.
+    FollowingVolume,
+    /// A volume that starts as a copy of the directory, if there is one.
+    Volume,
+    /// Uploaded files that no task can change.
+    ReadOnlyUpload,
+    /// Uploaded files whose changes are discarded, as the stack file requests.
+    TemporaryUpload,
 }
 
 /// Converts the mounts of local paths that `reader` has collected into volumes or uploaded files of the
@@ -42,66 +54,75 @@ pub(crate) fn resolve(reader: &mut StackFileReader<'_>, application: &mut Compos
     for (_, mount) in &mounts {
         by_source.entry(&mount.source.name).or_default().push(mount);
     }
+    let is_replicated = |name: &str| {
+        let mut services = application.services.iter();
+        services.any(|service| service.name == name && (service.spec.global || service.spec.replicas > 1))
+    };
+    let with_single_writer: BTreeSet<&str> = mounts
+        .iter()
+        .filter(|(owner, mount)| !mount.read_only && !is_replicated(owner))
+        .map(|(_, mount)| mount.source.name.as_str())
+        .collect();
     let mut in_volumes: Vec<&LocalPath> = Vec::new();
-    for group in by_source.values() {
-        let Some(purpose) = decide(reader, group) else {
+    let mut decided: BTreeMap<&str, Storage> = BTreeMap::new();
+    for (&name, group) in &by_source {
+        let Some(storage) = decide(reader, group, with_single_writer.contains(name)) else {
             continue;
         };
+        decided.insert(name, storage);
         let source = &group[0].source;
         let key = source.volume_key();
-        match purpose {
-            LocalMountPurpose::Data => {
-                let is_taken = in_volumes.iter().any(|other| other.volume_key() == key);
-                if is_taken || application.volumes.contains_key(&key) {
-                    let what = format!(
-                        "the volume for {} would be called {key}, like another volume",
-                        source.display()
-                    );
-                    reader.bad_value(
-                        &group[0].location,
-                        what,
-                        "rename the directory, or use a named volume",
-                    );
-                }
-                in_volumes.push(source);
+        let has_content = source.content == LocalPathContent::Directory;
+        let is_persistent = match storage {
+            Storage::FollowingVolume | Storage::Volume => true,
+            Storage::ReadOnlyUpload if has_content && group.iter().any(|mount| !mount.read_only) => false,
+            Storage::ReadOnlyUpload | Storage::TemporaryUpload => continue,
+        };
+        if is_persistent {
+            let is_taken = in_volumes.iter().any(|other| other.volume_key() == key);
+            if is_taken || application.volumes.contains_key(&key) {
+                let what = format!(
+                    "the volume for {} would be called {key}, like another volume",
+                    source.display()
+                );
+                reader.bad_value(
+                    &group[0].location,
+                    what,
+                    "rename the directory, or use a named volume",
+                );
             }
-            LocalMountPurpose::Source if !is_inferred(group) => continue,
-            LocalMountPurpose::Source => {}
+            in_volumes.push(source);
         }
-        let has_content = !matches!(
-            source.content,
-            LocalPathContent::Missing | LocalPathContent::EmptyDirectory
-        );
         application.local_directories.push(LocalDirectory {
             path: source.display(),
             volume: key,
-            is_persistent: purpose == LocalMountPurpose::Data,
+            is_persistent,
             has_content,
+            follows_edits: storage == Storage::FollowingVolume,
         });
     }
     for service in &mut application.services {
         let name = service.name.clone();
         for (_, mount) in mounts.iter().filter(|(owner, _)| *owner == name) {
-            add_mount(reader, service, mount, &in_volumes);
+            if let Some(&storage) = decided.get(mount.source.name.as_str()) {
+                add_mount(reader, service, mount, storage, &in_volumes);
+            }
         }
     }
 }
 
-/// Returns whether the loader must infer the purpose of a mounted local path (data or source files). That is
-/// the case if a mount of it is writable and no mount sets `x-persist`.
-fn is_inferred(mounts: &[&LocalMount]) -> bool {
-    mounts.iter().all(|mount| mount.persist.is_none()) && mounts.iter().any(|mount| !mount.read_only)
-}
-
-/// Decides whether a mounted local path holds data or source files, given all its mounts. Reports an error
-/// and returns `None` if the path cannot be used.
-fn decide(reader: &mut StackFileReader<'_>, mounts: &[&LocalMount]) -> Option<LocalMountPurpose> {
-    let writable: Vec<&LocalMount> = mounts.iter().copied().filter(|mount| !mount.read_only).collect();
-    let first = writable.first().unwrap_or(&mounts[0]);
-    let (content, path) = (&first.source.content, first.source.display());
+/// Decides how a local path is provided, given all its mounts. `has_single_writer` tells whether a service with one
+/// replica can write to it. Reports an error and returns `None` if the path cannot be used.
+fn decide(
+    reader: &mut StackFileReader<'_>,
+    mounts: &[&LocalMount],
+    has_single_writer: bool,
+) -> Option<Storage> {
+    let first = mounts.iter().find(|mount| !mount.read_only).unwrap_or(&mounts[0]);
+    let (content, path) = (first.source.content, first.source.display());
     let is_requested = |persist| mounts.iter().any(|mount| mount.persist == Some(persist));
-    let purpose = match (is_requested(true), is_requested(false)) {
-        (true, true) => {
+    let storage = match (is_requested(true), is_requested(false), content) {
+        (true, true, _) => {
             let what = format!("the mounts of {path} have different values for x-persist");
             reader.bad_value(
                 &first.location,
@@ -110,55 +131,36 @@ fn decide(reader: &mut StackFileReader<'_>, mounts: &[&LocalMount]) -> Option<Lo
             );
             return None;
         }
-        (true, false) => Some(LocalMountPurpose::Data),
-        (false, false) if !writable.is_empty() => {
-            let targets: Vec<&str> = writable.iter().map(|mount| &*mount.target).collect();
-            purpose::infer(&first.source.name, content, &targets)
+        (true, false, LocalPathContent::File) => {
+            let what = format!("{path} is a file, but only a directory can be kept in a volume");
+            reader.bad_value(&first.location, what, "mount the file's directory instead");
+            return None;
         }
-        (false, _) => Some(LocalMountPurpose::Source),
-    };
-    let long_syntax = |persist| {
-        format!(
-            "{{type: bind, source: {path}, target: {}, x-persist: {persist}}}",
-            first.target
-        )
-    };
-    let is_missing_file =
-        !is_requested(true) && has_file_extension(&path) && has_file_extension(&first.target);
-    let (kind, what, help) = match (purpose, content) {
-        (Some(purpose), LocalPathContent::Missing)
-            if purpose == LocalMountPurpose::Source || is_missing_file =>
-        {
-            (
-                StackFileFindingKind::Unreadable,
-                format!("{path} does not exist"),
-                format!("create it; or, for a new volume, write {}", long_syntax(true)),
-            )
+        (true, false, _) => return Some(Storage::Volume),
+        (false, true, _) => Storage::TemporaryUpload,
+        _ if first.read_only => Storage::ReadOnlyUpload,
+        (.., LocalPathContent::Missing) if has_file_extension(&path) && has_file_extension(&first.target) => {
+            Storage::ReadOnlyUpload
         }
-        (None | Some(LocalMountPurpose::Data), LocalPathContent::File | LocalPathContent::EmptyFile) => (
-            StackFileFindingKind::AmbiguousMount,
-            format!("tasks may write data to the file {path}, but only a directory can be kept in a volume"),
-            format!(
-                "to keep the data, mount the file's directory instead. If the service only reads the file, add :ro. \
-                 To discard its changes, write {}",
-                long_syntax(false)
-            ),
-        ),
-        (None, _) => (
-            StackFileFindingKind::AmbiguousMount,
-            format!(
-                "cannot tell whether {path} holds data that must persist, or files that each deployment updates"
-            ),
-            format!(
-                "for data, write {}: the directory is copied to a volume once. For configuration or code, add :ro, or \
-                 write x-persist: false if tasks need a temporary writable copy",
-                long_syntax(true)
-            ),
-        ),
-        (Some(purpose), _) => return Some(purpose),
+        (.., LocalPathContent::Missing | LocalPathContent::EmptyDirectory) => return Some(Storage::Volume),
+        (.., LocalPathContent::Directory) if has_single_writer => Storage::FollowingVolume,
+        (.., LocalPathContent::Directory | LocalPathContent::File) => Storage::ReadOnlyUpload,
     };
-    reader.add(kind, &first.location, what, help);
-    None
+    if content == LocalPathContent::Missing {
+        let help = format!(
+            "create it; or, for a new volume, write {}",
+            persistent_syntax(first)
+        );
+        let what = format!("{path} does not exist");
+        reader.add(StackFileFindingKind::Unreadable, &first.location, what, help);
+        return None;
+    }
+    Some(storage)
+}
+
+fn persistent_syntax(mount: &LocalMount) -> String {
+    let (path, target) = (mount.source.display(), &mount.target);
+    format!("{{type: bind, source: {path}, target: {target}, x-persist: true}}")
 }
 
 /// Returns whether a path looks like that of a file. `conf.d` and `postgres-16.2` look like directories.
@@ -174,6 +176,7 @@ fn add_mount(
     reader: &mut StackFileReader<'_>,
     service: &mut ServiceDefinition,
     mount: &LocalMount,
+    storage: Storage,
     in_volumes: &[&LocalPath],
 ) {
     let (source, target) = (&mount.source, &mount.target);
@@ -201,25 +204,42 @@ fn add_mount(
         {
             entry["volume"] = key.as_str().into();
         }
-        return;
     }
-    if !mount.read_only && mount.persist.is_none() {
-        let what = format!(
-            "{path} is uploaded with each deployment as configuration or code; what a task writes to {target} is lost \
-             when the task stops"
-        );
-        let help = "add :ro if the service only reads it. To keep a directory's data in a volume, set x-persist: true \
-            in the mount's long syntax";
-        reader.add(StackFileFindingKind::WritableCopy, &mount.location, what, help);
+    let (staging_path, read_only) = match storage {
+        Storage::FollowingVolume if !mount.read_only => {
+            // The number keeps the files of nested mounts apart.
+            let number = service.local_files.len();
+            (Some(format!("{LOCAL_FILES_PREFIX}{number}{target}")), true)
+        }
+        Storage::FollowingVolume | Storage::Volume => return,
+        Storage::ReadOnlyUpload => (None, true),
+        Storage::TemporaryUpload => (None, mount.read_only),
+    };
+    if storage == Storage::ReadOnlyUpload && !mount.read_only {
+        let (reason, fix) = if source.content == LocalPathContent::File {
+            (
+                "a single file cannot be kept in a volume",
+                "mount the file's directory".to_owned(),
+            )
+        } else {
+            (
+                "a volume would put all replicas on one node",
+                format!("write {}", persistent_syntax(mount)),
+            )
+        };
+        let what = format!("{path} is mounted read-only, because {reason}; a write to {target} fails");
+        let help = format!("add :ro if the service only reads it. To keep what tasks write, {fix}");
+        reader.add(StackFileFindingKind::ReadOnlyMount, &mount.location, what, help);
     }
     service.spec.uploads.push(UploadMount {
-        path: target.clone(),
-        read_only: mount.read_only,
+        path: staging_path.as_ref().unwrap_or(target).clone(),
+        read_only,
     });
     let stored_separately = in_volumes.iter().filter(|other| source.contains(other));
     service.local_files.push(LocalFile {
         source: source.name.clone(),
         target: target.clone(),
         excluded: stored_separately.map(|other| other.name.clone()).collect(),
+        staging_path,
     });
 }

@@ -53,8 +53,8 @@ pub struct ComposeApplication {
     pub secrets: Resources,
     pub denied: Vec<StackFileFinding>,
     pub warned: Vec<StackFileFinding>,
-    /// The mounted local paths that become volumes, and those that are uploaded because the loader inferred
-    /// that they hold source files.
+    /// The mounted local paths that become volumes, and the writable directories that are mounted read-only
+    /// instead.
     #[serde(skip)]
     pub local_directories: Vec<LocalDirectory>,
 }
@@ -130,6 +130,8 @@ pub(crate) struct LocalFile {
     /// The directories below `source` that are not uploaded, because volumes hold them. Like `source`, they are relative
     /// to the stack file's directory.
     pub(crate) excluded: Vec<String>,
+    /// The path at which the files are uploaded if a volume is mounted at `target`. The launcher applies them to it.
+    pub(crate) staging_path: Option<String>,
 }
 
 /// A local directory that services mount, and the volume that holds its data in the cluster.
@@ -143,6 +145,8 @@ pub struct LocalDirectory {
     pub is_persistent: bool,
     /// Whether the local path has files that must be copied into a newly created volume.
     pub has_content: bool,
+    /// Whether each deployment applies the local edits to the volume.
+    pub follows_edits: bool,
 }
 
 /// The inputs for building an image.

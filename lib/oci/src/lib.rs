@@ -24,7 +24,7 @@ pub use manifest::{OciManifest, SCHEMA_VERSION};
 pub use platform::{HOST_ARCHITECTURE, Platform};
 pub use reference::{ImageReference, ImageReferenceError, registry_address, short_image_name};
 #[cfg(feature = "writer")]
-pub use tar_writer::write_tar;
+pub use tar_writer::{TarContent, write_tar, write_tar_entries};
 
 /// Serializes a document as compact JSON with sorted keys, so that its digest does not depend on the order in
 /// which a type declares its fields.

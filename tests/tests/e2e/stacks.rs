@@ -180,10 +180,11 @@ services:
     cluster.ok("stack deploy -c shop.yml shop");
     assert!(in_task("keep /data row").contains("seed row"));
 
-    write("data/kept", "stale\n");
+    write("data/added", "later");
     write("conf/db.conf", "second");
     cluster.ok("stack deploy -c shop.yml shop");
     assert!(in_task("show /etc/app/db.conf").contains("second"));
+    assert!(in_task("show /data/added").contains("later"));
     cluster.ok("stack rm shop");
     let deployment = cluster.ok("stack deploy -c shop.yml shop");
     assert!(deployment.contains("./data on worker-2"), "{deployment}");

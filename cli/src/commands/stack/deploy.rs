@@ -150,6 +150,14 @@ fn format_deployment(deployment: &Deployment) -> String {
 fn format_volume(volume: &LocalVolume) -> String {
     let (name, path) = (&volume.name, &volume.path);
     match &volume.node {
+        Some(node) if volume.follows_edits => format!(
+            "  volume {name}: keeps the data of {path} on {}; local edits are applied to it when a task starts",
+            text::or(node, "a node that has left the cluster")
+        ),
+        None if volume.follows_edits => format!(
+            "+ volume {name}: keeps the data of {path} on the node that runs its tasks; it starts as a copy of the \
+             local directory, and later deployments apply local edits to it"
+        ),
         Some(node) => format!(
             "  volume {name}: keeps the data of {path} on {}; the local directory is neither read nor updated",
             text::or(node, "a node that has left the cluster")

@@ -42,6 +42,7 @@ impl Client {
         plan: Plan,
         frontend: &mut dyn Frontend,
     ) -> Result<Deployment, ClientError> {
+        storage::confirm_changes(frontend, &plan.services, &plan.volumes)?;
         let mut steps = plan.steps;
         let PlanSteps {
             stack,

@@ -1,11 +1,14 @@
 //! The storage of a stack: finds where its data lives, and copies local directories to their new volumes.
 
 use bulkhead_compose::cluster_name;
-use bulkhead_proto::mount::unmounted_image_volumes;
+use bulkhead_proto::feature::GatedFeature;
+use bulkhead_proto::mount::{follows_local_files, unmounted_image_volumes};
 use bulkhead_proto::object::StateObject as _;
-use bulkhead_proto::wire::{Image, Kind, ListItem, ServiceSpec, StackChange, StackObjectChange, Volume};
+use bulkhead_proto::wire::{
+    Image, Kind, ListItem, ServiceSpec, StackChange, StackObjectChange, Volume, VolumeMount,
+};
 
-use super::{LoadedStack, PlanOptions};
+use super::{LoadedStack, PlanOptions, ServiceChange};
 use crate::Frontend;
 use crate::connection::{ApiConnection, removal};
 use crate::error::{ClientError, Code};
@@ -21,6 +24,8 @@ pub struct LocalVolume {
     pub path: String,
     /// Whether the directory has files, with which a new volume starts.
     pub has_content: bool,
+    /// Whether each deployment applies the local edits to the volume.
+    pub follows_edits: bool,
     /// The name of the node that stores the volume, or `None` if no task has used the volume yet. It is empty if that
     /// node has left the cluster.
     pub node: Option<String>,
@@ -44,19 +49,24 @@ pub(super) async fn find_local_volumes(
     for directory in &stack.application.local_directories {
         let name = cluster_name(&stack.name, &directory.volume, &stack.application.volumes);
         let node = find_node(connection, &name).await?;
+        if directory.follows_edits {
+            let subject = format!("volume {name}");
+            Box::pin(connection.require_feature(GatedFeature::LocalEdits, &subject)).await?;
+        }
         if directory.is_persistent {
             volumes.push(LocalVolume {
                 path: directory.path.clone(),
                 has_content: directory.has_content,
+                follows_edits: directory.follows_edits,
                 name,
                 node,
             });
         } else if node.is_some() {
             let reason = format!(
-                "{} now looks like configuration or code, but an earlier deployment stored its data in this volume",
+                "{} would be read-only, because its service has several replicas, but an earlier deployment stored its data in this volume",
                 directory.path
             );
-            let help = "in the mount's long syntax, set x-persist: true to keep using the volume, or x-persist: false to \
+            let help = "in the mount's long syntax, set x-persist: true to keep using the volume, or add :ro to \
                 upload the local files instead; nothing was changed";
             return Err(ClientError::new(
                 Code::Invalid,
@@ -67,6 +77,51 @@ pub(super) async fn find_local_volumes(
         }
     }
     Ok(volumes)
+}
+
+/// Asks the user about each change that could separate a service from its data, or mix old local files into it.
+pub(super) fn confirm_changes(
+    frontend: &mut dyn Frontend,
+    services: &[ServiceChange],
+    volumes: &[LocalVolume],
+) -> Result<(), ClientError> {
+    let specs = services
+        .iter()
+        .filter_map(|change| change.before.as_ref().zip(change.after.as_ref()));
+    for (old, new) in specs {
+        for mount in &new.volumes {
+            if let Some(question) = question_about(mount, old, new, volumes) {
+                frontend.confirm(&question)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns what the user must confirm before the spec `new`, which has `mount`, replaces `old`.
+fn question_about(
+    mount: &VolumeMount,
+    old: &ServiceSpec,
+    new: &ServiceSpec,
+    volumes: &[LocalVolume],
+) -> Option<String> {
+    let local = volumes.iter().find(|local| local.name == mount.source)?;
+    let previous = old.volumes.iter().find(|previous| previous.path == mount.path)?;
+    let (service, path, volume) = (&new.name, &local.path, &previous.source);
+    if *volume != mount.source {
+        return (!volume.is_empty()).then(|| {
+            format!(
+                "{service} keeps the data of {} in the volume {volume}, which {path} does not have. Start it without that data?",
+                mount.path
+            )
+        });
+    }
+    let starts_to_follow = follows_local_files(new, mount) && !follows_local_files(old, previous);
+    (starts_to_follow && local.node.is_some()).then(|| {
+        format!(
+            "The volume {volume} already has data; x-persist: true on the mount leaves it as it is. Add the files in {path} to it?"
+        )
+    })
 }
 
 /// Returns the name of the node that stores a volume, or `None` if the volume has no data yet.
@@ -228,7 +283,7 @@ pub(super) fn anonymous_paths(spec: &ServiceSpec, image: &Image) -> Vec<String> 
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{ImageConfig, Placement, VolumeMount};
+    use bulkhead_proto::wire::{ImageConfig, Placement, UploadMount};
 
     use super::*;
 
@@ -261,6 +316,34 @@ mod tests {
         ];
         assert_eq!(choose_node(&changes, "one").map(String::as_str), Some("b"));
         assert_eq!(choose_node(&changes, "two"), None);
+    }
+
+    #[test]
+    fn renamed_directory_and_first_merge_into_existing_data_need_confirmation() {
+        let volumes = [LocalVolume {
+            name: "new".into(),
+            path: "./new".into(),
+            has_content: true,
+            follows_edits: true,
+            node: Some("a".into()),
+        }];
+        let (renamed, plain) = (mounting("old", "/data"), mounting("new", "/data"));
+        let mut following = plain.clone();
+        following.uploads.push(UploadMount {
+            path: "/.bulkhead-local/0/data".into(),
+            read_only: true,
+        });
+        for (old, new, asks) in [
+            (&renamed, &plain, true),
+            (&plain, &following, true),
+            (&plain, &plain, false),
+            (&following, &following, false),
+        ] {
+            assert_eq!(
+                question_about(&new.volumes[0], old, new, &volumes).is_some(),
+                asks
+            );
+        }
     }
 
     #[test]

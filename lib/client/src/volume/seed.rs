@@ -46,7 +46,9 @@ pub(crate) async fn seed(
     let fill = async |connection: &mut ApiConnection, import: CopyRequest| {
         let import = import.signed_as(&wanted.stack, signed);
         copy::send(connection, import, move |archive| {
-            write_archive(&file_access, &directory, archive)
+            super::idle::copy_while_idle(&file_access, &directory, || {
+                write_archive(&file_access, &directory, archive)
+            })
         })
         .await
     };

@@ -6,13 +6,21 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Component, Path, PathBuf};
 
-use super::purpose::LocalPathContent;
 use crate::schema::reader::StackFileReader;
 
 /// The names of files that exist only to keep an empty directory in version control.
 const PLACEHOLDERS: [&str; 4] = [".DS_Store", ".gitignore", ".gitkeep", ".keep"];
-/// Maximum number of entries of a mounted local directory that are inspected to infer its purpose.
-const MAX_INSPECTED_ENTRIES: usize = 10_000;
+
+/// What a local path is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum LocalPathContent {
+    Missing,
+    /// A directory that is empty, apart from placeholders such as `.gitkeep`.
+    EmptyDirectory,
+    /// A directory that has entries, or that the user cannot list.
+    Directory,
+    File,
+}
 
 /// A local path that a stack file mounts. The path is either one that the stack may read, or does not exist.
 #[derive(Debug, Clone)]
@@ -107,25 +115,12 @@ fn normalize(path: &Path) -> PathBuf {
 
 fn inspect(path: &Path) -> LocalPathContent {
     if !path.is_dir() {
-        let is_empty = fs::metadata(path).is_ok_and(|metadata| metadata.len() == 0);
-        return if is_empty {
-            LocalPathContent::EmptyFile
-        } else {
-            LocalPathContent::File
-        };
+        return LocalPathContent::File;
     }
-    let Ok(entries) = fs::read_dir(path) else {
-        return LocalPathContent::UnreadableDirectory;
-    };
-    let names: Vec<String> = entries
-        .take(MAX_INSPECTED_ENTRIES)
-        .flatten()
-        .map(|entry| entry.file_name().to_string_lossy().into_owned())
-        .filter(|name| !PLACEHOLDERS.contains(&name.as_str()))
-        .collect();
-    if names.is_empty() {
+    let is_placeholder = |entry: fs::DirEntry| PLACEHOLDERS.iter().any(|name| entry.file_name() == *name);
+    if fs::read_dir(path).is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(is_placeholder))) {
         LocalPathContent::EmptyDirectory
     } else {
-        LocalPathContent::Directory(names)
+        LocalPathContent::Directory
     }
 }

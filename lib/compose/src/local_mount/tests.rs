@@ -85,7 +85,7 @@ fn mounted_data_directory_becomes_a_volume_that_starts_with_a_copy_of_its_files(
     ] {
         let stack = TestStack::load(files, &["'./data:/data'"]);
         assert_eq!(stack.volumes(), ["shop_local.data:/data"]);
-        assert_eq!(stack.uploaded(), [""; 0]);
+        assert_eq!(stack.uploaded().is_empty(), !has_content);
         assert_eq!(stack.application.local_directories[0].has_content, has_content);
     }
 }
@@ -109,11 +109,13 @@ fn uploaded_directory_excludes_subdirectories_that_are_mounted_as_volumes() {
             "'./data:/var/lib/postgresql/data'",
         ],
     );
-    assert_eq!(stack.uploaded(), ["code", "code/Dockerfile", "code/stack.yml"]);
-    assert_eq!(
-        stack.application.warned[0].kind,
-        StackFileFindingKind::WritableCopy
+    let uploaded = stack.uploaded();
+    let below = Vec::from_iter(
+        uploaded
+            .iter()
+            .filter_map(|path| path.strip_prefix(".bulkhead-local/0/code/")),
     );
+    assert_eq!(below, [".wh..wh..opq", "Dockerfile", "stack.yml"]);
     let notes = build_specs("shop", &stack.application).notes;
     assert!(
         notes.iter().any(|note| note.contains(". and ./data overlap")),
@@ -123,7 +125,7 @@ fn uploaded_directory_excludes_subdirectories_that_are_mounted_as_volumes() {
 
 #[test]
 fn uploaded_directory_replaces_the_images_directory_at_the_same_path() {
-    let stack = TestStack::load(&["conf/a.conf"], &["'./conf:/etc/app'"]);
+    let stack = TestStack::load(&["conf/a.conf"], &["'./conf:/etc/app:ro'"]);
     assert_eq!(
         stack.uploaded(),
         ["etc", "etc/app", "etc/app/.wh..wh..opq", "etc/app/a.conf"]
@@ -139,20 +141,40 @@ fn file_inside_a_mounted_data_directory_is_mounted_separately() {
 }
 
 #[test]
-fn local_mount_that_could_be_data_or_configuration_requires_the_x_persist_key() {
+fn writable_directory_is_a_volume_whatever_its_name_and_follows_edits_unless_x_persist_is_set() {
+    for name in ["html", "conf", "data", "things"] {
+        let stack = TestStack::load(&[&format!("{name}/a")], &[&format!("'./{name}:/etc/{name}'")]);
+        assert_eq!(stack.volumes(), [format!("shop_local.{name}:/etc/{name}")]);
+        let spec = &stack.application.services[0].spec;
+        assert!(bulkhead_proto::mount::follows_local_files(spec, &spec.volumes[0]));
+    }
     let files = ["things/a"];
-    let errors = TestStack::load(&files, &["'./things:/things'"])
-        .application
-        .errors;
-    assert_eq!(errors[0].kind, StackFileFindingKind::AmbiguousMount);
     let mount = |persist| format!("{{type: bind, source: ./things, target: /things, x-persist: {persist}}}");
-    assert!(errors[0].help.contains(&mount(true)), "{errors:?}");
-    assert_eq!(
-        TestStack::load(&files, &[&mount(true)]).volumes(),
-        ["shop_local.things:/things"]
-    );
+    let copied_once = TestStack::load(&files, &[&mount(true)]);
+    assert_eq!(copied_once.volumes(), ["shop_local.things:/things"]);
+    assert_eq!(copied_once.uploaded(), [""; 0]);
     let scratch = TestStack::load(&files, &[&mount(false)]);
     assert!(scratch.volumes().is_empty() && scratch.application.warned.is_empty());
+}
+
+#[test]
+fn path_whose_writes_cannot_be_kept_is_mounted_read_only_with_a_warning() {
+    // The second case closes the list of volumes to add a key.
+    for mounts in [
+        "'./state.json:/state.json'",
+        "'./html:/html'], deploy: {replicas: 2}, tmpfs: [/run",
+    ] {
+        let stack = TestStack::load(&["state.json", "html/a"], &[mounts]);
+        assert_eq!(stack.volumes(), [""; 0]);
+        assert!(
+            stack.application.services[0].spec.uploads[0].read_only,
+            "{mounts}"
+        );
+        assert_eq!(
+            stack.application.warned[0].kind,
+            StackFileFindingKind::ReadOnlyMount
+        );
+    }
 }
 
 #[test]
@@ -162,8 +184,8 @@ fn mount_of_an_unreadable_or_unsupported_local_path_is_an_error() {
         (&[], "'./a.conf:/etc/a.conf'", StackFileFindingKind::Unreadable),
         (
             &["app.db"],
-            "'./app.db:/app.db'",
-            StackFileFindingKind::AmbiguousMount,
+            "{type: bind, source: ./app.db, target: /app.db, x-persist: true}",
+            StackFileFindingKind::BadValue,
         ),
         (&[], "'./a-b:/one', './a+b:/two'", StackFileFindingKind::BadValue),
     ] {

@@ -43,6 +43,7 @@ use zeroize::Zeroizing;
 mod host;
 mod host_ids;
 mod image;
+mod local_files;
 mod primitive;
 mod secrets;
 mod skeleton;
@@ -295,8 +296,21 @@ impl StagedMounts {
         // Attach parents before their children, so that no mount hides another.
         let mut mounts: Vec<&PendingMount> = self.mounts.iter().chain(&of_image).collect();
         mounts.sort_by(|a, b| a.path.cmp(&b.path));
-        for placed in mounts {
-            placed.attach(&root, &self.mount_points)?;
+        // A new volume starts with the image's files, even if an outer volume will hide them.
+        let in_image = |placed: &&PendingMount| match placed.kind {
+            MountKind::Volume { .. } => open_in(&root, &placed.path, OFlags::DIRECTORY).ok(),
+            _ => None,
+        };
+        let image_directories: Vec<Option<OwnedFd>> = mounts.iter().map(in_image).collect();
+        for (placed, image) in mounts.into_iter().zip(image_directories) {
+            let upload = of_image
+                .iter()
+                .find(|upload| local_files::volume_path(&upload.path) == Some(placed.path.as_str()));
+            let sources = volumes::VolumeSources {
+                image,
+                local_files: upload.map(|upload| &upload.mount),
+            };
+            placed.attach(&root, &self.mount_points, &sources)?;
         }
         make_read_only(&self.dev).step("make /dev read-only")?;
 
@@ -368,7 +382,12 @@ impl PendingMount {
         PendingMount { path, mount, kind }
     }
 
-    fn attach(&self, root: &OwnedFd, mount_points: &[MountPoint]) -> Result<(), LauncherError> {
+    fn attach(
+        &self,
+        root: &OwnedFd,
+        mount_points: &[MountPoint],
+        sources: &volumes::VolumeSources<'_>,
+    ) -> Result<(), LauncherError> {
         let PendingMount { path, mount, kind } = self;
         match kind {
             MountKind::Internal | MountKind::Secrets => {
@@ -396,7 +415,7 @@ impl PendingMount {
             }
             MountKind::Image => image::attach(mount, root, path).step("attach an uploaded file"),
             MountKind::Volume { .. } => {
-                volumes::attach(mount, root, path, mount_points).step("attach a volume")
+                volumes::attach(mount, root, path, mount_points, sources).step("attach a volume")
             }
         }
     }

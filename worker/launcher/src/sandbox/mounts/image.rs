@@ -8,7 +8,7 @@ use super::*;
 /// Returns a detached bind mount of a path in the image's file system `root`. No other mount may be attached
 /// to `root` yet.
 pub(super) fn open(root: &OwnedFd, wanted: &ImageMount) -> io::Result<PendingMount> {
-    // The uploaded layer has no symlinks.
+    // The path of an upload leads through no symlink.
     let mount = clone_opened(&open_below(root, &wanted.path)?)?;
     if wanted.read_only {
         make_read_only(&mount)?;

@@ -16,6 +16,14 @@ pub(crate) const UNINITIALIZED_MODE: u32 = 0o1000;
 /// Maximum time a task waits for another task that is initializing the same volume.
 const INIT_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The directories from which a volume gets files.
+pub(super) struct VolumeSources<'a> {
+    /// The image's directory at the volume's path, if it has one.
+    pub(super) image: Option<OwnedFd>,
+    /// The uploaded files of the local directory that the volume stands for.
+    pub(super) local_files: Option<&'a OwnedFd>,
+}
+
 /// Attaches a volume at `path`. A new volume is initialized with the image's content, owner and mode at that
 /// path.
 pub(super) fn attach(
@@ -23,9 +31,15 @@ pub(super) fn attach(
     root: &OwnedFd,
     path: &str,
     mount_points: &[MountPoint],
+    sources: &VolumeSources<'_>,
 ) -> io::Result<()> {
     let target = open_in(root, path, OFlags::DIRECTORY)?;
-    let directory = init_once(mount, |directory| populate(directory, &target))?;
+    let image = sources.image.as_ref().unwrap_or(&target);
+    let directory = init_once(mount, |directory| populate(directory, image))?;
+    if let Some(upload) = sources.local_files {
+        local_files::apply(upload, &directory)
+            .map_err(|error| io::Error::new(error.kind(), format!("{path}: {error}")))?;
+    }
     create_nested_mount_points(directory.as_fd(), path, mount_points)?;
     attach_to(mount, &target)
 }
@@ -90,12 +104,11 @@ fn mark_initialized(directory: &OwnedFd, uid: u32, gid: u32, mode: u32) -> io::R
     Ok(fchmod(directory, Mode::from_raw_mode(mode))?)
 }
 
-/// Takes the initialization lock of a new volume. No application is using the volume yet, so only processes
-/// that initialize the volume can hold the lock.
-fn lock(directory: &OwnedFd) -> io::Result<OwnedFd> {
+/// Takes the lock that a task holds while it copies files into the volume.
+pub(super) fn lock(directory: &OwnedFd) -> io::Result<OwnedFd> {
     let lock = open_directory(directory, ".")?;
     let is_locked = || Ok(flock(&lock, FlockOperation::NonBlockingLockExclusive).is_ok());
-    let timeout_message = "another task is still copying the image's files into the volume";
+    let timeout_message = "another task is still copying files into the volume";
     clock::poll_until(INIT_LOCK_TIMEOUT, timeout_message, is_locked)?;
     Ok(lock)
 }
