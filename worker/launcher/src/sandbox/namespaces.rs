@@ -37,6 +37,7 @@ pub(crate) fn clone_flags(spec: &TaskSpec) -> libc::c_int {
 /// The capabilities that the launcher needs to signal, enter and set up a task whose user namespace it does not own.
 const CONTROL_CAPABILITIES: CapabilitySet = CapabilitySet::KILL
     .union(CapabilitySet::SYS_PTRACE)
+    .union(CapabilitySet::SYS_CHROOT)
     .union(CapabilitySet::DAC_OVERRIDE);
 
 /// Changes the effective uid of a supervisor, so that the user namespace that it creates next has an owner of its own.
