@@ -72,6 +72,8 @@ pub enum GatedFeature {
     AbandonedMoves,
     /// The field `MoveVolumeRequest.others`.
     JointMoves,
+    /// A copy of a volume that keeps extended attributes, hard links and holes. It depends on the two workers' versions only.
+    FaithfulCopies,
     /// The field `VolumeMove.permit`.
     VolumePermits,
     /// A task of the old spec next to an update's waiting replacement. A leader of release 0.1 could start both.
@@ -154,6 +156,7 @@ impl GatedFeature {
             Self::PriorityInPlace => (2, "changing a priority within a spec version"),
             Self::AbandonedMoves => (2, "storing why a volume's move was given up"),
             Self::JointMoves => (2, "moving several volumes together"),
+            Self::FaithfulCopies => (2, "copying a volume without loss"),
             Self::VolumePermits => (2, "moving a volume with a signed permit"),
             Self::InterimTasks => (2, "running the old spec while an update waits"),
             Self::SharedSignerHealth => (2, "asking all managers about an external signer"),

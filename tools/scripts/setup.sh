@@ -30,6 +30,7 @@ if [ "${1:-}" = networks ] && [ "$(id -u)" = 0 ]; then # these tests only run as
     command -v nft >/dev/null || missing+=(nftables)
     command -v curl >/dev/null || missing+=(curl)
     command -v jq >/dev/null || missing+=(jq)
+    command -v rsync >/dev/null || missing+=(rsync)
     command -v openssl >/dev/null || missing+=(openssl)
     command -v busybox >/dev/null || missing+=(busybox-static)
     command -v newuidmap >/dev/null || missing+=(uidmap)

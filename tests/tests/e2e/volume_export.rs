@@ -105,7 +105,7 @@ fn export_of_a_volume_in_use_is_consistent_and_does_not_wait_for_the_client() {
     import(1 << 10).success();
     let oversized = import(17 << 20);
     assert!(
-        oversized.code != 0 && oversized.err.contains("out of memory"),
+        oversized.code != 0 && oversized.err.contains("exceeds 1048576 bytes"),
         "{}",
         oversized.err
     );

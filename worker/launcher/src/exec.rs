@@ -41,8 +41,8 @@ use std::time::Duration;
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time from SIGHUP to SIGKILL after the worker disconnects.
 const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
-/// The heap of a process that copies a volume. It runs outside the limits of any task, dozens can run at once, and the
-/// headers of an archive may have any size. An export needs about 40 KiB for each level of directories.
+/// The heap of a process that copies a volume. It runs outside the limits of any task, and dozens can run at once.
+/// Reading a tree needs about 40 KiB for each level of directories.
 const MAX_COPY_MEMORY_BYTES: u64 = 16 << 20;
 /// The nice value of such a process, relative to the launcher's. Three copies together get the CPU weight of one process.
 /// A higher value would let busy tasks prolong the pause of another stack's export.
@@ -233,12 +233,16 @@ fn start_copy(
         rustix::process::setsid().step("create a process session with setsid")?;
         confine::redirect_stdio(theirs.each_ref().map(AsFd::as_fd))?;
         sys::close_all_but(report).step("close descriptors")?;
-        set_limit(Resource::Data, MAX_COPY_MEMORY_BYTES, MAX_COPY_MEMORY_BYTES)
-            .step("set resource limits")?;
+        let memory_bytes = match copy {
+            CopyOperation::Out { .. } => MAX_COPY_MEMORY_BYTES + archive::MAX_LINK_TABLE_BYTES,
+            CopyOperation::In { .. } | CopyOperation::All => MAX_COPY_MEMORY_BYTES,
+        };
+        set_limit(Resource::Data, memory_bytes, memory_bytes).step("set resource limits")?;
         unpack::confine(filters, None)?;
         sys::close(report);
         sys::exit_now(match copy {
             CopyOperation::Out { path } if pauses_tasks => snapshot::export(path),
+            CopyOperation::Out { path } => archive::export_unpaused(path),
             CopyOperation::All if is_on_node_disk => archive::import_to_node_disk(),
             _ => archive::copy(copy),
         })

@@ -173,7 +173,9 @@ pub(crate) fn confine(filters: &SeccompFilters, limits: Option<&LayerLimits>) ->
     limit(Resource::Core, 0)?;
     // These are needed to set owners and modes and to read owner-only files. They apply only inside this
     // directory.
-    let keep = CapabilitySet::CHOWN | CapabilitySet::FOWNER | CapabilitySet::DAC_OVERRIDE;
+    let mut keep = CapabilitySet::CHOWN | CapabilitySet::FOWNER | CapabilitySet::DAC_OVERRIDE;
+    // Without this, `chmod` silently drops the setgid bit of a volume's file that belongs to another group.
+    keep.set(CapabilitySet::FSETID, limits.is_none());
     capabilities::drop_all_except(keep).step("drop privileges")?;
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
         .step("set the parent-death signal")?;

@@ -1,7 +1,7 @@
 //! Checks a tar archive from a worker against the request for it. A worker is untrusted.
 //!
-//! A valid archive is one tree in depth-first order, and its root has the requested name. It contains only
-//! directories, regular files and symbolic links. Each entry's parent is a directory that an earlier entry
+//! A valid archive is one tree in depth-first order, and its root has the requested name. That of a task contains
+//! only directories, regular files and symbolic links. Each entry's parent is a directory that an earlier entry
 //! declared, so no entry can be written through a link.
 
 use std::cell::Cell;
@@ -12,13 +12,13 @@ use std::io::{self, BufWriter, Read, Write};
 use std::path::{Component, Path, PathBuf};
 
 use bulkhead_client::copy::CHUNK_BYTES;
+use bulkhead_layer::volume::{VolumeArchiveReader, VolumeEntryKind, at, write_end, write_entry};
 use tar::{EntryType, Header};
 
 /// Maximum size of the headers of one entry, which hold its path and the target of a link.
 const MAX_HEADER_BYTES: u64 = 16 << 10;
 /// Maximum number of symbolic links in an archive. The check needs memory for each of them.
 const MAX_LINKS: usize = 10_000_000;
-const BLOCK_BYTES: u64 = 512;
 
 /// An entry of a tar archive whose type and path have been validated.
 pub(super) struct CheckedArchiveEntry {
@@ -84,32 +84,22 @@ pub(super) fn for_each_entry(
 /// checked. If the copy fails, the output has no end marker.
 pub(crate) fn copy_volume_archive(input: impl Read, output: impl Write) -> io::Result<()> {
     let mut output = BufWriter::with_capacity(CHUNK_BYTES, output);
-    let mut headers = tar::Builder::new(Vec::new());
-    for_each_entry(input, None, |entry, content| {
-        let mut header = Header::new_gnu();
-        header.set_entry_type(entry.header.entry_type());
-        header.set_mode(entry.header.mode()?);
-        header.set_uid(entry.header.uid()?);
-        header.set_gid(entry.header.gid()?);
-        header.set_mtime(entry.header.mtime()?);
-        header.set_size(0);
-        let path = Path::new(".").join(&entry.path);
-        let path = path.components().as_path();
-        match &entry.kind {
-            ArchiveEntryKind::Directory => headers.append_data(&mut header, path, io::empty())?,
-            ArchiveEntryKind::Link { target } => headers.append_link(&mut header, path, target)?,
-            ArchiveEntryKind::File { size_bytes } => {
-                header.set_size(*size_bytes);
-                headers.append_data(&mut header, path, io::empty())?;
-            }
-        }
-        output.write_all(&std::mem::take(headers.get_mut()))?;
-        let written = io::copy(content, &mut output)?;
-        let padding = written.next_multiple_of(BLOCK_BYTES) - written;
-        io::copy(&mut io::repeat(0).take(padding), &mut output).map(drop)
-    })?;
-    output.write_all(&headers.into_inner()?)?;
-    output.flush()
+    let mut archive = VolumeArchiveReader::new(input);
+    let mut tree = ArchiveTreeChecker::default();
+    while let Some(entry) = archive.next_entry()? {
+        let added = tree.add_volume_entry(&entry.path, &entry.kind);
+        added.map_err(|problem| {
+            invalid(format!(
+                "the archive's entry '{}' {problem}",
+                entry.path.display()
+            ))
+        })?;
+        write_entry(&mut output, &entry, &mut archive).map_err(|error| at(&entry.path, &error))?;
+    }
+    if !tree.has_root {
+        return Err(invalid("the archive is empty".to_owned()));
+    }
+    write_end(&mut output)
 }
 
 /// Returns the error for a tar archive from a worker that is malformed, or contains files that were not
@@ -144,6 +134,31 @@ struct ArchiveTreeChecker {
 }
 
 impl ArchiveTreeChecker {
+    fn add_volume_entry(&mut self, path: &Path, kind: &VolumeEntryKind) -> Result<(), &'static str> {
+        let is_link = |path: &Path| self.links.contains(&self.hasher.hash_one(path));
+        let kind = match kind {
+            VolumeEntryKind::Directory => ArchiveEntryKind::Directory,
+            VolumeEntryKind::HardLink { target } if target.ancestors().skip(1).any(is_link) => {
+                return Err("is a hard link through a symbolic link");
+            }
+            VolumeEntryKind::HardLink { target } if !is_link(target) => {
+                ArchiveEntryKind::File { size_bytes: 0 }
+            }
+            VolumeEntryKind::HardLink { target } | VolumeEntryKind::Symlink { target } => {
+                ArchiveEntryKind::Link {
+                    target: target.clone(),
+                }
+            }
+            VolumeEntryKind::File { .. }
+            | VolumeEntryKind::Fifo
+            | VolumeEntryKind::Socket
+            | VolumeEntryKind::Whiteout => ArchiveEntryKind::File {
+                size_bytes: kind.stored_bytes(),
+            },
+        };
+        self.add(path, &kind)
+    }
+
     fn add(&mut self, path: &Path, kind: &ArchiveEntryKind) -> Result<(), &'static str> {
         let is_open = |parent| {
             self.open_directory
@@ -289,6 +304,19 @@ pub(super) mod tests {
         let entries = read(&output, None).expect("the copy is valid");
         assert_eq!(entries[2], "a/b 6777 70 data");
         assert_eq!(Ok(entries), read(&input, None));
+    }
+
+    #[test]
+    fn exported_volume_may_have_hard_links_that_stay_inside_it() {
+        let copy = |entries: &[&str]| copy_volume_archive(&archive(entries)[..], io::sink());
+        copy(&["./", "a", "b => a"]).expect("the archive is valid");
+        for entries in [
+            &["./", "b => ../a"][..],
+            &["./", "a -> /etc", "b => a/passwd"],
+            &["./", "a -> /etc", "b => a", "b/", "b/passwd"],
+        ] {
+            assert!(copy(entries).is_err(), "{entries:?}");
+        }
     }
 
     #[test]

@@ -3,10 +3,13 @@
 //! This crate writes nothing. The launcher performs each [`TarExtractOperation`] in a sandbox, and the CLI only
 //! validates the entries before it uploads an image. A layer that a worker cannot unpack is therefore
 //! rejected at load time, with the same message.
+//!
+//! [`volume`] encodes the archives of volumes, which the launcher and the CLI also share.
 
 mod source;
 pub mod tar;
 mod tree;
+pub mod volume;
 
 use std::collections::BTreeSet;
 use std::io::{self, Read};

@@ -14,6 +14,7 @@ use bulkhead_trust::TrustLevel;
 
 use crate::controllers::key_ring_renewal;
 use crate::controllers::scheduler::{PlacementRequest, may_use};
+use crate::controllers::volume_mover::makes_lossy_copies;
 use crate::volumes::unknown;
 use crate::workers::execs::definition_that_allows_writes;
 use crate::{stack_limits, trust};
@@ -120,7 +121,14 @@ fn describe_volumes(state: &State) -> Vec<VolumeSnapshot> {
     let mut snapshots = Vec::new();
     for volume in nodes.flat_map(|node| state.users::<Volume>(node)) {
         let lacks_sizes = |node: &&Node| node.description.as_ref().is_some_and(|host| host.no_volume_size);
-        let mut unsuitable_nodes = BTreeSet::new();
+        // The move would be refused, so a drain would stop the services for nothing.
+        let source_is_lossy = state
+            .by_id::<Node>(&volume.node_id)
+            .is_some_and(makes_lossy_copies);
+        let lossy = state
+            .nodes()
+            .filter(|node| source_is_lossy || makes_lossy_copies(node));
+        let mut unsuitable_nodes: BTreeSet<_> = lossy.map(|node| node.id.clone()).collect();
         if volume.size_bytes > 0 {
             unsuitable_nodes.extend(state.nodes().filter(lacks_sizes).map(|node| node.id.clone()));
         }

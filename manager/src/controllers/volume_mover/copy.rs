@@ -36,7 +36,8 @@ const MIN_BYTES_PER_SECOND: u64 = 256 << 10;
 const SPEED_GRACE_PERIOD: Duration = Duration::from_secs(300);
 /// Maximum time in which the source sends its archive.
 const MAX_COPY_DURATION: Duration = Duration::from_secs(12 * 3_600);
-/// Maximum time between the end of one side and the end of the other. The destination syncs its disk in this time.
+/// Maximum time between the end of one side and the end of the other. The destination syncs its disk in this time. To read
+/// the files back, it also gets as much time as the copy has taken.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(600);
 /// Number and interval of the attempts to open a stream through a manager that has not applied the replacement yet.
 const OPEN_ATTEMPTS: usize = 25;
@@ -56,7 +57,7 @@ struct CopyProcess {
 }
 
 /// Copies the files of a volume into its replacement. Succeeds only if the source has read every file, and the destination
-/// has synced them to its disk.
+/// has synced them to its disk and read them back.
 pub(super) async fn copy_volume(
     context: &ManagerContext,
     peers: &PeerManagers,
@@ -114,12 +115,15 @@ async fn relay(mut export: CopyProcess, mut import: CopyProcess) -> Result<(), S
         Ok::<(), Status>(())
     };
     let overdue = async {
+        let started = Instant::now();
         one_has_ended.cancelled().await;
-        timeout(FINISH_TIMEOUT, std::future::pending::<()>()).await
+        let limit = FINISH_TIMEOUT + started.elapsed();
+        tokio::time::sleep(limit).await;
+        limit
     };
     tokio::select! {
         biased;
-        _ = overdue => Err(stalled("the copy did not finish", FINISH_TIMEOUT)),
+        limit = overdue => Err(stalled("the copy did not finish", limit)),
         copied = futures::future::try_join(imported, exported) => copied.map(drop),
     }
 }

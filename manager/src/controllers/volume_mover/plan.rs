@@ -290,7 +290,7 @@ fn original<'a>(state: &'a State, attempt: &MoveAttempt) -> Result<&'a Volume, S
         .ok_or_else(|| obstacle("the move was canceled".to_owned()))
 }
 
-/// Fails if one of the nodes of a move is gone, down or quarantined.
+/// Fails if one of the nodes of a move is gone, down, quarantined or too old.
 pub(crate) fn check_nodes_are_up(
     state: &State,
     source_id: &[u8],
@@ -300,11 +300,21 @@ pub(crate) fn check_nodes_are_up(
     check_node_is_up(state, destination_id, "destination")
 }
 
+/// Returns whether `node` last reported a release that drops a part of the files that it exports or imports.
+pub(crate) fn makes_lossy_copies(node: &Node) -> bool {
+    let description = node.description.as_ref();
+    description.is_some_and(|about| !GatedFeature::FaithfulCopies.is_enabled(about.feature_version))
+}
+
 fn check_node_is_up(state: &State, id: &[u8], side: &str) -> Result<(), Status> {
     let problem = match state.by_id::<Node>(id) {
         None => "is not in the cluster".to_owned(),
         Some(node) if node.quarantined_at != 0 => format!("{} is quarantined", node.name),
         Some(node) if node.status() == NodeStatus::Down => format!("{} is down", node.name),
+        Some(node) if makes_lossy_copies(node) => format!(
+            "{} runs release 0.1, whose copies lose extended attributes and hard links; upgrade it, or use `bulkhead volume export` and `import`",
+            node.name
+        ),
         Some(_) => return Ok(()),
     };
     Err(obstacle(format!("the {side} node {problem}")))

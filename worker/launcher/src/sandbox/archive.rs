@@ -1,15 +1,22 @@
 //! Copies the files of a task or volume as a tar archive. This runs inside the sandbox with the task's rights, so an archive can reach only what
 //! the sandbox can. Files may change while they are read.
 
+mod digest;
+mod export;
+mod import;
+
+pub(crate) use export::{MAX_LINK_TABLE_BYTES, export_volume};
+
+use self::import::{Extraction, apply_attributes};
 use crate::error::error_chain;
 use crate::safe_fs::remove_all;
 use crate::storage::reserve::check_reserve;
 use bulkhead_launcher_protocol::message::CopyOperation;
 use rustix::fs::{FlockOperation, flock, fstatvfs};
-use std::fs::{self, DirBuilder, File, Metadata, Permissions, ReadDir};
+use std::fs::{self, DirBuilder, File, Metadata, ReadDir};
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt, chown};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Component, Path, PathBuf};
 use tar::{Archive, Builder, Header};
 
@@ -29,6 +36,12 @@ pub(crate) fn copy(request: &CopyOperation) -> i32 {
         CopyOperation::All => import(|_| Ok(())),
     };
     exit_code(run())
+}
+
+/// Writes an archive of a volume to stdout, like [`copy`], while its tasks may run.
+pub(crate) fn export_unpaused(path: &str) -> i32 {
+    let run = || export_volume(Path::new(path), BufWriter::new(stream(io::stdout().as_fd())?));
+    exit_code(run().map(|()| true))
 }
 
 /// Fills a volume that has no size, like [`copy`]. The archive may come from a compromised worker, so the import fails
@@ -63,9 +76,9 @@ pub(super) fn exit_code(result: io::Result<bool>) -> i32 {
     }
 }
 
-/// Writes a tar archive of a file or directory. The archive's top-level entry is named after the last
+/// Writes a tar archive of a file or directory of a task. The archive's top-level entry is named after the last
 /// component of `path`, or `.` if `path` is `/`. Returns `false` if an entry was skipped because of an error.
-pub(super) fn write_archive(path: &Path, output: impl Write) -> io::Result<bool> {
+fn write_archive(path: &Path, output: impl Write) -> io::Result<bool> {
     let with_path = |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
     // If `path` itself is a symlink, follow it.
     let metadata = fs::metadata(path).map_err(with_path)?;
@@ -213,13 +226,13 @@ fn extract(path: &Path, input: impl Read) -> io::Result<()> {
     Ok(())
 }
 
-/// Extracts a whole archive into `root`, preserving owners and times. `root` gets the mode and owner of the
+/// Extracts a whole archive into `root`, preserving all attributes. `root` gets those of the
 /// archive's root entry. If the archive has no root entry, `root` gets the owner of the first entry. The mode
 /// and owner of `root` are set last, because the mode marks a volume as initialized. An interrupted copy
 /// therefore starts over. `check_space` gets the size of each entry and of each read before it is extracted.
 ///
-/// An empty `root` stays empty unless the archive is complete. Otherwise the files are overwritten in place, because the
-/// volume may have no room for both versions.
+/// An empty `root` stays empty unless the archive is complete, and its files were read back from the disk. Otherwise the
+/// files are overwritten in place, because the volume may have no room for both versions.
 fn extract_all(root: &Path, input: impl Read, check_space: impl Fn(u64) -> io::Result<()>) -> io::Result<()> {
     // An interrupted import may still be deleting its files. A task that would initialize the volume waits too.
     let directory = File::open(root)?;
@@ -227,17 +240,18 @@ fn extract_all(root: &Path, input: impl Read, check_space: impl Fn(u64) -> io::R
     let staging = root.join(STAGING_DIR);
     remove_all(&staging)?; // an import that was killed has left it
     let is_empty = fs::read_dir(root)?.next().is_none();
-    let root_attributes = if is_empty {
+    let extraction = if is_empty {
         DirBuilder::new().mode(0o700).create(&staging)?;
-        let extracted = extract_entries(&staging, input, check_space)
-            .and_then(|attributes| move_entries(&staging, root).map(|()| attributes));
+        let extracted = Extraction::run(&staging, input, check_space).and_then(|extraction| {
+            extraction.verify()?;
+            move_entries(&staging, root).map(|()| extraction)
+        });
         extracted.inspect_err(|_| drop(remove_all(&staging)))?
     } else {
-        extract_entries(root, input, check_space)?
+        Extraction::run(root, input, check_space)?
     };
-    if let Some((mode, (uid, gid))) = root_attributes {
-        chown(root, Some(uid), Some(gid))?;
-        fs::set_permissions(root, Permissions::from_mode(mode & 0o7777))?;
+    if let Some(entry) = &extraction.root_entry {
+        apply_attributes(root, entry)?;
     }
     // The caller may delete the original data as soon as the copy has succeeded.
     Ok(rustix::fs::syncfs(&directory)?)
@@ -253,50 +267,10 @@ fn move_entries(staging: &Path, root: &Path) -> io::Result<()> {
     fs::remove_dir(staging)
 }
 
-/// Extracts the entries of an archive into `root`. Returns the mode and the owner for the volume's root.
-fn extract_entries(
-    root: &Path,
-    input: impl Read,
-    check_space: impl Fn(u64) -> io::Result<()>,
-) -> io::Result<Option<(u32, (u32, u32))>> {
-    let mut archive = Archive::new(SpaceCheckingReader {
-        input: TruncationDetectingReader(input),
-        check_space: &check_space,
-    });
-    archive.set_preserve_permissions(true);
-    archive.set_preserve_ownerships(true);
-    let mut root_attributes = None;
-    for entry in archive.entries()? {
-        let mut entry = entry?;
-        let header = entry.header();
-        let id = |id: io::Result<u64>| u32::try_from(id?).map_err(io::Error::other);
-        let owner = (id(header.uid())?, id(header.gid())?);
-        let is_root = entry.path()?.components().all(|part| part == Component::CurDir);
-        if is_root {
-            root_attributes = Some((header.mode()?, owner));
-            continue;
-        }
-        root_attributes.get_or_insert((0o755, owner));
-        create_parents(root, &entry.path()?, &check_space)?;
-        check_space(entry.size())?;
-        if !entry.unpack_in(root)? {
-            return Err(io::Error::other("the archive has a path with '..'"));
-        }
-    }
-    Ok(root_attributes)
-}
-
 /// Creates the missing parents of the entry `name`, and checks the space for each, because one name can imply thousands.
-/// Does nothing for a name that leaves `root`, which the extraction rejects.
+/// Does nothing if a symlink leads out of `root`, which the extraction rejects.
 fn create_parents(root: &Path, name: &Path, check_space: impl Fn(u64) -> io::Result<()>) -> io::Result<()> {
-    let mut path = root.to_owned();
-    for part in name.components() {
-        match part {
-            Component::Normal(part) => path.push(part),
-            Component::ParentDir => return Ok(()),
-            _ => {}
-        }
-    }
+    let path = root.join(name);
     let parents = path.ancestors().skip(1);
     let missing: Vec<&Path> = parents
         .take_while(|parent| parent.symlink_metadata().is_err())
@@ -315,6 +289,8 @@ fn create_parents(root: &Path, name: &Path, check_space: impl Fn(u64) -> io::Res
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs::Permissions;
+    use std::os::unix::fs::PermissionsExt;
 
     #[test]
     fn tar_archive_round_trips() {
@@ -416,9 +392,9 @@ mod tests {
                 Ok(())
             }
         };
-        extract_entries(volume.path(), &archive[..], check).expect_err("the disk is full");
+        Extraction::run(volume.path(), &archive[..], check).expect_err("the disk is full");
         assert!(!exists("a/b"));
-        extract_entries(volume.path(), &archive[..], |_| Ok(())).expect("the disk has room");
+        Extraction::run(volume.path(), &archive[..], |_| Ok(())).expect("the disk has room");
         assert!(exists("a/b/c/d"));
     }
 

@@ -101,6 +101,8 @@ pub(crate) fn create(file: &Path, bytes: u64) -> io::Result<()> {
     // Preallocate: a sparse file that cannot grow later would cause I/O errors in the file system.
     fallocate(&disk, FallocateFlags::empty(), 0, bytes)?;
     command.args(["-O", "encrypt"]);
+    // Smaller inodes, the default of older versions for a small disk, store no nanoseconds.
+    command.args(["-I", "256"]);
     // Without `nodiscard`, mke2fs would release the preallocated space.
     command.args(["-E", "nodiscard,lazy_itable_init=1"]).arg(file);
     run_mke2fs(command.stdin(Stdio::null()))?;

@@ -5,7 +5,7 @@
 //! client. The file is in the volume, and so is encrypted like the volume. It has no name, so no task sees it and
 //! nothing remains after a crash. If the archive is too large for the file, it is sent while the tasks stay paused.
 
-use super::archive::{exit_code, stream, write_archive};
+use super::archive::{exit_code, export_volume, stream};
 use crate::clock;
 use crate::storage::reserve::FreeSpace;
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
@@ -27,10 +27,10 @@ pub(crate) type PauseMessage = Result<usize, LauncherError>;
 
 /// Writes a crash-consistent archive of `path` to stdout, and reports errors on stderr. Returns the exit code.
 pub(crate) fn export(path: &str) -> i32 {
-    exit_code(write_snapshot(Path::new(path)))
+    exit_code(write_snapshot(Path::new(path)).map(|()| true))
 }
 
-fn write_snapshot(path: &Path) -> io::Result<bool> {
+fn write_snapshot(path: &Path) -> io::Result<()> {
     let launcher = SeqpacketConnection::from_descriptor(io::stdin().as_fd().try_clone_to_owned()?)?;
     let paused_tasks = receive(&launcher)?;
     // Without the temporary file, the archive is the same, and the time limit still ends the pause.
@@ -44,11 +44,10 @@ fn write_snapshot(path: &Path) -> io::Result<bool> {
         launcher: &launcher,
         output: &mut spool,
     };
-    let complete = write_archive(path, BufWriter::with_capacity(BUFFER_BYTES, output))?;
+    export_volume(path, BufWriter::with_capacity(BUFFER_BYTES, output))?;
     rustix::net::shutdown(&launcher, Shutdown::Write)?;
     receive(&launcher)?;
-    spool.drain()?;
-    Ok(complete)
+    spool.drain()
 }
 
 /// Waits for the launcher's next [`PauseMessage`].

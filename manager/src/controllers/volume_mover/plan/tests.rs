@@ -128,6 +128,26 @@ fn retry_of_a_move_has_the_permit_of_the_first_attempt() {
 }
 
 #[test]
+fn volume_is_not_moved_from_or_to_a_node_that_would_lose_attributes() {
+    for name in ["old", "new"] {
+        let mut state = cluster();
+        let attempt = MoveAttempt::new(data(&state), [30; 16], 0);
+        for (feature_version, is_allowed) in [(1, false), (2, true)] {
+            edit(&mut state, name, |node: &mut Node| {
+                node.description.get_or_insert_default().feature_version = feature_version;
+            });
+            let begun = try_begin(&state, &attempt);
+            assert_eq!(begun.is_ok(), is_allowed, "{name}");
+            assert!(
+                begun
+                    .err()
+                    .is_none_or(|error| error.message().contains("upgrade it"))
+            );
+        }
+    }
+}
+
+#[test]
 fn move_of_a_group_waits_until_no_task_uses_the_volume() {
     let mut state = cluster();
     drain_source(&mut state);
