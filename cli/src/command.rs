@@ -101,6 +101,8 @@ enum RootCommand {
     Ps(task::ListTasksArgs),
     /// Run a command in a running task's container
     Exec(exec::ExecArgs),
+    /// Run a command in a new task of a service, and remove the task afterward
+    Run(exec::RunOneOffArgs),
     /// Copy files between this machine and a running task
     Cp(copy::CopyArgs),
     /// Manage secrets
@@ -276,6 +278,7 @@ async fn dispatch(subcommand: RootCommand, app: &mut CliInvocation<'_>) -> Resul
         RootCommand::Ps(which) => task::ls(app, which).await?,
         RootCommand::Cp(options) => copy::run(options, app).await?,
         RootCommand::Exec(options) => return exec::run(options, app).await,
+        RootCommand::Run(options) => return exec::run_one_off(options, app).await,
         RootCommand::Secret(subcommand) => return secret::run(subcommand, app).await,
         RootCommand::Config(subcommand) => return config::run(subcommand, app).await,
         RootCommand::Grant(subcommand) => grant::run(subcommand, app).await?,

@@ -100,12 +100,17 @@ pub fn is_on_down_node(state: &State, task: &Task) -> bool {
     node.is_some_and(|node| node.status() == NodeStatus::Down)
 }
 
+/// Returns the tasks of a service, except for its one-off tasks.
+pub(crate) fn replica_tasks<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a Task> {
+    state.users_of::<Task>(service).filter(|task| !task.is_one_off())
+}
+
 /// Returns the number of replicas whose latest task has completed, or 0 if the service's tasks do not run to completion.
 pub(crate) fn completed_replicas(state: &State, service: &Service) -> u32 {
     if !current_spec(service).is_some_and(runs_to_completion) {
         return 0;
     }
-    let mut by_age: Vec<&Task> = state.users_of(service).collect();
+    let mut by_age: Vec<&Task> = replica_tasks(state, service).collect();
     by_age.sort_by_key(|task| task.meta.as_ref().map_or(0, |meta| meta.created_index));
     let newest: BTreeMap<u32, TaskState> = by_age.iter().map(|task| (task.slot, task.state())).collect();
     let done = newest.values().filter(|state| **state == TaskState::Complete);

@@ -163,6 +163,21 @@ pub(crate) fn check_rollback(state: &State, rollback: &ServiceSpec) -> Vec<Stack
     violations
 }
 
+/// Returns a limit of its stack that a one-off task of `spec` would violate. `state` must be the unfiltered cluster state.
+pub(crate) fn check_one_off(state: &State, spec: &ServiceSpec) -> Option<StackLimitViolation> {
+    let limits = limits_of(state, &spec.stack)?;
+    let services = services_of(state, &spec.stack);
+    let exceeded = [LimitedResource::Memory, LimitedResource::Cpu]
+        .into_iter()
+        .find_map(|resource| {
+            resource.violation(limits, || {
+                let used = resource.total(state, &services, &SpecChanges::new());
+                used.saturating_add(resource.per_task(spec).unwrap_or(0))
+            })
+        });
+    exceeded.or_else(|| rules::violations(limits, spec).into_iter().next())
+}
+
 /// Returns the resources that the services of `stack` use now, and the stack limits that they exceed.
 pub(crate) fn report(state: &State, stack: &Stack) -> (StackUsage, Vec<StackLimitViolation>) {
     let limits = stack.limits.clone().unwrap_or_default();

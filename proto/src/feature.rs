@@ -88,6 +88,8 @@ pub enum GatedFeature {
     ManagerPorts,
     /// The object kind `AddressLease`, and the task IDs and routes that are derived from it.
     AddressLeases,
+    /// The fields `Task.held_until` and `ExecStart.one_off_service`.
+    OneOffTasks,
     /// The object kind `StackLock`.
     StackLocks,
     /// The field `AuditRecord.origin`, and the archive of the audit log.
@@ -167,6 +169,7 @@ impl GatedFeature {
             Self::ServiceFaults => (2, "injecting a fault into a service"),
             Self::ManagerPorts => (2, "storing the ports of a manager"),
             Self::AddressLeases => (2, "allocating virtual addresses"),
+            Self::OneOffTasks => (2, "running a one-off task"),
             Self::StackLocks => (2, "locking a stack without rewriting its limits"),
             Self::AuditArchive => (2, "archiving audit records"),
             Self::ClockSteps => (2, "recovering from a wrong clock"),

@@ -346,6 +346,8 @@ pub const HEALTH_RETRIES: u32 = 3;
 pub const HEALTH_START_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of an exec command, including its arguments and environment.
 pub const MAX_EXEC_COMMAND_BYTES: usize = 64 << 10;
+/// Maximum number of one-off tasks that a service has at the same time.
+pub const MAX_ONE_OFF_TASKS: usize = 16;
 /// Delay before a stopped task is restarted.
 pub const RESTART_DELAY: Duration = Duration::from_secs(5);
 /// Grace period after which a stopping task is killed.

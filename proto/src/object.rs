@@ -490,15 +490,22 @@ impl wire::Task {
         self.state() < TaskState::Complete
     }
 
-    /// Returns whether the task is running, which implies a passed health check, and has not been asked to
-    /// stop.
-    pub fn is_serving(&self) -> bool {
-        self.state() == TaskState::Running && self.desired() == wire::DesiredState::Running
+    /// Returns whether the task exists for one command of `bulkhead run`. Such a task is not a replica.
+    pub fn is_one_off(&self) -> bool {
+        self.held_until != 0
     }
 
-    /// Returns whether the task is assigned to a node and should run, but has not passed its health check yet.
+    /// Returns whether the task is a replica that is running, which implies a passed health check, and has not been
+    /// asked to stop.
+    pub fn is_serving(&self) -> bool {
+        self.state() == TaskState::Running
+            && self.desired() == wire::DesiredState::Running
+            && !self.is_one_off()
+    }
+
+    /// Returns whether the task is a replica that has a node and should run, but has not passed its health check yet.
     pub fn is_starting(&self) -> bool {
-        let should_run = self.desired() == wire::DesiredState::Running;
+        let should_run = self.desired() == wire::DesiredState::Running && !self.is_one_off();
         should_run && !self.node_id.is_empty() && self.state() < TaskState::Running
     }
 }

@@ -17,7 +17,7 @@ pub const ADDRESS_COUNT: u32 = (1 << 19) - 8;
 const FIRST_LEASED_KEY: u32 = ADDRESS_COUNT * 4_096;
 
 /// A number that identifies a slot (one replica position of a service) and determines its virtual IP address. The
-/// service's own address is that of slot 0, which never has a task.
+/// service's own address is that of slot 0, which never has a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplicaSlotKey(pub u32);
 

@@ -1,12 +1,14 @@
 //! `exec`: runs a command in a running task, connected to the CLI's stdin and stdout, and exits with its exit
-//! code.
+//! code. `run` does the same in a one-off task.
 
 use std::io::{IsTerminal as _, Read as _};
 
 use bulkhead_client::exec::{input_message, open, shell_exit_code, unwrap_output};
+use bulkhead_proto::mount::SLOT_PLACEHOLDER;
+use bulkhead_proto::object::current_spec;
 use bulkhead_proto::wire::exec_input::Message as Up;
 use bulkhead_proto::wire::exec_output::Message as Down;
-use bulkhead_proto::wire::{EndOfInput, ExecCommand, ExecEnd, ExecInput, ExecStart, TerminalSize};
+use bulkhead_proto::wire::{EndOfInput, ExecCommand, ExecEnd, ExecInput, ExecStart, Service, TerminalSize};
 use clap::Args;
 use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
 use tokio::signal::unix::{SignalKind, signal};
@@ -25,6 +27,22 @@ const DEFAULT_TERM: &str = "TERM=xterm";
 pub(crate) struct ExecArgs {
     /// A service (any of its running tasks), a specific task (web.2), or a task ID
     target: String,
+    #[command(flatten)]
+    process: ProcessArgs,
+}
+
+/// Flags of `run`.
+#[derive(Debug, Args)]
+pub(crate) struct RunOneOffArgs {
+    /// The service whose image, entrypoint, environment, secrets, volumes and networks the task gets
+    service: String,
+    #[command(flatten)]
+    process: ProcessArgs,
+}
+
+/// The flags that `exec` and `run` share.
+#[derive(Debug, Args)]
+struct ProcessArgs {
     /// Command and arguments
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<String>,
@@ -51,8 +69,48 @@ pub(crate) struct ExecArgs {
 /// What `exec` writes to stdout.
 const OUTPUT: &str = "that of the command in the task";
 
-/// Runs the command until it exits, and records its exit code in `app`.
+/// Runs a command in a running task.
 pub(crate) async fn run(exec: ExecArgs, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
+    let subject = format!("task {}", exec.target);
+    let target = ExecStart {
+        task: exec.target,
+        ..ExecStart::default()
+    };
+    Box::pin(execute(target, subject, exec.process, app)).await
+}
+
+/// Runs a command in a one-off task of a service.
+pub(crate) async fn run_one_off(
+    one_off: RunOneOffArgs,
+    app: &mut CliInvocation<'_>,
+) -> Result<Exit, CliError> {
+    let subject = format!("service {}", one_off.service);
+    let mut connection = app.connect()?;
+    // If this fails, the request for the task reports why.
+    let service = Box::pin(connection.get::<Service>(&one_off.service)).await.ok();
+    let spec = service.as_ref().and_then(current_spec);
+    for mount in spec.into_iter().flat_map(|spec| &spec.volumes) {
+        if mount.source.contains(SLOT_PLACEHOLDER) {
+            app.print_stderr(&format!(
+                "note: {} is a temporary volume in this task; `bulkhead exec` reaches the data of a replica",
+                mount.path
+            ));
+        }
+    }
+    let target = ExecStart {
+        one_off_service: one_off.service,
+        ..ExecStart::default()
+    };
+    Box::pin(execute(target, subject, one_off.process, app)).await
+}
+
+/// Runs the command until it exits, and records its exit code in `app`.
+async fn execute(
+    target: ExecStart,
+    subject: String,
+    exec: ProcessArgs,
+    app: &mut CliInvocation<'_>,
+) -> Result<Exit, CliError> {
     app.raw_output(OUTPUT)?;
     let (stdin, stdout) = (std::io::stdin(), std::io::stdout());
     let is_terminal = stdin.is_terminal() && stdout.is_terminal();
@@ -81,9 +139,7 @@ pub(crate) async fn run(exec: ExecArgs, app: &mut CliInvocation<'_>) -> Result<E
     if terminal.is_some() && !environment.iter().any(|entry| entry.starts_with("TERM=")) {
         environment.insert(0, DEFAULT_TERM.to_owned());
     }
-    let subject = format!("task {}", exec.target);
     let start = ExecStart {
-        task: exec.target,
         command: Some(ExecCommand {
             command: exec.command,
             environment,
@@ -92,7 +148,7 @@ pub(crate) async fn run(exec: ExecArgs, app: &mut CliInvocation<'_>) -> Result<E
             terminal,
             copy: None,
         }),
-        volume: String::new(),
+        ..target
     };
     let (up, mut outputs) = open(&mut app.connect()?, &subject, start).await?;
     let raw = terminal

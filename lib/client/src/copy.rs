@@ -94,6 +94,7 @@ impl CopyRequest {
                 copy: Some(self.files.clone()),
                 ..ExecCommand::default()
             }),
+            ..ExecStart::default()
         };
         open(connection, &self.subject, start).await
     }

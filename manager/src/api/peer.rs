@@ -384,6 +384,7 @@ impl Peer for PeerService {
     ) -> RpcResult<Self::RelayExecStream> {
         let mut input = request.into_inner();
         let (selector, command) = exec::start(&mut input).await?;
+        exec::wait_for_target(&self.context, &selector, &command).await;
         let state = self.context.replica.state();
         let target = exec::target(&state, &selector, &command)?;
         let opener = (&state, &self.context.key_ring);

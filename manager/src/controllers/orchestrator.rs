@@ -16,6 +16,7 @@ mod dirty_slots;
 mod drain;
 mod enforcer;
 mod image_retention;
+pub(crate) mod one_off;
 pub(crate) mod outage;
 pub(crate) mod removal;
 mod replicated;

@@ -47,7 +47,8 @@ pub(super) fn conditions(observed: &Observation, view: &State) -> Vec<Condition>
     for (service, spec) in services() {
         // A user who may read a service may read its tasks, so they need not pass the filter of `view`.
         let tasks = observed.state.users_of::<Task>(service);
-        let mut tasks = Vec::from_iter(tasks.filter(|task| task.desired() != DesiredState::Remove));
+        let mut tasks =
+            Vec::from_iter(tasks.filter(|task| task.desired() != DesiredState::Remove && !task.is_one_off()));
         tasks.sort_unstable_by_key(|task| (task.slot, task.attempt));
         let subject = ObservedService {
             observed,

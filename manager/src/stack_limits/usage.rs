@@ -87,14 +87,19 @@ impl LimitedResource {
             |task: &Task| task.is_live() && !task.node_id.is_empty() && !is_on_down_node(state, task);
         let is_counted = |task: &&Task| task.desired() <= DesiredState::Running || is_placed(task);
         let mut slots: BTreeMap<u32, u64> = BTreeMap::new();
+        let mut one_offs = 0_u64;
         for task in state.users_of::<Task>(service).filter(is_counted) {
             let amount = service
                 .spec(task.spec_version)
                 .and_then(|spec| self.per_task(spec));
-            let largest = slots.entry(task.slot).or_default();
-            *largest = amount.unwrap_or(0).max(*largest);
+            if !task.is_one_off() {
+                let largest = slots.entry(task.slot).or_default();
+                *largest = amount.unwrap_or(0).max(*largest);
+            } else if self != Self::Replicas {
+                one_offs = one_offs.saturating_add(amount.unwrap_or(0));
+            }
         }
-        slots.into_values().fold(0, u64::saturating_add)
+        slots.into_values().fold(one_offs, u64::saturating_add)
     }
 
     /// Returns a violation if the stack has a limit for this resource, and `total` exceeds it.

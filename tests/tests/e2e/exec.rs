@@ -69,6 +69,44 @@ fn exec_and_cp_work_through_any_manager() {
 }
 
 #[test]
+fn run_works_without_a_replica_and_removes_its_task() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::up(2, 1);
+    cluster.pack("web:1");
+    // The health check could never pass.
+    cluster.ok(
+        "service create --name web --replicas 0 --env COLOR=blue --health-http 81/ \
+         --volume own-{{.Task.Slot}}:/own --entrypoint /bin/bulkhead-probe web:1 sleep",
+    );
+    for manager in ["manager-1", "manager-2"] {
+        let socket = cluster.data(manager).join("manager.sock");
+        let run = format!("--socket {} run web --", socket.display());
+        assert!(cluster.ok(&format!("{run} env")).contains("COLOR=blue"));
+        assert_eq!(cluster.run(&format!("{run} exit 7")).code, 7);
+    }
+    assert_eq!(
+        cluster.run_with_input("run web copy", b"input").success(),
+        "input"
+    );
+    cluster.ok("service update --no-healthcheck --replicas 1 web");
+    assert_eq!(cluster.run("run web exit 8").code, 8);
+    eventually("only the replica is left", || {
+        let tasks = cluster.ok("task ls --all");
+        (tasks.contains("web.1") && !tasks.contains("web.0"))
+            .then_some(())
+            .ok_or(tasks)
+    });
+    eventually("the command is in the audit log", || {
+        let log = cluster.ok("audit");
+        log.contains("exit in a one-off task of service web")
+            .then_some(())
+            .ok_or(log)
+    });
+}
+
+#[test]
 fn task_is_reported_as_running_only_after_its_health_check_passes() {
     if !has_root() {
         return;

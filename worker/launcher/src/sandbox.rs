@@ -5,6 +5,7 @@
 
 pub(crate) mod archive;
 pub(crate) mod broker;
+mod builtin;
 pub(crate) mod capabilities;
 pub(crate) mod cgroup;
 pub(crate) mod child;

@@ -5,6 +5,7 @@ use bulkhead_launcher_protocol::message::{
     DiffId, FileOwner, LayerCompression, SecretFile, VolumeId as LaunchVolume,
 };
 use bulkhead_proto::ids::ParseIdError;
+use bulkhead_proto::mount::SLOT_PLACEHOLDER;
 use bulkhead_proto::wire::DesiredState;
 use bulkhead_proto::{Digest, ImageId, NodeId, SecretId, ServiceId, TaskId, VolumeId, limits, wire};
 use bulkhead_trust::ServiceDefinition;
@@ -22,6 +23,8 @@ pub struct TaskAssignment {
     pub node: Option<NodeId>,
     /// The replica's slot number.
     pub slot: u32,
+    /// Whether the task is idle, except for one exec command. It gets no connections and no health checks.
+    pub is_one_off: bool,
     /// The fencing token of this task assignment. If the node runs the same task with a different token, that
     /// run is stale and is killed.
     pub fence: u64,
@@ -96,7 +99,26 @@ pub struct AssignedTaskVolume {
     pub has_data: bool,
 }
 
+/// Returns whether a task gets a named volume for `mount`. In place of a replica's own volume, a one-off task gets one that
+/// is deleted with it.
+pub(super) fn is_named(mount: &wire::VolumeMount, is_one_off: bool) -> bool {
+    let is_temporary = mount.source.is_empty() || (is_one_off && mount.source.contains(SLOT_PLACEHOLDER));
+    !is_temporary
+}
+
 impl TaskAssignment {
+    /// Returns the names of the task's named volumes, in the order of `volumes`.
+    pub(crate) fn volume_names(&self) -> Vec<String> {
+        let named = self
+            .spec
+            .volumes
+            .iter()
+            .filter(|mount| is_named(mount, self.is_one_off));
+        named
+            .map(|mount| mount.source.replace(SLOT_PLACEHOLDER, &self.slot.to_string()))
+            .collect()
+    }
+
     /// Returns the ids of the volumes' encryption keys, in order.
     pub fn volume_keys(&self) -> impl Iterator<Item = SecretId> {
         self.volumes.iter().filter_map(|volume| Some(volume.sized?.1))
@@ -255,7 +277,7 @@ impl TryFrom<wire::AssignedTask> for TaskAssignment {
         let named = spec
             .volumes
             .iter()
-            .filter(|mount| !mount.source.is_empty())
+            .filter(|mount| is_named(mount, task.is_one_off()))
             .count();
         if (task.volumes.len(), assigned_volumes.len()) != (named, named) {
             return Err(malformed("the task's volumes do not match the service's mounts"));
@@ -305,6 +327,7 @@ impl TryFrom<wire::AssignedTask> for TaskAssignment {
             service_name,
             node: id(&task.node_id).ok(),
             slot: task.slot,
+            is_one_off: task.is_one_off(),
             fence: task.fence,
             desired: desired(task.desired)?,
             start_after_ms: task.start_after,

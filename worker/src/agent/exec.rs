@@ -90,9 +90,12 @@ pub(crate) fn launcher_request(request: wire::ExecRequest) -> Result<(Request, O
     }
     let task = request.task.ok_or(ExecError::Missing("task"))?;
     let image = request.image.ok_or(ExecError::Missing("image"))?;
-    let mut process =
-        exec_base_spec(&task.try_into()?, &image.try_into()?).map_err(ExecError::InvalidSpec)?;
-    if copy.is_none() {
+    let mut task = TaskAssignment::try_from(task)?;
+    if task.is_one_off {
+        task.spec.arguments.clone_from(&command.command); // they follow the entrypoint
+    }
+    let mut process = exec_base_spec(&task, &image.try_into()?).map_err(ExecError::InvalidSpec)?;
+    if copy.is_none() && !task.is_one_off {
         process.argv = command.command;
     }
     for entry in command.environment {
@@ -132,6 +135,7 @@ fn key_pipe(mut key: wire::AssignedSecret) -> io::Result<OwnedFd> {
 pub(crate) fn exec_base_spec(assignment: &TaskAssignment, image: &AssignedImage) -> Result<TaskSpec, String> {
     let mut spec = task_spec(assignment, image, &Services::default())?;
     spec.secrets.clear(); // already mounted
+    spec.options.builtin = None;
     Ok(spec)
 }
 

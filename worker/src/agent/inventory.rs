@@ -1,6 +1,5 @@
 //! The agent's summary of the assigned tasks, which gives names and limits to their metrics.
 
-use super::start::expand_template;
 use super::{AgentState, TaskAssignment};
 use bulkhead_proto::wire::{Resources, TaskState};
 use bulkhead_proto::{TaskId, VolumeId};
@@ -32,12 +31,6 @@ impl TaskInventory {
     /// Returns the inventory of `world`, with the counters of this one.
     pub(super) fn updated(&self, world: &AgentState) -> Self {
         let task = |assignment: &TaskAssignment| {
-            let mounts = assignment
-                .spec
-                .volumes
-                .iter()
-                .filter(|mount| !mount.source.is_empty());
-            let names = mounts.map(|mount| expand_template(&mount.source, assignment));
             let task = InventoryTask {
                 service: assignment.service_name.clone(),
                 slot: assignment.slot,
@@ -49,7 +42,7 @@ impl TaskInventory {
                     .volumes
                     .iter()
                     .map(|volume| volume.id)
-                    .zip(names)
+                    .zip(assignment.volume_names())
                     .collect(),
             };
             (assignment.task, task)

@@ -128,7 +128,10 @@ impl AgentState {
 
     /// Returns the health check of a task, if it has one.
     pub(super) fn check_of(&self, task: TaskId) -> Option<HealthCheckConfig> {
-        let assignment = self.assignments.task(task)?;
+        let assignment = self
+            .assignments
+            .task(task)
+            .filter(|assignment| !assignment.is_one_off)?;
         let image = self.assignments.image(assignment.image)?;
         HealthCheckConfig::resolve(&assignment.spec, &image.config)
     }
@@ -238,7 +241,11 @@ fn plan_restart(
     launched: Option<&TaskStatus>,
     plan: &mut AgentActionPlan,
 ) {
-    if !agent_state.managers_unreachable || agent_state.host_shutting_down || agent_state.is_rejected {
+    if !agent_state.managers_unreachable
+        || agent_state.host_shutting_down
+        || agent_state.is_rejected
+        || assignment.is_one_off
+    {
         return;
     }
     let started_at_ms = launched.map(|status| status.started_at_ms);

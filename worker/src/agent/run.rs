@@ -29,7 +29,6 @@ use bulkhead_launcher_protocol::message::{
 };
 use bulkhead_platform::error::error_chain;
 use bulkhead_platform::logging::reconcile_span;
-use bulkhead_proto::mount::volume_names;
 use bulkhead_proto::wire::session_up::Message as Up;
 use bulkhead_proto::wire::{Applied, VolumesRemoved};
 use bulkhead_proto::{Digest, TaskId, VolumeId, limits, wire};
@@ -590,7 +589,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         }
         values.extend(contents);
         let (used, epoch) = (self.records.used_volumes(), self.world.assignments.seen.epoch);
-        let names = volume_names(&assignment.spec, assignment.slot);
+        let names = assignment.volume_names();
         for (name, assigned) in names.iter().zip(&assignment.volumes) {
             used.claim(assigned, name, epoch)?;
         }

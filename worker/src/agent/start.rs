@@ -4,7 +4,7 @@ use super::assignment::{self, AssignedImage, TaskAssignment};
 use super::names;
 use bulkhead_launcher_client::launcher_task_id;
 use bulkhead_launcher_protocol::message::{
-    BindMount, ImageMount, MAX_DESTINATIONS, MAX_MESSAGE_BYTES, ProcessOptions, SandboxMode,
+    BindMount, BuiltinCommand, ImageMount, MAX_DESTINATIONS, MAX_MESSAGE_BYTES, ProcessOptions, SandboxMode,
     TaskNetworkConfig, TaskResourceLimits, TaskSpec, TaskVolumeMount, Tmpfs, Ulimit, WORKLOAD_API_PATH,
 };
 use bulkhead_proto::mount::{normalize_path, unmounted_image_volumes};
@@ -103,7 +103,11 @@ pub(super) fn task_spec(
             .iter()
             .map(|mount| mount.file.clone())
             .collect(),
-        stop_signal: or_default(*stop_signal, image.config.stop_signal),
+        stop_signal: if assignment.is_one_off {
+            0 // the idle process may ignore the application's signal
+        } else {
+            or_default(*stop_signal, image.config.stop_signal)
+        },
         stop_grace_ms: or_default(*stop_grace_ms, STOP_GRACE_MS),
         network: network(assignment, services),
     })
@@ -304,7 +308,8 @@ fn options(assignment: &TaskAssignment, image: &AssignedImage, services: &Servic
     ProcessOptions {
         capabilities_added: spec.capabilities_added.clone(),
         capabilities_dropped: spec.capabilities_dropped.clone(),
-        init: spec.init,
+        init: spec.init || assignment.is_one_off,
+        builtin: assignment.is_one_off.then_some(BuiltinCommand::Idle),
         ulimits: spec.ulimits.iter().map(ulimit).collect(),
         sysctls: sysctls
             .map(|sysctl| (sysctl.name.clone(), sysctl.value.clone()))
@@ -344,10 +349,10 @@ fn volumes(assignment: &TaskAssignment, image: &AssignedImage) -> Vec<TaskVolume
     let spec = &assignment.spec;
     let mut named = assignment.volumes.iter();
     let volumes = spec.volumes.iter().map(|mount| {
-        let named = if mount.source.is_empty() {
-            None
-        } else {
+        let named = if assignment::is_named(mount, assignment.is_one_off) {
             named.next()
+        } else {
+            None
         };
         TaskVolumeMount {
             volume: named.map(|volume| assignment::volume(volume.id)),

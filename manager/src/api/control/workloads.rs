@@ -9,6 +9,7 @@ pub(crate) mod faults;
 pub(crate) mod log_merge;
 pub(crate) mod logs;
 pub(crate) mod networks;
+mod one_off;
 pub(crate) mod progress;
 pub(crate) mod rebalance;
 pub(crate) mod references;

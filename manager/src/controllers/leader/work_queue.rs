@@ -149,7 +149,8 @@ impl WorkQueue {
                 continue; // the service was deleted
             };
             are_addresses_due = are_addresses_due || addresses::is_waiting(&self.cache, service);
-            let service_plan = orchestrator::plan(&self.cache, service, &mut dirty, &mut progress, time);
+            let mut service_plan = orchestrator::plan(&self.cache, service, &mut dirty, &mut progress, time);
+            service_plan.append(orchestrator::one_off::plan(&self.cache, service, now_ms));
             self.updates.extend(progress.map(|progress| (key, progress)));
             // The service is planned again when its lease has changed.
             let steps = service_plan.steps.into_iter();
@@ -241,7 +242,8 @@ impl UnprocessedStateChanges {
                 || service.removing
                 || (service.update_state() == UpdateState::Updating && can_add_version)
         };
-        if state.one::<Service>(key).is_some_and(keeps_version) {
+        // Slot 0 must never be marked, because the orchestrator would fill it.
+        if !task.is_one_off() && state.one::<Service>(key).is_some_and(keeps_version) {
             self.services.entry(key).or_default().add(task.slot)
         } else {
             self.mark_services_dirty(Some(key))

@@ -90,7 +90,10 @@ impl AddressDemand {
             // A new node gets the lowest slot without any task.
             surplus.next_back().map(|task| task.slot.saturating_add(1))
         } else {
-            surplus.rfind(|task| task.is_live()).map(|task| task.slot)
+            // A one-off task may have the address of slot 1.
+            surplus
+                .rfind(|task| task.is_live())
+                .map(|task| if task.is_one_off() { 1 } else { task.slot })
         };
         Self {
             replicas: replicas as usize,

@@ -150,7 +150,7 @@ pub(super) fn next_dependency_check(
         service.is_some_and(|dependency| {
             !state
                 .users_of(dependency)
-                .any(|task| is_satisfied(task, condition))
+                .any(|task: &Task| !task.is_one_off() && is_satisfied(task, condition))
         })
     };
     let mut dependencies = spec.depends_on.iter();

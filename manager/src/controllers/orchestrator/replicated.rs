@@ -21,7 +21,7 @@ use super::cron::DueCronRuns;
 use super::desired_slots::{DesiredReplicaSlots, next_dependency_check};
 use super::enforcer::PlacementRules;
 use super::update::{UpdateDecision, UpdateProgress};
-use super::{drain, outage, revision, service_removal, task, update};
+use super::{drain, one_off, outage, revision, service_removal, task, update};
 use crate::controllers::scheduler::SchedulerCache;
 use crate::ownership::ports::find_taken_port;
 use crate::plan::{AtomicChangeSet, ControllerPlan};
@@ -211,9 +211,12 @@ impl<'a> ReconcilePass<'a> {
         let is_deleted = |task: &wire::Task| to_delete.contains_key(&task.id[..]);
         let retired = surplus().filter_map(|tasks| retire_slot(self.service, tasks, is_deleted, self.now_ms));
         plan.steps.extend(retired.take(MAX_SLOTS_PER_PASS));
-        let kept = dirty
-            .is_all()
-            .then(|| kept_versions(self.service, self.latest_version, slots));
+        let kept = dirty.is_all().then(|| {
+            let mut kept = kept_versions(self.service, self.latest_version, slots);
+            let one_offs = one_off::tasks_of(self.cache, self.service);
+            kept.extend(one_offs.iter().map(|task| task.spec_version));
+            kept
+        });
         // Store a global service's slot count as its replica count, so that other components need no special
         // case.
         let replicas = self.spec.global.then(|| desired.count());

@@ -5,13 +5,14 @@
 //! updates it from the difference between two states, so no change can be missed and the cost is proportional
 //! to what changed.
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bulkhead_proto::mutants::{Bug, is_injected};
-use bulkhead_proto::wire::{DesiredState, Kind, Node, Object, Service, Task, TaskState};
+use bulkhead_proto::wire::{DesiredState, Kind, Node, Object, Service, ServiceSpec, Task, TaskState};
 use bulkhead_raft::state::{ChangedObject, ObjectKey, State, StateObject as _, current_spec};
 use imbl::OrdMap;
 
@@ -167,7 +168,15 @@ impl SchedulerCache {
 
     /// Updates the slot index for a task that was created, deleted or given another attempt number.
     fn update_slot_index(&mut self, old: Option<&Task>, new: Option<&Task>) {
-        let entry = |task: &Task| Some(((id(&task.service_id)?, task.slot, task.attempt), id(&task.id)?));
+        let entry = |task: &Task| {
+            // All one-off tasks of a service have the same slot and attempt, but their ids start with random bytes.
+            let position = if task.is_one_off() {
+                u32::from_be_bytes(*task.id.first_chunk()?)
+            } else {
+                task.attempt
+            };
+            Some(((id(&task.service_id)?, task.slot, position), id(&task.id)?))
+        };
         let (old, new) = (old.and_then(entry), new.and_then(entry));
         if old == new {
             return;
@@ -215,9 +224,21 @@ impl SchedulerCache {
         if task.is_live()
             && let Some(spec) = spec_of(state, task)
         {
-            self.nodes.adjust(node, service, spec, count);
+            let (holder, spec) = usage_of(task, spec);
+            self.nodes.adjust(node, holder, &spec, count);
         }
     }
+}
+
+/// Returns the service and the spec with which a task counts on its node. A one-off task holds resources, but neither ports
+/// nor the place of a replica, so it counts as a service of its own.
+pub(super) fn usage_of<'a>(task: &Task, spec: &'a ServiceSpec) -> (Id, Cow<'a, ServiceSpec>) {
+    if !task.is_one_off() {
+        return (id(&task.service_id).unwrap_or_default(), Cow::Borrowed(spec));
+    }
+    let mut spec = spec.clone();
+    spec.ports.clear();
+    (id(&task.id).unwrap_or_default(), Cow::Owned(spec))
 }
 
 /// Parses an id. Returns `None` if it is empty or malformed.

@@ -22,7 +22,7 @@ use super::reservations::UncommittedReservations;
 use crate::controllers::groups;
 use crate::controllers::orchestrator::{starts_first, update};
 use crate::plan::{AtomicChangeSet, ControllerPlan};
-use crate::queries::{is_update_in_progress, spec_of};
+use crate::queries::{is_update_in_progress, replica_tasks, spec_of};
 
 /// Time for which the destination must have been ready, and the service's tasks unchanged, before a replica moves.
 const SETTLING_TIME_MS: i64 = 60_000;
@@ -102,7 +102,7 @@ impl<'a> CrowdedService<'a> {
                 && task.eviction_reason.is_empty()
                 && state.by_id::<Node>(&task.node_id).is_some_and(is_open)
         };
-        let tasks = Vec::from_iter(state.users_of::<Task>(self.service).filter(|task| task.is_live()));
+        let tasks = Vec::from_iter(replica_tasks(state, self.service).filter(|task| task.is_live()));
         let slots = BTreeSet::from_iter(tasks.iter().map(|task| task.slot));
         let has_one_per_slot = slots.len() == tasks.len() && slots.into_iter().eq(1..=self.spec.replicas);
         (has_one_per_slot && tasks.iter().all(is_steady)).then_some(tasks)

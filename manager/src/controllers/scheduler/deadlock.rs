@@ -86,8 +86,21 @@ impl<'a> UpdateSimulation<'a> {
     fn begin(&mut self, cache: &'a SchedulerCache, service: &'a Service) -> Option<PendingUpdate<'a>> {
         let spec = current_spec(service)?;
         let request = PlacementRequest::new(self.state, &service.id, spec)?;
+        // One-off tasks end without waiting for an update.
+        for task in cache
+            .tasks_of(service, 0..=0)
+            .filter(|task| task.is_one_off() && task.is_live())
+        {
+            let node = cache::id(&task.node_id).and_then(|node| self.reservations.find(node));
+            if let Some((node, spec)) = node.zip(spec_of(cache.state(), task)) {
+                let (holder, spec) = cache::usage_of(task, spec);
+                self.reservations
+                    .adjust_in_place(node, holder, &spec, NodeUsageChange::Remove);
+            }
+        }
         let tasks = cache
             .tasks_of(service, 0..=u32::MAX)
+            .filter(|task| !task.is_one_off())
             .filter(|task| task.is_live());
         let placed = tasks.filter_map(|task| {
             Some(OldTask {

@@ -22,6 +22,8 @@ use crate::ownership::withheld_object;
 pub(crate) struct PlacementRequest<'a> {
     pub(super) service: Id,
     pub(super) spec: &'a wire::ServiceSpec,
+    /// Whether the task is a one-off task, to which the limit of replicas per node does not apply.
+    pub(super) is_one_off: bool,
     /// The task's volumes that already exist.
     pub(super) volumes: Vec<VolumeConstraint>,
     /// The platforms for which the image is built. Empty if they are unknown, as for an image that a dry run has not pulled.
@@ -53,6 +55,7 @@ impl<'a> PlacementRequest<'a> {
         Some(Self {
             service: cache::id(service)?,
             spec,
+            is_one_off: false,
             volumes: Vec::new(),
             image_platforms: state
                 .by_id(&spec.image_id)
@@ -202,7 +205,9 @@ pub(super) fn dynamic_reasons<'r>(
             free,
         })
     });
-    let max_replicas = if spec.global {
+    let max_replicas = if request.is_one_off {
+        0
+    } else if spec.global {
         1
     } else {
         spec.max_replicas_per_node

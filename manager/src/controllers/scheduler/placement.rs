@@ -216,8 +216,10 @@ struct PendingTaskGroup<'a> {
 impl<'a> PendingTaskGroup<'a> {
     fn for_task(cache: &'a SchedulerCache, task: &'a wire::Task) -> Option<Self> {
         let spec = spec_of(cache.state(), task)?;
+        let mut request = PlacementRequest::new(cache.state(), &task.service_id, spec)?;
+        request.is_one_off = task.is_one_off();
         Some(Self {
-            request: PlacementRequest::new(cache.state(), &task.service_id, spec)?,
+            request,
             spec_version: task.spec_version,
             has_volumes: has_volumes(spec),
             class_matches: BTreeMap::new(),
@@ -230,6 +232,7 @@ impl<'a> PendingTaskGroup<'a> {
     fn includes(&self, task: &wire::Task) -> bool {
         is_injected(Bug::SchedulesWithPreviousSpec)
             || self.spec_version == task.spec_version
+                && self.request.is_one_off == task.is_one_off()
                 && Some(self.request.service) == cache::id(&task.service_id)
     }
 
@@ -333,6 +336,10 @@ impl<'a> PendingTaskGroup<'a> {
         reservations: &mut UncommittedReservations<'_>,
         preemptor: &mut PreemptionPlanner<'b>,
     ) -> Option<PreemptionCandidate<'b>> {
+        // The `exec` permission must not be enough to stop the tasks of other services.
+        if self.request.is_one_off {
+            return None;
+        }
         let candidate = preemptor.preempt(reservations, &self.request, self.spec_version)?;
         reservations.place(candidate.node_index, self.request.service, self.request.spec);
         Some(candidate)

@@ -194,7 +194,8 @@ impl<'a> PreemptionPlanner<'a> {
             .sort_by_key(|(task, _)| (priority_of(state, task), std::cmp::Reverse(task.desired_since)));
         let mut remaining = info.clone();
         let count = |remaining: &mut NodeInfo, (task, spec): (&Task, &ServiceSpec), count| {
-            remaining.adjust(id(&task.service_id).unwrap_or_default(), spec, count);
+            let (holder, spec) = super::cache::usage_of(task, spec);
+            remaining.adjust(holder, &spec, count);
         };
         let is_enough = |remaining: &NodeInfo| dynamic_reasons(remaining, request).next().is_none();
         let mut chosen = Vec::new();

@@ -79,7 +79,7 @@ fn plan_for_service<'a>(
     };
     let number = service.versions.last().map(|version| version.number);
     let is_movable = |task: &&Task| {
-        let is_new = Some(task.spec_version) == number;
+        let is_new = Some(task.spec_version) == number && !task.is_one_off();
         is_new && task.is_live() && task.desired() == DesiredState::Running && task.eviction_reason.is_empty()
     };
     let mut tasks_by_node: BTreeMap<NodeIndex, Vec<&Task>> = BTreeMap::new();

@@ -35,10 +35,11 @@ pub(crate) fn has_volumes(spec: &wire::ServiceSpec) -> bool {
     spec.volumes.iter().any(|mount| !mount.source.is_empty())
 }
 
-/// Returns the names of the volumes that one replica of a service mounts, in mount order.
+/// Returns the names of the volumes that one replica of a service mounts, in mount order. A one-off task, which is in
+/// slot 0, mounts only those that all replicas share.
 fn volume_names(spec: &wire::ServiceSpec, slot: Option<u32>) -> impl Iterator<Item = String> {
     let named = spec.volumes.iter().filter(|mount| !mount.source.is_empty());
-    named.filter_map(move |mount| match slot {
+    named.filter_map(move |mount| match slot.filter(|slot| *slot != 0) {
         Some(slot) => Some(mount.source.replace(SLOT_PLACEHOLDER, &slot.to_string())),
         None => Some(mount.source.clone()).filter(|name| !name.contains(SLOT_PLACEHOLDER)),
     })
@@ -310,6 +311,23 @@ mod tests {
             .collect();
         let expected = [("data-1", 1), ("data-2", 2), ("log-1", 1), ("log-2", 2)];
         assert_eq!(volume_nodes, expected.into());
+    }
+
+    #[test]
+    fn one_off_task_gets_only_the_shared_volumes() {
+        let mut state = cluster_with_pending_tasks(&["own-{{.Task.Slot}}", "data"], 1);
+        let one_off = Task {
+            slot: 0,
+            held_until: 1,
+            ..state.tasks().next().expect("a task").clone()
+        };
+        commit(&mut state, vec![], vec![replace(one_off)]);
+        run_pass(&mut state);
+        assert_eq!(
+            Vec::from_iter(state.volumes().map(|volume| &*volume.name)),
+            ["data"]
+        );
+        assert!(state.tasks().all(|task| task.volumes.len() == 1));
     }
 
     #[test]

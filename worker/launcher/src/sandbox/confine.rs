@@ -168,6 +168,11 @@ impl SandboxedCommand<'_> {
             sys::exit_now(crate::sandbox::archive::copy(copy));
         }
 
+        if let Some(command) = spec.options.builtin {
+            sys::close(self.report);
+            sys::exit_now(super::builtin::run(command));
+        }
+
         // 6. Execute the image's command.
         let mut last_error = nix::errno::Errno::ENOENT;
         for path in &candidates {

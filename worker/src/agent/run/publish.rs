@@ -55,13 +55,20 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             port,
             pem: secrets.get(secret).map(<[u8]>::to_vec).unwrap_or_default(), // if empty, the proxy keeps its current certificate
         };
+        let routing_spec = |assignment: &TaskAssignment| {
+            let mut spec = RoutingSpec::of(&assignment.spec).to_spec();
+            if assignment.is_one_off {
+                spec.ports.clear();
+            }
+            spec
+        };
         let local_task = |assignment: &TaskAssignment| wire::ProxyTask {
             certificates: assignment.tls_secrets.iter().map(certificate).collect(),
             task_id: assignment.task.to_wire(),
             service: assignment.service_name.clone(),
-            spec: Some(RoutingSpec::of(&assignment.spec).to_spec()),
+            spec: Some(routing_spec(assignment)),
             own_names: own_names(assignment, services),
-            ready: self.world.state_of(assignment.task) == State::Running,
+            ready: self.world.state_of(assignment.task) == State::Running && !assignment.is_one_off,
             stopping: assignment.desired >= DesiredState::Shutdown,
         };
         let running = self.launched_assignments(|state| *state == TaskState::Running);

@@ -10,7 +10,7 @@ use super::bindings::TaskAndVolumeIdBindings;
 use super::{TrustDenial, WorkerTrustStore};
 use crate::agent::{NodeAssignments, TaskAssignment};
 use bulkhead_platform::sync::lock;
-use bulkhead_proto::mount::{may_use, volume_names};
+use bulkhead_proto::mount::may_use;
 use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::exec_input::Message as Input;
 use bulkhead_proto::{Digest, SecretId, TaskId, VolumeId, wire};
@@ -61,6 +61,9 @@ impl WorkerTrustStore {
             return Ok(());
         }
         let definition = definition_of(task)?;
+        if task.is_one_off && !definition.spec().allow_exec {
+            return Err(TrustDenial::ExecNotAllowed);
+        }
         // The layers of the files are unpacked even while a config is missing.
         let files = task.files.and_then(|id| assignments.image(id));
         if files.is_some_and(|files| Some(files.digest) != definition.content().files) {
@@ -70,13 +73,13 @@ impl WorkerTrustStore {
         if let Some(content) = content_of(task, assignments) {
             definition.check_content(&content)?;
         }
-        self.check_service(&definition, &volume_names(&task.spec, task.slot), now_ms)
+        self.check_service(&definition, &task.volume_names(), now_ms)
     }
 
     /// Records the spec and the volume names with which a task starts. This happens even if signed specs are
     /// not required, because they may become required while the task runs.
     pub(crate) fn record_start(&self, task: &TaskAssignment) -> Result<(), TrustDenial> {
-        for (name, volume) in volume_names(&task.spec, task.slot).iter().zip(&task.volumes) {
+        for (name, volume) in task.volume_names().iter().zip(&task.volumes) {
             self.bind_volume(volume.id, name)?;
         }
         self.with_bindings(|bindings| bindings.set_task(task.task, fingerprint(task)))
@@ -202,7 +205,7 @@ impl WorkerTrustStore {
         if !definition.spec().allow_exec {
             return Err(TrustDenial::ExecNotAllowed);
         }
-        self.check_service(&definition, &volume_names(&task.spec, task.slot), now_ms)
+        self.check_service(&definition, &task.volume_names(), now_ms)
     }
 
     /// Checks a request to write to a volume. It is allowed only if a signed service mounts the volume for
@@ -297,9 +300,10 @@ fn content_of(task: &TaskAssignment, assignments: &NodeAssignments) -> Option<Co
     Some(ContentDigests { files, configs })
 }
 
-/// Returns the digest of a task's service name and of the signed fields of its spec.
+/// Returns the digest of a task's service name, of the signed fields of its spec, and of whether it is a one-off task.
 fn fingerprint(task: &TaskAssignment) -> Digest {
     let fields = ServiceDefinition::new(&task.spec, ContentDigests::default(), *task.task.as_bytes());
     let name = Digest::of(task.service_name.as_bytes());
-    Digest::of(&[&name.as_bytes()[..], fields.as_bytes()].concat())
+    let kind = if task.is_one_off { "one-off" } else { "" };
+    Digest::of(&[kind.as_bytes(), &name.as_bytes()[..], fields.as_bytes()].concat())
 }

@@ -179,6 +179,7 @@ pub(super) fn exec(task: String, volume: String) -> TestRpcRequest {
         task,
         command,
         volume,
+        ..Default::default()
     }));
     TestRpcRequest::new(Method::ControlExec, &wire::ExecInput { message })
 }

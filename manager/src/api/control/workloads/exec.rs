@@ -32,8 +32,10 @@ use crate::workers::routing::{manager_of_target, open_exec};
 
 /// Time limit for receiving the first message of an exec stream, which specifies the command.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limit for this manager's replica to catch up with that of a manager that relays a command.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum length of a command name in the audit log.
-const NAME_CHARS: usize = 120;
+pub(super) const NAME_CHARS: usize = 120;
 
 /// Reads and validates the first message of an exec stream, which has the target and the command.
 pub(crate) async fn start(input: &mut Streaming<ExecInput>) -> Result<(ExecStart, ExecCommand), Status> {
@@ -107,6 +109,15 @@ pub(crate) fn target<'a>(
     Ok(ExecTarget::Volume(volume))
 }
 
+/// Waits briefly until this replica has the target of a relayed command. The other manager relays the command of a
+/// one-off task as soon as its own replica shows that the task runs.
+pub(crate) async fn wait_for_target(context: &ManagerContext, requested: &ExecStart, command: &ExecCommand) {
+    let mut applied = context.replica.applied();
+    let is_known = || target(&context.replica.state(), requested, command).is_ok();
+    let wait = async { while !is_known() && applied.changed().await.is_ok() {} };
+    let _timed_out = timeout(CATCH_UP_TIMEOUT, wait).await; // the caller reports what is missing
+}
+
 fn is_import(command: &ExecCommand) -> bool {
     command
         .copy
@@ -142,7 +153,7 @@ fn task<'a>(state: &'a State, selector: &str) -> Result<&'a Task, Status> {
             };
         }
     };
-    let tasks = state.users_of::<Task>(service);
+    let tasks = queries::replica_tasks(state, service);
     let running = tasks.filter(|task| is_running(task) && slot.is_none_or(|slot| task.slot == slot));
     running
         .min_by_key(|task| task.slot)
@@ -193,10 +204,16 @@ impl ControlService {
         mut input: Streaming<ExecInput>,
     ) -> Result<ExecOutputStream, Status> {
         let (mut requested, command) = start(&mut input).await?;
+        if !requested.one_off_service.is_empty() {
+            return Box::pin(self.run_one_off(caller, requested, command, input)).await;
+        }
         let state = self.view(caller);
         ids::resolve_replacement(state.unrestricted(), &caller.actor, &mut requested.volume);
         let target = target(&state, &requested, &command)?;
         caller.access.require(Permission::Exec, target.stack(&state))?;
+        if matches!(target, ExecTarget::Task(task) if task.is_one_off()) {
+            return Err(check::invalid("task", "a one-off task runs only its own command"));
+        }
         // Do not audit a command that cannot run.
         manager_of_target(&self.context, &self.peers, &state, target)?;
         let object = match target {

@@ -104,7 +104,7 @@ fn plan<'a>(state: &'a State, fault: &ServiceFault) -> Result<FaultPlan<'a>, Sta
         tasks.extend(
             state
                 .users_of::<Task>(service)
-                .filter(|task| task.state() == TaskState::Running),
+                .filter(|task| task.state() == TaskState::Running && !task.is_one_off()),
         );
         tasks.sort_by_key(|task| task.slot);
         if fault.replicas > 0 {

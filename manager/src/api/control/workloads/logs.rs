@@ -168,20 +168,18 @@ fn services_of<'a>(state: &'a State, stack: &str) -> Vec<&'a Service> {
     state.all::<Service>().filter(is_its).collect()
 }
 
-/// Returns the tasks of these services.
+/// Returns the tasks of these services, except for one-off tasks, which have no log.
 fn tasks_of<'a>(state: &'a State, services: &[&'a Service]) -> Vec<&'a Task> {
     services
         .iter()
-        .flat_map(|service| state.users_of(*service))
+        .flat_map(|service| queries::replica_tasks(state, service))
         .collect()
 }
 
 /// Returns a log query for each task that a logs request selects. At the limit, the newest tasks take precedence.
 fn select_tasks(state: &State, request: &LogsRequest) -> Result<Vec<LogQuery>, Status> {
     let mut tasks: Vec<&Task> = match (&*request.service, &*request.task, &*request.stack) {
-        (service, "", "") if !service.is_empty() => {
-            state.users_of(find::<Service>(state, service)?).collect()
-        }
+        (service, "", "") if !service.is_empty() => tasks_of(state, &[find::<Service>(state, service)?]),
         ("", task, "") if !task.is_empty() => vec![find(state, task)?],
         ("", "", stack) if !stack.is_empty() => tasks_of(state, &services_of(state, stack)),
         _ => {

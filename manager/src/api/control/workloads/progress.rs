@@ -67,7 +67,7 @@ fn summarize_replicas(
         task: newest.map(|task| list_item(state, task)),
         is_current: newest.is_some_and(|task| rules.is_current(task)),
     };
-    let mut tasks: Vec<&Task> = state.users_of(service).collect();
+    let mut tasks: Vec<&Task> = crate::queries::replica_tasks(state, service).collect();
     tasks.sort_by_cached_key(|task| (task.slot, task.attempt));
     let replicas = desired_replicas(spec, &tasks);
     let mut progress = ServiceProgress::default();

@@ -87,6 +87,16 @@ pub struct ProcessOptions {
     /// does not exist there, the launcher creates the directory for the task's user.
     #[serde(default)]
     pub image_volumes: Vec<String>,
+    /// What the process does in the finished sandbox, instead of executing `argv`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub builtin: Option<BuiltinCommand>,
+}
+
+/// A command that the launcher implements, so that it works with any image.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BuiltinCommand {
+    /// Waits until a signal ends the process. It keeps a sandbox open for an exec command.
+    Idle,
 }
 
 /// A resource limit (getrlimit(2)), capped at the launcher's own.

@@ -141,6 +141,38 @@ fn task_is_denied_if_its_spec_or_config_differs_from_what_was_signed() {
 }
 
 #[test]
+fn one_off_task_needs_allow_exec_and_a_replica_cannot_become_one() {
+    let (_directory, trust) = node(TrustLevel::Services);
+    let one_off = |mut task: wire::AssignedTask| {
+        task.task.as_mut().expect("a task").held_until = 1;
+        task
+    };
+    assert_eq!(admit(&trust, one_off(shell()), CONFIG), Ok(()));
+    assert_eq!(
+        admit(&trust, one_off(database()), CONFIG),
+        Err(TrustDenial::ExecNotAllowed)
+    );
+    assert_eq!(
+        trust.check_exec(&exec(one_off(shell()), None), NOW),
+        Err(TrustDenial::Altered)
+    );
+}
+
+#[test]
+fn one_off_task_cannot_be_given_the_volume_of_a_replica() {
+    let mut task = edited(shell(), |spec| {
+        let mut own = spec.volumes[0].clone();
+        own.source = "own-{{.Task.Slot}}".into();
+        spec.volumes.insert(0, own);
+    });
+    task.task.as_mut().expect("a task").held_until = 1;
+    assert_eq!(parsed(task.clone()).volume_names(), ["shell-data"]);
+    task.task.as_mut().expect("a task").volumes.push(vec![3; 16]);
+    task.volumes.push(wire::AssignedVolume::default());
+    assert!(TaskAssignment::try_from(task).is_err());
+}
+
+#[test]
 fn unsigned_files_are_denied_even_while_a_config_is_missing() {
     let (_directory, trust) = node(TrustLevel::Services);
     let task = edited(database(), |spec| {
