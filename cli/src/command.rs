@@ -24,8 +24,8 @@ use crate::commands::debug::{object, support_bundle};
 use crate::commands::user::auth;
 use crate::commands::{
     audit, backup, ca, chaos, cluster, config, contexts, copy, debug, dev, docker, events, exec, explain,
-    grant, group, health, host, image, login, metrics, network, node, os, policy, registry, secret, service,
-    stack, stats, status, task, traffic, trust, ui, user, volume,
+    grant, group, health, host, image, login, metrics, network, node, os, policy, port_forward, registry,
+    secret, service, stack, stats, status, task, traffic, trust, ui, user, volume,
 };
 use crate::error::{CliError, Code, Exit};
 
@@ -103,6 +103,8 @@ enum RootCommand {
     Exec(exec::ExecArgs),
     /// Run a command in a new task of a service, and remove the task afterward
     Run(exec::RunOneOffArgs),
+    /// Forward a local port to a port of a running task
+    PortForward(port_forward::PortForwardArgs),
     /// Copy files between this machine and a running task
     Cp(copy::CopyArgs),
     /// Manage secrets
@@ -279,6 +281,7 @@ async fn dispatch(subcommand: RootCommand, app: &mut CliInvocation<'_>) -> Resul
         RootCommand::Cp(options) => copy::run(options, app).await?,
         RootCommand::Exec(options) => return exec::run(options, app).await,
         RootCommand::Run(options) => return exec::run_one_off(options, app).await,
+        RootCommand::PortForward(options) => return Box::pin(port_forward::run(options, app)).await,
         RootCommand::Secret(subcommand) => return secret::run(subcommand, app).await,
         RootCommand::Config(subcommand) => return config::run(subcommand, app).await,
         RootCommand::Grant(subcommand) => grant::run(subcommand, app).await?,

@@ -26,6 +26,7 @@ pub(crate) mod node;
 pub(crate) mod os;
 pub(crate) mod owner;
 pub(crate) mod policy;
+pub(crate) mod port_forward;
 pub(crate) mod registry;
 pub(crate) mod secret;
 pub(crate) mod service;

@@ -90,6 +90,8 @@ pub enum GatedFeature {
     AddressLeases,
     /// The fields `Task.held_until` and `ExecStart.one_off_service`.
     OneOffTasks,
+    /// The field `ExecCommand.port`.
+    PortForwarding,
     /// The object kind `StackLock`.
     StackLocks,
     /// The field `AuditRecord.origin`, and the archive of the audit log.
@@ -170,6 +172,7 @@ impl GatedFeature {
             Self::ManagerPorts => (2, "storing the ports of a manager"),
             Self::AddressLeases => (2, "allocating virtual addresses"),
             Self::OneOffTasks => (2, "running a one-off task"),
+            Self::PortForwarding => (2, "forwarding a port"),
             Self::StackLocks => (2, "locking a stack without rewriting its limits"),
             Self::AuditArchive => (2, "archiving audit records"),
             Self::ClockSteps => (2, "recovering from a wrong clock"),

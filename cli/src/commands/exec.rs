@@ -146,7 +146,7 @@ async fn execute(
             user: exec.user.unwrap_or_default(),
             working_dir: exec.workdir.unwrap_or_default(),
             terminal,
-            copy: None,
+            ..ExecCommand::default()
         }),
         ..target
     };

@@ -1,6 +1,8 @@
-//! Tests `exec` and `cp` through any manager, and health checks.
+//! Tests `exec`, `run`, `port-forward` and `cp` through any manager, and health checks.
 
-use bulkhead_tests::{TestCluster, eventually, has_root};
+use std::net::TcpListener;
+
+use bulkhead_tests::{CommandOutputReader, TestCluster, eventually, get, has_root};
 
 #[test]
 fn exec_and_cp_work_through_any_manager() {
@@ -101,6 +103,31 @@ fn run_works_without_a_replica_and_removes_its_task() {
     eventually("the command is in the audit log", || {
         let log = cluster.ok("audit");
         log.contains("exit in a one-off task of service web")
+            .then_some(())
+            .ok_or(log)
+    });
+}
+
+#[test]
+fn port_forward_reaches_an_unpublished_port_and_fails_if_nothing_listens() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    cluster.pack("web:1");
+    cluster.ok("service create --name web --health-http 80/ --health-interval 500ms web:1");
+    cluster
+        .run("port-forward web 0:81")
+        .assert_error(1, "BH-E0106")
+        .assert_contains("refused");
+    let free = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
+    let address = free.expect("a free port");
+    let line = format!("port-forward web {}:80", address.port());
+    let _forwarding = CommandOutputReader::start(&mut cluster.command(&line));
+    eventually("the task responds", || get(&address.to_string(), "/"));
+    eventually("the connection is in the audit log", || {
+        let log = cluster.ok("audit");
+        log.contains("connecting to port 80 in task web.1")
             .then_some(())
             .ok_or(log)
     });

@@ -7,7 +7,7 @@ use crate::agent::{AssignedImage, TaskAssignment, assignment};
 use bulkhead_launcher_client::{LauncherClient, RuntimeError, register};
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{
-    CopyOperation, ExecEvent, ExecSpec, ExitCause, Request, TaskSpec, WindowSize,
+    BuiltinCommand, CopyOperation, ExecEvent, ExecSpec, ExitCause, Request, TaskSpec, WindowSize,
 };
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::wire::copy_files::Way;
@@ -95,7 +95,11 @@ pub(crate) fn launcher_request(request: wire::ExecRequest) -> Result<(Request, O
         task.spec.arguments.clone_from(&command.command); // they follow the entrypoint
     }
     let mut process = exec_base_spec(&task, &image.try_into()?).map_err(ExecError::InvalidSpec)?;
-    if copy.is_none() && !task.is_one_off {
+    // The trust level always allows a copy out of a task, so such a request must never start a relay.
+    if copy.is_none() && command.port != 0 {
+        let port = u16::try_from(command.port).map_err(|_| ExecError::Missing("valid port"))?;
+        process.options.builtin = Some(BuiltinCommand::Relay { port });
+    } else if copy.is_none() && !task.is_one_off {
         process.argv = command.command;
     }
     for entry in command.environment {

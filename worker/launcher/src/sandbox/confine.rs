@@ -170,7 +170,7 @@ impl SandboxedCommand<'_> {
 
         if let Some(command) = spec.options.builtin {
             sys::close(self.report);
-            sys::exit_now(super::builtin::run(command));
+            sys::exit_now(super::builtin::run(command, spec));
         }
 
         // 6. Execute the image's command.

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::permission::Permission;
 use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::exec_input::Message;
@@ -52,7 +53,18 @@ pub(crate) async fn start(input: &mut Streaming<ExecInput>) -> Result<(ExecStart
         return Err(missing_start());
     };
     let command = start.command.take().ok_or_else(missing_start)?;
-    if command.copy.is_none() && command.command.first().is_none_or(String::is_empty) {
+    if command.port != 0 {
+        let only_port = ExecCommand {
+            port: command.port,
+            ..Default::default()
+        };
+        if u16::try_from(command.port).is_err() || command != only_port || start.task.is_empty() {
+            return Err(check::invalid(
+                "port",
+                "specify only a task and a port from 1 to 65535",
+            ));
+        }
+    } else if command.copy.is_none() && command.command.first().is_none_or(String::is_empty) {
         return Err(check::invalid("command", "specify the command to run"));
     }
     if command.encoded_len() > limits::MAX_EXEC_COMMAND_BYTES {
@@ -180,6 +192,7 @@ fn not_running_error(selector: &str) -> Status {
 fn audit_detail(state: &State, target: ExecTarget<'_>, command: &ExecCommand) -> String {
     let way = command.copy.as_ref().and_then(|copy| copy.way.as_ref());
     let what = match way {
+        None if command.port != 0 => format!("connecting to port {}", command.port),
         None => command.command.first().cloned().unwrap_or_default(),
         Some(Way::Out(path)) => format!("reading {path}"),
         Some(Way::In(path)) => format!("writing {path}"),
@@ -213,6 +226,9 @@ impl ControlService {
         caller.access.require(Permission::Exec, target.stack(&state))?;
         if matches!(target, ExecTarget::Task(task) if task.is_one_off()) {
             return Err(check::invalid("task", "a one-off task runs only its own command"));
+        }
+        if command.port != 0 {
+            GatedFeature::PortForwarding.require(queries::feature_version(state.unrestricted()))?;
         }
         // Do not audit a command that cannot run.
         manager_of_target(&self.context, &self.peers, &state, target)?;

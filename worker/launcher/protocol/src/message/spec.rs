@@ -97,6 +97,11 @@ pub struct ProcessOptions {
 pub enum BuiltinCommand {
     /// Waits until a signal ends the process. It keeps a sandbox open for an exec command.
     Idle,
+    /// Connects stdin and stdout to a TCP port of the task.
+    Relay {
+        /// The port on which the task listens.
+        port: u16,
+    },
 }
 
 /// A resource limit (getrlimit(2)), capped at the launcher's own.
