@@ -6,8 +6,8 @@ use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::selector::ObjectSelector;
 use bulkhead_proto::wire::object::Object as Any;
 use bulkhead_proto::wire::{
-    CreateVolumeRequest, MoveVolumeRequest, Node, RemoveRequest, ReplaceVolumeRequest, Secret, ServiceSpec,
-    Volume, VolumeMove, VolumePermit,
+    CreateVolumeRequest, MoveVolumeRequest, Node, NodeStatus, RemoveRequest, ReplaceVolumeRequest, Secret,
+    ServiceSpec, Volume, VolumeMove, VolumePermit,
 };
 use bulkhead_proto::{Code, limits, stack_name};
 use bulkhead_raft::state::{State, current_spec};
@@ -46,10 +46,13 @@ pub(crate) fn create(
         let recovered = unknown::recover(state, find::<Node>(state, &request.node)?, wanted)?;
         return Ok(PlannedTransaction::about(&request.recover_id).with_all(recovered));
     }
+    let node = find_if_named::<Node>(state, &request.node)?;
     if let Some(original) = state.by_id::<Volume>(&request.replaces) {
         check_no_pending_move(state, original)?;
+        if let Some(node) = node {
+            check_replacement_separates_nothing(state, original, node)?;
+        }
     }
-    let node = find_if_named::<Node>(state, &request.node)?;
     let volume = Volume {
         id: request.volume_id.clone(),
         name: request.name.clone(),
@@ -112,6 +115,47 @@ fn check_no_pending_move(state: &State, volume: &Volume) -> Result<(), Status> {
         ));
     }
     Ok(())
+}
+
+/// Fails if a replacement on `destination` would take `original` away from a usable volume that a task mounts with it.
+/// Volumes are replaced one at a time, so one that is lost, or whose node is down or gone, does not count.
+fn check_replacement_separates_nothing(
+    state: &State,
+    original: &Volume,
+    destination: &Node,
+) -> Result<(), Status> {
+    let all = state.unrestricted();
+    let others = companions::mounted_with(all, original);
+    if original.node_id == destination.id || others.iter().any(|other| other.node_id == destination.id) {
+        return Ok(());
+    }
+    let is_usable = |other: &&Volume| {
+        let node = all.by_id::<Node>(&other.node_id);
+        !other.is_lost
+            && node.is_some_and(|node| node.quarantined_at == 0 && node.status() != NodeStatus::Down)
+    };
+    let Some(other) = others.into_iter().find(is_usable) else {
+        return Ok(());
+    };
+    let name = &original.name;
+    if !state.contains(other) {
+        return Err(Code::InUse.to_status(
+            format!(
+                "a service mounts volume {name} together with a volume of another stack, on another node"
+            ),
+            "ask an administrator which node to specify",
+        ));
+    }
+    Err(Code::InUse.to_status(
+        format!(
+            "on node {}, volume {name} would be separated from {}, but a task needs all its volumes on one node",
+            destination.name, other.name
+        ),
+        format!(
+            "specify the node of {}, and then use `bulkhead volume move --with`; or first remove the services that mount both",
+            other.name
+        ),
+    ))
 }
 
 /// Plans to replace a volume with the one that a client has filled.
@@ -440,6 +484,44 @@ mod tests {
             dry_run: false,
             others: Vec::new(),
         }
+    }
+
+    #[test]
+    fn replacement_may_leave_another_volume_of_its_task_behind_only_if_that_is_unusable() {
+        let mount = |source: &str| VolumeMount {
+            source: source.into(),
+            path: format!("/{source}"),
+            read_only: false,
+        };
+        // The node 6 is not in the cluster.
+        let replace_data = |data_node: u8, logs_node: u8, destination: &str| {
+            let state = state([
+                node(4, "old", Role::Worker),
+                node(5, "new", Role::Worker),
+                image(1, "web:1"),
+                service(9, "shop", 0, |spec| {
+                    spec.image_id = vec![1; 16];
+                    spec.volumes = vec![mount("data"), mount("logs")];
+                }),
+                volume(20, "data", data_node),
+                volume(21, "logs", logs_node),
+            ]);
+            let request = CreateVolumeRequest {
+                request_id: vec![1; 16],
+                volume_id: vec![30; 16],
+                name: "copy".into(),
+                node: destination.into(),
+                replaces: vec![20; 16],
+                ..Default::default()
+            };
+            create(&state, &request, 0, key).map(drop)
+        };
+        for data_node in [4, 6] {
+            let error = replace_data(data_node, 4, "new").expect_err("logs would stay");
+            assert_error(&error, Code::InUse, "separated from logs", "--with");
+            replace_data(data_node, 4, "old").expect("logs is there");
+        }
+        replace_data(6, 6, "new").expect("both are lost with their node");
     }
 
     #[test]
