@@ -214,3 +214,16 @@ fn mounting_the_hosts_time_zone_files_is_allowed() {
     assert_eq!(stack.application.denied, []);
     assert_eq!(stack.application.services[0].spec.bind_mounts.len(), 2);
 }
+
+#[test]
+fn short_option_without_an_effect_is_reported() {
+    for option in ["z", "cached", "rshared", "nocopy"] {
+        let stack = TestStack::load(&["conf/a"], &[&format!("'./conf:/conf:ro,{option}'")]);
+        let warned = &stack.application.warned;
+        let quoted = format!("'{option}'");
+        assert!(
+            warned.iter().any(|finding| finding.what.contains(&quoted)),
+            "{warned:?}"
+        );
+    }
+}

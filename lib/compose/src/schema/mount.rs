@@ -32,6 +32,8 @@ struct MountSpec {
     target: String,
     read_only: bool,
     no_copy: bool,
+    /// The options of the short syntax that have no effect, each with the reason.
+    ignored: Vec<(String, &'static str)>,
     persist: Option<bool>,
     size: Option<u64>,
 }
@@ -110,9 +112,21 @@ fn parse_short_syntax(text: &str) -> Result<MountSpec, String> {
         match option {
             "ro" => wanted.read_only = true,
             "nocopy" => wanted.no_copy = true,
-            // SELinux labels, consistency and propagation options, none of which apply.
-            "" | "rw" | "z" | "Z" | "cached" | "delegated" | "consistent" | "private" | "rprivate"
-            | "shared" | "rshared" | "slave" | "rslave" => {}
+            "" | "rw" | "private" | "rprivate" => {} // every mount is private
+            "z" | "Z" => wanted
+                .ignored
+                .push((option.to_owned(), "files are not relabeled for SELinux")),
+            "cached" | "delegated" | "consistent" => {
+                wanted
+                    .ignored
+                    .push((option.to_owned(), "it applies only to non-Linux systems"));
+            }
+            "shared" | "rshared" | "slave" | "rslave" => {
+                wanted.ignored.push((
+                    option.to_owned(),
+                    "mounts do not propagate between a task and its node",
+                ));
+            }
             other => {
                 return Err(format!(
                     "'{other}' is not a valid option; the options are ro and rw"
@@ -131,6 +145,10 @@ impl MountSpec {
             "" => &self.target,
             trimmed => trimmed,
         };
+        for (option, reason) in &self.ignored {
+            let what = format!("the mount option '{option}' has no effect");
+            reader.add(StackFileFindingKind::Ignored, location, what, *reason);
+        }
         crate::value::mount::clear(&mut to.spec, target);
         to.mounts.retain(|known| known["target"] != target);
         to.local_mounts.retain(|known| known.target != target);
@@ -196,6 +214,10 @@ impl MountSpec {
     ) -> Json {
         let source = self.source.as_deref().unwrap_or("");
         let read_only = self.read_only;
+        if self.no_copy {
+            let what = "the mount option 'nocopy' has no effect";
+            reader.add(StackFileFindingKind::Ignored, location, what, "remove it");
+        }
         if let Some(source) = LocalPath::resolve(reader, &location.source.directory, source) {
             let shown =
                 json!({ "kind": "beside", "source": source.name, "target": target, "read_only": read_only });
