@@ -7,8 +7,7 @@ use crate::args::field::{field_error, validate_mount_path};
 use crate::args::quantity::size;
 use crate::error::CliError;
 
-const VOLUME_HINT: &str =
-    "use NAME:/path or NAME:/path:ro; a path alone is an anonymous volume that is deleted with its task";
+const VOLUME_HINT: &str = "use NAME:/path or NAME:/path:ro; a path alone is a volume for each replica";
 const MOUNT_HINT: &str = "write type=volume,source=NAME,target=/path[,readonly], type=tmpfs,target=/path[,tmpfs-size=64m] or type=bind,source=/path,target=/path[,readonly]";
 
 /// Validates a bind mount of a host path. To use such a mount, a service needs an administrator's permission (a grant).

@@ -37,6 +37,7 @@ use bulkhead_client::service::{KnownChange, WaitTarget, newest_number, wait_unti
 pub(crate) use bulkhead_client::service::{
     apply, newest, rollback_spec, send_create, send_update, signing, spec_of,
 };
+use bulkhead_client::volume::anonymous;
 
 /// Subcommands of `service`.
 #[derive(Debug, Subcommand)]
@@ -201,6 +202,10 @@ async fn create(create: spec::CreateServiceArgs, app: &mut CliInvocation<'_>) ->
     let is_stack_reported = !owner.is_given() && owned.name != spec.name;
     (spec.stack, spec.name) = (owned.prefix(), owned.name);
     image::resolve(app, &mut connection, &spec.stack, &spec.image_name, pull_policy).await?;
+    Box::pin(anonymous::keep(&mut connection, &mut spec, None)).await?;
+    for note in anonymous::notes(&spec) {
+        app.info(&note);
+    }
     if let Some(mut signer) = ServiceDefinitionSigner::open(&app.client()?).await? {
         if is_stack_reported {
             signer.check_reported_stack(&spec.stack)?;
@@ -239,16 +244,26 @@ async fn update(update: UpdateServiceArgs, app: &mut CliInvocation<'_>) -> Resul
     if let Some(image) = &update.changes.image {
         image::resolve(app, &mut connection, &before.stack, image, update.pull.policy()).await?;
     }
+    let mut spec = Box::new(before.clone());
+    update.changes.apply(&mut spec)?;
+    let mut volumes = None;
+    if Box::pin(anonymous::keep(&mut connection, &mut spec, Some(&before))).await? {
+        for note in anonymous::notes(&spec) {
+            app.info(&note);
+        }
+        volumes = Some(spec.volumes.clone());
+    }
     let mut prepared = None;
     if let Some(mut signer) = ServiceDefinitionSigner::open(&app.client()?).await? {
-        let mut spec = Box::new(before.clone());
-        update.changes.apply(&mut spec)?;
         Box::pin(signer.prepare_update(&update.service, &mut spec, &before)).await?;
         signer.sign(app, &before.stack).await?;
         prepared = Some(spec);
     }
     let updated = Box::pin(send_update(&mut connection, &update.service, |spec| {
         update.changes.apply(spec)?;
+        if let Some(volumes) = &volumes {
+            spec.volumes.clone_from(volumes);
+        }
         if let Some(prepared) = &prepared {
             signing::copy_prepared(spec, prepared);
         }

@@ -31,7 +31,7 @@ pub(crate) fn of_service(spec: &ServiceSpec) -> Vec<String> {
         text::rough_duration(limits::RESTART_DELAY)
     );
     let fixed = format!(
-        "always: an unhealthy task is replaced; anonymous volumes, including an image's VOLUME, are deleted with their task; \
+        "always: an unhealthy task is replaced; \
          logs are limited to {}; no swap, core dumps, setuid binaries or raw sockets",
         text::bytes(limits::TASK_LOG_BYTES)
     );

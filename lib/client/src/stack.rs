@@ -1,6 +1,7 @@
 //! Plans and deploys stacks: [`LoadedStack::read`], [`Client::plan`](crate::Client::plan),
 //! [`Client::deploy`](crate::Client::deploy) and [`Client::wait`](crate::Client::wait).
 
+mod anonymous;
 mod build;
 mod change;
 mod deploy;

@@ -1,5 +1,6 @@
 //! Creates volumes, and replaces their content.
 
+pub mod anonymous;
 mod idle;
 mod seed;
 pub mod signing;

@@ -5,8 +5,10 @@
 
 mod compose;
 
+use bulkhead_proto::Digest;
+use bulkhead_proto::mount::SLOT_PLACEHOLDER;
 use bulkhead_proto::spec::DockerSpec;
-use bulkhead_proto::wire::{PublishedPort, RestartPolicy, ServiceSpec};
+use bulkhead_proto::wire::{PublishedPort, RestartPolicy, ServiceSpec, VolumeMount};
 use serde_json::Value;
 
 use crate::error::ApiError;
@@ -91,6 +93,7 @@ impl DockerServiceSpecTranslator<'_> {
         } = self.translate(&requested)?;
         let mut spec = DockerSpec::of(&after).apply_changes(DockerSpec::of(&before), current.clone());
         preserve_native_settings(current, &mut spec);
+        preserve_anonymous_volumes(current, &mut spec);
         // To update a tag that has moved, a client sends the same name with a digest.
         let image = "/TaskTemplate/ContainerSpec/Image";
         if requested.pointer(image) != reported.pointer(image) {
@@ -180,6 +183,31 @@ fn preserve_native_settings(current: &ServiceSpec, updated: &mut ServiceSpec) {
         } = current_restart;
         restart.once = once;
         restart.lost_after_ms = lost_after_ms;
+    }
+}
+
+/// Returns whether the client library has named `mount` for an anonymous volume or a `VOLUME` of the image. Such a mount is
+/// not reported, because a client that compares the mounts with its own would update the service at every run.
+pub(crate) fn was_anonymous(service: &str, mount: &VolumeMount) -> bool {
+    let hash = Digest::of(format!("{service}:{}", mount.path).as_bytes()).hex();
+    mount.source.ends_with(&format!("-{hash:.8}.{SLOT_PLACEHOLDER}"))
+}
+
+/// Keeps each mount that [`was_anonymous`], unless the update mounts something else at its path.
+fn preserve_anonymous_volumes(current: &ServiceSpec, updated: &mut ServiceSpec) {
+    let mounts = current.volumes.iter();
+    for mount in mounts.filter(|mount| was_anonymous(&current.name, mount)) {
+        let is_replaced = updated.tmpfs.iter().any(|new| new.path == mount.path)
+            || updated.bind_mounts.iter().any(|new| new.path == mount.path)
+            || updated
+                .volumes
+                .iter()
+                .any(|new| new.path == mount.path && new != mount);
+        if is_replaced {
+            updated.volumes.retain(|kept| kept != mount);
+        } else if !updated.volumes.contains(mount) {
+            updated.volumes.push(mount.clone());
+        }
     }
 }
 

@@ -25,6 +25,21 @@ fn image_that_starts_as_root_switches_its_user_and_keeps_its_volume_across_a_reb
     cluster.ok("dev start worker-1");
     let page = eventually("the shop responds", || cluster.get("worker-1", 8080, "/"));
     assert_eq!(page, "twelve apples\n");
+
+    // The image's VOLUME needs no mount to survive an update.
+    let deploy = |version: u32| {
+        let stack = format!("services: {{web: {{image: 'shop:1', environment: [VERSION={version}]}}}}");
+        std::fs::write(cluster.directory().join("plain.yml"), stack).expect("write the stack file");
+        cluster
+            .run("stack deploy -c plain.yml plain")
+            .assert_contains("ties each replica")
+            .success();
+    };
+    deploy(1);
+    cluster.ok("exec -u shop plain_web -- busybox touch /data/kept");
+    deploy(2);
+    cluster.ok("exec -u shop plain_web -- busybox ls /data/kept");
+    cluster.ok("stack plan -c plain.yml plain");
 }
 
 #[test]

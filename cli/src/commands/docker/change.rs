@@ -1,6 +1,7 @@
 //! Handlers for the Docker API requests that change the cluster. They are served only with `--allow-changes`.
 
 use bulkhead_client::connection::{ApiConnection, Control, removal};
+use bulkhead_client::volume::anonymous;
 use bulkhead_compose::value::pull_policy::PullPolicy;
 use bulkhead_docker_api::request::{
     self, ConfigSpec, NameAndLabels, NetworkCreateRequest, NodeSpec, SecretSpec, VolumeCreateOptions,
@@ -127,9 +128,15 @@ async fn pin_stored_digest(connection: &mut ApiConnection, spec: &mut ServiceSpe
 
 async fn create_service(session: &DockerClientSession, body: &Value) -> HandlerResult {
     let networks = session.list(Kind::Network).await?;
-    let TranslatedServiceSpec { mut spec, warnings } = translator(&networks).translate(body)?;
+    let TranslatedServiceSpec {
+        mut spec,
+        mut warnings,
+    } = translator(&networks).translate(body)?;
     let mut connection = session.connection.lock().await;
     Box::pin(resolve_image(&mut connection, &mut spec)).await?;
+    let kept = Box::pin(anonymous::keep(&mut connection, &mut spec, None)).await;
+    kept.map_err(api_error)?;
+    warnings.extend(anonymous::notes(&spec));
     let id = match spec.stack.is_empty() {
         true => {
             service::send_create(&mut connection, &spec)
@@ -178,7 +185,8 @@ async fn update_service(
         .map_err(api_error)?;
     let service = summary.of::<Service>().cloned().unwrap_or_default();
     let current = service::newest(&service);
-    let TranslatedServiceSpec { mut spec, warnings } = if query.option("rollback") == "previous" {
+    let is_rollback = query.option("rollback") == "previous";
+    let TranslatedServiceSpec { mut spec, warnings } = if is_rollback {
         let previous = rollback_target(&service).and_then(|version| version.spec.as_ref());
         let previous =
             previous.ok_or_else(|| bad_request("the service has no previous spec to roll back to"))?;
@@ -193,6 +201,10 @@ async fn update_service(
     };
     if spec.image_id.is_empty() {
         Box::pin(resolve_image(&mut connection, &mut spec)).await?;
+    }
+    if !is_rollback {
+        let kept = Box::pin(anonymous::keep(&mut connection, &mut spec, Some(&current))).await;
+        kept.map_err(api_error)?;
     }
     let version = query.option("version").parse();
     let request = UpdateServiceRequest {

@@ -175,6 +175,27 @@ mod tests {
     }
 
     #[test]
+    fn volume_of_the_image_is_not_reported_and_stays_until_another_mount_takes_its_path() {
+        let mut body = json!({ "Name": "shop_db", "TaskTemplate": { "ContainerSpec": { "Image": "db:1" } } });
+        let mut current = translator(&[]).translate(&body).expect("valid").spec;
+        current.volumes.push(bulkhead_proto::wire::VolumeMount {
+            source: "shop_db-data-8c8cc69f.{{.Task.Slot}}".into(),
+            path: "/data".into(),
+            read_only: false,
+        });
+        let reported = reported_spec(&current);
+        assert!(reported.task_template.container_spec.mounts.is_empty());
+        let mut volumes_with = |mount: Value| {
+            body["TaskTemplate"]["ContainerSpec"]["Mounts"] = json!([mount]);
+            let updated = translator(&[]).translate_update(&current, &reported, &body);
+            updated.expect("valid").spec.volumes
+        };
+        let added = volumes_with(json!({ "Type": "volume", "Source": "logs", "Target": "/logs" }));
+        assert_eq!(added[1..], current.volumes[..]);
+        assert!(volumes_with(json!({ "Type": "tmpfs", "Target": "/data" })).is_empty());
+    }
+
+    #[test]
     fn docker_service_update_applies_only_fields_that_the_client_changed() {
         let networks = [front_network()];
         let mut current = ServiceSpec {

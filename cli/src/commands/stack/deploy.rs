@@ -5,6 +5,7 @@ use bulkhead_client::stack::{
     Deployment, ImageAction, LoadedStack, LocalVolume, ObjectAction, ObjectChange, Placement, Plan, PlanMode,
     PlanOptions, PlannedImage, ServiceAction, ServiceChange,
 };
+use bulkhead_client::volume::anonymous;
 use bulkhead_proto::text::printable;
 
 use super::DeployOptions;
@@ -89,9 +90,12 @@ async fn make_plan(
     Ok((client, plan))
 }
 
-/// Docker Compose keeps the data of an anonymous volume when it replaces a container, and Bulkhead does not.
+/// Says where the data of anonymous volumes is kept. A service of release 0.1 keeps none until its tasks are replaced.
 fn warn_about_anonymous_volumes(app: &mut CliInvocation<'_>, changes: &[ServiceChange]) {
     for change in changes {
+        for note in change.after.iter().flat_map(anonymous::notes) {
+            app.info(&note);
+        }
         for path in &change.anonymous_volumes {
             app.print_stderr(&format!(
                 "{}: {path} is an anonymous volume, whose data is lost whenever a task is restarted or replaced; to keep \

@@ -253,6 +253,7 @@ impl Client {
         if stack.set_moved_digests(pulls) {
             response = stack.send_deploy(connection, options, true).await?;
         }
+        response = Box::pin(stack.plan_anonymous_volumes(connection, options, response)).await?;
         let id = is_exact.then(|| PlanId::new(response.index, pulls));
         stack.if_index = id.as_ref().map_or(0, |id| id.index);
         *signer = ServiceDefinitionSigner::open(self).await?;

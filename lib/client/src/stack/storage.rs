@@ -272,13 +272,13 @@ fn choose_node<'a>(changes: &'a [StackChange], volume: &str) -> Option<&'a Strin
 
 /// Returns the mount points of a service's anonymous volumes, including those that its image declares.
 pub(super) fn anonymous_paths(spec: &ServiceSpec, image: &Image) -> Vec<String> {
-    let declared = image
-        .config
-        .as_ref()
-        .map_or(&[][..], |config| &config.volumes[..]);
-    let mounts = spec.volumes.iter().filter(|mount| mount.source.is_empty());
+    let declared = volume::anonymous::declared_paths(image);
+    let mounts = spec
+        .volumes
+        .iter()
+        .filter(|mount| mount.source.is_empty() && !mount.read_only);
     let mounted = mounts.map(|mount| mount.path.clone());
-    mounted.chain(unmounted_image_volumes(spec, declared)).collect()
+    mounted.chain(unmounted_image_volumes(spec, &declared)).collect()
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use crate::response::{
     ResourceAmounts, ResourceRequirements, RestartPolicy, SecretOrConfigFile, SecretReference, ServiceMode,
     ServiceSpec, SpreadPreference, TaskSpec, TmpfsOptions, Ulimit, UpdateConfig,
 };
+use crate::translate::was_anonymous;
 
 /// The permissions that are reported for a secret or config without an explicit owner.
 const DEFAULT_FILE_MODE: u32 = 0o444;
@@ -67,6 +68,7 @@ pub(super) fn service_spec(spec: &wire::ServiceSpec) -> ServiceSpec {
     } = DockerSpec::of(spec);
     let mounts = volumes
         .iter()
+        .filter(|mount| !was_anonymous(name, mount))
         .map(volume_mount)
         .chain(tmpfs.iter().map(tmpfs_mount))
         .chain(bind_mounts.iter().map(bind_mount));
