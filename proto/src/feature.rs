@@ -94,6 +94,8 @@ pub enum GatedFeature {
     PortForwarding,
     /// The object kind `StackLock`.
     StackLocks,
+    /// The fields `Service.revisions` and `DeployStackRequest.rollback_to`.
+    StackRevisions,
     /// The field `AuditRecord.origin`, and the archive of the audit log.
     AuditArchive,
     /// The fields `User.expiry_set_at`, `Grant.expired`, `Cluster.clock_recorded_at` and `Cluster.clock_steady_since`, and
@@ -174,6 +176,7 @@ impl GatedFeature {
             Self::OneOffTasks => (2, "running a one-off task"),
             Self::PortForwarding => (2, "forwarding a port"),
             Self::StackLocks => (2, "locking a stack without rewriting its limits"),
+            Self::StackRevisions => (2, "keeping the revisions of a stack"),
             Self::AuditArchive => (2, "archiving audit records"),
             Self::ClockSteps => (2, "recovering from a wrong clock"),
             Self::UserAuditQuota => (2, "changing a user's audit quota"),

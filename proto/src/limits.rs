@@ -130,6 +130,8 @@ pub const MAX_SPEC_BYTES: usize = 64 << 10;
 /// Maximum number of a service's specs that tasks may refer to at once. With [`MAX_SPEC_BYTES`], this ensures
 /// that a service fits in a transaction.
 pub const MAX_SPEC_VERSIONS: usize = 8;
+/// Maximum number of its stack's revisions that a service keeps.
+pub const MAX_STACK_REVISIONS: usize = 5;
 /// Maximum size of an image manifest or config (the distribution specification allows up to 4 MiB).
 pub const MAX_MANIFEST_BYTES: usize = 1 << 20;
 /// Maximum nesting depth of OCI image indexes. An index may list another index (image-spec, image-index.md).

@@ -536,6 +536,25 @@ impl wire::Service {
             .as_ref()
     }
 
+    /// Returns the specs of the service's versions, and those that a rollback of its stack can restore.
+    pub fn retained_specs(&self) -> impl Iterator<Item = &wire::ServiceSpec> {
+        let of_versions = self.versions.iter().flat_map(|version| &version.spec);
+        let revisions = self.revisions.iter();
+        of_versions.chain(revisions.flat_map(|revision| revision.spec.iter().chain(&revision.previous)))
+    }
+
+    /// Returns the service's part in a deployment of its stack that has not ended.
+    pub fn open_revision(&self) -> Option<&wire::StackRevision> {
+        self.revisions
+            .last()
+            .filter(|revision| revision.state() == wire::RevisionState::Unspecified)
+    }
+
+    /// Returns whether a deployment keeps the service's newest spec from starting.
+    pub fn is_held(&self) -> bool {
+        self.revisions.last().is_some_and(|revision| revision.is_held)
+    }
+
     /// Returns the state of the latest update, or `Unspecified` if there was none.
     pub fn update_state(&self) -> wire::UpdateState {
         self.update
@@ -588,11 +607,7 @@ fn hide_token_hashes(user: &mut wire::User) {
 /// Returns the objects that a service refers to: the images, secrets and configs of all its retained specs,
 /// and the networks of its current spec.
 fn service_references(service: &wire::Service) -> Vec<ObjectReference<'_>> {
-    let specs = service
-        .versions
-        .iter()
-        .filter_map(|version| version.spec.as_ref());
-    let held = specs.flat_map(|spec| {
+    let held = service.retained_specs().flat_map(|spec| {
         let images = [&spec.image_id, &spec.files_id].map(|id| strong_reference(Kind::Image, id));
         let secrets = spec
             .secrets

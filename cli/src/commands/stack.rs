@@ -2,9 +2,11 @@
 
 mod deploy;
 mod limit;
+mod revisions;
 mod share;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
 use std::path::PathBuf;
 
 use bulkhead_client::stack::{LoadedStack, PlanId};
@@ -72,6 +74,23 @@ pub(crate) enum StackCommand {
         stack: String,
         #[command(flatten)]
         filters: FilterArgs,
+    },
+    /// List the latest deployments of a stack, with their users and results
+    History {
+        /// Name of the stack
+        stack: String,
+        #[command(flatten)]
+        filters: FilterArgs,
+    },
+    /// Return the services of a stack, with their images, configs and secrets, to an earlier revision. This does not
+    /// undo a migration
+    Rollback {
+        /// Name of the stack
+        stack: String,
+        /// A revision from 'stack history' [default: the last one that succeeded before the latest]
+        revision: Option<NonZeroU64>,
+        #[command(flatten)]
+        waiting: WaitOptions,
     },
     /// Print a running stack as a stack file
     Export {
@@ -201,6 +220,16 @@ pub(crate) async fn run(command: StackCommand, app: &mut CliInvocation<'_>) -> R
         }
         StackCommand::Ps { stack, filters } => {
             service::ps(app, member_names(app, &[stack]).await?, &filters).await?;
+        }
+        StackCommand::History { stack, filters } => {
+            Box::pin(revisions::history(app, &stack, &filters)).await?
+        }
+        StackCommand::Rollback {
+            stack,
+            revision,
+            waiting,
+        } => {
+            return Box::pin(revisions::rollback(app, &stack, revision, waiting)).await;
         }
         StackCommand::Export { stack } => export(app, &stack).await?,
         StackCommand::Share(args) => share::run(args, app).await?,

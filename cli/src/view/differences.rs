@@ -56,11 +56,7 @@ pub(crate) fn of_service(spec: &ServiceSpec) -> Vec<String> {
         ),
         (
             !restarts,
-            "restart: a task that exits stays stopped, even after another deploy; one whose node fails is replaced",
-        ),
-        (
-            !spec.depends_on.is_empty(),
-            "depends_on: only the first deployment waits for dependencies; an update does not",
+            "restart: a job that has succeeded does not run again in another deploy; one whose node fails is replaced",
         ),
         (true, &fixed),
     ];

@@ -13,6 +13,7 @@ use crate::connection::{ApiConnection, Control};
 use crate::error::{ClientError, Code};
 use crate::text;
 pub use convergence::{KnownChange, WaitTarget, wait, wait_until_removed};
+pub(crate) use convergence::{StackWait, wait_for_stack};
 
 /// Maximum number of attempts to update a service. An attempt fails if a manager changes the service at the
 /// same time.

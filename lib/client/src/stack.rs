@@ -11,6 +11,7 @@ mod plan;
 mod ports;
 mod problems;
 mod project;
+mod revisions;
 mod signing;
 mod storage;
 mod uploads;
@@ -33,6 +34,7 @@ pub use change::{ObjectAction, ObjectChange, Placement, ServiceAction, ServiceCh
 pub use deploy::Deployment;
 pub use pins::PinnedImages;
 pub use plan::{ImageAction, InvalidPlanId, Plan, PlanId, PlanMode, PlanOptions, PlannedImage};
+pub use revisions::{Revision, RevisionResult};
 pub use storage::LocalVolume;
 
 /// A stack whose files have been read. It holds the values of its secrets.
@@ -134,6 +136,7 @@ impl LoadedStack {
             prune: wanted.prune,
             if_index: self.if_index,
             dry_run,
+            rollback_to: 0,
             secrets: self.values.secrets.clone(),
             configs: self.values.configs.clone(),
             volumes: self.specs.volumes.clone(),

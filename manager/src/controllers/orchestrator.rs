@@ -11,6 +11,7 @@ pub(crate) mod addresses;
 pub(crate) mod availability;
 mod cleanup;
 mod cron;
+pub(crate) mod deployment;
 mod desired_slots;
 mod dirty_slots;
 mod drain;

@@ -147,10 +147,8 @@ fn stored_bytes(state: &State, stack: &str) -> usize {
 /// Returns the size that counts for an object: its encoded size, and the memory of the lists that can have hundreds of
 /// entries.
 fn object_bytes(object: &Object) -> usize {
-    let versions = Service::of(object)
-        .into_iter()
-        .flat_map(|service| &service.versions);
-    let of_specs = versions.filter_map(|version| version.spec.as_ref()).map(|spec| {
+    let specs = Service::of(object).into_iter().flat_map(Service::retained_specs);
+    let of_specs = specs.map(|spec| {
         let check = spec.health.as_ref().map_or(0, |health| health.command.len());
         spec.command.len() + spec.arguments.len() + spec.environment.len() + check
     });
@@ -200,7 +198,7 @@ fn volume_counts<'a>(state: &State, object: &'a Object) -> BTreeMap<&'a str, usi
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{Config, RoleBinding, User, UserRole};
+    use bulkhead_proto::wire::{Config, RoleBinding, ServiceSpec, StackRevision, User, UserRole};
     use bulkhead_raft::state::{create, delete, replace};
 
     use super::*;
@@ -213,6 +211,29 @@ mod tests {
             value: vec![0; bytes],
             ..Default::default()
         }
+    }
+
+    #[test]
+    fn list_entries_in_the_specs_of_revisions_count() {
+        let spec = ServiceSpec {
+            arguments: vec![String::new(); 100],
+            ..Default::default()
+        };
+        let change = create(Service {
+            revisions: vec![StackRevision {
+                spec: Some(spec.clone()),
+                previous: Some(spec),
+                ..Default::default()
+            }],
+            ..Default::default()
+        });
+        let Some(Step::Create(object)) = &change.change else {
+            panic!("not a creation");
+        };
+        assert_eq!(
+            object_bytes(object),
+            object.encoded_len() + 200 * LIST_ENTRY_BYTES
+        );
     }
 
     #[test]

@@ -463,10 +463,8 @@ fn is_image_path(path: &str) -> bool {
 fn entries_in_use(state: &State, policy: &TrustPolicy) -> BTreeMap<String, Target> {
     let is_pinned = policy.level == TrustLevel::Pinned;
     let may_sign = |image: &&Image| is_pinned || cosign::publisher_of(policy, image).is_some();
-    let versions = state.all::<Service>().flat_map(|service| &service.versions);
-    let ids: BTreeSet<&Vec<u8>> = versions
-        .filter_map(|version| Some(&version.spec.as_ref()?.image_id))
-        .collect();
+    let specs = state.all::<Service>().flat_map(Service::retained_specs);
+    let ids: BTreeSet<&Vec<u8>> = specs.map(|spec| &spec.image_id).collect();
     let mut entries = BTreeMap::new();
     for image in ids
         .into_iter()

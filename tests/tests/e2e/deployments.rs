@@ -174,6 +174,53 @@ fn wait_of_the_library_fails_after_a_rollback_that_has_already_finished() {
 }
 
 #[test]
+fn failed_migration_keeps_the_old_version_and_a_rollback_restores_a_revision() {
+    if !has_root() || !has_tool("busybox") {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    cluster.ok("image pack /bin/busybox -t busybox:1");
+    let deploy = |version: u32, exit_code: u32| {
+        let common = format!(
+            "image: 'busybox:1', environment: [V={version}], stop_grace_period: 1s, restart: 'no', \
+             deploy: {{update_config: {{monitor: 100ms}}}}"
+        );
+        let content = format!(
+            "services:
+  migrate: {{{common}, entrypoint: [/bin/busybox, sh, -c, 'echo schema {version}; /bin/busybox sleep 1; exit {exit_code}']}}
+  app: {{{common}, entrypoint: [/bin/busybox, sleep, 1d], depends_on: {{migrate: {{condition: service_completed_successfully}}}}}}
+"
+        );
+        fs::write(cluster.directory().join("compose.yaml"), content).expect("write the stack file");
+        cluster.run("stack deploy shop")
+    };
+    let runs = |version: &str| {
+        cluster
+            .ok("exec shop_app /bin/busybox env")
+            .lines()
+            .any(|line| line == version)
+    };
+    deploy(1, 0).success();
+
+    let rolled_back = bulkhead_proto::Code::RolledBack;
+    deploy(2, 1)
+        .assert_error(rolled_back.exit() as i32, rolled_back.as_str())
+        .assert_contains("schema 2");
+    assert_eq!(cluster.list("service ps shop_app").len(), 1);
+    assert!(runs("V=1"));
+
+    deploy(3, 0).success();
+    assert!(runs("V=3"));
+    let migrations = cluster.list("service ps shop_migrate").len();
+    cluster.ok("stack rollback -y shop");
+    assert!(runs("V=1"));
+    assert_eq!(cluster.list("service ps shop_migrate").len(), migrations);
+    let history = cluster.list("stack history shop");
+    let results = Vec::from_iter(history.iter().map(|revision| text(revision, "result")));
+    assert_eq!(results, ["succeeded", "succeeded", "rolled_back", "succeeded"]);
+}
+
+#[test]
 fn rotation_succeeds_only_when_the_services_run_with_the_new_value() {
     if !has_root() || !has_tool("busybox") {
         return;

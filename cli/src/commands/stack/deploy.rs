@@ -140,7 +140,7 @@ fn format_plan(plan: &Plan) -> String {
     lines(&all) + &differences::of_stack(&changed)
 }
 
-fn format_deployment(deployment: &Deployment) -> String {
+pub(super) fn format_deployment(deployment: &Deployment) -> String {
     let mut all = Vec::from_iter(deployment.volumes.iter().map(format_volume));
     all.extend(format_objects(&deployment.objects, &deployment.volumes));
     let changed = deployment

@@ -135,8 +135,8 @@ pub(super) async fn init(app: &mut CliInvocation<'_>, args: InitTrustArgs) -> Re
 async fn image_paths_in_use(connection: &mut ApiConnection) -> Result<BTreeSet<String>, CliError> {
     let services: Vec<Service> = connection.all().await?;
     let images: Vec<Image> = connection.all().await?;
-    let versions = services.iter().flat_map(|service| &service.versions);
-    let ids = BTreeSet::from_iter(versions.filter_map(|version| Some(&version.spec.as_ref()?.image_id)));
+    let specs = services.iter().flat_map(Service::retained_specs);
+    let ids = BTreeSet::from_iter(specs.map(|spec| &spec.image_id));
     let mut paths = BTreeSet::new();
     for image in images.iter().filter(|image| ids.contains(&image.id)) {
         let targets = image_targets(image, &DigestOrigin::Reported)?;

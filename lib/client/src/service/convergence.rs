@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use bulkhead_proto::limits;
 use bulkhead_proto::object::StateObject as _;
+use bulkhead_proto::spec::task_template;
 use bulkhead_proto::timeouts::as_millis;
 use bulkhead_proto::wire::{
     ExplainRequest, ExplainResponse, FailingReplica, GetServiceProgressRequest, ReplicaCount,
-    ReplicaProgress, Service, ServiceProgress, ServiceSpec, Task, TaskState, TaskStatus, UpdateState,
+    ReplicaProgress, RevisionState, Service, ServiceProgress, ServiceSpec, Task, TaskState, TaskStatus,
+    UpdateState,
 };
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
@@ -52,6 +54,15 @@ pub enum KnownChange {
     /// The change may have started an update, and the newest spec had this number before it. A rollback adds a spec, so it
     /// is an error if the number has increased.
     AfterSpec(u64),
+}
+
+/// What a wait for the services of a stack must know about its deployment.
+#[derive(Debug, Default)]
+pub(crate) struct StackWait<'a> {
+    /// The revision whose result the leader decides, or 0.
+    pub(crate) revision: u64,
+    /// The services that must run to completion.
+    pub(crate) jobs: &'a [String],
 }
 
 /// The evaluation of one summary of a service.
@@ -97,6 +108,10 @@ struct ServiceWatcher {
     evaluated_at: Option<Instant>,
     /// What the caller has done to the service.
     change: KnownChange,
+    /// The revision of the service's stack that the caller waits for, or 0.
+    revision: u64,
+    /// Whether the service has converged only when its replicas have completed.
+    must_complete: bool,
     /// Whether an update was seen in progress.
     updating: bool,
     /// The oldest unscheduled replica, and the time since which no node could run it.
@@ -145,11 +160,20 @@ fn evaluate<'a>(summary: &'a ServiceProgress, seen: &mut ServiceWatcher, now: In
         .fold(0, u32::saturating_add);
 
     let pending = summary.oldest_pending_index;
+    // A deployment of the previous specs succeeds when a rollback that was already in progress ends.
+    let has_succeeded = service.revisions.last().is_some_and(|part| {
+        (part.number, part.state(), part.spec_version)
+            == (seen.revision, RevisionState::Succeeded, spec_number)
+    });
     let is_rollback_new = match seen.change {
+        _ if has_succeeded => false,
         KnownChange::NoUpdate => seen.updating,
         KnownChange::StartedUpdate => true,
         KnownChange::AfterSpec(before) => spec_number > before,
     };
+    let is_undecided = service
+        .open_revision()
+        .is_some_and(|part| part.number == seen.revision);
     let update = service.update.unwrap_or_default();
     let verdict = match update.state() {
         _ if service.removing => ConvergenceState::Waiting { pending: None },
@@ -172,6 +196,21 @@ fn evaluate<'a>(summary: &'a ServiceProgress, seen: &mut ServiceWatcher, now: In
             }
             None => ConvergenceState::Waiting { pending },
         },
+    };
+    let runs = seen.must_complete
+        && summary
+            .counts
+            .iter()
+            .any(|count| count.state() != TaskState::Complete);
+    let must_wait = match verdict {
+        ConvergenceState::Waiting { .. } => false,
+        ConvergenceState::Converged => is_undecided || (runs && spec.schedule.is_none()),
+        _ => is_undecided,
+    };
+    let verdict = if must_wait {
+        ConvergenceState::Waiting { pending }
+    } else {
+        verdict
     };
     Evaluation { lines, verdict }
 }
@@ -224,15 +263,24 @@ pub async fn wait(
     patience: Option<Duration>,
     frontend: &mut dyn Frontend,
 ) -> Result<(), ClientError> {
-    let watcher = |change| ServiceWatcher {
-        change,
+    wait_for_stack(connection, targets, &StackWait::default(), patience, frontend).await
+}
+
+/// Like [`wait`], and also waits for the result of the stack's revision and for its jobs.
+pub(crate) async fn wait_for_stack(
+    connection: &mut ApiConnection,
+    targets: &[WaitTarget],
+    stack: &StackWait<'_>,
+    patience: Option<Duration>,
+    frontend: &mut dyn Frontend,
+) -> Result<(), ClientError> {
+    let watcher = |target: &WaitTarget| ServiceWatcher {
+        change: target.change,
+        revision: stack.revision,
+        must_complete: stack.jobs.contains(&target.name),
         ..ServiceWatcher::starting_at(text::now_ms())
     };
-    let mut watched = Vec::from_iter(
-        targets
-            .iter()
-            .map(|target| (&target.name, watcher(target.change))),
-    );
+    let mut watched = Vec::from_iter(targets.iter().map(|target| (&target.name, watcher(target))));
     let mut progressed_at = Instant::now();
     let mut incomplete = Vec::new();
     while let Some(&(first, _)) = watched.first() {
@@ -364,6 +412,9 @@ impl ServiceWatcher {
     ) -> Result<bool, ClientError> {
         let subject = format!("service {name}");
         let summary = self.fetch(name, max_wait, connection).await?;
+        if let Some(service) = summary.service.as_ref().and_then(Service::of) {
+            Box::pin(check_revision(service, self.revision, connection, frontend)).await?;
+        }
         let now = Instant::now();
         let current = evaluate(&summary, self, now);
         for (slot, line) in &current.lines {
@@ -426,6 +477,58 @@ impl ServiceWatcher {
             now - since
         })
     }
+}
+
+/// Fails if the revision `number` of the service's stack has failed or was superseded.
+async fn check_revision(
+    service: &Service,
+    number: u64,
+    connection: &mut ApiConnection,
+    frontend: &mut dyn Frontend,
+) -> Result<(), ClientError> {
+    let mut parts = service.revisions.iter();
+    let Some(part) = parts.find(|part| number != 0 && part.number >= number) else {
+        return Ok(());
+    };
+    let stack = super::newest(service).stack;
+    let subject = format!("stack {stack}");
+    let help = format!(
+        "'bulkhead stack history {stack}' lists the revisions, and 'bulkhead stack ps {stack}' the tasks"
+    );
+    // `service update` and `service rollback` replace a spec without a revision.
+    let is_replaced = part.state() == RevisionState::Succeeded
+        && super::newest_number(service) > part.spec_version
+        && service.revisions.last().is_some_and(|last| last.number == number)
+        && part
+            .spec
+            .as_ref()
+            .is_none_or(|spec| task_template(spec) != task_template(&super::newest(service)));
+    if part.number > number || part.state() == RevisionState::Superseded || is_replaced {
+        let reason = format!("revision {number} was superseded by another deployment or update");
+        return Err(ClientError::new(Code::Conflict, subject, reason, help));
+    }
+    if matches!(
+        part.state(),
+        RevisionState::Unspecified | RevisionState::Succeeded
+    ) {
+        return Ok(());
+    }
+    if !part.failed_task_id.is_empty() {
+        crash_loop::show_last_lines(connection, &part.failed_task_id, "the failed task", frontend).await;
+    }
+    let services: Vec<Service> = connection.all().await?;
+    let members = services
+        .iter()
+        .filter(|other| super::newest(other).stack == stack);
+    let mut parts = members.flat_map(|other| &other.revisions);
+    let (code, outcome) =
+        if parts.any(|part| part.number == number && part.state() == RevisionState::RolledBack) {
+            (Code::RolledBack, "failed and is rolled back")
+        } else {
+            (Code::CrashLoop, "failed")
+        };
+    let reason = format!("revision {number} {outcome}: {}", part.message);
+    Err(ClientError::new(code, subject, reason, help))
 }
 
 /// Returns the progress line of a large service: the number of `settled` replicas, which run the current spec, and

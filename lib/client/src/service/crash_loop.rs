@@ -33,17 +33,26 @@ pub(super) async fn report(
 ) -> ClientError {
     let last = Box::new(failing.task.clone().unwrap_or_default());
     let id = last.of::<Task>().map_or(&[][..], |task| &task.id);
-    let mut lines = Vec::new();
-    let _late = timeout(LOG_TAIL_TIMEOUT, last_lines(connection, id, &mut lines)).await;
-    if !lines.is_empty() {
-        let title = task::title(&last);
-        frontend.info(&format!("last log lines of {title}:\n  {}", lines.join("\n  ")));
-    }
+    show_last_lines(connection, id, &task::title(&last), frontend).await;
     for hint in fetch_denial_hints(connection, service).await {
         frontend.info(&hint);
     }
     let (reason, help) = (reason(failing, &last), help(failing, &last, service));
     ClientError::new(Code::CrashLoop, format!("service {service}"), reason, help)
+}
+
+/// Reports the last log lines of the task `id`, if it has any.
+pub(super) async fn show_last_lines(
+    connection: &mut ApiConnection,
+    id: &[u8],
+    title: &str,
+    frontend: &mut dyn Frontend,
+) {
+    let mut lines = Vec::new();
+    let _late = timeout(LOG_TAIL_TIMEOUT, last_lines(connection, id, &mut lines)).await;
+    if !lines.is_empty() {
+        frontend.info(&format!("last log lines of {title}:\n  {}", lines.join("\n  ")));
+    }
 }
 
 fn reason(failing: &FailingReplica, last: &ListItem) -> String {

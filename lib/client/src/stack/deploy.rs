@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bulkhead_proto::wire::{DependencyState, Service, UpdateState};
 use serde::Serialize;
 
 use super::plan::{PlanSteps, PlannedPull, image_conflict};
@@ -10,7 +11,7 @@ use super::{
     LoadedStack, LocalVolume, ObjectChange, Plan, ServiceAction, ServiceChange, StagedImage, storage,
 };
 use crate::connection::ApiConnection;
-use crate::service::{KnownChange, WaitTarget};
+use crate::service::{KnownChange, StackWait, WaitTarget};
 use crate::{Client, ClientError, Code, Frontend, image, service};
 
 /// A committed deployment. Its tasks may not be running yet.
@@ -20,6 +21,10 @@ pub struct Deployment {
     pub stack: String,
     /// The Raft log index at which the stack matched its files.
     pub index: u64,
+    /// The revision that the leader carries out. 0 if there is nothing to do, or the cluster has feature version 1.
+    pub revision: u64,
+    /// The names of the services whose completion others depend on.
+    pub jobs: Vec<String>,
     /// The names of all services in the stack file, including those that have not changed.
     pub service_names: Vec<String>,
     /// The volumes that store the data of local directories, as the plan found them.
@@ -93,8 +98,12 @@ impl Client {
             ));
             response.changes.iter().map(ServiceChange::of).collect()
         });
+        let dependencies = stack.specs.services.iter().flat_map(|spec| &spec.depends_on);
+        let awaited = dependencies.filter(|dependency| dependency.state() == DependencyState::Completed);
         Ok(Deployment {
             services,
+            revision: response.revision,
+            jobs: awaited.map(|dependency| dependency.service.clone()).collect(),
             stack: stack.name.clone(),
             index: response.index,
             service_names: stack
@@ -108,7 +117,8 @@ impl Client {
         })
     }
 
-    /// Waits until all services of a deployment run their current spec. See [`service::wait`] for `patience` and the errors.
+    /// Waits until all services of a deployment run their current spec, and its jobs have succeeded. See [`service::wait`]
+    /// for `patience` and the errors. Fails with [`Code::Conflict`] if another deployment supersedes this one.
     pub async fn wait(
         &mut self,
         deployment: &Deployment,
@@ -127,7 +137,56 @@ impl Client {
             },
         };
         let targets = Vec::from_iter(deployment.service_names.iter().map(target));
-        service::wait(&mut self.connection, &targets, patience, frontend).await
+        let stack = StackWait {
+            revision: deployment.revision,
+            jobs: &deployment.jobs,
+        };
+        let result = Box::pin(service::wait_for_stack(
+            &mut self.connection,
+            &targets,
+            &stack,
+            patience,
+            frontend,
+        ))
+        .await;
+        if deployment.revision != 0
+            && result
+                .as_ref()
+                .is_err_and(|error| error.code() == Code::RolledBack)
+        {
+            for name in updated {
+                if let Err(error) = Box::pin(self.wait_for_rollback(name, patience, frontend)).await {
+                    frontend.warn(&format!(
+                        "warning: {} has not finished its rollback: {}",
+                        error.subject(),
+                        error.reason()
+                    ));
+                }
+            }
+        }
+        result
+    }
+
+    /// Waits until a service that is rolling back runs its previous spec.
+    async fn wait_for_rollback(
+        &mut self,
+        name: &str,
+        patience: Option<Duration>,
+        frontend: &mut dyn Frontend,
+    ) -> Result<(), ClientError> {
+        let found: Service = self.connection.get(name).await?;
+        let status = found.update.unwrap_or_default();
+        if !status.is_rollback || status.state() == UpdateState::RolledBack {
+            return Ok(());
+        }
+        let targets = [WaitTarget {
+            name: name.to_owned(),
+            change: KnownChange::StartedUpdate,
+        }];
+        match service::wait(&mut self.connection, &targets, patience, frontend).await {
+            Err(error) if error.code() == Code::RolledBack => Ok(()),
+            result => result,
+        }
     }
 }
 

@@ -81,7 +81,7 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
     SchemaKey::custom("network_mode", network_mode)
         .note("none, or the default; host needs a grant, and service:NAME is denied")
         .export(|object| object.spec.host_network.then_some("host").into()),
-    SchemaKey::custom("depends_on", depends_on).note("at the first start of the stack"),
+    SchemaKey::custom("depends_on", depends_on).note("orders every deployment"),
     SchemaKey::<ServiceBuilder>::custom("cpu_period", |reader, node, to| to.cpu_period_us = reader.quantity(node, microseconds))
         .note("the period of cpu_quota; the default is 100ms"),
     SchemaKey::custom("cpu_quota", cpu_quota).note("divided by cpu_period, it is the CPU limit, unless cpus sets one"),

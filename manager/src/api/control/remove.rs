@@ -1,9 +1,10 @@
 //! Removes objects together with what they own, and rejects the removal of objects that are in use.
 
 use bulkhead_proto::Code;
-use bulkhead_proto::object::{KINDS, noun};
+use bulkhead_proto::object::{KINDS, current_spec, noun};
 use bulkhead_proto::wire::{
-    ChangeResponse, Instance, Kind, Node, RemoveRequest, change::Change as Step, object::Object as Any,
+    ChangeResponse, Instance, Kind, Node, RemoveRequest, Service, ServiceSpec, change::Change as Step,
+    object::Object as Any,
 };
 use bulkhead_raft::RaftMembership;
 use bulkhead_raft::state::{ObjectKey, State};
@@ -104,8 +105,29 @@ fn remove_unused(state: &State, object: &Any) -> Result<PlannedTransaction, Stat
         users if users.is_empty() => {
             Ok(PlannedTransaction::about(object.id()).with(Step::Delete(key.to_wire())))
         }
+        _ if is_only_in_history(state, key) => Err(Code::InUse.to_status(
+            format!("{} is kept for a rollback to an earlier revision of its stack", describe_object(object)),
+            match key.kind() {
+                Kind::Secret => "if its value has leaked, `bulkhead secret rotate` replaces it in all revisions; see `bulkhead stack history`",
+                _ => "it is released when those revisions leave `bulkhead stack history`, or their services are removed",
+            },
+        )),
         users => Err(in_use(&describe_object(object), &users)),
     }
+}
+
+/// Returns whether a stack's revision keeps the secret, config or image `key`, and no service's current spec uses it.
+fn is_only_in_history(state: &State, key: ObjectKey) -> bool {
+    let uses = |spec: &ServiceSpec| {
+        let secrets = spec.secrets.iter().map(|secret| &secret.secret_id);
+        let configs = spec.configs.iter().map(|config| &config.config_id);
+        let mut ids = secrets.chain(configs).chain([&spec.image_id, &spec.files_id]);
+        ids.any(|id| ObjectKey::parse(key.kind(), id) == Some(key))
+    };
+    let services = || state.users::<Service>(key);
+    let mut revisions = services().flat_map(|service| &service.revisions);
+    revisions.any(|revision| revision.spec.as_ref().is_some_and(uses))
+        && !services().filter_map(current_spec).any(uses)
 }
 
 /// Formats an object's kind, name and id for an error message.

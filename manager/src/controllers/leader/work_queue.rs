@@ -16,7 +16,7 @@ use bulkhead_proto::wire::{
 use bulkhead_raft::state::{ChangedObject, ObjectKey, State, StateObject as _, current_spec};
 
 use crate::controllers::orchestrator::update::{UpdateProgress, policy};
-use crate::controllers::orchestrator::{self, ReplicaSlotsToReconcile, addresses};
+use crate::controllers::orchestrator::{self, ReplicaSlotsToReconcile, addresses, deployment};
 use crate::controllers::scheduler::{self, SchedulerCache, is_equivalent_for_scheduling, needs_node};
 use crate::ownership::shared_with;
 use crate::plan::ControllerPlan;
@@ -49,6 +49,8 @@ pub struct WorkQueue {
     /// The progress of the rolling updates, as of each service's last plan.
     updates: BTreeMap<ObjectKey, UpdateProgress>,
     next_sweep_ms: i64,
+    /// The time at which to examine the deployments of stacks again, if one is in progress.
+    next_deployment_ms: Option<i64>,
     /// The time of the wall clock's last step, or of the start of this process.
     steady_since_ms: i64,
 }
@@ -75,6 +77,8 @@ struct UnprocessedStateChanges {
     /// Whether the leader must check again for services that still use a replaced secret or config. It is set
     /// when such a secret or config changes, or a service or task that uses one.
     rotation_due: bool,
+    /// Whether a service has changed that takes part in an unfinished deployment.
+    deployments_changed: bool,
 }
 
 impl WorkQueue {
@@ -171,6 +175,15 @@ impl WorkQueue {
         if are_addresses_due {
             plan.append(addresses::plan(&self.cache, now_ms));
         }
+        // A time that is too far in the future means that the clock was set back.
+        let is_due = |at: i64| !(now_ms + 1..=now_ms + deployment::POLL_INTERVAL_MS).contains(&at);
+        if std::mem::take(&mut self.changes.deployments_changed)
+            || self.next_deployment_ms.is_some_and(is_due)
+        {
+            let deployments = deployment::plan(state, &plan, now_ms);
+            self.next_deployment_ms = deployments.wake_at_ms;
+            plan.steps.extend(deployments.steps);
+        }
         plan
     }
 
@@ -204,7 +217,7 @@ impl WorkQueue {
 
     /// Returns the next time at which work is due without a state change, in Unix milliseconds.
     pub fn next_at_ms(&self) -> i64 {
-        let times = self.wake_times.values().copied();
+        let times = self.wake_times.values().copied().chain(self.next_deployment_ms);
         times.fold(self.next_sweep_ms, i64::min)
     }
 
@@ -330,6 +343,7 @@ impl UnprocessedStateChanges {
         } else if let Some((old, new)) = difference.of::<Service>() {
             self.mark_services_dirty(old.or(new).and_then(|service| service.key()));
             self.capacity_changed = true; // the service may request fewer resources
+            self.deployments_changed |= new.and_then(Service::open_revision).is_some();
             let networks =
                 |service: Option<&'a Service>| service.and_then(current_spec).map(|spec| &spec.networks);
             self.networks_changed |= networks(old) != networks(new);
@@ -337,6 +351,9 @@ impl UnprocessedStateChanges {
                 |service: Option<&'a Service>| service.into_iter().flat_map(|service| &service.versions);
             self.values_released |=
                 versions(old).any(|old| versions(new).all(|new| new.number != old.number));
+            self.values_released |= old
+                .zip(new)
+                .is_some_and(|(old, new)| old.revisions != new.revisions);
         } else if let Some((_, Some(lease))) = difference.of::<AddressLease>() {
             self.mark_services_dirty(
                 state

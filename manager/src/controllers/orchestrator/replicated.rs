@@ -181,7 +181,11 @@ impl<'a> ReconcilePass<'a> {
     ) -> ControllerPlan {
         let mut plan = ControllerPlan::default();
         let is_new = slots.is_empty() && self.service.attempt_floor == 0 && progress.is_none();
-        if is_new && let Some(at) = next_dependency_check(self.state, self.service, self.spec, self.now_ms) {
+        let is_held = self.service.is_held();
+        if is_new
+            && self.service.revisions.is_empty()
+            && let Some(at) = next_dependency_check(self.state, self.service, self.spec, self.now_ms)
+        {
             plan.wake_at(at);
             *dirty = ReplicaSlotsToReconcile::default();
             return plan;
@@ -190,6 +194,7 @@ impl<'a> ReconcilePass<'a> {
         let schedule = self.spec.schedule.as_ref();
         let due = schedule.map(|schedule| DueCronRuns::of(schedule, self.service, self.now_ms));
         let update = match &due {
+            _ if is_held => UpdateDecision::default(),
             Some(due) => update::plan_scheduled(self.service, due, &slots, self.now_ms),
             None if self.service.update_state() == UpdateState::Updating => {
                 self.plan_update(&desired, &mut slots, dirty, progress)
@@ -253,6 +258,15 @@ impl<'a> ReconcilePass<'a> {
             && let Some(slot) = desired.next(dirty)
         {
             plan.steps.extend(match slots.get(&slot) {
+                // A slot that is new, or is needed again, would start with the newest spec.
+                tasks
+                    if is_held
+                        && tasks
+                            .and_then(|tasks| tasks.last())
+                            .is_none_or(|task| task.desired() == DesiredState::Remove) =>
+                {
+                    None
+                }
                 Some(tasks) => {
                     self.reconcile_slot(tasks, update.renew.contains(&slot), waiting.contains(&slot))
                 }
@@ -349,18 +363,7 @@ impl<'a> ReconcilePass<'a> {
         let older = object::rollback_target(self.service).and_then(|version| version.spec.as_ref());
         let older = older.ok_or("there is no previous spec")?;
         let rollback = with_task_template(self.spec, older);
-        if let Some((port, owner)) = find_taken_port(self.state, &rollback, &self.spec.ports) {
-            return Err(format!("its port {port} is now {owner}"));
-        }
-        if let Some(violation) = stack_limits::check_rollback(self.state, &rollback).first() {
-            return Err(violation.to_string());
-        }
-        let others = self.state.services().filter_map(current_spec);
-        let others = others.filter(|other| other.name != self.spec.name);
-        match find_port_conflict(others, &rollback, &self.spec.ports) {
-            None => Ok(rollback),
-            Some((other, port)) => Err(format!("its port {port} is now published by {}", other.name)),
-        }
+        check_rollback(self.state, self.spec, &rollback).map(|()| rollback)
     }
 
     fn stop_rule(&self) -> StopRule<'a> {
@@ -438,6 +441,27 @@ impl<'a> ReconcilePass<'a> {
         service.versions.extend(rollback);
         step.replace(service);
         Some(step)
+    }
+}
+
+/// Checks that the leader may replace the spec `current` with `rollback`, which must stay within the limits of its stack
+/// and publish no port that now has another owner.
+pub(super) fn check_rollback(
+    state: &State,
+    current: &wire::ServiceSpec,
+    rollback: &wire::ServiceSpec,
+) -> Result<(), String> {
+    if let Some((port, owner)) = find_taken_port(state, rollback, &current.ports) {
+        return Err(format!("its port {port} is now {owner}"));
+    }
+    if let Some(violation) = stack_limits::check_rollback(state, rollback).first() {
+        return Err(violation.to_string());
+    }
+    let others = state.services().filter_map(current_spec);
+    let others = others.filter(|other| other.name != current.name);
+    match find_port_conflict(others, rollback, &current.ports) {
+        None => Ok(()),
+        Some((other, port)) => Err(format!("its port {port} is now published by {}", other.name)),
     }
 }
 

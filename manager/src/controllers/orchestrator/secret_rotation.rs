@@ -110,10 +110,12 @@ fn with_new_value(
     // A rollback since the latest value arrived means that the service fails with it. A user must
     // investigate.
     let rolled_back = update.is_rollback && update.since >= last.since;
-    if service.removing || rolled_back {
+    let new = last.successor;
+    // A value from a deployment belongs to its revision, and a rollback of the stack restores the one before it.
+    let mut deployed = service.revisions.iter().flat_map(|revision| &revision.value_ids);
+    if service.removing || rolled_back || deployed.any(|id| id == new) {
         return None;
     }
-    let new = last.successor;
     let live = state.users_of::<Task>(service).filter(|task| task.is_live());
     let mut kept: BTreeSet<u64> = live.map(|task| task.spec_version).collect();
     // A task that a rollback has kept runs the latest spec under an older number. Changing that spec in place would
@@ -137,6 +139,11 @@ fn with_new_value(
         .filter(|version| !kept.contains(&version.number));
     for spec in unused.filter_map(|version| version.spec.as_mut()) {
         replace_references(spec, old.key, new);
+    }
+    for revision in &mut updated.revisions {
+        for spec in revision.spec.iter_mut().chain(&mut revision.previous) {
+            replace_references(spec, old.key, new);
+        }
     }
     let mut spec = current_spec(&updated)?.clone();
     replace_references(&mut spec, old.key, new);

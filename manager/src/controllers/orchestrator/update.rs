@@ -185,7 +185,7 @@ pub(super) fn has_failed(task: &wire::Task, spec: &wire::ServiceSpec) -> bool {
     }
 }
 
-fn describe(failed: &wire::Task) -> String {
+pub(super) fn describe(failed: &wire::Task) -> String {
     let status = failed.status.clone().unwrap_or_default();
     let outcome = match status.state() {
         TaskState::Rejected => "could not be started",

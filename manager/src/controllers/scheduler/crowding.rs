@@ -77,7 +77,7 @@ impl<'a> CrowdedService<'a> {
     /// Returns `None` if the service is not crowded or must not move. Reads no task.
     fn of(cache: &SchedulerCache, service: &'a Service) -> Option<Self> {
         let spec = current_spec(service).filter(|spec| spec.replicas > 1 && is_movable(spec))?;
-        if service.removing || is_update_in_progress(service) {
+        if service.removing || is_update_in_progress(service) || service.open_revision().is_some() {
             return None;
         }
         let service_id = id(&service.id)?;

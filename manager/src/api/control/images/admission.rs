@@ -151,10 +151,7 @@ fn image_uses<'a>(state: &'a State, changes: &'a [Change]) -> Vec<ServiceImageUs
         }
         // A deployment gives a staged image its name in the same transaction.
         let image = written::<Image>(changes).find(|image| image.id == spec.image_id);
-        let mut retained = old
-            .iter()
-            .flat_map(|old| &old.versions)
-            .flat_map(|version| &version.spec);
+        let mut retained = old.into_iter().flat_map(Service::retained_specs);
         Some(ServiceImageUse {
             service: &spec.name,
             image: image.or_else(|| state.by_id(&spec.image_id))?,

@@ -81,10 +81,7 @@ pub(crate) fn check_signed(state: &State, changes: &[Change], now_ms: i64) -> Re
     for (old, spec) in updates {
         let definition = ServiceDefinition::of_spec(spec).map_err(|error| unsigned_error(spec, &error))?;
         // Expired metadata denies only new definitions, and never scaling or a rollback.
-        let mut retained = old
-            .iter()
-            .flat_map(|old| &old.versions)
-            .flat_map(|version| &version.spec);
+        let mut retained = old.into_iter().flat_map(Service::retained_specs);
         let is_retained = retained.any(|retained| retained.definition == spec.definition);
         let freshness = match is_retained {
             true => MetadataFreshness::Any,
@@ -161,13 +158,16 @@ fn unsigned_error(spec: &ServiceSpec, error: &DefinitionError) -> Status {
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::ServiceId;
-    use bulkhead_proto::wire::{ConfigReference, VolumeMount};
+    use bulkhead_proto::wire::{
+        ConfigReference, RevisionState, StackRevision, UpdateState, UpdateStatus, VolumeMount,
+    };
     use bulkhead_raft::state::{create, replace};
     use bulkhead_trust::{RepositoryEditor, Target, TrustError, TrustPolicy, path, role};
 
     use super::*;
     use crate::api::control::testing::assert_error;
-    use crate::controllers::orchestrator::revision;
+    use crate::controllers::orchestrator::{deployment, revision};
+    use crate::plan::ControllerPlan;
     use crate::testing::{self, InitialCluster};
     use crate::trust::ManagerSigningKeys;
 
@@ -241,6 +241,33 @@ mod tests {
                 why,
                 "stack deploy",
             );
+        }
+    }
+
+    #[test]
+    fn failed_deployment_returns_only_to_a_signed_definition() {
+        for (previous, result, runs) in [
+            ("old", RevisionState::RolledBack, "old"),
+            ("revoked", RevisionState::Failed, "current"),
+        ] {
+            let (mut state, Service { id, .. }) = cluster();
+            let mut service = state.by_id::<Service>(&id).expect("stored").clone();
+            service.revisions.push(StackRevision {
+                number: 1,
+                previous: Some(spec(previous)),
+                ..StackRevision::default()
+            });
+            service.update = Some(UpdateStatus {
+                state: UpdateState::Paused.into(),
+                ..UpdateStatus::default()
+            });
+            testing::commit(&mut state, vec![replace(service)]);
+            for step in deployment::plan(&state, &ControllerPlan::default(), NOW).steps {
+                testing::commit(&mut state, step.changes);
+            }
+            let service = state.by_id::<Service>(&id).expect("stored");
+            assert_eq!(service.revisions[0].state(), result);
+            assert_eq!(current_spec(service).expect("a spec").command, [runs]);
         }
     }
 

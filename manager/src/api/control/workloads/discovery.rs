@@ -43,6 +43,7 @@ fn public_spec(state: &State, spec: &ServiceSpec) -> ServiceSpec {
 fn redact_service(state: &State, service: &mut Service) {
     let older = service.versions.len().saturating_sub(1);
     service.versions.drain(..older);
+    service.revisions.clear();
     for newest in &mut service.versions {
         newest.spec = newest.spec.as_ref().map(|spec| public_spec(state, spec));
     }

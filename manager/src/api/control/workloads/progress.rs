@@ -51,7 +51,9 @@ pub(crate) fn summarize(
     })
 }
 
-fn summarize_replicas(
+/// Summarizes the replicas of `service`, whose current spec is `spec`. Only exits after the index `exits_after` count
+/// toward a crash loop.
+pub(crate) fn summarize_replicas(
     state: &State,
     service: &Service,
     spec: &ServiceSpec,

@@ -53,11 +53,18 @@ pub(crate) fn update(
         return Err(conflict_error(&format!("service {}", label(service))));
     }
     let spec = resolve_one(state, request.spec.as_ref(), current_spec(service))?;
-    let new = revised(state, service, spec, now_ms).map_err(|error| {
+    let mut new = revised(state, service, spec, now_ms).map_err(|error| {
         let name = service.name().unwrap_or_default();
         let hint = format!("`bulkhead service ps {name}` shows its tasks");
         failed_precondition(Code::Invalid, error.to_string(), hint)
     })?;
+    // A user who restarts or updates a service that a failed deployment never started wants it to run.
+    if service.open_revision().is_none()
+        && new.versions != service.versions
+        && let Some(revision) = new.revisions.last_mut()
+    {
+        revision.is_held = false;
+    }
     Ok(PlannedTransaction::change(service, new))
 }
 

@@ -3,6 +3,7 @@
 
 mod effects;
 mod objects;
+mod revisions;
 #[cfg(test)]
 mod tests;
 
@@ -48,6 +49,8 @@ struct StackDeploymentPlan {
     object_changes: Vec<StackObjectChange>,
     /// All reasons why a real deployment would fail. Empty unless this is a dry run.
     problems: Vec<StackProblem>,
+    /// The revision that the leader carries out, or 0.
+    revision: u64,
 }
 
 /// The inputs of a stack deployment, other than the cluster state and the request.
@@ -105,6 +108,7 @@ impl ControlService {
                     changes: deployment.changes,
                     object_changes: deployment.object_changes,
                     problems: deployment.problems,
+                    revision: deployment.revision,
                 });
             }
         }
@@ -121,6 +125,10 @@ fn plan_deployment(
     selector::validate_name(&request.stack).map_err(|error| check::bad_name(&error))?;
     // A dry run needs this permission too, because it reveals whether a secret has a given value.
     context.access.require(Permission::Deploy, &request.stack)?;
+    let rollback = (request.rollback_to != 0)
+        .then(|| revisions::rollback_request(state, request))
+        .transpose()?;
+    let request = rollback.as_ref().unwrap_or(request);
     if request.services.len() > MAX_STACK_SERVICES {
         return Err(check::over_limit(
             "services",
@@ -137,9 +145,19 @@ fn plan_deployment(
     };
     let objects = objects::plan(state, request, context, &with)?;
     let mut problems = take_problems(&with, "");
-    let (changes, written) = plan_services(&objects.state, request, context, &with, &mut problems)?;
+    let (changes, mut written) = plan_services(&objects.state, request, context, &with, &mut problems)?;
     with.collect(check_update_order(&objects.state, &written))?;
-    let plan = add_services(state, objects.plan, written);
+    let revision = revisions::open(state, request, context, &mut written);
+    let mut plan = objects.plan;
+    // Concurrent deployments must not both commit on the basis of the same revision.
+    if revision != 0 && !written.is_empty() {
+        let others = services_of(state, &request.stack)
+            .filter(|service| written.iter().all(|(_, new)| new.id != service.id));
+        for service in others.take(MAX_STACK_SERVICES) {
+            plan = plan.unless_changed(service);
+        }
+    }
+    let plan = add_services(state, plan, written);
     with.collect(check_size(&plan))?;
     problems.extend(take_problems(&with, ""));
     // The commit checks the limits and the images of a real deployment.
@@ -161,6 +179,7 @@ fn plan_deployment(
         changes,
         object_changes,
         problems,
+        revision,
     })
 }
 
@@ -312,7 +331,18 @@ fn updated_service(
         let id = ServiceId::from_bytes(ids::derive(state, &request.request_id, Kind::Service, &name));
         return Ok(revision::create(id, spec, now_ms));
     };
-    revised(state, old, spec, now_ms).map_err(|error| {
+    let revised = revised(state, old, spec.clone(), now_ms).and_then(|mut new| {
+        if !revisions::must_start(state, request, &new)
+            || new.versions.last().map(|last| last.number) != old.versions.last().map(|last| last.number)
+        {
+            return Ok(new);
+        }
+        // An update to the same task template replaces only the tasks that do not run.
+        revision::prune_versions(&mut new, &in_use(state, old));
+        let spec = current_spec(&new).cloned().unwrap_or(spec);
+        revision::add_version(new, spec, now_ms)
+    });
+    revised.map_err(|error| {
         let why = format!("{name}: {error}");
         failed_precondition(Code::Invalid, why, "check the stack with `bulkhead stack ps`")
     })
@@ -352,6 +382,7 @@ fn add_services(
         if bytes > limits::MAX_TRANSACTION_BYTES / 2 {
             let needed = in_use(state, &new);
             revision::prune_versions(&mut new, &needed);
+            revisions::prune(&mut new, 2);
         }
         plan = match old {
             None => plan.create(new),

@@ -1,3 +1,5 @@
+mod revisions;
+
 use bulkhead_proto::wire::change::Change as Step;
 use bulkhead_proto::wire::{
     BindMount, Cluster, Image, Network, NetworkMember, Object, ObjectAction, PublishedPort, RoleBinding,

@@ -1,0 +1,231 @@
+//! Opens the revision of a deployment, which the leader then carries out, and finds the specs of an earlier one.
+
+use bulkhead_proto::feature::GatedFeature;
+use bulkhead_proto::wire::{
+    DependencyState, DeployStackRequest, RevisionState, Service, ServiceSpec, StackRevision, Task, TaskState,
+    UpdateState,
+};
+use bulkhead_proto::{Code, limits};
+use bulkhead_raft::state::State;
+use tonic::Status;
+
+use super::{DeployContext, WrittenService, services_of};
+use crate::api::control::check;
+use crate::api::control::object::current_spec;
+use crate::controllers::orchestrator::can_overlap_when_moved;
+use crate::controllers::orchestrator::restart::{RestartDecision, decide};
+use crate::health::replica::Replica;
+use crate::queries::{feature_version, replica_tasks};
+
+/// Returns the state of the newest task of each replica that has ended and will not be restarted.
+fn final_states(state: &State, service: &Service) -> Vec<TaskState> {
+    let Some(spec) = current_spec(service).filter(|spec| spec.schedule.is_none()) else {
+        return Vec::new();
+    };
+    let mut tasks: Vec<&Task> = replica_tasks(state, service).collect();
+    tasks.sort_by_key(|task| (task.slot, task.attempt));
+    let newest = Replica::all(spec, &tasks).map(Replica::newest);
+    let ended = newest.filter(|task| !task.is_live() && decide(task, spec) == RestartDecision::Nothing);
+    ended.map(Task::state).collect()
+}
+
+/// Returns whether one of `specs` depends on the completion of the service `name`.
+fn is_awaited<'a>(specs: impl IntoIterator<Item = &'a ServiceSpec>, name: &str) -> bool {
+    let mut dependencies = specs.into_iter().flat_map(|spec| &spec.depends_on);
+    dependencies
+        .any(|dependency| dependency.service == name && dependency.state() == DependencyState::Completed)
+}
+
+/// Returns whether every replica of a service has completed, and nothing suggests that it is a server.
+fn is_finished_job(state: &State, service: &Service) -> bool {
+    let states = final_states(state, service);
+    let is_complete = !states.is_empty() && states.iter().all(|state| *state == TaskState::Complete);
+    is_complete
+        && current_spec(service)
+            .is_some_and(|spec| !can_overlap_when_moved(spec) && states.len() == spec.replicas as usize)
+}
+
+/// Returns whether a service has replicas that should run, and that only an update would start.
+pub(super) fn must_start(state: &State, request: &DeployStackRequest, service: &Service) -> bool {
+    let is_server = current_spec(service)
+        .is_some_and(|spec| can_overlap_when_moved(spec) && !is_awaited(&request.services, &spec.name));
+    match service.update_state() {
+        _ if service.is_held() => service.open_revision().is_none(),
+        UpdateState::Paused => true,
+        UpdateState::Updating => false,
+        UpdateState::Unspecified | UpdateState::Completed | UpdateState::RolledBack => {
+            final_states(state, service)
+                .iter()
+                .any(|state| is_server || *state != TaskState::Complete)
+        }
+    }
+}
+
+/// Opens a revision in the `written` services, and adds the unchanged ones that must take part in it. Returns its number.
+/// A request that changes nothing joins the deployment that is in progress, or returns 0. One that only adds a single
+/// service leaves that deployment alone, and returns 0.
+pub(super) fn open<'a>(
+    state: &'a State,
+    request: &'a DeployStackRequest,
+    context: &DeployContext<'_>,
+    written: &mut Vec<WrittenService<'a>>,
+) -> u64 {
+    if !GatedFeature::StackRevisions.is_enabled(feature_version(state)) {
+        return 0;
+    }
+    let is_requested = |service: &Service| {
+        current_spec(service).is_some_and(|own| request.services.iter().any(|spec| spec.name == own.name))
+    };
+    let parts = services_of(state, &request.stack).filter_map(|service| service.revisions.last());
+    let latest = parts.max_by_key(|part| part.number);
+    let number = latest.map_or(0, |part| part.number);
+    let has_changes = written.iter().any(|(_, new)| !new.removing);
+    let mut open = services_of(state, &request.stack)
+        .filter(|service| !service.removing && service.open_revision().is_some());
+    // The Docker API creates the services of a stack one by one. That must not roll back the others.
+    let only_adds = !request.prune
+        && matches!(&request.services[..], [spec] if spec.depends_on.is_empty())
+        && matches!(&written[..], [(None, _)]);
+    if only_adds && open.next().is_some() {
+        return 0;
+    }
+    // A file without the service that a deployment is stuck on supersedes that deployment.
+    if !has_changes && open.all(is_requested) {
+        match latest.map(StackRevision::state) {
+            None | Some(RevisionState::Succeeded) => return 0,
+            Some(RevisionState::Unspecified) => return number,
+            Some(RevisionState::Failed | RevisionState::RolledBack | RevisionState::Superseded) => {}
+        }
+    }
+    for service in services_of(state, &request.stack).filter(|service| is_requested(service)) {
+        let last = service.revisions.last();
+        let is_recorded = last.is_some_and(|part| {
+            part.state() == RevisionState::Succeeded && part.spec.as_ref() == current_spec(service)
+        });
+        if !is_recorded && written.iter().all(|(_, new)| new.id != service.id) {
+            written.push((Some(service), service.clone()));
+        }
+    }
+    for (old, new) in written.iter_mut().filter(|(_, new)| !new.removing) {
+        let old: Option<&Service> = *old;
+        let Some(spec) = current_spec(new) else {
+            continue;
+        };
+        // A spec that has never been deployed successfully is nothing to return to.
+        let unfinished = old.and_then(|old| {
+            old.revisions
+                .last()
+                .filter(|part| part.is_held || old.open_revision().is_some())
+        });
+        let secrets = spec.secrets.iter().map(|secret| secret.secret_id.clone());
+        let configs = spec.configs.iter().map(|config| config.config_id.clone());
+        let part = StackRevision {
+            number: number + 1,
+            user: context.access.name().to_owned(),
+            created_at: context.now_ms,
+            rollback_to: request.rollback_to,
+            previous: unfinished.map_or_else(
+                || old.and_then(current_spec).cloned(),
+                |part| part.previous.clone(),
+            ),
+            is_held: !spec.depends_on.is_empty(),
+            is_job: is_awaited(&request.services, &spec.name)
+                || old.is_some_and(|old| is_finished_job(state, old)),
+            spec_version: new.versions.last().map_or(0, |version| version.number),
+            index: state.index(),
+            value_ids: secrets.chain(configs).collect(),
+            ..StackRevision::default()
+        };
+        if let Some(last) = new
+            .revisions
+            .last_mut()
+            .filter(|last| last.state() == RevisionState::Unspecified)
+        {
+            last.set_state(RevisionState::Superseded);
+            last.previous = None;
+        }
+        new.revisions.push(part);
+        prune(new, limits::MAX_STACK_REVISIONS);
+    }
+    number + 1
+}
+
+/// Removes a service's oldest revisions until `limit` remain, which must be at least 2. Keeps the latest success.
+pub(super) fn prune(service: &mut Service, limit: usize) {
+    let revisions = &mut service.revisions;
+    while revisions.len() > limit {
+        let success = revisions
+            .iter()
+            .rposition(|part| part.state() == RevisionState::Succeeded);
+        revisions.remove(usize::from(success == Some(0)));
+    }
+}
+
+/// Returns the deployment that restores the revision `request.rollback_to`. It omits jobs, and services that are newer.
+pub(super) fn rollback_request(
+    state: &State,
+    request: &DeployStackRequest,
+) -> Result<DeployStackRequest, Status> {
+    GatedFeature::StackRevisions.require(feature_version(state))?;
+    let (stack, number) = (&request.stack, request.rollback_to);
+    let listed =
+        request.services.len() + request.secrets.len() + request.configs.len() + request.volumes.len();
+    if request.prune || listed + request.staged_image_ids.len() > 0 {
+        return Err(check::invalid(
+            "rollback_to",
+            "a rollback can neither prune nor list objects",
+        ));
+    }
+    let not_found = |why: String| {
+        Code::NotFound.to_status(
+            why,
+            format!("`bulkhead stack history {stack}` lists the revisions"),
+        )
+    };
+    let has_succeeded = |part: &&StackRevision| part.state() == RevisionState::Succeeded;
+    let services = || services_of(state, stack).filter(|service| !service.removing);
+    let mut parts = services()
+        .flat_map(|service| &service.revisions)
+        .filter(has_succeeded);
+    let Some(target) = parts.find(|part| part.number == number) else {
+        return Err(not_found(format!(
+            "stack {stack} has no revision {number} that succeeded"
+        )));
+    };
+    // A service that the revision itself created is older than the plan of the next one.
+    let later = services()
+        .flat_map(|service| &service.revisions)
+        .filter(|part| part.number > target.number);
+    let target_commit = later.map(|part| part.index).min().unwrap_or(u64::MAX);
+    let mut specs = Vec::new();
+    for service in services() {
+        let Some(current) = current_spec(service) else {
+            continue;
+        };
+        let is_newer = service
+            .meta
+            .as_ref()
+            .is_some_and(|meta| meta.created_index > target_commit);
+        if is_awaited(services().filter_map(current_spec), &current.name) || is_finished_job(state, service) {
+            continue;
+        }
+        match service
+            .revisions
+            .iter()
+            .rfind(|part| part.number <= number && has_succeeded(part))
+        {
+            Some(part) if part.spec.is_some() => specs.extend(part.spec.clone()),
+            None if is_newer || service.revisions.is_empty() => {}
+            _ => {
+                return Err(not_found(format!(
+                    "service {} no longer has its spec of revision {number}",
+                    current.name
+                )));
+            }
+        }
+    }
+    Ok(DeployStackRequest {
+        services: specs,
+        ..request.clone()
+    })
+}

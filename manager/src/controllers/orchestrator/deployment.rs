@@ -1,0 +1,372 @@
+//! Carries out the deployment of a stack as one unit.
+//!
+//! A deployment commits all new specs at once, and gives each of its services an open revision. A service with
+//! dependencies is *held* until they are ready: its old tasks run and restart, and no new one starts. The revision succeeds
+//! once all services are ready. If one fails, all of them return to their previous specs.
+//! See `docs/decisions/0085-a-deployment-is-one-unit.md`.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bulkhead_proto::object::current_spec;
+use bulkhead_proto::spec::task_template;
+use bulkhead_proto::wire::{
+    DependencyState, Network, NetworkMember, RevisionState, Service, ServiceSpec, StackRevision, Task,
+    TaskState, UpdateState, UpdateStatus,
+};
+use bulkhead_raft::state::{State, StateObject as _, replace};
+
+use super::replicated::check_rollback;
+use super::{revision, update};
+use crate::api::control::images::definitions::check_signed;
+use crate::api::control::workloads::progress::summarize_replicas;
+use crate::api::control::workloads::services::in_use;
+use crate::plan::{AtomicChangeSet, ControllerPlan, written};
+use crate::queries::replica_tasks;
+
+/// Interval at which the leader examines a deployment that is in progress.
+pub(crate) const POLL_INTERVAL_MS: i64 = 100;
+
+/// Why a deployment has failed.
+#[derive(Debug, Clone, Default)]
+struct Failure {
+    message: String,
+    task_id: Vec<u8>,
+}
+
+/// How far a service has come with its newest spec. Each stage implies those before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Stage {
+    Waiting,
+    Started,
+    Ready,
+    Completed,
+}
+
+/// Plans the next step of each deployment that is in progress. A service that `planned` writes waits for the next pass.
+pub(crate) fn plan(state: &State, planned: &ControllerPlan, now_ms: i64) -> ControllerPlan {
+    let open = state
+        .services()
+        .filter(|service| !service.removing && service.open_revision().is_some());
+    let mut stacks: BTreeMap<&str, Vec<&Service>> = open
+        .filter_map(current_spec)
+        .map(|spec| (spec.stack.as_str(), Vec::new()))
+        .collect();
+    for service in state.services().filter(|service| !service.removing) {
+        if let Some(services) = current_spec(service).and_then(|spec| stacks.get_mut(spec.stack.as_str())) {
+            services.push(service);
+        }
+    }
+    let busy = planned
+        .steps
+        .iter()
+        .flat_map(|step| written::<Service>(&step.changes));
+    let busy: BTreeSet<&[u8]> = busy.map(|service| &service.id[..]).collect();
+    let mut plan = ControllerPlan::default();
+    for services in stacks.values() {
+        plan.wake_at(now_ms.saturating_add(POLL_INTERVAL_MS));
+        let changes = advance(state, services, now_ms).into_iter();
+        let changes = changes.filter(|(old, _)| !busy.contains(&old.id[..]));
+        plan.steps
+            .extend(changes.map(|(old, new)| AtomicChangeSet::replacing(old, new)));
+    }
+    plan
+}
+
+/// Returns the `services` of one stack that must change, each with its new value.
+///
+/// A large stack may need several transactions. The result that one service has therefore decides for the others.
+fn advance<'a>(state: &'a State, services: &[&'a Service], now_ms: i64) -> Vec<(&'a Service, Service)> {
+    let latest = || services.iter().filter_map(|service| service.revisions.last());
+    let number = latest().map(|part| part.number).max().unwrap_or(0);
+    let (mut members, mut changes) = (Vec::new(), Vec::new());
+    for &service in services {
+        match service.open_revision() {
+            Some(part) if part.number == number => members.push((service, part)),
+            // The deployment that has superseded this one does not have the service.
+            Some(part) => {
+                let mut new = give_up(state, service, part, &Failure::default(), now_ms);
+                edit_revision(&mut new, |part| part.set_state(RevisionState::Superseded));
+                changes.push((service, new));
+            }
+            None => {}
+        }
+    }
+    let ended = latest().find(|part| part.number == number && part.state() != RevisionState::Unspecified);
+    let next = match ended {
+        None => examine(state, services, &members, now_ms),
+        Some(part) if part.state() == RevisionState::Succeeded => Ok(Next::Succeed),
+        Some(part) => Err(Failure {
+            message: part.message.clone(),
+            task_id: part.failed_task_id.clone(),
+        }),
+    };
+    for (service, part) in members {
+        let new = match &next {
+            Err(failure) => give_up(state, service, part, failure, now_ms),
+            Ok(Next::Release(ids)) if !ids.contains(&service.id) => continue,
+            Ok(next) => {
+                let mut new = service.clone();
+                edit_revision(&mut new, |part| {
+                    part.is_held = false;
+                    if matches!(next, Next::Succeed) {
+                        part.set_state(RevisionState::Succeeded);
+                        // Only now, because the deployment's own transaction has no room for a second copy of each spec.
+                        let deployed = service
+                            .versions
+                            .iter()
+                            .find(|version| version.number == part.spec_version);
+                        part.spec = deployed.and_then(|version| version.spec.clone());
+                        part.previous = None;
+                    }
+                });
+                new
+            }
+        };
+        changes.push((service, new));
+    }
+    changes
+}
+
+/// The next step of a deployment that has not failed.
+enum Next {
+    /// Let the held services with these ids start their new tasks.
+    Release(BTreeSet<Vec<u8>>),
+    Succeed,
+}
+
+/// Decides the next step of the deployment that has these `members`, in a stack with these `services`.
+fn examine(
+    state: &State,
+    services: &[&Service],
+    members: &[(&Service, &StackRevision)],
+    now_ms: i64,
+) -> Result<Next, Failure> {
+    let mut stages: BTreeMap<Vec<u8>, Stage> = BTreeMap::new();
+    let mut stage = |service: &Service, index: u64| -> Result<Stage, Failure> {
+        if let Some(known) = stages.get(&service.id) {
+            return Ok(*known);
+        }
+        let found = stage_of(state, service, index, now_ms)?;
+        stages.insert(service.id.clone(), found);
+        Ok(found)
+    };
+    let (mut released, mut is_done) = (BTreeSet::new(), true);
+    // A job must complete even if the services that depend on it have not changed.
+    let awaited: BTreeSet<&str> = services
+        .iter()
+        .filter_map(|service| current_spec(service))
+        .flat_map(|spec| &spec.depends_on)
+        .filter(|dependency| dependency.state() == DependencyState::Completed)
+        .map(|dependency| dependency.service.as_str())
+        .collect();
+    for &(service, part) in members {
+        let must_complete = part.is_job
+            && current_spec(service)
+                .is_some_and(|spec| spec.schedule.is_none() && awaited.contains(spec.name.as_str()));
+        let goal = if must_complete {
+            Stage::Completed
+        } else {
+            Stage::Ready
+        };
+        is_done &= stage(service, part.index)? >= goal;
+        let mut may_start = true;
+        for (dependency, needed) in dependencies(state, service) {
+            // A rollback runs no job, and must work after one has failed.
+            if needed == Stage::Completed && part.rollback_to != 0 {
+                continue;
+            }
+            // A service that has started may outlive its dependencies.
+            if part.is_held || needed == Stage::Completed {
+                may_start &= stage(dependency, part.index)? >= needed;
+            }
+        }
+        is_done &= may_start;
+        if part.is_held && may_start {
+            released.insert(service.id.clone());
+        }
+    }
+    Ok(if is_done {
+        Next::Succeed
+    } else {
+        Next::Release(released)
+    })
+}
+
+/// Returns the direct and indirect dependencies of a service that exist, each with the stage that it must reach. Those of
+/// another stack's service are not followed, because the deployer may not be allowed to read them.
+fn dependencies<'a>(state: &'a State, service: &'a Service) -> Vec<(&'a Service, Stage)> {
+    let stack = current_spec(service).map(|spec| &spec.stack);
+    let (mut found, mut unvisited) = (Vec::new(), vec![service]);
+    let mut seen = BTreeSet::from([&service.id]);
+    while let Some(next) = unvisited.pop() {
+        let spec = current_spec(next).filter(|spec| Some(&spec.stack) == stack);
+        for dependency in spec.into_iter().flat_map(|spec| &spec.depends_on) {
+            let other = state.named::<Service>(&dependency.service);
+            let Some(other) = other.filter(|other| !other.removing && other.id != service.id) else {
+                continue;
+            };
+            let needed = match dependency.state() {
+                DependencyState::Started => Stage::Started,
+                DependencyState::Unspecified => Stage::Ready,
+                DependencyState::Completed => Stage::Completed,
+            };
+            found.push((other, needed));
+            if seen.insert(&other.id) {
+                unvisited.push(other);
+            }
+        }
+    }
+    found
+}
+
+/// Returns how far a service has come, or why it cannot get further. Only exits after `index` count toward a crash loop.
+fn stage_of(state: &State, service: &Service, index: u64, now_ms: i64) -> Result<Stage, Failure> {
+    let Some(spec) = current_spec(service).filter(|_| !service.is_held()) else {
+        return Ok(Stage::Waiting);
+    };
+    let tasks = || replica_tasks(state, service);
+    let failure = |reason: &str, task: Option<&Task>| Failure {
+        message: format!("service {}: {reason}", spec.name),
+        task_id: task.map(|task| task.id.clone()).unwrap_or_default(),
+    };
+    let status = service.update.clone().unwrap_or_default();
+    let newest = service.versions.last().map_or(0, |version| version.number);
+    let has_rolled_back = status.is_rollback
+        && service
+            .open_revision()
+            .is_some_and(|part| newest > part.spec_version);
+    if has_rolled_back || status.state() == UpdateState::Paused {
+        let failed = tasks().filter(|task| update::has_failed(task, spec));
+        return Err(failure(&status.message, failed.max_by_key(|task| task.version())));
+    }
+    let summary = summarize_replicas(state, service, spec, index);
+    let is_updating = status.state() == UpdateState::Updating;
+    let is_scheduled = spec.schedule.is_some();
+    if let Some(failing) = summary.failing.as_ref().filter(|_| !is_updating && !is_scheduled) {
+        let task = failing.task.as_ref().and_then(|item| item.of::<Task>());
+        let reason = task.map(|task| format!("replica {} {}", task.slot, update::describe(task)));
+        return Err(failure(&reason.unwrap_or_default(), task));
+    }
+    let monitor_ms = spec.update.map_or(0, |policy| policy.monitor_ms);
+    let last_started = summary
+        .last_started
+        .as_ref()
+        .and_then(|replica| replica.task.as_ref()?.of::<Task>()?.meta.as_ref());
+    let is_monitored = monitor_ms > 0
+        && last_started.is_some_and(|meta| now_ms < meta.updated_at.saturating_add_unsigned(monitor_ms));
+    // The nodes of a new global service have not been counted yet.
+    let is_settled = summary.settled.saturating_add(summary.postponed) == spec.replicas
+        && !(spec.global && spec.replicas == 0);
+    if !is_updating && (is_scheduled || (is_settled && !is_monitored)) {
+        let is_complete = is_settled
+            && summary
+                .counts
+                .iter()
+                .all(|count| count.state() == TaskState::Complete);
+        return Ok(if is_complete {
+            Stage::Completed
+        } else {
+            Stage::Ready
+        });
+    }
+    let current = revision::up_to_date_versions(service);
+    let has_started = tasks().any(|task| {
+        let runs = task.is_serving() || (task.is_starting() && task.state() == TaskState::Starting);
+        runs && current.contains(&task.spec_version)
+    });
+    Ok(if has_started {
+        Stage::Started
+    } else {
+        Stage::Waiting
+    })
+}
+
+/// Returns the service after its deployment has failed. A new service and a job that has started keep their specs.
+fn give_up(
+    state: &State,
+    service: &Service,
+    part: &StackRevision,
+    failure: &Failure,
+    now_ms: i64,
+) -> Service {
+    let previous = part.previous.as_ref().filter(|_| part.is_held || !part.is_job);
+    let restored = previous.map(|previous| restore(state, service, part, previous, &failure.message, now_ms));
+    let (mut new, result, message) = match restored {
+        Some(Ok(new)) => (new, RevisionState::RolledBack, failure.message.clone()),
+        Some(Err(reason)) => {
+            let name = service.name().unwrap_or_default();
+            let message = format!("{}; cannot roll back {name}: {reason}", failure.message);
+            (service.clone(), RevisionState::Failed, message)
+        }
+        None => (service.clone(), RevisionState::Failed, failure.message.clone()),
+    };
+    edit_revision(&mut new, |part| {
+        part.set_state(result);
+        part.is_held &= result == RevisionState::Failed;
+        part.message = message;
+        part.failed_task_id.clone_from(&failure.task_id);
+        part.previous = None;
+    });
+    new
+}
+
+/// Returns the service with the spec `previous`, or the reason why it cannot have it.
+fn restore(
+    state: &State,
+    service: &Service,
+    part: &StackRevision,
+    previous: &ServiceSpec,
+    message: &str,
+    now_ms: i64,
+) -> Result<Service, String> {
+    let current = current_spec(service).ok_or("it has no spec")?;
+    let mut spec = previous.clone();
+    if spec.global && current.global {
+        spec.replicas = current.replicas;
+    }
+    // A network that the service has left may have been deleted or withdrawn since.
+    let is_usable = |member: &NetworkMember| {
+        let network = state.by_id::<Network>(&member.network_id);
+        current.networks.contains(member) || network.is_some_and(|network| network.stack == current.stack)
+    };
+    if !spec.networks.iter().all(is_usable) {
+        spec.networks.clone_from(&current.networks);
+    }
+    check_rollback(state, current, &spec)?;
+    let mut new = service.clone();
+    let keeps_tasks = task_template(current) == task_template(&spec);
+    if keeps_tasks {
+        if let Some(newest) = new.versions.last_mut() {
+            newest.spec = Some(spec);
+        }
+    } else {
+        if new.versions.len() >= bulkhead_proto::limits::MAX_SPEC_VERSIONS {
+            revision::prune_versions(&mut new, &in_use(state, service));
+        }
+        new = revision::add_version(new, spec, now_ms).map_err(|error| error.to_string())?;
+    }
+    // Running tasks must not stop for replacements that no worker would start.
+    check_signed(state, &[replace(new.clone())], now_ms).map_err(|status| status.message().to_owned())?;
+    if keeps_tasks && !part.is_held {
+        return Ok(new);
+    }
+    // An update would run a finished job again.
+    let update_state = if part.is_job && !replica_tasks(state, service).any(Task::is_live) {
+        UpdateState::RolledBack
+    } else {
+        UpdateState::Updating
+    };
+    new.update = Some(UpdateStatus {
+        state: update_state.into(),
+        message: message.to_owned(),
+        since: now_ms,
+        is_rollback: true,
+    });
+    Ok(new)
+}
+
+fn edit_revision(service: &mut Service, edit: impl FnOnce(&mut StackRevision)) {
+    if let Some(part) = service.revisions.last_mut() {
+        edit(part);
+    }
+}
