@@ -50,11 +50,23 @@ pub(super) async fn deploy(
 ) -> Result<Exit, CliError> {
     let (mut client, plan) = make_plan(app, wanted, PlanMode::Latest).await?;
     let deployment = Box::pin(client.deploy(plan, app)).await?;
+    let why_kept = "no longer in the file, but kept; --prune removes it";
+    Box::pin(follow(app, &mut client, &deployment, why_kept, waiting)).await
+}
+
+/// Prints a committed deployment, and waits for its result. `why_kept` describes a service that it leaves alone.
+pub(super) async fn follow(
+    app: &mut CliInvocation<'_>,
+    client: &mut Client,
+    deployment: &Deployment,
+    why_kept: &str,
+    waiting: WaitOptions,
+) -> Result<Exit, CliError> {
     // Print the result first, so that a user who interrupts the wait still has it.
-    app.show(|| format_deployment(&deployment), || &deployment)?;
+    app.show(|| format_deployment(deployment), || deployment)?;
     for change in &deployment.services {
         if change.action == ServiceAction::Keep {
-            app.info(&format!("{}; --prune removes it", format_service(change)));
+            app.info(&format!("  {}: {why_kept}", change.name));
         }
         let specs = change.before.as_ref().zip(change.after.as_ref());
         if let Some(message) = specs.and_then(|(old, new)| image::describe_digest_change(old, new)) {
@@ -62,7 +74,7 @@ pub(super) async fn deploy(
         }
     }
     warn_about_anonymous_volumes(app, &deployment.services);
-    let converged = client.wait(&deployment, waiting.patience.limit(), app);
+    let converged = client.wait(deployment, waiting.patience.limit(), app);
     Box::pin(service::unless_detached(
         &deployment.service_names,
         waiting,
@@ -140,7 +152,7 @@ fn format_plan(plan: &Plan) -> String {
     lines(&all) + &differences::of_stack(&changed)
 }
 
-pub(super) fn format_deployment(deployment: &Deployment) -> String {
+fn format_deployment(deployment: &Deployment) -> String {
     let mut all = Vec::from_iter(deployment.volumes.iter().map(format_volume));
     all.extend(format_objects(&deployment.objects, &deployment.volumes));
     let changed = deployment

@@ -2,13 +2,13 @@
 
 use std::num::NonZeroU64;
 
-use bulkhead_client::stack::{Revision, RevisionResult, ServiceAction};
+use bulkhead_client::stack::{Revision, RevisionResult};
 use bulkhead_proto::text::printable;
 use serde::Serialize;
 
-use super::deploy::format_deployment;
+use super::deploy::follow;
 use crate::app::CliInvocation;
-use crate::commands::service::{self, WaitOptions};
+use crate::commands::service::WaitOptions;
 use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text, to_value};
 
@@ -88,22 +88,6 @@ pub(super) async fn rollback(
     app.info("a rollback does not undo a migration: volumes keep their data, and jobs do not run again");
     app.confirm(&format!("Return stack {stack} to revision {revision}?"))?;
     let deployment = Box::pin(client.roll_back(stack, revision)).await?;
-    app.show(|| format_deployment(&deployment), || &deployment)?;
-    for change in deployment
-        .services
-        .iter()
-        .filter(|change| change.action == ServiceAction::Keep)
-    {
-        app.info(&format!(
-            "{} stays as it is: it is a job, or not part of revision {revision}",
-            change.name
-        ));
-    }
-    let converged = client.wait(&deployment, waiting.patience.limit(), app);
-    Box::pin(service::unless_detached(
-        &deployment.service_names,
-        waiting,
-        converged,
-    ))
-    .await
+    let why_kept = format!("stays as it is, because it is a job or not part of revision {revision}");
+    Box::pin(follow(app, &mut client, &deployment, &why_kept, waiting)).await
 }
