@@ -94,7 +94,7 @@ pub enum GatedFeature {
     PortForwarding,
     /// The object kind `StackLock`.
     StackLocks,
-    /// The fields `Service.revisions` and `DeployStackRequest.rollback_to`.
+    /// The fields `Service.revisions`, `Service.stored_specs` and `DeployStackRequest.rollback_to`.
     StackRevisions,
     /// The field `AuditRecord.origin`, and the archive of the audit log.
     AuditArchive,

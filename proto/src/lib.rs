@@ -39,6 +39,7 @@ pub mod spiffe;
 pub mod stack_name;
 mod state_digest;
 pub mod status_error;
+mod stored_specs;
 pub mod template;
 pub mod text;
 pub mod timeouts;

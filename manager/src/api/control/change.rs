@@ -1,7 +1,12 @@
 //! The plan for a request, and the errors for a rejected commit. A plan is computed from one snapshot of the
 //! state, and is only valid while the objects that it read are unchanged.
 
-use bulkhead_proto::wire::{Change, Cluster, Kind, Meta, ObjectRef, Precondition, Rejection, RejectionCode};
+use bulkhead_proto::feature::GatedFeature;
+use bulkhead_proto::wire::change::Change as Step;
+use bulkhead_proto::wire::object::Object as Any;
+use bulkhead_proto::wire::{
+    Change, Cluster, Kind, Meta, ObjectRef, Precondition, Rejection, RejectionCode, Service,
+};
 use bulkhead_proto::{Code, RequestId};
 use bulkhead_raft::state::{ObjectKey, State, create, delete, replace, unchanged};
 use tonic::Status;
@@ -9,6 +14,7 @@ use tonic::Status;
 use super::object::{StateObject, id_text};
 use super::remove::{describe_object, in_use, users};
 use crate::plan::AtomicChangeSet;
+use crate::queries::feature_version;
 use crate::status_error::error_status;
 
 /// Returns the cluster object from `state`. The authorization layer has already checked that `state` is up to
@@ -100,6 +106,25 @@ impl PlannedTransaction {
     pub(crate) fn with(mut self, change: impl Into<Change>) -> Self {
         self.changes.push(change.into());
         self
+    }
+
+    /// Returns the changes as they are proposed: without the specs that their services already have in `state`.
+    pub(crate) fn proposed_changes(&self, state: &State) -> Vec<Change> {
+        let state = state.unrestricted();
+        let mut changes = self.changes.clone();
+        if !GatedFeature::StackRevisions.is_enabled(feature_version(state)) {
+            return changes;
+        }
+        for change in &mut changes {
+            if let Some(Step::Replace(object)) = &mut change.change
+                && let Some(Any::Service(new)) = &mut object.object
+                && let Some(stored) = state.by_id::<Service>(&new.id)
+                && self.preconditions.contains(&unchanged(stored))
+            {
+                new.omit_stored_specs(stored);
+            }
+        }
+        changes
     }
 }
 

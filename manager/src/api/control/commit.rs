@@ -244,7 +244,7 @@ impl ControlService {
             }
             let mut step = AtomicChangeSet {
                 preconditions: plan.preconditions.clone(),
-                changes: plan.changes.clone(),
+                changes: plan.proposed_changes(&self.state()),
             };
             step.preconditions.extend(user_is_unchanged);
             step.preconditions.extend(admission.signing.preconditions);

@@ -19,8 +19,8 @@ pub(super) fn viewer_of(stack: &str, state: &State) -> State {
 /// Commits `plan` under the given request id. Panics if it is rejected.
 pub(super) fn apply_plan(state: &mut State, request: &[u8], plan: PlannedTransaction) {
     let changes = AtomicChangeSet {
+        changes: plan.proposed_changes(state),
         preconditions: plan.preconditions,
-        changes: plan.changes,
     };
     apply_changes(state, request, changes);
 }

@@ -158,7 +158,7 @@ fn plan_deployment(
         }
     }
     let plan = add_services(state, plan, written);
-    with.collect(check_size(&plan))?;
+    with.collect(check_size(state, &plan))?;
     problems.extend(take_problems(&with, ""));
     // The commit checks the limits and the images of a real deployment.
     if request.dry_run {
@@ -376,8 +376,8 @@ fn add_services(
     mut plan: PlannedTransaction,
     services: Vec<WrittenService<'_>>,
 ) -> PlannedTransaction {
-    // Trim the version history if the services would not otherwise fit in one transaction.
-    let bytes = encoded_len(&plan) + services.iter().map(|(_, new)| new.encoded_len()).sum::<usize>();
+    // Trim the history of large services. At feature version 1 it is part of the transaction, and every manager copies it.
+    let bytes = encoded_len(state, &plan) + services.iter().map(|(_, new)| new.encoded_len()).sum::<usize>();
     for (old, mut new) in services {
         if bytes > limits::MAX_TRANSACTION_BYTES / 2 {
             let needed = in_use(state, &new);
@@ -409,8 +409,8 @@ fn check_update_order(state: &State, written: &[WrittenService<'_>]) -> Result<(
 }
 
 /// Checks that a plan fits in one transaction.
-fn check_size(plan: &PlannedTransaction) -> Result<(), Status> {
-    match encoded_len(plan) {
+fn check_size(state: &State, plan: &PlannedTransaction) -> Result<(), Status> {
+    match encoded_len(state, plan) {
         bytes if bytes <= MAX_PLAN_BYTES => Ok(()),
         bytes => Err(Code::OverLimit.to_status(
             format!("the changed services, secrets and configs have {bytes} bytes, but one deployment can commit at most {MAX_PLAN_BYTES}"),
@@ -420,9 +420,10 @@ fn check_size(plan: &PlannedTransaction) -> Result<(), Status> {
 }
 
 /// Returns an upper bound on the encoded size of a plan's changes in a transaction.
-fn encoded_len(plan: &PlannedTransaction) -> usize {
+fn encoded_len(state: &State, plan: &PlannedTransaction) -> usize {
     const FRAMING_BYTES: usize = 4;
-    let changes = plan.changes.iter().map(|change| change.encoded_len());
+    let proposed = plan.proposed_changes(state);
+    let changes = proposed.iter().map(|change| change.encoded_len());
     let preconditions = plan
         .preconditions
         .iter()

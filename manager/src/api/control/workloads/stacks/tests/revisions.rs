@@ -4,7 +4,7 @@ use bulkhead_proto::wire::{
     Dependency, DependencyState, DeployStackRequest, DesiredState, RestartCondition, RestartPolicy,
     RevisionState, Service, Task, TaskState, TaskStatus,
 };
-use bulkhead_raft::state::{State, create, current_spec};
+use bulkhead_raft::state::{State, create, current_spec, replace};
 
 use super::{commit, deploy, image, request, spec, state, summarize};
 use crate::controllers::orchestrator::deployment;
@@ -46,6 +46,11 @@ fn observe(state: &mut State, id: u8, name: &str, observed: TaskState) {
         ..Default::default()
     };
     testing::commit(state, vec![create(task)]);
+    lead(state);
+}
+
+/// Lets the leader take one step.
+fn lead(state: &mut State) {
     for step in deployment::plan(state, &ControllerPlan::default(), 9).steps {
         testing::commit(state, step.changes);
     }
@@ -131,4 +136,32 @@ fn single_new_service_leaves_the_deployment_in_progress_alone() {
         assert_eq!(results(&state, name), [RevisionState::Unspecified]);
     }
     assert!(results(&state, "shop_extra").is_empty());
+}
+
+#[test]
+fn stack_that_nearly_fills_a_transaction_can_be_redeployed_again_and_again() {
+    let mut state = state([image(1, "web:1")]);
+    for round in 1..=8_u8 {
+        let large = |number: u8| {
+            let mut spec = spec(&format!("s{number}"), &[]);
+            let value = round.to_string().repeat(1_000);
+            spec.environment = (0..45).map(|key| format!("K{key}={value}")).collect();
+            spec.replicas = 0;
+            spec
+        };
+        commit(&mut state, &request(round, (0..20).map(large).collect()));
+        // Without tasks, the update is complete.
+        let updated = state.services().map(|service| {
+            replace(Service {
+                update: None,
+                ..service.clone()
+            })
+        });
+        let updated = Vec::from_iter(updated);
+        testing::commit(&mut state, updated);
+        lead(&mut state);
+        let first = service(&state, "shop_s0");
+        assert_eq!(results(&state, "shop_s0").last(), Some(&RevisionState::Succeeded));
+        assert!(first.retained_specs().all(|spec| spec.environment.len() == 45));
+    }
 }
