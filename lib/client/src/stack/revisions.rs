@@ -33,7 +33,7 @@ pub enum RevisionResult {
     InProgress,
     /// Its services became healthy, and its jobs succeeded.
     Succeeded,
-    /// A later deployment was committed before it ended.
+    /// A later deployment or update was committed before it ended.
     Superseded,
     /// It failed, and no service had a spec to return to.
     Failed,

@@ -58,12 +58,8 @@ pub(crate) fn update(
         let hint = format!("`bulkhead service ps {name}` shows its tasks");
         failed_precondition(Code::Invalid, error.to_string(), hint)
     })?;
-    // A user who restarts or updates a service that a failed deployment never started wants it to run.
-    if service.open_revision().is_none()
-        && new.versions != service.versions
-        && let Some(revision) = new.revisions.last_mut()
-    {
-        revision.is_held = false;
+    if new.versions != service.versions {
+        super::stacks::leave_deployment(state, &mut new)?;
     }
     Ok(PlannedTransaction::change(service, new))
 }

@@ -20,6 +20,7 @@ use bulkhead_raft::state::{State, create, replace};
 use prost::Message as _;
 use tonic::Status;
 
+pub(super) use self::revisions::leave_deployment;
 use super::services::{self, ServiceSpecResolutionContext, check_port_conflicts, in_use, revised};
 use crate::api::control::access::stack_limits;
 use crate::api::control::change::{PlannedTransaction, conflict_error, request_id};

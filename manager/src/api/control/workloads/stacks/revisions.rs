@@ -136,18 +136,48 @@ pub(super) fn open<'a>(
             value_ids: secrets.chain(configs).collect(),
             ..StackRevision::default()
         };
-        if let Some(last) = new
-            .revisions
-            .last_mut()
-            .filter(|last| last.state() == RevisionState::Unspecified)
-        {
-            last.set_state(RevisionState::Superseded);
-            last.previous = None;
-        }
+        supersede(new);
         new.revisions.push(part);
         prune(new, limits::MAX_STACK_REVISIONS);
     }
     number + 1
+}
+
+/// Takes a service whose spec a user is updating out of its deployment, which is then superseded. Fails if that deployment
+/// holds the service or has other services, because it could neither order them nor roll them back together anymore.
+pub(crate) fn leave_deployment(state: &State, service: &mut Service) -> Result<(), Status> {
+    if let Some((part, spec)) = service.open_revision().zip(current_spec(service)) {
+        let stack = &spec.stack;
+        let others = services_of(state, stack).filter(|other| other.id != service.id);
+        let mut parts = others.filter_map(|other| other.revisions.last());
+        if part.is_held || parts.any(|other| other.number >= part.number) {
+            return Err(Code::Conflict.to_status(
+                format!(
+                    "service {} is part of revision {} of stack {stack}, which is still being deployed",
+                    spec.name, part.number
+                ),
+                format!(
+                    "wait until `bulkhead stack history {stack}` shows its result, or supersede it with `bulkhead stack \
+                     deploy` or `bulkhead stack rollback`"
+                ),
+            ));
+        }
+    }
+    supersede(service);
+    // A user who restarts or updates a service that a failed deployment never started wants it to run.
+    if let Some(last) = service.revisions.last_mut() {
+        last.is_held = false;
+    }
+    Ok(())
+}
+
+/// Ends the service's open revision, if it has one.
+fn supersede(service: &mut Service) {
+    let last = service.revisions.last_mut();
+    if let Some(last) = last.filter(|last| last.state() == RevisionState::Unspecified) {
+        last.set_state(RevisionState::Superseded);
+        last.previous = None;
+    }
 }
 
 /// Removes a service's oldest revisions until `limit` remain, which must be at least 2. Keeps the latest success.

@@ -1,12 +1,15 @@
 //! Deployments from their request to the leader's result.
 
+use bulkhead_proto::Code;
 use bulkhead_proto::wire::{
     Dependency, DependencyState, DeployStackRequest, DesiredState, RestartCondition, RestartPolicy,
-    RevisionState, Service, Task, TaskState, TaskStatus,
+    RevisionState, Service, Task, TaskState, TaskStatus, UpdateServiceRequest,
 };
 use bulkhead_raft::state::{State, create, current_spec, replace};
 
 use super::{commit, deploy, image, request, spec, state, summarize};
+use crate::api::control::testing::{apply_plan, assert_error};
+use crate::api::control::workloads::services;
 use crate::controllers::orchestrator::deployment;
 use crate::plan::ControllerPlan;
 use crate::testing;
@@ -164,4 +167,31 @@ fn stack_that_nearly_fills_a_transaction_can_be_redeployed_again_and_again() {
         assert_eq!(results(&state, "shop_s0").last(), Some(&RevisionState::Succeeded));
         assert!(first.retained_specs().all(|spec| spec.environment.len() == 45));
     }
+}
+
+#[test]
+fn update_supersedes_the_deployment_of_one_service_and_is_rejected_during_that_of_several() {
+    let scale = |state: &State| {
+        let app = service(state, "shop_app");
+        let mut spec = current_spec(app).expect("a spec").clone();
+        spec.replicas = 3;
+        let request = UpdateServiceRequest {
+            request_id: vec![9; 16],
+            selector: "shop_app".into(),
+            spec: Some(spec),
+            version: app.meta.as_ref().expect("stored").version,
+        };
+        services::update(state, &request, 8)
+    };
+    let mut several = state([image(1, "web:1")]);
+    commit(&mut several, &request(5, vec![spec("app", &[]), spec("db", &[])]));
+    let status = scale(&several).expect_err("the deployment is open");
+    assert_error(&status, Code::Conflict, "revision 1", "stack history shop");
+
+    let mut single = state([image(1, "web:1")]);
+    commit(&mut single, &request(5, vec![spec("app", &[])]));
+    let plan = scale(&single).expect("it supersedes the deployment");
+    apply_plan(&mut single, &[9; 16], plan);
+    observe(&mut single, 21, "shop_app", TaskState::Running);
+    assert_eq!(results(&single, "shop_app"), [RevisionState::Superseded]);
 }
