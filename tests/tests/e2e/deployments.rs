@@ -218,6 +218,13 @@ fn failed_migration_keeps_the_old_version_and_a_rollback_restores_a_revision() {
     let history = cluster.list("stack history shop");
     let results = Vec::from_iter(history.iter().map(|revision| text(revision, "result")));
     assert_eq!(results, ["succeeded", "succeeded", "rolled_back", "succeeded"]);
+
+    write_stack(
+        &cluster,
+        "image: 'busybox:1', entrypoint: [/bin/busybox, sleep, 1d], deploy: {update_config: {monitor: 100ms}}",
+    );
+    cluster.ok("stack deploy --prune shop");
+    assert_eq!(cluster.list("service ls").len(), 1);
 }
 
 #[test]

@@ -74,13 +74,9 @@ pub(super) async fn follow(
         }
     }
     warn_about_anonymous_volumes(app, &deployment.services);
+    let names = [deployment.service_names.clone(), deployment.pruned_names()].concat();
     let converged = client.wait(deployment, waiting.patience.limit(), app);
-    Box::pin(service::unless_detached(
-        &deployment.service_names,
-        waiting,
-        converged,
-    ))
-    .await
+    Box::pin(service::unless_detached(&names, waiting, converged)).await
 }
 
 /// Reads and plans the stack. `--if-index` overrides `mode`.

@@ -63,6 +63,8 @@ pub(crate) struct StackWait<'a> {
     pub(crate) revision: u64,
     /// The services that must run to completion.
     pub(crate) jobs: &'a [String],
+    /// The services that must be gone.
+    pub(crate) pruned: &'a [String],
 }
 
 /// The evaluation of one summary of a service.
@@ -112,6 +114,8 @@ struct ServiceWatcher {
     revision: u64,
     /// Whether the service has converged only when its replicas have completed.
     must_complete: bool,
+    /// Whether the service has converged only when it is gone.
+    is_pruned: bool,
     /// Whether an update was seen in progress.
     updating: bool,
     /// The oldest unscheduled replica, and the time since which no node could run it.
@@ -278,6 +282,7 @@ pub(crate) async fn wait_for_stack(
         change: target.change,
         revision: stack.revision,
         must_complete: stack.jobs.contains(&target.name),
+        is_pruned: stack.pruned.contains(&target.name),
         ..ServiceWatcher::starting_at(text::now_ms())
     };
     let mut watched = Vec::from_iter(targets.iter().map(|target| (&target.name, watcher(target))));
@@ -411,9 +416,16 @@ impl ServiceWatcher {
         frontend: &mut dyn Frontend,
     ) -> Result<bool, ClientError> {
         let subject = format!("service {name}");
-        let summary = self.fetch(name, max_wait, connection).await?;
+        let summary = match self.fetch(name, max_wait, connection).await {
+            Err(error) if self.is_pruned && error.code() == Code::NotFound => return Ok(true),
+            summary => summary?,
+        };
         if let Some(service) = summary.service.as_ref().and_then(Service::of) {
             Box::pin(check_revision(service, self.revision, connection, frontend)).await?;
+        }
+        if self.is_pruned {
+            self.index = summary.index;
+            return Ok(false);
         }
         let now = Instant::now();
         let current = evaluate(&summary, self, now);
@@ -497,6 +509,7 @@ async fn check_revision(
     );
     // `service update` and `service rollback` replace a spec without a revision.
     let is_replaced = part.state() == RevisionState::Succeeded
+        && !part.is_pruned
         && super::newest_number(service) > part.spec_version
         && service.revisions.last().is_some_and(|last| last.number == number)
         && part

@@ -35,6 +35,15 @@ pub struct Deployment {
     pub services: Vec<ServiceChange>,
 }
 
+impl Deployment {
+    /// Returns the names of the services that the deployment removes.
+    pub fn pruned_names(&self) -> Vec<String> {
+        let changes = self.services.iter();
+        let pruned = changes.filter(|change| change.action == ServiceAction::Remove);
+        pruned.map(|change| change.name.clone()).collect()
+    }
+}
+
 impl Client {
     /// Applies a plan that this client has made: builds, pulls, uploads and signs what the stack needs, and then changes
     /// all of its objects in one transaction.
@@ -117,8 +126,9 @@ impl Client {
         })
     }
 
-    /// Waits until all services of a deployment run their current spec, and its jobs have succeeded. See [`service::wait`]
-    /// for `patience` and the errors. Fails with [`Code::Conflict`] if another deployment supersedes this one.
+    /// Waits until all services of a deployment run their current spec, its jobs have succeeded, and the pruned services
+    /// are gone. See [`service::wait`] for `patience` and the errors.
+    /// Fails with [`Code::Conflict`] if another deployment supersedes this one.
     pub async fn wait(
         &mut self,
         deployment: &Deployment,
@@ -136,10 +146,12 @@ impl Client {
                 KnownChange::NoUpdate
             },
         };
-        let targets = Vec::from_iter(deployment.service_names.iter().map(target));
+        let pruned = deployment.pruned_names();
+        let targets = Vec::from_iter(deployment.service_names.iter().chain(&pruned).map(target));
         let stack = StackWait {
             revision: deployment.revision,
             jobs: &deployment.jobs,
+            pruned: &pruned,
         };
         let result = Box::pin(service::wait_for_stack(
             &mut self.connection,

@@ -2,7 +2,8 @@
 //!
 //! A deployment commits all new specs at once, and gives each of its services an open revision. A service with
 //! dependencies is *held* until they are ready: its old tasks run and restart, and no new one starts. The revision succeeds
-//! once all services are ready. If one fails, all of them return to their previous specs.
+//! once all services are ready. If one fails, all of them return to their previous specs. A pruned service keeps running, and
+//! is removed only after the others have succeeded.
 //! See `docs/decisions/0085-a-deployment-is-one-unit.md`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -92,8 +93,9 @@ fn advance<'a>(state: &'a State, services: &[&'a Service], now_ms: i64) -> Vec<(
         }
     }
     let ended = latest().find(|part| part.number == number && part.state() != RevisionState::Unspecified);
+    let kept = Vec::from_iter(members.iter().copied().filter(|(_, part)| !part.is_pruned));
     let next = match ended {
-        None => examine(state, services, &members, now_ms),
+        None => examine(state, services, &kept, now_ms),
         Some(part) if part.state() == RevisionState::Succeeded => Ok(Next::Succeed),
         Some(part) => Err(Failure {
             message: part.message.clone(),
@@ -104,8 +106,11 @@ fn advance<'a>(state: &'a State, services: &[&'a Service], now_ms: i64) -> Vec<(
         let new = match &next {
             Err(failure) => give_up(state, service, part, failure, now_ms),
             Ok(Next::Release(ids)) if !ids.contains(&service.id) => continue,
+            // A removal cannot be undone, so the success must be committed first.
+            Ok(Next::Succeed) if part.is_pruned && !kept.is_empty() => continue,
             Ok(next) => {
                 let mut new = service.clone();
+                new.removing = part.is_pruned;
                 edit_revision(&mut new, |part| {
                     part.is_held = false;
                     if matches!(next, Next::Succeed) {

@@ -3,6 +3,7 @@
 
 mod effects;
 mod objects;
+mod old_version;
 mod revisions;
 #[cfg(test)]
 mod tests;
@@ -147,8 +148,9 @@ fn plan_deployment(
     let objects = objects::plan(state, request, context, &with)?;
     let mut problems = take_problems(&with, "");
     let (changes, mut written) = plan_services(&objects.state, request, context, &with, &mut problems)?;
-    with.collect(check_update_order(&objects.state, &written))?;
     let revision = revisions::open(state, request, context, &mut written);
+    with.collect(check_update_order(&objects.state, &written))?;
+    with.collect(old_version::check_pruned(state, &written))?;
     let mut plan = objects.plan;
     // Concurrent deployments must not both commit on the basis of the same revision.
     if revision != 0 && !written.is_empty() {

@@ -37,7 +37,7 @@ fn is_awaited<'a>(specs: impl IntoIterator<Item = &'a ServiceSpec>, name: &str) 
 }
 
 /// Returns whether every replica of a service has completed, and nothing suggests that it is a server.
-fn is_finished_job(state: &State, service: &Service) -> bool {
+pub(super) fn is_finished_job(state: &State, service: &Service) -> bool {
     let states = final_states(state, service);
     let is_complete = !states.is_empty() && states.iter().all(|state| *state == TaskState::Complete);
     is_complete
@@ -61,7 +61,13 @@ pub(super) fn must_start(state: &State, request: &DeployStackRequest, service: &
     }
 }
 
+/// Returns whether a deployment that is in progress removes the service if it succeeds.
+pub(super) fn is_pruned(service: &Service) -> bool {
+    service.open_revision().is_some_and(|part| part.is_pruned)
+}
+
 /// Opens a revision in the `written` services, and adds the unchanged ones that must take part in it. Returns its number.
+/// The removal of a service is left to the leader.
 /// A request that changes nothing joins the deployment that is in progress, or returns 0. One that only adds a single
 /// service leaves that deployment alone, and returns 0.
 pub(super) fn open<'a>(
@@ -79,7 +85,7 @@ pub(super) fn open<'a>(
     let parts = services_of(state, &request.stack).filter_map(|service| service.revisions.last());
     let latest = parts.max_by_key(|part| part.number);
     let number = latest.map_or(0, |part| part.number);
-    let has_changes = written.iter().any(|(_, new)| !new.removing);
+    let has_changes = written.iter().any(|(_, new)| !new.removing || !is_pruned(new));
     let mut open = services_of(state, &request.stack)
         .filter(|service| !service.removing && service.open_revision().is_some());
     // The Docker API creates the services of a stack one by one. That must not roll back the others.
@@ -90,24 +96,37 @@ pub(super) fn open<'a>(
         return 0;
     }
     // A file without the service that a deployment is stuck on supersedes that deployment.
-    if !has_changes && open.all(is_requested) {
+    let has_same_fate = |service: &Service| match is_pruned(service) {
+        true => request.prune && !is_requested(service),
+        false => is_requested(service),
+    };
+    if !has_changes && open.all(has_same_fate) {
         match latest.map(StackRevision::state) {
-            None | Some(RevisionState::Succeeded) => return 0,
-            Some(RevisionState::Unspecified) => return number,
+            None | Some(RevisionState::Succeeded) if written.is_empty() => return 0,
+            None | Some(RevisionState::Succeeded | RevisionState::Unspecified) => {
+                written.clear();
+                return number;
+            }
             Some(RevisionState::Failed | RevisionState::RolledBack | RevisionState::Superseded) => {}
         }
     }
+    let pruned = written.iter().filter(|(_, new)| new.removing).count();
+    let created = written.iter().filter(|(old, _)| old.is_none()).count();
+    let existing = services_of(state, &request.stack).filter(|service| !service.removing);
+    let service_count = u32::try_from(existing.count() + created - pruned).unwrap_or(u32::MAX);
     for service in services_of(state, &request.stack).filter(|service| is_requested(service)) {
         let last = service.revisions.last();
         let is_recorded = last.is_some_and(|part| {
             part.state() == RevisionState::Succeeded && part.spec.as_ref() == current_spec(service)
         });
-        if !is_recorded && written.iter().all(|(_, new)| new.id != service.id) {
+        // The record of a pruned service ends with it, so the others must record that revision.
+        if (!is_recorded || pruned > 0) && written.iter().all(|(_, new)| new.id != service.id) {
             written.push((Some(service), service.clone()));
         }
     }
-    for (old, new) in written.iter_mut().filter(|(_, new)| !new.removing) {
+    for (old, new) in written.iter_mut() {
         let old: Option<&Service> = *old;
+        let is_pruned = std::mem::take(&mut new.removing);
         let Some(spec) = current_spec(new) else {
             continue;
         };
@@ -128,8 +147,15 @@ pub(super) fn open<'a>(
                 || old.and_then(current_spec).cloned(),
                 |part| part.previous.clone(),
             ),
-            is_held: !spec.depends_on.is_empty(),
+            is_pruned,
+            service_count,
+            is_held: if is_pruned {
+                new.is_held()
+            } else {
+                !spec.depends_on.is_empty()
+            },
             is_job: is_awaited(&request.services, &spec.name)
+                || (is_pruned && unfinished.is_some_and(|part| part.is_job))
                 || old.is_some_and(|old| is_finished_job(state, old)),
             spec_version: new.versions.last().map_or(0, |version| version.number),
             index: state.index(),
@@ -150,7 +176,7 @@ pub(crate) fn leave_deployment(state: &State, service: &mut Service) -> Result<(
         let stack = &spec.stack;
         let others = services_of(state, stack).filter(|other| other.id != service.id);
         let mut parts = others.filter_map(|other| other.revisions.last());
-        if part.is_held || parts.any(|other| other.number >= part.number) {
+        if part.is_held || part.is_pruned || parts.any(|other| other.number >= part.number) {
             return Err(Code::Conflict.to_status(
                 format!(
                     "service {} is part of revision {} of stack {stack}, which is still being deployed",
@@ -192,6 +218,7 @@ pub(super) fn prune(service: &mut Service, limit: usize) {
 }
 
 /// Returns the deployment that restores the revision `request.rollback_to`. It omits jobs, and services that are newer.
+/// Fails if a service of that revision is gone.
 pub(super) fn rollback_request(
     state: &State,
     request: &DeployStackRequest,
@@ -222,20 +249,29 @@ pub(super) fn rollback_request(
             "stack {stack} has no revision {number} that succeeded"
         )));
     };
-    // A service that the revision itself created is older than the plan of the next one.
-    let later = services()
-        .flat_map(|service| &service.revisions)
-        .filter(|part| part.number > target.number);
-    let target_commit = later.map(|part| part.index).min().unwrap_or(u64::MAX);
+    let belongs_to_target = |service: &&Service| {
+        let own = service.revisions.iter().find(|part| part.number == number);
+        let is_older = service
+            .meta
+            .as_ref()
+            .is_some_and(|meta| meta.created_index <= target.index);
+        own.map_or(is_older, |part| !part.is_pruned)
+    };
+    let (had, remaining) = (target.service_count, services().filter(belongs_to_target).count());
+    if remaining < had as usize {
+        return Err(Code::NotFound.to_status(
+            format!(
+                "revision {number} of stack {stack} had {had} services, but only {remaining} can be restored; a service's \
+                 history ends when it is pruned or removed"
+            ),
+            "deploy the stack file of that revision with `bulkhead stack deploy`",
+        ));
+    }
     let mut specs = Vec::new();
-    for service in services() {
+    for service in services().filter(belongs_to_target) {
         let Some(current) = current_spec(service) else {
             continue;
         };
-        let is_newer = service
-            .meta
-            .as_ref()
-            .is_some_and(|meta| meta.created_index > target_commit);
         if is_awaited(services().filter_map(current_spec), &current.name) || is_finished_job(state, service) {
             continue;
         }
@@ -245,7 +281,7 @@ pub(super) fn rollback_request(
             .rfind(|part| part.number <= number && has_succeeded(part))
         {
             Some(part) if part.spec.is_some() => specs.extend(part.spec.clone()),
-            None if is_newer || service.revisions.is_empty() => {}
+            None if service.revisions.is_empty() => {}
             _ => {
                 return Err(not_found(format!(
                     "service {} no longer has its spec of revision {number}",

@@ -2,8 +2,9 @@
 
 use bulkhead_proto::Code;
 use bulkhead_proto::wire::{
-    Dependency, DependencyState, DeployStackRequest, DesiredState, RestartCondition, RestartPolicy,
-    RevisionState, Service, Task, TaskState, TaskStatus, UpdateServiceRequest,
+    Dependency, DependencyState, DeployStackRequest, DesiredState, PublishedPort, RestartCondition,
+    RestartPolicy, RevisionState, Service, ServiceSpec, Task, TaskState, TaskStatus, UpdateServiceRequest,
+    VolumeMount,
 };
 use bulkhead_raft::state::{State, create, current_spec, replace};
 
@@ -194,4 +195,124 @@ fn update_supersedes_the_deployment_of_one_service_and_is_rejected_during_that_o
     apply_plan(&mut single, &[9; 16], plan);
     observe(&mut single, 21, "shop_app", TaskState::Running);
     assert_eq!(results(&single, "shop_app"), [RevisionState::Superseded]);
+}
+
+/// Returns a stack whose revision 1 has succeeded: `migrate`, `app` after `edit`, and `cache`.
+fn with_cache(edit: impl FnOnce(&mut ServiceSpec)) -> State {
+    let mut state = state([image(1, "web:1"), image(2, "web:2")]);
+    let mut file = stack(5, "web:1");
+    edit(&mut file.services[1]);
+    file.services.push(spec("cache", &[]));
+    commit(&mut state, &file);
+    observe(&mut state, 20, "shop_cache", TaskState::Running);
+    observe(&mut state, 21, "shop_migrate", TaskState::Complete);
+    observe(&mut state, 22, "shop_app", TaskState::Running);
+    assert_eq!(results(&state, "shop_cache"), [RevisionState::Succeeded]);
+    state
+}
+
+/// Ends the update of `migrate` with a task of its newest spec, and lets the leader take one step.
+fn finish_migration(state: &mut State, id: u8, observed: TaskState) {
+    let mut job = service(state, "shop_migrate").clone();
+    job.update = None;
+    let mut task = state.by_id::<Task>(&[21; 16]).expect("the first run").clone();
+    (task.id, task.attempt, task.meta) = (vec![id; 16], id.into(), None);
+    task.spec_version = job.versions.last().expect("a version").number;
+    task.status.as_mut().expect("a status").set_state(observed);
+    testing::commit(state, vec![replace(job), create(task)]);
+    lead(state);
+}
+
+/// Returns a deployment that has a new migration, and prunes `cache`.
+fn pruning(id: u8) -> DeployStackRequest {
+    let mut file = stack(id, "web:1");
+    file.services[0].image_name = "web:2".into();
+    DeployStackRequest { prune: true, ..file }
+}
+
+#[test]
+fn pruned_service_is_removed_only_after_its_deployment_has_succeeded() {
+    for (observed, is_removed) in [(TaskState::Failed, false), (TaskState::Complete, true)] {
+        let mut state = with_cache(|_| {});
+        commit(&mut state, &pruning(6));
+        lead(&mut state);
+        assert!(!service(&state, "shop_cache").removing);
+        let again = deploy(&state, &pruning(7)).expect("valid");
+        assert!(again.revision == 2 && again.plan.changes.is_empty());
+        finish_migration(&mut state, 23, observed);
+        lead(&mut state);
+        lead(&mut state);
+        let cache = service(&state, "shop_cache");
+        assert_eq!((cache.removing, cache.open_revision()), (is_removed, None));
+
+        let rollback = DeployStackRequest {
+            rollback_to: 1,
+            ..request(8, Vec::new())
+        };
+        match deploy(&state, &rollback) {
+            Ok(_) => assert!(!is_removed),
+            Err(status) => {
+                assert!(is_removed);
+                assert_error(&status, Code::NotFound, "had 3 services", "stack file");
+            }
+        }
+    }
+}
+
+#[test]
+fn superseding_deployment_that_does_not_prune_keeps_the_service() {
+    for is_listed in [false, true] {
+        let mut state = with_cache(|_| {});
+        commit(&mut state, &pruning(6));
+        let mut file = request(7, pruning(7).services);
+        file.services.extend(is_listed.then(|| spec("cache", &[])));
+        commit(&mut state, &file);
+        finish_migration(&mut state, 23, TaskState::Complete);
+        lead(&mut state);
+        lead(&mut state);
+        assert_eq!(
+            results(&state, "shop_app").last(),
+            Some(&RevisionState::Succeeded)
+        );
+        assert_eq!(results(&state, "shop_cache")[1], RevisionState::Superseded);
+        assert!(!service(&state, "shop_cache").removing);
+    }
+}
+
+fn publish(spec: &mut ServiceSpec) {
+    spec.ports.push(PublishedPort {
+        host: 8080,
+        target: 80,
+        ..Default::default()
+    });
+}
+
+#[test]
+fn renamed_service_cannot_take_what_the_pruned_one_holds() {
+    let mount: fn(&mut ServiceSpec) = |spec| {
+        spec.volumes.push(VolumeMount {
+            source: "shop_data".into(),
+            path: "/data".into(),
+            read_only: false,
+        });
+    };
+    let name: fn(&mut ServiceSpec) = |spec| spec.hostname = "primary".into();
+    let port: fn(&mut ServiceSpec) = publish;
+    for (edit, claim) in [
+        (mount, "volume shop_data"),
+        (name, "name primary"),
+        (port, "port 8080"),
+    ] {
+        let (mut old, mut new) = (spec("old", &[]), spec("new", &[]));
+        edit(&mut old);
+        edit(&mut new);
+        let mut state = state([image(1, "web:1")]);
+        commit(&mut state, &request(5, vec![old]));
+        let rename = DeployStackRequest {
+            prune: true,
+            ..request(6, vec![new])
+        };
+        let status = deploy(&state, &rename).expect_err(claim);
+        assert_error(&status, Code::InUse, claim, "service rm shop_old");
+    }
 }
