@@ -73,6 +73,28 @@ pub(crate) fn plan(state: &State, planned: &ControllerPlan, now_ms: i64) -> Cont
     plan
 }
 
+/// Returns the service with the settings that its deployment has deferred until the hold ends.
+pub(crate) fn with_deferred_settings(service: &Service) -> Service {
+    let mut new = service.clone();
+    if let Some(part) = service.open_revision()
+        && let Some(deferred) = &part.deferred
+    {
+        // A rotated secret may have added a version.
+        let versions = new.versions.iter_mut();
+        let deployed = versions.filter(|version| version.number >= part.spec_version);
+        for spec in deployed.filter_map(|version| version.spec.as_mut()) {
+            if !spec.global {
+                spec.replicas = deferred.replicas;
+            }
+            spec.max_replicas_per_node = deferred.max_replicas_per_node;
+            spec.restart = deferred.restart;
+            spec.networks.clone_from(&deferred.networks);
+            spec.allow_from.clone_from(&deferred.allow_from);
+        }
+    }
+    new
+}
+
 /// Returns the `services` of one stack that must change, each with its new value.
 ///
 /// A large stack may need several transactions. The result that one service has therefore decides for the others.
@@ -109,10 +131,11 @@ fn advance<'a>(state: &'a State, services: &[&'a Service], now_ms: i64) -> Vec<(
             // A removal cannot be undone, so the success must be committed first.
             Ok(Next::Succeed) if part.is_pruned && !kept.is_empty() => continue,
             Ok(next) => {
-                let mut new = service.clone();
+                let mut new = with_deferred_settings(service);
                 new.removing = part.is_pruned;
                 edit_revision(&mut new, |part| {
                     part.is_held = false;
+                    part.deferred = None;
                     if matches!(next, Next::Succeed) {
                         part.set_state(RevisionState::Succeeded);
                         // Only now, because the deployment's own transaction has no room for a second copy of each spec.
@@ -311,6 +334,7 @@ fn give_up(
         part.message = message;
         part.failed_task_id.clone_from(&failure.task_id);
         part.previous = None;
+        part.deferred = None;
     });
     new
 }
@@ -332,7 +356,11 @@ fn restore(
     // A network that the service has left may have been deleted or withdrawn since.
     let is_usable = |member: &NetworkMember| {
         let network = state.by_id::<Network>(&member.network_id);
-        current.networks.contains(member) || network.is_some_and(|network| network.stack == current.stack)
+        let is_kept = current.networks.iter().any(|own| {
+            own.network_id == member.network_id
+                && member.aliases.iter().all(|alias| own.aliases.contains(alias))
+        });
+        is_kept || network.is_some_and(|network| network.stack == current.stack)
     };
     if !spec.networks.iter().all(is_usable) {
         spec.networks.clone_from(&current.networks);

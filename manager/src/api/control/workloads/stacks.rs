@@ -29,6 +29,7 @@ use crate::api::control::images::admission;
 use crate::api::control::object::{StateObject, current_spec};
 use crate::api::control::{ControlService, check, ids};
 use crate::auth::authz::{Principal, stale_replica_error};
+use crate::controllers::orchestrator::deployment::with_deferred_settings;
 use crate::controllers::orchestrator::revision;
 use crate::controllers::scheduler::{SchedulerCache, explain, find_deadlocked_updates};
 use crate::keys::key_ring::KeyRing;
@@ -151,6 +152,7 @@ fn plan_deployment(
     let revision = revisions::open(state, request, context, &mut written);
     with.collect(check_update_order(&objects.state, &written))?;
     with.collect(old_version::check_pruned(state, &written))?;
+    with.collect(old_version::defer_settings(request, &mut written))?;
     let mut plan = objects.plan;
     // Concurrent deployments must not both commit on the basis of the same revision.
     if revision != 0 && !written.is_empty() {
@@ -283,7 +285,7 @@ fn plan_services<'a>(
         let Some((new, spec)) = new.zip(resolved) else {
             continue;
         };
-        if old == Some(&new) {
+        if old.is_some_and(|old| with_deferred_settings(old) == new) {
             continue;
         }
         let number = |service: &Service| service.versions.last().map(|version| version.number);

@@ -13,6 +13,7 @@ use super::{DeployContext, WrittenService, services_of};
 use crate::api::control::check;
 use crate::api::control::object::current_spec;
 use crate::controllers::orchestrator::can_overlap_when_moved;
+use crate::controllers::orchestrator::deployment::with_deferred_settings;
 use crate::controllers::orchestrator::restart::{RestartDecision, decide};
 use crate::health::replica::Replica;
 use crate::queries::{feature_version, replica_tasks};
@@ -121,7 +122,7 @@ pub(super) fn open<'a>(
         });
         // The record of a pruned service ends with it, so the others must record that revision.
         if (!is_recorded || pruned > 0) && written.iter().all(|(_, new)| new.id != service.id) {
-            written.push((Some(service), service.clone()));
+            written.push((Some(service), with_deferred_settings(service)));
         }
     }
     for (old, new) in written.iter_mut() {
@@ -203,6 +204,7 @@ fn supersede(service: &mut Service) {
     if let Some(last) = last.filter(|last| last.state() == RevisionState::Unspecified) {
         last.set_state(RevisionState::Superseded);
         last.previous = None;
+        last.deferred = None;
     }
 }
 

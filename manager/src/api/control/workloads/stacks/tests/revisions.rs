@@ -316,3 +316,41 @@ fn renamed_service_cannot_take_what_the_pruned_one_holds() {
         assert_error(&status, Code::InUse, claim, "service rm shop_old");
     }
 }
+
+#[test]
+fn held_service_keeps_its_networks_and_clients_until_it_is_released() {
+    let connect = |app: &mut ServiceSpec, name: &str| {
+        app.networks = spec("app", &[name]).networks;
+        app.allow_from = vec![name.into()];
+    };
+    let connections = |state: &State| {
+        let app = current_spec(service(state, "shop_app")).expect("a spec");
+        let networks = Vec::from_iter(app.networks.iter().map(|member| member.name.clone()));
+        assert_eq!(networks, app.allow_from);
+        (app.replicas, networks.join(" "))
+    };
+    for (observed, replicas, name) in [
+        (TaskState::Failed, 1, "shop_a"),
+        (TaskState::Complete, 0, "shop_b"),
+    ] {
+        let mut state = with_cache(|app| connect(app, "shop_a"));
+        let mut file = pruning(6);
+        connect(&mut file.services[1], "shop_b");
+        file.services[1].replicas = 0;
+        commit(&mut state, &file);
+        lead(&mut state);
+        assert_eq!(connections(&state), (1, "shop_b shop_a".to_owned()));
+        file.request_id = vec![7; 16];
+        assert!(deploy(&state, &file).expect("valid").plan.changes.is_empty());
+        finish_migration(&mut state, 23, observed);
+        assert_eq!(connections(&state), (replicas, name.to_owned()));
+    }
+}
+
+#[test]
+fn held_service_cannot_give_up_a_port_in_the_deployment_of_a_migration() {
+    let state = with_cache(publish);
+    let status = deploy(&state, &pruning(6)).expect_err("the old tasks would lose the port");
+    assert_error(&status, Code::Invalid, "waits for shop_migrate", "two steps");
+    deploy(&state, &stack(6, "web:1")).expect("the service has nothing to wait for");
+}
