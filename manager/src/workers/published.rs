@@ -67,13 +67,17 @@ pub(super) fn ingress_ports(spec: &ServiceSpec) -> impl Iterator<Item = &Publish
     ports.filter(|port| port.mode() == PublishMode::Unspecified)
 }
 
+/// Returns whether a task of the service may have an egress rule. Tasks of older specs run until they are replaced.
+fn has_egress(service: &Service) -> bool {
+    let mut specs = service.versions.iter().flat_map(|version| &version.spec);
+    specs.any(|spec| !PublishedSpec::of(spec).egress.is_empty())
+}
+
 fn build_list(state: &State) -> Published {
     let publishes = |service: &&Service| current_spec(service).is_some_and(is_published);
     let services: Vec<&Service> = state.services().filter(publishes).collect();
     let share = (MAX_ENDPOINTS / services.len().max(1)).clamp(1, MAX_UPSTREAM_ENDPOINTS);
-    let mut specs = state.services().filter_map(current_spec);
-    let has_egress = specs.any(|spec| !PublishedSpec::of(spec).egress.is_empty());
-    let nodes: BTreeSet<IpAddr> = if has_egress {
+    let nodes: BTreeSet<IpAddr> = if state.services().any(has_egress) {
         state.nodes().filter_map(host_address).collect()
     } else {
         BTreeSet::new()
@@ -149,8 +153,9 @@ fn affects_list(state: &State, difference: &ChangedObject<'_>) -> bool {
         let daemon = |node: &Node| (node.role, node.companion_id.clone(), manager_ports(node));
         old.map(at) != new.map(at) || old.map(daemon) != new.map(daemon)
     } else if let Some((old, new)) = difference.of::<Service>() {
+        let has_egress_changed = old.is_some_and(has_egress) != new.is_some_and(has_egress);
         let [old, new] = [old, new].map(|service| service.and_then(current_spec));
-        old.map(PublishedSpec::of) != new.map(PublishedSpec::of)
+        has_egress_changed || old.map(PublishedSpec::of) != new.map(PublishedSpec::of)
     } else {
         task_changed(state, difference, Task::is_serving).is_some_and(is_published)
     }
@@ -284,6 +289,23 @@ mod tests {
         for node in [standby("192.0.2.7"), worker, manager] {
             assert_eq!(host_address(&node), Some([192, 0, 2, 7].into()), "{node:?}");
         }
+    }
+
+    #[test]
+    fn node_addresses_are_listed_while_an_older_spec_has_an_egress_rule() {
+        let mut web = service(11, "web", &[], &[]);
+        let mut newer = web.versions[0].clone();
+        newer.number = 2;
+        web.versions[0].spec.as_mut().expect("one").egress = vec![Default::default()];
+        web.versions.push(newer);
+        let manager = Node {
+            role: Role::Manager.into(),
+            address: "192.0.2.3:7443".into(),
+            ..node(3)
+        };
+        let mut state = State::default();
+        commit(&mut state, vec![create(manager), create(web)]);
+        assert_eq!(build_list(&state).nodes, ["192.0.2.3"]);
     }
 
     #[test]
