@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use bulkhead_proto::wire::{Service, ServiceSpec};
+use bulkhead_proto::wire::{Service, ServiceSpec, UpdateState};
 use bulkhead_raft::state::{State, current_spec};
 
 use super::cache::{self, SchedulerCache};
@@ -55,13 +55,7 @@ pub(crate) fn find_deadlocked_updates(state: &State, services: &[&Service]) -> V
         return Vec::new();
     }
     let cache = SchedulerCache::of(state.clone());
-    let mut reservations = UncommittedReservations::of(&cache.nodes);
-    let mut simulation = UpdateSimulation {
-        state,
-        nodes: reservations.all(),
-        reservations,
-        checks_left: MAX_NODE_CHECKS,
-    };
+    let mut simulation = UpdateSimulation::new(state, &cache);
     let mut updates = Vec::new();
     for &service in services {
         let update = simulation.begin(&cache, service);
@@ -75,6 +69,60 @@ pub(crate) fn find_deadlocked_updates(state: &State, services: &[&Service]) -> V
         .collect()
 }
 
+/// Returns the name of one of the `kept` services that has a task which fits only once the `pruned` ones are gone. Those run
+/// until that service is ready. `state` has the previous versions.
+pub(crate) fn find_blocked_by_pruned(
+    state: &State,
+    kept: &[&Service],
+    pruned: &[&Service],
+) -> Option<String> {
+    if pruned.is_empty() {
+        return None;
+    }
+    let cache = SchedulerCache::of(state.clone());
+    let mut simulation = UpdateSimulation::new(state, &cache);
+    let (mut updates, mut additions) = (Vec::new(), Vec::new());
+    for &service in kept {
+        let Some(update) = simulation.begin(&cache, service) else {
+            continue;
+        };
+        let is_updated = service.update_state() == UpdateState::Updating;
+        let is_job = service.open_revision().is_some_and(|part| part.is_job);
+        let has_run = is_job && !is_updated && state.by_id::<Service>(&service.id).is_some();
+        if has_run || update.request.spec.schedule.is_some() {
+            continue;
+        }
+        let occupied = Vec::from_iter(update.old_tasks.iter().map(|task| task.node));
+        let request = PlacementRequest::new(state, &service.id, update.request.spec);
+        additions.extend(request.map(|request| (request, occupied, is_job)));
+        updates.extend(is_updated.then_some(update));
+    }
+    simulation.advance(&mut updates);
+    // A job has released its reservation when its dependents start.
+    additions.sort_by_key(|(_, _, is_job)| !*is_job);
+    let mut blocked = Vec::new();
+    for (mut request, occupied, is_job) in additions {
+        let full_nodes = simulation.add_missing_tasks(&mut request, &occupied, is_job);
+        blocked.push((request, full_nodes));
+    }
+    for &service in pruned {
+        if let Some(gone) = simulation.begin(&cache, service) {
+            simulation.adjust(&gone.request, &gone.old_tasks, NodeUsageChange::Remove);
+        }
+    }
+    for update in &mut updates {
+        if simulation.find_next_node(update).is_some() {
+            return Some(update.request.spec.name.clone());
+        }
+    }
+    for (request, full_nodes) in &blocked {
+        if simulation.find_node(request, full_nodes).is_some() {
+            return Some(request.spec.name.clone());
+        }
+    }
+    None
+}
+
 /// Returns whether a task of `new` fits wherever it replaces a task of `old`.
 fn has_same_needs(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     (&old.ports, &old.reservation, &old.resources) == (&new.ports, &new.reservation, &new.resources)
@@ -82,6 +130,16 @@ fn has_same_needs(old: &ServiceSpec, new: &ServiceSpec) -> bool {
 }
 
 impl<'a> UpdateSimulation<'a> {
+    fn new(state: &'a State, cache: &'a SchedulerCache) -> Self {
+        let mut reservations = UncommittedReservations::of(&cache.nodes);
+        Self {
+            state,
+            nodes: reservations.all(),
+            reservations,
+            checks_left: MAX_NODE_CHECKS,
+        }
+    }
+
     /// Returns the update of a service, and releases the tasks that stop without a replacement.
     fn begin(&mut self, cache: &'a SchedulerCache, service: &'a Service) -> Option<PendingUpdate<'a>> {
         let spec = current_spec(service)?;
@@ -190,6 +248,52 @@ impl<'a> UpdateSimulation<'a> {
         found
     }
 
+    /// Places the tasks that a service needs besides those on the nodes `occupied`. Returns the nodes that have no room for
+    /// a task that is still missing. The tasks of a job reserve nothing, because they end.
+    fn add_missing_tasks(
+        &mut self,
+        request: &mut PlacementRequest<'a>,
+        occupied: &[NodeIndex],
+        is_job: bool,
+    ) -> Vec<NodeIndex> {
+        let spec = request.spec;
+        let nodes = self.nodes.clone();
+        let mut full_nodes = Vec::new();
+        if spec.global {
+            for node in nodes.into_iter().filter(|node| !occupied.contains(node)) {
+                if !self.add_task(request, &[node], is_job) {
+                    full_nodes.push(node);
+                }
+            }
+            return full_nodes;
+        }
+        for slot in (1..=spec.replicas).skip(occupied.len()) {
+            request.volumes = VolumePlacements::new(self.state).constraints(spec, Some(slot));
+            if !self.add_task(request, &nodes, is_job) {
+                return nodes;
+            }
+        }
+        full_nodes
+    }
+
+    /// Places a task on one of the `candidates`, and returns whether it fits.
+    fn add_task(&mut self, request: &PlacementRequest<'_>, candidates: &[NodeIndex], is_job: bool) -> bool {
+        let found = self.find_node(request, candidates);
+        if let Some(node) = found.filter(|_| !is_job) {
+            self.reservations
+                .adjust_in_place(node, request.service, request.spec, NodeUsageChange::Add);
+        }
+        found.is_some()
+    }
+
+    fn find_node(&mut self, request: &PlacementRequest<'_>, candidates: &[NodeIndex]) -> Option<NodeIndex> {
+        let mut suits = BTreeMap::new();
+        candidates.iter().copied().take(self.checks_left).find(|node| {
+            self.checks_left -= 1;
+            fits(self.reservations.node_info(*node), request, &mut suits)
+        })
+    }
+
     fn adjust(&mut self, request: &PlacementRequest<'_>, tasks: &[OldTask<'_>], change: NodeUsageChange) {
         for task in tasks {
             self.reservations
@@ -212,6 +316,27 @@ mod tests {
         let mut service = service(id, memory_mib, &[port]);
         service.versions[0].spec.as_mut().expect("a spec").replicas = replicas;
         service
+    }
+
+    #[test]
+    fn service_that_fits_only_without_a_pruned_one_is_blocked() {
+        for (memory_mib, is_blocked) in [(300, false), (600, true), (2_000, false)] {
+            let (pruned, new) = (with_needs(1, (600, 80, 1)), with_needs(2, (memory_mib, 81, 1)));
+            let cluster = ClusterFixture {
+                nodes: vec![node(1, 1_000)],
+                services: vec![pruned.clone()],
+                tasks: vec![Task {
+                    node_id: vec![1; 16],
+                    status: Some(TaskStatus {
+                        state: TaskState::Running.into(),
+                        ..TaskStatus::default()
+                    }),
+                    ..pending(1, 1)
+                }],
+            };
+            let found = find_blocked_by_pruned(cluster.cache().state(), &[&new], &[&pruned]);
+            assert_eq!(found.as_deref(), is_blocked.then_some("s2"), "{memory_mib}");
+        }
     }
 
     #[test]

@@ -151,7 +151,7 @@ fn plan_deployment(
     let (changes, mut written) = plan_services(&objects.state, request, context, &with, &mut problems)?;
     let revision = revisions::open(state, request, context, &mut written);
     with.collect(check_update_order(&objects.state, &written))?;
-    with.collect(old_version::check_pruned(state, &written))?;
+    with.collect(old_version::check_pruned(&objects.state, &written))?;
     with.collect(old_version::defer_settings(request, &mut written))?;
     let mut plan = objects.plan;
     // Concurrent deployments must not both commit on the basis of the same revision.

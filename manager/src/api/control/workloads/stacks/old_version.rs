@@ -11,6 +11,7 @@ use super::WrittenService;
 use super::revisions::{is_finished_job, is_pruned};
 use crate::api::control::check;
 use crate::api::control::object::current_spec;
+use crate::controllers::scheduler::find_blocked_by_pruned;
 
 /// Gives each held service a spec that suits both its old and its new tasks, and leaves the rest of the change to the
 /// leader. That spec passes the checks of the commit, and the leader adds no replica, network or client to it.
@@ -166,7 +167,15 @@ pub(super) fn check_pruned(state: &State, written: &[WrittenService<'_>]) -> Res
             ));
         }
     }
-    Ok(())
+    let services = written.iter().map(|(_, new)| new);
+    let (pruned, kept): (Vec<&Service>, Vec<&Service>) = services.partition(|service| is_pruned(service));
+    match find_blocked_by_pruned(state.unrestricted(), &kept, &pruned) {
+        None => Ok(()),
+        Some(name) => Err(Code::InUse.to_status(
+            format!("service {name} needs a reservation that a pruned service keeps until the deployment has succeeded"),
+            "scale the services to prune to 0 with `bulkhead service scale`, and deploy again; or add a worker",
+        )),
+    }
 }
 
 /// Describes the host ports of a service.
