@@ -117,7 +117,7 @@ fn advance<'a>(state: &'a State, services: &[&'a Service], now_ms: i64) -> Vec<(
     let ended = latest().find(|part| part.number == number && part.state() != RevisionState::Unspecified);
     let kept = Vec::from_iter(members.iter().copied().filter(|(_, part)| !part.is_pruned));
     let next = match ended {
-        None => examine(state, services, &kept, now_ms),
+        None => check_members(&members, kept.len()).and_then(|()| examine(state, services, &kept, now_ms)),
         Some(part) if part.state() == RevisionState::Succeeded => Ok(Next::Succeed),
         Some(part) => Err(Failure {
             message: part.message.clone(),
@@ -153,6 +153,25 @@ fn advance<'a>(state: &'a State, services: &[&'a Service], now_ms: i64) -> Vec<(
         changes.push((service, new));
     }
     changes
+}
+
+/// Fails if a user has stopped or removed a service of the deployment, of which `kept` are not pruned. The others would
+/// otherwise start without their dependency, or succeed and prune the service that it was to replace.
+fn check_members(members: &[(&Service, &StackRevision)], kept: usize) -> Result<(), Failure> {
+    for (_, part) in members {
+        let message = if kept < part.member_count as usize {
+            "a service was removed during the deployment"
+        } else {
+            part.message.as_str()
+        };
+        if !message.is_empty() {
+            return Err(Failure {
+                message: message.to_owned(),
+                task_id: Vec::new(),
+            });
+        }
+    }
+    Ok(())
 }
 
 /// The next step of a deployment that has not failed.

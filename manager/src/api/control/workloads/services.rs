@@ -59,7 +59,7 @@ pub(crate) fn update(
         failed_precondition(Code::Invalid, error.to_string(), hint)
     })?;
     if new.versions != service.versions {
-        super::stacks::leave_deployment(state, &mut new)?;
+        super::stacks::leave_deployment(state, service, &mut new)?;
     }
     Ok(PlannedTransaction::change(service, new))
 }

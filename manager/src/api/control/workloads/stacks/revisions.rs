@@ -125,6 +125,7 @@ pub(super) fn open<'a>(
             written.push((Some(service), with_deferred_settings(service)));
         }
     }
+    let member_count = u32::try_from(written.len() - pruned).unwrap_or(u32::MAX);
     for (old, new) in written.iter_mut() {
         let old: Option<&Service> = *old;
         let is_pruned = std::mem::take(&mut new.removing);
@@ -150,6 +151,7 @@ pub(super) fn open<'a>(
             ),
             is_pruned,
             service_count,
+            member_count,
             is_held: if is_pruned {
                 new.is_held()
             } else {
@@ -170,22 +172,32 @@ pub(super) fn open<'a>(
     number + 1
 }
 
-/// Takes a service whose spec a user is updating out of its deployment, which is then superseded. Fails if that deployment
-/// holds the service or has other services, because it could neither order them nor roll them back together anymore.
-pub(crate) fn leave_deployment(state: &State, service: &mut Service) -> Result<(), Status> {
-    if let Some((part, spec)) = service.open_revision().zip(current_spec(service)) {
+/// Takes a service that a user is updating from `old` out of its deployment, which is then superseded. If that deployment holds
+/// the service or has other services, it could neither order them nor roll them back together anymore. The service then
+/// stays in it, and can only be scaled.
+pub(crate) fn leave_deployment(state: &State, old: &Service, service: &mut Service) -> Result<(), Status> {
+    if let Some((part, spec)) = old.open_revision().zip(current_spec(old)) {
         let stack = &spec.stack;
-        let others = services_of(state, stack).filter(|other| other.id != service.id);
+        let others = services_of(state, stack).filter(|other| other.id != old.id);
         let mut parts = others.filter_map(|other| other.revisions.last());
         if part.is_held || part.is_pruned || parts.any(|other| other.number >= part.number) {
-            return Err(Code::Conflict.to_status(
+            let scaled = ServiceSpec {
+                replicas: current_spec(service).map_or(0, |new| new.replicas),
+                ..spec.clone()
+            };
+            if scaled != *spec && current_spec(service) == Some(&scaled) {
+                keep_replica_count(service, &scaled);
+                return Ok(());
+            }
+            // Not a conflict, because clients repeat a request after one.
+            return Err(Code::InUse.to_status(
                 format!(
                     "service {} is part of revision {} of stack {stack}, which is still being deployed",
                     spec.name, part.number
                 ),
                 format!(
                     "wait until `bulkhead stack history {stack}` shows its result, or supersede it with `bulkhead stack \
-                     deploy` or `bulkhead stack rollback`"
+                     deploy` or `bulkhead stack rollback`; scaling one of its services to 0 makes it fail and roll back"
                 ),
             ));
         }
@@ -196,6 +208,23 @@ pub(crate) fn leave_deployment(state: &State, service: &mut Service) -> Result<(
         last.is_held = false;
     }
     Ok(())
+}
+
+/// Makes the replica count of `scaled` outlast the service's open revision. A service without replicas looks ready, so a count
+/// of 0 asks the leader to fail the deployment.
+fn keep_replica_count(service: &mut Service, scaled: &ServiceSpec) {
+    let Some(part) = service.revisions.last_mut() else {
+        return;
+    };
+    if let Some(previous) = part.previous.as_mut().filter(|previous| !previous.global) {
+        previous.replicas = scaled.replicas;
+    }
+    if let Some(deferred) = &mut part.deferred {
+        deferred.replicas = scaled.replicas;
+    }
+    if scaled.replicas == 0 && !part.is_pruned {
+        part.message = format!("service {} was scaled to 0 during the deployment", scaled.name);
+    }
 }
 
 /// Ends the service's open revision, if it has one.

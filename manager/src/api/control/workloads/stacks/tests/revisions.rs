@@ -9,6 +9,7 @@ use bulkhead_proto::wire::{
 use bulkhead_raft::state::{State, create, current_spec, replace};
 
 use super::{commit, deploy, image, request, spec, state, summarize};
+use crate::api::control::change::PlannedTransaction;
 use crate::api::control::testing::{apply_plan, assert_error};
 use crate::api::control::workloads::services;
 use crate::controllers::orchestrator::deployment;
@@ -170,31 +171,74 @@ fn stack_that_nearly_fills_a_transaction_can_be_redeployed_again_and_again() {
     }
 }
 
+/// Plans `service update` with the request id 9.
+fn update(
+    state: &State,
+    name: &str,
+    edit: impl FnOnce(&mut ServiceSpec),
+) -> Result<PlannedTransaction, tonic::Status> {
+    let stored = service(state, name);
+    let mut spec = current_spec(stored).expect("a spec").clone();
+    edit(&mut spec);
+    let request = UpdateServiceRequest {
+        request_id: vec![9; 16],
+        selector: name.into(),
+        spec: Some(spec),
+        version: stored.meta.as_ref().expect("stored").version,
+    };
+    services::update(state, &request, 8)
+}
+
 #[test]
 fn update_supersedes_the_deployment_of_one_service_and_is_rejected_during_that_of_several() {
-    let scale = |state: &State| {
-        let app = service(state, "shop_app");
-        let mut spec = current_spec(app).expect("a spec").clone();
-        spec.replicas = 3;
-        let request = UpdateServiceRequest {
-            request_id: vec![9; 16],
-            selector: "shop_app".into(),
-            spec: Some(spec),
-            version: app.meta.as_ref().expect("stored").version,
-        };
-        services::update(state, &request, 8)
-    };
     let mut several = state([image(1, "web:1")]);
     commit(&mut several, &request(5, vec![spec("app", &[]), spec("db", &[])]));
-    let status = scale(&several).expect_err("the deployment is open");
-    assert_error(&status, Code::Conflict, "revision 1", "stack history shop");
+    let status =
+        update(&several, "shop_app", |app| app.force_update = 1).expect_err("the deployment is open");
+    assert_error(&status, Code::InUse, "revision 1", "stack history shop");
 
     let mut single = state([image(1, "web:1")]);
     commit(&mut single, &request(5, vec![spec("app", &[])]));
-    let plan = scale(&single).expect("it supersedes the deployment");
+    let plan = update(&single, "shop_app", |app| app.replicas = 3).expect("it supersedes the deployment");
     apply_plan(&mut single, &[9; 16], plan);
     observe(&mut single, 21, "shop_app", TaskState::Running);
     assert_eq!(results(&single, "shop_app"), [RevisionState::Superseded]);
+}
+
+#[test]
+fn scaling_during_a_deployment_outlasts_its_release_and_its_rollback() {
+    for observed in [TaskState::Failed, TaskState::Complete] {
+        let mut state = with_cache(|_| {});
+        let mut file = pruning(6);
+        file.services[1].replicas = 0;
+        commit(&mut state, &file);
+        let plan = update(&state, "shop_app", |app| app.replicas = 3).expect("only the count changes");
+        apply_plan(&mut state, &[9; 16], plan);
+        lead(&mut state);
+        assert!(service(&state, "shop_app").is_held());
+        finish_migration(&mut state, 23, observed);
+        let app = service(&state, "shop_app");
+        assert!(!app.is_held());
+        assert_eq!(current_spec(app).expect("a spec").replicas, 3);
+    }
+}
+
+#[test]
+fn deployment_fails_and_prunes_nothing_if_its_job_is_stopped_or_removed() {
+    for is_removed in [false, true] {
+        let mut state = with_cache(|_| {});
+        commit(&mut state, &pruning(6));
+        let plan = if is_removed {
+            services::remove(service(&state, "shop_migrate"))
+        } else {
+            update(&state, "shop_migrate", |job| job.replicas = 0).expect("only the count changes")
+        };
+        apply_plan(&mut state, &[9; 16], plan);
+        lead(&mut state);
+        assert_eq!(results(&state, "shop_app")[1], RevisionState::RolledBack);
+        let cache = service(&state, "shop_cache");
+        assert_eq!((cache.removing, cache.open_revision()), (false, None));
+    }
 }
 
 /// Returns a stack whose revision 1 has succeeded: `migrate`, `app` after `edit`, and `cache`.
