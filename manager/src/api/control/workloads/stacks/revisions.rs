@@ -1,5 +1,7 @@
 //! Opens the revision of a deployment, which the leader then carries out, and finds the specs of an earlier one.
 
+use std::collections::BTreeSet;
+
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{
     DependencyState, DeployStackRequest, RevisionState, Service, ServiceSpec, StackRevision, Task, TaskState,
@@ -17,6 +19,9 @@ use crate::controllers::orchestrator::deployment::with_deferred_settings;
 use crate::controllers::orchestrator::restart::{RestartDecision, decide};
 use crate::health::replica::Replica;
 use crate::queries::{feature_version, replica_tasks};
+
+/// Maximum number of pruned services that a revision names. Each service of the deployment stores the list.
+const MAX_PRUNED_NAMES: usize = 3;
 
 /// Returns the state of the newest task of each replica that has ended and will not be restarted.
 fn final_states(state: &State, service: &Service) -> Vec<TaskState> {
@@ -112,9 +117,6 @@ pub(super) fn open<'a>(
         }
     }
     let pruned = written.iter().filter(|(_, new)| new.removing).count();
-    let created = written.iter().filter(|(old, _)| old.is_none()).count();
-    let existing = services_of(state, &request.stack).filter(|service| !service.removing);
-    let service_count = u32::try_from(existing.count() + created - pruned).unwrap_or(u32::MAX);
     for service in services_of(state, &request.stack).filter(|service| is_requested(service)) {
         let last = service.revisions.last();
         let is_recorded = last.is_some_and(|part| {
@@ -150,7 +152,6 @@ pub(super) fn open<'a>(
                 |part| part.previous.clone(),
             ),
             is_pruned,
-            service_count,
             member_count,
             is_held: if is_pruned {
                 new.is_held()
@@ -169,7 +170,34 @@ pub(super) fn open<'a>(
         new.revisions.push(part);
         prune(new, limits::MAX_STACK_REVISIONS);
     }
+    record_services(state, &request.stack, number + 1, written);
     number + 1
+}
+
+/// Stores in the new revision `number` what a rollback needs to find out that a service is gone.
+fn record_services(state: &State, stack: &str, number: u64, written: &mut [WrittenService<'_>]) {
+    let is_written = |service: &Service| written.iter().any(|(_, new)| new.id == service.id);
+    let unchanged = services_of(state, stack).filter(|service| !service.removing && !is_written(service));
+    let mut count = unchanged.filter(|service| !was_job(service, number)).count();
+    let mut pruned_names = Vec::new();
+    for (_, service) in written.iter().filter(|(_, new)| !was_job(new, number)) {
+        if is_pruned(service) {
+            pruned_names.extend(current_spec(service).map(|spec| spec.name.clone()));
+        } else {
+            count += 1;
+        }
+    }
+    pruned_names.truncate(MAX_PRUNED_NAMES);
+    for part in written.iter_mut().filter_map(|(_, new)| new.revisions.last_mut()) {
+        part.service_count = u32::try_from(count).unwrap_or(u32::MAX);
+        part.pruned_names.clone_from(&pruned_names);
+    }
+}
+
+/// Returns whether a service was a job at the revision `number`, or at the oldest one that it still has.
+fn was_job(service: &Service, number: u64) -> bool {
+    let part = service.revisions.iter().rfind(|part| part.number <= number);
+    part.or(service.revisions.first()).is_some_and(|part| part.is_job)
 }
 
 /// Takes a service that a user is updating from `old` out of its deployment, which is then superseded. If that deployment holds
@@ -249,7 +277,7 @@ pub(super) fn prune(service: &mut Service, limit: usize) {
 }
 
 /// Returns the deployment that restores the revision `request.rollback_to`. It omits jobs, and services that are newer.
-/// Fails if a service of that revision is gone.
+/// Fails if a service of that revision is gone, unless it was a job.
 pub(super) fn rollback_request(
     state: &State,
     request: &DeployStackRequest,
@@ -288,12 +316,27 @@ pub(super) fn rollback_request(
             .is_some_and(|meta| meta.created_index <= target.index);
         own.map_or(is_older, |part| !part.is_pruned)
     };
-    let (had, remaining) = (target.service_count, services().filter(belongs_to_target).count());
+    let servers = services().filter(|service| !was_job(service, number));
+    let (had, remaining) = (target.service_count, servers.filter(belongs_to_target).count());
     if remaining < had as usize {
+        let later = services().flat_map(|service| &service.revisions);
+        let later = later.filter(|part| part.number > number && has_succeeded(part));
+        let names: BTreeSet<&str> = later
+            .flat_map(|part| &part.pruned_names)
+            .map(String::as_str)
+            .collect();
+        let cause = if names.is_empty() {
+            "a service's history ends when it is pruned or removed".to_owned()
+        } else {
+            format!(
+                "later deployments have pruned {}",
+                Vec::from_iter(names).join(", ")
+            )
+        };
         return Err(Code::NotFound.to_status(
             format!(
-                "revision {number} of stack {stack} had {had} services, but only {remaining} can be restored; a service's \
-                 history ends when it is pruned or removed"
+                "revision {number} of stack {stack} had {had} services besides its jobs, but only {remaining} can be \
+                 restored; {cause}"
             ),
             "deploy the stack file of that revision with `bulkhead stack deploy`",
         ));

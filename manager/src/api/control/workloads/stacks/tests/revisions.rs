@@ -297,10 +297,22 @@ fn pruned_service_is_removed_only_after_its_deployment_has_succeeded() {
             Ok(_) => assert!(!is_removed),
             Err(status) => {
                 assert!(is_removed);
-                assert_error(&status, Code::NotFound, "had 3 services", "stack file");
+                assert_error(&status, Code::NotFound, "have pruned shop_cache", "stack file");
             }
         }
     }
+}
+
+#[test]
+fn job_that_is_gone_does_not_block_a_rollback() {
+    let mut state = with_cache(|_| {});
+    let plan = services::remove(service(&state, "shop_migrate"));
+    apply_plan(&mut state, &[9; 16], plan);
+    let rollback = DeployStackRequest {
+        rollback_to: 1,
+        ..request(8, Vec::new())
+    };
+    deploy(&state, &rollback).expect("a rollback runs no job");
 }
 
 #[test]
