@@ -21,7 +21,7 @@ mod reservations;
 mod volumes;
 
 pub(crate) use cache::{SchedulerCache, needs_node};
-pub(crate) use deadlock::{find_blocked_by_pruned, find_deadlocked_updates};
+pub(crate) use deadlock::{find_blocked_by_pruned, find_deadlocked_updates, starts_tasks};
 pub(crate) use explain::explain;
 pub(crate) use filter::{PlacementRequest, is_equivalent_for_scheduling};
 pub(crate) use placement::plan;

@@ -1,11 +1,12 @@
 //! Finds updates that would wait for each other forever, such as those of two services that swap their ports.
 //!
-//! A task stops only once its replacement has a node, and the replacement can reuse only that task's resources. This
-//! module plays the updates through on the current nodes. An update that merely lacks capacity is not deadlocked.
+//! A task stops only once its replacement has a node, and the replacement can reuse only that task's resources. A service
+//! also keeps its old tasks until its dependencies are ready. This module plays the updates through on the current nodes.
+//! An update that merely lacks capacity is not deadlocked.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use bulkhead_proto::wire::{Service, ServiceSpec, UpdateState};
+use bulkhead_proto::wire::{Availability, DependencyState, NodeStatus, Service, ServiceSpec, UpdateState};
 use bulkhead_raft::state::{State, current_spec};
 
 use super::cache::{self, SchedulerCache};
@@ -18,21 +19,28 @@ use crate::queries::spec_of;
 
 /// Maximum number of node checks for one deployment. No deadlock is reported once they are used up.
 const MAX_NODE_CHECKS: usize = 200_000;
+/// Maximum number of one service's replicas without a running task that are played through.
+const MAX_EMPTY_SLOTS: usize = 1_000;
 
 /// The update of one service.
 struct PendingUpdate<'a> {
     request: PlacementRequest<'a>,
-    /// The tasks that have not been replaced yet, the next one last.
-    old_tasks: Vec<OldTask<'a>>,
+    /// The replicas that have no new task yet, the next one last.
+    replicas: Vec<OutdatedReplica<'a>>,
+    /// The direct and indirect dependencies, each with whether its first new task is enough.
+    dependencies: BTreeMap<&'a str, bool>,
+    /// Whether its new tasks end, and so release their resources.
+    is_job: bool,
+    has_started: bool,
 }
 
 #[derive(Clone, Copy)]
-struct OldTask<'a> {
-    node: NodeIndex,
+struct OutdatedReplica<'a> {
     slot: u32,
-    spec: &'a ServiceSpec,
-    /// Only a task that serves waits for its replacement.
-    is_serving: bool,
+    /// The node of its old task, or the one that a global service must run it on.
+    node: Option<NodeIndex>,
+    /// The spec of its old task, if that task waits for its replacement.
+    old_spec: Option<&'a ServiceSpec>,
 }
 
 /// The nodes while the updates are played through.
@@ -51,15 +59,38 @@ pub(crate) fn find_deadlocked_updates(state: &State, services: &[&Service]) -> V
         old.zip(current_spec(service))
             .is_some_and(|(old, new)| !has_same_needs(old, new))
     };
-    if services.iter().filter(|service| has_new_needs(service)).count() < 2 {
+    let keeps_old_tasks = |service: &Service| {
+        state.by_id::<Service>(&service.id).is_some()
+            && starts_tasks(state, service)
+            && current_spec(service).is_some_and(|spec| !spec.depends_on.is_empty())
+    };
+    if services.iter().filter(|service| has_new_needs(service)).count() < 2
+        && !services.iter().any(|service| keeps_old_tasks(service))
+    {
         return Vec::new();
     }
     let cache = SchedulerCache::of(state.clone());
     let mut simulation = UpdateSimulation::new(state, &cache);
+    let specs = specs_after(state, services);
+    let edges = || specs.values().flat_map(|spec| &spec.depends_on);
+    let needed: BTreeSet<&str> = edges().map(|edge| edge.service.as_str()).collect();
+    let jobs = edges().filter(|edge| edge.state() == DependencyState::Completed);
+    let jobs: BTreeSet<&str> = jobs.map(|edge| edge.service.as_str()).collect();
     let mut updates = Vec::new();
     for &service in services {
-        let update = simulation.begin(&cache, service);
-        updates.extend(update.filter(|_| has_new_needs(service)));
+        let Some(mut update) = simulation.begin(&cache, service, keeps_old_tasks(service)) else {
+            continue;
+        };
+        let spec = update.request.spec;
+        let is_needed = needed.contains(spec.name.as_str()) && starts_tasks(state, service);
+        if is_needed {
+            simulation.add_empty_slots(&mut update);
+        }
+        if has_new_needs(service) || keeps_old_tasks(service) || is_needed {
+            update.dependencies = dependencies(&specs, spec);
+            update.is_job = jobs.contains(spec.name.as_str());
+            updates.push(update);
+        }
     }
     simulation.advance(&mut updates);
     simulation.keep_deadlocked(&mut updates);
@@ -83,7 +114,7 @@ pub(crate) fn find_blocked_by_pruned(
     let mut simulation = UpdateSimulation::new(state, &cache);
     let (mut updates, mut additions) = (Vec::new(), Vec::new());
     for &service in kept {
-        let Some(update) = simulation.begin(&cache, service) else {
+        let Some(update) = simulation.begin(&cache, service, false) else {
             continue;
         };
         let is_updated = service.update_state() == UpdateState::Updating;
@@ -92,7 +123,7 @@ pub(crate) fn find_blocked_by_pruned(
         if has_run || update.request.spec.schedule.is_some() {
             continue;
         }
-        let occupied = Vec::from_iter(update.old_tasks.iter().map(|task| task.node));
+        let occupied = Vec::from_iter(update.replicas.iter().filter_map(|replica| replica.node));
         let request = PlacementRequest::new(state, &service.id, update.request.spec);
         additions.extend(request.map(|request| (request, occupied, is_job)));
         updates.extend(is_updated.then_some(update));
@@ -106,8 +137,8 @@ pub(crate) fn find_blocked_by_pruned(
         blocked.push((request, full_nodes));
     }
     for &service in pruned {
-        if let Some(gone) = simulation.begin(&cache, service) {
-            simulation.adjust(&gone.request, &gone.old_tasks, NodeUsageChange::Remove);
+        if let Some(gone) = simulation.begin(&cache, service, false) {
+            simulation.adjust(&gone.request, &gone.replicas, NodeUsageChange::Remove);
         }
     }
     for update in &mut updates {
@@ -123,10 +154,69 @@ pub(crate) fn find_blocked_by_pruned(
     None
 }
 
+/// Returns whether writing `service` starts tasks right away, because it is new or has a new spec version.
+pub(crate) fn starts_tasks(state: &State, service: &Service) -> bool {
+    let number = |service: &Service| service.versions.last().map(|version| version.number);
+    let old = state.by_id::<Service>(&service.id);
+    !service.removing
+        && current_spec(service).is_some_and(|spec| spec.schedule.is_none())
+        && old.is_none_or(|old| number(old) != number(service))
+}
+
 /// Returns whether a task of `new` fits wherever it replaces a task of `old`.
 fn has_same_needs(old: &ServiceSpec, new: &ServiceSpec) -> bool {
     (&old.ports, &old.reservation, &old.resources) == (&new.ports, &new.reservation, &new.resources)
         && (&old.constraints, &old.platform, &old.volumes) == (&new.constraints, &new.platform, &new.volumes)
+}
+
+/// Returns the specs that the stack of `services` has once they are written, by name.
+fn specs_after<'a>(state: &'a State, services: &[&'a Service]) -> BTreeMap<&'a str, &'a ServiceSpec> {
+    let stack = services
+        .first()
+        .and_then(|service| current_spec(service))
+        .map(|spec| &spec.stack);
+    let mut specs = BTreeMap::new();
+    for service in state.services().chain(services.iter().copied()) {
+        let Some(spec) = current_spec(service).filter(|spec| Some(&spec.stack) == stack) else {
+            continue;
+        };
+        if service.removing {
+            specs.remove(spec.name.as_str());
+        } else {
+            specs.insert(spec.name.as_str(), spec);
+        }
+    }
+    specs
+}
+
+/// Returns the value of [`PendingUpdate::dependencies`] for `spec`.
+fn dependencies<'a>(
+    specs: &BTreeMap<&'a str, &'a ServiceSpec>,
+    spec: &'a ServiceSpec,
+) -> BTreeMap<&'a str, bool> {
+    let mut found: BTreeMap<&'a str, bool> = BTreeMap::new();
+    let mut unvisited = vec![spec];
+    while let Some(next) = unvisited.pop() {
+        for edge in next.depends_on.iter().filter(|edge| edge.service != spec.name) {
+            let name = edge.service.as_str();
+            let Some(&other) = specs.get(name) else { continue };
+            if !found.contains_key(name) {
+                unvisited.push(other);
+            }
+            *found.entry(name).or_insert(true) &= edge.state() == DependencyState::Started;
+        }
+    }
+    found
+}
+
+impl PendingUpdate<'_> {
+    /// Returns whether the update may not begin before one of the `unfinished` ones has come further.
+    fn is_held(&self, unfinished: &[Self]) -> bool {
+        unfinished.iter().any(|other| {
+            let is_start_enough = self.dependencies.get(other.request.spec.name.as_str());
+            is_start_enough.is_some_and(|is_enough| !(*is_enough && other.has_started))
+        })
+    }
 }
 
 impl<'a> UpdateSimulation<'a> {
@@ -141,7 +231,12 @@ impl<'a> UpdateSimulation<'a> {
     }
 
     /// Returns the update of a service, and releases the tasks that stop without a replacement.
-    fn begin(&mut self, cache: &'a SchedulerCache, service: &'a Service) -> Option<PendingUpdate<'a>> {
+    fn begin(
+        &mut self,
+        cache: &'a SchedulerCache,
+        service: &'a Service,
+        is_held: bool,
+    ) -> Option<PendingUpdate<'a>> {
         let spec = current_spec(service)?;
         let request = PlacementRequest::new(self.state, &service.id, spec)?;
         // One-off tasks end without waiting for an update.
@@ -160,62 +255,118 @@ impl<'a> UpdateSimulation<'a> {
             .tasks_of(service, 0..=u32::MAX)
             .filter(|task| !task.is_one_off())
             .filter(|task| task.is_live());
-        let placed = tasks.filter_map(|task| {
-            Some(OldTask {
-                node: self.reservations.find(cache::id(&task.node_id)?)?,
+        let (mut replicas, mut idle) = (Vec::new(), Vec::new());
+        for task in tasks {
+            let node = cache::id(&task.node_id).and_then(|node| self.reservations.find(node));
+            let replica = OutdatedReplica {
                 slot: task.slot,
-                spec: spec_of(cache.state(), task)?,
-                is_serving: task.is_serving(),
-            })
-        });
-        let (mut old_tasks, idle): (Vec<OldTask<'a>>, Vec<OldTask<'a>>) =
-            placed.partition(|task| task.is_serving);
+                node,
+                old_spec: spec_of(cache.state(), task),
+            };
+            // Only a task that serves waits for its replacement, but a held service also starts its old tasks.
+            if node.is_some() && (task.is_serving() || (is_held && task.is_starting())) {
+                replicas.push(replica);
+            } else {
+                idle.push(replica);
+            }
+        }
         self.adjust(&request, &idle, NodeUsageChange::Remove);
         let kept = match (service.removing, spec.global) {
             (true, _) => 0,
             (false, true) => usize::MAX,
             (false, false) => usize::try_from(spec.replicas).unwrap_or(usize::MAX),
         };
-        let surplus = old_tasks.split_off(kept.min(old_tasks.len()));
+        let surplus = replicas.split_off(kept.min(replicas.len()));
         self.adjust(&request, &surplus, NodeUsageChange::Remove);
-        old_tasks.reverse();
-        Some(PendingUpdate { request, old_tasks })
+        replicas.reverse();
+        Some(PendingUpdate {
+            request,
+            replicas,
+            dependencies: BTreeMap::new(),
+            is_job: false,
+            has_started: false,
+        })
+    }
+
+    /// Adds the replicas that have no old task. They start first.
+    fn add_empty_slots(&self, update: &mut PendingUpdate<'a>) {
+        let request = &update.request;
+        let slots: BTreeSet<u32> = update.replicas.iter().map(|replica| replica.slot).collect();
+        let unused = (1..=u32::MAX).filter(|slot| !slots.contains(slot));
+        let nodes: Vec<Option<NodeIndex>> = if request.spec.global {
+            let used: BTreeSet<NodeIndex> = update
+                .replicas
+                .iter()
+                .filter_map(|replica| replica.node)
+                .collect();
+            let needs_task = |index: &NodeIndex| {
+                let node = self.reservations.node_info(*index).node();
+                let is_open =
+                    node.status() == NodeStatus::Ready && node.availability() == Availability::Active;
+                is_open && !used.contains(index) && request.suits(node)
+            };
+            let nodes = self.nodes.iter().copied().filter(needs_task);
+            nodes.map(Some).take(MAX_EMPTY_SLOTS).collect()
+        } else {
+            let missing = (request.spec.replicas as usize).saturating_sub(update.replicas.len());
+            vec![None; missing.min(MAX_EMPTY_SLOTS)]
+        };
+        let empty = nodes.into_iter().zip(unused).map(|(node, slot)| OutdatedReplica {
+            slot,
+            node,
+            old_spec: None,
+        });
+        update.replicas.extend(empty);
     }
 
     /// Replaces tasks until no update can continue, and removes the updates that have completed.
     fn advance(&mut self, updates: &mut Vec<PendingUpdate<'a>>) {
         let mut has_advanced = true;
         while std::mem::take(&mut has_advanced) {
-            for update in &mut *updates {
+            updates.retain(|update| !update.replicas.is_empty());
+            let held = held_updates(updates);
+            for (update, _) in updates.iter_mut().zip(held).filter(|(_, is_held)| !is_held) {
                 while let Some(node) = self.find_next_node(update) {
-                    let old = update.old_tasks.pop();
+                    let old = update.replicas.pop();
                     let request = &update.request;
                     self.adjust(request, old.as_slice(), NodeUsageChange::Remove);
-                    self.reservations.adjust_in_place(
-                        node,
-                        request.service,
-                        request.spec,
-                        NodeUsageChange::Add,
-                    );
-                    has_advanced = true;
+                    if !update.is_job {
+                        self.reservations.adjust_in_place(
+                            node,
+                            request.service,
+                            request.spec,
+                            NodeUsageChange::Add,
+                        );
+                    }
+                    (update.has_started, has_advanced) = (true, true);
                 }
             }
-            updates.retain(|update| !update.old_tasks.is_empty());
         }
     }
 
-    /// Keeps the blocked updates that could continue without the old tasks of the others that are kept.
+    /// Keeps the blocked updates that could continue without the old tasks of the others that are kept, and those that
+    /// wait for one of them.
     fn keep_deadlocked(&mut self, updates: &mut Vec<PendingUpdate<'a>>) {
+        let mut was_held = BTreeSet::new();
         for update in &*updates {
-            self.adjust(&update.request, &update.old_tasks, NodeUsageChange::Remove);
+            self.adjust(&update.request, &update.replicas, NodeUsageChange::Remove);
+            if update.is_held(updates) {
+                was_held.insert(update.request.spec.name.clone());
+            }
         }
         loop {
             let before = updates.len();
+            let mut held = held_updates(updates).into_iter();
             updates.retain_mut(|update| {
-                self.adjust(&update.request, &update.old_tasks, NodeUsageChange::Add);
-                let could_continue = self.find_next_node(update).is_some();
+                self.adjust(&update.request, &update.replicas, NodeUsageChange::Add);
+                let is_held = held.next() == Some(true);
+                let could_continue = if was_held.contains(update.request.spec.name.as_str()) {
+                    is_held
+                } else {
+                    self.find_next_node(update).is_some()
+                };
                 if could_continue {
-                    self.adjust(&update.request, &update.old_tasks, NodeUsageChange::Remove);
+                    self.adjust(&update.request, &update.replicas, NodeUsageChange::Remove);
                 }
                 could_continue
             });
@@ -225,9 +376,9 @@ impl<'a> UpdateSimulation<'a> {
         }
     }
 
-    /// Returns a node for the replacement of an update's next task, preferably that task's own.
+    /// Returns a node for the new task of an update's next replica, preferably that of its old task.
     fn find_next_node(&mut self, update: &mut PendingUpdate<'a>) -> Option<NodeIndex> {
-        let old = *update.old_tasks.last()?;
+        let old = *update.replicas.last()?;
         let spec = update.request.spec;
         update.request.volumes = VolumePlacements::new(self.state).constraints(spec, Some(old.slot));
         let request = &update.request;
@@ -238,7 +389,7 @@ impl<'a> UpdateSimulation<'a> {
         let reused = (!overlaps).then_some(old);
         self.adjust(request, reused.as_slice(), NodeUsageChange::Remove);
         let others = if spec.global { &[][..] } else { &self.nodes[..] };
-        let candidates = std::iter::once(old.node).chain(others.iter().copied());
+        let candidates = old.node.into_iter().chain(others.iter().copied());
         let mut suits = BTreeMap::new();
         let found = candidates.take(self.checks_left).find(|node| {
             self.checks_left -= 1;
@@ -294,17 +445,33 @@ impl<'a> UpdateSimulation<'a> {
         })
     }
 
-    fn adjust(&mut self, request: &PlacementRequest<'_>, tasks: &[OldTask<'_>], change: NodeUsageChange) {
-        for task in tasks {
+    fn adjust(
+        &mut self,
+        request: &PlacementRequest<'_>,
+        replicas: &[OutdatedReplica<'_>],
+        change: NodeUsageChange,
+    ) {
+        for (node, spec) in replicas
+            .iter()
+            .filter_map(|replica| replica.node.zip(replica.old_spec))
+        {
             self.reservations
-                .adjust_in_place(task.node, request.service, task.spec, change);
+                .adjust_in_place(node, request.service, spec, change);
         }
     }
 }
 
+/// Returns for each of the `unfinished` updates whether it waits for another one.
+fn held_updates(unfinished: &[PendingUpdate<'_>]) -> Vec<bool> {
+    unfinished
+        .iter()
+        .map(|update| update.is_held(unfinished))
+        .collect()
+}
+
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{DesiredState, Task, TaskState, TaskStatus};
+    use bulkhead_proto::wire::{Dependency, DesiredState, Task, TaskState, TaskStatus};
 
     use super::*;
     use crate::controllers::scheduler::tests::{ClusterFixture, node, pending, service};
@@ -370,6 +537,47 @@ mod tests {
                 tasks: vec![on_first_node(1), on_first_node(2)],
             };
             let updated = [&with_needs(1, first), &with_needs(2, second)];
+            let found = find_deadlocked_updates(cluster.cache().state(), &updated);
+            assert_eq!(
+                found.join(" "),
+                if is_deadlocked { "s1 s2" } else { "" },
+                "{name}"
+            );
+        }
+    }
+
+    #[test]
+    fn new_dependency_that_needs_what_its_held_dependent_has_is_deadlocked() {
+        let cases: [(&str, u8, Needs, Needs, bool); 6] = [
+            ("it takes over the port", 1, (100, 81, 1), (100, 80, 1), true),
+            ("it needs the memory", 1, (100, 80, 1), (600, 81, 1), true),
+            ("a spare node", 2, (100, 81, 1), (600, 80, 1), false),
+            ("enough room", 1, (600, 80, 1), (300, 81, 1), false),
+            ("it has no replicas", 1, (100, 81, 1), (100, 80, 0), false),
+            ("no node is large enough", 1, (600, 80, 1), (2_000, 81, 1), false),
+        ];
+        for (name, nodes, dependent, dependency, is_deadlocked) in cases {
+            let serving = Task {
+                node_id: vec![1; 16],
+                desired: DesiredState::Running.into(),
+                status: Some(TaskStatus {
+                    state: TaskState::Running.into(),
+                    ..TaskStatus::default()
+                }),
+                ..pending(1, 1)
+            };
+            let cluster = ClusterFixture {
+                nodes: (1..=nodes).map(|id| node(id, 1_000)).collect(),
+                services: vec![with_needs(1, (600, 80, 1))],
+                tasks: vec![serving],
+            };
+            let mut dependent = with_needs(1, dependent);
+            dependent.versions[0].number = 2;
+            dependent.versions[0].spec.as_mut().expect("a spec").depends_on = vec![Dependency {
+                service: "s2".into(),
+                ..Dependency::default()
+            }];
+            let updated = [&dependent, &with_needs(2, dependency)];
             let found = find_deadlocked_updates(cluster.cache().state(), &updated);
             assert_eq!(
                 found.join(" "),

@@ -406,10 +406,10 @@ fn check_update_order(state: &State, written: &[WrittenService<'_>]) -> Result<(
     }
     Err(Code::InUse.to_status(
         format!(
-            "the updates of {} would wait for each other: each needs a port or a reservation that another still holds",
+            "the updates of {} would wait for each other: each depends on another, or needs a port or a reservation that another still holds",
             names.join(", ")
         ),
-        "scale one of them to 0 with `bulkhead service scale`, and deploy again; or add a worker",
+        "scale one that runs to 0 with `bulkhead service scale`, and deploy again; or add a worker",
     ))
 }
 
