@@ -359,9 +359,6 @@ pub const STOP_GRACE: Duration = Duration::from_secs(10);
 pub const TRAFFIC_DRAIN_DELAY: Duration = Duration::from_millis(250);
 /// Time that a service replica must stay up before a rolling update continues.
 pub const UPDATE_MONITOR: Duration = Duration::from_secs(5);
-/// Maximum time that a new service waits for the services that it depends on before its first tasks start.
-pub const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(600);
-pub const DEPENDENCY_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum time that an evicted task keeps running while it waits for its replacement on another node.
 pub const MOVE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Minimum time that the tasks of global services keep running on a drained node, so that load balancers can react.

@@ -1,13 +1,11 @@
 //! The conditions of jobs: services that run on a schedule, or whose completion another service waits for.
 
-use bulkhead_platform::environment::millis;
 use bulkhead_proto::cron::CronSchedule;
-use bulkhead_proto::limits;
 use bulkhead_proto::wire::Severity::Warning;
 use bulkhead_proto::wire::{Overlap, Schedule, Task, TaskState};
 
 use super::replica::{CrashLoop, Replica};
-use super::services::{ObservedService, is_unschedulable};
+use super::services::{DEPENDENCY_GRACE_MS, ObservedService, is_unschedulable};
 use super::{Condition, ConditionCode as Code, HOUR_MS, MINUTE_MS, created_at, updated_at};
 
 /// Time after a scheduled time within which the leader should have started the run, even during an election.
@@ -123,9 +121,9 @@ fn replaced_runs(job: &ObservedService<'_>, schedule: &Schedule) -> Option<Condi
     Some(Condition::new(Code::JobOverrunning, Warning, summary).since(since))
 }
 
-/// Returns a condition if a job still runs although the services that depend on it have stopped waiting.
+/// Returns a condition if a job has kept the services that depend on it waiting for long.
 pub(super) fn awaited_run(job: &ObservedService<'_>) -> Option<Condition> {
-    let (name, timeout_ms) = (&job.spec.name, millis(limits::DEPENDENCY_TIMEOUT));
+    let (name, timeout_ms) = (&job.spec.name, DEPENDENCY_GRACE_MS);
     let mut newest = job.replicas.iter().map(|replica| replica.newest());
     let task =
         newest.find(|task| task.is_serving() && job.observed.has_lasted(created_at(*task), timeout_ms))?;

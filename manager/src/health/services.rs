@@ -2,15 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use bulkhead_platform::environment::millis;
 use bulkhead_proto::describe::task_reason;
 use bulkhead_proto::object::rollback_target;
+use bulkhead_proto::restart;
 use bulkhead_proto::wire::Severity::{Advice, Critical, Notice, Warning};
 use bulkhead_proto::wire::{
     Availability, DependencyState, DesiredState, Node, NodeStatus, RestartCondition, Service, ServiceSpec,
     Severity, Task, TaskState, UpdateState,
 };
-use bulkhead_proto::{limits, restart};
 use bulkhead_raft::state::{State, current_spec};
 
 use super::replica::{CrashLoop, Replica};
@@ -22,6 +21,8 @@ use crate::queries;
 
 /// Time in which a task may fetch its image and become healthy, in addition to its health check's start period.
 const START_GRACE_MS: i64 = 10 * MINUTE_MS;
+/// Time for which a service may wait for its dependencies.
+pub(super) const DEPENDENCY_GRACE_MS: i64 = 10 * MINUTE_MS;
 /// Time for which a replica may have no usable node, such as while an update frees the resources that it needs.
 const PLACEMENT_GRACE_MS: i64 = 30_000;
 const NO_ADDRESSES: &str =
@@ -193,7 +194,7 @@ impl<'a> ObservedService<'a> {
             let dependency_ms = if spec.depends_on.is_empty() {
                 0
             } else {
-                millis(limits::DEPENDENCY_TIMEOUT)
+                DEPENDENCY_GRACE_MS
             };
             states.missing.push(MissingReplica {
                 task: None,

@@ -2,6 +2,7 @@
 
 pub(crate) mod configs;
 pub(crate) mod default_limits;
+mod dependencies;
 pub(crate) mod discovery;
 pub(crate) mod egress;
 pub(crate) mod exec;

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bulkhead_proto::object::current_spec;
 use bulkhead_proto::spec::task_template;
 use bulkhead_proto::wire::{
-    DependencyState, Network, NetworkMember, RevisionState, Service, ServiceSpec, StackRevision, Task,
-    TaskState, UpdateState, UpdateStatus,
+    DependencyState, DesiredState, Network, NetworkMember, RevisionState, Service, ServiceSpec,
+    StackRevision, Task, TaskState, UpdateState, UpdateStatus,
 };
 use bulkhead_raft::state::{State, StateObject as _, replace};
 
@@ -268,7 +268,7 @@ fn dependencies<'a>(state: &'a State, service: &'a Service) -> Vec<(&'a Service,
 
 /// Returns how far a service has come, or why it cannot get further. Only exits after `index` count toward a crash loop.
 fn stage_of(state: &State, service: &Service, index: u64, now_ms: i64) -> Result<Stage, Failure> {
-    let Some(spec) = current_spec(service).filter(|_| !service.is_held()) else {
+    let Some(spec) = current_spec(service) else {
         return Ok(Stage::Waiting);
     };
     let tasks = || replica_tasks(state, service);
@@ -276,6 +276,13 @@ fn stage_of(state: &State, service: &Service, index: u64, now_ms: i64) -> Result
         message: format!("service {}: {reason}", spec.name),
         task_id: task.map(|task| task.id.clone()).unwrap_or_default(),
     };
+    if service.is_held() {
+        let reason = "its last deployment has failed before it started; deploy it again";
+        return service
+            .open_revision()
+            .map(|_| Stage::Waiting)
+            .ok_or_else(|| failure(reason, None));
+    }
     let status = service.update.clone().unwrap_or_default();
     let newest = service.versions.last().map_or(0, |version| version.number);
     let has_rolled_back = status.is_rollback
@@ -293,6 +300,10 @@ fn stage_of(state: &State, service: &Service, index: u64, now_ms: i64) -> Result
         let task = failing.task.as_ref().and_then(|item| item.of::<Task>());
         let reason = task.map(|task| format!("replica {} {}", task.slot, update::describe(task)));
         return Err(failure(&reason.unwrap_or_default(), task));
+    }
+    if let Some(task) = interrupted_run(state, service, spec) {
+        let reason = format!("replica {} was interrupted, and runs at most once", task.slot);
+        return Err(failure(&reason, Some(task)));
     }
     let monitor_ms = spec.update.map_or(0, |policy| policy.monitor_ms);
     let last_started = summary
@@ -325,6 +336,49 @@ fn stage_of(state: &State, service: &Service, index: u64, now_ms: i64) -> Result
         Stage::Started
     } else {
         Stage::Waiting
+    })
+}
+
+/// Returns a task of the newest spec that was lost or stopped, and that nothing will replace.
+fn interrupted_run<'a>(state: &'a State, service: &'a Service, spec: &ServiceSpec) -> Option<&'a Task> {
+    if !spec.restart.is_some_and(|policy| policy.once) || spec.schedule.is_some() {
+        return None;
+    }
+    let newest = service.versions.last()?.number;
+    let mut tasks: Vec<&Task> = replica_tasks(state, service).collect();
+    tasks.sort_by_key(|task| task.attempt);
+    let latest: BTreeMap<u32, &Task> = tasks.into_iter().map(|task| (task.slot, task)).collect();
+    latest.into_values().find(|task| {
+        matches!(task.state(), TaskState::Lost | TaskState::Shutdown)
+            && task.spec_version == newest
+            && task.desired() != DesiredState::Remove
+            && !spec.global
+            && task.slot <= spec.replicas
+    })
+}
+
+/// Returns the name of a dependency that `service` would have to wait for, if the services in `starting` got new tasks.
+pub(crate) fn unready_dependency<'a>(
+    state: &'a State,
+    service: &'a Service,
+    starting: &BTreeSet<&str>,
+    now_ms: i64,
+) -> Option<&'a str> {
+    let spec = current_spec(service)?;
+    let mut direct = spec
+        .depends_on
+        .iter()
+        .map(|dependency| dependency.service.as_str());
+    let changed = direct.find(|name| *name != spec.name && starting.contains(*name));
+    changed.or_else(|| {
+        dependencies(state, service)
+            .into_iter()
+            .find_map(|(other, needed)| {
+                let name = current_spec(other)?.name.as_str();
+                let is_ready = !starting.contains(name)
+                    && stage_of(state, other, state.index(), now_ms).is_ok_and(|stage| stage >= needed);
+                (!is_ready).then_some(name)
+            })
     })
 }
 

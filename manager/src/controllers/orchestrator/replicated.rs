@@ -18,7 +18,7 @@ use bulkhead_raft::state::State;
 use super::ReplicaSlotsToReconcile;
 use super::availability::{StopRule, closed_node, postponing_node};
 use super::cron::DueCronRuns;
-use super::desired_slots::{DesiredReplicaSlots, next_dependency_check};
+use super::desired_slots::DesiredReplicaSlots;
 use super::enforcer::PlacementRules;
 use super::update::{UpdateDecision, UpdateProgress};
 use super::{drain, one_off, outage, revision, service_removal, task, update};
@@ -180,16 +180,7 @@ impl<'a> ReconcilePass<'a> {
         progress: &mut Option<UpdateProgress>,
     ) -> ControllerPlan {
         let mut plan = ControllerPlan::default();
-        let is_new = slots.is_empty() && self.service.attempt_floor == 0 && progress.is_none();
         let is_held = self.service.is_held();
-        if is_new
-            && self.service.revisions.is_empty()
-            && let Some(at) = next_dependency_check(self.state, self.service, self.spec, self.now_ms)
-        {
-            plan.wake_at(at);
-            *dirty = ReplicaSlotsToReconcile::default();
-            return plan;
-        }
         let mut desired = DesiredReplicaSlots::of(self.stop_rule(), self.service, self.spec, &slots);
         let schedule = self.spec.schedule.as_ref();
         let due = schedule.map(|schedule| DueCronRuns::of(schedule, self.service, self.now_ms));

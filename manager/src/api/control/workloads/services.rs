@@ -17,7 +17,7 @@ use bulkhead_raft::state::State;
 use prost::Message as _;
 use tonic::Status;
 
-use super::{default_limits, egress, networks, references};
+use super::{default_limits, dependencies, egress, networks, references};
 use crate::api::control::access::grants;
 use crate::api::control::change::{PlannedTransaction, conflict_error, new_id};
 use crate::api::control::check;
@@ -36,6 +36,7 @@ pub(crate) fn create(
     let id = new_id(&request.service_id)?;
     let spec = resolve_one(state, request.spec.as_ref(), None)?;
     let service = revision::create(ServiceId::from_bytes(id), spec, now_ms);
+    dependencies::check_new_service(state, &service, now_ms)?;
     Ok(PlannedTransaction::about(&id).create(service))
 }
 

@@ -22,6 +22,7 @@ use prost::Message as _;
 use tonic::Status;
 
 pub(super) use self::revisions::leave_deployment;
+use super::dependencies;
 use super::services::{self, ServiceSpecResolutionContext, check_port_conflicts, in_use, revised};
 use crate::api::control::access::stack_limits;
 use crate::api::control::change::{PlannedTransaction, conflict_error, request_id};
@@ -149,8 +150,9 @@ fn plan_deployment(
     let objects = objects::plan(state, request, context, &with)?;
     let mut problems = take_problems(&with, "");
     let (changes, mut written) = plan_services(&objects.state, request, context, &with, &mut problems)?;
+    with.collect(dependencies::check_acyclic(&request.services))?;
     let revision = revisions::open(state, request, context, &mut written);
-    with.collect(check_update_order(&objects.state, &written))?;
+    with.collect(check_update_order(&objects.state, &written, context.now_ms))?;
     with.collect(old_version::check_pruned(&objects.state, &written))?;
     with.collect(old_version::defer_settings(request, &mut written))?;
     let mut plan = objects.plan;
@@ -397,9 +399,10 @@ fn add_services(
     plan
 }
 
-/// Checks that the updates of a deployment do not wait for each other.
-fn check_update_order(state: &State, written: &[WrittenService<'_>]) -> Result<(), Status> {
+/// Checks that the cluster can order the updates of a deployment, and that they do not wait for each other.
+fn check_update_order(state: &State, written: &[WrittenService<'_>], now_ms: i64) -> Result<(), Status> {
     let services: Vec<&Service> = written.iter().map(|(_, new)| new).collect();
+    dependencies::check_deployment(state, &services, now_ms)?;
     let names = find_deadlocked_updates(state.unrestricted(), &services);
     if names.is_empty() {
         return Ok(());

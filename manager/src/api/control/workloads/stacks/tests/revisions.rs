@@ -1,8 +1,9 @@
 //! Deployments from their request to the leader's result.
 
 use bulkhead_proto::Code;
+use bulkhead_proto::wire::change::Change;
 use bulkhead_proto::wire::{
-    Dependency, DependencyState, DeployStackRequest, DesiredState, PublishedPort, RestartCondition,
+    Cluster, Dependency, DependencyState, DeployStackRequest, DesiredState, PublishedPort, RestartCondition,
     RestartPolicy, RevisionState, Service, ServiceSpec, Task, TaskState, TaskStatus, UpdateServiceRequest,
     VolumeMount,
 };
@@ -76,6 +77,68 @@ fn dependent_service_stays_held_after_its_job_has_failed_and_a_redeployment_trie
     let again = deploy(&state, &stack(6, "web:1")).expect("valid");
     assert_eq!(summarize(&again), ["migrate replaced", "app replaced"]);
     assert_eq!(again.revision, 2);
+}
+
+#[test]
+fn deployment_fails_if_it_depends_on_a_service_that_a_failed_one_never_started() {
+    let mut state = state([image(1, "web:1")]);
+    commit(&mut state, &stack(5, "web:1"));
+    observe(&mut state, 21, "shop_migrate", TaskState::Failed);
+    // The job succeeds after all, but nothing releases the service.
+    observe(&mut state, 22, "shop_migrate", TaskState::Complete);
+    let mut proxy = spec("proxy", &[]);
+    proxy.depends_on.push(Dependency {
+        service: "shop_app".into(),
+        ..Default::default()
+    });
+    commit(&mut state, &request(6, vec![proxy]));
+    observe(&mut state, 23, "shop_migrate", TaskState::Complete);
+    assert_eq!(results(&state, "shop_proxy"), [RevisionState::Failed]);
+}
+
+#[test]
+fn deployment_fails_if_a_job_that_runs_at_most_once_is_lost() {
+    let mut state = state([image(1, "web:1")]);
+    let mut file = stack(5, "web:1");
+    file.services[0].restart.get_or_insert_default().once = true;
+    commit(&mut state, &file);
+    observe(&mut state, 21, "shop_migrate", TaskState::Lost);
+    assert_eq!(results(&state, "shop_app"), [RevisionState::Failed]);
+}
+
+#[test]
+fn cycle_of_dependencies_is_rejected() {
+    let mut file = stack(5, "web:1");
+    file.services[0].depends_on.push(Dependency {
+        service: "shop_app".into(),
+        ..Default::default()
+    });
+    let status = deploy(&state([image(1, "web:1")]), &file).expect_err("a cycle");
+    assert!(status.message().contains("have a cycle"), "{status:?}");
+}
+
+#[test]
+fn feature_version_1_accepts_only_a_deployment_in_which_nothing_must_wait() {
+    let cluster = Cluster {
+        root_certificate: b"a root".to_vec(),
+        feature_version: 1,
+        ..testing::cluster_of(&testing::ring(1), [0xC1; 16], 0)
+    };
+    let mut state = testing::state([create(cluster), Change::Create(image(1, "web:1")).into()]);
+    let assert_rejected = |state: &State| {
+        let status = deploy(state, &stack(6, "web:1")).expect_err("it needs an order");
+        let why = "shop_app must wait for shop_migrate";
+        assert_error(&status, Code::Unsupported, why, "--feature-version 2");
+    };
+    assert_rejected(&state);
+    let job = stack(5, "web:1").services.remove(0);
+    commit(&mut state, &request(5, vec![job]));
+    assert_rejected(&state);
+    observe(&mut state, 21, "shop_migrate", TaskState::Complete);
+    assert_eq!(
+        summarize(&deploy(&state, &stack(6, "web:1")).expect("valid")),
+        ["app new"]
+    );
 }
 
 #[test]
