@@ -37,7 +37,7 @@ exits! {
     /// No object matches the given name or id, or several objects do.
     NotFound = 3, "not found, or ambiguous";
     /// The wait timed out; the operation continues in the cluster.
-    NotConverged = 4, "accepted, but not converged before the timeout, or its tasks keep exiting";
+    NotConverged = 4, "accepted, but not converged before the timeout, or a task has failed";
     /// A service's rolling update was paused.
     Paused = 5, "update paused";
     /// An update was rolled back automatically.
@@ -239,8 +239,8 @@ codes! {
     Unplaceable = "BH-E0102", Unplaceable, "cannot be placed";
     /// The user interrupted the command while it was waiting.
     Interrupted = "BH-E0103", Interrupted, "interrupted";
-    /// A replica of the service keeps exiting.
-    CrashLoop = "BH-E0105", NotConverged, "tasks keep exiting";
+    /// A replica of the service has failed and is not restarted, or keeps exiting.
+    CrashLoop = "BH-E0105", NotConverged, "task failed";
     /// The selected task is not running.
     NotRunning = "BH-E0106", Failed, "not running";
     /// A command could not be executed in a task.

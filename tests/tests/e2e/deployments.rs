@@ -113,7 +113,9 @@ fn wait_times_out_only_without_progress() {
     assert!(started.elapsed() > TIMEOUT, "the update must outlast the timeout");
 
     let stalled = bulkhead_proto::Code::NotConverged;
-    deploy(3, "10m").assert_error(stalled.exit() as i32, stalled.as_str());
+    deploy(3, "10m")
+        .assert_error(stalled.exit() as i32, stalled.as_str())
+        .assert_contains("without progress; shop_web.");
 }
 
 #[test]

@@ -32,6 +32,8 @@ const INTERVAL_PER_SERVICE: Duration = Duration::from_millis(5);
 /// Time that each replica adds between two rounds of requests. It is about ten times what a replica costs the
 /// manager.
 const INTERVAL_PER_REPLICA: Duration = Duration::from_micros(5);
+/// Maximum number of services whose delay a timeout describes.
+const MAX_LISTED_DELAYS: usize = 5;
 
 /// A service to wait for.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -124,6 +126,8 @@ struct ServiceWatcher {
     explained_at: Option<Instant>,
     /// The error for the nodes that the service's wait has ended without.
     incomplete: Option<ClientError>,
+    /// What the service waits for, according to the latest summary.
+    delay: Option<String>,
 }
 
 /// Evaluates a service's summary. Durations use the client's own clock, because the nodes' clocks may differ from
@@ -288,21 +292,22 @@ pub(crate) async fn wait_for_stack(
     let mut watched = Vec::from_iter(targets.iter().map(|target| (&target.name, watcher(target))));
     let mut progressed_at = Instant::now();
     let mut incomplete = Vec::new();
+    let mut delays = BTreeMap::new();
     while let Some(&(first, _)) = watched.first() {
         let deadline = patience.and_then(|patience| progressed_at.checked_add(patience));
-        let round = Box::pin(poll_all(&mut watched, &mut incomplete, connection, frontend));
+        let round = Box::pin(poll_all(
+            &mut watched,
+            &mut incomplete,
+            &mut delays,
+            connection,
+            frontend,
+        ));
         let has_progressed = match deadline {
             None => round.await?,
-            Some(deadline) => timeout_at(deadline, round).await.map_err(|_| {
-                let names = Vec::from_iter(targets.iter().map(|target| target.name.as_str()));
-                let subject = format!("service {}", names.join(", "));
-                let reason = format!("timed out after {} without progress", text::rough_duration(deadline - progressed_at));
-                let help = format!(
-                    "the cluster keeps converging: 'bulkhead service ps {first}' shows the progress, and 'bulkhead explain {first}' \
-                     the reason for a delay"
-                );
-                ClientError::new(Code::NotConverged, subject, reason, help)
-            })??,
+            Some(deadline) => {
+                let finished = timeout_at(deadline, round).await;
+                finished.map_err(|_| timed_out(targets, first, &delays, deadline - progressed_at))??
+            }
         };
         if has_progressed {
             progressed_at = Instant::now();
@@ -315,11 +320,73 @@ pub(crate) async fn wait_for_stack(
     last.map_or(Ok(()), Err)
 }
 
+/// Returns the error of a wait that has made no progress for the time `waited`. `delays` has the causes, by service.
+fn timed_out(
+    targets: &[WaitTarget],
+    first: &str,
+    delays: &BTreeMap<String, String>,
+    waited: Duration,
+) -> ClientError {
+    let names = Vec::from_iter(targets.iter().map(|target| target.name.as_str()));
+    let subject = format!("service {}", names.join(", "));
+    let mut reason = format!(
+        "timed out after {} without progress",
+        text::rough_duration(waited)
+    );
+    for delay in delays.values().take(MAX_LISTED_DELAYS) {
+        reason.push_str("; ");
+        reason.push_str(delay);
+    }
+    let first = delays.keys().next().map_or(first, String::as_str);
+    let help = format!(
+        "the cluster keeps converging: 'bulkhead service ps {first}' shows the progress, and 'bulkhead explain {first}' \
+         the reason for a delay"
+    );
+    ClientError::new(Code::NotConverged, subject, reason, help)
+}
+
+/// Returns what delays the service `name`, given the progress `lines` of its replicas. A service that only waits for its
+/// dependencies or for the rest of its stack is not the cause of a delay.
+fn describe_delay(
+    name: &str,
+    summary: &ServiceProgress,
+    lines: &[(u32, String)],
+    must_complete: bool,
+) -> Option<String> {
+    let service = summary.service.as_ref().and_then(Service::of)?;
+    if service.is_held() {
+        return None;
+    }
+    let is_done = |replica: &ReplicaProgress| {
+        let task = replica.task.as_ref().and_then(|item| item.of::<Task>());
+        replica.is_current
+            && task.is_some_and(|task| {
+                task.state() == TaskState::Complete || (task.is_serving() && !must_complete)
+            })
+    };
+    let mut unfinished = summary
+        .replicas
+        .iter()
+        .zip(lines)
+        .filter(|(replica, _)| !is_done(replica));
+    // A replica that is being replaced says more than one that waits for its turn.
+    let first = unfinished
+        .clone()
+        .find(|(replica, _)| replica.is_current)
+        .or_else(|| unfinished.next());
+    match first {
+        Some((_, (slot, line))) => Some(format!("{name}.{slot}: {line}")),
+        None => (lines.is_empty() && (must_complete || summary.settled < super::newest(service).replicas))
+            .then(|| format!("{name}: {}", describe_counts(&summary.counts, summary.settled))),
+    }
+}
+
 /// Polls each service once, and removes those that need no further wait. Adds an error to `incomplete` for each of them
-/// that has left out a node. Returns whether any service has made progress.
+/// that has left out a node, and keeps `delays` up to date. Returns whether any service has made progress.
 async fn poll_all(
     watched: &mut Vec<(&String, ServiceWatcher)>,
     incomplete: &mut Vec<ClientError>,
+    delays: &mut BTreeMap<String, String>,
     connection: &mut ApiConnection,
     frontend: &mut dyn Frontend,
 ) -> Result<bool, ClientError> {
@@ -335,6 +402,13 @@ async fn poll_all(
             .await?;
         has_progressed |= has_converged || seen.most_settled > before;
         incomplete.extend(seen.incomplete.take());
+        delays.remove(name);
+        delays.extend(
+            seen.delay
+                .take()
+                .filter(|_| !has_converged)
+                .map(|delay| (name.clone(), delay)),
+        );
         if !has_converged {
             watched.push((name, seen));
         }
@@ -429,6 +503,7 @@ impl ServiceWatcher {
         }
         let now = Instant::now();
         let current = evaluate(&summary, self, now);
+        self.delay = describe_delay(name, &summary, &current.lines, self.must_complete);
         for (slot, line) in &current.lines {
             frontend.progress(&format!("{name}.{slot}"), line);
         }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bulkhead_proto::spec::task_template;
 use bulkhead_proto::wire::{DependencyState, Service, UpdateState};
 use serde::Serialize;
 
@@ -161,6 +162,18 @@ impl Client {
             frontend,
         ))
         .await;
+        if deployment.revision == 0 && result.is_ok() && !deployment.services.is_empty() {
+            // No leader has decided the result, and a service may have failed or changed while the others converged.
+            Box::pin(service::wait_for_stack(
+                &mut self.connection,
+                &targets,
+                &stack,
+                patience,
+                frontend,
+            ))
+            .await?;
+            return Box::pin(self.check_not_superseded(deployment)).await;
+        }
         if deployment.revision != 0
             && result
                 .as_ref()
@@ -177,6 +190,27 @@ impl Client {
             }
         }
         result
+    }
+
+    /// Fails if a service that `deployment` has changed no longer has its task template.
+    async fn check_not_superseded(&mut self, deployment: &Deployment) -> Result<(), ClientError> {
+        for deployed in deployment
+            .services
+            .iter()
+            .filter_map(|change| change.after.as_ref())
+        {
+            let found: Service = self.connection.get(&deployed.name).await?;
+            if task_template(&service::newest(&found)) != task_template(deployed) {
+                let name = &deployed.name;
+                return Err(ClientError::new(
+                    Code::Conflict,
+                    format!("stack {}", deployment.stack),
+                    format!("another deployment or update has replaced the spec of {name}"),
+                    format!("'bulkhead service history {name}' lists its specs"),
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Waits until a service that is rolling back runs its previous spec.

@@ -250,3 +250,18 @@ fn postponed_replica_fails_the_wait_once_the_others_have_converged() {
     assert_eq!(error.code(), Code::UpdateIncomplete);
     assert!(error.reason().contains("1 of 3 nodes: w1 is paused"), "{error}");
 }
+
+#[test]
+fn timeout_names_the_replica_that_is_not_ready_or_the_job_that_still_runs() {
+    let summary = ServiceProgress {
+        replicas: vec![replica(1, TaskState::Running), replica(2, TaskState::Pending)],
+        ..running(2, UpdateState::Updating)
+    };
+    let lines = [(1, "running".to_owned()), (2, "pending: no memory".to_owned())];
+    for (must_complete, expected) in [(false, "web.2: pending: no memory"), (true, "web.1: running")] {
+        let delay = describe_delay("web", &summary, &lines, must_complete).expect("a delay");
+        let delays = BTreeMap::from([("web".to_owned(), delay)]);
+        let error = timed_out(&[], "web", &delays, MONITOR);
+        assert!(error.reason().ends_with(expected), "{}", error.reason());
+    }
+}
