@@ -529,7 +529,7 @@ pub(crate) fn tasks(service: &str) -> ListRequest {
 }
 
 /// Lists the tasks of services.
-pub(crate) async fn ps(
+async fn ps(
     app: &mut CliInvocation<'_>,
     services: Vec<String>,
     filters: &FilterArgs,

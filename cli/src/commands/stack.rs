@@ -18,8 +18,8 @@ use clap::{Args, Subcommand};
 use serde::Serialize;
 
 use crate::app::CliInvocation;
-use crate::commands::image;
 use crate::commands::service::{self, WaitOptions};
+use crate::commands::{image, task};
 use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, lines, to_value};
 use crate::resource;
@@ -219,7 +219,8 @@ pub(crate) async fn run(command: StackCommand, app: &mut CliInvocation<'_>) -> R
             resource::list::<Service>(app, &services, &filters)?;
         }
         StackCommand::Ps { stack, filters } => {
-            service::ps(app, member_names(app, &[stack]).await?, &filters).await?;
+            let services = members(&service::all(app).await?, &stack)?;
+            Box::pin(task::print_for_services(app, &services, &filters)).await?;
         }
         StackCommand::History { stack, filters } => {
             Box::pin(revisions::history(app, &stack, &filters)).await?

@@ -2,7 +2,9 @@
 
 use std::cmp::Reverse;
 
-use bulkhead_proto::wire::{Kind, ListRequest, Task};
+use bulkhead_client::service::spec_of;
+use bulkhead_proto::object::{IntoObject as _, current_spec};
+use bulkhead_proto::wire::{DesiredState, Kind, ListItem, ListRequest, Service, Task, TaskState, TaskStatus};
 use clap::{Args, Subcommand};
 
 use crate::app::CliInvocation;
@@ -53,8 +55,75 @@ pub(crate) async fn print(
     requests: impl IntoIterator<Item = ListRequest>,
     filters: &FilterArgs,
 ) -> Result<(), CliError> {
+    print_with(app, Vec::new(), requests, filters).await
+}
+
+/// Prints the tasks of `services`. The table also has a row for each service that waits for its dependencies.
+pub(crate) async fn print_for_services(
+    app: &mut CliInvocation<'_>,
+    services: &[ListItem],
+    filters: &FilterArgs,
+) -> Result<(), CliError> {
+    // Scripts expect only tasks that exist.
+    let is_table = app.prints_table(filters) && !app.global.quiet;
+    let held = services
+        .iter()
+        .filter(|_| is_table)
+        .filter_map(|item| held_row(item.of::<Service>()?));
+    let held = Vec::from_iter(held);
+    let request = |item: &ListItem| ListRequest {
+        service: spec_of(item).name,
+        all: true,
+        ..ListRequest::of(Kind::Task)
+    };
+    let requests = Vec::from_iter(services.iter().map(request));
+    print_with(app, held, requests, filters).await
+}
+
+/// Returns a placeholder for the first new task of a service that a deployment holds.
+fn held_row(service: &Service) -> Option<ListItem> {
+    let spec = current_spec(service)?;
+    let part = service
+        .revisions
+        .last()
+        .filter(|part| part.is_held && !part.is_pruned && !service.removing)?;
+    let names = Vec::from_iter(
+        spec.depends_on
+            .iter()
+            .map(|dependency| dependency.service.as_str()),
+    );
+    let reason = match service.open_revision() {
+        Some(_) => format!("waiting for {}", names.join(", ")),
+        None => format!("not started, because revision {} has failed", part.number),
+    };
+    let task = Task {
+        slot: 1,
+        attempt: u32::MAX,
+        desired: DesiredState::Running.into(),
+        status: Some(TaskStatus {
+            state: TaskState::Pending.into(),
+            at: part.created_at,
+            ..TaskStatus::default()
+        }),
+        pending_reasons: vec![reason],
+        ..Task::default()
+    };
+    Some(ListItem {
+        object: Some(task.into_object()),
+        service_name: spec.name.clone(),
+        image_name: spec.image_name.clone(),
+        ..ListItem::default()
+    })
+}
+
+/// Like [`print()`], and also prints `tasks`.
+async fn print_with(
+    app: &mut CliInvocation<'_>,
+    mut tasks: Vec<ListItem>,
+    requests: impl IntoIterator<Item = ListRequest>,
+    filters: &FilterArgs,
+) -> Result<(), CliError> {
     let mut connection = app.connect()?;
-    let mut tasks = Vec::new();
     for request in requests {
         tasks.extend(connection.list(request).await?);
     }

@@ -202,6 +202,13 @@ fn failed_migration_keeps_the_old_version_and_a_rollback_restores_a_revision() {
             .lines()
             .any(|line| line == version)
     };
+    let failed = bulkhead_proto::Code::CrashLoop;
+    deploy(0, 1).assert_error(failed.exit() as i32, failed.as_str());
+    cluster
+        .run("stack ps shop")
+        .assert_contains("shop_app.1")
+        .assert_contains("not started")
+        .success();
     deploy(1, 0).success();
 
     let rolled_back = bulkhead_proto::Code::RolledBack;
@@ -219,7 +226,10 @@ fn failed_migration_keeps_the_old_version_and_a_rollback_restores_a_revision() {
     assert_eq!(cluster.list("service ps shop_migrate").len(), migrations);
     let history = cluster.list("stack history shop");
     let results = Vec::from_iter(history.iter().map(|revision| text(revision, "result")));
-    assert_eq!(results, ["succeeded", "succeeded", "rolled_back", "succeeded"]);
+    assert_eq!(
+        results,
+        ["succeeded", "succeeded", "rolled_back", "succeeded", "failed"]
+    );
 
     write_stack(
         &cluster,
