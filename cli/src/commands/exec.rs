@@ -27,6 +27,9 @@ const DEFAULT_TERM: &str = "TERM=xterm";
 pub(crate) struct ExecArgs {
     /// A service (any of its running tasks), a specific task (web.2), or a task ID
     target: String,
+    /// Command and arguments
+    #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
+    command: Vec<String>,
     #[command(flatten)]
     process: ProcessArgs,
 }
@@ -36,6 +39,9 @@ pub(crate) struct ExecArgs {
 pub(crate) struct RunOneOffArgs {
     /// The service whose image, entrypoint, environment, secrets, volumes and networks the task gets
     service: String,
+    /// Command and arguments [default: those of the service]
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+    command: Vec<String>,
     #[command(flatten)]
     process: ProcessArgs,
 }
@@ -43,9 +49,6 @@ pub(crate) struct RunOneOffArgs {
 /// The flags that `exec` and `run` share.
 #[derive(Debug, Args)]
 struct ProcessArgs {
-    /// Command and arguments
-    #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
-    command: Vec<String>,
     /// Set an environment variable, overriding the task's
     #[arg(short, long, value_name = "NAME=VALUE", value_parser = variable)]
     env: Vec<String>,
@@ -76,7 +79,7 @@ pub(crate) async fn run(exec: ExecArgs, app: &mut CliInvocation<'_>) -> Result<E
         task: exec.target,
         ..ExecStart::default()
     };
-    Box::pin(execute(target, subject, exec.process, app)).await
+    Box::pin(execute(target, subject, exec.command, exec.process, app)).await
 }
 
 /// Runs a command in a one-off task of a service.
@@ -88,6 +91,11 @@ pub(crate) async fn run_one_off(
     let mut connection = app.connect()?;
     // If this fails, the request for the task reports why.
     let service = Box::pin(connection.get::<Service>(&one_off.service)).await.ok();
+    if service.as_ref().is_some_and(Service::is_held) {
+        app.print_stderr(
+            "note: the service's new spec waits for its dependencies, so the command does not use it",
+        );
+    }
     let spec = service.as_ref().and_then(current_spec);
     for mount in spec.into_iter().flat_map(|spec| &spec.volumes) {
         if mount.source.contains(SLOT_PLACEHOLDER) {
@@ -101,13 +109,14 @@ pub(crate) async fn run_one_off(
         one_off_service: one_off.service,
         ..ExecStart::default()
     };
-    Box::pin(execute(target, subject, one_off.process, app)).await
+    Box::pin(execute(target, subject, one_off.command, one_off.process, app)).await
 }
 
 /// Runs the command until it exits, and records its exit code in `app`.
 async fn execute(
     target: ExecStart,
     subject: String,
+    command: Vec<String>,
     exec: ProcessArgs,
     app: &mut CliInvocation<'_>,
 ) -> Result<Exit, CliError> {
@@ -141,7 +150,7 @@ async fn execute(
     }
     let start = ExecStart {
         command: Some(ExecCommand {
-            command: exec.command,
+            command,
             environment,
             user: exec.user.unwrap_or_default(),
             working_dir: exec.workdir.unwrap_or_default(),

@@ -92,6 +92,8 @@ fn run_works_without_a_replica_and_removes_its_task() {
         cluster.run_with_input("run web copy", b"input").success(),
         "input"
     );
+    cluster.ok("service create --name job --replicas 0 --entrypoint /bin/bulkhead-probe web:1 exit 9");
+    assert_eq!(cluster.run("run job").code, 9);
     cluster.ok("service update --no-healthcheck --replicas 1 web");
     assert_eq!(cluster.run("run web exit 8").code, 8);
     eventually("only the replica is left", || {

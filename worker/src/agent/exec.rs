@@ -91,7 +91,7 @@ pub(crate) fn launcher_request(request: wire::ExecRequest) -> Result<(Request, O
     let task = request.task.ok_or(ExecError::Missing("task"))?;
     let image = request.image.ok_or(ExecError::Missing("image"))?;
     let mut task = TaskAssignment::try_from(task)?;
-    if task.is_one_off {
+    if task.is_one_off && !command.command.is_empty() {
         task.spec.arguments.clone_from(&command.command); // they follow the entrypoint
     }
     let mut process = exec_base_spec(&task, &image.try_into()?).map_err(ExecError::InvalidSpec)?;

@@ -91,7 +91,11 @@ pub(super) fn task_spec(
         writable: !read_only.unwrap_or(sandbox == SandboxMode::Restricted),
         workdir: normalize_path(or_default::<&str>(working_dir, &image.config.working_dir)),
         hostname: names::hostname(assignment),
-        tmpfs: tmpfs_mounts.iter().map(tmpfs).collect(),
+        tmpfs: tmpfs_mounts
+            .iter()
+            .map(tmpfs)
+            .chain(volumes_in_memory(assignment))
+            .collect(),
         volumes: volumes(assignment, image),
         bind_mounts: bind_mounts.iter().map(host_path).collect(),
         image_mounts: uploads.iter().map(image_mount).collect(),
@@ -344,11 +348,33 @@ fn image_mount(mount: &wire::UploadMount) -> ImageMount {
     }
 }
 
+/// Returns whether a one-off task gets a tmpfs for `mount`, because a temporary volume would escape its stack's disk limit.
+fn is_in_memory(assignment: &TaskAssignment, mount: &wire::VolumeMount) -> bool {
+    assignment.is_one_off
+        && assignment.has_disk_limit
+        && !mount.read_only
+        && !assignment::is_named(mount, true)
+}
+
+fn volumes_in_memory(assignment: &TaskAssignment) -> impl Iterator<Item = Tmpfs> {
+    let mounts = assignment.spec.volumes.iter();
+    mounts
+        .filter(move |mount| is_in_memory(assignment, mount))
+        .map(|mount| Tmpfs {
+            path: mount.path.clone(),
+            size_bytes: 0,
+        })
+}
+
 /// Returns the service's volumes, plus an anonymous volume for each image volume that no other mount covers.
 fn volumes(assignment: &TaskAssignment, image: &AssignedImage) -> Vec<TaskVolumeMount> {
     let spec = &assignment.spec;
     let mut named = assignment.volumes.iter();
-    let volumes = spec.volumes.iter().map(|mount| {
+    let on_disk = spec
+        .volumes
+        .iter()
+        .filter(|mount| !is_in_memory(assignment, mount));
+    let volumes = on_disk.map(|mount| {
         let named = if assignment::is_named(mount, assignment.is_one_off) {
             named.next()
         } else {
@@ -440,6 +466,31 @@ mod tests {
             // None of these tasks may be rejected by a launcher that lacks the mesh.
             let is_required = network(&assignment, &services).map(|network| network.required);
             assert_eq!(is_required, expected[0].then_some(false));
+        }
+    }
+
+    #[test]
+    fn temporary_volume_of_a_one_off_task_is_a_tmpfs_under_a_disk_limit() {
+        let image = AssignedImage::try_from(wire::Image {
+            config: Some(wire::ImageConfig {
+                command: words("/serve"),
+                ..Default::default()
+            }),
+            ..wire_image()
+        })
+        .expect("image");
+        let mut assignment =
+            TaskAssignment::try_from(wire_task(1, wire::DesiredState::Running)).expect("assignment");
+        assignment.is_one_off = true;
+        assignment.spec.volumes = vec![wire::VolumeMount {
+            source: "own-{{.Task.Slot}}".into(),
+            path: "/own".into(),
+            read_only: false,
+        }];
+        for (has_disk_limit, expected) in [(false, (1, 0)), (true, (0, 1))] {
+            assignment.has_disk_limit = has_disk_limit;
+            let spec = task_spec(&assignment, &image, &Services::default()).expect("valid");
+            assert_eq!((spec.volumes.len(), spec.tmpfs.len()), expected);
         }
     }
 

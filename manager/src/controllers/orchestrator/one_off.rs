@@ -10,27 +10,39 @@ use super::enforcer::{EvictionDecision, PlacementRules};
 use super::task;
 use crate::controllers::scheduler::SchedulerCache;
 use crate::plan::{AtomicChangeSet, ControllerPlan};
-use crate::queries::{is_on_down_node, slot_key};
+use crate::queries::{is_on_down_node, replica_tasks, slot_key};
 
 /// How long a one-off task outlives the last sign of life of the manager that holds it.
 const HOLD_MS: i64 = 60_000;
 
-/// Builds a one-off task with the newest spec of `service`. Returns `None` while the service has no address.
+/// Returns the spec version for a one-off task: the newest, unless a deployment holds it back. It is then the one that the
+/// replicas run, or `None` if there are none.
+pub(crate) fn spec_version(state: &State, service: &Service) -> Option<u64> {
+    if !service.is_held() {
+        return service.versions.last().map(|version| version.number);
+    }
+    let tasks = replica_tasks(state, service).filter(|task| task.desired() != DesiredState::Remove);
+    let known = tasks.filter(|task| service.spec(task.spec_version).is_some());
+    let best = known.max_by_key(|task| (task.is_serving(), task.spec_version));
+    best.map(|task| task.spec_version)
+}
+
+/// Builds a one-off task with a spec version of `service`. Returns `None` while the service has no address.
 ///
 /// The task has the address of slot 1, because with the service's own address it could not connect to the replicas. A service
 /// without that slot has no replicas.
-pub(crate) fn new(state: &State, service: &Service, unique: [u8; 12], now_ms: i64) -> Option<Task> {
+pub(crate) fn new(
+    state: &State,
+    service: &Service,
+    spec_version: u64,
+    unique: [u8; 12],
+    now_ms: i64,
+) -> Option<Task> {
     let key = slot_key(state, &service.id, 1).or_else(|| slot_key(state, &service.id, 0))?;
     Some(Task {
         id: key.task_id(unique).to_wire(),
         held_until: now_ms.saturating_add(HOLD_MS),
-        ..task::new(
-            state,
-            &service.id,
-            (0, 1),
-            service.versions.last()?.number,
-            now_ms,
-        )
+        ..task::new(state, &service.id, (0, 1), spec_version, now_ms)
     })
 }
 

@@ -64,8 +64,8 @@ pub(crate) async fn start(input: &mut Streaming<ExecInput>) -> Result<(ExecStart
                 "specify only a task and a port from 1 to 65535",
             ));
         }
-    } else if command.copy.is_none() && command.command.first().is_none_or(String::is_empty) {
-        return Err(check::invalid("command", "specify the command to run"));
+    } else if command.copy.is_none() && command.command.first().is_some_and(String::is_empty) {
+        return Err(missing_command());
     }
     if command.encoded_len() > limits::MAX_EXEC_COMMAND_BYTES {
         let most = limits::MAX_EXEC_COMMAND_BYTES >> 10;
@@ -88,8 +88,17 @@ pub(crate) fn target<'a>(
     command: &ExecCommand,
 ) -> Result<ExecTarget<'a>, Status> {
     let name = &requested.volume;
+    let is_empty = command.copy.is_none() && command.port == 0 && command.command.is_empty();
     if name.is_empty() {
-        return task(state, &requested.task).map(ExecTarget::Task);
+        let task = task(state, &requested.task)?;
+        // A one-off task defaults to the command of its service.
+        if is_empty && !task.is_one_off() {
+            return Err(missing_command());
+        }
+        return Ok(ExecTarget::Task(task));
+    }
+    if is_empty {
+        return Err(missing_command());
     }
     if command
         .copy
@@ -128,6 +137,10 @@ pub(crate) async fn wait_for_target(context: &ManagerContext, requested: &ExecSt
     let is_known = || target(&context.replica.state(), requested, command).is_ok();
     let wait = async { while !is_known() && applied.changed().await.is_ok() {} };
     let _timed_out = timeout(CATCH_UP_TIMEOUT, wait).await; // the caller reports what is missing
+}
+
+fn missing_command() -> Status {
+    check::invalid("command", "specify the command to run")
 }
 
 fn is_import(command: &ExecCommand) -> bool {

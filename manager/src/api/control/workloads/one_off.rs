@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_proto::feature::GatedFeature;
-use bulkhead_proto::mount::SLOT_PLACEHOLDER;
 use bulkhead_proto::permission::Permission;
 use bulkhead_proto::wire::{
     AuditAction, DesiredState, ExecCommand, ExecInput, ExecStart, Service, Task, TaskState,
@@ -45,12 +44,16 @@ impl ControlService {
         input: Streaming<ExecInput>,
     ) -> Result<ExecOutputStream, Status> {
         let is_alone = requested.task.is_empty() && requested.volume.is_empty() && command.copy.is_none();
-        let Some(executable) = command.command.first().filter(|_| is_alone) else {
+        if !is_alone {
             return Err(check::invalid(
                 "one_off_service",
                 "specify only a service and a command",
             ));
-        };
+        }
+        let executable = command
+            .command
+            .first()
+            .map_or("the default command", String::as_str);
         let state = self.view(caller);
         let service = find::<Service>(&state, &requested.one_off_service)?;
         let (name, stack) = current_spec(service).map_or(("", ""), |spec| (&*spec.name, &*spec.stack));
@@ -116,22 +119,14 @@ fn plan_task(
     GatedFeature::OneOffTasks.require(queries::feature_version(state))?;
     let removed = || Code::NotRunning.to_status("the service is being removed", "deploy it again");
     let service = state.by_id::<Service>(service_id).ok_or_else(removed)?;
-    let spec = stack_limits::desired_spec(service).ok_or_else(removed)?;
-    if stack_limits::disk::limit_of(state, &spec.stack).is_some()
-        && let Some(mount) = spec
-            .volumes
-            .iter()
-            .find(|mount| mount.source.contains(SLOT_PLACEHOLDER))
-    {
-        return Err(Code::OverLimit.to_status(
-            format!(
-                "stack {} has a disk limit, and the task's temporary volume at {} would have no size",
-                spec.stack,
-                mount.path.escape_debug()
-            ),
-            "run the command in one of the replicas with `bulkhead exec`",
+    let name = &stack_limits::desired_spec(service).ok_or_else(removed)?.name;
+    let version = one_off::spec_version(state, service);
+    let Some((version, spec)) = version.and_then(|number| Some((number, service.spec(number)?))) else {
+        return Err(Code::NotRunning.to_status(
+            format!("service {name} waits for its dependencies, and has no replica with an older spec"),
+            "try again when its stack has been deployed successfully",
         ));
-    }
+    };
     let others = state
         .users_of::<Task>(service)
         .filter(|task| task.is_one_off() && task.is_live());
@@ -148,7 +143,7 @@ fn plan_task(
     if let Some(violation) = stack_limits::check_one_off(state, spec) {
         return Err(stack_limits::violation_error(&spec.stack, &violation));
     }
-    let task = one_off::new(state, service, unique, now_ms).ok_or_else(|| {
+    let task = one_off::new(state, service, version, unique, now_ms).ok_or_else(|| {
         Code::NotReady.to_status(format!("service {} has no address yet", spec.name), "try again")
     })?;
     let mut step = AtomicChangeSet::default();

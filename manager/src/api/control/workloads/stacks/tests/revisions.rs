@@ -13,7 +13,7 @@ use super::{commit, deploy, image, request, spec, state, summarize};
 use crate::api::control::change::PlannedTransaction;
 use crate::api::control::testing::{apply_plan, assert_error};
 use crate::api::control::workloads::services;
-use crate::controllers::orchestrator::deployment;
+use crate::controllers::orchestrator::{deployment, one_off};
 use crate::plan::ControllerPlan;
 use crate::testing;
 
@@ -104,6 +104,19 @@ fn deployment_fails_if_a_job_that_runs_at_most_once_is_lost() {
     commit(&mut state, &file);
     observe(&mut state, 21, "shop_migrate", TaskState::Lost);
     assert_eq!(results(&state, "shop_app"), [RevisionState::Failed]);
+}
+
+#[test]
+fn one_off_task_never_gets_a_spec_that_waits_for_its_job() {
+    let mut state = state([image(1, "web:1"), image(2, "web:2")]);
+    let version = |state: &State| one_off::spec_version(state, service(state, "shop_app"));
+    commit(&mut state, &stack(5, "web:1"));
+    assert_eq!(version(&state), None);
+    observe(&mut state, 21, "shop_migrate", TaskState::Complete);
+    assert_eq!(version(&state), Some(1));
+    observe(&mut state, 22, "shop_app", TaskState::Running);
+    commit(&mut state, &stack(6, "web:2"));
+    assert_eq!(version(&state), Some(1));
 }
 
 #[test]
