@@ -69,6 +69,7 @@ suite_chaos() {
     "$debug/bulkhead-sim" run --seeds "${SEEDS:-1000}" --level life --report chaos-report/life
     need_root
     ignored_tests e2e health::
+    ignored_tests e2e outages::
     "$debug/bulkhead" chaos run --driver netns --minutes "${MINUTES:-3}" --report chaos-report/live
     "$debug/bulkhead" chaos run --driver netns --plan tolerated --minutes 2 --report chaos-report/tolerated
     "$debug/bulkhead-sim" attack

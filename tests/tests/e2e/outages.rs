@@ -1,8 +1,10 @@
 //! A worker that stops responding is suspect and then down. Its tasks are replaced only where that helps.
 
 use std::path::Path;
+use std::thread;
+use std::time::Duration;
 
-use bulkhead_tests::{TestCluster, eventually, has_root, text};
+use bulkhead_tests::{TestCluster, eventually, has_root, text, within};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -96,4 +98,33 @@ fn power_cut_does_not_count_as_a_restart_attempt() {
             is_new.then_some(()).ok_or_else(|| cluster.ok("service ps web"))
         });
     }
+}
+
+#[test]
+#[ignore = "runs in `make test-full ONLY=chaos`, because replicas move only after a minute"]
+fn replicas_spread_out_without_a_failed_request_when_a_node_returns() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::with_fast_failover(1, 2);
+    cluster.pack("web:1");
+    cluster.ok("dev kill worker-2");
+    until_listed(&cluster, "worker-2", "down");
+    cluster.ok("service create --name web --replicas 2 --publish 8080:80 --health-http 80/ --health-interval 500ms web:1");
+    eventually("the service responds", || cluster.get("worker-1", 8080, "/"));
+    thread::scope(|scope| {
+        let spreading = scope.spawn(|| {
+            cluster.ok("dev start worker-2");
+            cluster.ok("cluster update --node-timeout 10m");
+            within(Duration::from_secs(240), "each node runs one replica", || {
+                let tasks = cluster.running("web");
+                let is_spread = tasks.len() == 2 && tasks[0]["node"] != tasks[1]["node"];
+                is_spread.then_some(()).ok_or(format!("{tasks:?}"))
+            });
+        });
+        while !spreading.is_finished() {
+            cluster.get("worker-1", 8080, "/").expect("no request fails");
+            thread::sleep(Duration::from_millis(5));
+        }
+    });
 }

@@ -2,7 +2,7 @@
 //!
 //! A service is crowded if one node runs more than half of its replicas, and at least two. Every move is a restart, so a
 //! smaller imbalance is left to [`super::rebalance`]. This module only marks a task for eviction. The orchestrator
-//! replaces it as in a drain, and the scheduler places the replacement.
+//! stops it once its replacement serves, and the scheduler places that replacement.
 //!
 //! The destination has at least two replicas fewer than the crowded node. Each move therefore lowers the service's
 //! highest replica count on a node, and the moves end.
@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::describe::SPREAD_EVICTION_REASON;
-use bulkhead_proto::wire::{Availability, Node, NodeStatus, RestartCondition, Service, ServiceSpec, Task};
+use bulkhead_proto::wire::{Availability, Node, NodeStatus, Service, ServiceSpec, Task};
 use bulkhead_raft::state::current_spec;
 
 use super::cache::{SchedulerCache, id};
@@ -20,7 +20,7 @@ use super::ranking::NodeRanking;
 use super::rebalance::can_rebalance;
 use super::reservations::UncommittedReservations;
 use crate::controllers::groups;
-use crate::controllers::orchestrator::{starts_first, update};
+use crate::controllers::orchestrator::update;
 use crate::plan::{AtomicChangeSet, ControllerPlan};
 use crate::queries::{is_update_in_progress, replica_tasks, spec_of};
 
@@ -57,11 +57,14 @@ pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> ControllerPlan {
 
 /// Returns whether the leader may move the service's tasks without a request. Data on the node would stay behind.
 fn is_movable(spec: &ServiceSpec) -> bool {
-    // A stop-first replacement can fail after the old task has stopped. Only a restart brings that replica back.
-    let restart = spec.restart.unwrap_or_default();
-    let is_restarted = restart.condition() != RestartCondition::None && restart.max_attempts == 0;
-    let survives_failure = is_restarted || starts_first(spec, &spec.update.unwrap_or_default());
-    survives_failure && can_rebalance(spec) && spec.volumes.is_empty() && spec.bind_mounts.is_empty()
+    // A move starts the new task first. Only `start-first` says that two tasks may have the identity or the resources of
+    // one slot.
+    let mut texts = spec.environment.iter().chain([&spec.hostname]);
+    let is_exclusive = texts.any(|text| text.contains(".Task.Slot") || text.contains(".Task.Name"))
+        || spec.configs.iter().any(|config| config.template)
+        || !spec.resources.is_empty();
+    let may_overlap = !is_exclusive || spec.update.is_some_and(|policy| policy.start_first);
+    may_overlap && can_rebalance(spec) && spec.volumes.is_empty() && spec.bind_mounts.is_empty()
 }
 
 /// A service that has most of its replicas on one node.

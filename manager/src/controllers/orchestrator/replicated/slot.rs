@@ -65,6 +65,9 @@ impl ReconcilePass<'_> {
             } else {
                 latest_task.spec_version
             };
+            // Nobody asked for this move, so it must not take a replica away, whatever the order of updates is.
+            let is_spread = !renew && self.is_only_spread(latest_task) && can_overlap_when_moved(self.spec);
+            let desired = if is_spread { DesiredState::Running } else { desired };
             step.unless_changed(*latest_task);
             step.create(wire::Task {
                 desired: desired.into(),
@@ -136,16 +139,11 @@ impl ReconcilePass<'_> {
         task.eviction_reason == SPREAD_EVICTION_REASON && !drain::must_move(self.state, task)
     }
 
-    /// Returns whether `old` stays instead of being spread: its replacement has failed, or would interrupt it while
-    /// another replica is unavailable.
+    /// Returns whether `old` stays instead of being spread: its replacement has failed, or would interrupt it.
     fn gives_up_spreading(&self, old: &wire::Task, replacement: &wire::Task) -> bool {
-        if !self.is_only_spread(old) || old.spec_version != replacement.spec_version {
-            return false;
-        }
-        let tasks = self.state.users_of::<wire::Task>(self.service);
-        let is_degraded =
-            tasks.filter(|task| is_available(self.state, task)).count() < self.spec.replicas as usize;
-        !replacement.is_live() || (replacement.desired() == DesiredState::Ready && is_degraded)
+        self.is_only_spread(old)
+            && old.spec_version == replacement.spec_version
+            && (!replacement.is_live() || replacement.desired() == DesiredState::Ready)
     }
 
     /// Returns whether `interim`, which has replaced a lost task of the old spec and is the only live predecessor of
@@ -394,7 +392,12 @@ impl ReconcilePass<'_> {
             predecessors.peek()?;
             let mut leaving =
                 predecessors.filter(|old| self.rules.eviction(self.state, old) == EvictionDecision::Graceful);
+            // The work queue ignores the routine progress of a stop-first service's replacement.
+            let is_spread = older
+                .iter()
+                .any(|old| old.is_serving() && self.is_only_spread(old));
             Some([
+                is_spread.then_some(self.now_ms.saturating_add(drain::RECHECK_INTERVAL_MS)),
                 self.is_ready_at(latest_task),
                 leaving.next().map(|old| eviction_deadline(tasks, old)),
             ])

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bulkhead_proto::describe::SPREAD_EVICTION_REASON;
 use bulkhead_proto::wire::{
     self, DesiredState, TaskState, change::Change as ChangeKind, object::Object as Any,
 };
@@ -40,6 +41,8 @@ pub(super) struct TestCluster {
     /// The tasks that were ever allowed to start. Pending replacement tasks are excluded, because their ids
     /// may be reused.
     released: BTreeSet<Vec<u8>>,
+    /// The tasks that were ever evicted to spread their service.
+    spread: BTreeSet<Vec<u8>>,
 }
 
 impl TestCluster {
@@ -53,6 +56,7 @@ impl TestCluster {
             requires_successors: false,
             created: BTreeSet::new(),
             released: BTreeSet::new(),
+            spread: BTreeSet::new(),
         };
         for node in 1..=nodes {
             let node = wire::Node {
@@ -133,6 +137,11 @@ impl TestCluster {
             .tasks()
             .filter(|task| task.desired() == DesiredState::Running && !outage::is_pending_replacement(task));
         self.released.extend(released.map(|task| task.id.clone()));
+        let spread = self
+            .state
+            .tasks()
+            .filter(|task| task.eviction_reason == SPREAD_EVICTION_REASON);
+        self.spread.extend(spread.map(|task| task.id.clone()));
         self.check_invariants();
         if let Some(before) = before {
             self.check_successors(&before);
@@ -366,9 +375,13 @@ impl TestCluster {
             .versions
             .iter()
             .filter_map(|version| version.spec.as_ref()?.update);
-        // With start-first, a replacement runs alongside its predecessor.
-        let max_running_per_slot = 1 + usize::from(updates.into_iter().any(|policy| policy.start_first));
+        let starts_first = updates.into_iter().any(|policy| policy.start_first);
         for (slot, tasks) in slots {
+            // With start-first, and while replicas spread out, a replacement runs alongside its predecessor.
+            let is_spread = tasks
+                .iter()
+                .any(|task| task.is_live() && self.spread.contains(&task.id));
+            let max_running_per_slot = 1 + usize::from(starts_first || is_spread);
             let may_run = tasks
                 .iter()
                 .filter(|task| !task::is_over(task) && self.released.contains(&task.id))

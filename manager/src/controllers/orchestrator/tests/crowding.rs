@@ -63,7 +63,7 @@ fn crowded_replica_moves_only_after_the_node_has_stayed_ready_for_a_minute() {
 }
 
 #[test]
-fn crowded_replicas_stay_if_they_have_volumes_are_packed_or_run_once() {
+fn crowded_replicas_stay_if_they_have_volumes_or_an_identity_are_packed_or_run_once() {
     let with_volume = wire::ServiceSpec {
         replicas: 2,
         ..volume_spec()
@@ -79,14 +79,15 @@ fn crowded_replicas_stay_if_they_have_volumes_are_packed_or_run_once() {
         }),
         ..spec(2, false)
     };
-    let limited_restarts = wire::ServiceSpec {
-        restart: Some(RestartPolicy {
-            max_attempts: 1,
-            ..Default::default()
-        }),
+    let with_identity = wire::ServiceSpec {
+        environment: vec!["MEMBER={{.Task.Slot}}".into()],
         ..spec(2, false)
     };
-    for fixed in [with_volume, packed, once, limited_restarts] {
+    let with_name = wire::ServiceSpec {
+        environment: vec!["MEMBER={{ .Task.Name }}".into()],
+        ..spec(2, false)
+    };
+    for fixed in [with_volume, packed, once, with_identity, with_name] {
         let mut cluster = after_outage(2, 1, fixed.clone());
         cluster.run(150);
         assert_eq!(
@@ -126,12 +127,20 @@ fn crowded_replica_keeps_serving_if_the_other_one_fails_during_the_move() {
     let other = tasks.find(|task| task.is_serving() && task.id != moved);
     cluster.observe(&other.expect("the other replica"), TaskState::Failed);
     cluster.reachable.insert(2);
-    cluster.run(10);
-    let tasks = cluster.tasks();
-    assert!(
-        tasks.iter().any(|task| task.id == moved && task.is_serving()),
-        "{tasks:?}"
-    );
+    let slot = cluster
+        .tasks()
+        .into_iter()
+        .find(|task| task.id == moved)
+        .expect("the moved task")
+        .slot;
+    for _ in 0..30 {
+        cluster.run(1);
+        let tasks = cluster.tasks();
+        assert!(
+            tasks.iter().any(|task| task.slot == slot && task.is_serving()),
+            "{tasks:?}"
+        );
+    }
 }
 
 proptest! {
@@ -150,7 +159,7 @@ proptest! {
         for _ in 0..450 {
             cluster.run(1);
             moved.extend(evicted(&cluster));
-            prop_assert!(cluster.running().len() + usize::from(!start_first) >= replicas);
+            prop_assert!(cluster.running().len() >= replicas);
         }
         let after = fullest(&cluster);
         prop_assert_eq!(cluster.running().len(), replicas);
