@@ -13,7 +13,7 @@ use bulkhead_proto::object::{self, current_spec};
 use bulkhead_proto::port::find_port_conflict;
 use bulkhead_proto::spec::with_task_template;
 use bulkhead_proto::wire::{self, DesiredState, NodeStatus, UpdateState};
-use bulkhead_raft::state::State;
+use bulkhead_raft::state::{State, replace};
 
 use super::ReplicaSlotsToReconcile;
 use super::availability::{StopRule, closed_node, postponing_node};
@@ -22,6 +22,8 @@ use super::desired_slots::DesiredReplicaSlots;
 use super::enforcer::PlacementRules;
 use super::update::{UpdateDecision, UpdateProgress};
 use super::{drain, one_off, outage, revision, service_removal, task, update};
+use crate::api::control::images::admission::check_restored_image;
+use crate::api::control::images::definitions::check_signed;
 use crate::controllers::scheduler::SchedulerCache;
 use crate::ownership::ports::find_taken_port;
 use crate::plan::{AtomicChangeSet, ControllerPlan};
@@ -348,13 +350,21 @@ impl<'a> ReconcilePass<'a> {
             || self.up_to_date.get_or_init(versions).contains(&task.spec_version)
     }
 
-    /// Returns the spec to roll back to. Fails if there is none, if it would exceed a resource limit of the
-    /// service's stack, or if one of its ports now has another owner.
+    /// Returns the spec to roll back to. Fails if there is none, if no worker would start it, or if [`check_rollback`] fails.
     fn rollback_spec(&self) -> Result<wire::ServiceSpec, String> {
         let older = object::rollback_target(self.service).and_then(|version| version.spec.as_ref());
         let older = older.ok_or("there is no previous spec")?;
         let rollback = with_task_template(self.spec, older);
-        check_rollback(self.state, self.spec, &rollback).map(|()| rollback)
+        check_rollback(self.state, self.spec, &rollback)?;
+        let mut restored = self.service.clone();
+        restored.versions.push(revision::version(
+            self.latest_version + 1,
+            rollback.clone(),
+            self.now_ms,
+        ));
+        check_signed(self.state, &[replace(restored)], self.now_ms)
+            .map_err(|status| status.message().to_owned())?;
+        Ok(rollback)
     }
 
     fn stop_rule(&self) -> StopRule<'a> {
@@ -435,13 +445,16 @@ impl<'a> ReconcilePass<'a> {
     }
 }
 
-/// Checks that the leader may replace the spec `current` with `rollback`, which must stay within the limits of its stack
-/// and publish no port that now has another owner.
+/// Checks that the leader may replace the spec `current` with `rollback`, which must stay within the limits of its stack,
+/// publish no port that now has another owner, and have an image that is still trusted.
 pub(super) fn check_rollback(
     state: &State,
     current: &wire::ServiceSpec,
     rollback: &wire::ServiceSpec,
 ) -> Result<(), String> {
+    if rollback.image_id != current.image_id {
+        check_restored_image(state, rollback)?;
+    }
     if let Some((port, owner)) = find_taken_port(state, rollback, &current.ports) {
         return Err(format!("its port {port} is now {owner}"));
     }

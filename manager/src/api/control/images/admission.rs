@@ -13,7 +13,7 @@ mod tests;
 
 use bulkhead_oci::ImageReference;
 use bulkhead_proto::spec::task_template;
-use bulkhead_proto::wire::{AdmissionReason, AdmittedImage, Change, Image, Service, TrustFile};
+use bulkhead_proto::wire::{AdmissionReason, AdmittedImage, Change, Image, Service, ServiceSpec, TrustFile};
 use bulkhead_proto::{Code, Digest, stack_name};
 use bulkhead_raft::state::{State, current_spec};
 use bulkhead_trust::{
@@ -134,6 +134,28 @@ pub(crate) fn admit_images(
         admission.signing = partial;
     }
     Ok(admission)
+}
+
+/// Checks that workers would still run the image of `spec`, which the leader is about to restore.
+pub(crate) fn check_restored_image(state: &State, spec: &ServiceSpec) -> Result<(), String> {
+    let Some(image) = state.by_id::<Image>(&spec.image_id) else {
+        return Ok(());
+    };
+    let Some(mut repository) = trust::open(state).map_err(|error| error.to_string())? else {
+        return Ok(());
+    };
+    let policy = repository.policy().map_err(|error| error.to_string())?;
+    match check_image(
+        &mut repository,
+        &StoredTufMetadata(state),
+        image,
+        MetadataFreshness::Any,
+    ) {
+        Ok(_) => Ok(()),
+        // The leader signs it.
+        Err(AdmissionDenial::Unsigned { .. }) if policy.level == TrustLevel::Pinned => Ok(()),
+        Err(denial) => Err(denial.to_string()),
+    }
 }
 
 /// Returns whether `changes` make a service or a group start to use an image, so that [`admit_images`] must check them.

@@ -159,17 +159,20 @@ fn unsigned_error(spec: &ServiceSpec, error: &DefinitionError) -> Status {
 mod tests {
     use bulkhead_proto::ServiceId;
     use bulkhead_proto::wire::{
-        ConfigReference, RevisionState, StackRevision, UpdateState, UpdateStatus, VolumeMount,
+        ConfigReference, DesiredState, FailureAction, RevisionState, StackRevision, Task, TaskState,
+        TaskStatus, UpdatePolicy, UpdateState, UpdateStatus, VolumeMount,
     };
     use bulkhead_raft::state::{create, replace};
     use bulkhead_trust::{RepositoryEditor, Target, TrustError, TrustPolicy, path, role};
 
     use super::*;
     use crate::api::control::testing::assert_error;
-    use crate::controllers::orchestrator::{deployment, revision};
-    use crate::plan::ControllerPlan;
+    use crate::controllers::orchestrator::{self, ReplicaSlotsToReconcile, deployment, revision};
+    use crate::controllers::scheduler::SchedulerCache;
+    use crate::plan::{ControllerPlan, written};
     use crate::testing::{self, InitialCluster};
     use crate::trust::ManagerSigningKeys;
+    use crate::wall_clock::ObservedTime;
 
     const NOW: i64 = 1_700_000_000_000;
     const YEAR: i64 = 365 * 86_400_000;
@@ -267,6 +270,50 @@ mod tests {
             }
             let service = state.by_id::<Service>(&id).expect("stored");
             assert_eq!(service.revisions[0].state(), result);
+            assert_eq!(current_spec(service).expect("a spec").command, [runs]);
+        }
+    }
+
+    #[test]
+    fn failed_update_returns_only_to_a_signed_definition() {
+        for (previous, result, runs) in [
+            ("old", UpdateState::Updating, "old"),
+            ("revoked", UpdateState::Paused, "current"),
+        ] {
+            let (mut state, Service { id, .. }) = cluster();
+            let mut service = state.by_id::<Service>(&id).expect("stored").clone();
+            service.versions[0].spec = Some(spec(previous));
+            service.versions[1].spec.as_mut().expect("a spec").update = Some(UpdatePolicy {
+                failure_action: FailureAction::Rollback.into(),
+                ..UpdatePolicy::default()
+            });
+            let failed = Task {
+                id: vec![6; 16],
+                service_id: id.clone(),
+                slot: 1,
+                attempt: 1,
+                spec_version: 2,
+                desired: DesiredState::Running.into(),
+                status: Some(TaskStatus {
+                    state: TaskState::Failed.into(),
+                    ..TaskStatus::default()
+                }),
+                ..Task::default()
+            };
+            testing::commit(&mut state, vec![replace(service), create(failed)]);
+            let plan = orchestrator::plan(
+                &SchedulerCache::of(state.clone()),
+                state.by_id::<Service>(&id).expect("stored"),
+                &mut ReplicaSlotsToReconcile::all(),
+                &mut None,
+                ObservedTime::steady(NOW),
+            );
+            let mut services = plan
+                .steps
+                .iter()
+                .flat_map(|step| written::<Service>(&step.changes));
+            let service = services.next().expect("the update has failed");
+            assert_eq!(service.update_state(), result);
             assert_eq!(current_spec(service).expect("a spec").command, [runs]);
         }
     }

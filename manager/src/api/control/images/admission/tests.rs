@@ -1,7 +1,7 @@
 use bulkhead_proto::ServiceId;
 use bulkhead_proto::status_error;
+use bulkhead_proto::wire::CreateServiceRequest;
 use bulkhead_proto::wire::control_client::ControlClient;
-use bulkhead_proto::wire::{CreateServiceRequest, ServiceSpec};
 use bulkhead_raft::state::{create, replace};
 use bulkhead_trust::{Ed25519Signer, PublisherRule, RoleSigners, Signer as _, path};
 
@@ -269,7 +269,15 @@ fn revoked_image_is_denied_even_with_a_valid_publisher_signature() {
     fixture
         .update(|spec| (spec.image_id, spec.replicas) = (vec![1; 16], 2))
         .expect("pinned");
+    let running = fixture
+        .state
+        .named::<Service>("web")
+        .and_then(current_spec)
+        .cloned()
+        .expect("a spec");
+    assert_eq!(check_restored_image(&fixture.state, &running), Ok(()));
     fixture.require_signatures(&[1]);
+    check_restored_image(&fixture.state, &running).expect_err("no rollback returns to it");
     let restarted = fixture
         .update(|spec| spec.force_update += 1)
         .expect_err("revoked");
