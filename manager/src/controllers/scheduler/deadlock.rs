@@ -27,6 +27,8 @@ struct PendingUpdate<'a> {
     request: PlacementRequest<'a>,
     /// The replicas that have no new task yet, the next one last.
     replicas: Vec<OutdatedReplica<'a>>,
+    /// The replicas beyond the new count, which run until the service's hold ends.
+    surplus: Vec<OutdatedReplica<'a>>,
     /// The direct and indirect dependencies, each with whether its first new task is enough.
     dependencies: BTreeMap<&'a str, bool>,
     /// Whether its new tasks end, and so release their resources.
@@ -59,10 +61,13 @@ pub(crate) fn find_deadlocked_updates(state: &State, services: &[&Service]) -> V
         old.zip(current_spec(service))
             .is_some_and(|(old, new)| !has_same_needs(old, new))
     };
+    // The tasks of a pruned service stay until all updates have completed.
+    let is_pruned = |service: &Service| service.open_revision().is_some_and(|part| part.is_pruned);
     let keeps_old_tasks = |service: &Service| {
-        state.by_id::<Service>(&service.id).is_some()
-            && starts_tasks(state, service)
-            && current_spec(service).is_some_and(|spec| !spec.depends_on.is_empty())
+        service.is_held()
+            && !is_pruned(service)
+            && state.by_id::<Service>(&service.id).is_some()
+            && current_spec(service).is_some_and(|spec| spec.schedule.is_none())
     };
     if services.iter().filter(|service| has_new_needs(service)).count() < 2
         && !services.iter().any(|service| keeps_old_tasks(service))
@@ -77,7 +82,7 @@ pub(crate) fn find_deadlocked_updates(state: &State, services: &[&Service]) -> V
     let jobs = edges().filter(|edge| edge.state() == DependencyState::Completed);
     let jobs: BTreeSet<&str> = jobs.map(|edge| edge.service.as_str()).collect();
     let mut updates = Vec::new();
-    for &service in services {
+    for &service in services.iter().filter(|service| !is_pruned(service)) {
         let Some(mut update) = simulation.begin(&cache, service, keeps_old_tasks(service)) else {
             continue;
         };
@@ -86,11 +91,16 @@ pub(crate) fn find_deadlocked_updates(state: &State, services: &[&Service]) -> V
         if is_needed {
             simulation.add_empty_slots(&mut update);
         }
-        if has_new_needs(service) || keeps_old_tasks(service) || is_needed {
-            update.dependencies = dependencies(&specs, spec);
-            update.is_job = jobs.contains(spec.name.as_str());
-            updates.push(update);
+        // An earlier deployment may have begun the update.
+        let is_updated = starts_tasks(state, service) || service.update_state() == UpdateState::Updating;
+        if !(has_new_needs(service) || is_needed || (keeps_old_tasks(service) && is_updated)) {
+            update.replicas.clear();
         }
+        if service.is_held() {
+            update.dependencies = dependencies(&specs, spec);
+        }
+        update.is_job = jobs.contains(spec.name.as_str());
+        updates.push(update);
     }
     simulation.advance(&mut updates);
     simulation.keep_deadlocked(&mut updates);
@@ -276,12 +286,18 @@ impl<'a> UpdateSimulation<'a> {
             (false, true) => usize::MAX,
             (false, false) => usize::try_from(spec.replicas).unwrap_or(usize::MAX),
         };
-        let surplus = replicas.split_off(kept.min(replicas.len()));
-        self.adjust(&request, &surplus, NodeUsageChange::Remove);
+        let mut surplus = replicas.split_off(kept.min(replicas.len()));
+        let part = service.open_revision();
+        let defers_count = is_held && part.is_some_and(|part| part.previous.is_some() && !part.is_job);
+        if !defers_count {
+            self.adjust(&request, &surplus, NodeUsageChange::Remove);
+            surplus.clear();
+        }
         replicas.reverse();
         Some(PendingUpdate {
             request,
             replicas,
+            surplus,
             dependencies: BTreeMap::new(),
             is_job: false,
             has_started: false,
@@ -323,9 +339,12 @@ impl<'a> UpdateSimulation<'a> {
     fn advance(&mut self, updates: &mut Vec<PendingUpdate<'a>>) {
         let mut has_advanced = true;
         while std::mem::take(&mut has_advanced) {
-            updates.retain(|update| !update.replicas.is_empty());
+            updates.retain(|update| !update.replicas.is_empty() || !update.surplus.is_empty());
             let held = held_updates(updates);
             for (update, _) in updates.iter_mut().zip(held).filter(|(_, is_held)| !is_held) {
+                let surplus = std::mem::take(&mut update.surplus);
+                self.adjust(&update.request, &surplus, NodeUsageChange::Remove);
+                has_advanced |= !surplus.is_empty();
                 while let Some(node) = self.find_next_node(update) {
                     let old = update.replicas.pop();
                     let request = &update.request;
@@ -349,7 +368,7 @@ impl<'a> UpdateSimulation<'a> {
     fn keep_deadlocked(&mut self, updates: &mut Vec<PendingUpdate<'a>>) {
         let mut was_held = BTreeSet::new();
         for update in &*updates {
-            self.adjust(&update.request, &update.replicas, NodeUsageChange::Remove);
+            self.adjust_old_tasks(update, NodeUsageChange::Remove);
             if update.is_held(updates) {
                 was_held.insert(update.request.spec.name.clone());
             }
@@ -358,7 +377,7 @@ impl<'a> UpdateSimulation<'a> {
             let before = updates.len();
             let mut held = held_updates(updates).into_iter();
             updates.retain_mut(|update| {
-                self.adjust(&update.request, &update.replicas, NodeUsageChange::Add);
+                self.adjust_old_tasks(update, NodeUsageChange::Add);
                 let is_held = held.next() == Some(true);
                 let could_continue = if was_held.contains(update.request.spec.name.as_str()) {
                     is_held
@@ -366,7 +385,7 @@ impl<'a> UpdateSimulation<'a> {
                     self.find_next_node(update).is_some()
                 };
                 if could_continue {
-                    self.adjust(&update.request, &update.replicas, NodeUsageChange::Remove);
+                    self.adjust_old_tasks(update, NodeUsageChange::Remove);
                 }
                 could_continue
             });
@@ -445,6 +464,11 @@ impl<'a> UpdateSimulation<'a> {
         })
     }
 
+    fn adjust_old_tasks(&mut self, update: &PendingUpdate<'_>, change: NodeUsageChange) {
+        self.adjust(&update.request, &update.replicas, change);
+        self.adjust(&update.request, &update.surplus, change);
+    }
+
     fn adjust(
         &mut self,
         request: &PlacementRequest<'_>,
@@ -471,7 +495,7 @@ fn held_updates(unfinished: &[PendingUpdate<'_>]) -> Vec<bool> {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{Dependency, DesiredState, Task, TaskState, TaskStatus};
+    use bulkhead_proto::wire::{Dependency, DesiredState, StackRevision, Task, TaskState, TaskStatus};
 
     use super::*;
     use crate::controllers::scheduler::tests::{ClusterFixture, node, pending, service};
@@ -483,6 +507,47 @@ mod tests {
         let mut service = service(id, memory_mib, &[port]);
         service.versions[0].spec.as_mut().expect("a spec").replicas = replicas;
         service
+    }
+
+    /// Returns the service `s1` while it waits for `s2`.
+    fn held(needs: Needs) -> Service {
+        let mut service = with_needs(1, needs);
+        service.versions[0].spec.as_mut().expect("a spec").depends_on = vec![Dependency {
+            service: "s2".into(),
+            ..Dependency::default()
+        }];
+        service.revisions.push(StackRevision {
+            is_held: true,
+            previous: Some(ServiceSpec::default()),
+            ..StackRevision::default()
+        });
+        service
+    }
+
+    /// Returns a task that serves on the first node.
+    fn serving(service: u8, slot: u8) -> Task {
+        Task {
+            node_id: vec![1; 16],
+            status: Some(TaskStatus {
+                state: TaskState::Running.into(),
+                ..TaskStatus::default()
+            }),
+            ..pending(service, slot)
+        }
+    }
+
+    #[test]
+    fn surplus_replica_keeps_its_reservation_while_its_service_is_held() {
+        let cluster = ClusterFixture {
+            nodes: vec![node(1, 1_000)],
+            services: vec![with_needs(1, (400, 80, 2))],
+            tasks: vec![serving(1, 1), serving(1, 2)],
+        };
+        for (memory_mib, expected) in [(100, ""), (500, "s1 s2"), (700, "")] {
+            let updated = [&held((400, 80, 1)), &with_needs(2, (memory_mib, 81, 1))];
+            let found = find_deadlocked_updates(cluster.cache().state(), &updated);
+            assert_eq!(found.join(" "), expected, "{memory_mib}");
+        }
     }
 
     #[test]
@@ -557,26 +622,13 @@ mod tests {
             ("no node is large enough", 1, (600, 80, 1), (2_000, 81, 1), false),
         ];
         for (name, nodes, dependent, dependency, is_deadlocked) in cases {
-            let serving = Task {
-                node_id: vec![1; 16],
-                desired: DesiredState::Running.into(),
-                status: Some(TaskStatus {
-                    state: TaskState::Running.into(),
-                    ..TaskStatus::default()
-                }),
-                ..pending(1, 1)
-            };
             let cluster = ClusterFixture {
                 nodes: (1..=nodes).map(|id| node(id, 1_000)).collect(),
                 services: vec![with_needs(1, (600, 80, 1))],
-                tasks: vec![serving],
+                tasks: vec![serving(1, 1)],
             };
-            let mut dependent = with_needs(1, dependent);
+            let mut dependent = held(dependent);
             dependent.versions[0].number = 2;
-            dependent.versions[0].spec.as_mut().expect("a spec").depends_on = vec![Dependency {
-                service: "s2".into(),
-                ..Dependency::default()
-            }];
             let updated = [&dependent, &with_needs(2, dependency)];
             let found = find_deadlocked_updates(cluster.cache().state(), &updated);
             assert_eq!(
