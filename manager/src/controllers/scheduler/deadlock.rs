@@ -2,16 +2,19 @@
 //!
 //! A task stops only once its replacement has a node, and the replacement can reuse only that task's resources. A service
 //! also keeps its old tasks until its dependencies are ready. This module plays the updates through on the current nodes.
-//! An update that merely lacks capacity is not deadlocked.
+//! An update that merely lacks capacity is not deadlocked, and neither is one that may get it through preemption.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bulkhead_proto::wire::{Availability, DependencyState, NodeStatus, Service, ServiceSpec, UpdateState};
+use bulkhead_proto::wire::{
+    Availability, DependencyState, NodeStatus, Service, ServiceSpec, Task, UpdateState,
+};
 use bulkhead_raft::state::{State, current_spec};
 
 use super::cache::{self, SchedulerCache};
-use super::filter::{PlacementRequest, fits};
+use super::filter::{PlacementRequest, dynamic_reasons, fits};
 use super::node_info::NodeUsageChange;
+use super::preemption::{lacks_only_capacity, may_preempt};
 use super::reservations::{NodeIndex, UncommittedReservations};
 use super::volumes::VolumePlacements;
 use crate::controllers::orchestrator::starts_first;
@@ -50,6 +53,9 @@ struct UpdateSimulation<'a> {
     state: &'a State,
     reservations: UncommittedReservations<'a>,
     nodes: Vec<NodeIndex>,
+    /// The newest spec of every service once the deployment is committed, by id.
+    newest: BTreeMap<&'a [u8], &'a ServiceSpec>,
+    lowest_priority: i32,
     checks_left: usize,
 }
 
@@ -75,7 +81,7 @@ pub(crate) fn find_deadlocked_updates(state: &State, services: &[&Service]) -> V
         return Vec::new();
     }
     let cache = SchedulerCache::of(state.clone());
-    let mut simulation = UpdateSimulation::new(state, &cache);
+    let mut simulation = UpdateSimulation::new(state, &cache, services);
     let specs = specs_after(state, services);
     let edges = || specs.values().flat_map(|spec| &spec.depends_on);
     let needed: BTreeSet<&str> = edges().map(|edge| edge.service.as_str()).collect();
@@ -121,7 +127,7 @@ pub(crate) fn find_blocked_by_pruned(
         return None;
     }
     let cache = SchedulerCache::of(state.clone());
-    let mut simulation = UpdateSimulation::new(state, &cache);
+    let mut simulation = UpdateSimulation::new(state, &cache, kept);
     let (mut updates, mut additions) = (Vec::new(), Vec::new());
     for &service in kept {
         let Some(update) = simulation.begin(&cache, service, false) else {
@@ -230,12 +236,18 @@ impl PendingUpdate<'_> {
 }
 
 impl<'a> UpdateSimulation<'a> {
-    fn new(state: &'a State, cache: &'a SchedulerCache) -> Self {
+    fn new(state: &'a State, cache: &'a SchedulerCache, written: &[&'a Service]) -> Self {
         let mut reservations = UncommittedReservations::of(&cache.nodes);
+        let mut newest: BTreeMap<&'a [u8], &'a ServiceSpec> = BTreeMap::new();
+        for service in state.services().chain(written.iter().copied()) {
+            newest.extend(current_spec(service).map(|spec| (service.id.as_slice(), spec)));
+        }
         Self {
             state,
             nodes: reservations.all(),
             reservations,
+            lowest_priority: newest.values().map(|spec| spec.priority).min().unwrap_or(0),
+            newest,
             checks_left: MAX_NODE_CHECKS,
         }
     }
@@ -350,12 +362,7 @@ impl<'a> UpdateSimulation<'a> {
                     let request = &update.request;
                     self.adjust(request, old.as_slice(), NodeUsageChange::Remove);
                     if !update.is_job {
-                        self.reservations.adjust_in_place(
-                            node,
-                            request.service,
-                            request.spec,
-                            NodeUsageChange::Add,
-                        );
+                        self.reserve(request, node);
                     }
                     (update.has_started, has_advanced) = (true, true);
                 }
@@ -407,13 +414,12 @@ impl<'a> UpdateSimulation<'a> {
             .is_some_and(|policy| starts_first(spec, policy));
         let reused = (!overlaps).then_some(old);
         self.adjust(request, reused.as_slice(), NodeUsageChange::Remove);
-        let others = if spec.global { &[][..] } else { &self.nodes[..] };
-        let candidates = old.node.into_iter().chain(others.iter().copied());
-        let mut suits = BTreeMap::new();
-        let found = candidates.take(self.checks_left).find(|node| {
-            self.checks_left -= 1;
-            fits(self.reservations.node_info(*node), request, &mut suits)
-        });
+        let nodes = std::mem::take(&mut self.nodes);
+        let others = if spec.global { &[][..] } else { &nodes[..] };
+        let found = self
+            .find_node(request, old.node.as_slice())
+            .or_else(|| self.find_node(request, others));
+        self.nodes = nodes;
         self.adjust(request, reused.as_slice(), NodeUsageChange::Add);
         found
     }
@@ -450,18 +456,53 @@ impl<'a> UpdateSimulation<'a> {
     fn add_task(&mut self, request: &PlacementRequest<'_>, candidates: &[NodeIndex], is_job: bool) -> bool {
         let found = self.find_node(request, candidates);
         if let Some(node) = found.filter(|_| !is_job) {
-            self.reservations
-                .adjust_in_place(node, request.service, request.spec, NodeUsageChange::Add);
+            self.reserve(request, node);
         }
         found.is_some()
     }
 
+    /// Adds a new task to a node. One that preempts others there takes their place instead.
+    fn reserve(&mut self, request: &PlacementRequest<'_>, node: NodeIndex) {
+        let has_room = dynamic_reasons(self.reservations.node_info(node), request)
+            .next()
+            .is_none();
+        if has_room {
+            self.reservations
+                .adjust_in_place(node, request.service, request.spec, NodeUsageChange::Add);
+        }
+    }
+
+    /// Returns one of the `candidates` on which a task fits, or else one on which it may preempt others.
     fn find_node(&mut self, request: &PlacementRequest<'_>, candidates: &[NodeIndex]) -> Option<NodeIndex> {
         let mut suits = BTreeMap::new();
-        candidates.iter().copied().take(self.checks_left).find(|node| {
+        let found = candidates.iter().copied().take(self.checks_left).find(|node| {
             self.checks_left -= 1;
             fits(self.reservations.node_info(*node), request, &mut suits)
-        })
+        });
+        if found.is_some() || request.spec.priority <= self.lowest_priority {
+            return found;
+        }
+        candidates
+            .iter()
+            .copied()
+            .find(|node| self.may_preempt_on(request, *node))
+    }
+
+    /// Returns whether a node lacks only capacity, and has a task that `request` outranks. That may not free enough, but a
+    /// deployment that could work must not be rejected.
+    fn may_preempt_on(&mut self, request: &PlacementRequest<'_>, node: NodeIndex) -> bool {
+        let info = self.reservations.node_info(node);
+        if self.checks_left == 0 || !lacks_only_capacity(info, request) {
+            return false;
+        }
+        for task in self.state.users_of::<Task>(info.node()) {
+            self.checks_left = self.checks_left.saturating_sub(1);
+            let victim = self.newest.get(task.service_id.as_slice());
+            if task.is_live() && victim.is_some_and(|victim| may_preempt(request.spec, victim)) {
+                return true;
+            }
+        }
+        false
     }
 
     fn adjust_old_tasks(&mut self, update: &PendingUpdate<'_>, change: NodeUsageChange) {
@@ -495,7 +536,7 @@ fn held_updates(unfinished: &[PendingUpdate<'_>]) -> Vec<bool> {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{Dependency, DesiredState, StackRevision, Task, TaskState, TaskStatus};
+    use bulkhead_proto::wire::{Dependency, DesiredState, StackRevision, TaskState, TaskStatus};
 
     use super::*;
     use crate::controllers::scheduler::tests::{ClusterFixture, node, pending, service};
@@ -547,6 +588,26 @@ mod tests {
             let updated = [&held((400, 80, 1)), &with_needs(2, (memory_mib, 81, 1))];
             let found = find_deadlocked_updates(cluster.cache().state(), &updated);
             assert_eq!(found.join(" "), expected, "{memory_mib}");
+        }
+    }
+
+    #[test]
+    fn service_that_can_preempt_a_task_waits_only_for_a_port() {
+        let cluster = ClusterFixture {
+            nodes: vec![node(1, 1_000)],
+            services: vec![with_needs(1, (600, 80, 1))],
+            tasks: vec![serving(1, 1)],
+        };
+        let cache = cluster.cache();
+        let mut dependent = held((100, 82, 1));
+        dependent.versions[0].number = 2;
+        for (port, priority, is_blocked) in [(81, 0, true), (81, 1, false), (80, 1, true)] {
+            let mut new = with_needs(2, (600, port, 1));
+            new.versions[0].spec.as_mut().expect("a spec").priority = priority;
+            let found = find_deadlocked_updates(cache.state(), &[&dependent, &new]);
+            assert_eq!(!found.is_empty(), is_blocked, "{port} {priority}");
+            let found = find_blocked_by_pruned(cache.state(), &[&new], &[&cluster.services[0]]);
+            assert_eq!(found.is_some(), is_blocked, "{port} {priority}");
         }
     }
 

@@ -233,13 +233,13 @@ impl<'a> PreemptionPlanner<'a> {
 /// Returns whether the tasks of `spec` may preempt those of `victim`, which requires a higher priority. To
 /// preempt tasks outside its own stack, a stack's service also needs a positive priority, because every
 /// deployer may use the default priority.
-fn may_preempt(spec: &ServiceSpec, victim: &ServiceSpec) -> bool {
+pub(super) fn may_preempt(spec: &ServiceSpec, victim: &ServiceSpec) -> bool {
     let may_reach = spec.stack.is_empty() || spec.stack == victim.stack || spec.priority > 0;
     victim.priority < spec.priority && may_reach
 }
 
 /// Returns whether the node is rejected only because of resources that its tasks have reserved.
-fn lacks_only_capacity(info: &NodeInfo, request: &PlacementRequest<'_>) -> bool {
+pub(super) fn lacks_only_capacity(info: &NodeInfo, request: &PlacementRequest<'_>) -> bool {
     filter_reasons(info, request).all(|reason| reason.is_capacity_shortage())
         && dynamic_reasons(&info.without_tasks(), request).next().is_none()
 }
