@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use bulkhead_oci::{TarContent, write_tar_entries};
+use bulkhead_proto::limits::MAX_USER_ID;
 use bulkhead_proto::wire::FileOwner;
 
 use crate::error::ComposeError;
@@ -123,24 +124,30 @@ fn add_local_path(
     let mut skipped: Vec<PathBuf> = mount_points(&service.spec)
         .filter_map(|path| below(path, &local.target))
         .collect();
-    // A bind mount hides the image's files. A nested volume such as `node_modules` still needs them as its content.
+    // A node of release 0.1 puts the layer on top of the image. A nested volume such as `node_modules` needs the image's files.
     let hides_image = skipped.is_empty() || local.staging_path.is_some();
     let in_volumes = local.excluded.iter();
     skipped.extend(in_volumes.map(|path| below(path, &local.source).unwrap_or_else(|| path.into())));
     let is_staged = local.staging_path.is_some();
     let top = local.staging_path.as_ref().unwrap_or(&local.target);
+    let mut uploads = service.spec.uploads.iter();
+    let is_writable = uploads.any(|upload| upload.path == *top && !upload.read_only);
     let add_entry = |LocalDirectoryEntry { name, metadata, kind }| {
         let target = match name.to_str() {
             None => return Err(io::Error::other("the name is not UTF-8")),
             Some("") => top.clone(),
             Some(name) => format!("{top}/{name}"),
         };
-        let local_mode = metadata.permissions().mode();
-        let owner = owned_by_root(match is_staged {
-            true if target == *top => 0o700, // only the launcher reads these files
-            true => local_mode & 0o777,
-            false => uploaded_mode(local_mode, metadata.is_dir()),
-        });
+        let local_owner = FileOwner {
+            uid: metadata.uid(),
+            gid: metadata.gid(),
+            mode: metadata.permissions().mode() & 0o777,
+        };
+        let owner = match is_staged {
+            true if target == *top => owned_by_root(0o700), // only the launcher reads these files
+            true => owned_by_root(local_owner.mode),
+            false => uploaded_owner(local_owner, metadata.is_dir(), is_writable),
+        };
         let content = match kind {
             LocalDirectoryEntryKind::File(file) => TarContent::File(read_file(file, MAX_TOTAL_BYTES)?),
             LocalDirectoryEntryKind::Directory => {
@@ -166,7 +173,18 @@ fn add_local_path(
     application.file_access.walk(&source, &skipped, add_entry)
 }
 
-/// Returns the mode of an uploaded entry. Root owns it, so it must be readable for all. The umask has no effect on it.
+/// Returns the owner and mode of an uploaded entry. As in a bind mount, they are the local ones wherever they decide who has
+/// access. Root owns the other entries, so that the layer does not depend on who deploys it.
+fn uploaded_owner(local: FileOwner, is_directory: bool, is_writable: bool) -> FileOwner {
+    let is_private = local.mode & 0o004 == 0;
+    if (is_private || is_writable) && local.uid.max(local.gid) <= MAX_USER_ID {
+        local
+    } else {
+        owned_by_root(uploaded_mode(local.mode, is_directory))
+    }
+}
+
+/// Returns the mode of an uploaded entry that root owns, and that must therefore be readable for all.
 fn uploaded_mode(local_mode: u32, is_directory: bool) -> u32 {
     let is_executable = is_directory || local_mode & 0o100 != 0;
     let mode = if is_executable { 0o755 } else { 0o644 };
@@ -285,5 +303,19 @@ mod tests {
             [0o777, 0o775, 0o700].map(|mode| uploaded_mode(mode, true)),
             [0o777, 0o755, 0o755]
         );
+    }
+
+    #[test]
+    fn upload_keeps_its_local_owner_where_that_decides_who_has_access() {
+        let owner = |uid, mode| FileOwner { uid, gid: uid, mode };
+        for (local, is_writable, expected) in [
+            (owner(1_000, 0o664), false, owner(0, 0o644)),
+            (owner(1_000, 0o644), true, owner(1_000, 0o644)),
+            (owner(999, 0o600), false, owner(999, 0o600)),
+            (owner(999, 0o440), false, owner(999, 0o440)),
+            (owner(MAX_USER_ID + 1, 0o600), false, owner(0, 0o644)),
+        ] {
+            assert_eq!(uploaded_owner(local, false, is_writable), expected);
+        }
     }
 }

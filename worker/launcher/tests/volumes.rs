@@ -20,6 +20,7 @@ fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
         "volume_can_be_mounted_over_a_file_symlink_or_directory_of_the_image",
         "task_mounts_can_be_nested_inside_each_other",
         "uploaded_directory_can_be_mounted_inside_another_mount_and_can_be_read_only",
+        "upload_hides_only_its_target_and_follows_the_symlinks_of_the_image",
         "volume_is_removed_on_request_unless_in_use",
         "image_symlink_cannot_redirect_volume_over_sandbox_mounts",
     ]);
@@ -497,10 +498,11 @@ fn uploaded_directory_can_be_mounted_inside_another_mount_and_can_be_read_only()
         data,
     );
     let files = ["/tmp/a", "/data/conf/b", "/srv/c"];
-    let image = files.iter().fold(LayerArchiveBuilder::scratch(), |layer, path| {
+    let uploads = files.iter().fold(LayerArchiveBuilder::new(), |layer, path| {
         layer.file(&path[1..], b"text", 0o644)
     });
-    let mut spec = node.spec("second", vec![image], &[&["show"][..], &files].concat());
+    let layers = vec![LayerArchiveBuilder::scratch(), uploads];
+    let mut spec = node.spec("second", layers, &[&["show"][..], &files].concat());
     data(&mut spec);
     (spec.sandbox, spec.writable) = (SandboxMode::Baseline, true);
     for (path, read_only) in [("/tmp/a", false), ("/data/conf", true), ("/srv", true)] {
@@ -509,6 +511,52 @@ fn uploaded_directory_can_be_mounted_inside_another_mount_and_can_be_read_only()
     }
     let expected = "/tmp/a 644 0:0 open text\n/data/conf/b 644 0:0 sealed text\n/srv/c 644 0:0 sealed text\n";
     assert_eq!(node.run(&spec).1, expected);
+}
+
+#[test]
+fn upload_hides_only_its_target_and_follows_the_symlinks_of_the_image() {
+    if !has_root() {
+        return;
+    }
+    let mut node = TestLauncher::start();
+    for writable in [false, true] {
+        let image = LayerArchiveBuilder::scratch()
+            .directory("opt/real", 0o750)
+            .file("opt/real/old", b"image", 0o644)
+            .symlink("var/link", "../opt/real")
+            .file("srv/old", b"image", 0o644);
+        let uploads = LayerArchiveBuilder::new()
+            .file("var/link/app/new", b"upload", 0o644)
+            .file("srv/new", b"upload", 0o644);
+        let visible = [
+            "/var/link/old",
+            "/var/link/app/new",
+            "/opt/real/app/new",
+            "/srv/new",
+        ];
+        let arguments = [&["show"][..], &visible, &["/srv/old"]].concat();
+        let mut spec = node.spec(&format!("task-{writable}"), vec![image, uploads], &arguments);
+        (spec.sandbox, spec.writable) = (SandboxMode::Baseline, writable);
+        spec.volumes = vec![at(None, "/srv/data")];
+        for path in ["/var/link/app/new", "/srv"] {
+            let (path, read_only) = (path.to_owned(), true);
+            spec.image_mounts.push(ImageMount { path, read_only });
+        }
+        let output = node.run(&spec).1;
+        let lines: Vec<&str> = output.lines().collect();
+        assert!(lines[0].ends_with(" image"), "{output}");
+        assert!(
+            lines[1..4].iter().all(|line| line.ends_with("sealed upload")),
+            "{output}"
+        );
+        assert!(lines[4].contains("No such file"), "{output}");
+
+        // The parent of the mount point has kept its mode.
+        spec.task = support::task(&format!("user-{writable}"));
+        spec.user = "1000:1000".to_owned();
+        let output = node.run(&spec).1;
+        assert!(output.starts_with("/var/link/old Permission denied"), "{output}");
+    }
 }
 
 #[test]

@@ -63,6 +63,9 @@ pub(super) fn task_spec(
         groups: _,
         shm_bytes: _,
     } = SandboxSpec::of(spec);
+    if !uploads.is_empty() && assignment.files.is_none() {
+        return Err("the service mounts uploaded files, but has none; deploy its stack again".to_owned());
+    }
     let user = or_default(user.clone(), image.config.user.clone());
     let sandbox = match spec.sandbox() {
         wire::Sandbox::Restricted => SandboxMode::Restricted,

@@ -44,6 +44,7 @@ mod host;
 mod host_ids;
 mod image;
 mod local_files;
+mod overlay;
 mod primitive;
 mod secrets;
 mod skeleton;
@@ -53,6 +54,7 @@ mod volumes;
 mod writable;
 
 use host::HostMounts;
+use overlay::Overlay;
 use primitive::*;
 pub(crate) use primitive::{NOSUID_NODEV, attach, change_root, clone_tree, new_mount, tmpfs_noswap};
 pub(crate) use skeleton::is_standard_device;
@@ -146,8 +148,11 @@ enum MountKind {
         /// Set if the task can write to it, and the host honors the setuid bits of its files.
         scan: Option<PrivilegeScan>,
     },
-    /// A path of the image that is bind-mounted on itself, so that no volume or tmpfs hides it.
-    Image,
+    /// An uploaded file or directory.
+    Image {
+        /// Its path without the image's symlinks.
+        target: String,
+    },
     /// A secret or config, with its owner if the spec sets one.
     File(Option<FileOwner>),
     Volume {
@@ -209,6 +214,7 @@ impl StagedMounts {
         build_skeleton(spec, &all_mount_points, &groups, &names)
             .step("create the mount points of the task's root file system")?;
         placed.extend(time_zone.stage().step("copy the host's time zone")?);
+        placed.extend(image::open_hidden_resolver_files(spec).step("mount the resolver's files")?);
         fill_dev(dev.as_fd()).step("populate /dev")?;
         let mut workload_api = None;
         if spec.network.as_ref().is_some_and(|network| network.workload_api) {
@@ -247,7 +253,9 @@ impl StagedMounts {
             .step("make the staging root read-only")?;
         mount_setattr(stage.as_fd(), MOUNT_ATTR_RDONLY | DATA_ONLY, None)
             .step("make the staging root read-only")?;
-        let layers = (0..layers.len()).map(|number| format!("/l/{number}:"));
+        let layers = (0..layers.len())
+            .filter(|number| !image::is_upload_layer(spec, task.layers, &task.layers[*number]))
+            .map(|number| format!("/l/{number}:"));
         Ok(StagedMounts {
             lower: format!("/s:{}/b", layers.collect::<String>()),
             writable: spec.writable,
@@ -266,7 +274,12 @@ impl StagedMounts {
         &self,
         configure_proc: impl FnOnce(BorrowedFd<'_>) -> Result<(), LauncherError>,
     ) -> Result<(), LauncherError> {
-        let mut root = self.mount_root("")?;
+        let mut overlay = Overlay {
+            target: "/r",
+            lower: self.lower.clone(),
+            storage: self.writable.then_some("/u"),
+        };
+        let mut root = overlay.mount().step("mount the image's layers")?;
         let is_missing = |(path, mode): &MountPoint| match *mode {
             UNINITIALIZED_MODE => open_in(&root, path, OFlags::DIRECTORY).is_err(),
             FILE_MOUNT_MODE => {
@@ -278,14 +291,12 @@ impl StagedMounts {
         if self.mount_points.iter().any(is_missing) {
             // The image has a whiteout or a dangling symlink at a mount point, so put our own mount points on
             // top.
-            drop(root);
-            unmount("/r", UnmountFlags::DETACH).step("remount the image's layers")?;
-            root = self.mount_root("/v:")?;
+            root = overlay
+                .add_top_layer(root, "/v")
+                .step("remount the image's layers")?;
         }
-        let of_image = self.image_mounts.iter().map(|wanted| image::open(&root, wanted));
-        let of_image: Vec<PendingMount> = of_image
-            .collect::<io::Result<_>>()
-            .step("open an uploaded file")?;
+        let (uploads, root) = image::Uploads::open(self, &mut overlay, root).step("open an uploaded file")?;
+        let of_image = &uploads.mounts;
         if self.protects_system {
             system::protect(&root).step("make the system directories read-only")?;
         }
@@ -294,8 +305,8 @@ impl StagedMounts {
         let terminals = new_devpts().step("mount /dev/pts")?;
         attach_below(&root, &terminals, "dev/pts").step("mount /dev/pts")?;
         // Attach parents before their children, so that no mount hides another.
-        let mut mounts: Vec<&PendingMount> = self.mounts.iter().chain(&of_image).collect();
-        mounts.sort_by(|a, b| a.path.cmp(&b.path));
+        let mut mounts: Vec<&PendingMount> = self.mounts.iter().chain(of_image).collect();
+        mounts.sort_by(|a, b| uploads.target(&a.path).cmp(uploads.target(&b.path)));
         // A new volume starts with the image's files, even if an outer volume will hide them.
         let in_image = |placed: &&PendingMount| match placed.kind {
             MountKind::Volume { .. } => open_in(&root, &placed.path, OFlags::DIRECTORY).ok(),
@@ -329,30 +340,12 @@ impl StagedMounts {
         change_root(&root).step("pivot into the task's root file system")
     }
 
-    fn mount_root(&self, above: &str) -> Result<OwnedFd, LauncherError> {
-        let mut flags = MountFlags::NOSUID | MountFlags::NODEV;
-        let mut options = format!(
-            "lowerdir={above}{},redirect_dir=nofollow,metacopy=off",
-            self.lower
-        );
-        if self.writable {
-            options += ",upperdir=/u/upper,workdir=/u/work,userxattr";
-        } else {
-            flags |= MountFlags::RDONLY;
-        }
-        let step = "mount the image's layers";
-        let options = CString::new(options).step(step)?;
-        mount("overlay", "/r", "overlay", flags, options.as_c_str()).step(step)?;
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        openat(CWD, "/r", flags, Mode::empty()).step(step)
-    }
-
     /// Sets the owners of the task's secrets and configs, and of each new volume whose path does not exist in
     /// the image. Then makes the secrets, the configs and the read-only volumes read-only.
     pub(crate) fn apply_ownership(&self, spec: &TaskSpec, user: &ResolvedUser) -> Result<(), LauncherError> {
         for PendingMount { path, mount, kind } in &self.mounts {
             match kind {
-                MountKind::Internal | MountKind::Host { .. } | MountKind::Image => {}
+                MountKind::Internal | MountKind::Host { .. } | MountKind::Image { .. } => {}
                 MountKind::Secrets => secrets::apply_ownership(mount, spec, user)?,
                 MountKind::File(owner) => {
                     if let Some(owner) = owner {
@@ -413,7 +406,7 @@ impl PendingMount {
                 };
                 scan.run(top).step("remove the setuid bits in a bind mount")
             }
-            MountKind::Image => image::attach(mount, root, path).step("attach an uploaded file"),
+            MountKind::Image { target } => image::attach(mount, root, target).step("attach an uploaded file"),
             MountKind::Volume { .. } => {
                 volumes::attach(mount, root, path, mount_points, sources).step("attach a volume")
             }

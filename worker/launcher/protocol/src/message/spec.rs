@@ -207,7 +207,8 @@ impl BindMount {
     }
 }
 
-/// A file or directory of the image that is mounted at its own path, on top of any volume or tmpfs that would hide it.
+/// An uploaded file or directory that is mounted at its own path. If a spec has any, its last layer holds them, and is not
+/// part of the root file system.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ImageMount {

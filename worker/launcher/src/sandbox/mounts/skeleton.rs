@@ -52,7 +52,7 @@ pub(super) fn enter_stage(base: u32) -> Result<(), LauncherError> {
     attach(&stage, "stage").step("enter the staging root")?;
     rustix::process::fchdir(&stage).step("enter the staging root")?;
     let owner = FilesystemUidGuard::become_id(base);
-    for directory in ["proc", "b", "f", "l", "r", "s", "u", "v", "void"] {
+    for directory in ["proc", "b", "f", "l", "m", "q", "r", "s", "u", "v", "void"] {
         create_dirs(directory).step("create the staging root")?;
     }
     File::create("empty").step("create the staging root")?;
