@@ -4,6 +4,7 @@
 mod digest;
 mod export;
 mod import;
+mod replace;
 
 pub(crate) use export::{MAX_LINK_TABLE_BYTES, export_volume};
 
@@ -204,7 +205,8 @@ impl<R: Read, F: Fn(u64) -> io::Result<()>> Read for SpaceCheckingReader<R, F> {
 }
 
 /// Extracts one file or directory into the directory `path`, or as `path` if that is not a directory. The
-/// current user owns the extracted files, so they lose their setuid and setgid bits.
+/// current user owns the extracted files, so they lose their setuid and setgid bits. Each file is replaced
+/// atomically.
 fn extract(path: &Path, input: impl Read) -> io::Result<()> {
     let into = path.is_dir();
     let mut archive = Archive::new(TruncationDetectingReader(input));
@@ -219,8 +221,7 @@ fn extract(path: &Path, input: impl Read) -> io::Result<()> {
         };
         let base = if into { path.join(first) } else { path.to_owned() };
         let target = parts.fold(base, |target, part| target.join(part));
-        entry
-            .unpack(&target)
+        replace::unpack(&mut entry, &target)
             .map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", target.display())))?;
     }
     Ok(())
@@ -311,6 +312,30 @@ mod tests {
         assert!(!to.join("socket").exists());
         extract(&to, &archive[..]).expect("extract into a directory");
         assert!(to.join("from/sub/file").exists());
+    }
+
+    #[test]
+    fn interrupted_copy_leaves_the_old_file_and_no_other() -> io::Result<()> {
+        let (from, to) = (tempfile::tempdir()?, tempfile::tempdir()?);
+        let (source, target) = (from.path().join("file"), to.path().join("file"));
+        let content = "new".repeat(1_000);
+        fs::write(&source, &content)?;
+        fs::set_permissions(&source, Permissions::from_mode(0o750))?;
+        fs::write(&target, "old")?;
+        let mut archive = Vec::new();
+        write_archive(&source, &mut archive)?;
+        for length in (0..512 + content.len()).step_by(250) {
+            extract(to.path(), &archive[..length]).expect_err("the archive is truncated");
+            assert_eq!(fs::read_to_string(&target)?, "old", "{length}");
+            assert_eq!(fs::read_dir(to.path())?.count(), 1, "{length}");
+        }
+        // A copy that was killed has left its draft.
+        fs::write(replace::draft_path(&target), content.repeat(2))?;
+        extract(to.path(), &archive[..])?;
+        assert_eq!(fs::read_to_string(&target)?, content);
+        assert_eq!(target.metadata()?.permissions().mode() & 0o7777, 0o750);
+        assert_eq!(fs::read_dir(to.path())?.count(), 1);
+        Ok(())
     }
 
     #[test]
