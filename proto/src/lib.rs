@@ -19,6 +19,7 @@ pub mod grant;
 pub mod ids;
 pub mod label;
 pub mod limits;
+mod log_cursor;
 mod machine;
 pub mod method;
 pub mod mount;

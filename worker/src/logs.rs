@@ -8,7 +8,7 @@ use bulkhead_launcher_protocol::log_file::{
     CorruptLogError, HEADER_BYTES, LogRecordKind, TaskLogDecoder, file_number,
 };
 use bulkhead_launcher_protocol::message::LauncherErrorCode;
-use bulkhead_proto::wire::{LogLine, LogRequest};
+use bulkhead_proto::wire::{LogCursor, LogLine, LogRequest};
 use bulkhead_proto::{TaskId, limits};
 use std::collections::VecDeque;
 use std::fs::File;
@@ -22,6 +22,8 @@ const FOLLOW_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum memory of the lines that wait until the end of the log is known. A task can write millions of empty lines, and
 /// can write faster than they are read.
 const MAX_PENDING_BYTES: usize = 16 << 20;
+/// The low bits of a line's position, which count the parts of lines in its file. The other bits are the file's number.
+const POSITION_BITS_IN_FILE: u32 = 32;
 
 /// An error while reading a log.
 #[derive(Debug, thiserror::Error)]
@@ -52,14 +54,17 @@ pub(crate) async fn read<F: Future<Output = bool>>(
     request: &LogRequest,
     mut send: impl FnMut(Vec<LogLine>) -> F,
 ) -> Result<(), LogError> {
-    let mut reader = LogReader::default();
+    let after = request.after.as_ref();
+    let is_wanted =
+        |line: &LogLine| line.at >= request.since && !after.is_some_and(|after| after.covers(line));
+    let mut reader = after.map(LogReader::resuming).unwrap_or_default();
     let mut pending = VecDeque::new();
     // Whether the existing lines have all been read. Until then, the tail is not known.
     let mut is_current = false;
     loop {
         reader.ensure_open(runtime, task).await?;
         let (step, lines) = reader.read()?;
-        pending.extend(lines.into_iter().filter(|line| line.at >= request.since));
+        pending.extend(lines.into_iter().filter(is_wanted));
         if let (Some(tail), false) = (request.tail, is_current) {
             let tail = usize::try_from(tail).unwrap_or(usize::MAX);
             pending.drain(..pending.len().saturating_sub(tail));
@@ -68,7 +73,7 @@ pub(crate) async fn read<F: Future<Output = bool>>(
         is_current = is_current || pending.iter().map(memory_bytes).sum::<usize>() > MAX_PENDING_BYTES;
         let has_ended = step == LogReadState::End || step == LogReadState::CaughtUp && !request.follow;
         if has_ended {
-            pending.extend(reader.flush_partial_lines());
+            pending.extend(reader.flush_partial_lines().into_iter().filter(is_wanted));
         } else if step == LogReadState::CaughtUp && is_current {
             sleep(FOLLOW_POLL_INTERVAL).await;
         }
@@ -91,7 +96,7 @@ fn memory_bytes(line: &LogLine) -> usize {
 
 /// Removes and returns as many lines as fit in one message.
 fn take_batch(lines: &mut VecDeque<LogLine>) -> Vec<LogLine> {
-    const LINE_OVERHEAD: usize = 32;
+    const LINE_OVERHEAD: usize = 48;
     let mut bytes = 0;
     let fits = |line: &&LogLine| {
         bytes += line.text.len() + LINE_OVERHEAD;
@@ -120,10 +125,25 @@ pub(crate) struct LogReader {
     offset: u64,
     decoder: TaskLogDecoder,
     next_number: Option<u64>,
+    /// The number of the file in which an earlier reader has stopped.
+    resumed_number: Option<u64>,
     lines: LineBuffer,
 }
 
 impl LogReader {
+    /// Returns a reader that reports a gap if the files after `cursor` have been overwritten.
+    fn resuming(cursor: &LogCursor) -> Self {
+        Self {
+            resumed_number: (cursor.position > 0).then_some(cursor.position >> POSITION_BITS_IN_FILE),
+            lines: LineBuffer {
+                last_ms: cursor.at,
+                position: cursor.position,
+                ..LineBuffer::default()
+            },
+            ..Self::default()
+        }
+    }
+
     /// Replaces the open files with `files`, oldest first, skipping those that were already read.
     pub(crate) fn open(&mut self, files: Vec<File>) -> Result<(), LogError> {
         self.files.clear();
@@ -141,7 +161,8 @@ impl LogReader {
                 self.files.push_back((number, file));
             }
         }
-        if let (Some(next), Some((number, _))) = (self.next_number, self.files.front())
+        if let (Some(next), Some((number, _))) =
+            (self.next_number.or(self.resumed_number), self.files.front())
             && *number > next
         {
             let lost = number - next;
@@ -174,8 +195,11 @@ impl LogReader {
         if length == 0 {
             return Ok((LogReadState::CaughtUp, self.lines.take()));
         }
-        self.offset += length as u64;
         let number = *number;
+        if self.offset == 0 {
+            self.lines.position = number << POSITION_BITS_IN_FILE;
+        }
+        self.offset += length as u64;
         for record in self.decoder.push(&buffer[..length])? {
             match record.stream {
                 LogRecordKind::Output => self.lines.add(record.time_ns, false, &record.content),
@@ -203,8 +227,9 @@ impl LogReader {
     /// Returns all buffered log lines, including those that do not end with a newline yet. This is for
     /// callers that will not wait for more output.
     pub(crate) fn flush_partial_lines(&mut self) -> Vec<LogLine> {
-        let unfinished = self.lines.partial.iter_mut().filter_map(Option::take);
-        self.lines.complete.extend(unfinished);
+        for line in std::mem::take(&mut self.lines.partial).into_iter().flatten() {
+            self.lines.push(line);
+        }
         self.lines.take()
     }
 }
@@ -217,6 +242,8 @@ struct LineBuffer {
     complete: Vec<LogLine>,
     partial: [Option<LogLine>; 2],
     last_ms: i64,
+    /// The position of the latest part of a line. It does not depend on the file with which the reader has started.
+    position: u64,
 }
 
 impl LineBuffer {
@@ -224,12 +251,14 @@ impl LineBuffer {
         let at_ms = i64::try_from(time_ns / 1_000_000).unwrap_or(i64::MAX);
         self.last_ms = at_ms;
         for piece in content.split_inclusive(|byte| *byte == b'\n') {
+            self.position = self.position.saturating_add(1);
             let unfinished = &mut self.partial[usize::from(stderr)];
             let line = unfinished.get_or_insert_with(|| LogLine {
                 at: at_ms,
                 stderr,
                 ..LogLine::default()
             });
+            line.position = self.position;
             let ends = piece.ends_with(b"\n");
             line.text
                 .extend_from_slice(piece.strip_suffix(b"\n").unwrap_or(piece));
@@ -241,12 +270,18 @@ impl LineBuffer {
     }
 
     fn push_notice(&mut self, text: String) {
-        self.complete.push(LogLine {
+        self.push(LogLine {
             at: self.last_ms,
             stderr: true,
             text: text.into_bytes(),
             ..LogLine::default()
         });
+    }
+
+    fn push(&mut self, mut line: LogLine) {
+        self.position = self.position.saturating_add(1);
+        line.position = self.position;
+        self.complete.push(line);
     }
 
     fn take(&mut self) -> Vec<LogLine> {

@@ -43,8 +43,8 @@ pub(crate) fn assigned_task(
 }
 
 /// Checks that log lines from a worker belong to the requested task, and clamps their timestamps. A reader
-/// resumes after the newest timestamp that it received, so a timestamp in the future would make it skip later
-/// lines of all tasks.
+/// resumes after the newest timestamp that it received, if it is of release 0.1, so a timestamp in the future would make it
+/// skip later lines of all tasks.
 pub(crate) fn validate_log(
     mut part: LogUp,
     requested: Option<TaskId>,

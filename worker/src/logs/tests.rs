@@ -152,6 +152,33 @@ async fn following_a_log_continues_across_rotation_and_stops_at_task_exit() {
     );
 }
 
+#[tokio::test]
+async fn log_resumes_after_any_line_of_one_millisecond_across_a_rotation() {
+    let directory = tempfile::tempdir().expect("directory");
+    let mut log = writer(directory.path());
+    for _ in 0..6 {
+        log.append(
+            LogRecordKind::Output,
+            1,
+            &[&b"a\nb\n"[..], &[b'x'; 30_000]].concat(),
+        );
+        log.append(LogRecordKind::Error, 1, b"c\n");
+    }
+    log.finish(1);
+    assert!(directory.path().join("previous").exists(), "the log was rotated");
+    let lines = read_log(directory.path(), LogRequest::default()).await;
+    let mut cursor = LogCursor::default();
+    for (index, line) in lines.iter().enumerate() {
+        cursor.advance(line);
+        let request = LogRequest {
+            after: Some(cursor.clone()),
+            ..LogRequest::default()
+        };
+        let rest = read_log(directory.path(), request).await;
+        assert!(rest == lines[index + 1..], "after line {index}");
+    }
+}
+
 #[test]
 fn log_files_overwritten_before_reading_are_reported_as_a_gap() {
     let directory = tempfile::tempdir().expect("directory");
@@ -217,6 +244,7 @@ fn log_batches_fit_in_one_message_and_keep_all_lines() {
         at: 0,
         stderr: false,
         text: vec![b'x'; n],
+        position: 0,
     };
     let lines: Vec<_> = (0..40).map(|n| line(n * 1000)).collect();
     let mut left = VecDeque::from(lines.clone());

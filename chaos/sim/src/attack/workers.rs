@@ -138,6 +138,7 @@ pub(super) async fn foreign_log_lines(fixture: &mut AttackFixture) -> AttackResu
             at: now_ms(),
             stderr: false,
             text: text.into(),
+            position: 0,
         }],
         ..Default::default()
     };

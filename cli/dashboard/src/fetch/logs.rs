@@ -145,6 +145,7 @@ mod tests {
             at,
             stderr: false,
             text: vec![b'x'; bytes],
+            position: 0,
         };
         LogsResponse {
             lines: times.map(line).collect(),

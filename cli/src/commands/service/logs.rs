@@ -8,7 +8,7 @@ use bulkhead_client::error::from_status;
 use bulkhead_client::task::printable_line;
 use bulkhead_proto::selector::SHORT_ID_CHARS;
 use bulkhead_proto::text::printable;
-use bulkhead_proto::wire::{ListItem, LogLine, LogsRequest, LogsResponse, Task};
+use bulkhead_proto::wire::{ListItem, LogCursor, LogLine, LogsRequest, LogsResponse, Task};
 use clap::Args;
 use regex::Regex;
 use serde::Serialize;
@@ -109,7 +109,12 @@ async fn follow(
         attempt: Duration::from_secs(30),
         ..RequestTimeouts::default()
     };
+    let mut received: BTreeMap<Vec<u8>, LogCursor> = BTreeMap::new();
+    // The lines from this time on are new. The nodes' clocks may be behind this machine's.
+    let mut started_ms = text::now_ms();
     loop {
+        // A manager of release 0.1 sends these lines again.
+        let resumed = received.clone();
         let logs_of = async |mut control: Control| control.logs(request.clone()).await;
         let mut stream = connection
             .call(RequestSideEffect::Read, timeouts, &subject, logs_of)
@@ -132,8 +137,14 @@ async fn follow(
             {
                 titles.extend(self::titles(&mut connection, &request).await?);
             }
-            if let Some(newest) = response.lines.iter().map(|line| line.at).max() {
-                request.since = request.since.max(newest + 1);
+            response.lines.retain(|line| {
+                !resumed
+                    .get(&line.task_id)
+                    .is_some_and(|cursor| cursor.covers(line))
+            });
+            for line in &response.lines {
+                received.entry(line.task_id.clone()).or_default().advance(line);
+                started_ms = started_ms.min(line.at);
             }
             response.lines.retain(|line| wanted(line, &titles));
             show(app, &response, &titles, logs.timestamps)?;
@@ -142,11 +153,16 @@ async fn follow(
                 return Err(incomplete_error(&subject, &response.incomplete_task_ids, &titles));
             }
         };
-        // When following, reconnect and resume after the last line received.
+        // When following, reconnect and resume after the last line received from each task.
         if !logs.follow {
             return Err(from_status(&broken, &subject));
         }
-        request.tail = None;
+        if request.tail.take() == Some(0) {
+            request.since = request.since.max(started_ms);
+        }
+        request.after = received.values().cloned().collect();
+        request.after.sort_by_key(|cursor| std::cmp::Reverse(cursor.at));
+        request.after.truncate(LogCursor::MAX_PER_REQUEST);
         connection.reset_endpoint();
         tokio::time::sleep(crate::client::wait::POLL_INTERVAL).await;
     }
@@ -273,6 +289,7 @@ mod tests {
             at: 1_000,
             stderr: true,
             text: b"hi \x1b[2J\n".to_vec(),
+            position: 1,
         };
         assert_eq!(render(&line, "web.1@w1", false), "web.1@w1 | hi \\u{1b}[2J\n");
         assert!(render(&line, "web.1@w1", true).starts_with("1970-01-01T00:00:01.000Z web.1@w1"));

@@ -13,8 +13,8 @@ use bulkhead_platform::sync::lock;
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::{
-    LogLine, LogRequest, LogUp, LogsRequest, LogsResponse, Node, ObjectRef, RelayLogsRequest, Service, Task,
-    TaskState,
+    LogCursor, LogLine, LogRequest, LogUp, LogsRequest, LogsResponse, Node, ObjectRef, RelayLogsRequest,
+    Service, Task, TaskState,
 };
 use bulkhead_proto::{Method, NodeId};
 use bulkhead_raft::state::State;
@@ -190,15 +190,19 @@ fn select_tasks(state: &State, request: &LogsRequest) -> Result<Vec<LogQuery>, S
         }
     };
     tasks.sort_by_key(|task| std::cmp::Reverse(task.meta().map_or(0, |meta| meta.created_index)));
-    let request = LogRequest {
-        follow: request.follow,
-        tail: request.tail,
-        since: request.since,
-        ..Default::default()
+    let request_for = |task: &Task| {
+        let mut cursors = request.after.iter().take(LogCursor::MAX_PER_REQUEST);
+        LogRequest {
+            follow: request.follow,
+            tail: request.tail,
+            since: request.since,
+            after: cursors.find(|cursor| cursor.task_id == task.id).cloned(),
+            ..Default::default()
+        }
     };
     let placed = tasks
         .iter()
-        .filter_map(|task| LogQuery::for_task(state, task, request.clone()));
+        .filter_map(|task| LogQuery::for_task(state, task, request_for(task)));
     Ok(placed.take(MAX_MERGED_LOGS).collect())
 }
 
@@ -298,6 +302,7 @@ pub(crate) fn logs(
         let log = TaskLog {
             is_unstarted,
             workers: workers.clone(),
+            received: query.request.after.clone(),
             query,
             parts: None,
             ended: None,
@@ -357,6 +362,8 @@ enum LogProgress {
 struct TaskLog<W> {
     workers: W,
     query: LogQuery,
+    /// The last line that was passed on. The query has the one at which its stream has started.
+    received: Option<LogCursor>,
     /// The log stream from the worker. `None` before the request is sent and after the stream has ended.
     parts: Option<LogStream>,
     /// A stream that has ended with lines. It keeps them counted against their stack until they are passed on.
@@ -423,6 +430,7 @@ impl<W: WorkerLogClient> TaskLog<W> {
                 return false;
             }
             request.tail = None;
+            request.after.clone_from(&self.received);
         }
         self.attempts += 1;
         self.progress = LogProgress::Requested;
@@ -462,12 +470,20 @@ impl<W: WorkerLogClient> TaskLog<W> {
 
     /// Builds a log response from `lines` and an optional error. Also records the position of the last line,
     /// so that the log resumes there after a reconnect.
-    fn build_response(&mut self, lines: Vec<LogLine>, why: Option<String>) -> LogsResponse {
+    fn build_response(&mut self, mut lines: Vec<LogLine>, why: Option<String>) -> LogsResponse {
         let LogQuery {
             node_name, request, ..
         } = &mut self.query;
-        let after = lines.iter().map(|line| line.at.saturating_add(1));
-        request.since = after.fold(request.since, i64::max);
+        if let Some(after) = &request.after {
+            lines.retain(|line| !after.covers(line));
+        }
+        for line in &lines {
+            self.received.get_or_insert_default().advance(line);
+            // A worker of release 0.1 can resume only at a time.
+            if line.position == 0 {
+                request.since = request.since.max(line.at.saturating_add(1));
+            }
+        }
         let describe = |why: String| {
             format!(
                 "task {:.12} on node {node_name}: {why}",

@@ -209,6 +209,51 @@ async fn following_a_task_log_resumes_after_the_worker_reconnects_and_ends_when_
     assert_eq!(requests, [(Some(2), 0), (None, 11), (None, 21)]);
 }
 
+/// A worker whose log grows by one line of the same millisecond for each request, and that sends all of it each time.
+#[derive(Clone, Default)]
+struct RepeatingWorker(Arc<Mutex<u64>>);
+
+impl WorkerLogClient for RepeatingWorker {
+    fn may_write(&self, _: &[u8]) -> bool {
+        *lock(&self.0) < 4
+    }
+
+    async fn open(&self, _: NodeId, request: &LogRequest) -> Option<LogStream> {
+        let mut written = lock(&self.0);
+        *written += 1;
+        let line = |position| LogLine {
+            task_id: request.task_id.clone(),
+            at: 10,
+            position,
+            ..Default::default()
+        };
+        let lines = (1..=*written).map(line);
+        let part = LogUp {
+            lines: lines.filter(|line| line.at >= request.since).collect(),
+            ..Default::default()
+        };
+        Some(iter([Ok(part)]).boxed())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn reconnect_neither_drops_nor_repeats_lines_of_one_millisecond() {
+    let resumed = LogsRequest {
+        task: id_text(&[20; 16]),
+        follow: true,
+        after: vec![LogCursor {
+            task_id: vec![20; 16],
+            position: 1,
+            at: 10,
+        }],
+        ..Default::default()
+    };
+    let parts = logs(&fixture(), &resumed, &RepeatingWorker::default(), empty().boxed()).expect("a stream");
+    let parts: Vec<LogsResponse> = parts.map(|part| part.expect("no error")).collect().await;
+    let lines = parts.iter().flat_map(|part| &part.lines);
+    assert_eq!(Vec::from_iter(lines.map(|line| line.position)), [2, 3, 4]);
+}
+
 /// A worker whose tasks have stopped after one line. It has no log of task 23 at the first request for it.
 #[derive(Clone, Default)]
 struct StoppedWorker(Arc<Mutex<Vec<LogRequest>>>);
