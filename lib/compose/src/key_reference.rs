@@ -106,6 +106,84 @@ mod tests {
         }
     }
 
+    /// Returns the specs that a file with one service deploys, and its findings and notes.
+    fn outcome(service: &str, sections: &str) -> String {
+        let text = format!("{{services: {{a: {{image: 'a:1', {service}}}}}, {sections}}}");
+        let application = loader::read_document(&text);
+        let findings = [&application.errors, &application.denied, &application.warned];
+        let kinds = Vec::from_iter(findings.into_iter().flatten().map(|finding| &finding.kind));
+        let services = application.services.iter();
+        let specs = Vec::from_iter(services.map(|service| (&service.spec, &service.notes)));
+        format!("{kinds:?} {specs:?}")
+    }
+
+    /// The table of keys cannot show a key that is lost only with a certain value, or next to another key.
+    #[test]
+    fn key_changes_the_spec_or_is_reported_in_every_context() {
+        const SECTIONS: &str = "volumes: {v: {}}, networks: {n: {}}, configs: {c: {external: true}}";
+        let mount_options = "read_only: true; volume: {nocopy: true}; volume: {subpath: a}; \
+            tmpfs: {size: 1m}; tmpfs: {mode: 1}; bind: {propagation: shared}; consistency: cached";
+        for (context, keys) in [
+            (
+                "volumes: [{type: volume, source: v, target: /a, KEY}]",
+                mount_options,
+            ),
+            ("volumes: [{type: tmpfs, target: /a, KEY}]", mount_options),
+            (
+                "volumes: [{type: tmpfs, target: /a, KEY}]",
+                "source: v; x-persist: true",
+            ),
+            ("volumes: [{source: v, target: /a, KEY}]", "x-persist: false"),
+            (
+                "volumes: [{target: /a, KEY}]",
+                "type: bind; type: tmpfs; type: image",
+            ),
+            ("networks: [n], KEY", "network_mode: none"),
+            (
+                "KEY",
+                "ipc: none; userns_mode: keep-id; pid: other; external_links: ['b:c']",
+            ),
+            (
+                "deploy: {resources: {limits: {memory: 1g}}}, KEY",
+                "mem_limit: 2g",
+            ),
+            (
+                "networks: {n: {KEY}}",
+                "aliases: [b]; ipv4_address: 192.0.2.1; priority: 1",
+            ),
+            (
+                "configs: [{source: c, KEY}]",
+                "target: /b; uid: '1'; gid: '1'; mode: 0400",
+            ),
+            (
+                "ports: [{target: 80, published: 81, KEY}]",
+                "protocol: udp; mode: host; host_ip: 127.0.0.1; name: a; app_protocol: http",
+            ),
+        ] {
+            let without = outcome(&context.replace("KEY", "x-none: 1"), SECTIONS);
+            assert!(without.starts_with("[] "), "{context}: {without}");
+            for key in keys.split("; ") {
+                assert_ne!(
+                    outcome(&context.replace("KEY", key), SECTIONS),
+                    without,
+                    "{key} in {context}"
+                );
+            }
+        }
+        for (section, keys) in [
+            (
+                "configs: {c: {content: a, KEY}}",
+                "environment: B; external: true",
+            ),
+            ("volumes: {v: {external: true, KEY}}", "driver_opts: {size: 1g}"),
+        ] {
+            for key in keys.split("; ") {
+                let outcome = outcome("init: true", &section.replace("KEY", key));
+                assert!(!outcome.starts_with("[] "), "{key} in {section}");
+            }
+        }
+    }
+
     #[test]
     fn documentation_contains_up_to_date_table_of_stack_file_keys() {
         let page = include_str!("../../../docs/reference/stack-files.md");

@@ -165,6 +165,17 @@ impl StackFileReader<'_> {
                 }
                 ComposeKeyHandler::Alias => {
                     let path: Vec<&str> = key.note.trim_start_matches("as ").split('.').collect();
+                    let other = path.iter().try_fold(node, |map, name| map.get(name));
+                    if other.is_some_and(|other| other.text() != value.text()) {
+                        let what =
+                            format!("{name} and {} differ, and only one has an effect", path.join("."));
+                        self.add(
+                            StackFileFindingKind::Ignored,
+                            &value.location,
+                            what,
+                            "remove one of them",
+                        );
+                    }
                     self.fields(&value.nested_under(&path), keys, into);
                 }
             }

@@ -156,13 +156,42 @@ impl MountSpec {
             .source
             .as_ref()
             .is_some_and(|source| source.starts_with(['/', '.', '~']));
+        if let Some((what, help)) = self.find_misplaced_option() {
+            reader.bad_value(location, what, help);
+        }
         let shown = match self.kind {
             Some("tmpfs") => self.add_tmpfs(target, &mut to.spec),
             Some("bind") if self.source.is_some() => self.add_path(reader, location, target, to),
             None if is_path => self.add_path(reader, location, target, to),
             _ => self.volume(reader, location, target, &mut to.spec),
         };
+        let is_persistent = shown["kind"] != "tmpfs";
+        if shown["kind"] != "beside" && self.persist.is_some_and(|wanted| wanted != is_persistent) {
+            let what = "x-persist applies only to a local path, such as ./data";
+            reader.bad_value(
+                location,
+                what,
+                "remove it; a volume keeps its data, and a tmpfs does not",
+            );
+        }
         to.mounts.push(shown);
+    }
+
+    /// Returns the error and the hint for an option that the mount's type cannot apply.
+    fn find_misplaced_option(&self) -> Option<(&'static str, &'static str)> {
+        let has_source = self.source.as_ref().is_some_and(|source| !source.is_empty());
+        match self.kind {
+            Some("tmpfs") if self.read_only => Some(("a tmpfs cannot be read-only", "remove read_only")),
+            Some("tmpfs") if has_source => Some(("a tmpfs has no source", "remove it, or change the type")),
+            Some("tmpfs") if self.no_copy => Some(("nocopy applies only to a volume", "remove it")),
+            Some("tmpfs") => None,
+            Some("bind") if self.source.is_none() => Some(("the bind mount has no source", VOLUME_HINT)),
+            _ if self.size.is_some() => Some((
+                "tmpfs.size applies only to a mount of type tmpfs",
+                "limit a volume in its definition, with driver_opts: {size: 1g}",
+            )),
+            _ => None,
+        }
     }
 
     // Each of the next three methods adds one kind of mount to the spec, and returns its `stack config` output.

@@ -172,6 +172,31 @@ fn file(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ResourceDefi
     });
 }
 
+/// Reports the keys of a definition that another of its keys would override.
+fn report_unused_content(
+    reader: &mut StackFileReader<'_>,
+    location: &SourceLocation,
+    of: &ResourceDefinition,
+) {
+    let sources = [&of.file, &of.content, &of.environment]
+        .into_iter()
+        .flatten()
+        .count();
+    if of.external && (sources > 0 || of.template || of.size().is_some()) {
+        let what =
+            "an external object is used as it is, so its content, template_driver or size has no effect";
+        reader.add(
+            StackFileFindingKind::Ignored,
+            location,
+            what,
+            "remove that key, or 'external'",
+        );
+    } else if sources > 1 {
+        let what = "only one of 'file', 'content' and 'environment' can be set";
+        reader.bad_value(location, what, "remove the others");
+    }
+}
+
 /// Reads all resources of one kind.
 pub(crate) fn read(
     reader: &mut StackFileReader<'_>,
@@ -182,6 +207,7 @@ pub(crate) fn read(
     let entries = node.map_or(&[][..], |node| reader.entries(node));
     for (name, value) in entries {
         let mut resource = reader.item(value, keys, ResourceDefinition::default());
+        report_unused_content(reader, &value.location, &resource);
         if resource.external && resource.name.is_empty() {
             resource.name = name.to_string();
         }

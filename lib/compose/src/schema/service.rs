@@ -200,8 +200,8 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
         }
     })
     .denied(""),
-    SchemaKey::unread("external_links")
-        .unsupported("services in the same network find each other by name"),
+    SchemaKey::custom("external_links", external_links)
+        .ignored_with_warning("services in the same network find each other by name; an alias is an error"),
     SchemaKey::unread("expose")
         .ignored_with_warning("services in the same network can reach all of each other's ports"),
     SchemaKey::unread("logging")
@@ -216,7 +216,8 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
         .ignored_with_warning("for Windows; limit CPUs with deploy.resources.limits.cpus"),
     SchemaKey::unread("oom_score_adj mem_swappiness memswap_limit cpu_rt_runtime cpu_rt_period")
         .ignored_with_warning(NODE_MANAGED_NOTE),
-    SchemaKey::unread("cpuset cgroup_parent blkio_config").unsupported(NODE_MANAGED_NOTE),
+    SchemaKey::unread("cpuset").unsupported("tasks are not pinned to CPUs; limit them with cpus"),
+    SchemaKey::unread("cgroup_parent blkio_config").unsupported(NODE_MANAGED_NOTE),
     SchemaKey::unread("storage_opt").unsupported("use a volume with a size instead"),
     SchemaKey::unread("annotations").ignored_with_warning("for other tools"),
     SchemaKey::unread("attach").ignored_with_warning("for 'docker compose up'"),
@@ -336,6 +337,17 @@ fn privileged(reader: &mut StackFileReader<'_>, node: &YamlNode, _: &mut Service
     }
 }
 
+/// Rejects the aliases in `external_links`. A link without one changes nothing, as under Docker.
+fn external_links(reader: &mut StackFileReader<'_>, node: &YamlNode, _: &mut ServiceBuilder) {
+    for (location, link) in reader.texts(node) {
+        if let Some((name, alias)) = link.split_once(':').filter(|(name, alias)| name != alias) {
+            let what = format!("an alias for the external service {name} is not supported");
+            let help = format!("add {alias} to that service's aliases in a network that both services use");
+            reader.add(StackFileFindingKind::Unsupported, &location, what, help);
+        }
+    }
+}
+
 fn runtime(reader: &mut StackFileReader<'_>, node: &YamlNode, _: &mut ServiceBuilder) {
     let is_default = |name: &String| matches!(&**name, "" | "runc" | "io.containerd.runc.v2");
     if let Some(name) = reader.text(node).filter(|name| !is_default(name)) {
@@ -436,6 +448,10 @@ fn host_namespace(reader: &mut StackFileReader<'_>, node: &YamlNode, _: &mut Ser
         let what = format!("with '{text}' the task would share a namespace with its host or another service");
         let help = "remove the setting; to see a node's resources, use 'bulkhead node inspect'";
         reader.add(StackFileFindingKind::HostNamespace, &node.location, what, help);
+    } else if !matches!(&*text, "" | "private" | "shareable") {
+        let what = format!("the namespace mode '{text}' is not supported");
+        let help = "remove the setting; every task has its own namespaces";
+        reader.add(StackFileFindingKind::Unsupported, &node.location, what, help);
     }
 }
 
@@ -481,6 +497,10 @@ fn network_mode(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut Serv
             let what = format!("unknown network mode '{other}'");
             reader.bad_value(&node.location, what, "write network_mode: none, or omit the key");
         }
+    }
+    if matches!(&*mode, "none" | "host") && !to.spec.networks.is_empty() {
+        let what = format!("a service with network_mode: {mode} cannot be attached to networks");
+        reader.bad_value(&node.location, what, "remove either 'network_mode' or 'networks'");
     }
     reader.show("network_mode", mode);
 }
