@@ -23,6 +23,7 @@ fi
 exec "$@"
 END
 
+umask 022 # the user postgres reads the configuration
 mkdir -p "$work/shop/conf"
 cd "$work/shop"
 cat >compose.yaml <<'END'

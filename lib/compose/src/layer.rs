@@ -229,6 +229,10 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         fs::create_dir_all(directory.path().join("conf/d")).expect("create directories");
         fs::write(directory.path().join("conf/d/a.ini"), "a").expect("the file is writable");
+        for (path, mode) in [("conf", 0o775), ("conf/d", 0o755), ("conf/d/a.ini", 0o664)] {
+            let permissions = fs::Permissions::from_mode(mode);
+            fs::set_permissions(directory.path().join(path), permissions).expect("the mode is set");
+        }
         let config = ConfigReference {
             name: "c".into(),
             path: "/etc/c.conf".into(),

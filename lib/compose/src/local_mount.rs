@@ -8,8 +8,10 @@ mod path;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use bulkhead_proto::limits::MAX_USER_ID;
 use bulkhead_proto::mount::LOCAL_FILES_PREFIX;
 use bulkhead_proto::wire::UploadMount;
 
@@ -230,6 +232,19 @@ fn add_mount(
         let what = format!("{path} is mounted read-only, because {reason}; a write to {target} fails");
         let help = format!("add :ro if the service only reads it. To keep what tasks write, {fix}");
         reader.add(StackFileFindingKind::ReadOnlyMount, &mount.location, what, help);
+    }
+    if staging_path.is_none()
+        && let Ok(local) = reader.directory.join(&source.name).metadata()
+        && local.mode() & 0o004 == 0
+        && local.uid().max(local.gid()) <= MAX_USER_ID
+    {
+        service.notes.push(format!(
+            "{target} keeps the owner {}:{} and the mode {:o} of {path}, so other users in a task cannot read it. If the \
+             service reports 'Permission denied', run 'chmod -R a+rX {path}'",
+            local.uid(),
+            local.gid(),
+            local.mode() & 0o777
+        ));
     }
     service.spec.uploads.push(UploadMount {
         path: staging_path.as_ref().unwrap_or(target).clone(),

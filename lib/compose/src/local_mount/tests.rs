@@ -227,3 +227,26 @@ fn short_option_without_an_effect_is_reported() {
         );
     }
 }
+
+#[test]
+fn upload_that_not_all_users_can_read_is_reported() {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    let directory = tempfile::tempdir().expect("a directory");
+    let (stack, file) = (
+        directory.path().join("stack.yml"),
+        directory.path().join("a.conf"),
+    );
+    let text = "services: {a: {image: 'a:1', volumes: ['./a.conf:/a.conf:ro']}}";
+    fs::write(&stack, text).expect("the file is writable");
+    fs::write(&file, "content").expect("the file is writable");
+    for (mode, is_reported) in [(0o644, false), (0o600, true)] {
+        fs::set_permissions(&file, fs::Permissions::from_mode(mode)).expect("the mode is set");
+        let (application, _) = load(&LoadOptions {
+            files: vec![stack.clone()],
+            ..LoadOptions::default()
+        });
+        let notes = &application.services[0].notes;
+        assert_eq!(notes.iter().any(|note| note.contains("chmod")), is_reported);
+    }
+}
