@@ -62,6 +62,7 @@ pub fn build_specs(stack: &str, application: &ComposeApplication) -> StackServic
             errors.push(format!("{error} of a service; {}", error.hint()));
         }
         errors.extend(conflicting_build(application, service));
+        errors.extend(read_only_tmpfs(application, service));
         for note in notes {
             match shared_notes.iter_mut().find(|(known, _)| *known == note) {
                 Some((_, services)) => services.push(&service.name),
@@ -103,6 +104,18 @@ fn conflicting_build(application: &ComposeApplication, service: &ServiceDefiniti
             first.name
         )
     })
+}
+
+/// Returns an error if the service mounts a tmpfs-backed volume read-only. Each task has its own, so it would stay empty.
+fn read_only_tmpfs(application: &ComposeApplication, service: &ServiceDefinition) -> Option<String> {
+    let is_tmpfs = |volume: &ResourceDefinition| volume.option("type") == "tmpfs";
+    let mut mounts = service.spec.volumes.iter();
+    let mount = mounts
+        .find(|mount| mount.read_only && application.volumes.get(&mount.source).is_some_and(is_tmpfs))?;
+    Some(format!(
+        "the volume {} is a tmpfs, which is private to each task and cannot be read-only; remove ':ro', or the volume's driver_opts",
+        mount.source
+    ))
 }
 
 /// A generated stack file is invalid, or has a setting that Bulkhead never allows.
@@ -172,6 +185,16 @@ fn spec(
         spec.ports.clear();
     }
     volumes(stack, application, &mut spec, notes);
+    for config in &spec.configs {
+        let name = &config.name;
+        let definition = application.configs.get(name);
+        if !application.is_cluster_config(name) && definition.is_some_and(|config| !config.labels.is_empty())
+        {
+            notes.push(format!(
+                "the labels of the config {name} have no effect: it is uploaded as a file of the service"
+            ));
+        }
+    }
     let uploaded = spec
         .configs
         .extract_if(.., |config| !application.is_cluster_config(&config.name));

@@ -681,3 +681,39 @@ fn value_that_would_not_take_effect_is_rejected() {
         );
     }
 }
+
+#[test]
+fn key_and_its_alias_must_have_the_same_value() {
+    for (keys, errors) in [
+        ("mem_limit: 1g, deploy: {resources: {limits: {memory: 1024m}}}", 0),
+        ("mem_limit: 2g, deploy: {resources: {limits: {memory: 1g}}}", 1),
+        ("cpus: 0.5, deploy: {resources: {limits: {cpus: '0.50'}}}", 0),
+        ("cpus: 0.5, deploy: {resources: {limits: {cpus: '0.25'}}}", 1),
+        ("scale: 2, deploy: {replicas: 3}", 1),
+    ] {
+        let text = format!("services: {{a: {{image: 'a:1', {keys}}}}}");
+        assert_eq!(crate::loader::read_document(&text).errors.len(), errors, "{keys}");
+    }
+}
+
+#[test]
+fn read_only_tmpfs_volume_and_labels_of_an_uploaded_config_are_reported() {
+    let text = "\
+services:
+  a: {image: 'a:1', volumes: ['v:/v:ro'], configs: [c]}
+volumes: {v: {driver_opts: {type: tmpfs}}}
+configs: {c: {content: text, labels: {team: a}}}
+";
+    let specs = crate::build_specs("shop", &crate::loader::read_document(text));
+    let mentions = |lines: &[String], text: &str| lines.iter().any(|line| line.contains(text));
+    assert!(
+        mentions(&specs.errors, "cannot be read-only"),
+        "{:?}",
+        specs.errors
+    );
+    assert!(
+        mentions(&specs.notes, "labels of the config c"),
+        "{:?}",
+        specs.notes
+    );
+}

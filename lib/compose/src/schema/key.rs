@@ -9,6 +9,7 @@ use crate::location::SourceLocation;
 use crate::schema::field::ComposeSchemaField;
 use crate::schema::reader::StackFileReader;
 use crate::syntax::yaml::{YamlNode, YamlValue};
+use crate::value::quantity;
 
 /// The level of support for a key. No level accepts a key and ignores it silently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -130,6 +131,15 @@ pub(crate) fn exported<T>(keys: &[SchemaKey<T>], of: &mut T) -> Json {
     without_empty(keys.iter().map(entry).collect())
 }
 
+/// Returns whether two values of the key `name` are equal, such as `1g` and `1024m`.
+fn is_same_quantity(name: &str, first: &str, second: &str) -> bool {
+    let parse = |text: &str| match name {
+        "cpus" => quantity::cpus(text).ok(),
+        _ => quantity::size(text).ok(),
+    };
+    first == second || parse(first).is_some_and(|number| Some(number) == parse(second))
+}
+
 impl StackFileReader<'_> {
     /// Reads the keys of a YAML map, in the order in which `keys` lists them. If two keys set the same field,
     /// the key that is listed later takes precedence.
@@ -166,15 +176,11 @@ impl StackFileReader<'_> {
                 ComposeKeyHandler::Alias => {
                     let path: Vec<&str> = key.note.trim_start_matches("as ").split('.').collect();
                     let other = path.iter().try_fold(node, |map, name| map.get(name));
-                    if other.is_some_and(|other| other.text() != value.text()) {
-                        let what =
-                            format!("{name} and {} differ, and only one has an effect", path.join("."));
-                        self.add(
-                            StackFileFindingKind::Ignored,
-                            &value.location,
-                            what,
-                            "remove one of them",
-                        );
+                    if let Some((text, other)) = value.text().zip(other.and_then(YamlNode::text))
+                        && !is_same_quantity(name, text, other)
+                    {
+                        let what = format!("{name} is {text}, but {} is {other}", path.join("."));
+                        self.bad_value(&value.location, what, "remove one of them");
                     }
                     self.fields(&value.nested_under(&path), keys, into);
                 }
