@@ -21,6 +21,7 @@ fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
         "task_mounts_can_be_nested_inside_each_other",
         "uploaded_directory_can_be_mounted_inside_another_mount_and_can_be_read_only",
         "upload_hides_only_its_target_and_follows_the_symlinks_of_the_image",
+        "volume_and_tmpfs_follow_the_symlinks_of_the_image",
         "volume_is_removed_on_request_unless_in_use",
         "image_symlink_cannot_redirect_volume_over_sandbox_mounts",
     ]);
@@ -556,6 +557,31 @@ fn upload_hides_only_its_target_and_follows_the_symlinks_of_the_image() {
         spec.user = "1000:1000".to_owned();
         let output = node.run(&spec).1;
         assert!(output.starts_with("/var/link/old Permission denied"), "{output}");
+    }
+}
+
+#[test]
+fn volume_and_tmpfs_follow_the_symlinks_of_the_image() {
+    if !has_root() {
+        return;
+    }
+    let mut node = TestLauncher::start();
+    // The task writes through the symlink's target, which only the mount makes writable.
+    for (task, tmpfs, volume, written) in [
+        ("a", "/other", "/var/run/app", "/run/app"),
+        ("b", "/var/run/app", "/other", "/run/app"),
+        ("c", "/var/run", "/run/app", "/var/run/app"),
+        ("d", "/run", "/var/run/app", "/run/app"),
+    ] {
+        let image = vec![LayerArchiveBuilder::scratch().symlink("var/run", "../run")];
+        let seen = append_and_list(&mut node, task, image, [written, "x"], |spec| {
+            spec.volumes = vec![at(None, volume)];
+            spec.tmpfs = vec![Tmpfs {
+                path: tmpfs.into(),
+                size_bytes: 1 << 20,
+            }];
+        });
+        assert!(seen.ends_with("kept 1000:1001 644 x \n"), "{task}: {seen}");
     }
 }
 

@@ -43,6 +43,7 @@ use zeroize::Zeroizing;
 mod host;
 mod host_ids;
 mod image;
+mod layout;
 mod local_files;
 mod overlay;
 mod primitive;
@@ -54,6 +55,7 @@ mod volumes;
 mod writable;
 
 use host::HostMounts;
+use layout::Layout;
 use overlay::Overlay;
 use primitive::*;
 pub(crate) use primitive::{NOSUID_NODEV, attach, change_root, clone_tree, new_mount, tmpfs_noswap};
@@ -136,8 +138,8 @@ struct PendingMount {
 
 #[derive(Debug)]
 enum MountKind {
-    /// A mount that the launcher adds to every sandbox. Its mount point is in a generated overlayfs layer
-    /// above the image, which hides whatever the image has at that path.
+    /// A tmpfs, or a mount that the launcher adds to every sandbox. The mount point of the latter is in a generated
+    /// overlayfs layer above the image, which hides whatever the image has at that path.
     Internal,
     /// The `/run/secrets` mount. Its mount point comes from a generated layer above the image.
     Secrets,
@@ -149,10 +151,7 @@ enum MountKind {
         scan: Option<PrivilegeScan>,
     },
     /// An uploaded file or directory.
-    Image {
-        /// Its path without the image's symlinks.
-        target: String,
-    },
+    Image,
     /// A secret or config, with its owner if the spec sets one.
     File(Option<FileOwner>),
     Volume {
@@ -236,8 +235,6 @@ impl StagedMounts {
         }
         for tmpfs_spec in &in_memory {
             let tmpfs_mount = tmpfs(base, tmpfs_spec.size_bytes, "1777", DATA_ONLY).step("create a tmpfs")?;
-            create_nested_mount_points(tmpfs_mount.as_fd(), &tmpfs_spec.path, &all_mount_points)
-                .step("create a mount point inside a tmpfs")?;
             placed.push(PendingMount::new(
                 &tmpfs_spec.path,
                 tmpfs_mount,
@@ -279,24 +276,12 @@ impl StagedMounts {
             lower: self.lower.clone(),
             storage: self.writable.then_some("/u"),
         };
-        let mut root = overlay.mount().step("mount the image's layers")?;
-        let is_missing = |(path, mode): &MountPoint| match *mode {
-            UNINITIALIZED_MODE => open_in(&root, path, OFlags::DIRECTORY).is_err(),
-            FILE_MOUNT_MODE => {
-                !is_inside_disk_mount(path, &self.mount_points)
-                    && open_in(&root, path, OFlags::empty()).is_err()
-            }
-            _ => false,
-        };
-        if self.mount_points.iter().any(is_missing) {
-            // The image has a whiteout or a dangling symlink at a mount point, so put our own mount points on
-            // top.
-            root = overlay
-                .add_top_layer(root, "/v")
-                .step("remount the image's layers")?;
-        }
-        let (uploads, root) = image::Uploads::open(self, &mut overlay, root).step("open an uploaded file")?;
-        let of_image = &uploads.mounts;
+        let root = overlay.mount().step("mount the image's layers")?;
+        let (layout, root) =
+            Layout::build(self, &mut overlay, root).step("create the task's mount points")?;
+        let of_image = &layout.uploads;
+        let resolve = |(path, mode): &MountPoint| (layout.target(path).to_owned(), *mode);
+        let mount_points: Vec<MountPoint> = self.mount_points.iter().map(resolve).collect();
         if self.protects_system {
             system::protect(&root).step("make the system directories read-only")?;
         }
@@ -304,12 +289,20 @@ impl StagedMounts {
         attach_below(&root, &self.dev, "dev").step("attach /dev")?;
         let terminals = new_devpts().step("mount /dev/pts")?;
         attach_below(&root, &terminals, "dev/pts").step("mount /dev/pts")?;
-        // Attach parents before their children, so that no mount hides another.
+        // Attach parents before their children, so that no mount hides another. If symlinks lead two mounts to one
+        // target, a tmpfs must not hide the other.
         let mut mounts: Vec<&PendingMount> = self.mounts.iter().chain(of_image).collect();
-        mounts.sort_by(|a, b| uploads.target(&a.path).cmp(uploads.target(&b.path)));
+        mounts.sort_by_cached_key(|placed| {
+            let is_on_top = !matches!(placed.kind, MountKind::Internal);
+            (
+                layout.target(&placed.path).to_owned(),
+                is_on_top,
+                placed.path.clone(),
+            )
+        });
         // A new volume starts with the image's files, even if an outer volume will hide them.
         let in_image = |placed: &&PendingMount| match placed.kind {
-            MountKind::Volume { .. } => open_in(&root, &placed.path, OFlags::DIRECTORY).ok(),
+            MountKind::Volume { .. } => open_in(&root, layout.target(&placed.path), OFlags::DIRECTORY).ok(),
             _ => None,
         };
         let image_directories: Vec<Option<OwnedFd>> = mounts.iter().map(in_image).collect();
@@ -321,7 +314,7 @@ impl StagedMounts {
                 image,
                 local_files: upload.map(|upload| &upload.mount),
             };
-            placed.attach(&root, &self.mount_points, &sources)?;
+            placed.attach(&root, layout.target(&placed.path), &mount_points, &sources)?;
         }
         make_read_only(&self.dev).step("make /dev read-only")?;
 
@@ -345,7 +338,7 @@ impl StagedMounts {
     pub(crate) fn apply_ownership(&self, spec: &TaskSpec, user: &ResolvedUser) -> Result<(), LauncherError> {
         for PendingMount { path, mount, kind } in &self.mounts {
             match kind {
-                MountKind::Internal | MountKind::Host { .. } | MountKind::Image { .. } => {}
+                MountKind::Internal | MountKind::Host { .. } | MountKind::Image => {}
                 MountKind::Secrets => secrets::apply_ownership(mount, spec, user)?,
                 MountKind::File(owner) => {
                     if let Some(owner) = owner {
@@ -375,15 +368,19 @@ impl PendingMount {
         PendingMount { path, mount, kind }
     }
 
+    /// Attaches the mount at `path`. That path and `mount_points` are those of the [`Layout`].
     fn attach(
         &self,
         root: &OwnedFd,
+        path: &str,
         mount_points: &[MountPoint],
         sources: &volumes::VolumeSources<'_>,
     ) -> Result<(), LauncherError> {
-        let PendingMount { path, mount, kind } = self;
+        let PendingMount { mount, kind, .. } = self;
         match kind {
             MountKind::Internal | MountKind::Secrets => {
+                create_nested_mount_points(mount.as_fd(), path, mount_points)
+                    .step("create a mount point inside a tmpfs")?;
                 attach_below(root, mount, path).step("attach one of the sandbox's standard mounts")
             }
             MountKind::File(_) | MountKind::Host { .. } => {
@@ -400,13 +397,13 @@ impl PendingMount {
                 // No other mount hides a part of this one yet.
                 let top = if *mode == FILE_MOUNT_MODE {
                     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
-                    openat2(root, path.as_str(), setuid::READ_ANY_FILE, Mode::empty(), resolve)
+                    openat2(root, path, setuid::READ_ANY_FILE, Mode::empty(), resolve)
                 } else {
                     open_directory(mount, ".")
                 };
                 scan.run(top).step("remove the setuid bits in a bind mount")
             }
-            MountKind::Image { target } => image::attach(mount, root, target).step("attach an uploaded file"),
+            MountKind::Image => image::attach(mount, root, path).step("attach an uploaded file"),
             MountKind::Volume { .. } => {
                 volumes::attach(mount, root, path, mount_points, sources).step("attach a volume")
             }

@@ -52,7 +52,7 @@ pub(super) fn enter_stage(base: u32) -> Result<(), LauncherError> {
     attach(&stage, "stage").step("enter the staging root")?;
     rustix::process::fchdir(&stage).step("enter the staging root")?;
     let owner = FilesystemUidGuard::become_id(base);
-    for directory in ["proc", "b", "f", "l", "m", "q", "r", "s", "u", "v", "void"] {
+    for directory in ["proc", "b", "f", "l", "m", "q", "r", "s", "u", "void"] {
         create_dirs(directory).step("create the staging root")?;
     }
     File::create("empty").step("create the staging root")?;
@@ -78,12 +78,8 @@ pub(super) fn build_skeleton(
     for target in ["/dev", "/proc", "/etc", "/run/secrets"] {
         create_dirs(format!("s{target}"))?;
     }
-    for (target, _) in mount_points
-        .iter()
-        .filter(|(_, mode)| *mode != UNINITIALIZED_MODE && *mode != FILE_MOUNT_MODE)
-    {
-        // These hide the modes of the image's parent directories, which must stay writable. The umask is 0.
-        fs::create_dir_all(format!("s{target}"))?;
+    if with_mode(mount_points, 0o755).any(|path| path == "/tmp") {
+        create_dirs("s/tmp")?;
     }
     for (target, _) in groups {
         create_dirs(format!("s/{target}"))?;
@@ -106,23 +102,18 @@ pub(super) fn build_skeleton(
     fs::create_dir_all(format!("b{}", spec.workdir))?;
     // These directories get a mode that denies access, so handle children before their parents.
     directories.sort_by(|a, b| b.cmp(a));
-    for layer in ["b", "v"] {
-        for path in
-            with_mode(mount_points, FILE_MOUNT_MODE).filter(|path| !is_inside_disk_mount(path, mount_points))
-        {
-            let target = format!("{layer}{path}");
-            create_dirs(Path::new(&target).parent().unwrap_or(Path::new(layer)))?;
-            File::create(target)?;
-        }
-        for path in &directories {
-            create_dirs(format!("{layer}{path}"))?;
-        }
-        for path in &directories {
-            fs::set_permissions(
-                format!("{layer}{path}"),
-                fs::Permissions::from_mode(UNINITIALIZED_MODE),
-            )?;
-        }
+    for path in
+        with_mode(mount_points, FILE_MOUNT_MODE).filter(|path| !is_inside_disk_mount(path, mount_points))
+    {
+        let target = format!("b{path}");
+        create_dirs(Path::new(&target).parent().unwrap_or(Path::new("b")))?;
+        File::create(target)?;
+    }
+    for path in &directories {
+        create_dirs(format!("b{path}"))?;
+    }
+    for path in &directories {
+        fs::set_permissions(format!("b{path}"), fs::Permissions::from_mode(UNINITIALIZED_MODE))?;
     }
     let name = format!("{}\n", spec.hostname);
     for (file, text) in [("hostname", &name), ("hosts", hosts), ("resolv.conf", resolver)] {
