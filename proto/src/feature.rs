@@ -37,7 +37,8 @@ pub enum GatedFeature {
     DiskLimits,
     /// The field `Volume.expires_at`.
     ProvisionalVolumes,
-    /// An upload below `mount::LOCAL_FILES_PREFIX`. A launcher of release 0.1 would not apply it to its volume.
+    /// An upload below `mount::LOCAL_FILES_PREFIX`, which a launcher of release 0.1 would not apply to its volume, and the
+    /// field `CopyFiles.compare`.
     LocalEdits,
     /// Claiming an instance again derives no audit record, because managers aggregate these claims.
     AggregatedClaims,

@@ -10,7 +10,8 @@ const SANDBOX_PATHS: [&str; 5] = ["/proc", "/sys", "/dev", "/tmp", "/run/secrets
 /// The placeholder for the slot number in a volume name, as in Docker.
 pub const SLOT_PLACEHOLDER: &str = "{{.Task.Slot}}";
 
-/// The start of the path of an upload whose files the launcher applies to a volume. A number and the volume's mount point follow.
+/// The start of the path of an upload whose files the launcher applies to a volume. `SERVICE.NUMBER` and the volume's mount
+/// point follow.
 pub const LOCAL_FILES_PREFIX: &str = "/.bulkhead-local/";
 
 /// Returns whether the edits of a local directory are applied to the volume of `mount` when a task of `spec` starts.
@@ -18,7 +19,7 @@ pub fn follows_local_files(spec: &ServiceSpec, mount: &VolumeMount) -> bool {
     let uploads = spec.uploads.iter();
     uploads
         .filter_map(|upload| upload.path.strip_prefix(LOCAL_FILES_PREFIX))
-        .any(|rest| rest.trim_start_matches(|letter: char| letter.is_ascii_digit()) == mount.path)
+        .any(|rest| rest.trim_start_matches(|letter: char| letter != '/') == mount.path)
 }
 
 /// Returns whether any replica of a service with `mount` may use the volume `name`.

@@ -202,6 +202,44 @@ pub async fn send(
     Ok(warnings)
 }
 
+/// Sends `input` to the remote process, and returns its output. Fails if that exceeds `max_bytes`.
+pub(crate) async fn exchange(
+    connection: &mut ApiConnection,
+    request: CopyRequest,
+    input: &[u8],
+    max_bytes: usize,
+) -> Result<Vec<u8>, ClientError> {
+    let (sender, mut outputs) = request.open(connection).await?;
+    let upload = async {
+        // If the stream has ended, its output has the reason.
+        for part in input.chunks(CHUNK_BYTES) {
+            drop(sender.send(input_message(Up::Data(part.to_vec()))).await);
+        }
+        drop(sender.send(input_message(Up::EndOfInput(EndOfInput {}))).await);
+        Ok::<(), ClientError>(())
+    };
+    let (to, mut parts) = mpsc::channel::<Vec<u8>>(CHUNK_QUEUE_CAPACITY);
+    let collect = async {
+        let mut output: Vec<u8> = Vec::new();
+        while let Some(part) = parts.recv().await {
+            output.extend(part);
+            if output.len() > max_bytes {
+                let (reason, help) = ("the response is too large", "the worker may be compromised");
+                return Err(ClientError::new(
+                    Code::UnexpectedResponse,
+                    &request.subject,
+                    reason,
+                    help,
+                ));
+            }
+        }
+        Ok(output)
+    };
+    let (_warnings, (), output) =
+        tokio::try_join!(pump_output(&mut outputs, &request, Some(to)), upload, collect)?;
+    Ok(output)
+}
+
 /// Forwards the stdout of the remote copy process to `parts` until that process exits, and returns its result.
 async fn pump_output(
     outputs: &mut ExecOutputStream,

@@ -4,6 +4,7 @@
 mod anonymous;
 mod build;
 mod change;
+mod conflicts;
 mod deploy;
 mod inputs;
 mod pins;

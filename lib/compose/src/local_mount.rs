@@ -209,9 +209,9 @@ fn add_mount(
     }
     let (staging_path, read_only) = match storage {
         Storage::FollowingVolume if !mount.read_only => {
-            // The number keeps the files of nested mounts apart.
-            let number = service.local_files.len();
-            (Some(format!("{LOCAL_FILES_PREFIX}{number}{target}")), true)
+            // The volume records each service's last upload. The number keeps the files of nested mounts apart.
+            let (name, number) = (&service.name, service.local_files.len());
+            (Some(format!("{LOCAL_FILES_PREFIX}{name}.{number}{target}")), true)
         }
         Storage::FollowingVolume | Storage::Volume => return,
         Storage::ReadOnlyUpload => (None, true),

@@ -185,6 +185,24 @@ services:
     cluster.ok("stack deploy -c shop.yml shop");
     assert!(in_task("show /etc/app/db.conf").contains("second"));
     assert!(in_task("show /data/added").contains("later"));
+
+    // The task has appended to this file.
+    write("data/kept", "edited\n");
+    let (conflict, invalid) = (
+        cluster.run("stack deploy -c shop.yml shop"),
+        bulkhead_proto::Code::Invalid,
+    );
+    conflict.assert_error(invalid.exit() as i32, invalid.as_str());
+    assert!(in_task("keep /data").contains("seed row"));
+    write("data/kept", "seed\n");
+
+    // A rollback would delete this file.
+    write("data/more/kept", "seed\n");
+    cluster.ok("stack deploy -c shop.yml shop");
+    assert!(in_task("keep /data/more row").contains("seed row"));
+    let conflict = cluster.run("stack rollback -y shop").assert_contains("more/kept");
+    conflict.assert_error(invalid.exit() as i32, invalid.as_str());
+
     cluster.ok("stack rm shop");
     let deployment = cluster.ok("stack deploy -c shop.yml shop");
     assert!(deployment.contains("./data on worker-2"), "{deployment}");

@@ -234,7 +234,9 @@ fn start_copy(
         confine::redirect_stdio(theirs.each_ref().map(AsFd::as_fd))?;
         sys::close_all_but(report).step("close descriptors")?;
         let memory_bytes = match copy {
-            CopyOperation::Out { .. } => MAX_COPY_MEMORY_BYTES + archive::MAX_LINK_TABLE_BYTES,
+            CopyOperation::Out { .. } | CopyOperation::Compare => {
+                MAX_COPY_MEMORY_BYTES + archive::MAX_LINK_TABLE_BYTES
+            }
             CopyOperation::In { .. } | CopyOperation::All => MAX_COPY_MEMORY_BYTES,
         };
         set_limit(Resource::Data, memory_bytes, memory_bytes).step("set resource limits")?;
@@ -244,6 +246,7 @@ fn start_copy(
             CopyOperation::Out { path } if pauses_tasks => snapshot::export(path),
             CopyOperation::Out { path } => archive::export_unpaused(path),
             CopyOperation::All if is_on_node_disk => archive::import_to_node_disk(),
+            CopyOperation::Compare => archive::compare_volume(),
             _ => archive::copy(copy),
         })
     })?;

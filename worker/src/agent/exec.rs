@@ -71,7 +71,9 @@ pub(crate) enum ExecError {
 pub(crate) fn launcher_request(request: wire::ExecRequest) -> Result<(Request, Option<OwnedFd>), ExecError> {
     let command = request.command.ok_or(ExecError::Missing("command"))?;
     let pause_timeout_ms = command.copy.as_ref().and_then(pause_timeout_ms);
+    let is_comparison = command.copy.as_ref().is_some_and(|copy| copy.compare);
     let copy = command.copy.and_then(|copy| copy.way).map(|way| match way {
+        Way::Out(_) if is_comparison => CopyOperation::Compare,
         Way::Out(path) => CopyOperation::Out { path },
         Way::In(path) => CopyOperation::In { path },
         Way::All(_) => CopyOperation::All,
@@ -124,7 +126,7 @@ fn pause_timeout_ms(copy: &wire::CopyFiles) -> Option<u64> {
         0 => millis(limits::VOLUME_PAUSE_TIMEOUT).unsigned_abs(),
         timeout_ms => timeout_ms,
     };
-    (matches!(copy.way, Some(Way::Out(_))) && !copy.no_pause).then_some(timeout_ms)
+    (matches!(copy.way, Some(Way::Out(_))) && !copy.no_pause && !copy.compare).then_some(timeout_ms)
 }
 
 /// Returns the read end of a pipe that holds the key.

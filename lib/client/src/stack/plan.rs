@@ -8,7 +8,9 @@ use bulkhead_proto::Digest;
 use bulkhead_proto::stack_name::stored_image_name;
 use serde::{Serialize, Serializer};
 
-use super::{LoadedStack, LocalVolume, ObjectChange, PullPolicy, ServiceAction, ServiceChange, storage};
+use super::{
+    LoadedStack, LocalVolume, ObjectChange, PullPolicy, ServiceAction, ServiceChange, conflicts, storage,
+};
 use crate::image::{self, ResolvedImage};
 use crate::service::signing::ServiceDefinitionSigner;
 use crate::{Client, ClientError, Code, Frontend, text};
@@ -201,6 +203,7 @@ impl Client {
     /// If the stack cannot be deployed, reports an [`Event::Problem`](crate::Event::Problem) for each reason, and fails with
     /// the code that summarizes them. Fails with [`Code::Conflict`] if a [`PlanMode::Reviewed`] plan is out of date. Fails with
     /// [`Code::OtherOwner`] if the options name no stack, and the files name one that is in use by another project.
+    /// Fails with [`Code::Invalid`] if a local edit conflicts with what a task has written to a volume.
     pub async fn plan(
         &mut self,
         stack: LoadedStack,
@@ -226,6 +229,7 @@ impl Client {
             stack.if_index = reviewed.index;
         }
         Box::pin(stack.apply_pins(connection)).await?;
+        let uploads = stack.volume_uploads()?;
         let mut response = Box::pin(stack.check(frontend, connection, options)).await?;
         Box::pin(stack.check_project(connection, &self.config)).await?;
         *volumes = storage::find_local_volumes(connection, stack).await?;
@@ -262,6 +266,13 @@ impl Client {
             &mut self.connection,
             &response,
             signs_definitions,
+        ))
+        .await?;
+        Box::pin(conflicts::check(
+            &mut self.connection,
+            &uploads,
+            volumes,
+            &services,
         ))
         .await?;
         let (directories, files) = stack.paths_read();

@@ -6,7 +6,7 @@ use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{DeployStackRequest, RevisionState, Service};
 use serde::Serialize;
 
-use super::{Deployment, ObjectChange, ServiceChange};
+use super::{Deployment, ObjectChange, ServiceChange, conflicts};
 use crate::connection::Control;
 use crate::{Client, ClientError, Code, service, text};
 
@@ -99,7 +99,8 @@ impl Client {
     /// Returns the services of a stack to the specs of a revision that succeeded. Jobs do not run again.
     ///
     /// # Errors
-    /// [`Code::NotFound`] if the stack does not have that revision anymore.
+    /// [`Code::NotFound`] if the stack does not have that revision anymore. [`Code::Invalid`] if its local files
+    /// conflict with what a task has written to a volume, or if only a job would apply them.
     pub async fn roll_back(
         &mut self,
         stack: &str,
@@ -111,15 +112,31 @@ impl Client {
                 .require_feature(GatedFeature::StackRevisions, &subject),
         )
         .await?;
-        let request = DeployStackRequest {
+        let request = |dry_run: bool| DeployStackRequest {
             request_id: text::new_id().to_vec(),
             stack: stack.to_owned(),
             rollback_to: revision.get(),
+            dry_run,
             ..DeployStackRequest::default()
         };
+        let planned = Box::pin(
+            self.connection
+                .change(&subject, request(true), Control::deploy_stack),
+        )
+        .await?
+        .changes;
+        let mut current: Vec<Service> = self.connection.all().await?;
+        current.retain(|found| !found.removing && service::newest(found).stack == stack);
+        Box::pin(conflicts::check_rollback(
+            &mut self.connection,
+            &current,
+            revision.get(),
+            &planned,
+        ))
+        .await?;
         let response = self
             .connection
-            .change(&subject, request, Control::deploy_stack)
+            .change(&subject, request(false), Control::deploy_stack)
             .await?;
         let kept = response.changes.iter().filter(|change| change.orphaned);
         let kept = Vec::from_iter(kept.filter_map(|change| Some(&change.before.as_ref()?.name)));

@@ -330,7 +330,7 @@ mod tests {
         let (renamed, plain) = (mounting("old", "/data"), mounting("new", "/data"));
         let mut following = plain.clone();
         following.uploads.push(UploadMount {
-            path: "/.bulkhead-local/0/data".into(),
+            path: "/.bulkhead-local/web.0/data".into(),
             read_only: true,
         });
         for (old, new, asks) in [

@@ -113,7 +113,7 @@ fn uploaded_directory_excludes_subdirectories_that_are_mounted_as_volumes() {
     let below = Vec::from_iter(
         uploaded
             .iter()
-            .filter_map(|path| path.strip_prefix(".bulkhead-local/0/code/")),
+            .filter_map(|path| path.strip_prefix(".bulkhead-local/s0.0/code/")),
     );
     assert_eq!(below, [".wh..wh..opq", "Dockerfile", "stack.yml"]);
     let notes = build_specs("shop", &stack.application).notes;

@@ -52,7 +52,7 @@ impl ServiceMount {
 }
 
 /// Returns the paths of a spec's volumes, tmpfs mounts and bind mounts.
-pub(crate) fn mount_points(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
+pub fn mount_points(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
     let volumes = spec.volumes.iter().map(|mount| &*mount.path);
     let in_memory = spec.tmpfs.iter().map(|mount| &*mount.path);
     let of_host = spec.bind_mounts.iter().map(|mount| &*mount.path);

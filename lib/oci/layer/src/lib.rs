@@ -4,8 +4,10 @@
 //! validates the entries before it uploads an image. A layer that a worker cannot unpack is therefore
 //! rejected at load time, with the same message.
 //!
-//! [`volume`] encodes the archives of volumes, which the launcher and the CLI also share.
+//! [`volume`] encodes the archives of volumes, and [`local`] describes uploaded directories. The launcher and the CLI
+//! also share these.
 
+pub mod local;
 mod source;
 pub mod tar;
 mod tree;

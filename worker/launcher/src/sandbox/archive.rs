@@ -35,6 +35,7 @@ pub(crate) fn copy(request: &CopyOperation) -> i32 {
             extract(Path::new(path), BufReader::new(stream(io::stdin().as_fd())?)).map(|()| true)
         }
         CopyOperation::All => import(|_| Ok(())),
+        CopyOperation::Compare => Err(io::Error::other("only a volume can be compared with local files")),
     };
     exit_code(run())
 }
@@ -42,6 +43,15 @@ pub(crate) fn copy(request: &CopyOperation) -> i32 {
 /// Writes an archive of a volume to stdout, like [`copy`], while its tasks may run.
 pub(crate) fn export_unpaused(path: &str) -> i32 {
     let run = || export_volume(Path::new(path), BufWriter::new(stream(io::stdout().as_fd())?));
+    exit_code(run().map(|()| true))
+}
+
+/// Compares a volume with the list of local files on stdin, and writes the result to stdout, like [`copy`].
+pub(crate) fn compare_volume() -> i32 {
+    let run = || {
+        let (input, output) = (stream(io::stdin().as_fd())?, stream(io::stdout().as_fd())?);
+        super::mounts::compare_local_files(Path::new("/"), input, output)
+    };
     exit_code(run().map(|()| true))
 }
 

@@ -50,7 +50,7 @@ pub(crate) fn run_task(
     nix::unistd::sethostname(&spec.hostname).step("set the host name")?;
 
     // 2. Assemble the root file system, and set namespaced sysctls while procfs is writable.
-    stage.assemble(|proc| {
+    stage.assemble(error, |proc| {
         // Allow privileged ports without a capability. Forbid nested user namespaces, even if a seccomp
         // filter allows them.
         if !spec.host_network {

@@ -56,6 +56,7 @@ mod writable;
 
 use host::HostMounts;
 use layout::Layout;
+pub(crate) use local_files::compare as compare_local_files;
 use overlay::Overlay;
 use primitive::*;
 pub(crate) use primitive::{NOSUID_NODEV, attach, change_root, clone_tree, new_mount, tmpfs_noswap};
@@ -117,6 +118,8 @@ pub(crate) struct StagedMounts {
     /// The detached mounts.
     mounts: Vec<PendingMount>,
     image_mounts: Vec<ImageMount>,
+    /// The hex digits of the last layer's diff ID. That layer holds the uploads, if there are any.
+    last_layer: String,
     /// All mount points of the task. A mount point that lies inside another mount must be created in that
     /// mount.
     mount_points: Vec<MountPoint>,
@@ -260,15 +263,20 @@ impl StagedMounts {
             dev,
             mounts: placed,
             image_mounts: spec.image_mounts.clone(),
+            last_layer: spec
+                .layers
+                .last()
+                .map_or_else(String::new, |layer| layer.hex().to_owned()),
             mount_points: all_mount_points,
             workload_api,
         })
     }
 
     /// Assembles the task's root file system and pivots into it. The calling process must be privileged in
-    /// the task's namespaces. `configure_proc` runs while procfs is writable.
+    /// the task's namespaces. `configure_proc` runs while procfs is writable. `log` is the task's stderr.
     pub(crate) fn assemble(
         &self,
+        log: BorrowedFd<'_>,
         configure_proc: impl FnOnce(BorrowedFd<'_>) -> Result<(), LauncherError>,
     ) -> Result<(), LauncherError> {
         let mut overlay = Overlay {
@@ -307,12 +315,15 @@ impl StagedMounts {
         };
         let image_directories: Vec<Option<OwnedFd>> = mounts.iter().map(in_image).collect();
         for (placed, image) in mounts.into_iter().zip(image_directories) {
-            let upload = of_image
-                .iter()
-                .find(|upload| local_files::volume_path(&upload.path) == Some(placed.path.as_str()));
+            let local_files = of_image.iter().find_map(|upload| {
+                let (service, mount_point) = bulkhead_layer::local::parse_upload_path(&upload.path)?;
+                (mount_point == placed.path).then_some((service, &upload.mount))
+            });
             let sources = volumes::VolumeSources {
                 image,
-                local_files: upload.map(|upload| &upload.mount),
+                local_files,
+                layer: &self.last_layer,
+                log,
             };
             placed.attach(&root, layout.target(&placed.path), &mount_points, &sources)?;
         }

@@ -51,6 +51,14 @@ pub(crate) fn fork(
     Ok(Some(PidfdProcess { pid, pidfd: handle }))
 }
 
+/// Takes a read lease on `file` until it is closed. Fails with `WouldBlock` if any process has the file open or mapped for
+/// writing.
+pub(crate) fn take_read_lease(file: BorrowedFd<'_>) -> io::Result<()> {
+    // SAFETY: F_SETLEASE takes an integer, and accesses no memory.
+    Errno::result(unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_RDLCK) })?;
+    Ok(())
+}
+
 /// Exits without running exit handlers, which in a child of [`fork`] belong to the parent.
 pub(crate) fn exit_now(code: i32) -> ! {
     // SAFETY: `_exit` has no preconditions.

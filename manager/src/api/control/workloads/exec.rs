@@ -150,6 +150,10 @@ fn is_import(command: &ExecCommand) -> bool {
         .is_some_and(|copy| !matches!(copy.way, Some(Way::Out(_))))
 }
 
+fn is_comparison(command: &ExecCommand) -> bool {
+    command.copy.as_ref().is_some_and(|copy| copy.compare)
+}
+
 /// Plans to end the expiry of a provisional volume before a user adds files to it. A deployment imports only into a
 /// replacement.
 fn plan_to_keep(target: ExecTarget<'_>, command: &ExecCommand) -> Option<PlannedTransaction> {
@@ -207,6 +211,7 @@ fn audit_detail(state: &State, target: ExecTarget<'_>, command: &ExecCommand) ->
     let what = match way {
         None if command.port != 0 => format!("connecting to port {}", command.port),
         None => command.command.first().cloned().unwrap_or_default(),
+        Some(Way::Out(_)) if is_comparison(command) => "comparing local files".to_owned(),
         Some(Way::Out(path)) => format!("reading {path}"),
         Some(Way::In(path)) => format!("writing {path}"),
         Some(Way::All(_)) => "writing everything".to_owned(),
@@ -242,6 +247,9 @@ impl ControlService {
         }
         if command.port != 0 {
             GatedFeature::PortForwarding.require(queries::feature_version(state.unrestricted()))?;
+        }
+        if is_comparison(&command) {
+            GatedFeature::LocalEdits.require(queries::feature_version(state.unrestricted()))?;
         }
         // Do not audit a command that cannot run.
         manager_of_target(&self.context, &self.peers, &state, target)?;

@@ -33,6 +33,8 @@ pub enum CopyOperation {
     },
     /// Extracts the tar archive on stdin into the root directory, preserving owners.
     All,
+    /// Reads a `bulkhead_layer::local::Candidate` from stdin, and writes its comparison with a volume to stdout.
+    Compare,
 }
 
 /// The size of a terminal, in characters.

@@ -7,6 +7,7 @@
 use super::*;
 use crate::clock;
 use crate::safe_fs::tree;
+use bulkhead_layer::local::Upload;
 use rustix::fs::{FlockOperation, Stat, fchmod, flock};
 use std::time::Duration;
 
@@ -20,8 +21,12 @@ const INIT_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) struct VolumeSources<'a> {
     /// The image's directory at the volume's path, if it has one.
     pub(super) image: Option<OwnedFd>,
-    /// The uploaded files of the local directory that the volume stands for.
-    pub(super) local_files: Option<&'a OwnedFd>,
+    /// The task's service, and its uploaded files of the local directory that the volume stands for.
+    pub(super) local_files: Option<(&'a str, &'a OwnedFd)>,
+    /// The hex digits of the diff ID of the layer with those files.
+    pub(super) layer: &'a str,
+    /// The task's log, which names the files that they displace.
+    pub(super) log: BorrowedFd<'a>,
 }
 
 /// Attaches a volume at `path`. A new volume is initialized with the image's content, owner and mode at that
@@ -36,9 +41,18 @@ pub(super) fn attach(
     let target = open_in(root, path, OFlags::DIRECTORY)?;
     let image = sources.image.as_ref().unwrap_or(&target);
     let directory = init_once(mount, |directory| populate(directory, image))?;
-    if let Some(upload) = sources.local_files {
-        local_files::apply(upload, &directory)
+    if let Some((service, files)) = sources.local_files {
+        let upload = Upload::new(
+            service,
+            path,
+            mount_points.iter().map(|(other, _)| other.as_str()),
+        );
+        let kept = local_files::apply(files, upload, sources.layer, &directory)
             .map_err(|error| io::Error::new(error.kind(), format!("{path}: {error}")))?;
+        for line in kept {
+            let line = format!("bulkhead: {path}: {line}\n");
+            let _ = rustix::io::write(sources.log, line.as_bytes()); // the task starts without it
+        }
     }
     create_nested_mount_points(directory.as_fd(), path, mount_points)?;
     attach_to(mount, &target)
