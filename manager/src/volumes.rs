@@ -1,6 +1,7 @@
 //! The changes to named volumes that both the API and the leader plan. The node that hosts a volume stores and deletes
 //! its content.
 
+pub(crate) mod anonymous;
 pub(crate) mod companions;
 pub(crate) mod expiry;
 pub(crate) mod loss;
@@ -127,6 +128,14 @@ pub(crate) fn existing<'a>(state: &'a State, id: &[u8]) -> Result<&'a Volume, St
 
 /// Fails if a non-terminal task uses the volume. The error names its service only if `state` shows the task.
 pub(crate) fn check_no_live_tasks(state: &State, volume: &Volume) -> Result<(), Status> {
+    // Such a service would not follow the volume to another ID, and its tasks do not list the volume.
+    let mut specs = state.unrestricted().services().filter_map(current_spec);
+    if specs.any(|spec| anonymous::uses(state, spec, volume)) {
+        return Err(Code::InUse.to_status(
+            format!("a service uses volume {} as an anonymous volume", volume.name),
+            "first deploy a new version of that service, which names the volume",
+        ));
+    }
     let Some(task) = live_tasks(state.unrestricted(), volume).next() else {
         return Ok(());
     };
@@ -153,7 +162,9 @@ pub(crate) fn mounting_services<'a>(
     state: &'a State,
     volume: &'a Volume,
 ) -> impl Iterator<Item = &'a Service> {
-    let mounts = |spec: &ServiceSpec| spec.volumes.iter().any(|mount| may_use(mount, &volume.name));
+    let mounts = move |spec: &ServiceSpec| {
+        spec.volumes.iter().any(|mount| may_use(mount, &volume.name)) || anonymous::uses(state, spec, volume)
+    };
     state
         .services()
         .filter(move |service| !service.removing && current_spec(service).is_some_and(mounts))

@@ -75,6 +75,8 @@ pub enum GatedFeature {
     JointMoves,
     /// A copy of a volume that keeps extended attributes, hard links and holes. It depends on the two workers' versions only.
     FaithfulCopies,
+    /// Relying on a node to keep the data of an anonymous volume, and rejecting a new one, which a CLI of release 0.1 creates.
+    KeptAnonymousVolumes,
     /// The field `VolumeMove.permit`.
     VolumePermits,
     /// A task of the old spec next to an update's waiting replacement. A leader of release 0.1 could start both.
@@ -164,6 +166,7 @@ impl GatedFeature {
             Self::AbandonedMoves => (2, "storing why a volume's move was given up"),
             Self::JointMoves => (2, "moving several volumes together"),
             Self::FaithfulCopies => (2, "copying a volume without loss"),
+            Self::KeptAnonymousVolumes => (2, "keeping the data of an anonymous volume"),
             Self::VolumePermits => (2, "moving a volume with a signed permit"),
             Self::InterimTasks => (2, "running the old spec while an update waits"),
             Self::SharedSignerHealth => (2, "asking all managers about an external signer"),

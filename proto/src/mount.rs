@@ -2,13 +2,17 @@
 
 use std::path::Path;
 
-use crate::wire::{BindMount, ServiceSpec, Volume, VolumeMount, VolumeMove};
+use crate::wire::{BindMount, Image, ServiceSpec, Volume, VolumeMount, VolumeMove};
+use crate::{Digest, VolumeId};
 
 /// Mount points that the sandbox provides. Image volumes at or below these paths are ignored.
 const SANDBOX_PATHS: [&str; 5] = ["/proc", "/sys", "/dev", "/tmp", "/run/secrets"];
 
 /// The placeholder for the slot number in a volume name, as in Docker.
 pub const SLOT_PLACEHOLDER: &str = "{{.Task.Slot}}";
+
+/// The length of the readable part of the name for an anonymous volume. It leaves room for the hash and the slot.
+const READABLE_CHARS: usize = 45;
 
 /// The start of the path of an upload whose files the launcher applies to a volume. `SERVICE.NUMBER` and the volume's mount
 /// point follow.
@@ -86,6 +90,59 @@ pub fn unmounted_image_volumes(spec: &ServiceSpec, image_volumes: &[String]) -> 
     paths
 }
 
+/// Returns a mount with a name for each anonymous volume of `spec` whose data must outlive a task, including the
+/// `image_volumes` that no mount covers.
+pub fn anonymous_mounts(spec: &ServiceSpec, image_volumes: &[String]) -> Vec<VolumeMount> {
+    // A volume at /tmp only makes that directory executable or large, and must not tie a replica to its node.
+    let is_kept = |mount: &&VolumeMount| mount.source.is_empty() && !mount.read_only && mount.path != "/tmp";
+    let paths = spec
+        .volumes
+        .iter()
+        .filter(is_kept)
+        .map(|mount| mount.path.clone());
+    let named = |path: String| VolumeMount {
+        source: anonymous_volume_name(spec, &path),
+        path,
+        read_only: false,
+    };
+    paths
+        .chain(unmounted_image_volumes(spec, image_volumes))
+        .map(named)
+        .collect()
+}
+
+/// Returns whether `mount` of the service with this name is one of [`anonymous_mounts`].
+pub fn was_anonymous(service: &str, mount: &VolumeMount) -> bool {
+    mount
+        .source
+        .ends_with(&anonymous_volume_suffix(service, &mount.path))
+}
+
+/// Returns the name of the volumes at `path`. It must never change, or a deployment would start with empty volumes.
+fn anonymous_volume_name(spec: &ServiceSpec, path: &str) -> String {
+    let suffix = anonymous_volume_suffix(&spec.name, path);
+    let path = path.replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
+    let readable = format!("{}{path}", spec.name);
+    // The stack's prefix decides who owns the volume.
+    let length = READABLE_CHARS.max(spec.stack.len() + 1);
+    format!("{readable:.length$}{suffix}")
+}
+
+fn anonymous_volume_suffix(service: &str, path: &str) -> String {
+    let hash = Digest::of(format!("{service}:{path}").as_bytes()).hex();
+    format!("-{hash:.8}.{SLOT_PLACEHOLDER}")
+}
+
+/// Returns the ID under which a node keeps an anonymous volume that its spec does not name. `name` is its source in
+/// [`anonymous_mounts`], with the slot. The volume of that name later gets the same ID, and thus the data.
+pub fn anonymous_volume_id(service_id: &[u8], name: &str) -> VolumeId {
+    let mut input = b"bulkhead anonymous volume 1\0".to_vec();
+    input.extend_from_slice(service_id);
+    input.extend_from_slice(name.as_bytes());
+    let digest = Digest::of(&input);
+    VolumeId::from_bytes(std::array::from_fn(|index| digest.as_bytes()[index]))
+}
+
 /// Normalizes a path as container engines do: makes it absolute and resolves `.` and `..`. Returns an empty
 /// string for the root.
 pub fn normalize_path(path: &str) -> String {
@@ -98,6 +155,15 @@ pub fn normalize_path(path: &str) -> String {
         }
     }
     parts.iter().map(|part| format!("/{part}")).collect()
+}
+
+impl Image {
+    /// Returns the paths that the image declares as volumes on any platform.
+    pub fn declared_volumes(&self) -> Vec<String> {
+        let platforms = self.platform_images().iter();
+        let configs = platforms.filter_map(|image| image.config.as_ref());
+        configs.flat_map(|config| config.volumes.clone()).collect()
+    }
 }
 
 impl Volume {

@@ -5,10 +5,9 @@
 
 mod compose;
 
-use bulkhead_proto::Digest;
-use bulkhead_proto::mount::SLOT_PLACEHOLDER;
+use bulkhead_proto::mount::was_anonymous;
 use bulkhead_proto::spec::DockerSpec;
-use bulkhead_proto::wire::{PublishedPort, RestartPolicy, ServiceSpec, VolumeMount};
+use bulkhead_proto::wire::{PublishedPort, RestartPolicy, ServiceSpec};
 use serde_json::Value;
 
 use crate::error::ApiError;
@@ -186,14 +185,8 @@ fn preserve_native_settings(current: &ServiceSpec, updated: &mut ServiceSpec) {
     }
 }
 
-/// Returns whether the client library has named `mount` for an anonymous volume or a `VOLUME` of the image. Such a mount is
-/// not reported, because a client that compares the mounts with its own would update the service at every run.
-pub(crate) fn was_anonymous(service: &str, mount: &VolumeMount) -> bool {
-    let hash = Digest::of(format!("{service}:{}", mount.path).as_bytes()).hex();
-    mount.source.ends_with(&format!("-{hash:.8}.{SLOT_PLACEHOLDER}"))
-}
-
-/// Keeps each mount that [`was_anonymous`], unless the update mounts something else at its path.
+/// Keeps each mount that [`was_anonymous`], unless the update mounts something else at its path. Such a mount is not
+/// reported, because a client that compares the mounts with its own would update the service at every run.
 fn preserve_anonymous_volumes(current: &ServiceSpec, updated: &mut ServiceSpec) {
     let mounts = current.volumes.iter();
     for mount in mounts.filter(|mount| was_anonymous(&current.name, mount)) {

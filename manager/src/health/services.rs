@@ -333,7 +333,7 @@ impl<'a> ObservedService<'a> {
             let request = PlacementRequest::new(state, &self.service.id, spec);
             request.is_some_and(|request| others.any(|other| request.suits(other)))
         };
-        let (severity, cause, command) = if has_volumes(spec) {
+        let (severity, cause, command) = if has_volumes(state, spec) {
             (Advice, "their volumes are on that node", "service ps")
         } else if spec.pack {
             (Advice, "the service packs its replicas", "service ps")

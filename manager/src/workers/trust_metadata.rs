@@ -97,7 +97,7 @@ fn signed_paths(node_tasks: &NodeTasks<'_>) -> BTreeSet<String> {
     // The worker checks a write to a volume against a service's definition, even if it runs no task of that service.
     let current = state.services().filter_map(current_spec);
     let mut paths: BTreeSet<String> = paths.flatten().collect();
-    for spec in current.filter(|spec| spec.allow_exec && has_volumes(spec)) {
+    for spec in current.filter(|spec| spec.allow_exec && has_volumes(state, spec)) {
         paths.extend(
             ServiceDefinition::parse(&spec.definition)
                 .ok()

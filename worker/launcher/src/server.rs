@@ -327,6 +327,7 @@ impl LauncherServer {
             }
             Request::RemoveLayer { diff_id } => self.remove_layer(requester, diff_id),
             Request::RemoveVolume { volume } => self.remove_volume(requester, &volume),
+            Request::NameVolume { task, index, volume } => self.name_volume(&task, index, &volume),
             Request::Volumes { after } => self.list_volumes(after.as_ref()),
             Request::Layers { after } => {
                 let (layers, more) = page(self.layers.records_after(after.as_ref()).cloned());

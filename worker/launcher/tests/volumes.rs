@@ -78,6 +78,33 @@ fn task_does_not_get_the_anonymous_volume_of_an_earlier_task_with_its_id() {
 }
 
 #[test]
+fn anonymous_volume_that_is_named_while_its_task_runs_outlives_the_task() {
+    if !has_root() {
+        return;
+    }
+    let mut node = TestLauncher::start();
+    let image = LayerArchiveBuilder::scratch().file("data/first", b"from the image", 0o644);
+    let mut old = node.spec("old", vec![image], &["sleep"]);
+    old.volumes = vec![at(None, "/data"), at(None, "/other")];
+    node.start_task(&old).unwrap();
+    let name = |index| Request::NameVolume {
+        task: old.task.clone(),
+        index,
+        volume: volume("kept"),
+    };
+    node.request(name(0)).unwrap();
+    node.request(name(0)).expect("the request can be repeated");
+    assert!(node.request(name(1)).is_err(), "it would replace a volume");
+    node.clear();
+
+    let image = vec![LayerArchiveBuilder::scratch()];
+    let seen = append_and_list(&mut node, "new", image, ["/data", ""], |spec| {
+        spec.volumes = vec![at(Some("kept"), "/data")];
+    });
+    assert!(seen.contains("from the image"), "{seen}");
+}
+
+#[test]
 fn new_volume_is_initialized_from_image_and_persists() {
     if !has_root() {
         return;

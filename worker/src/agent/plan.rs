@@ -229,7 +229,10 @@ fn plan_early_removals(agent_state: &AgentState, max_tasks: usize, plan: &mut Ag
 
 /// Returns the assignment for a task that the launcher reports. Returns `None` if the task's fencing token
 /// differs from the assignment's, because the task is then a stale copy.
-fn find_assignment<'a>(assignments: &'a NodeAssignments, status: &TaskStatus) -> Option<&'a TaskAssignment> {
+pub(super) fn find_assignment<'a>(
+    assignments: &'a NodeAssignments,
+    status: &TaskStatus,
+) -> Option<&'a TaskAssignment> {
     let assignment = assignments.task_by_launcher_id(&status.task);
     assignment.filter(|assignment| assignment.fence == status.epoch)
 }

@@ -3,6 +3,7 @@
 //! Each pass lists the current state, plans, records events and spawns actions. Wake-ups carry no decisions,
 //! so a restart, new assignments and a task's exit all take the same path.
 
+mod anonymous_volumes;
 mod image_gc;
 mod operations;
 mod publish;
@@ -165,6 +166,8 @@ pub struct WorkerAgent<F, N> {
     /// Removed volumes that have not been reported yet. If a report is lost, the managers request the removal
     /// again.
     removed_volumes: Vec<VolumeId>,
+    /// The running tasks whose anonymous volumes need no name anymore.
+    has_named_volumes: BTreeSet<LaunchId>,
     announcement: ShutdownNotificationState,
     /// The tokens that cancel the health checks of a task's current run.
     health_checks: BTreeMap<TaskId, CancellationToken>,
@@ -210,6 +213,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             inventory: watch::Sender::default(),
             published_ports: None,
             removed_volumes: Vec::new(),
+            has_named_volumes: BTreeSet::new(),
             announcement: ShutdownNotificationState::Unsent,
             health_checks: BTreeMap::new(),
         };
@@ -228,6 +232,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
     ) -> Result<(), AgentError> {
         loop {
             self.world.launched = self.runtime.tasks().await?;
+            Box::pin(self.name_anonymous_volumes()).await;
             let layers = self.runtime.layers().await?;
             self.world.layers = self.images.update_layers(&layers, &self.world);
             let wait = self.sync_store().min(self.reconcile().map_err(AgentError::Disk)?);
@@ -593,6 +598,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         for (name, assigned) in names.iter().zip(&assignment.volumes) {
             used.claim(assigned, name, epoch)?;
         }
+        self.claim_anonymous_volumes(assignment, &image)?;
         self.trust
             .record_start(assignment)
             .map_err(|denial| denial.message())?;

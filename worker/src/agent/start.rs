@@ -7,10 +7,12 @@ use bulkhead_launcher_protocol::message::{
     BindMount, BuiltinCommand, ImageMount, MAX_DESTINATIONS, MAX_MESSAGE_BYTES, ProcessOptions, SandboxMode,
     TaskNetworkConfig, TaskResourceLimits, TaskSpec, TaskVolumeMount, Tmpfs, Ulimit, WORKLOAD_API_PATH,
 };
-use bulkhead_proto::mount::{normalize_path, unmounted_image_volumes};
+use bulkhead_proto::mount::{
+    SLOT_PLACEHOLDER, anonymous_mounts, anonymous_volume_id, normalize_path, unmounted_image_volumes,
+};
 use bulkhead_proto::spec::SandboxSpec;
 use bulkhead_proto::template::TemplateValues;
-use bulkhead_proto::{limits, wire};
+use bulkhead_proto::{VolumeId, limits, wire};
 use bulkhead_proxy::{DISCOVERY_API, DNS_SERVER, Services, TaskRoutes, task_address};
 use zeroize::Zeroizing;
 
@@ -370,7 +372,7 @@ fn volumes_in_memory(assignment: &TaskAssignment) -> impl Iterator<Item = Tmpfs>
 }
 
 /// Returns the service's volumes, plus an anonymous volume for each image volume that no other mount covers.
-fn volumes(assignment: &TaskAssignment, image: &AssignedImage) -> Vec<TaskVolumeMount> {
+pub(super) fn volumes(assignment: &TaskAssignment, image: &AssignedImage) -> Vec<TaskVolumeMount> {
     let spec = &assignment.spec;
     let mut named = assignment.volumes.iter();
     let on_disk = spec
@@ -402,7 +404,44 @@ fn volumes(assignment: &TaskAssignment, image: &AssignedImage) -> Vec<TaskVolume
             path,
             read_only: false,
         });
-    volumes.chain(anonymous).take(limits::MAX_TASK_VOLUMES).collect()
+    let mut mounts = Vec::from_iter(volumes.chain(anonymous).take(limits::MAX_TASK_VOLUMES));
+    for kept in kept_volumes(assignment, image) {
+        if let Some(mount) = mounts.iter_mut().find(|mount| mount.path == kept.path) {
+            mount.volume.get_or_insert(assignment::volume(kept.id));
+        }
+    }
+    mounts
+}
+
+/// An anonymous volume that the spec does not name, and that this node keeps for the next task of the replica.
+#[derive(Debug)]
+pub(super) struct KeptVolume {
+    pub(super) path: String,
+    pub(super) name: String,
+    pub(super) id: VolumeId,
+}
+
+/// Returns the anonymous volumes that must outlive a task. Only a spec from release 0.1 has any.
+pub(super) fn kept_volumes(assignment: &TaskAssignment, image: &AssignedImage) -> Vec<KeptVolume> {
+    if assignment.is_one_off {
+        return Vec::new();
+    }
+    // The data of a global service belongs to the node, whose slot can change.
+    let slot = if assignment.spec.global {
+        0
+    } else {
+        assignment.slot
+    };
+    let keep = |mount: wire::VolumeMount| {
+        let name = mount.source.replace(SLOT_PLACEHOLDER, &slot.to_string());
+        KeptVolume {
+            path: mount.path,
+            id: anonymous_volume_id(assignment.service.as_bytes(), &name),
+            name,
+        }
+    };
+    let mounts = anonymous_mounts(&assignment.spec, &image.config.volumes);
+    mounts.into_iter().map(keep).collect()
 }
 
 /// Returns `value`, or `default` if `value` is unset (the zero value).
@@ -421,6 +460,7 @@ mod tests {
     use super::*;
     use crate::agent::assignments::tests::{wire_image, wire_task};
     use bulkhead_launcher_protocol::message::SecretFile;
+    use std::collections::BTreeSet;
 
     fn spec_of(service: wire::ServiceSpec, config: wire::ImageConfig) -> Result<TaskSpec, String> {
         let mut task = wire_task(1, wire::DesiredState::Running);
@@ -680,7 +720,28 @@ mod tests {
         let spec = spec_of(service, config).expect("spec");
         let paths: Vec<&str> = spec.volumes.iter().map(|volume| &*volume.path).collect();
         assert_eq!(paths, ["/own", "/data", "/var/log"]);
-        assert!(spec.volumes.iter().all(|volume| volume.volume.is_none()));
+        let ids = BTreeSet::from_iter(spec.volumes.iter().filter_map(|mount| mount.volume.as_ref()));
+        assert_eq!(ids.len(), 3, "each volume outlives the task");
+    }
+
+    #[test]
+    fn anonymous_volume_passes_only_to_the_tasks_of_its_replica() {
+        let mut image = AssignedImage::try_from(wire_image()).expect("image");
+        image.config.volumes = words("/data");
+        let volume = |number: u8, slot: u32, is_one_off: bool| {
+            let task = TaskAssignment::try_from(wire_task(1, wire::DesiredState::Running));
+            let assignment = TaskAssignment {
+                task: bulkhead_proto::TaskId::from_bytes([number; 16]),
+                slot,
+                is_one_off,
+                ..task.expect("assignment")
+            };
+            volumes(&assignment, &image).remove(0).volume
+        };
+        assert!(volume(1, 1, false).is_some());
+        assert_eq!(volume(1, 1, false), volume(2, 1, false));
+        assert_ne!(volume(1, 1, false), volume(2, 2, false));
+        assert_eq!(volume(3, 0, true), None);
     }
 
     #[test]

@@ -103,6 +103,7 @@ impl SimTaskLauncher {
                 LauncherReply::Done
             }
             Request::RemoveVolume { .. }
+            | Request::NameVolume { .. }
             | Request::AppendLog { .. }
             | Request::EndProxy
             | Request::KillHungProxy

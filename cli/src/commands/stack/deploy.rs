@@ -98,7 +98,7 @@ async fn make_plan(
     Ok((client, plan))
 }
 
-/// Says where the data of anonymous volumes is kept. A service of release 0.1 keeps none until its tasks are replaced.
+/// Says where the data of anonymous volumes is kept. Those of a service from release 0.1 have no name until its tasks are replaced.
 fn warn_about_anonymous_volumes(app: &mut CliInvocation<'_>, changes: &[ServiceChange]) {
     for change in changes {
         for note in change.after.iter().flat_map(anonymous::notes) {
@@ -106,8 +106,8 @@ fn warn_about_anonymous_volumes(app: &mut CliInvocation<'_>, changes: &[ServiceC
         }
         for path in &change.anonymous_volumes {
             app.print_stderr(&format!(
-                "{}: {path} is an anonymous volume, whose data is lost whenever a task is restarted or replaced; to keep \
-                 it, add NAME:{path} to the service's volumes",
+                "{}: {path} is an anonymous volume, which no backup or move includes; the next deployment that replaces its \
+                 tasks names it",
                 change.name
             ));
         }

@@ -3,13 +3,14 @@
 //! Only a service that gets new tasks anyway is changed, so one that release 0.1 has deployed keeps its tasks and their data.
 //! A service whose volumes have names differs from its stack file, and so gets the same names again.
 
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{DeployStackResponse, Image, ServiceSpec, StackProblem};
 
 use super::signing::is_missing_signature;
 use super::storage::anonymous_paths;
 use super::{LoadedStack, PlanOptions};
 use crate::connection::ApiConnection;
-use crate::volume::anonymous::{assign_names, declared_paths, named_mounts};
+use crate::volume::anonymous::{assign_names, named_mounts};
 use crate::{ClientError, Code, Frontend, text};
 
 impl LoadedStack {
@@ -38,7 +39,8 @@ impl LoadedStack {
         Ok(named)
     }
 
-    /// Names the anonymous volumes, once the cluster has all images. Asks before the data of an old one is deleted.
+    /// Names the anonymous volumes, once the cluster has all images. Asks if a node of release 0.1 may delete the data
+    /// of an old one.
     pub(super) async fn keep_anonymous_volumes(
         &mut self,
         frontend: &mut dyn Frontend,
@@ -58,10 +60,11 @@ impl LoadedStack {
             }
             let image: Image = connection.get(&text::id(&old.image_id)).await?;
             let lost = anonymous_paths(old, &image);
-            if !lost.is_empty() {
+            let feature_version = connection.status().await?.feature_version;
+            if !lost.is_empty() && !GatedFeature::KeptAnonymousVolumes.is_enabled(feature_version) {
                 frontend.confirm(&format!(
-                    "The data in {} is deleted with the current tasks of {}; 'bulkhead cp' can save it. New tasks keep \
-                     their data. Replace the tasks?",
+                    "A node of release 0.1 deletes the data in {} with the current tasks of {}; upgrade all nodes first, or \
+                     save it with 'bulkhead cp'. Replace the tasks?",
                     lost.join(", ").escape_debug(),
                     old.name
                 ))?;
@@ -85,7 +88,10 @@ impl LoadedStack {
                 let mounts = change.before.iter().flat_map(named_mounts);
                 mounts.map(|mount| mount.path.clone()).collect()
             } else {
-                declared_paths(&connection.get::<Image>(&text::id(&after.image_id)).await?)
+                connection
+                    .get::<Image>(&text::id(&after.image_id))
+                    .await?
+                    .declared_volumes()
             };
             let is_changed = |spec: &&mut ServiceSpec| spec.name == after.name;
             if let Some(spec) = self.specs.services.iter_mut().find(is_changed) {

@@ -48,7 +48,7 @@ pub struct ServiceChange {
     pub new_access: Vec<String>,
     /// The named volumes that the service no longer mounts.
     pub dropped_volumes: Vec<String>,
-    /// The mount points whose data is lost whenever a task is replaced.
+    /// The mount points of the anonymous volumes that have no name yet.
     pub anonymous_volumes: Vec<String>,
     /// Whether the deployment has to sign the image. Only a plan sets it.
     pub signs_image: bool,

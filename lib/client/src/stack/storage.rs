@@ -2,7 +2,7 @@
 
 use bulkhead_compose::cluster_name;
 use bulkhead_proto::feature::GatedFeature;
-use bulkhead_proto::mount::{follows_local_files, unmounted_image_volumes};
+use bulkhead_proto::mount::{anonymous_mounts, follows_local_files};
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{
     Image, Kind, ListItem, ServiceSpec, StackChange, StackObjectChange, Volume, VolumeMount,
@@ -272,13 +272,8 @@ fn choose_node<'a>(changes: &'a [StackChange], volume: &str) -> Option<&'a Strin
 
 /// Returns the mount points of a service's anonymous volumes, including those that its image declares.
 pub(super) fn anonymous_paths(spec: &ServiceSpec, image: &Image) -> Vec<String> {
-    let declared = volume::anonymous::declared_paths(image);
-    let mounts = spec
-        .volumes
-        .iter()
-        .filter(|mount| mount.source.is_empty() && !mount.read_only);
-    let mounted = mounts.map(|mount| mount.path.clone());
-    mounted.chain(unmounted_image_volumes(spec, &declared)).collect()
+    let mounts = anonymous_mounts(spec, &image.declared_volumes());
+    mounts.into_iter().map(|mount| mount.path).collect()
 }
 
 #[cfg(test)]

@@ -1,17 +1,12 @@
 //! Turns anonymous volumes, including the `VOLUME`s of an image, into named volumes for each replica, so that their data
-//! outlives a task. This happens before a spec is signed. Managers and workers see only ordinary volumes.
+//! outlives a task. This happens before a spec is signed.
 
-use bulkhead_proto::Digest;
-use bulkhead_proto::mount::{SLOT_PLACEHOLDER, unmounted_image_volumes};
+use bulkhead_proto::mount::{anonymous_mounts, was_anonymous};
 use bulkhead_proto::wire::{Image, ServiceSpec, VolumeMount};
 
 use crate::connection::ApiConnection;
 use crate::error::{ClientError, Code};
 use crate::{image, text};
-
-/// The length of the readable part of a name. It leaves room for the hash and the slot.
-const READABLE_CHARS: usize = 45;
-const HASH_BYTES: usize = 4;
 
 /// Names the anonymous volumes of a service whose image the cluster has. Does nothing if the service keeps the image and
 /// the volumes of its `current` spec, because new mounts would replace its tasks. Returns whether `spec` has changed.
@@ -35,7 +30,7 @@ pub async fn keep(
     };
     // The managers report a missing image.
     match found.filter(|image| !is_unchanged(&image.id)) {
-        Some(image) => assign_names(spec, &declared_paths(&image)),
+        Some(image) => assign_names(spec, &image.declared_volumes()),
         None => Ok(false),
     }
 }
@@ -57,67 +52,41 @@ pub fn notes(spec: &ServiceSpec) -> Vec<String> {
 /// Returns the mounts of `spec` that [`assign_names`] has named.
 pub(crate) fn named_mounts(spec: &ServiceSpec) -> impl Iterator<Item = &VolumeMount> {
     let mounts = spec.volumes.iter();
-    mounts.filter(move |mount| mount.source == volume_name(spec, &mount.path))
-}
-
-/// Returns the paths that the image declares as volumes on any platform.
-pub(crate) fn declared_paths(image: &Image) -> Vec<String> {
-    let platforms = image.platform_images().iter();
-    let configs = platforms.filter_map(|image| image.config.as_ref());
-    configs.flat_map(|config| config.volumes.clone()).collect()
+    mounts.filter(move |mount| was_anonymous(&spec.name, mount))
 }
 
 /// Mounts a named volume at each writable anonymous volume, and at each `declared` path that no mount covers. Returns
 /// whether there is such a path.
 pub(crate) fn assign_names(spec: &mut ServiceSpec, declared: &[String]) -> Result<bool, ClientError> {
-    let original = spec.clone();
-    for mount in &mut spec.volumes {
-        // A volume at /tmp only makes that directory executable or large, and must not tie a replica to its node.
-        if mount.source.is_empty() && !mount.read_only && mount.path != "/tmp" {
-            mount.source = volume_name(&original, &mount.path);
-        }
-    }
-    for path in unmounted_image_volumes(spec, declared) {
-        spec.volumes.push(VolumeMount {
-            source: volume_name(&original, &path),
-            path,
-            read_only: false,
-        });
-    }
-    match spec
-        .volumes
-        .iter()
-        .find(|mount| !original.volumes.contains(mount))
-    {
-        // A global service's task belongs to a node, so no name would follow its data.
-        Some(mount) if spec.global => Err(ClientError::new(
+    let mounts = anonymous_mounts(spec, declared);
+    let Some(first) = mounts.first() else {
+        return Ok(false);
+    };
+    // A global service's task belongs to a node, so no name would follow its data.
+    if spec.global {
+        return Err(ClientError::new(
             Code::Invalid,
             format!("service {}", spec.name),
             format!(
                 "{} is an anonymous volume or a VOLUME of the image, whose data a global service cannot keep",
-                mount.path.escape_debug()
+                first.path.escape_debug()
             ),
             "mount a tmpfs there if the data is disposable, or else a host path; the service was not changed",
-        )),
-        named => Ok(named.is_some()),
+        ));
     }
-}
-
-/// Returns the name of the volumes at `path`. It must never change, or a deployment would start with empty volumes. The
-/// Docker API recognizes its suffix.
-fn volume_name(spec: &ServiceSpec, path: &str) -> String {
-    let hash = Digest::of(format!("{}:{path}", spec.name).as_bytes());
-    let hash = text::hex(&hash.as_bytes()[..HASH_BYTES]);
-    let path = path.replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
-    let readable = format!("{}{path}", spec.name);
-    // The stack's prefix decides who owns the volume.
-    let length = READABLE_CHARS.max(spec.stack.len() + 1);
-    format!("{readable:.length$}-{hash}.{SLOT_PLACEHOLDER}")
+    for named in mounts {
+        let is_unnamed = |mount: &VolumeMount| mount.path == named.path && mount.source.is_empty();
+        match spec.volumes.iter().position(is_unnamed) {
+            Some(index) => spec.volumes[index] = named,
+            None => spec.volumes.push(named),
+        }
+    }
+    Ok(true)
 }
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::mount::volume_names;
+    use bulkhead_proto::mount::{SLOT_PLACEHOLDER, volume_names};
     use bulkhead_proto::wire::TmpfsMount;
     use bulkhead_proto::{limits, selector};
 

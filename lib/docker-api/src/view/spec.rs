@@ -4,6 +4,7 @@
 //! either converted or listed as one that Docker's API does not show.
 
 use bulkhead_proto::ids::base32_lower;
+use bulkhead_proto::mount::was_anonymous;
 use bulkhead_proto::spec::DockerSpec;
 use bulkhead_proto::{constraint, wire};
 
@@ -14,7 +15,6 @@ use crate::response::{
     ResourceAmounts, ResourceRequirements, RestartPolicy, SecretOrConfigFile, SecretReference, ServiceMode,
     ServiceSpec, SpreadPreference, TaskSpec, TmpfsOptions, Ulimit, UpdateConfig,
 };
-use crate::translate::was_anonymous;
 
 /// The permissions that are reported for a secret or config without an explicit owner.
 const DEFAULT_FILE_MODE: u32 = 0o444;

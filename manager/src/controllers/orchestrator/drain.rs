@@ -34,7 +34,7 @@ pub(super) fn must_move(state: &State, task: &Task) -> bool {
 /// volume, a placement constraint or the per-node replica limit rules that out. The load, status and
 /// availability of the workers are ignored, because they can change during the drain.
 pub(super) fn can_move(state: &State, task: &Task, replicas: u32) -> bool {
-    let Some(spec) = spec_of(state, task).filter(|spec| !has_volumes(spec)) else {
+    let Some(spec) = spec_of(state, task).filter(|spec| !has_volumes(state, spec)) else {
         return false;
     };
     let Some(request) = PlacementRequest::new(state, &task.service_id, spec) else {

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::describe::SPREAD_EVICTION_REASON;
 use bulkhead_proto::wire::{Availability, Node, NodeStatus, Service, ServiceSpec, Task};
-use bulkhead_raft::state::current_spec;
+use bulkhead_raft::state::{State, current_spec};
 
 use super::cache::{SchedulerCache, id};
 use super::filter::{PlacementRequest, fits};
@@ -56,7 +56,7 @@ pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> ControllerPlan {
 }
 
 /// Returns whether the leader may move the service's tasks without a request. Data on the node would stay behind.
-fn is_movable(spec: &ServiceSpec) -> bool {
+fn is_movable(state: &State, spec: &ServiceSpec) -> bool {
     // A move starts the new task first. Only `start-first` says that two tasks may have the identity or the resources of
     // one slot.
     let mut texts = spec.environment.iter().chain([&spec.hostname]);
@@ -64,7 +64,7 @@ fn is_movable(spec: &ServiceSpec) -> bool {
         || spec.configs.iter().any(|config| config.template)
         || !spec.resources.is_empty();
     let may_overlap = !is_exclusive || spec.update.is_some_and(|policy| policy.start_first);
-    may_overlap && can_rebalance(spec) && spec.volumes.is_empty() && spec.bind_mounts.is_empty()
+    may_overlap && can_rebalance(state, spec) && spec.volumes.is_empty() && spec.bind_mounts.is_empty()
 }
 
 /// A service that has most of its replicas on one node.
@@ -79,7 +79,8 @@ struct CrowdedService<'a> {
 impl<'a> CrowdedService<'a> {
     /// Returns `None` if the service is not crowded or must not move. Reads no task.
     fn of(cache: &SchedulerCache, service: &'a Service) -> Option<Self> {
-        let spec = current_spec(service).filter(|spec| spec.replicas > 1 && is_movable(spec))?;
+        let spec =
+            current_spec(service).filter(|spec| spec.replicas > 1 && is_movable(cache.state(), spec))?;
         if service.removing || is_update_in_progress(service) || service.open_revision().is_some() {
             return None;
         }
@@ -125,7 +126,7 @@ impl<'a> CrowdedService<'a> {
             .copied()
             .filter(|task| id(&task.node_id) == Some(self.node));
         let evicted = on_node.max_by_key(|task| task.slot)?;
-        let spec = spec_of(cache.state(), evicted).filter(|spec| is_movable(spec))?;
+        let spec = spec_of(cache.state(), evicted).filter(|spec| is_movable(cache.state(), spec))?;
         let request = PlacementRequest::new(cache.state(), &self.service.id, spec)?;
 
         // The scheduler places the replacement, so only its first choice counts.

@@ -411,7 +411,7 @@ impl<'a> UpdateSimulation<'a> {
         let overlaps = spec
             .update
             .as_ref()
-            .is_some_and(|policy| starts_first(spec, policy));
+            .is_some_and(|policy| starts_first(self.state, spec, policy));
         let reused = (!overlaps).then_some(old);
         self.adjust(request, reused.as_slice(), NodeUsageChange::Remove);
         let nodes = std::mem::take(&mut self.nodes);

@@ -221,7 +221,7 @@ impl<'a> PendingTaskGroup<'a> {
         Some(Self {
             request,
             spec_version: task.spec_version,
-            has_volumes: has_volumes(spec),
+            has_volumes: has_volumes(cache.state(), spec),
             class_matches: BTreeMap::new(),
             ranking: None,
             lacks_lasting_node: false,

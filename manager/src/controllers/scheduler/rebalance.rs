@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::wire::{DesiredState, Service, ServiceSpec, Task};
-use bulkhead_raft::state::current_spec;
+use bulkhead_raft::state::{State, current_spec};
 
 use super::cache::{SchedulerCache, id};
 use super::filter::{PlacementRequest, fits};
@@ -59,9 +59,9 @@ pub(crate) fn plan<'a>(
 }
 
 /// Returns whether the tasks of a spec may move for the sake of balance.
-pub(super) fn can_rebalance(spec: &ServiceSpec) -> bool {
+pub(super) fn can_rebalance(state: &State, spec: &ServiceSpec) -> bool {
     let has_placement_strategy = spec.global || spec.pack || !spec.spread.is_empty();
-    !has_placement_strategy && can_overlap_when_moved(spec) && !has_volumes(spec)
+    !has_placement_strategy && can_overlap_when_moved(spec) && !has_volumes(state, spec)
 }
 
 fn plan_for_service<'a>(
@@ -72,7 +72,8 @@ fn plan_for_service<'a>(
     moved_away: &mut BTreeMap<NodeIndex, u64>,
     now_ms: i64,
 ) -> Vec<PlannedTaskMove<'a>> {
-    let movable = current_spec(service).filter(|spec| !service.removing && can_rebalance(spec));
+    let movable =
+        current_spec(service).filter(|spec| !service.removing && can_rebalance(cache.state(), spec));
     let request = movable.and_then(|spec| PlacementRequest::new(cache.state(), &service.id, spec));
     let Some(request) = request else {
         return Vec::new();

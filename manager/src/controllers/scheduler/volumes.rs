@@ -12,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 use crate::ownership::new_owner;
 use crate::plan::AtomicChangeSet;
 use crate::stack_limits::disk;
-use crate::volumes::unknown;
+use crate::volumes::{anonymous, unknown};
 
 /// A volume that restricts where its tasks can run.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,9 +30,9 @@ pub(crate) struct VolumeConstraint {
     pub(crate) unknown_on: Option<String>,
 }
 
-/// Returns whether a spec mounts a named volume, which outlives its task.
-pub(crate) fn has_volumes(spec: &wire::ServiceSpec) -> bool {
-    spec.volumes.iter().any(|mount| !mount.source.is_empty())
+/// Returns whether a spec mounts a volume that outlives its task.
+pub(crate) fn has_volumes(state: &State, spec: &wire::ServiceSpec) -> bool {
+    spec.volumes.iter().any(|mount| !mount.source.is_empty()) || !anonymous::mounts(state, spec).is_empty()
 }
 
 /// Returns the names of the volumes that one replica of a service mounts, in mount order. A one-off task, which is in
@@ -106,7 +106,17 @@ impl<'a> VolumePlacements<'a> {
                 unknown_on: Some(holder.to_owned()),
             })
         });
-        constraints.chain(missing).chain(hiding).collect()
+        let held = slot
+            .into_iter()
+            .flat_map(|slot| anonymous::held_volumes(self.state, spec, slot));
+        let held = held.map(|(volume, node)| VolumeConstraint {
+            volume,
+            node: node.id.clone(),
+            node_name: Some(node.name.clone()),
+            removing: false,
+            unknown_on: None,
+        });
+        constraints.chain(missing).chain(hiding).chain(held).collect()
     }
 
     /// Returns a worker that has unknown data named `name`, unless the cluster's own volume of that name has data.
@@ -137,7 +147,8 @@ impl<'a> VolumePlacements<'a> {
             let found = self.find(&name).cloned();
             let is_new = found.is_none();
             let mut volume = found.unwrap_or_else(|| wire::Volume {
-                id: derive_volume_id(task, &name),
+                id: anonymous::inherited_id(self.state, spec, task, &name)
+                    .unwrap_or_else(|| derive_volume_id(task, &name)),
                 name: name.clone(),
                 stack: new_owner(self.state, &spec.stack, &name),
                 ..Default::default()
@@ -288,6 +299,24 @@ mod tests {
 
     fn nodes(state: &State) -> Vec<Option<u8>> {
         state.tasks().map(|task| task.node_id.first().copied()).collect()
+    }
+
+    #[test]
+    fn next_task_of_a_replica_with_an_anonymous_volume_runs_on_the_same_node() {
+        let mut state = cluster_with_pending_tasks(&[""], 1);
+        run_pass(&mut state);
+        let mut next = Task {
+            id: vec![2; 16],
+            service_id: vec![9; 16],
+            slot: 1,
+            attempt: 2,
+            spec_version: 1,
+            ..Default::default()
+        };
+        next.set_desired(wire::DesiredState::Running);
+        commit(&mut state, vec![], vec![create(next)]);
+        run_pass(&mut state);
+        assert_eq!(nodes(&state), [Some(1); 2]);
     }
 
     #[test]

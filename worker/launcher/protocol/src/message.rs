@@ -120,6 +120,16 @@ pub enum Request {
         /// The volume's id.
         volume: VolumeId,
     },
+    /// Turns an anonymous volume of a running task into a named one, which outlives the task. Reply: [`LauncherReply::Done`],
+    /// even if the mount already has a named volume. Only for a launcher with [`HostInfo::lists_volumes`].
+    NameVolume {
+        /// The task's id.
+        task: TaskId,
+        /// The index of the mount in the task's [`TaskSpec::volumes`].
+        index: usize,
+        /// The volume's new id, which no volume may have.
+        volume: VolumeId,
+    },
     /// Lists the named volumes whose directory exists. Reply: [`LauncherReply::Volumes`].
     Volumes {
         /// The pagination cursor: only volumes after this id are listed.

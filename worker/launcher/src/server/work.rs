@@ -104,6 +104,26 @@ impl LauncherServer {
         self.discard_volume(id.as_str(), Some(requester))
     }
 
+    pub(super) fn name_volume(&mut self, id: &TaskId, index: usize, volume: &VolumeId) -> HandlerResult {
+        // A task that is starting has yet to find the directory under its old name.
+        let running = self
+            .tasks
+            .get_mut(id)
+            .filter(|task| task.state == TaskState::Running);
+        let task = running.ok_or_else(|| not_running(id))?;
+        let anonymous = format!("{id}.{index}");
+        if let Some(name) = task.record.volumes.iter_mut().find(|name| **name == anonymous) {
+            self.volumes
+                .rename(&anonymous, volume)
+                .step_as(LauncherErrorCode::Internal, "name a volume")?;
+            *name = volume.to_string();
+            self.directories
+                .save(&task.record)
+                .step_as(LauncherErrorCode::Internal, "record a volume's name")?;
+        }
+        Ok(Some(LauncherReply::Done))
+    }
+
     /// Removes a volume, if it exists.
     pub(crate) fn discard_volume(
         &mut self,

@@ -132,6 +132,12 @@ impl VolumeStore {
         self.path(name).join("root").is_dir()
     }
 
+    /// Gives a volume another id, also while it is mounted. Fails if a volume has that id, because its directory is not empty.
+    pub(crate) fn rename(&self, name: &str, id: &VolumeId) -> io::Result<()> {
+        fs::rename(self.path(name), self.path(id.as_str()))?;
+        fs::File::open(&self.directory)?.sync_all()
+    }
+
     /// Deletes what an unfinished creation of a volume has left.
     pub(crate) fn discard_draft(&self, name: &str) -> io::Result<()> {
         safe_fs::remove_all(&self.draft(name))

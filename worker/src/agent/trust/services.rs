@@ -239,7 +239,7 @@ impl WorkerTrustStore {
 
     /// Records a volume's name. If the cluster requires signed specs, fails if the volume was used under
     /// another name before.
-    fn bind_volume(&self, volume: VolumeId, name: &str) -> Result<(), TrustDenial> {
+    pub(crate) fn bind_volume(&self, volume: VolumeId, name: &str) -> Result<(), TrustDenial> {
         let is_enforced = self.requires_definitions();
         self.with_bindings(|bindings| {
             let known = bindings.volume_name(volume);

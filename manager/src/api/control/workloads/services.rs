@@ -251,6 +251,8 @@ pub(crate) fn resolve(
             missing.map(|(what, command)| Code::Denied.to_status(format!("{what} is not granted"), command));
         with.errors.borrow_mut().extend(errors);
     } else {
+        // A client learns from a dry run which volumes it must name.
+        crate::volumes::anonymous::check_none_is_added(state, &spec)?;
         grants::check(state, &spec)?;
         egress::check(state, &spec, current, &with.published_ports)?;
     }

@@ -5,7 +5,7 @@ use bulkhead_platform::environment::millis;
 use bulkhead_proto::describe::SPREAD_EVICTION_REASON;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{self, DesiredState, TaskState, UpdateState};
-use bulkhead_raft::state::StateObject as _;
+use bulkhead_raft::state::{State, StateObject as _};
 
 use super::super::availability::{StopCause, closed_node, is_available, responsive_node};
 use super::super::enforcer::EvictionDecision;
@@ -13,6 +13,7 @@ use super::super::restart::{self, RestartDecision};
 use super::super::{drain, outage, task, update};
 use super::{ReconcilePass, Slots, can_overlap_when_moved};
 use crate::plan::{AtomicChangeSet, written};
+use crate::volumes::anonymous;
 
 impl ReconcilePass<'_> {
     /// Reconciles a slot (replica position) that should have a task. Keeps, stops or replaces the slot's
@@ -164,8 +165,8 @@ impl ReconcilePass<'_> {
         older: &[&wire::Task],
     ) -> Option<AtomicChangeSet> {
         let is_held = replacement.desired() == DesiredState::Ready;
-        let may_overlap =
-            replacement.desired() == DesiredState::Running && starts_first(self.spec, &self.policy);
+        let may_overlap = replacement.desired() == DesiredState::Running
+            && starts_first(self.state, self.spec, &self.policy);
         let waits =
             replacement.state() < TaskState::Ready || (is_held && replacement.is_live() && self.is_paused());
         if !waits || !(is_held || may_overlap) {
@@ -194,7 +195,9 @@ impl ReconcilePass<'_> {
     /// `running` in a start-first update, and `ready` in a stop-first update. Returns `None` if the old task
     /// must stop before its replacement is created.
     fn replacement_state(&self, is_update: bool) -> Option<DesiredState> {
-        if starts_first(self.spec, &self.policy) && (is_update || can_overlap_when_moved(self.spec)) {
+        if starts_first(self.state, self.spec, &self.policy)
+            && (is_update || can_overlap_when_moved(self.spec))
+        {
             return Some(DesiredState::Running);
         }
         let runs_once = self.spec.restart.is_some_and(|restart| restart.once);
@@ -478,8 +481,9 @@ fn first_after<'a>(tasks: &[&'a wire::Task], old: &wire::Task) -> Option<&'a wir
 
 /// Returns whether an update starts a new task before it stops the old one. Returns `false` if both tasks
 /// would write to one volume, or if the service is global or has a per-node replica limit.
-pub(crate) fn starts_first(spec: &wire::ServiceSpec, policy: &wire::UpdatePolicy) -> bool {
+pub(crate) fn starts_first(state: &State, spec: &wire::ServiceSpec, policy: &wire::UpdatePolicy) -> bool {
     let mut volumes = spec.volumes.iter();
-    let writes = volumes.any(|mount| !mount.source.is_empty() && !mount.read_only);
+    let writes = volumes.any(|mount| !mount.source.is_empty() && !mount.read_only)
+        || !anonymous::mounts(state, spec).is_empty();
     policy.start_first && !writes && !spec.global && spec.max_replicas_per_node == 0
 }

@@ -65,7 +65,8 @@ pub struct HostInfo {
     /// Whether the node's ports are still served by a proxy that the next `ConnectWorkerAndProxy` request replaces.
     #[serde(default)]
     pub has_outdated_proxy: bool,
-    /// Whether the launcher knows [`super::Request::Volumes`]. A launcher of release 0.1 disconnects a worker that sends it.
+    /// Whether the launcher knows [`super::Request::Volumes`] and [`super::Request::NameVolume`]. A launcher of release 0.1
+    /// disconnects a worker that sends them.
     #[serde(default)]
     pub lists_volumes: bool,
     /// The reason why the launcher could not start a sandbox at startup, and how to fix it. While this is
