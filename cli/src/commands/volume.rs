@@ -88,7 +88,7 @@ pub(crate) enum VolumeCommand {
         /// Name or ID; the first 12 characters of an ID are enough
         volume: String,
         #[command(flatten)]
-        pause: PauseTasksArgs,
+        pause: ReadVolumeArgs,
     },
     /// Extract a tar archive from stdin into a volume, adding to its files; a missing volume is created
     Import {
@@ -114,24 +114,28 @@ pub(crate) enum VolumeCommand {
     Prune,
 }
 
-/// The flags that control how tasks are paused while their volume is read.
+/// The flags that control how a volume is read.
 #[derive(Debug, Default, Args)]
-pub(crate) struct PauseTasksArgs {
+pub(crate) struct ReadVolumeArgs {
     /// Do not pause the tasks that write to a volume; a database in the copy may then be corrupt
     #[arg(long)]
     no_pause: bool,
     /// Resume the tasks and fail if reading a volume takes longer than this [default: 1m]
     #[arg(long, value_name = "DURATION", conflicts_with = "no_pause", value_parser = duration_in(limits::VOLUME_PAUSE_TIMEOUT_RANGE))]
     pause_timeout: Option<Duration>,
+    /// Read a volume even on a node of release 0.1, which loses extended attributes, ACLs, hard links and holes
+    #[arg(long)]
+    allow_lossy: bool,
 }
 
-impl PauseTasksArgs {
+impl ReadVolumeArgs {
     /// Returns the request that reads the whole volume that `selector` matches. `name` is used in error
     /// messages.
     pub(crate) fn export_request(&self, name: &str, selector: String) -> CopyRequest {
         let files = CopyFiles {
             way: Some(Way::Out("/".into())),
             no_pause: self.no_pause,
+            allow_lossy: self.allow_lossy,
             pause_timeout_ms: self
                 .pause_timeout
                 .map_or(0, |timeout| millis(timeout).unsigned_abs()),
@@ -211,7 +215,7 @@ async fn remove_unknown(app: &mut CliInvocation<'_>, node: &str, ids: &[String])
     Ok(())
 }
 
-async fn export(app: &mut CliInvocation<'_>, volume: &str, pause: &PauseTasksArgs) -> Result<(), CliError> {
+async fn export(app: &mut CliInvocation<'_>, volume: &str, pause: &ReadVolumeArgs) -> Result<(), CliError> {
     let help = "redirect the archive to a file: 'bulkhead volume export NAME > FILE'";
     let output = FreeSpaceCheckingWriter(app.raw_output("a tar archive")?.into_file(help)?);
     let request = pause.export_request(volume, volume.to_owned());

@@ -24,7 +24,7 @@ use super::draft::BackupFileDraft;
 use super::{inspect_header, parts};
 use crate::app::CliInvocation;
 use crate::commands::copy::copy_volume_archive;
-use crate::commands::volume::PauseTasksArgs;
+use crate::commands::volume::ReadVolumeArgs;
 use crate::error::{CliError, Code};
 use crate::output::free_space::FreeSpaceCheckingWriter;
 use crate::output::new_file::unwritable;
@@ -49,7 +49,7 @@ pub(crate) struct CreateBackupArgs {
     #[arg(long, conflicts_with = "volumes")]
     all_volumes: bool,
     #[command(flatten)]
-    pause: PauseTasksArgs,
+    pause: ReadVolumeArgs,
 }
 
 pub(super) async fn run(args: &CreateBackupArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {

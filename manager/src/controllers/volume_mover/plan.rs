@@ -312,7 +312,7 @@ fn check_node_is_up(state: &State, id: &[u8], side: &str) -> Result<(), Status> 
         Some(node) if node.quarantined_at != 0 => format!("{} is quarantined", node.name),
         Some(node) if node.status() == NodeStatus::Down => format!("{} is down", node.name),
         Some(node) if makes_lossy_copies(node) => format!(
-            "{} runs release 0.1, whose copies lose extended attributes and hard links; upgrade it, or use `bulkhead volume export` and `import`",
+            "{} runs release 0.1, whose copies lose extended attributes and hard links; upgrade it, or use `bulkhead volume export --allow-lossy` and `import`",
             node.name
         ),
         Some(_) => return Ok(()),

@@ -9,8 +9,8 @@ use bulkhead_proto::permission::Permission;
 use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::exec_input::Message;
 use bulkhead_proto::wire::{
-    AuditAction, DesiredState, ExecCommand, ExecInput, ExecOutput, ExecStart, Kind, Service, Task, TaskState,
-    Volume, exec_output,
+    AuditAction, DesiredState, ExecCommand, ExecInput, ExecOutput, ExecStart, Kind, Node, Service, Task,
+    TaskState, Volume, exec_output,
 };
 use bulkhead_proto::{Code, RequestId, limits};
 use bulkhead_raft::state::State;
@@ -25,6 +25,7 @@ use crate::api::control::object::{StateObject as _, find, node_name};
 use crate::api::control::{ControlService, check, ids};
 use crate::auth::authz::Principal;
 use crate::context::ManagerContext;
+use crate::controllers::volume_mover::makes_lossy_copies;
 use crate::plan::AtomicChangeSet;
 use crate::queries;
 use crate::volumes::replacement;
@@ -126,6 +127,17 @@ pub(crate) fn target<'a>(
     }
     if is_import(command) {
         replacement::check_import(state, volume)?;
+    } else if command.copy.as_ref().is_some_and(|copy| !copy.allow_lossy)
+        && let Some(node) = state.unrestricted().by_id::<Node>(&volume.node_id)
+        && makes_lossy_copies(node)
+    {
+        return Err(Code::Unsupported.to_status(
+            format!(
+                "the node of volume {} runs release 0.1, whose copies lose extended attributes, ACLs, hard links and holes",
+                volume.name
+            ),
+            "upgrade that node, which `bulkhead volume ls` shows; if you cannot, accept the loss with --allow-lossy",
+        ));
     }
     Ok(ExecTarget::Volume(volume))
 }
@@ -349,6 +361,7 @@ fn abandon_unless_filled(
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::wire::{CopyFiles, Role, TaskStatus};
+    use bulkhead_raft::state::IntoObject as _;
 
     use super::*;
     use crate::api::control::object::id_text;
@@ -399,6 +412,35 @@ mod tests {
             ("", Code::Invalid),
         ] {
             assert_error(&super::task(&state, selector).expect_err(selector), code, "", "");
+        }
+    }
+
+    #[test]
+    fn export_from_a_node_of_release_0_1_must_accept_the_loss() {
+        for (feature_version, allow_lossy, is_allowed) in
+            [(1, false, false), (1, true, true), (2, false, true)]
+        {
+            let mut worker = Node {
+                id: vec![4; 16],
+                name: "here".into(),
+                role: Role::Worker.into(),
+                ..Default::default()
+            };
+            worker.description.get_or_insert_default().feature_version = feature_version;
+            let state = state([worker.into_object(), volume(20, "data", 4)]);
+            let requested = ExecStart {
+                volume: "data".into(),
+                ..Default::default()
+            };
+            let command = ExecCommand {
+                copy: Some(CopyFiles {
+                    way: Some(Way::Out("/".into())),
+                    allow_lossy,
+                    ..Default::default()
+                }),
+                ..Default::default()
+            };
+            assert_eq!(target(&state, &requested, &command).is_ok(), is_allowed);
         }
     }
 
