@@ -1,14 +1,15 @@
 //! `backup create`: writes the cluster state and chosen volumes to a file, a directory or stdout.
 
 use std::fs::File;
-use std::io::Write as _;
+use std::io::{self, Write as _};
 use std::num::NonZeroUsize;
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_client::error::from_status;
-use bulkhead_client::{Event, Frontend as _, copy, volume};
+use bulkhead_client::{copy, volume};
 use bulkhead_identity::backup::{BackupError, BackupPartScanner};
 use bulkhead_identity::keys::recovery_key::BackupAuthenticationKey;
 use bulkhead_proto::ClusterId;
@@ -17,7 +18,9 @@ use bulkhead_proto::wire::{
     BackupHeader, ConfirmBackupRequest, CreateBackupRequest, Kind, ListItem, ListRequest, Volume,
 };
 use clap::Args;
-use tokio::time::timeout;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::{ioctl_fionread, retry_on_intr};
+use tokio::time::{sleep, timeout};
 
 use super::directory::{BackupDirectory, not_in_future};
 use super::draft::BackupFileDraft;
@@ -32,6 +35,8 @@ use crate::output::text;
 
 /// Maximum time to wait for the next chunk from the manager.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Interval at which a pipe is checked for unread data. The kernel has no notification for that.
+const PIPE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Flags of `backup create`.
 #[derive(Debug, Args)]
@@ -68,14 +73,18 @@ pub(super) async fn run(args: &CreateBackupArgs, app: &mut CliInvocation<'_>) ->
         let help = "pipe the backup to a command, or use -o to specify a file";
         let output = app.raw_output("a backup")?.into_file(help)?;
         let written = write_backup(args, app, &output).await?;
-        if output.metadata().is_ok_and(|metadata| metadata.is_file()) {
-            output
-                .sync_all()
-                .map_err(|error| unwritable(&args.output, &error))?;
-            Box::pin(written.confirm(app)).await;
-        } else {
-            app.info("a backup to a pipe does not count as the cluster's last backup, because it may not be stored");
+        let failed = |error| unwritable(&args.output, &error);
+        let kind = output.metadata().map_err(failed)?.file_type();
+        if kind.is_char_device() {
+            app.info("a backup to a device such as /dev/null does not count as the cluster's last backup");
+            return Ok(());
         }
+        if kind.is_fifo() {
+            wait_until_read(&output).await.map_err(failed)?;
+        } else if !kind.is_socket() {
+            output.sync_all().map_err(failed)?;
+        }
+        Box::pin(written.confirm(app)).await?;
         return Ok(());
     }
     let path = if is_directory {
@@ -97,7 +106,7 @@ async fn write_to_file(args: &CreateBackupArgs, app: &mut CliInvocation<'_>) -> 
     let draft = BackupFileDraft::create(path).map_err(failed)?;
     let written = write_backup(args, app, draft.as_file()).await?;
     draft.publish().map_err(failed)?;
-    Box::pin(written.confirm(app)).await;
+    Box::pin(written.confirm(app)).await?;
     Ok(path.clone())
 }
 
@@ -111,13 +120,30 @@ async fn write_to_directory(
     let written = write_backup(args, app, draft.as_file()).await?;
     let header = not_in_future(written.header.clone(), text::now_ms());
     let name = directory.publish(draft, &header).map_err(failed)?;
-    Box::pin(written.confirm(app)).await;
     if let Some(keep) = args.keep {
         for deleted in directory.delete_oldest(&header, keep).map_err(failed)? {
             app.info(&format!("deleted the old backup {deleted}"));
         }
     }
+    Box::pin(written.confirm(app)).await?;
     Ok(args.output.join(name))
+}
+
+/// Waits until the reader of `pipe` has read everything, and fails if it exits first. A small backup fits in the pipe's buffer,
+/// so writing it proves nothing.
+async fn wait_until_read(pipe: &File) -> io::Result<()> {
+    loop {
+        let mut events = [PollFd::new(pipe, PollFlags::OUT)];
+        retry_on_intr(|| poll(&mut events, Some(&Timespec::default())))?;
+        let is_closed = events[0].revents().contains(PollFlags::ERR);
+        if ioctl_fionread(pipe)? == 0 {
+            return Ok(());
+        }
+        if is_closed {
+            return Err(io::ErrorKind::BrokenPipe.into());
+        }
+        sleep(PIPE_POLL_INTERVAL).await;
+    }
 }
 
 /// A backup that is written, but may not be on disk yet.
@@ -128,10 +154,10 @@ struct WrittenBackup {
 }
 
 impl WrittenBackup {
-    /// Tells the cluster that the backup is stored durably. The backup is valid even if this fails.
-    async fn confirm(self, app: &mut CliInvocation<'_>) {
+    /// Tells the cluster that the backup is stored. The backup is valid even if this fails.
+    async fn confirm(self, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
         if self.root_digest.is_empty() {
-            return;
+            return Ok(());
         }
         let request = ConfirmBackupRequest {
             request_id: text::new_id().to_vec(),
@@ -146,13 +172,18 @@ impl WrittenBackup {
             }
             Err(error) => Err(error),
         };
-        if let Err(error) = confirmed {
-            let message = format!(
-                "the backup is stored, but the cluster may still report the previous one: {}",
+        confirmed.map(drop).map_err(|error| {
+            let reason = format!(
+                "the backup is complete, but the cluster may not have recorded it: {}",
                 error.reason()
             );
-            app.report(Event::Warning { message });
-        }
+            CliError::new(
+                error.code(),
+                "backup",
+                reason,
+                "keep the backup, check `bulkhead status`, and create another one",
+            )
+        })
     }
 }
 
@@ -177,7 +208,7 @@ async fn write_backup(
             .map_err(|error| unwritable(&args.output, &error))?;
         let key = volume_key.clone();
         let encrypt = move |archive| {
-            let fill = |content: &mut dyn std::io::Write| copy_volume_archive(archive, content);
+            let fill = |content: &mut dyn io::Write| copy_volume_archive(archive, content);
             parts::write_volume(
                 &header,
                 key.as_ref(),
@@ -319,5 +350,17 @@ mod tests {
         };
         assert!(check_volume_name("shop_db", &returned).is_ok());
         assert!(check_volume_name("blog_db", &returned).is_err());
+    }
+
+    #[tokio::test]
+    async fn backup_to_a_pipe_fails_unless_the_reader_has_read_all_of_it() {
+        for read_bytes in [0, 5, 6] {
+            let (mut reader, mut writer) = io::pipe().expect("a pipe");
+            writer.write_all(b"backup").expect("it fits");
+            io::Read::read_exact(&mut reader, &mut vec![0; read_bytes]).expect("it was written");
+            drop(reader);
+            let pipe = File::from(std::os::fd::OwnedFd::from(writer));
+            assert_eq!(wait_until_read(&pipe).await.is_ok(), read_bytes == 6);
+        }
     }
 }
