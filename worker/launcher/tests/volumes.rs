@@ -105,6 +105,35 @@ fn anonymous_volume_that_is_named_while_its_task_runs_outlives_the_task() {
 }
 
 #[test]
+fn volume_whose_directory_was_emptied_or_recreated_is_missing_and_can_be_removed() {
+    if !has_root() {
+        return;
+    }
+    let mut node = TestLauncher::start();
+    let image = || vec![LayerArchiveBuilder::scratch()];
+    for (name, is_recreated) in [("emptied", false), ("recreated", true)] {
+        append_and_list(&mut node, name, image(), ["/data", "one"], |spec| {
+            spec.volumes = vec![at(Some(name), "/data")];
+        });
+        let directory = node.data().join("launcher/volumes").join(name);
+        fs::remove_dir_all(directory.join("root")).unwrap();
+        if is_recreated {
+            fs::create_dir(directory.join("root")).unwrap();
+        }
+        let mut spec = node.spec("next", image(), &["sleep"]);
+        spec.volumes = vec![TaskVolumeMount {
+            must_exist: true,
+            ..at(Some(name), "/data")
+        }];
+        let error = node.start_task(&spec).unwrap_err();
+        assert!(error.message.contains("is missing"), "{error}");
+        node.request(Request::RemoveVolume { volume: volume(name) })
+            .unwrap();
+        assert!(!directory.exists());
+    }
+}
+
+#[test]
 fn new_volume_is_initialized_from_image_and_persists() {
     if !has_root() {
         return;

@@ -30,7 +30,7 @@ impl LauncherServer {
         let named = self.volumes.named();
         let named = named.step_as(LauncherErrorCode::Internal, "list the volumes")?;
         let rest = named.into_iter().filter(|id| Some(id) > after);
-        let (volumes, more) = page(rest.filter(|id| self.volumes.exists(id.as_str())));
+        let (volumes, more) = page(rest.filter(|id| self.volumes.is_intact(id.as_str())));
         Ok(Some(LauncherReply::Volumes { volumes, more }))
     }
 

@@ -6,6 +6,7 @@
 //! The name of an anonymous volume is its task's id followed by a dot, which no volume id contains. Root
 //! never walks files that tasks have written: a confined process removes them.
 
+use crate::id_range::{IDS_PER_TASK, IMAGE_RANGE};
 use crate::safe_fs;
 use crate::sandbox::disk;
 use crate::sandbox::mounts::UNINITIALIZED_MODE;
@@ -105,7 +106,7 @@ impl VolumeStore {
 
     /// Fails if a volume does not exist. `subject` names the volume in the error.
     pub(crate) fn check_exists(&self, volume: &VolumeId, subject: &str) -> Result<(), LauncherError> {
-        if self.exists(volume.as_str()) {
+        if self.is_intact(volume.as_str()) {
             return Ok(());
         }
         Err(LauncherError::invalid(format!(
@@ -130,6 +131,14 @@ impl VolumeStore {
     /// Returns whether a volume is complete.
     pub(crate) fn exists(&self, name: &str) -> bool {
         self.path(name).join("root").is_dir()
+    }
+
+    /// Returns whether a volume still has the directory that the launcher has created. One that an administrator has created
+    /// in its place has another owner.
+    pub(crate) fn is_intact(&self, name: &str) -> bool {
+        let owners = IMAGE_RANGE.base()..IMAGE_RANGE.base() + IDS_PER_TASK;
+        let root = fs::metadata(self.path(name).join("root"));
+        root.is_ok_and(|root| root.is_dir() && owners.contains(&root.uid()))
     }
 
     /// Gives a volume another id, also while it is mounted. Fails if a volume has that id, because its directory is not empty.
@@ -213,7 +222,8 @@ impl VolumeStore {
     pub(crate) fn remove_emptied(&self, name: &str) -> io::Result<()> {
         let path = self.path(name);
         safe_fs::ignore_not_found(fs::remove_file(path.join(DISK_FILE)))?;
-        fs::remove_dir(path.join("root"))?;
+        // An interrupted removal or creation leaves no `root`.
+        safe_fs::ignore_not_found(fs::remove_dir(path.join("root")))?;
         fs::remove_dir(path)
     }
 }
