@@ -233,12 +233,8 @@ fn start_copy(
         rustix::process::setsid().step("create a process session with setsid")?;
         confine::redirect_stdio(theirs.each_ref().map(AsFd::as_fd))?;
         sys::close_all_but(report).step("close descriptors")?;
-        let memory_bytes = match copy {
-            CopyOperation::Out { .. } | CopyOperation::Compare => {
-                MAX_COPY_MEMORY_BYTES + archive::MAX_LINK_TABLE_BYTES
-            }
-            CopyOperation::In { .. } | CopyOperation::All => MAX_COPY_MEMORY_BYTES,
-        };
+        // An export and the verification of an import both remember the files with several hard links.
+        let memory_bytes = MAX_COPY_MEMORY_BYTES + archive::MAX_LINK_TABLE_BYTES;
         set_limit(Resource::Data, memory_bytes, memory_bytes).step("set resource limits")?;
         unpack::confine(filters, None)?;
         sys::close(report);

@@ -1,8 +1,9 @@
-//! Compares the files on a disk with the archive that they were extracted from, in constant memory.
+//! Compares the files on a disk with the archive that they were extracted from. A file is read once, however many hard links it has.
 
 use super::export::{ExtentReader, read_entry, walk};
 use bulkhead_layer::volume::{BLOCK_BYTES, VolumeEntry, VolumeEntryKind};
 use rustix::fs::{Advice, fadvise};
+use std::collections::BTreeSet;
 use std::fs::Metadata;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
@@ -20,8 +21,13 @@ impl TreeDigest {
     /// Reads the files below `root`.
     pub(super) fn read(root: &Path) -> io::Result<Self> {
         let mut digest = Self::default();
+        let mut linked_inodes = BTreeSet::new();
         walk(root, |path, name, metadata| {
             if name.as_os_str().is_empty() {
+                return Ok(());
+            }
+            if !metadata.is_dir() && metadata.nlink() > 1 && !linked_inodes.insert(metadata.ino()) {
+                digest.add_name(name, metadata.ino());
                 return Ok(());
             }
             digest.add_from_disk(path, name, metadata)
@@ -30,7 +36,7 @@ impl TreeDigest {
     }
 
     /// Adds the file at `path` under the name `name`. Content that was synced is read from the disk, not from the cache.
-    pub(super) fn add_from_disk(&mut self, path: &Path, name: &Path, metadata: &Metadata) -> io::Result<()> {
+    fn add_from_disk(&mut self, path: &Path, name: &Path, metadata: &Metadata) -> io::Result<()> {
         let (entry, file) = read_entry(path, name, metadata)?;
         let mut hasher = blake3::Hasher::new();
         if let Some(file) = file {
@@ -46,12 +52,11 @@ impl TreeDigest {
         Ok(())
     }
 
-    /// Adds an entry whose content `hasher` has received. The inode number tells which names are hard links.
+    /// Adds an entry whose content `hasher` has received.
     pub(super) fn add(&mut self, mut hasher: blake3::Hasher, entry: &VolumeEntry, inode: u64) {
         let mut field = |bytes: &[u8]| {
             hasher.update(&bytes.len().to_le_bytes()).update(bytes);
         };
-        field(entry.path.as_os_str().as_bytes());
         let mut mode = entry.mode;
         match &entry.kind {
             VolumeEntryKind::Directory => field(b"directory"),
@@ -73,6 +78,20 @@ impl TreeDigest {
             field(name.as_slice());
             field(value.as_slice());
         }
+        self.add_hash(&hasher);
+        self.add_name(&entry.path, inode);
+    }
+
+    /// Adds one name of a file. The inode number ties it to the file's content.
+    pub(super) fn add_name(&mut self, name: &Path, inode: u64) {
+        let mut hasher = blake3::Hasher::new();
+        hasher
+            .update(&inode.to_le_bytes())
+            .update(name.as_os_str().as_bytes());
+        self.add_hash(&hasher);
+    }
+
+    fn add_hash(&mut self, hasher: &blake3::Hasher) {
         let mut hash = [0; 16];
         hash.copy_from_slice(&hasher.finalize().as_bytes()[..16]);
         self.0 = self.0.wrapping_add(u128::from_le_bytes(hash));

@@ -133,10 +133,8 @@ impl Extraction {
                 let target = self.root.join(target);
                 self.check_inside(&target)?;
                 fs::hard_link(&target, &path)?;
-                // The target's own entry ties it to the archive.
-                return self
-                    .digest
-                    .add_from_disk(&target, &entry.path, &target.symlink_metadata()?);
+                self.digest.add_name(&entry.path, path.symlink_metadata()?.ino());
+                return Ok(());
             }
             VolumeEntryKind::Fifo => mknodat(CWD, &path, FileType::Fifo, private, 0)?,
             VolumeEntryKind::Socket => mknodat(CWD, &path, FileType::Socket, private, 0)?,
@@ -360,6 +358,37 @@ mod tests {
             let error = extraction.verify().expect_err("the file has changed");
             assert!(error.to_string().contains("differ from the archive"), "{error}");
         }
+        Ok(())
+    }
+
+    #[test]
+    fn import_reads_a_file_once_however_many_links_it_has() -> io::Result<()> {
+        const FILE_BYTES: usize = 1 << 20;
+        let (from, to) = (tempfile::tempdir()?, tempfile::tempdir()?);
+        fs::write(from.path().join("file"), vec![1_u8; FILE_BYTES])?;
+        for number in 0..50 {
+            fs::hard_link(
+                from.path().join("file"),
+                from.path().join(format!("link-{number}")),
+            )?;
+        }
+        let mut archive = Vec::new();
+        export_volume(from.path(), &mut archive)?;
+        // A kernel without I/O accounting has no such file.
+        let read_bytes = || {
+            let counters = fs::read_to_string("/proc/thread-self/io").ok()?;
+            counters.split_whitespace().nth(1)?.parse::<usize>().ok()
+        };
+        let before = read_bytes();
+        let extraction = Extraction::run(to.path(), archive.as_slice(), |_| Ok(()))?;
+        extraction.verify()?;
+        if let Some((before, after)) = before.zip(read_bytes()) {
+            assert!(after - before < 2 * FILE_BYTES, "{}", after - before);
+        }
+
+        fs::remove_file(to.path().join("link-7"))?;
+        fs::copy(to.path().join("file"), to.path().join("link-7"))?;
+        assert!(extraction.verify().is_err(), "a copy is not a link");
         Ok(())
     }
 }
