@@ -7,7 +7,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 # The suites with debug binaries come first, because the optimized build takes half an hour on two CPUs.
-SUITES=(test lint upgrade rotation commands chaos scenarios explore groups interop tuf applications monitoring dashboard kernels mutants fuzz compose compose-v2 hosts os soak)
+SUITES=(test lint upgrade rotation commands volumes chaos scenarios explore groups interop tuf applications monitoring dashboard kernels mutants fuzz compose compose-v2 hosts os soak)
 # The exit code of a suite that cannot run, as in Automake.
 SKIPPED=77
 
@@ -59,6 +59,13 @@ suite_commands() {
     build
     # The tests check how soon a command fails, so their clusters must not compete for the CPUs.
     ignored_tests e2e --test-threads 1 commands::
+}
+
+suite_volumes() {
+    need_root
+    command -v rsync >/dev/null || skip rsync
+    build
+    ignored_tests e2e --test-threads 1 volume_moves::
 }
 
 suite_chaos() {

@@ -70,4 +70,5 @@ mod timeouts;
 mod trust_keys;
 mod users;
 mod volume_export;
+mod volume_moves;
 mod volumes;

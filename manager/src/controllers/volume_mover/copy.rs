@@ -39,6 +39,9 @@ const MAX_COPY_DURATION: Duration = Duration::from_secs(12 * 3_600);
 /// Maximum time between the end of one side and the end of the other. The destination syncs its disk in this time. To read
 /// the files back, it also gets as much time as the copy has taken.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(600);
+/// Time for which the export may pause tasks. A task that the managers have marked as lost can still run on the source. The
+/// export then fails, because what that task writes afterward would be deleted with the original.
+const PAUSE_TIMEOUT_MS: u64 = 1;
 /// Number and interval of the attempts to open a stream through a manager that has not applied the replacement yet.
 const OPEN_ATTEMPTS: usize = 25;
 const OPEN_INTERVAL: Duration = Duration::from_millis(200);
@@ -75,6 +78,7 @@ pub(super) async fn copy_volume(
     let subject = format!("node {} did not export the volume", name(&attempt.source_id));
     let files = CopyFiles {
         way: Some(Way::Out("/".into())),
+        pause_timeout_ms: PAUSE_TIMEOUT_MS,
         ..Default::default()
     };
     let export = CopyProcess::open(context, peers, subject, &attempt.volume_id, files).await?;
