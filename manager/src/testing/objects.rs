@@ -2,7 +2,7 @@
 
 use bulkhead_proto::wire::{
     Image, Node, Object, Role, Secret, Service, ServiceSpec, ServiceVersion, Task, Transaction, Volume,
-    change, object::Object as Any,
+    VolumeMount, change, object::Object as Any,
 };
 use bulkhead_proto::{CODE_KEY, Code, HINT_KEY};
 use bulkhead_raft::state::{FEATURE_VERSION, State};
@@ -76,6 +76,26 @@ pub(crate) fn volume(id: u8, name: &str, node: u8) -> Object {
         node_id: vec![node; 16],
         ..Default::default()
     })))
+}
+
+/// Returns two workers, and a stopped service that mounts the volumes `data` and `logs` from the nodes with these ids.
+pub(crate) fn service_with_two_volumes(data_node: u8, logs_node: u8) -> State {
+    let mount = |source: &str| VolumeMount {
+        source: source.into(),
+        path: format!("/{source}"),
+        read_only: false,
+    };
+    state([
+        node(4, "old", Role::Worker),
+        node(5, "new", Role::Worker),
+        image(1, "web:1"),
+        service(9, "shop", 0, |spec| {
+            spec.image_id = vec![1; 16];
+            spec.volumes = vec![mount("data"), mount("logs")];
+        }),
+        volume(20, "data", data_node),
+        volume(21, "logs", logs_node),
+    ])
 }
 
 /// Returns a state that contains a cluster and `objects`.

@@ -380,7 +380,7 @@ mod tests {
     use crate::api::control::testing::{
         apply_plan, assert_error, image, node, plan, service, state, task, volume,
     };
-    use crate::testing::objects::state_at_version;
+    use crate::testing::objects::{service_with_two_volumes, state_at_version};
 
     /// Computes the state changes that remove the volume with this name.
     fn remove_by_name(state: &State, name: &str, force: bool) -> Result<PlannedTransaction, Status> {
@@ -488,24 +488,9 @@ mod tests {
 
     #[test]
     fn replacement_may_leave_another_volume_of_its_task_behind_only_if_that_is_unusable() {
-        let mount = |source: &str| VolumeMount {
-            source: source.into(),
-            path: format!("/{source}"),
-            read_only: false,
-        };
         // The node 6 is not in the cluster.
         let replace_data = |data_node: u8, logs_node: u8, destination: &str| {
-            let state = state([
-                node(4, "old", Role::Worker),
-                node(5, "new", Role::Worker),
-                image(1, "web:1"),
-                service(9, "shop", 0, |spec| {
-                    spec.image_id = vec![1; 16];
-                    spec.volumes = vec![mount("data"), mount("logs")];
-                }),
-                volume(20, "data", data_node),
-                volume(21, "logs", logs_node),
-            ]);
+            let state = service_with_two_volumes(data_node, logs_node);
             let request = CreateVolumeRequest {
                 request_id: vec![1; 16],
                 volume_id: vec![30; 16],

@@ -2,7 +2,9 @@ use bulkhead_proto::wire::{Group, Role, Task, TaskState, TaskStatus};
 use bulkhead_raft::state::StateObject;
 
 use super::*;
-use crate::testing::objects::{apply_changes, image, node, service, state, state_at_version, task, volume};
+use crate::testing::objects::{
+    apply_changes, image, node, service, service_with_two_volumes, state, state_at_version, task, volume,
+};
 
 fn commit(state: &mut State, step: AtomicChangeSet) {
     assert!(!step.changes.is_empty(), "a change was expected");
@@ -343,22 +345,7 @@ fn move_that_is_given_up_is_removed_while_managers_of_release_0_1_may_lead() {
 
 #[test]
 fn volumes_of_one_task_change_their_node_in_one_transaction() {
-    let mount = |source: &str| bulkhead_proto::wire::VolumeMount {
-        source: source.into(),
-        path: format!("/{source}"),
-        read_only: false,
-    };
-    let mut state = state([
-        node(4, "old", Role::Worker),
-        node(5, "new", Role::Worker),
-        image(1, "web:1"),
-        service(9, "shop", 0, |spec| {
-            spec.image_id = vec![1; 16];
-            spec.volumes = vec![mount("data"), mount("logs")];
-        }),
-        volume(20, "data", 4),
-        volume(21, "logs", 4),
-    ]);
+    let mut state = service_with_two_volumes(4, 4);
     move_to(&mut state, "data", 5);
     move_to(&mut state, "logs", 5);
     let numbered = (30_u8..).zip(batch_of(&state, data(&state)));
