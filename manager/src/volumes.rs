@@ -133,7 +133,7 @@ pub(crate) fn check_no_live_tasks(state: &State, volume: &Volume) -> Result<(), 
     if specs.any(|spec| anonymous::uses(state, spec, volume)) {
         return Err(Code::InUse.to_status(
             format!("a service uses volume {} as an anonymous volume", volume.name),
-            "first deploy a new version of that service, which names the volume",
+            "first update the image or the volumes of that service, which names the volume",
         ));
     }
     let Some(task) = live_tasks(state.unrestricted(), volume).next() else {

@@ -123,9 +123,9 @@ pub(crate) struct ReadVolumeArgs {
     /// Resume the tasks and fail if reading a volume takes longer than this [default: 1m]
     #[arg(long, value_name = "DURATION", conflicts_with = "no_pause", value_parser = duration_in(limits::VOLUME_PAUSE_TIMEOUT_RANGE))]
     pause_timeout: Option<Duration>,
-    /// Read a volume even on a node of release 0.1, which loses extended attributes, ACLs, hard links and holes
+    /// Accept what release 0.1 omits: extended attributes, ACLs, hard links, holes and anonymous volumes
     #[arg(long)]
-    allow_lossy: bool,
+    pub(crate) allow_lossy: bool,
 }
 
 impl ReadVolumeArgs {

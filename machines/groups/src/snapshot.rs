@@ -85,6 +85,8 @@ pub struct VolumeSnapshot {
     pub is_import_denied: bool,
     /// Whether only its node knows it, after a restore. It cannot be moved until an administrator recovers it.
     pub is_unknown: bool,
+    /// Whether a service from release 0.1 uses it without its name. Such a service would not follow a move.
+    pub is_anonymous: bool,
 }
 
 impl ClusterSnapshot {

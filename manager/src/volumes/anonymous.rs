@@ -1,7 +1,9 @@
 //! The anonymous volumes that a spec from release 0.1 does not name.
 //!
-//! Such a volume has no record. Its node keeps the data under [`anonymous_volume_id`], so the replica must stay on that node.
-//! Once a client names the volume, its record gets that ID. A new spec must name its volumes.
+//! The node keeps the data under [`anonymous_volume_id`], so the replica must stay on that node. With feature version 2, the leader
+//! records a volume with that ID, and a new spec must name its volumes. Before that, the volume gets its record when a client names it.
+
+use std::collections::BTreeMap;
 
 use bulkhead_proto::Code;
 use bulkhead_proto::feature::GatedFeature;
@@ -12,6 +14,8 @@ use bulkhead_proto::wire::{Image, Node, Service, ServiceSpec, Task, TaskState, V
 use bulkhead_raft::state::{State, current_spec};
 use tonic::Status;
 
+use crate::ownership::new_owner;
+use crate::plan::{AtomicChangeSet, ControllerPlan};
 use crate::queries;
 
 /// Returns a mount for each anonymous volume of `spec`, with the name that a client would give it.
@@ -27,9 +31,96 @@ pub(crate) fn uses(state: &State, spec: &ServiceSpec, volume: &Volume) -> bool {
         .any(|mount| may_use(mount, &volume.name))
 }
 
-/// Returns the names of the volumes of a replica that have no record, with the node that has their data.
+/// Returns the records of a replica's anonymous volumes.
+pub(crate) fn recorded<'a>(state: &'a State, spec: &ServiceSpec, slot: u32) -> Vec<&'a Volume> {
+    let record = |mount: &VolumeMount| {
+        let service = state.named::<Service>(&spec.name)?;
+        let id = anonymous_volume_id(&service.id, &volume_name(mount, slot)).to_wire();
+        state.by_id::<Volume>(&id)
+    };
+    mounts(state, spec).iter().filter_map(record).collect()
+}
+
+/// Returns the records that the anonymous volumes of `service` lack. Those of a global service belong to its nodes, like host paths.
+pub(crate) fn unrecorded(state: &State, service: &Service) -> Vec<Volume> {
+    let Some(spec) = current_spec(service).filter(|spec| !spec.global && !service.removing) else {
+        return Vec::new();
+    };
+    let (unnamed, mut volumes) = (mounts(state, spec), Vec::new());
+    if unnamed.is_empty() {
+        return volumes;
+    }
+    let mut placed = Vec::from_iter(placed_tasks(state, service));
+    placed.sort_by_key(|task| recency(task));
+    let latest: BTreeMap<u32, &Task> = placed.into_iter().map(|task| (task.slot, task)).collect();
+    for task in latest.into_values() {
+        if task.state() < TaskState::Running || !state.by_id::<Node>(&task.node_id).is_some_and(keeps_data) {
+            continue;
+        }
+        for mount in &unnamed {
+            let name = volume_name(mount, task.slot);
+            let id = anonymous_volume_id(&service.id, &name).to_wire();
+            if state.by_id::<Volume>(&id).is_some() || state.named::<Volume>(&name).is_some() {
+                continue;
+            }
+            volumes.push(Volume {
+                id,
+                stack: new_owner(state, &spec.stack, &name),
+                name,
+                node_id: task.node_id.clone(),
+                // A task that has ended may have done so before its node was upgraded.
+                has_data: task.state() == TaskState::Running
+                    && queries::spec_of(state, task).is_some_and(|old| mounts(state, old).contains(mount)),
+                ..Default::default()
+            });
+        }
+    }
+    volumes
+}
+
+/// Plans to record the anonymous volumes of `service`. A manager of release 0.1 would take them for unused, and let a user prune them.
+pub(crate) fn plan_records(state: &State, service: &Service) -> ControllerPlan {
+    if !GatedFeature::KeptAnonymousVolumes.is_enabled(queries::feature_version(state)) {
+        return ControllerPlan::default();
+    }
+    let record = |volume: Volume| {
+        let mut step = AtomicChangeSet::default();
+        step.create(volume);
+        step
+    };
+    unrecorded(state, service).into_iter().map(record).collect()
+}
+
+/// Returns the names of the volumes on `node` that have no record yet.
+pub(crate) fn unrecorded_on(state: &State, node: &Node) -> Vec<String> {
+    let all = state.services().flat_map(|service| unrecorded(state, service));
+    all.filter(|volume| volume.node_id == node.id)
+        .map(|volume| volume.name)
+        .collect()
+}
+
+fn volume_name(mount: &VolumeMount, slot: u32) -> String {
+    mount.source.replace(SLOT_PLACEHOLDER, &slot.to_string())
+}
+
+fn placed_tasks<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = &'a Task> {
+    queries::replica_tasks(state, service).filter(|task| !task.node_id.is_empty())
+}
+
+/// Returns the key that is highest for the task with a slot's current data.
+fn recency(task: &Task) -> (bool, u32) {
+    (task.state() == TaskState::Running, task.attempt)
+}
+
+/// Returns whether the release of `node` keeps anonymous volumes beyond their task.
+fn keeps_data(node: &Node) -> bool {
+    let mut description = node.description.iter();
+    description.all(|about| GatedFeature::KeptAnonymousVolumes.is_enabled(about.feature_version))
+}
+
+/// Returns the names of the volumes of a replica that may have no record, with the node that has their data.
 pub(crate) fn held_volumes<'a>(state: &'a State, spec: &ServiceSpec, slot: u32) -> Vec<(String, &'a Node)> {
-    let name = |mount: &VolumeMount| mount.source.replace(SLOT_PLACEHOLDER, &slot.to_string());
+    let name = |mount: &VolumeMount| volume_name(mount, slot);
     let is_new = |mount: &&VolumeMount| {
         was_anonymous(&spec.name, mount) && state.named::<Volume>(&name(mount)).is_none()
     };
@@ -54,13 +145,12 @@ pub(crate) fn held_volumes<'a>(state: &'a State, spec: &ServiceSpec, slot: u32) 
 
 /// Returns the task that has last run in a slot, and its node, unless that node is gone or deletes anonymous volumes.
 fn latest_placement<'a>(state: &'a State, service: &str, slot: u32) -> Option<(&'a Task, &'a Node)> {
-    let tasks = queries::replica_tasks(state, state.named::<Service>(service)?);
-    let placed = tasks.filter(|task| task.slot == slot && !task.node_id.is_empty());
-    let task = placed.max_by_key(|task| (task.state() == TaskState::Running, task.attempt))?;
+    let placed = placed_tasks(state, state.named::<Service>(service)?);
+    let task = placed
+        .filter(|task| task.slot == slot)
+        .max_by_key(|task| recency(task))?;
     let node = state.by_id::<Node>(&task.node_id)?;
-    let mut description = node.description.iter();
-    let keeps = description.all(|about| GatedFeature::KeptAnonymousVolumes.is_enabled(about.feature_version));
-    keeps.then_some((task, node))
+    keeps_data(node).then_some((task, node))
 }
 
 /// Returns the ID that the new volume `name` of `task` must get, if a node has its data.
@@ -105,11 +195,11 @@ pub(crate) fn check_none_is_added(state: &State, spec: &ServiceSpec) -> Result<(
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{Object, Role};
+    use bulkhead_proto::wire::{Object, Role, TaskStatus};
 
     use super::*;
     use crate::testing::objects::{
-        assert_error, image, node, service, state, state_at_version, task, volume,
+        apply_changes, assert_error, image, node, service, state, state_at_version, task, volume,
     };
     use crate::volumes::{check_no_live_tasks, mounting_services};
 
@@ -146,6 +236,10 @@ mod tests {
                 task.slot = 1;
                 task.spec_version = 1;
                 task.node_id = vec![4; 16];
+                task.status = Some(TaskStatus {
+                    state: TaskState::Running.into(),
+                    ..Default::default()
+                });
             }),
         ]
     }
@@ -164,6 +258,21 @@ mod tests {
         let task = state.by_id::<Task>(&[30; 16]).expect("a task");
         let id = anonymous_volume_id(&[9; 16], &name()).to_wire();
         assert_eq!(inherited_id(&state, &named(), task, &name()), Some(id));
+    }
+
+    #[test]
+    fn leader_records_an_anonymous_volume_once_with_feature_version_2() {
+        let plan = |state: &State| plan_records(state, state.services().next().expect("a service")).steps;
+        let old = state_at_version(1, objects(unnamed()));
+        assert!(plan(&old).is_empty());
+        assert_eq!(unrecorded_on(&old, old.nodes().next().expect("a node")), [name()]);
+
+        let mut state = state(objects(unnamed()));
+        let step = plan(&state).remove(0);
+        apply_changes(&mut state, &[7; 16], step);
+        let volume = recorded(&state, &unnamed(), 1)[0];
+        assert!(volume.name == name() && volume.node_id == [4; 16] && volume.has_data);
+        assert!(plan(&state).is_empty());
     }
 
     #[test]

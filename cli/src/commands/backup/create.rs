@@ -234,6 +234,9 @@ async fn chosen_volumes(
         // A list has only the volumes that the user may read, so the backup would lack those of other stacks.
         let allowed = connection.access().await?.require(Permission::Exec, "");
         allowed.map_err(|status| from_status(&status, "--all-volumes"))?;
+        if !args.pause.allow_lossy {
+            Box::pin(volume::anonymous::check_all_are_listed(connection)).await?;
+        }
         let all = connection.list(ListRequest::of(Kind::Volume)).await?;
         let has_content =
             |volume: &&Volume| !volume.node_id.is_empty() && !volume.removing && volume.replaces.is_empty();

@@ -106,7 +106,7 @@ fn warn_about_anonymous_volumes(app: &mut CliInvocation<'_>, changes: &[ServiceC
         }
         for path in &change.anonymous_volumes {
             app.print_stderr(&format!(
-                "{}: {path} is an anonymous volume, which no backup or move includes; the next deployment that replaces its \
+                "{}: {path} is an anonymous volume, which cannot be moved or restored; the next deployment that replaces its \
                  tasks names it",
                 change.name
             ));

@@ -1,8 +1,10 @@
 //! Turns anonymous volumes, including the `VOLUME`s of an image, into named volumes for each replica, so that their data
 //! outlives a task. This happens before a spec is signed.
 
+use bulkhead_proto::feature::{FEATURE_VERSION, GatedFeature, raise_command};
 use bulkhead_proto::mount::{anonymous_mounts, was_anonymous};
-use bulkhead_proto::wire::{Image, ServiceSpec, VolumeMount};
+use bulkhead_proto::object::current_spec;
+use bulkhead_proto::wire::{Image, Service, ServiceSpec, VolumeMount};
 
 use crate::connection::ApiConnection;
 use crate::error::{ClientError, Code};
@@ -47,6 +49,38 @@ pub fn notes(spec: &ServiceSpec) -> Vec<String> {
         )
     };
     named_mounts(spec).map(note).collect()
+}
+
+/// Fails if a replica has an anonymous volume that the cluster does not list, so that a backup of all volumes would omit it.
+pub async fn check_all_are_listed(connection: &mut ApiConnection) -> Result<(), ClientError> {
+    if GatedFeature::KeptAnonymousVolumes.is_enabled(connection.status().await?.feature_version) {
+        return Ok(());
+    }
+    let images = connection.all::<Image>().await?;
+    let services = connection.all::<Service>().await?;
+    for spec in services
+        .iter()
+        .filter_map(current_spec)
+        .filter(|spec| !spec.global)
+    {
+        let image = images.iter().find(|image| image.id == spec.image_id);
+        let declared = image.map(Image::declared_volumes).unwrap_or_default();
+        if let Some(mount) = anonymous_mounts(spec, &declared).first() {
+            return Err(ClientError::new(
+                Code::Unsupported,
+                format!("service {}", spec.name),
+                format!(
+                    "a backup cannot include its anonymous volume at {} yet",
+                    mount.path.escape_debug()
+                ),
+                format!(
+                    "upgrade every node, then run '{}'; or omit that data with --allow-lossy",
+                    raise_command(FEATURE_VERSION)
+                ),
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the mounts of `spec` that [`assign_names`] has named.

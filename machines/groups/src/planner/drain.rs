@@ -141,6 +141,12 @@ impl<'a> GroupPass<'a> {
                 volume.name, instance.name
             ));
         }
+        if let Some(volume) = volumes.iter().find(|volume| volume.is_anonymous) {
+            return Err(format!(
+                "an update of the image or the volumes of the service with the anonymous volume {}, which cannot move until then",
+                volume.name
+            ));
+        }
         if let Some(volume) = volumes.iter().find(|volume| volume.is_import_denied) {
             return Err(format!(
                 "a key holder to move volume {0}, because the trust level is `services` and none of its services has \

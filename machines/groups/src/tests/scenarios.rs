@@ -305,6 +305,21 @@ fn worker_is_not_drained_while_the_trust_level_denies_the_import_of_its_volume()
 }
 
 #[test]
+fn worker_is_not_drained_until_its_anonymous_volume_is_named() {
+    let mut simulation = cluster(1);
+    let holder = simulation.instances(WORKERS).remove(0);
+    simulation.add_volume(&holder.id);
+    simulation.cluster.volumes[0].is_anonymous = true;
+    simulation.edit(WORKERS, |spec| spec.template = template(2));
+    simulation.run(50);
+    let reason = &simulation.group(WORKERS).waiting_for;
+    assert!(reason.contains("anonymous volume data-0"), "{reason}");
+    assert!(simulation.drained.is_empty());
+    simulation.cluster.volumes[0].is_anonymous = false;
+    converge(&mut simulation);
+}
+
+#[test]
 fn worker_is_not_replaced_until_its_unknown_volume_is_recovered() {
     let mut simulation = cluster(1);
     let holder = simulation.instances(WORKERS).remove(0);

@@ -314,7 +314,8 @@ fn remove_record(
             ),
         ));
     }
-    let volumes: Vec<String> = state.users_of::<Volume>(node).map(label).collect();
+    let mut volumes: Vec<String> = state.users_of::<Volume>(node).map(label).collect();
+    volumes.extend(crate::volumes::anonymous::unrecorded_on(state, node));
     if !volumes.is_empty() && !request.force {
         return Err(Code::InUse.to_status(
             format!(

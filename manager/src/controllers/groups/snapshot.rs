@@ -15,7 +15,7 @@ use bulkhead_trust::TrustLevel;
 use crate::controllers::key_ring_renewal;
 use crate::controllers::scheduler::{PlacementRequest, may_use};
 use crate::controllers::volume_mover::makes_lossy_copies;
-use crate::volumes::unknown;
+use crate::volumes::{anonymous, unknown};
 use crate::workers::execs::definition_that_allows_writes;
 use crate::{stack_limits, trust};
 
@@ -118,6 +118,8 @@ fn describe_volumes(state: &State) -> Vec<VolumeSnapshot> {
         || matches!(trust::stored_policy(state), Ok(Some(policy)) if policy.level >= TrustLevel::Services),
     );
     let mut rejected_by_service = BTreeMap::new();
+    let specs = state.services().filter_map(current_spec);
+    let unnamed = Vec::from_iter(specs.flat_map(|spec| anonymous::mounts(state, spec)));
     let mut snapshots = Vec::new();
     for volume in nodes.flat_map(|node| state.users::<Volume>(node)) {
         let lacks_sizes = |node: &&Node| node.description.as_ref().is_some_and(|host| host.no_volume_size);
@@ -151,8 +153,19 @@ fn describe_volumes(state: &State) -> Vec<VolumeSnapshot> {
             is_import_denied: *requires_definitions
                 && definition_that_allows_writes(state, &volume.name).is_empty(),
             is_unknown: false,
+            is_anonymous: unnamed.iter().any(|mount| may_use(mount, &volume.name)),
         });
     }
+    let unrecorded = state
+        .services()
+        .flat_map(|service| anonymous::unrecorded(state, service));
+    snapshots.extend(unrecorded.map(|volume| VolumeSnapshot {
+        id: volume.id,
+        name: volume.name,
+        node_id: volume.node_id,
+        is_anonymous: true,
+        ..VolumeSnapshot::default()
+    }));
     for node in state
         .all::<Instance>()
         .filter_map(|instance| state.by_id::<Node>(&instance.node_id))

@@ -10,8 +10,8 @@ use std::ops::Bound;
 use bulkhead_proto::grant::HostAccess;
 use bulkhead_proto::limits::MAX_SPEC_VERSIONS;
 use bulkhead_proto::wire::{
-    AddressLease, Cluster, Config, DesiredState, Grant, Kind, Node, Secret, Service, Task, UpdateState,
-    Volume,
+    AddressLease, Cluster, Config, DesiredState, Grant, Kind, Node, Secret, Service, ServiceSpec, Task,
+    TaskState, UpdateState, Volume,
 };
 use bulkhead_raft::state::{ChangedObject, ObjectKey, State, StateObject as _, current_spec};
 
@@ -155,6 +155,7 @@ impl WorkQueue {
             are_addresses_due = are_addresses_due || addresses::is_waiting(&self.cache, service);
             let mut service_plan = orchestrator::plan(&self.cache, service, &mut dirty, &mut progress, time);
             service_plan.append(orchestrator::one_off::plan(&self.cache, service, now_ms));
+            service_plan.append(volumes::anonymous::plan_records(state, service));
             self.updates.extend(progress.map(|progress| (key, progress)));
             // The service is planned again when its lease has changed.
             let steps = service_plan.steps.into_iter();
@@ -391,9 +392,13 @@ fn is_routine_progress(state: &State, old: &Task, new: &Task) -> bool {
     let may_have_predecessor =
         new.desired() == DesiredState::Ready || new.attempt > 1 && service.is_some_and(starts_first);
     let is_same = (old.desired, &old.eviction_reason) == (new.desired, &new.eviction_reason);
+    let has_anonymous_volumes = |spec: &ServiceSpec| !volumes::anonymous::mounts(state, spec).is_empty();
+    let may_need_record = new.state() == TaskState::Running
+        && service.and_then(current_spec).is_some_and(has_anonymous_volumes);
     old.is_live()
         && new.is_live()
         && is_same
+        && !may_need_record
         && !may_have_predecessor
         && !service.is_some_and(is_update_in_progress)
 }
@@ -401,8 +406,7 @@ fn is_routine_progress(state: &State, old: &Task, new: &Task) -> bool {
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::wire::{
-        Availability, Change, Image, Secret, ServiceSpec, ServiceVersion, TaskState, TaskStatus, UpdateState,
-        UpdateStatus,
+        Availability, Change, Image, Secret, ServiceVersion, TaskStatus, UpdateState, UpdateStatus,
     };
     use bulkhead_raft::state::{create, delete, replace};
 

@@ -70,9 +70,13 @@ impl<'a> VolumePlacements<'a> {
     /// Returns the volumes that restrict where a replica of `spec` can run. Without a slot, returns only
     /// those that all replicas share.
     pub(super) fn constraints(&self, spec: &wire::ServiceSpec, slot: Option<u32>) -> Vec<VolumeConstraint> {
-        let found = volume_names(spec, slot).filter_map(|name| self.find(&name));
-        let restricting =
-            found.filter(|volume| volume.removing || !volume.node_id.is_empty() || volume.size_bytes > 0);
+        let mut found = Vec::from_iter(volume_names(spec, slot).filter_map(|name| self.find(&name)));
+        if let Some(slot) = slot {
+            found.extend(anonymous::recorded(self.state, spec, slot));
+        }
+        let restricting = found
+            .into_iter()
+            .filter(|volume| volume.removing || !volume.node_id.is_empty() || volume.size_bytes > 0);
         let constraints = restricting.map(|volume| {
             let node = self.state.by_id::<wire::Node>(&volume.node_id);
             VolumeConstraint {
