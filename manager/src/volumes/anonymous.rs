@@ -162,6 +162,38 @@ pub(crate) fn inherited_id(state: &State, spec: &ServiceSpec, task: &Task, name:
     (is_held && state.by_id::<Volume>(&id).is_none()).then_some(id)
 }
 
+/// Fails if `spec` names an anonymous volume too early. A worker of release 0.1 would delete its data with the old task, and a leader
+/// of that release would give the named volume another ID.
+pub(crate) fn check_conversion_keeps_data(state: &State, spec: &ServiceSpec) -> Result<(), Status> {
+    let state = state.unrestricted();
+    if GatedFeature::KeptAnonymousVolumes.is_enabled(queries::feature_version(state)) {
+        return Ok(());
+    }
+    let Some(service) = state.named::<Service>(&spec.name) else {
+        return Ok(());
+    };
+    let unnamed = current_spec(service)
+        .map(|old| mounts(state, old))
+        .unwrap_or_default();
+    let Some(converted) = unnamed.iter().find(|mount| spec.volumes.contains(mount)) else {
+        return Ok(());
+    };
+    let running = placed_tasks(state, service).filter(|task| task.state() == TaskState::Running);
+    let workers = running.filter_map(|task| state.by_id::<Node>(&task.node_id));
+    let managers = state.nodes().filter(|node| node.role().is_raft_member());
+    let Some(old) = workers.chain(managers).find(|node| !keeps_data(node)) else {
+        return Ok(());
+    };
+    Err(Code::Unsupported.to_status(
+        format!(
+            "the update would lose the data of the anonymous volume at {}, because node {} runs release 0.1",
+            converted.path.escape_debug(),
+            old.name
+        ),
+        "upgrade that node first, or mount a tmpfs there if the data is disposable",
+    ))
+}
+
 /// Fails if `spec` has an anonymous volume whose data the service does not already keep under the volume's own ID.
 pub(crate) fn check_none_is_added(state: &State, spec: &ServiceSpec) -> Result<(), Status> {
     let state = state.unrestricted();
@@ -196,6 +228,7 @@ pub(crate) fn check_none_is_added(state: &State, spec: &ServiceSpec) -> Result<(
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::wire::{Object, Role, TaskStatus};
+    use bulkhead_raft::state::IntoObject as _;
 
     use super::*;
     use crate::testing::objects::{
@@ -285,6 +318,29 @@ mod tests {
         assert!(check(state(objects(named()))).is_ok(), "a rollback");
         let moved = objects(named()).into_iter().chain([volume(20, &name(), 4)]);
         assert!(check(state(moved)).is_err());
+    }
+
+    #[test]
+    fn conversion_is_rejected_while_the_worker_or_a_manager_runs_release_0_1() {
+        let described = |id: u8, role: Role, feature_version: u32| {
+            let mut node = Node {
+                id: vec![id; 16],
+                name: format!("node-{id}"),
+                role: role.into(),
+                ..Default::default()
+            };
+            node.description.get_or_insert_default().feature_version = feature_version;
+            node.into_object()
+        };
+        for (worker, manager, is_allowed) in [(1, 2, false), (2, 1, false), (2, 2, true)] {
+            let nodes = [
+                described(4, Role::Worker, worker),
+                described(5, Role::Manager, manager),
+            ];
+            let state = state_at_version(1, nodes.into_iter().chain(objects(unnamed()).into_iter().skip(1)));
+            assert_eq!(check_conversion_keeps_data(&state, &named()).is_ok(), is_allowed);
+            assert!(check_conversion_keeps_data(&state, &unnamed()).is_ok());
+        }
     }
 
     #[test]

@@ -3,15 +3,13 @@
 //! Only a service that gets new tasks anyway is changed, so one that release 0.1 has deployed keeps its tasks and their data.
 //! A service whose volumes have names differs from its stack file, and so gets the same names again.
 
-use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{DeployStackResponse, Image, ServiceSpec, StackProblem};
 
 use super::signing::is_missing_signature;
-use super::storage::anonymous_paths;
 use super::{LoadedStack, PlanOptions};
 use crate::connection::ApiConnection;
 use crate::volume::anonymous::{assign_names, named_mounts};
-use crate::{ClientError, Code, Frontend, text};
+use crate::{ClientError, Code, text};
 
 impl LoadedStack {
     /// Returns the dry run `unnamed` as it is with named volumes. Leaves the specs as they are, because the deployment may
@@ -39,38 +37,14 @@ impl LoadedStack {
         Ok(named)
     }
 
-    /// Names the anonymous volumes, once the cluster has all images. Asks if a node of release 0.1 may delete the data
-    /// of an old one.
+    /// Names the anonymous volumes, once the cluster has all images.
     pub(super) async fn keep_anonymous_volumes(
         &mut self,
-        frontend: &mut dyn Frontend,
         connection: &mut ApiConnection,
         options: &PlanOptions,
     ) -> Result<(), ClientError> {
         let unnamed = self.send_deploy(connection, options, true).await?;
-        self.name_volumes(connection, &unnamed).await?;
-        let replaced = unnamed.changes.iter().filter(|change| change.replaces_tasks);
-        let running = Vec::from_iter(replaced.filter_map(|change| change.before.as_ref()));
-        for old in running {
-            let Some(new) = self.specs.services.iter().find(|new| new.name == old.name) else {
-                continue;
-            };
-            if named_mounts(new).all(|mount| old.volumes.contains(mount)) {
-                continue;
-            }
-            let image: Image = connection.get(&text::id(&old.image_id)).await?;
-            let lost = anonymous_paths(old, &image);
-            let feature_version = connection.status().await?.feature_version;
-            if !lost.is_empty() && !GatedFeature::KeptAnonymousVolumes.is_enabled(feature_version) {
-                frontend.confirm(&format!(
-                    "A node of release 0.1 deletes the data in {} with the current tasks of {}; upgrade all nodes first, or \
-                     save it with 'bulkhead cp'. Replace the tasks?",
-                    lost.join(", ").escape_debug(),
-                    old.name
-                ))?;
-            }
-        }
-        Ok(())
+        self.name_volumes(connection, &unnamed).await
     }
 
     /// Names the anonymous volumes of each service that gets new tasks in the dry run `unnamed`.

@@ -72,7 +72,7 @@ impl Client {
         }
         Box::pin(stack.pull_images(frontend, connection, pulls)).await?;
         Box::pin(stack.stage_uploads(frontend, connection)).await?;
-        Box::pin(stack.keep_anonymous_volumes(frontend, connection, options)).await?;
+        Box::pin(stack.keep_anonymous_volumes(connection, options)).await?;
         if let Some(signer) = signer.take() {
             Box::pin(stack.sign(frontend, connection, signer, volumes)).await?;
         }

@@ -241,6 +241,9 @@ pub(crate) fn resolve(
     if is_valid {
         with.collect(check::spec(&spec))?;
     }
+    with.collect(crate::volumes::anonymous::check_conversion_keeps_data(
+        state, &spec,
+    ))?;
     if with.dry_run {
         let host_ports = egress::missing_grants(state, &spec, current, &with.published_ports);
         let host_ports = host_ports
