@@ -267,6 +267,12 @@ impl Node {
         let supported = self.description.as_ref().map_or(0, |about| about.feature_version);
         self.quarantined_at == 0 && supported < version
     }
+
+    /// Returns whether the node last reported a release that drops a part of the files that it exports or imports.
+    pub fn makes_lossy_copies(&self) -> bool {
+        let description = self.description.as_ref();
+        description.is_some_and(|about| !GatedFeature::FaithfulCopies.is_enabled(about.feature_version))
+    }
 }
 
 #[cfg(test)]

@@ -4,11 +4,12 @@ use std::io::{self, Read, Write};
 use std::pin::pin;
 
 use bulkhead_proto::Digest;
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::exec_input::Message as Up;
 use bulkhead_proto::wire::exec_output::Message as Down;
 use bulkhead_proto::wire::{
-    CopyFiles, EndOfInput, ExecCommand, ExecEnd, ExecInput, ExecStart, SignedArchive,
+    CopyFiles, EndOfInput, ExecCommand, ExecEnd, ExecInput, ExecStart, Node, SignedArchive,
 };
 use futures::future::{Either, select};
 use tokio::sync::{mpsc, oneshot};
@@ -17,7 +18,7 @@ use tokio::task::spawn_blocking;
 use crate::connection::ApiConnection;
 use crate::error::{ClientError, Code, ResultExt as _};
 use crate::exec::{ExecOutputStream, input_message, open, shell_exit_code, unwrap_output};
-use crate::{Frontend, text};
+use crate::{Frontend, text, volume};
 
 /// The size of the chunks in which an archive is sent.
 pub const CHUNK_BYTES: usize = 32 << 10;
@@ -83,10 +84,45 @@ impl CopyRequest {
         self
     }
 
+    /// Lets a node of release 0.1 extract the archive, which must have nothing that such a node drops.
+    pub(crate) fn of_plain_files(mut self) -> Self {
+        self.files.allow_lossy = true;
+        self
+    }
+
+    /// Fails if the volume is on a node of release 0.1, which reports success for a lossy copy. A manager of that release allows it.
+    async fn check_is_faithful(&self, connection: &mut ApiConnection) -> Result<(), ClientError> {
+        if GatedFeature::FaithfulCopies.is_enabled(connection.status().await?.feature_version) {
+            return Ok(());
+        }
+        let node_id = volume::find(connection, &self.volume).await?.node_id;
+        let nodes = connection.all::<Node>().await?;
+        // The managers report a volume without a node.
+        let Some(node) = nodes
+            .iter()
+            .find(|node| node.id == node_id && node.makes_lossy_copies())
+        else {
+            return Ok(());
+        };
+        let help = if matches!(self.files.way, Some(Way::Out(_))) {
+            "upgrade that node; if you cannot, accept the loss with --allow-lossy"
+        } else {
+            "upgrade that node, or replace the volume on another one with --node"
+        };
+        let reason = format!(
+            "node {} runs release 0.1, whose copies lose extended attributes, ACLs, hard links and holes",
+            node.name
+        );
+        Err(ClientError::new(Code::Unsupported, &self.subject, reason, help))
+    }
+
     async fn open(
         &self,
         connection: &mut ApiConnection,
     ) -> Result<(mpsc::Sender<ExecInput>, ExecOutputStream), ClientError> {
+        if !self.volume.is_empty() && !self.files.allow_lossy {
+            Box::pin(self.check_is_faithful(connection)).await?;
+        }
         let start = ExecStart {
             task: self.task.clone(),
             volume: self.volume.clone(),

@@ -23,9 +23,7 @@ use tonic::Status;
 use tracing::Instrument as _;
 
 use self::plan::{MoveAttempt, obstacle};
-pub(crate) use self::plan::{
-    check_nodes_are_up, check_not_being_restored, is_moved_by_group, makes_lossy_copies,
-};
+pub(crate) use self::plan::{check_nodes_are_up, check_not_being_restored, is_moved_by_group};
 use crate::auth::authz::stale_replica_error;
 use crate::context::{MAX_CONFLICT_ATTEMPTS, ManagerContext};
 use crate::plan::AtomicChangeSet;

@@ -44,7 +44,7 @@ pub(crate) async fn seed(
         ));
     }
     let fill = async |connection: &mut ApiConnection, import: CopyRequest| {
-        let import = import.signed_as(&wanted.stack, signed);
+        let import = import.signed_as(&wanted.stack, signed).of_plain_files();
         copy::send(connection, import, move |archive| {
             super::idle::copy_while_idle(&file_access, &directory, || {
                 write_archive(&file_access, &directory, archive)

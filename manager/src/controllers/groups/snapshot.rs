@@ -14,7 +14,6 @@ use bulkhead_trust::TrustLevel;
 
 use crate::controllers::key_ring_renewal;
 use crate::controllers::scheduler::{PlacementRequest, may_use};
-use crate::controllers::volume_mover::makes_lossy_copies;
 use crate::volumes::{anonymous, unknown};
 use crate::workers::execs::definition_that_allows_writes;
 use crate::{stack_limits, trust};
@@ -126,10 +125,10 @@ fn describe_volumes(state: &State) -> Vec<VolumeSnapshot> {
         // The move would be refused, so a drain would stop the services for nothing.
         let source_is_lossy = state
             .by_id::<Node>(&volume.node_id)
-            .is_some_and(makes_lossy_copies);
+            .is_some_and(Node::makes_lossy_copies);
         let lossy = state
             .nodes()
-            .filter(|node| source_is_lossy || makes_lossy_copies(node));
+            .filter(|node| source_is_lossy || node.makes_lossy_copies());
         let mut unsuitable_nodes: BTreeSet<_> = lossy.map(|node| node.id.clone()).collect();
         if volume.size_bytes > 0 {
             unsuitable_nodes.extend(state.nodes().filter(lacks_sizes).map(|node| node.id.clone()));

@@ -300,18 +300,12 @@ pub(crate) fn check_nodes_are_up(
     check_node_is_up(state, destination_id, "destination")
 }
 
-/// Returns whether `node` last reported a release that drops a part of the files that it exports or imports.
-pub(crate) fn makes_lossy_copies(node: &Node) -> bool {
-    let description = node.description.as_ref();
-    description.is_some_and(|about| !GatedFeature::FaithfulCopies.is_enabled(about.feature_version))
-}
-
 fn check_node_is_up(state: &State, id: &[u8], side: &str) -> Result<(), Status> {
     let problem = match state.by_id::<Node>(id) {
         None => "is not in the cluster".to_owned(),
         Some(node) if node.quarantined_at != 0 => format!("{} is quarantined", node.name),
         Some(node) if node.status() == NodeStatus::Down => format!("{} is down", node.name),
-        Some(node) if makes_lossy_copies(node) => format!(
+        Some(node) if node.makes_lossy_copies() => format!(
             "{} runs release 0.1, whose copies lose extended attributes and hard links; upgrade it, or use `bulkhead volume export --allow-lossy` and `import`",
             node.name
         ),

@@ -25,7 +25,6 @@ use crate::api::control::object::{StateObject as _, find, node_name};
 use crate::api::control::{ControlService, check, ids};
 use crate::auth::authz::Principal;
 use crate::context::ManagerContext;
-use crate::controllers::volume_mover::makes_lossy_copies;
 use crate::plan::AtomicChangeSet;
 use crate::queries;
 use crate::volumes::replacement;
@@ -129,7 +128,7 @@ pub(crate) fn target<'a>(
         replacement::check_import(state, volume)?;
     } else if command.copy.as_ref().is_some_and(|copy| !copy.allow_lossy)
         && let Some(node) = state.unrestricted().by_id::<Node>(&volume.node_id)
-        && makes_lossy_copies(node)
+        && node.makes_lossy_copies()
     {
         return Err(Code::Unsupported.to_status(
             format!(
