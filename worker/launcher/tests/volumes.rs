@@ -516,6 +516,38 @@ fn task_that_fills_the_disk_is_stopped_and_other_stacks_keep_writing() {
 }
 
 #[test]
+fn export_for_a_move_fails_while_a_lost_task_still_runs() {
+    use bulkhead_launcher_protocol::connection::SeqpacketConnection;
+    use bulkhead_launcher_protocol::message::{CopyOperation, ExecEvent, ExitCause};
+    if !has_root() {
+        return;
+    }
+    let is_exported = |node: &mut TestLauncher| {
+        let export = Request::CopyVolume {
+            volume: volume("data"),
+            bytes: 0,
+            must_exist: true,
+            copy: CopyOperation::Out { path: "/".into() },
+            pause_timeout_ms: Some(1),
+        };
+        let (events, far) = SeqpacketConnection::pair().unwrap();
+        let request_id = node.send(export, &[&far.into()]);
+        node.reply(request_id).unwrap();
+        let (started, _streams) = events.wait::<ExecEvent>().unwrap().unwrap();
+        assert!(matches!(started, ExecEvent::Started), "{started:?}");
+        let (ended, _) = events.wait::<ExecEvent>().unwrap().unwrap();
+        matches!(ended, ExecEvent::Ended(ExitCause::Code(0)))
+    };
+    let mut node = TestLauncher::start();
+    let mut lost = node.spec("lost", vec![LayerArchiveBuilder::scratch()], &["sleep"]);
+    lost.volumes = vec![at(Some("data"), "/data")];
+    node.start_task(&lost).unwrap();
+    assert!(!is_exported(&mut node));
+    node.clear();
+    assert!(is_exported(&mut node));
+}
+
+#[test]
 fn import_allocates_the_reserve_of_the_disk_even_if_no_task_has_started() {
     use bulkhead_launcher_protocol::connection::SeqpacketConnection;
     use bulkhead_launcher_protocol::message::{CopyOperation, ExecEvent};

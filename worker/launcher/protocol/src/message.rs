@@ -112,7 +112,7 @@ pub enum Request {
         copy: CopyOperation,
         /// If set, no task writes to the volume while it is read: the launcher pauses the tasks that can, and
         /// delays the start of others. After this time, the tasks resume and the copy fails. Only valid for
-        /// [`CopyOperation::Out`], and at most [`MAX_PAUSE_TIMEOUT_MS`].
+        /// [`CopyOperation::Out`], and at most [`MAX_PAUSE_TIMEOUT_MS`]. With 1, the copy fails if any task can write.
         pause_timeout_ms: Option<u64>,
     },
     /// Deletes a volume with its content. Reply: [`LauncherReply::Done`], even if the volume does not exist.

@@ -18,6 +18,9 @@ const MAX_PAUSES: usize = 64;
 /// The interval for checking whether tasks are frozen. cgroup v1 has no notification for that.
 const FREEZE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// The time limit of a move, which must not pause any task. The task would resume and write to the original, which is then deleted.
+const MOVE_TIMEOUT: Duration = Duration::from_millis(1);
+
 /// A copy of a volume during which no task may write to the volume.
 #[derive(Debug)]
 pub(crate) struct VolumeWritePause {
@@ -98,7 +101,13 @@ impl VolumeWritePause {
                 "a task that uses the volume was stopped during the copy",
             ));
         }
-        if !self.is_copying && self.freeze(tasks)? {
+        let is_ready = !self.is_copying && self.freeze(tasks)?;
+        if self.timeout == MOVE_TIMEOUT && !self.tasks.is_empty() {
+            return Err(LauncherError::busy(
+                "a task still uses the volume on this node; try again once it has stopped",
+            ));
+        }
+        if is_ready {
             let message: PauseMessage = Ok(self.tasks.len());
             self.copy_process
                 .send(&message, &[])
