@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
-use bulkhead_proto::wire::{FailingReplica, ListItem, LogsRequest, Task, TaskState};
-use tokio::time::timeout;
+use bulkhead_proto::wire::{FailingReplica, ListItem, LogsRequest, LogsResponse, Task, TaskState};
+use futures::{Stream, StreamExt as _};
+use tokio::time::{sleep, timeout};
+use tonic::Status;
 
 use crate::connection::{ApiConnection, Control};
 use crate::error::{ClientError, Code};
@@ -13,8 +15,10 @@ use crate::{Frontend, text};
 
 /// Number of log lines shown for a failed task.
 const LOG_TAIL_LINES: u64 = 5;
-/// Time limit for fetching the last log lines of a failed task.
-const LOG_TAIL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time limit for fetching the last log lines of a failed task. It is enough for its worker to find another manager.
+const LOG_TAIL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Delay before an incomplete log is requested again.
+const LOG_RETRY_DELAY: Duration = Duration::from_millis(300);
 
 /// Returns ` on NODE`, or an empty string for an unscheduled task.
 pub(super) fn on_node(task: &ListItem) -> String {
@@ -84,24 +88,68 @@ fn help(failing: &FailingReplica, last: &ListItem, service: &str) -> String {
     format!("'bulkhead service logs {service}' shows its full log; {next}")
 }
 
-/// Fetches a task's last log lines, ignoring errors.
+/// Fetches a task's last log lines until they are complete, or the request is rejected.
 async fn last_lines(connection: &mut ApiConnection, task: &[u8], lines: &mut Vec<String>) {
     let request = LogsRequest {
         task: text::id(task),
         tail: Some(LOG_TAIL_LINES),
         ..Default::default()
     };
-    let Ok(mut stream) = connection.query("the log", request, Control::logs).await else {
-        return;
-    };
-    while let Ok(Some(response)) = stream.message().await {
-        lines.extend(response.lines.iter().map(task::printable_line));
+    while let Ok(stream) = connection.query("the log", request.clone(), Control::logs).await {
+        if read_lines(stream, lines).await {
+            return;
+        }
+        sleep(LOG_RETRY_DELAY).await;
     }
+}
+
+/// Replaces `lines` with those of a log stream. Returns whether they are complete.
+async fn read_lines(
+    mut stream: impl Stream<Item = Result<LogsResponse, Status>> + Unpin,
+    lines: &mut Vec<String>,
+) -> bool {
+    lines.clear();
+    while let Some(response) = stream.next().await {
+        match response {
+            Ok(response) if response.incomplete_task_ids.is_empty() => {
+                lines.extend(response.lines.iter().map(task::printable_line));
+            }
+            Ok(_) | Err(_) => return false,
+        }
+    }
+    true
 }
 
 #[cfg(test)]
 mod tests {
+    use bulkhead_proto::wire::LogLine;
+
     use super::*;
+
+    #[tokio::test]
+    async fn log_is_incomplete_if_its_worker_or_its_manager_is_lost() {
+        let line = LogsResponse {
+            lines: vec![LogLine {
+                text: "no such table".into(),
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        let worker_is_lost = LogsResponse {
+            incomplete_task_ids: vec![vec![7; 16]],
+            ..Default::default()
+        };
+        let mut lines = Vec::new();
+        for (end, is_complete) in [
+            (Some(Ok(worker_is_lost)), false),
+            (Some(Err(Status::unavailable("the manager is lost"))), false),
+            (None, true),
+        ] {
+            let stream = futures::stream::iter([Ok(line.clone())].into_iter().chain(end));
+            assert_eq!(read_lines(stream, &mut lines).await, is_complete);
+            assert_eq!(lines, ["no such table"]);
+        }
+    }
 
     #[test]
     fn task_that_has_failed_for_good_is_not_advised_to_restart_always() {
