@@ -12,7 +12,8 @@ step() { echo "$(basename "$0" .sh): $*"; }
 
 [ "$(id -u)" = 0 ] || fail "this test must run as root"
 PATH=$(realpath "${BULKHEAD_BIN:?set it to the directory of the binaries}"):$PATH:/usr/sbin:/sbin
-cache=$(realpath -m "${APPLICATION_CACHE:-$(dirname "${BASH_SOURCE[0]}")/../../target/applications}")
+applications=$(realpath "$(dirname "${BASH_SOURCE[0]}")")
+cache=$(realpath -m "${APPLICATION_CACHE:-$applications/../../target/applications}")
 work=$(mktemp -d)
 chmod 711 "$work"
 export BULKHEAD_DEV_DIR=$work/cluster BULKHEAD_DEV_SUBNET=${BULKHEAD_DEV_SUBNET:-127.79.0} XDG_CONFIG_HOME=$work/config
@@ -51,10 +52,10 @@ claim_addresses() {
     fail "all networks are in use"
 }
 
-# Starts a cluster of manager-1, worker-1 and worker-2. It is removed when the script exits: start_cluster [DEV UP FLAGS...]
+# Starts worker-1, worker-2 and $MANAGERS managers, or one. They are removed when the script exits: start_cluster [DEV UP FLAGS...]
 start_cluster() {
     # The servers of the tests are on this machine, so the nodes must not use its HTTP proxy.
-    NO_PROXY='*' bulkhead dev up --managers 1 --workers 2 "$@" >"$work/up.log" 2>&1 ||
+    NO_PROXY='*' bulkhead dev up --managers "${MANAGERS:-1}" --workers 2 "$@" >"$work/up.log" 2>&1 ||
         fail "the cluster did not start: $(cat "$work/up.log")"
 }
 
@@ -105,6 +106,8 @@ build_layer() {
             tar -x -C "$root" --keep-directory-symlink --exclude='./usr/share/'{doc,info,locale,man}'/*'
     done
     [ -e "$root/var/run" ] || ln -s /run "$root/var/run"
+    # Without the bytecode that the maintainer scripts write, Python would compile every module at each start.
+    [ ! -e "$root/usr/bin/python3" ] || chroot "$root" sh -c 'python3 -m compileall -qq /usr/lib/python3*'
     tar -C "$root" --numeric-owner -cf "$1.$$" .
     mv "$1.$$" "$1"
     rm -rf "$root" "$downloads"
@@ -119,7 +122,7 @@ cached_layer() {
 }
 
 # Builds the image NAME:1 from Debian packages and the files in `image_files NAME`, and loads it into the cluster. CONFIG is the
-# "config" object of the OCI image configuration: load_image NAME CONFIG PACKAGE...
+# "config" object of the OCI image configuration. $TAG replaces the tag 1: load_image NAME CONFIG PACKAGE...
 load_image() {
     local name=$1 config=$2 image=$work/image layer
     layer=$(cached_layer "${@:3}")
@@ -129,7 +132,7 @@ load_image() {
     jq -n --argjson config "$config" --arg architecture "$(dpkg --print-architecture)" \
         --arg packages "$(sha256sum <"$layer" | cut -c 1-64)" --arg files "$(sha256sum <"$image/files.tar" | cut -c 1-64)" \
         '{$architecture, os: "linux", $config, rootfs: {type: "layers", diff_ids: ["sha256:" + ($packages, $files)]}}' >"$image/config.json"
-    jq -n --arg tag "$name:1" '[{Config: "config.json", RepoTags: [$tag], Layers: ["packages.tar", "files.tar"]}]' >"$image/manifest.json"
+    jq -n --arg tag "$name:${TAG:-1}" '[{Config: "config.json", RepoTags: [$tag], Layers: ["packages.tar", "files.tar"]}]' >"$image/manifest.json"
     tar -C "$image" --dereference -cf "$image.tar" manifest.json config.json packages.tar files.tar
     bulkhead image load "$image.tar" >"$work/load.log" 2>&1 || fail "the image $name was not loaded: $(cat "$work/load.log")"
     rm -rf "$image" "$image.tar"

@@ -7,7 +7,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 # The suites with debug binaries come first, because the optimized build takes half an hour on two CPUs.
-SUITES=(test lint upgrade rotation commands volumes chaos scenarios explore groups interop tuf applications monitoring dashboard kernels mutants fuzz compose compose-v2 hosts os soak)
+SUITES=(test lint upgrade rotation commands volumes chaos scenarios explore groups interop tuf applications deployments monitoring dashboard kernels mutants fuzz compose compose-v2 hosts os soak)
 # The exit code of a suite that cannot run, as in Automake.
 SKIPPED=77
 
@@ -135,6 +135,13 @@ suite_applications() {
     for name in ${names//,/ }; do
         BULKHEAD_BIN=$debug APPLICATION_CACHE=$target/applications bash "tests/applications/$name.sh"
     done
+}
+
+suite_deployments() {
+    need_root
+    setup deployments
+    build
+    BULKHEAD_BIN=$debug APPLICATION_CACHE=$target/applications REPORTS=$directory/deployments bash tests/applications/django/deployments.sh
 }
 
 suite_monitoring() {

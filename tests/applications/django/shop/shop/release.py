@@ -1,0 +1,3 @@
+# deployments.sh replaces this file in each image.
+VERSION = 1
+KIND = "good"
