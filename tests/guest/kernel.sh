@@ -25,7 +25,7 @@ QUICK_TESTS=(
 # This limit only stops a guest that hangs. It is far above the duration on a busy host.
 GUEST_TIMEOUT_SECONDS=3600
 # The tests and the launcher run these tools. BusyBox either lacks them or lacks their options.
-HOST_TOOLS=(dash mke2fs mount newgidmap newuidmap prlimit setpriv umount unshare)
+HOST_TOOLS=(bindfs dash mke2fs mount newgidmap newuidmap prlimit setpriv umount unshare)
 
 fail() { printf 'kernel.sh: %s\n' "$*" >&2; exit 1; }
 
@@ -76,7 +76,7 @@ chmod 1777 "$root/tmp"
 install tests/guest/kernel-init "$root/init"
 mke2fs -q -t ext4 -O ^has_journal -d "$root" "$work/disk" 8G >/dev/null
 
-create_initramfs_tree "$work/initramfs" virtio_pci virtio_blk virtio_rng overlay loop xts ecb cts sha512_generic
+create_initramfs_tree "$work/initramfs" virtio_pci virtio_blk virtio_rng overlay fuse loop xts ecb cts sha512_generic
 install tests/guest/kernel-init "$work/initramfs/init"
 pack_initramfs "$work/initramfs" "$work/initrd"
 

@@ -32,6 +32,7 @@ if [ "${1:-}" = networks ] && [ "$(id -u)" = 0 ]; then # these tests only run as
     command -v curl >/dev/null || missing+=(curl)
     command -v jq >/dev/null || missing+=(jq)
     command -v rsync >/dev/null || missing+=(rsync)
+    command -v bindfs >/dev/null || missing+=(bindfs)
     command -v openssl >/dev/null || missing+=(openssl)
     command -v busybox >/dev/null || missing+=(busybox-static)
     command -v newuidmap >/dev/null || missing+=(uidmap)
@@ -39,7 +40,7 @@ fi
 if [ "${1:-}" = guest ] && [ "$(id -u)" = 0 ] && [ "$(uname -m)" = x86_64 ]; then # other hosts skip the guest tests
     PATH=$PATH:/usr/sbin:/sbin
     for tool in qemu-system-x86_64:qemu-system-x86 cpio:cpio depmod:kmod xz:xz-utils strip:binutils mke2fs:e2fsprogs \
-        newuidmap:uidmap; do
+        newuidmap:uidmap bindfs:bindfs; do
         command -v "${tool%:*}" >/dev/null || missing+=("${tool#*:}")
     done
 fi

@@ -283,7 +283,7 @@ fn assert_mounts_are_safe(spec: &TaskSpec) {
     }
     for mount in &spec.bind_mounts {
         assert!(
-            is_normalized(&mount.source) && is_normalized(&mount.path),
+            (mount.is_nfs() || is_normalized(&mount.source)) && is_normalized(&mount.path),
             "{mount:?}"
         );
         assert_eq!(

@@ -6,17 +6,22 @@
 
 use crate::error::{HostOperationError, HostOperationErrorContext};
 use crate::safe_fs::ignore_not_found;
+use crate::sandbox::child;
 use crate::syntax::{is_clean_path, is_name};
 use bulkhead_launcher_protocol::message::{
     AllowedPath, GenericHostResource, MAX_ALLOWLIST_ENTRIES, MAX_ALLOWLIST_PATH_BYTES,
 };
+use bulkhead_launcher_protocol::nfs::NfsSource;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// Maximum size of the host's allowlist file, and of the file that pins its TUF root.
 const MAX_FILE_BYTES: u64 = 64 << 10;
+/// Maximum time for resolving the symlinks in the allowlist's paths.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The suffix that marks a path in the host's allowlist file as read-only.
 const READ_ONLY: &str = "read-only";
 /// The line in the host's allowlist file that lets tasks use the host network.
@@ -54,7 +59,7 @@ pub enum AllowlistParseError {
     DuplicateResource { line: usize, name: String },
     #[error(
         "line {line}: '{path}' is not a normalized absolute path; valid lines are, for example: \
-         /srv/media {READ_ONLY}, or {NETWORK}, or gpu=2"
+         /srv/media {READ_ONLY}, or nfs://nas/uploads, or {NETWORK}, or gpu=2"
     )]
     InvalidPath { line: usize, path: String },
     #[error(
@@ -75,12 +80,30 @@ pub struct PathOverlapError {
     outer: String,
 }
 
-/// Reads the allowlist. Each line is a path with an optional `read-only` suffix, the word `network`, or a
-/// generic resource such as `gpu=2`. A missing file allows nothing.
+/// Reads the allowlist. Each line is a path or an NFS export with an optional `read-only` suffix, the word
+/// `network`, or a generic resource such as `gpu=2`. A missing file allows nothing.
 pub(crate) fn read(path: &Path) -> Result<HostAllowlist, AllowlistError> {
     let text = read_root_owned(path)?.unwrap_or_default();
     let allowlist = parse(&text).map_err(|source| AllowlistError::Parse(path.to_owned(), source))?;
-    check_no_overlap(&allowlist.paths).map_err(|source| AllowlistError::Overlap(path.to_owned(), source))?;
+    let resolve = |path: &str| fs::canonicalize(path).unwrap_or_else(|_| path.into());
+    let resolve_all = || {
+        for entry in &allowlist.paths {
+            resolve(&entry.path);
+        }
+        Ok(())
+    };
+    // A path on a file server that is down must not keep the node from starting.
+    let checked = if allowlist.paths.is_empty()
+        || matches!(child::run_within(RESOLVE_TIMEOUT, resolve_all), Ok(true))
+    {
+        check_no_overlap(&allowlist.paths, resolve)
+    } else {
+        tracing::warn!(
+            "a path in the host's allowlist does not respond; comparing the paths as they are written"
+        );
+        check_no_overlap(&allowlist.paths, |path| path.into())
+    };
+    checked.map_err(|source| AllowlistError::Overlap(path.to_owned(), source))?;
     Ok(allowlist)
 }
 
@@ -133,7 +156,8 @@ fn parse(text: &str) -> Result<HostAllowlist, AllowlistParseError> {
             .strip_suffix(READ_ONLY)
             .filter(|rest| rest.ends_with([' ', '\t']));
         let path = short.unwrap_or(line).trim_end();
-        if !is_clean_path(path) {
+        let export = NfsSource::parse(path).filter(|source| source.options.is_empty());
+        if !is_clean_path(export.map_or(path, |export| export.path)) {
             return Err(AllowlistParseError::InvalidPath {
                 line: number,
                 path: path.to_owned(),
@@ -167,10 +191,14 @@ fn parse_resource(line: &str) -> Option<GenericHostResource> {
 
 /// Rejects duplicate paths and paths inside a writable path. A task that can write to the parent could
 /// replace the inner directory with a symlink to anywhere.
-fn check_no_overlap(allowed_paths: &[AllowedPath]) -> Result<(), PathOverlapError> {
-    let real =
-        |entry: &AllowedPath| fs::canonicalize(&entry.path).unwrap_or_else(|_| entry.path.clone().into());
-    let real: Vec<(PathBuf, &AllowedPath)> = allowed_paths.iter().map(|entry| (real(entry), entry)).collect();
+fn check_no_overlap(
+    allowed_paths: &[AllowedPath],
+    resolve: impl Fn(&str) -> PathBuf,
+) -> Result<(), PathOverlapError> {
+    let real: Vec<(PathBuf, &AllowedPath)> = allowed_paths
+        .iter()
+        .map(|entry| (resolve(&entry.path), entry))
+        .collect();
     for (number, (path, allowed_path)) in real.iter().enumerate() {
         let others = real.iter().enumerate().filter(|(other, _)| *other != number);
         let mut others = others.map(|(_, other)| other);
@@ -224,6 +252,9 @@ mod tests {
             "gpu=x",
             "gpu=1\ngpu=2",
             "networks",
+            "nfs://nas",
+            "nfs://nas/a/",
+            "nfs://nas/a?soft",
             &many,
         ] {
             assert!(parse(bad).is_err(), "{bad}");
@@ -231,11 +262,17 @@ mod tests {
         for (text, are_disjoint) in [
             ("/srv read-only\n/srv/m", true),
             ("/srv/m\n/srv/m2", true),
+            ("nfs://nas/a read-only\nnfs://nas/a/b\nnfs://other/a\n/", true),
+            ("nfs://nas/a\nnfs://nas/a/b", false),
             ("/srv/m\n/srv/m/films read-only", false),
             ("/srv/m\n/srv/m read-only", false),
         ] {
             let parsed = parse(text).expect("the lines are valid");
-            assert_eq!(check_no_overlap(&parsed.paths).is_ok(), are_disjoint, "{text}");
+            assert_eq!(
+                check_no_overlap(&parsed.paths, |path| path.into()).is_ok(),
+                are_disjoint,
+                "{text}"
+            );
         }
     }
 }

@@ -44,7 +44,7 @@ pub(crate) const IMAGE_RANGE: IdRange = IdRange(0);
 pub(crate) const CHECK_RANGE: IdRange = IdRange(BLOCK_COUNT * RANGES_PER_BLOCK);
 
 /// The range of host ids that owns the files of a task's users in bind mounts. It is the same for all tasks and on all
-/// hosts, so that the files keep their owners. No process runs with these ids.
+/// hosts, so that the files keep their owners. Only the tasks that use a file server run with these ids.
 pub(crate) const BIND_MOUNT_RANGE: IdRange = IdRange(CHECK_RANGE.0 + 1);
 
 /// A range of 65,536 consecutive host uids and gids, identified by its index.

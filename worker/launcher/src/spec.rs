@@ -122,7 +122,9 @@ fn validate_mounts(spec: &TaskSpec) -> Result<(), LauncherError> {
         "too many mounts of uploaded files (the limit is 128)",
     )?;
     require(
-        spec.bind_mounts.iter().all(|mount| is_clean_path(&mount.source)),
+        spec.bind_mounts
+            .iter()
+            .all(|mount| mount.is_nfs() || is_clean_path(&mount.source)),
         "the source of a bind mount must be a normalized absolute path",
     )?;
     for device in spec.bind_mounts.iter().filter(|mount| mount.is_device()) {

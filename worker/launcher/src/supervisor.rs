@@ -17,7 +17,7 @@ use crate::sandbox::broker::{BrokeredCalls, SyscallBroker};
 use crate::sandbox::cgroup::{CgroupEntry, CgroupSet, CgroupThawHandle, counter, move_process};
 use crate::sandbox::confine::run_task;
 use crate::sandbox::disk::EncryptedDisk;
-use crate::sandbox::mounts::{StagedMounts, TaskMounts};
+use crate::sandbox::mounts::{HostMounts, StagedMounts, TaskMounts};
 use crate::sandbox::namespaces;
 use crate::sandbox::network::{self, TaskNetwork};
 use crate::sandbox::options::limit_core_dumps;
@@ -83,6 +83,8 @@ struct TaskSupervisor {
     network: Option<TaskNetwork>,
     /// The task's broker exits when this is dropped.
     _broker: Option<SyscallBroker>,
+    /// See [`HostMounts::file_servers`].
+    _file_servers: Vec<OwnedFd>,
     /// The supervisor's connections to launchers. There is normally one, but after a launcher restart the old
     /// connection may stay open briefly.
     connections: Vec<SeqpacketConnection>,
@@ -173,28 +175,27 @@ fn start(
     let freezer = freezer.transpose().step("open the task's cgroup freezer")?;
     let cgroups = CgroupEntry::open(&record.groups).step("open the task's cgroups")?;
 
-    let mapping = namespaces::layer_mapping(record.range)?;
     let disks = receive_disks(&assignment, descriptors, values.as_ref())
         .step("receive the encryption keys of the task's volumes")?;
+    let mut host = HostMounts::open(&assignment.allowed_paths, spec, record.range, &state)?;
+    let (ids, file_servers) = (host.ids.clone(), std::mem::take(&mut host.file_servers));
     let mounts = TaskMounts {
         spec: &assignment.spec,
-        range: record.range,
         cgroups: &record.groups,
         layers: &assignment.layers,
         writable_layer: assignment.writable_layer.as_ref(),
         volumes: &record.volumes,
-        allowed_paths: &assignment.allowed_paths,
     };
-    let mut stage = StagedMounts::build(&mounts, state, mapping, &disks, values)?;
+    let mut stage = StagedMounts::build(&mounts, state, host, &disks, values)?;
     drop(disks);
 
-    let owner = FilesystemUidGuard::become_id(record.range.base()); // so that the task can reopen its streams through /dev/stdout
+    let owner = FilesystemUidGuard::become_id(ids.root()); // so that the task can reopen its streams through /dev/stdout
     let (output, output_end) = io::pipe().step("create the standard streams")?;
     let (error, error_end) = io::pipe().step("create the standard streams")?;
     drop(owner);
     let workload_api = stage.workload_api.take();
     let prepare = |process: &PidfdProcess| {
-        namespaces::map_ids(process, record.range)?;
+        ids.apply(process)?;
         // Join the task's network namespace, so that sockets created for the proxy never touch the host's.
         // This happens before the task's command runs, so that not even its first connection bypasses the
         // mesh.
@@ -237,6 +238,7 @@ fn start(
         freezer,
         network: calls,
         _broker: broker,
+        _file_servers: file_servers,
         spec: assignment.spec,
         connections: Vec::new(),
         kill_at: None,

@@ -6,5 +6,6 @@ pub mod connection;
 pub mod ipv6;
 pub mod log_file;
 pub mod message;
+pub mod nfs;
 
 pub use connection::take_channel;

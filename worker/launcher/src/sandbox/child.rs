@@ -60,6 +60,29 @@ pub(crate) fn start_in_cgroups<T>(
     Ok((process, started?))
 }
 
+/// Runs `work` in a child, which is killed after `timeout`. Returns whether it has finished in time. A system call that
+/// waits for a file server has no timeout of its own.
+pub(crate) fn run_within(
+    timeout: Duration,
+    work: impl FnOnce() -> Result<(), LauncherError>,
+) -> Result<bool, LauncherError> {
+    let deadline = clock::monotonic() + timeout;
+    let started = start(
+        0,
+        Some(timeout),
+        |_| Ok(()),
+        |_| {
+            work()?;
+            sys::exit_now(0)
+        },
+    );
+    match started {
+        Ok((process, ())) => process.reap().map(|_| true).step("wait for a helper process"),
+        Err(_) if clock::monotonic() >= deadline => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
 /// Waits until the child reports success or an error.
 fn wait_for_report(mut report: PipeReader, timeout: Option<Duration>) -> Result<(), LauncherError> {
     let until = timeout.map(|duration| clock::monotonic() + duration);

@@ -40,6 +40,7 @@ use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, PermissionsExt}
 use std::path::Path;
 use zeroize::Zeroizing;
 
+mod file_server;
 mod host;
 mod host_ids;
 mod image;
@@ -54,7 +55,8 @@ mod time_zone;
 mod volumes;
 mod writable;
 
-use host::HostMounts;
+pub(crate) use host::HostMounts;
+use host_ids::HostIds;
 use layout::Layout;
 pub(crate) use local_files::compare as compare_local_files;
 use overlay::Overlay;
@@ -94,8 +96,6 @@ const MIN_DEFAULT_TMPFS_BYTES: u64 = 64 << 20;
 #[derive(Debug)]
 pub(crate) struct TaskMounts<'a> {
     pub spec: &'a TaskSpec,
-    /// The task's range of host ids.
-    pub range: IdRange,
     pub cgroups: &'a CgroupSet,
     /// The layer directories, relative to the state directory and topmost first.
     pub layers: &'a [String],
@@ -103,8 +103,6 @@ pub(crate) struct TaskMounts<'a> {
     pub writable_layer: Option<&'a WritableLayer>,
     /// The directory names of the spec's volumes, in the same order.
     pub volumes: &'a [String],
-    /// The paths in the host's allowlist.
-    pub allowed_paths: &'a [AllowedPath],
 }
 
 /// The mounts that a task's parent process has prepared, and that the task's own process attaches.
@@ -164,19 +162,19 @@ enum MountKind {
 
 impl StagedMounts {
     /// Leaves the host's mount namespace and prepares the task's mounts. `state` is the launcher's state
-    /// directory, `mapping` is the id mapping for layers and volumes, `disks` are the file systems of
+    /// directory, `host` has the bind mounts and the task's ids, `disks` are the file systems of
     /// size-limited volumes, and `values` yields the secret values.
     pub(crate) fn build(
         task: &TaskMounts<'_>,
         state: OwnedFd,
-        mapping: Option<OwnedFd>,
+        host: HostMounts,
         disks: &[EncryptedDisk],
         values: Option<impl Read>,
     ) -> Result<StagedMounts, LauncherError> {
         let spec = task.spec;
-        let base = task.range.base();
+        let base = host.ids.root();
+        let mapping = host.ids.layer_mapping()?;
         let mapping = mapping.as_ref().map(AsFd::as_fd);
-        let host = HostMounts::open(task.allowed_paths, spec, base, &state)?;
         // Use the working directory, because unlike a descriptor it carries over into a new mount namespace.
         rustix::process::fchdir(&state).step("enter the launcher's state directory")?;
         unshare_mounts()?;

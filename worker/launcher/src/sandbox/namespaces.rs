@@ -69,18 +69,9 @@ pub(crate) fn map_ids(process: &PidfdProcess, range: IdRange) -> Result<(), Laun
     write_maps(process, [&line, &line]).step("write the uid and gid maps of the user namespace")
 }
 
-fn write_maps(process: &PidfdProcess, [users, groups]: [&str; 2]) -> io::Result<()> {
+pub(super) fn write_maps(process: &PidfdProcess, [users, groups]: [&str; 2]) -> io::Result<()> {
     fs::write(format!("/proc/{}/uid_map", process.pid), users)?;
     fs::write(format!("/proc/{}/gid_map", process.pid), groups)
-}
-
-/// Returns a user namespace for id-mapped mounts of image layers. It maps the host uid range that owns image
-/// files to the task's uid range. The process that created the namespace has exited when this returns.
-/// Returns `None` if the two ranges are the same, as in rootless mode.
-pub(crate) fn layer_mapping(range: IdRange) -> Result<Option<OwnedFd>, LauncherError> {
-    let line = format!("{} {} {IDS_PER_TASK}", IMAGE_RANGE.base(), range.base());
-    let mapping = || create_mapping([&line, &line], "create the id mapping for layers");
-    (range != IMAGE_RANGE).then(mapping).transpose()
 }
 
 /// Creates a user namespace that has these uid and gid maps and no process.

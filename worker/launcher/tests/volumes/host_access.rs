@@ -3,7 +3,7 @@
 use crate::append_and_list;
 use crate::support::{self, LayerArchiveBuilder, TestLauncher};
 use bulkhead_launcher_protocol::message::{BindMount, SandboxMode, TaskSpec, Tmpfs};
-use bulkhead_test_requirements::has_root;
+use bulkhead_test_requirements::{has, has_root, has_tool};
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown, symlink};
 
@@ -90,6 +90,50 @@ fn bind_mount_requires_an_allowlisted_path_and_maps_file_ownership_into_the_task
     spec.bind_mounts = vec![host("roots/open", false)];
     let error = node.start_task(&spec).unwrap_err();
     assert!(error.message.contains("chown USER:GROUP"), "{error}");
+}
+
+#[test]
+fn fuse_mount_without_id_mapping_gives_files_the_owners_of_a_local_bind_mount() {
+    if !has_root() || !has_tool("bindfs") || !has("/dev/fuse", fs::exists("/dev/fuse").unwrap()) {
+        return;
+    }
+    /// Unmounts its path, which also ends bindfs.
+    struct FuseMount(std::path::PathBuf);
+    impl Drop for FuseMount {
+        fn drop(&mut self) {
+            let _ = nix::mount::umount2(&self.0, nix::mount::MntFlags::MNT_DETACH);
+        }
+    }
+    let mut node = TestLauncher::start();
+    let root = node.dir.path().canonicalize().unwrap();
+    let (server, mount) = (root.join("server"), FuseMount(root.join("mnt")));
+    for directory in [&server, &server.join("roots"), &mount.0] {
+        fs::create_dir(directory).unwrap();
+        chown(directory, Some(1000), Some(1000)).unwrap();
+    }
+    let bindfs = std::process::Command::new("bindfs")
+        .args([&server, &mount.0])
+        .status();
+    assert!(bindfs.unwrap().success());
+    fs::write(root.join("allowlist"), format!("{}\n", mount.0.display())).unwrap();
+    node.kill_and_restart();
+    for (name, user, sandbox, directory, on_server) in [
+        ("a", "1000:1000", SandboxMode::Restricted, "", 1000),
+        ("b", "0:0", SandboxMode::Baseline, "/roots", 65_534),
+    ] {
+        let image = vec![LayerArchiveBuilder::scratch()];
+        let seen = append_and_list(&mut node, name, image, ["/data", "one"], |spec: &mut TaskSpec| {
+            (spec.user, spec.sandbox) = (user.to_owned(), sandbox);
+            spec.bind_mounts = vec![BindMount {
+                source: format!("{}{directory}", mount.0.display()),
+                path: "/data".into(),
+                read_only: false,
+            }];
+        });
+        assert!(seen.contains(&format!("kept {user} 644 one")), "{seen}");
+        let metadata = fs::metadata(format!("{}{directory}/kept", server.display())).unwrap();
+        assert_eq!((metadata.uid(), metadata.gid()), (on_server, on_server));
+    }
 }
 
 #[test]

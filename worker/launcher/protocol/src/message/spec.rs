@@ -186,7 +186,7 @@ pub struct TaskVolumeMount {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BindMount {
-    /// The absolute path on the host.
+    /// The absolute path on the host, or an [`NfsSource`](crate::nfs::NfsSource).
     pub source: String,
     /// Absolute path inside the task.
     pub path: String,
@@ -198,6 +198,11 @@ impl BindMount {
     /// Returns whether the source is a device or a directory of devices.
     pub fn is_device(&self) -> bool {
         self.source.starts_with("/dev/")
+    }
+
+    /// Returns whether the source is on an NFS server that the launcher must mount.
+    pub fn is_nfs(&self) -> bool {
+        self.source.starts_with(crate::nfs::SCHEME)
     }
 
     /// Returns whether this bind mount only provides the host's time zone. Such a mount needs no entry in the

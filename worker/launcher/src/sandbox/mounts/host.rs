@@ -1,16 +1,22 @@
-//! Bind mounts of host directories and files, and host devices, for a task.
+//! Bind mounts of host directories and files, NFS volumes, and host devices, for a task.
 
+use super::file_server::{NFS_TYPE, await_response, is_file_server, mount_nfs};
 use super::host_ids::HostPathOwner;
 use super::*;
 use crate::safe_fs::open_host_path;
-use rustix::fs::{StatVfsMountFlags, fstatvfs};
+use rustix::fs::{StatVfsMountFlags, fstatfs, fstatvfs};
 
 /// The limits on a directory of host devices that a task requests, as (number of devices, directory depth).
 const DEVICE_LIMITS: (usize, usize) = (256, 4);
 
 /// The bind mounts and devices of one task.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct HostMounts {
+    /// The host ids with which the task must run.
+    pub(crate) ids: HostIds,
+    /// Another reference to each mount of a file server. Releasing the last one waits for the server, so the supervisor
+    /// keeps these until it has reported the task's exit.
+    pub(crate) file_servers: Vec<OwnedFd>,
     /// The detached bind mounts. Their propagation is private, so later mounts do not propagate between the
     /// task and the host.
     pub(super) mounts: Vec<PendingMount>,
@@ -28,30 +34,77 @@ pub(super) struct TaskDevice {
     pub(super) read_only: bool,
 }
 
+/// A detached bind mount that has no id mapping yet.
+struct OpenedMount<'a> {
+    requested: &'a BindMount,
+    mount: OwnedFd,
+    owner: HostPathOwner,
+    kind: MountKind,
+    /// Whether it belongs to a file server, and cannot get an id mapping.
+    is_unmapped: bool,
+}
+
 impl HostMounts {
-    /// Opens the host paths that the task requests as bind mounts or devices, if the host's allowlist permits
-    /// them. `base` is the host uid that the task's uid 0 maps to, and `state` is the launcher's state directory.
+    /// Opens the host paths and exports that the task requests, if the host's allowlist permits them. `range` is the
+    /// task's private range of ids, and `state` is the launcher's state directory.
     pub(crate) fn open(
         allowlist: &[AllowedPath],
         spec: &TaskSpec,
-        base: u32,
+        range: IdRange,
         state: &OwnedFd,
     ) -> Result<HostMounts, LauncherError> {
-        let mut host = HostMounts::default();
+        let mut host = HostMounts {
+            ids: HostIds::Range(range.base()),
+            file_servers: Vec::new(),
+            mounts: Vec::new(),
+            devices: Vec::new(),
+        };
+        let mut all = Vec::new();
         for requested in &spec.bind_mounts {
             if requested.is_device() {
                 host.devices.extend(find_devices(allowlist, requested)?);
+            } else if requested.is_nfs() {
+                all.push(open_nfs_volume(allowlist, requested)?);
             } else if !requested.is_time_zone() {
-                host.mounts
-                    .push(open_bind_mount(allowlist, requested, base, state)?);
+                all.push(open_bind_mount(allowlist, requested, &host.ids, state)?);
             }
+        }
+        let unmapped = || all.iter().filter(|opened| opened.is_unmapped);
+        if let Some(first) = unmapped().next() {
+            if spec.host_network {
+                let why = "a task with a file server runs as a user of the host, whom the host's daemons may trust, so it cannot use the host network";
+                return Err(host_path_error(first.requested, why));
+            }
+            let owners: Vec<HostPathOwner> = unmapped().map(|opened| opened.owner).collect();
+            host.ids = HostIds::of_files(&owners);
+        }
+        for opened in all {
+            let mut access = NOSUID_NODEV;
+            if opened.requested.read_only {
+                access |= MOUNT_ATTR_RDONLY;
+            }
+            let mount = opened.mount;
+            if opened.is_unmapped {
+                mount_setattr(mount.as_fd(), access, None).step("restrict the mount of a file server")?;
+                host.file_servers
+                    .push(mount.try_clone().step("keep the mount of a file server")?);
+            } else {
+                let mapping = opened.owner.mapping(&host.ids)?;
+                mount_setattr(mount.as_fd(), access, Some(mapping.as_fd())).step_as(
+                    LauncherErrorCode::Unsupported,
+                    "id-map a bind mount, which its file system may not support",
+                )?;
+            }
+            host.mounts
+                .push(PendingMount::new(&opened.requested.path, mount, opened.kind));
         }
         Ok(host)
     }
 }
 
 fn host_path_error(requested: &BindMount, why: &str) -> LauncherError {
-    LauncherError::invalid(format!("host path {}: {why}", requested.source))
+    let kind = if requested.is_nfs() { "volume" } else { "host path" };
+    LauncherError::invalid(format!("{kind} {}: {why}", requested.source))
 }
 
 /// Returns the most specific allowlist entry that covers the request. An entry for `/` does not cover
@@ -125,42 +178,87 @@ fn collect_devices(
     Ok(())
 }
 
-/// Returns an id-mapped bind mount of a host directory or file.
-fn open_bind_mount(
+/// Opens a bind mount of a host directory or file. `private_ids` are the ids of the task's own range.
+fn open_bind_mount<'a>(
     allowlist: &[AllowedPath],
-    requested: &BindMount,
-    base: u32,
+    requested: &'a BindMount,
+    private_ids: &HostIds,
     state: &OwnedFd,
-) -> Result<PendingMount, LauncherError> {
+) -> Result<OpenedMount<'a>, LauncherError> {
+    // No cache answers `statfs`.
+    await_response(&requested.source, || {
+        let (opened, ..) = resolve_host_path(allowlist, requested)?;
+        fstatfs(&opened).map(drop).step("inspect a host path")
+    })?;
     let (opened, current_owner, mode) = resolve_host_path(allowlist, requested)?;
     let allowed_path = &find_allowlist_entry(allowlist, requested)?.path;
     let owner = HostPathOwner::of(allowed_path, current_owner);
-    let mut access = NOSUID_NODEV;
-    if requested.read_only {
-        access |= MOUNT_ATTR_RDONLY;
-    } else if owner.is_mapped() {
-        owner
-            .record(allowed_path)
-            .step("record the owner of a host path")?;
-    } else {
-        let [user, group] = owner.0;
-        let why = format!(
-            "it belongs to user {user} and group {group}, and tasks cannot write as id 0 or an id above 65534: change its owner with chown USER:GROUP, or mount it read-only"
-        );
-        return Err(host_path_error(requested, &why));
+    let file_system = i128::from(fstatfs(&opened).step("inspect a host path")?.f_type);
+    // Some file servers support an id mapping with recent kernels.
+    let is_unmapped = is_file_server(file_system) && {
+        let probe = clone_opened(&opened).step("open a host path")?;
+        let mapping = owner.mapping(private_ids)?;
+        mount_setattr(probe.as_fd(), 0, Some(mapping.as_fd())).is_err()
+    };
+    if !requested.read_only {
+        let is_public = is_unmapped && is_world_writable(fstat(&opened).step("inspect a host path")?.st_mode);
+        if owner.is_mapped() {
+            owner
+                .record(allowed_path)
+                .step("record the owner of a host path")?;
+        } else if !is_public {
+            return Err(unwritable_error(requested, owner));
+        }
     }
     // Not recursive: mounts below the path are not covered by the allowlist.
     let mount = clone_opened(&opened).step("open a host path")?;
-    let mapping = owner.mapping(base)?;
-    mount_setattr(mount.as_fd(), access, Some(mapping.as_fd())).step_as(
-        LauncherErrorCode::Unsupported,
-        "id-map a bind mount, which its file system may not support",
-    )?;
     let host_flags = fstatvfs(&opened).step("inspect a host path")?.f_flag;
-    let needs_scan = !requested.read_only && !host_flags.contains(StatVfsMountFlags::NOSUID);
+    // An NFS server removes a file's privileges at every write.
+    let needs_scan =
+        !requested.read_only && !host_flags.contains(StatVfsMountFlags::NOSUID) && file_system != NFS_TYPE;
     let scan = needs_scan.then(|| PrivilegeScan::prepare(state, &requested.source, &opened, owner.0));
-    let kind = MountKind::Host { mode, scan };
-    Ok(PendingMount::new(&requested.path, mount, kind))
+    Ok(OpenedMount {
+        requested,
+        mount,
+        owner,
+        kind: MountKind::Host { mode, scan },
+        is_unmapped,
+    })
+}
+
+/// Mounts an NFS export.
+fn open_nfs_volume<'a>(
+    allowlist: &[AllowedPath],
+    requested: &'a BindMount,
+) -> Result<OpenedMount<'a>, LauncherError> {
+    let mount = mount_nfs(allowlist, requested)?;
+    let stat = fstat(&mount).step("inspect an NFS export")?;
+    let owner = HostPathOwner([stat.st_uid, stat.st_gid]);
+    if !requested.read_only && !owner.is_mapped() && !is_world_writable(stat.st_mode) {
+        return Err(unwritable_error(requested, owner));
+    }
+    Ok(OpenedMount {
+        requested,
+        mount,
+        owner,
+        kind: MountKind::Host {
+            mode: UNINITIALIZED_MODE,
+            scan: None,
+        },
+        is_unmapped: true,
+    })
+}
+
+fn is_world_writable(mode: u32) -> bool {
+    Mode::from_raw_mode(mode).contains(Mode::WOTH)
+}
+
+fn unwritable_error(requested: &BindMount, owner: HostPathOwner) -> LauncherError {
+    let [user, group] = owner.0;
+    let why = format!(
+        "it belongs to user {user} and group {group}, and tasks cannot write as id 0 or an id above 65534: change its owner with chown USER:GROUP, or mount it read-only"
+    );
+    host_path_error(requested, &why)
 }
 
 /// Opens the host directory or file that a task requests as a bind mount. Also returns the uid and gid that
