@@ -4,12 +4,13 @@ use std::fmt;
 use std::path::Path;
 
 use crate::mount::is_time_zone;
+use crate::nfs::{is_nfs, without_options};
 use crate::wire::{BindMount, Grant, ServiceSpec};
 
 /// A host resource that a service requests.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum HostAccess<'a> {
-    /// Access to a directory, file or device on the host.
+    /// Access to a directory, file or device on the host, or to an NFS export.
     Path(&'a BindMount),
     /// Access to the host's network.
     Network,
@@ -27,6 +28,7 @@ impl<'a> HostAccess<'a> {
 impl fmt::Display for HostAccess<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Path(mount) if is_nfs(&mount.source) => f.write_str(without_options(&mount.source)),
             Self::Path(mount) => write!(f, "host path {}", mount.source),
             Self::Network => f.write_str("the host's network"),
         }
@@ -36,6 +38,16 @@ impl fmt::Display for HostAccess<'_> {
 /// Returns whether `path` is under `/dev`.
 pub fn is_device(path: &str) -> bool {
     path.starts_with("/dev/")
+}
+
+/// Returns whether `path`, which a grant or an allowlist names, includes the `source` of a bind mount.
+pub fn includes(path: &str, source: &str) -> bool {
+    // The server would follow a symlink that a task has created below an export.
+    if is_nfs(source) {
+        return path == without_options(source);
+    }
+    // Every path starts with the empty path. All directories must not include the disk devices.
+    !path.is_empty() && is_device(source) == is_device(path) && Path::new(source).starts_with(path)
 }
 
 /// The entries that every task has in `/dev`.
@@ -74,11 +86,7 @@ pub fn covers(grant: &Grant, spec: &ServiceSpec, requested: HostAccess<'_>) -> b
         HostAccess::Network => grant.host_network,
         HostAccess::Path(directory) => {
             let is_enough = directory.read_only || !grant.read_only;
-            // Every path starts with the empty path. A grant for all directories must not include the disk
-            // devices.
-            let is_alike = is_device(&directory.source) == is_device(&grant.host_path);
-            let is_below = Path::new(&directory.source).starts_with(&grant.host_path);
-            is_enough && is_alike && is_below && !grant.host_path.is_empty()
+            is_enough && includes(&grant.host_path, &directory.source)
         }
     };
     is_grantee(grant, spec) && matches_resource
@@ -98,11 +106,13 @@ pub fn command(spec: &ServiceSpec, requested: HostAccess<'_>) -> String {
         HostAccess::Path(mount) => {
             let kind = if is_device(&mount.source) {
                 "device"
+            } else if is_nfs(&mount.source) {
+                "nfs"
             } else {
                 "bind-mount"
             };
             // The path comes from a stack file, and an administrator pastes the command into a shell.
-            let path = shlex::try_quote(&mount.source).unwrap_or("PATH".into());
+            let path = shlex::try_quote(without_options(&mount.source)).unwrap_or("PATH".into());
             format!("{kind} {path}")
         }
     };
@@ -227,6 +237,21 @@ mod tests {
             let asked = HostAccess::Path(&directory);
             assert_eq!(covers(&grant, &spec, asked), may, "{grant:?} {directory:?}");
         }
+    }
+
+    #[test]
+    fn nfs_export_is_included_only_by_its_exact_name() {
+        for (path, is_included) in [
+            ("nfs://nas/a/b", true),
+            ("nfs://nas/a", false),
+            ("nfs://nas:2050/a/b", false),
+            ("nfs://other/a/b", false),
+            ("/", false),
+            ("", false),
+        ] {
+            assert_eq!(includes(path, "nfs://nas/a/b?soft"), is_included, "{path}");
+        }
+        assert!(!includes("nfs://nas/", "/a"));
     }
 
     #[test]

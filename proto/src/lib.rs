@@ -24,6 +24,7 @@ mod machine;
 pub mod method;
 pub mod mount;
 pub mod mutants;
+pub mod nfs;
 pub mod object;
 pub mod permission;
 pub mod platform;

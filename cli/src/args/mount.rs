@@ -14,7 +14,8 @@ const MOUNT_HINT: &str = "write type=volume,source=NAME,target=/path[,readonly],
 fn bind_mount(subject: &str, source: &str, path: &str, read_only: bool) -> Result<ServiceMount, CliError> {
     const HELP: &str = "a bind mount needs an absolute host path, like /srv/media; for storage that the cluster manages, use \
      a volume: NAME:/path";
-    if source != "/" {
+    // The spec's validation checks an NFS source.
+    if source != "/" && !bulkhead_proto::nfs::is_nfs(source) {
         validate_mount_path(subject, source, HELP)?;
     }
     Ok(ServiceMount::host(

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bulkhead_client::connection::Control;
 use bulkhead_proto::grant::is_device;
+use bulkhead_proto::nfs;
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{CreateGrantRequest, Grant, ListItem};
 use clap::{Args, Subcommand, ValueEnum};
@@ -53,6 +54,8 @@ enum GrantKind {
     BindMount,
     /// A host device, or a directory of devices
     Device,
+    /// An export of an NFS server, like nfs://nas/uploads
+    Nfs,
     /// The host's network
     HostNetwork,
     /// A TCP and UDP port on a host of the cluster, which the service's egress rules may then reach
@@ -63,9 +66,9 @@ enum GrantKind {
 #[derive(Debug, Args)]
 pub(crate) struct CreateGrantArgs {
     /// Kind of access to grant
-    #[arg(value_name = "bind-mount|device|host-network|host-port")]
+    #[arg(value_name = "bind-mount|device|nfs|host-network|host-port")]
     what: GrantKind,
-    /// Absolute path of a directory or device on the host, like /srv/media, or a port, like 5432
+    /// Absolute path of a directory or device on the host, like /srv/media, an NFS export, or a port, like 5432
     #[arg(value_name = "PATH|PORT")]
     resource: Option<String>,
     /// Grant access to all services of this stack
@@ -110,9 +113,11 @@ fn parse_resource(kind: GrantKind, argument: Option<String>) -> Option<Grant> {
     let mut grant = Grant::default();
     match kind {
         GrantKind::BindMount => {
-            grant.host_path = argument.filter(|path| !path.is_empty() && !is_device(path))?
+            grant.host_path =
+                argument.filter(|path| !path.is_empty() && !is_device(path) && !nfs::is_nfs(path))?
         }
         GrantKind::Device => grant.host_path = argument.filter(|path| is_device(path))?,
+        GrantKind::Nfs => grant.host_path = argument.filter(|export| nfs::is_export(export))?,
         GrantKind::HostNetwork => grant.host_network = argument.is_none().then_some(true)?,
         GrantKind::HostPort => grant.host_port = argument?.parse::<NonZeroU16>().ok()?.get().into(),
     }
@@ -121,9 +126,9 @@ fn parse_resource(kind: GrantKind, argument: Option<String>) -> Option<Grant> {
 
 async fn create(args: CreateGrantArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let Some(resource) = parse_resource(args.what, args.resource) else {
-        let reason = "bind-mount needs a path, device needs a path under /dev/, host-port needs a port, and \
-             host-network takes no path";
-        let help = "use 'bind-mount /srv/media', 'device /dev/ttyUSB0', 'host-port 5432' or 'host-network'";
+        let reason = "bind-mount needs a path, device needs a path under /dev/, nfs needs an export, \
+             host-port needs a port, and host-network takes no path";
+        let help = "use 'bind-mount /srv/media', 'device /dev/ttyUSB0', 'nfs nfs://nas/uploads', 'host-port 5432' or 'host-network'";
         return Err(CliError::new(Code::BadField, "grant", reason, help));
     };
     let request = CreateGrantRequest {
@@ -149,6 +154,7 @@ pub(crate) fn format_resource(grant: &Grant) -> String {
     let read_only = if grant.read_only { ", read-only" } else { "" };
     match (grant.host_network, is_device(&grant.host_path)) {
         _ if grant.host_port != 0 => format!("host-port {}", grant.host_port),
+        _ if nfs::is_nfs(&grant.host_path) => format!("nfs {}{read_only}", grant.host_path),
         (true, _) => "host-network".to_owned(),
         (false, true) => format!("device {}{read_only}", grant.host_path),
         (false, false) => format!("bind-mount {}{read_only}", grant.host_path),

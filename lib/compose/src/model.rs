@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 
+use bulkhead_proto::nfs::DockerNfsOptions;
 use bulkhead_proto::wire::ServiceSpec;
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value};
@@ -260,6 +261,15 @@ impl ResourceDefinition {
         self.option("o")
             .split(',')
             .any(|option| matches!(option, "bind" | "rbind"))
+    }
+
+    /// Returns a volume's options if it is on an NFS server.
+    pub(crate) fn nfs_options(&self) -> Option<DockerNfsOptions<'_>> {
+        matches!(self.option("type"), "nfs" | "nfs4").then(|| DockerNfsOptions {
+            is_version_4: self.option("type") == "nfs4",
+            mount_options: self.option("o"),
+            device: self.option("device"),
+        })
     }
 
     /// Returns whether this is Docker's predefined `host` network.

@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::finding::StackFileFinding;
 use crate::loader::read_document;
 use crate::model::{ComposeApplication, ResourceDefinition, Resources, ServiceDefinition};
-use crate::value::mount::SLOT;
+use crate::value::mount::{SLOT, ServiceMount};
 use crate::value::quantity;
 
 /// The specs of a stack's services, with notes and errors.
@@ -305,6 +305,13 @@ fn volumes(stack: &str, application: &ComposeApplication, spec: &mut ServiceSpec
                 path: volume.path,
                 size_bytes: size.unwrap_or(0),
             });
+            continue;
+        }
+        if let Some(options) = known.and_then(ResourceDefinition::nfs_options) {
+            // The loader has reported invalid options as an error.
+            if let Ok((source, read_only)) = options.to_source() {
+                ServiceMount::host(&source, &volume.path, read_only || volume.read_only).add_to(spec);
+            }
             continue;
         }
         if !volume.source.is_empty() {

@@ -181,7 +181,7 @@ services:
   d: {image: \"d:1\", networks: [outer]}
 networks: {outer: {external: true, name: host}}
 volumes:
-  store: {driver_opts: {type: nfs, device: \":/x\"}}
+  store: {driver_opts: {type: nfs, device: \"nas:/x\"}}
   home: {driver_opts: {type: none, o: bind, device: /home}}
   unused: {driver_opts: {type: nfs, device: \":/x\"}}
 ";
@@ -612,6 +612,37 @@ volumes:
     assert_eq!(specs.errors.len(), 1, "{:?}", specs.errors);
     assert!(specs.errors[0].starts_with("volume c: "), "{:?}", specs.errors);
     assert_eq!(specs.services[0].tmpfs[0].size_bytes, 1 << 20);
+}
+
+#[test]
+fn nfs_volume_becomes_a_mount_that_needs_a_grant_and_is_no_volume_of_the_cluster() {
+    let read = |mount: &str, options: &str| {
+        crate::loader::read_document(&format!(
+            "services: {{web: {{image: 'a:1', volumes: [{mount}]}}}}\nvolumes: {{up: {{driver_opts: {{{options}}}}}}}"
+        ))
+    };
+    let options = "type: nfs4, o: 'addr=nas,ro,soft', device: ':/up'";
+    let source = "nfs://nas/up?nfsvers=4&soft";
+    let exported = format!("{{type: bind, source: '{source}', target: /up, read_only: true}}");
+    for mount in ["'up:/up'", exported.as_str()] {
+        let application = read(mount, options);
+        assert_eq!((application.errors.len(), application.denied.len()), (0, 1));
+        assert!(application.denied[0].is_grantable);
+        let specs = crate::build_specs("shop", &application);
+        assert!(specs.volumes.is_empty() && specs.services[0].volumes.is_empty());
+        let mount = &specs.services[0].bind_mounts[0];
+        assert_eq!(
+            (&*mount.source, &*mount.path, mount.read_only),
+            (source, "/up", true)
+        );
+    }
+    for options in [
+        "type: nfs, device: ':/up'",
+        "type: nfs, o: 'addr=nas,suid', device: ':/up'",
+        "type: nfs, device: 'nas:/up', size: 1g",
+    ] {
+        assert_eq!(read("'up:/up'", options).errors.len(), 1, "{options}");
+    }
 }
 
 #[test]

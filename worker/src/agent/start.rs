@@ -482,6 +482,14 @@ mod tests {
     }
 
     #[test]
+    fn launcher_and_managers_support_the_same_nfs_options() {
+        assert_eq!(
+            bulkhead_launcher_protocol::nfs::OPTIONS,
+            bulkhead_proto::nfs::OPTIONS
+        );
+    }
+
+    #[test]
     fn task_without_allowed_traffic_is_served_by_the_proxy_only_on_a_node_with_the_mesh() {
         let isolated = wire::ServiceSpec::default();
         let published = wire::ServiceSpec {

@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use bulkhead_proto::mount::is_time_zone;
+use bulkhead_proto::nfs;
 use bulkhead_proto::wire::{BindMount, ConfigReference, FileOwner, ServiceSpec, TmpfsMount};
 use serde_json::{Value as Json, json};
 
@@ -218,7 +219,7 @@ impl MountSpec {
         }
         if self.no_copy {
             reader.note(
-                "'nocopy' has no effect: an empty volume is populated with the image's content at that path",
+                "'nocopy' has no effect: an empty local volume is populated with the image's content at that path",
             );
         }
         let source = self.source.as_deref().unwrap_or("");
@@ -246,6 +247,15 @@ impl MountSpec {
         if self.no_copy {
             let what = "the mount option 'nocopy' has no effect";
             reader.add(StackFileFindingKind::Ignored, location, what, "remove it");
+        }
+        // `stack export` and the Docker API show an NFS volume in this form.
+        if nfs::is_nfs(source) {
+            match nfs::validate(source) {
+                Ok(()) => report_nfs_source(reader, location, source),
+                Err(error) => reader.bad_value(location, error.to_string(), error.hint()),
+            }
+            ServiceMount::host(source, target, read_only).add_to(&mut to.spec);
+            return json!({ "kind": "host", "source": source, "target": target, "read_only": read_only });
         }
         if let Some(source) = LocalPath::resolve(reader, &location.source.directory, source) {
             let shown =
@@ -308,6 +318,18 @@ fn report_bind_mount(
         reader.add(StackFileFindingKind::BindMount, location, what, help);
     }
     false
+}
+
+/// Reports that a valid NFS source needs a grant.
+pub(crate) fn report_nfs_source(reader: &mut StackFileReader<'_>, location: &SourceLocation, source: &str) {
+    let kind = StackFileFindingKind::NetworkFileSystem;
+    let what = format!(
+        "'{}' is an NFS export, which requires a grant",
+        nfs::without_options(source)
+    );
+    let help = "add the export to the hosts' allowlists and run 'bulkhead grant create nfs'";
+    reader.add(kind, location, what, help);
+    reader.findings.mark_grantable(kind, location);
 }
 
 /// Reports that a service requests the container engine's socket.

@@ -6,7 +6,7 @@ use crate::model::{ComposeApplication, ResourceDefinition, Resources};
 use crate::schema::field::ComposeSchemaField::{Bool, Text};
 use crate::schema::host_access::report_host_network;
 use crate::schema::key::SchemaKey;
-use crate::schema::mount::report_tmpfs_options;
+use crate::schema::mount::{report_nfs_source, report_tmpfs_options};
 use crate::schema::reader::StackFileReader;
 use crate::syntax::merge::keyed;
 use crate::syntax::yaml::YamlNode;
@@ -50,7 +50,7 @@ pub(crate) const VOLUME: &[SchemaKey<ResourceDefinition>] = &[
     EXTERNAL,
     LABELS.ignored_with_warning("volumes have no labels"),
     SchemaKey::custom("driver_opts", volume_options)
-        .note("size limits the volume; bind mounts and network file systems are denied"),
+        .note("size limits the volume; NFS needs a grant; bind mounts and other file systems are denied"),
     SchemaKey::custom("driver", |reader, node, _| {
         let Some(driver) = reader.text(node) else { return };
         if driver != "local" {
@@ -120,6 +120,19 @@ fn network_options(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut R
 fn volume_options(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ResourceDefinition) {
     const HELP: &str = "remove the option; a volume has only a size, as in driver_opts: {size: 1g}";
     to.driver_opts = reader.plain_pairs(node);
+    if to.nfs_options().is_some() {
+        for (name, _, location) in reader.pairs(node) {
+            if !matches!(&*name, "type" | "o" | "device") {
+                report_option(
+                    reader,
+                    &location,
+                    &name,
+                    "remove the option; an NFS volume has type, o and device",
+                );
+            }
+        }
+        return;
+    }
     let is_tmpfs = to.option("type") == "tmpfs";
     if to.is_bind_mount() || !matches!(to.option("type"), "" | "none" | "tmpfs") {
         return;
@@ -240,7 +253,12 @@ pub(crate) fn report_host_access(
         let at = |option: &str| location(&["volumes", name, "driver_opts", option]);
         let kind = volume.option("type");
         let device = volume.option("device");
-        if volume.is_bind_mount() {
+        if let Some(options) = volume.nfs_options() {
+            match options.to_source() {
+                Ok((source, _)) => report_nfs_source(reader, &at("type"), &source),
+                Err(error) => reader.bad_value(&at("type"), error.to_string(), error.hint()),
+            }
+        } else if volume.is_bind_mount() {
             let has_device = volume.driver_opts.contains_key("device");
             let written = if has_device { "device" } else { "o" };
             let what =
@@ -251,7 +269,7 @@ pub(crate) fn report_host_access(
             let what = format!(
                 "each node would mount a file system of type {kind} as root, with options from this file"
             );
-            let help = "let one service store the files on a volume and serve them to the others";
+            let help = "use NFS, or mount the file system on the hosts and bind-mount it";
             reader.add(StackFileFindingKind::NetworkFileSystem, &at("type"), what, help);
         }
     }

@@ -1,9 +1,7 @@
 //! Filter for services that use a host directory, a host device or the host network. The resource must be in
 //! the node's allowlist, and a grant must allow its use on that node.
 
-use std::path::Path;
-
-use bulkhead_proto::grant::{HostAccess, covers, is_device};
+use bulkhead_proto::grant::{HostAccess, covers, includes};
 use bulkhead_proto::wire::{Grant, Node, ServiceSpec};
 use bulkhead_raft::state::State;
 
@@ -48,8 +46,7 @@ impl HostAccessRequest<'_> {
                 .flat_map(|description| &description.allowed_paths)
                 .any(|allowed| {
                     let mode_allowed = directory.read_only || !allowed.read_only;
-                    let same_kind = is_device(&directory.source) == is_device(&allowed.path);
-                    Path::new(&directory.source).starts_with(&allowed.path) && mode_allowed && same_kind
+                    mode_allowed && includes(&allowed.path, &directory.source)
                 }),
         };
         (!is_allowlisted).then(|| NodeRejectionReason::NotAllowlisted { what: what() })

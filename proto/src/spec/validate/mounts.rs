@@ -9,7 +9,7 @@ use super::{
 use crate::grant::{is_device, is_valid_device_target};
 use crate::mount::SLOT_PLACEHOLDER;
 use crate::wire::{self, ServiceSpec};
-use crate::{limits, selector};
+use crate::{limits, nfs, selector};
 
 const MAX_TMPFS_MOUNTS: usize = 16;
 /// Mount points that the sandbox reserves in every task.
@@ -59,7 +59,11 @@ impl FieldValidator {
                 let hint = "choose a path in /dev, such as the device's path on the host, other than the standard devices of a task";
                 self.add(&field, problem, hint);
             }
-            if !is_host_path(&directory.source) {
+            if nfs::is_nfs(&directory.source) {
+                if let Err(error) = nfs::validate(&directory.source) {
+                    self.add(&field, error.to_string(), error.hint());
+                }
+            } else if !is_host_path(&directory.source) {
                 let problem = format!(
                     "{} is not a normalized absolute host path",
                     quoted(&directory.source)

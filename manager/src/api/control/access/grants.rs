@@ -1,11 +1,12 @@
 //! Grants: each lets a stack or a service use a host path, a device, the host network or a host port, and records who
 //! allowed it, why and until when.
 
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::grant::{HostAccess, command, covers, covers_egress, missing};
 use bulkhead_proto::spec::validate::is_host_path;
 use bulkhead_proto::text::is_printable;
 use bulkhead_proto::wire::{CreateGrantRequest, Grant, Node, Service, ServiceSpec};
-use bulkhead_proto::{Code, limits};
+use bulkhead_proto::{Code, limits, nfs};
 use bulkhead_raft::state::State;
 use tonic::Status;
 
@@ -27,6 +28,9 @@ pub(crate) fn create(
 ) -> Result<PlannedTransaction, Status> {
     let requested = request.grant.clone().unwrap_or_default();
     check_resource(&requested)?;
+    if nfs::is_nfs(&requested.host_path) {
+        GatedFeature::NfsVolumes.require(state.cluster().map_or(0, |cluster| cluster.feature_version))?;
+    }
     match (&*requested.stack, &*requested.service) {
         ("", "") => {
             return Err(check::invalid(
@@ -70,7 +74,7 @@ fn check_resource(grant: &Grant) -> Result<(), Status> {
     match (has_path, grant.host_network, grant.host_port) {
         (false, true, 0) | (false, false, 1..=65_535) => Ok(()),
         (false, false, 65_536..) => Err(check::invalid("host port", "not a port from 1 to 65535")),
-        (_, false, 0) if is_host_path(&grant.host_path) => Ok(()),
+        (_, false, 0) if is_host_path(&grant.host_path) || nfs::is_export(&grant.host_path) => Ok(()),
         _ => {
             let why = "not a normalized absolute path such as /srv/media; a grant is for one host path, one host \
              port or the host network";
@@ -202,6 +206,10 @@ mod tests {
         assert_rejected(
             |_, grant| (grant.host_path, grant.read_only, grant.host_port) = (String::new(), false, 65_536),
             "not a port",
+        );
+        assert_rejected(
+            |_, grant| grant.host_path = "nfs://nas/a?soft".into(),
+            "not a normalized",
         );
         assert_rejected(|_, grant| grant.service.clear(), "for a stack or a service");
         assert_rejected(|_, grant| grant.stack = "media".into(), "not for both");

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use bulkhead_proto::cron::CronSchedule;
 use bulkhead_proto::feature::GatedFeature;
+use bulkhead_proto::nfs::is_nfs;
 use bulkhead_proto::port::find_port_conflict;
 use bulkhead_proto::port::format_url_host;
 use bulkhead_proto::wire::{
@@ -218,6 +219,10 @@ pub(crate) fn resolve(
     let mut addresses = requested.ports.iter().filter_map(PublishedPort::listen_address);
     if addresses.any(|address| address.is_unspecified()) {
         let enabled = GatedFeature::SingleFamilyPorts.require(feature_version);
+        with.collect(enabled.map_err(Status::from))?;
+    }
+    if requested.bind_mounts.iter().any(|mount| is_nfs(&mount.source)) {
+        let enabled = GatedFeature::NfsVolumes.require(feature_version);
         with.collect(enabled.map_err(Status::from))?;
     }
     resolve_references(state, &mut spec, with)?;
