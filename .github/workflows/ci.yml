@@ -69,7 +69,7 @@ jobs:
           persist-credentials: false
           fetch-depth: 0 # the upgrade builds the last release
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - run: make test-full ONLY=upgrade,rotation,commands,chaos,monitoring,dashboard,kernels,mutants,fuzz
+      - run: make test-full ONLY=upgrade,rotation,commands,chaos,monitoring,dashboard,kernels,nfs,mutants,fuzz
       - if: always()
         uses: actions/upload-artifact@v4
         with:

@@ -7,7 +7,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 # The suites with debug binaries come first, because the optimized build takes half an hour on two CPUs.
-SUITES=(test lint upgrade rotation commands volumes chaos scenarios explore groups interop tuf applications deployments monitoring dashboard kernels mutants fuzz compose compose-v2 hosts os soak)
+SUITES=(test lint upgrade rotation commands volumes chaos scenarios explore groups interop tuf applications deployments monitoring dashboard kernels nfs mutants fuzz compose compose-v2 hosts os soak)
 # The exit code of a suite that cannot run, as in Automake.
 SKIPPED=77
 
@@ -167,6 +167,14 @@ suite_kernels() {
     setup guest
     bash tests/guest/kernel.sh 6.1
     bash tests/guest/kernel.sh 6.12
+}
+
+suite_nfs() {
+    need_root
+    need_amd64
+    setup guest
+    build
+    bash tests/guest/nfs.sh "$debug"
 }
 
 suite_mutants() {
