@@ -13,6 +13,9 @@ use std::io::{self, PipeReader, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::time::Duration;
 
+/// Maximum time for a killed child to exit, if its start has a timeout.
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Forks a child into new `namespaces`. After the parent has run `prepare`, the child runs `work`, which
 /// either calls `execve`, exits, or returns an error. The error is sent to the parent over the descriptor
 /// that `work` receives. Closing that descriptor signals success.
@@ -55,7 +58,10 @@ pub(crate) fn start_in_cgroups<T>(
     });
     if started.is_err() {
         process.signal(Signal::KILL);
-        let _ = process.reap(); // the start error is more informative
+        // SIGKILL does not interrupt a request that a FUSE daemon has read. The init process reaps such a child later.
+        if timeout.is_none() || process.exits_within(KILL_TIMEOUT).unwrap_or(false) {
+            let _ = process.reap(); // the start error is more informative
+        }
     }
     Ok((process, started?))
 }
