@@ -98,15 +98,15 @@ fn fuse_mount_without_id_mapping_gives_files_the_owners_of_a_local_bind_mount() 
         return;
     }
     /// Unmounts its path, which also ends bindfs.
-    struct FuseMount(std::path::PathBuf);
-    impl Drop for FuseMount {
+    struct TestMount(std::path::PathBuf);
+    impl Drop for TestMount {
         fn drop(&mut self) {
             let _ = nix::mount::umount2(&self.0, nix::mount::MntFlags::MNT_DETACH);
         }
     }
     let mut node = TestLauncher::start();
     let root = node.dir.path().canonicalize().unwrap();
-    let (server, mount) = (root.join("server"), FuseMount(root.join("mnt")));
+    let (server, mount) = (root.join("server"), TestMount(root.join("mnt")));
     for directory in [&server, &server.join("roots"), &mount.0] {
         fs::create_dir(directory).unwrap();
         chown(directory, Some(1000), Some(1000)).unwrap();
@@ -134,6 +134,28 @@ fn fuse_mount_without_id_mapping_gives_files_the_owners_of_a_local_bind_mount() 
         let metadata = fs::metadata(format!("{}{directory}/kept", server.display())).unwrap();
         assert_eq!((metadata.uid(), metadata.gid()), (on_server, on_server));
     }
+
+    // A daemon with a socket in `run` would take the task for the host's user 1000.
+    let run = TestMount(root.join("run-of-host"));
+    fs::create_dir(&run.0).unwrap();
+    let tmpfs = std::process::Command::new("mount")
+        .args(["-t", "tmpfs", "tmpfs"])
+        .arg(&run.0)
+        .status();
+    assert!(tmpfs.unwrap().success());
+    let sources = [&mount, &run].map(|mount| mount.0.display().to_string());
+    fs::write(root.join("allowlist"), sources.join("\n")).unwrap();
+    node.kill_and_restart();
+    let mut spec = node.spec("c", vec![LayerArchiveBuilder::scratch()], &["keep", "/data", ""]);
+    for (source, path) in sources.into_iter().zip(["/data", "/sockets"]) {
+        spec.bind_mounts.push(BindMount {
+            source,
+            path: path.into(),
+            read_only: true,
+        });
+    }
+    let error = node.start_task(&spec).unwrap_err();
+    assert!(error.message.contains("such as /run"), "{error}");
 }
 
 #[test]

@@ -42,6 +42,8 @@ struct OpenedMount<'a> {
     kind: MountKind,
     /// Whether it belongs to a file server, and cannot get an id mapping.
     is_unmapped: bool,
+    /// Whether it is a directory on a tmpfs such as `/run`, where the host's daemons have their sockets.
+    is_runtime_directory: bool,
 }
 
 impl HostMounts {
@@ -74,6 +76,10 @@ impl HostMounts {
             if spec.host_network {
                 let why = "a task with a file server runs as a user of the host, whom the host's daemons may trust, so it cannot use the host network";
                 return Err(host_path_error(first.requested, why));
+            }
+            if let Some(runtime) = all.iter().find(|opened| opened.is_runtime_directory) {
+                let why = "a task with a file server runs as a user of the host, whom the host's daemons may trust, so it cannot mount a directory of a tmpfs such as /run; use two services";
+                return Err(host_path_error(runtime.requested, why));
             }
             let owners: Vec<HostPathOwner> = unmapped().map(|opened| opened.owner).collect();
             host.ids = HostIds::of_files(&owners);
@@ -223,6 +229,7 @@ fn open_bind_mount<'a>(
         owner,
         kind: MountKind::Host { mode, scan },
         is_unmapped,
+        is_runtime_directory: mode == UNINITIALIZED_MODE && file_system == i128::from(libc::TMPFS_MAGIC),
     })
 }
 
@@ -246,6 +253,7 @@ fn open_nfs_volume<'a>(
             scan: None,
         },
         is_unmapped: true,
+        is_runtime_directory: false,
     })
 }
 
