@@ -161,6 +161,31 @@ impl DockerNfsOptions<'_> {
     }
 }
 
+/// Returns Docker's options `o` and `device` for a volume of type `nfs` with this source. Returns `None` if no options
+/// result in exactly this source.
+pub fn docker_options(source: &str) -> Option<(String, String)> {
+    let rest = without_options(source).strip_prefix(SCHEME)?;
+    let (server, path) = rest.split_at(rest.find('/')?);
+    let (host, port) = match server.rsplit_once(':') {
+        Some((host, port)) if !server.ends_with(']') => (host, format!(",port={port}")),
+        _ => (server, String::new()),
+    };
+    let host = host.trim_matches(['[', ']']);
+    let others = source
+        .split_once('?')
+        .map_or_else(String::new, |(_, all)| format!(",{}", all.replace('&', ",")));
+    let (mount_options, device) = (format!("addr={host}{port}{others}"), format!(":{path}"));
+    let options = DockerNfsOptions {
+        is_version_4: false,
+        mount_options: &mount_options,
+        device: &device,
+    };
+    let is_exact = options
+        .to_source()
+        .is_ok_and(|(converted, _)| converted == source);
+    is_exact.then_some((mount_options, device))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -211,6 +236,7 @@ mod tests {
                 convert(is_version_4, options, device),
                 Ok((source.to_owned(), read_only))
             );
+            assert!(docker_options(source).is_some(), "{source}");
         }
     }
 

@@ -3,7 +3,9 @@
 
 use std::collections::BTreeMap;
 
+use bulkhead_proto::Digest;
 use bulkhead_proto::grant::is_device;
+use bulkhead_proto::nfs;
 use bulkhead_proto::text::is_alphanumeric_or;
 use bulkhead_proto::wire::{
     ConfigReference, Dependency, DependencyState, FileOwner, Kind, NetworkMember, ServiceSpec, Upstream,
@@ -147,11 +149,24 @@ impl StackExporter<'_> {
         }
         for mount in spec.bind_mounts.iter().filter(|bind| !is_device(&bind.source)) {
             let read_only = mount.read_only.then_some(true);
-            all.push(
-                json!({ "type": "bind", "source": mount.source, "target": mount.path, "read_only": read_only }),
-            );
+            let (kind, source) = match self.nfs_volume(&mount.source) {
+                Some(key) => ("volume", key),
+                None => ("bind", mount.source.clone()),
+            };
+            all.push(json!({ "type": kind, "source": source, "target": mount.path, "read_only": read_only }));
         }
         all.into_iter().map(without_empty).collect()
+    }
+
+    /// Declares the source of a bind mount as Docker's NFS volume, if it is one, and returns its key. The cluster does not
+    /// store the original key.
+    fn nfs_volume(&mut self, source: &str) -> Option<String> {
+        let (options, device) = nfs::docker_options(source)?;
+        let hash = Digest::of(source.as_bytes()).hex();
+        let key = format!("nfs-{hash:.12}");
+        self.document["volumes"][&key] =
+            json!({ "driver_opts": { "type": "nfs", "o": options, "device": device } });
+        Some(key)
     }
 
     fn config(&mut self, config: &ConfigReference) -> Value {

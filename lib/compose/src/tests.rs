@@ -635,6 +635,12 @@ fn nfs_volume_becomes_a_mount_that_needs_a_grant_and_is_no_volume_of_the_cluster
             (&*mount.source, &*mount.path, mount.read_only),
             (source, "/up", true)
         );
+        let (document, _) =
+            crate::export::document("shop", &specs.services, &crate::export::NamesById::new());
+        let text = crate::export::yaml(&document);
+        assert!(text.contains("addr=nas,nfsvers=4,soft"), "{text}");
+        let again = crate::build_specs("shop", &crate::loader::read_document(&text));
+        assert_eq!(again.services[0].bind_mounts, specs.services[0].bind_mounts);
     }
     for options in [
         "type: nfs, device: ':/up'",

@@ -248,7 +248,7 @@ impl MountSpec {
             let what = "the mount option 'nocopy' has no effect";
             reader.add(StackFileFindingKind::Ignored, location, what, "remove it");
         }
-        // `stack export` and the Docker API show an NFS volume in this form.
+        // The Docker API shows an NFS volume in this form.
         if nfs::is_nfs(source) {
             match nfs::validate(source) {
                 Ok(()) => report_nfs_source(reader, location, source),
