@@ -6,7 +6,7 @@
 
 use crate::error::{HostOperationError, HostOperationErrorContext};
 use crate::safe_fs::ignore_not_found;
-use crate::sandbox::child;
+use crate::sandbox::{child, sys};
 use crate::syntax::{is_clean_path, is_name};
 use bulkhead_launcher_protocol::message::{
     AllowedPath, GenericHostResource, MAX_ALLOWLIST_ENTRIES, MAX_ALLOWLIST_PATH_BYTES,
@@ -14,6 +14,7 @@ use bulkhead_launcher_protocol::message::{
 use bulkhead_launcher_protocol::nfs::NfsSource;
 use std::fs::{self, File};
 use std::io::{self, Read};
+use std::os::fd::BorrowedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -86,7 +87,9 @@ pub(crate) fn read(path: &Path) -> Result<HostAllowlist, AllowlistError> {
     let text = read_root_owned(path)?.unwrap_or_default();
     let allowlist = parse(&text).map_err(|source| AllowlistError::Parse(path.to_owned(), source))?;
     let resolve = |path: &str| fs::canonicalize(path).unwrap_or_else(|_| path.into());
-    let resolve_all = || {
+    let resolve_all = |report: BorrowedFd<'_>| {
+        // A child that cannot be killed must not keep the lock of the data directory.
+        let _ = sys::close_all_but(report);
         for entry in &allowlist.paths {
             resolve(&entry.path);
         }

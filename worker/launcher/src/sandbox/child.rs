@@ -67,18 +67,18 @@ pub(crate) fn start_in_cgroups<T>(
 }
 
 /// Runs `work` in a child, which is killed after `timeout`. Returns whether it has finished in time. A system call that
-/// waits for a file server has no timeout of its own.
+/// waits for a file server has no timeout of its own. `work` must keep the descriptor that it receives open.
 pub(crate) fn run_within(
     timeout: Duration,
-    work: impl FnOnce() -> Result<(), LauncherError>,
+    work: impl FnOnce(BorrowedFd<'_>) -> Result<(), LauncherError>,
 ) -> Result<bool, LauncherError> {
     let deadline = clock::monotonic() + timeout;
     let started = start(
         0,
         Some(timeout),
         |_| Ok(()),
-        |_| {
-            work()?;
+        |report| {
+            work(report)?;
             sys::exit_now(0)
         },
     );

@@ -35,7 +35,7 @@ pub(super) fn await_response(
     source: &str,
     work: impl FnOnce() -> Result<(), LauncherError>,
 ) -> Result<(), LauncherError> {
-    if child::run_within(RESPONSE_TIMEOUT, work)? {
+    if child::run_within(RESPONSE_TIMEOUT, |_| work())? {
         return Ok(());
     }
     let seconds = RESPONSE_TIMEOUT.as_secs();
