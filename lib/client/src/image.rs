@@ -10,7 +10,7 @@ mod upload;
 pub use admission::report_admitted;
 pub use exchange::{ImageTransferResult, describe_move, digest, find, find_stored, pull, push};
 pub use layout_error::layout_error;
-pub(crate) use pack::pack_layer;
+pub(crate) use pack::FilesImage;
 pub use pack::{PackedImage, archive_error, single_layer_image};
 pub(crate) use resolve::{ResolvedImage, preview, stage};
 pub use resolve::{describe_digest_change, resolve, resolve_quietly};

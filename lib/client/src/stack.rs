@@ -28,6 +28,7 @@ use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{DeployStackRequest, DeployStackResponse};
 use bulkhead_proto::{Digest, limits};
 use prost::Message as _;
+use tempfile::SpooledTempFile;
 
 use crate::connection::{ApiConnection, Control};
 use crate::{ClientError, Code, image, text};
@@ -48,7 +49,7 @@ pub struct LoadedStack {
     variables: InterpolationVariables,
     specs: StackServiceSpecs,
     /// For each service, the layer with its local files, if it has any.
-    layers: Vec<Result<Option<Vec<u8>>, ComposeError>>,
+    layers: Vec<Result<Option<SpooledTempFile>, ComposeError>>,
     values: inputs::SecretAndConfigValues,
     /// The layers that the cluster does not have yet.
     missing_uploads: Vec<uploads::PendingFileUpload>,

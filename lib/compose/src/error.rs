@@ -33,6 +33,9 @@ pub enum ComposeError {
         target: String,
         reason: String,
     },
+    /// The layer with the service's files cannot be written to a temporary file, or a file has changed in the meantime.
+    #[error("{reason}")]
+    UnwrittenLayer { service: String, reason: String },
     /// The stack may not read the local file that would be at `target` in the service's tasks.
     #[error("{reason}")]
     DeniedFile {
@@ -50,6 +53,7 @@ impl ComposeError {
             Self::InvalidQuantity { .. } => Code::BadQuantity,
             Self::InvalidConstraint { .. } => Code::BadField,
             Self::UnreadableFile { .. } | Self::UnfollowedDirectory { .. } => Code::Unreadable,
+            Self::UnwrittenLayer { .. } => Code::Unwritable,
             Self::DeniedFile { .. } => Code::Denied,
         }
     }
@@ -59,6 +63,7 @@ impl ComposeError {
         match self {
             Self::InvalidQuantity { quantity, .. } => (*quantity).to_owned(),
             Self::InvalidConstraint { .. } => "constraint".to_owned(),
+            Self::UnwrittenLayer { service, .. } => format!("{service}: local files"),
             Self::UnreadableFile { service, target, .. }
             | Self::UnfollowedDirectory { service, target, .. }
             | Self::DeniedFile { service, target, .. } => {
@@ -76,6 +81,9 @@ impl ComposeError {
             }
             Self::UnfollowedDirectory { .. } => {
                 "set x-persist: true in the mount's long syntax; only the first deployment then copies the directory"
+            }
+            Self::UnwrittenLayer { .. } => {
+                "free disk space in $TMPDIR, or stop the program that changes the file"
             }
             Self::UnreadableFile { .. } => {
                 "put large files into the image, or into a volume with 'bulkhead volume import'"

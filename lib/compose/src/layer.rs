@@ -2,38 +2,91 @@
 //! The layer is named by its content, so it is uploaded only once.
 
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, BufWriter, Cursor, Read, Seek as _, Take};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+use bulkhead_layer::local::{MAX_UPLOAD_BYTES, MAX_UPLOAD_ENTRIES, MAX_UPLOAD_NAME_BYTES};
 use bulkhead_oci::{TarContent, write_tar_entries};
 use bulkhead_proto::limits::MAX_USER_ID;
+use bulkhead_proto::mount::LOCAL_FILES_PREFIX;
 use bulkhead_proto::wire::FileOwner;
+use tempfile::SpooledTempFile;
 
 use crate::error::ComposeError;
-use crate::file_access::{LocalDirectoryEntry, LocalDirectoryEntryKind, LocalFileError};
+use crate::file_access::{LocalDirectoryEntry, LocalDirectoryEntryKind, LocalFileAccess, LocalFileError};
 use crate::input::read_file;
 use crate::model::{ComposeApplication, LocalFile, ResourceDefinition, ServiceDefinition};
 use crate::syntax::variables::InterpolationVariables;
 use crate::value::file::owned_by_root;
 use crate::value::mount::mount_points;
 
-/// Maximum total size of the local files that are uploaded with one service.
+/// Maximum total size of the local files that are mounted into the tasks of one service. They are read into memory.
 const MAX_TOTAL_BYTES: usize = 64 << 20;
 const MAX_ENTRIES: usize = 10_000;
+/// The size above which a layer moves from memory to a temporary file.
+const MAX_LAYER_BYTES_IN_MEMORY: usize = 1 << 20;
 /// The name of the file with which a layer hides the content that lower layers have in a directory.
 const OPAQUE_WHITEOUT: &str = ".wh..wh..opq";
 
-/// The entries of the layer, by path without the leading '/'.
-type LayerEntries = BTreeMap<String, (TarContent<Vec<u8>>, FileOwner)>;
+/// The entries of the layer.
+#[derive(Default)]
+struct LayerEntries {
+    /// The keys have no leading '/'.
+    by_path: BTreeMap<String, (TarContent<FileContent>, FileOwner)>,
+    mounted: Usage,
+    staged: Usage,
+}
+
+#[derive(Default)]
+struct Usage {
+    bytes: u64,
+    entries: usize,
+    /// The total length of the paths and symlink targets.
+    name_bytes: usize,
+}
+
+enum FileContent {
+    InMemory(Vec<u8>),
+    /// A local file, which is read when the layer is written.
+    OnDisk {
+        path: PathBuf,
+        size: u64,
+    },
+}
+
+impl FileContent {
+    fn size(&self) -> u64 {
+        match self {
+            Self::InMemory(bytes) => bytes.len() as u64,
+            Self::OnDisk { size, .. } => *size,
+        }
+    }
+
+    fn open(self, access: &LocalFileAccess) -> io::Result<Take<Box<dyn Read>>> {
+        let size = self.size();
+        let reader: Box<dyn Read> = match self {
+            Self::InMemory(bytes) => Box::new(Cursor::new(bytes)),
+            Self::OnDisk { path, .. } => {
+                let failed = |reason: String| io::Error::other(format!("{}: {reason}", path.display()));
+                let file = access.open(&path).map_err(|error| failed(error.to_string()))?;
+                if file.metadata()?.len() != size {
+                    return Err(failed("the file has changed while it was read".to_owned()));
+                }
+                Box::new(file)
+            }
+        };
+        Ok(reader.take(size))
+    }
+}
 
 /// Builds the tar layer with a service's files, or returns `None` if it has none.
 pub fn build_layer(
     application: &ComposeApplication,
     service: &ServiceDefinition,
     variables: &InterpolationVariables,
-) -> Result<Option<Vec<u8>>, ComposeError> {
-    let mut entries = LayerEntries::new();
+) -> Result<Option<SpooledTempFile>, ComposeError> {
+    let mut entries = LayerEntries::default();
     let unreadable = |target: &str, error: LocalFileError| {
         let (service, target, reason) = (service.name.clone(), target.to_owned(), error.to_string());
         match error.is_denial() {
@@ -68,10 +121,11 @@ pub fn build_layer(
             Some(resource) => resource_content(application, resource, variables, MAX_TOTAL_BYTES),
             None => Err(io::Error::other("the config is not defined").into()),
         };
-        let added = content
-            .and_then(|content| Ok(add(&mut entries, &config.path, TarContent::File(content), owner)?));
+        let content = content.map(|bytes| TarContent::File(FileContent::InMemory(bytes)));
+        let added = content.and_then(|content| Ok(add(&mut entries, &config.path, content, owner)?));
         added.map_err(|error| unreadable(&config.path, error))?;
     }
+    let mut entries = entries.by_path;
     if entries.is_empty() {
         return Ok(None);
     }
@@ -82,12 +136,32 @@ pub fn build_layer(
             directory.or_insert((TarContent::Directory, owned_by_root(0o755)));
         }
     }
+    let layer = write_layer(&application.file_access, entries);
+    layer.map(Some).map_err(|error| ComposeError::UnwrittenLayer {
+        service: service.name.clone(),
+        reason: error.to_string(),
+    })
+}
+
+/// Returns the tar archive of `entries`, positioned at its start.
+fn write_layer(
+    access: &LocalFileAccess,
+    entries: BTreeMap<String, (TarContent<FileContent>, FileOwner)>,
+) -> io::Result<SpooledTempFile> {
     let entries = entries
         .into_iter()
-        .map(|(path, (content, owner))| (path, content, owner));
-    Ok(Some(
-        write_tar_entries(entries).expect("writing to memory cannot fail"),
-    ))
+        .map(|(path, (content, owner))| -> io::Result<_> {
+            let content = match content {
+                TarContent::Directory => TarContent::Directory,
+                TarContent::File(content) => TarContent::File(content.open(access)?),
+                TarContent::Symlink(target) => TarContent::Symlink(target),
+            };
+            Ok((path, content, owner))
+        });
+    let output = BufWriter::new(SpooledTempFile::new(MAX_LAYER_BYTES_IN_MEMORY));
+    let mut layer = write_tar_entries(output, entries)?.into_inner()?;
+    layer.rewind()?;
+    Ok(layer)
 }
 
 /// Returns the content of a config or secret that the stack file defines. A file may have at most `limit` bytes.
@@ -132,6 +206,7 @@ fn add_local_path(
     let top = local.staging_path.as_ref().unwrap_or(&local.target);
     let mut uploads = service.spec.uploads.iter();
     let is_writable = uploads.any(|upload| upload.path == *top && !upload.read_only);
+    let source = application.directory.join(&local.source);
     let add_entry = |LocalDirectoryEntry { name, metadata, kind }| {
         let target = match name.to_str() {
             None => return Err(io::Error::other("the name is not UTF-8")),
@@ -149,14 +224,20 @@ fn add_local_path(
             false => uploaded_owner(local_owner, metadata.is_dir(), is_writable),
         };
         let content = match kind {
-            LocalDirectoryEntryKind::File(file) => TarContent::File(read_file(file, MAX_TOTAL_BYTES)?),
+            LocalDirectoryEntryKind::File(_) if is_staged => TarContent::File(FileContent::OnDisk {
+                path: source.join(&name),
+                size: metadata.len(),
+            }),
+            LocalDirectoryEntryKind::File(file) => {
+                TarContent::File(FileContent::InMemory(read_file(file, MAX_TOTAL_BYTES)?))
+            }
             LocalDirectoryEntryKind::Directory => {
                 if hides_image && target == *top {
                     let whiteout = format!("{target}/{OPAQUE_WHITEOUT}");
                     add(
                         entries,
                         &whiteout,
-                        TarContent::File(Vec::new()),
+                        TarContent::File(FileContent::InMemory(Vec::new())),
                         owned_by_root(0o644),
                     )?;
                 }
@@ -169,7 +250,6 @@ fn add_local_path(
         };
         add(entries, &target, content, owner)
     };
-    let source = application.directory.join(&local.source);
     application.file_access.walk(&source, &skipped, add_entry)
 }
 
@@ -198,20 +278,44 @@ fn uploaded_mode(local_mode: u32, is_directory: bool) -> u32 {
 fn add(
     entries: &mut LayerEntries,
     path: &str,
-    content: TarContent<Vec<u8>>,
+    content: TarContent<FileContent>,
     owner: FileOwner,
 ) -> io::Result<()> {
-    entries.insert(path.trim_start_matches('/').to_owned(), (content, owner));
-    let sizes = entries.values().map(|(content, _)| match content {
-        TarContent::File(bytes) => bytes.len(),
-        TarContent::Directory | TarContent::Symlink(_) => 0,
-    });
-    if sizes.sum::<usize>() > MAX_TOTAL_BYTES || entries.len() > MAX_ENTRIES {
-        let limit = format!("{} MiB and {MAX_ENTRIES} entries", MAX_TOTAL_BYTES >> 20);
+    let (usage, max_bytes, max_entries, what) = if path.starts_with(LOCAL_FILES_PREFIX) {
+        (
+            &mut entries.staged,
+            MAX_UPLOAD_BYTES,
+            MAX_UPLOAD_ENTRIES,
+            "directories whose local edits are applied",
+        )
+    } else {
+        (
+            &mut entries.mounted,
+            MAX_TOTAL_BYTES as u64,
+            MAX_ENTRIES,
+            "files uploaded with a stack",
+        )
+    };
+    usage.entries += 1;
+    usage.name_bytes += path.len();
+    match &content {
+        TarContent::File(file) => usage.bytes = usage.bytes.saturating_add(file.size()),
+        TarContent::Symlink(target) => usage.name_bytes += target.as_os_str().len(),
+        TarContent::Directory => {}
+    }
+    if usage.name_bytes > MAX_UPLOAD_NAME_BYTES {
+        let limit = MAX_UPLOAD_NAME_BYTES >> 20;
         return Err(io::Error::other(format!(
-            "files uploaded with a stack are limited to {limit}"
+            "the paths of {what} are limited to {limit} MiB in total"
         )));
     }
+    if usage.bytes > max_bytes || usage.entries > max_entries {
+        let limit = format!("{} MiB and {max_entries} entries", max_bytes >> 20);
+        return Err(io::Error::other(format!("{what} are limited to {limit}")));
+    }
+    entries
+        .by_path
+        .insert(path.trim_start_matches('/').to_owned(), (content, owner));
     Ok(())
 }
 
@@ -269,7 +373,7 @@ mod tests {
         let archive = build_layer(&application, &service, &none)
             .expect("the layer is built")
             .expect("the layer is not empty");
-        let mut tar = tar::Archive::new(&archive[..]);
+        let mut tar = tar::Archive::new(archive);
         let listing: Vec<String> = tar
             .entries()
             .expect("a tar")
@@ -299,7 +403,7 @@ mod tests {
         std::os::unix::fs::symlink("/etc/passwd", directory.path().join("conf/link")).expect("linked");
         let archive = build_layer(&application, &service, &none).expect("the layer is built");
         let archive = archive.expect("the layer is not empty");
-        let mut tar = tar::Archive::new(&archive[..]);
+        let mut tar = tar::Archive::new(archive);
         let entries = tar.entries().expect("a tar").flatten();
         let links = Vec::from_iter(entries.filter_map(|entry| entry.link_name_bytes().map(|to| to.to_vec())));
         assert_eq!(links, [b"/etc/passwd".to_vec()], "the link is not followed");

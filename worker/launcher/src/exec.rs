@@ -24,6 +24,7 @@ use crate::supervisor::{maximize_oom_score, raise_oom_score};
 use crate::unpack;
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{CopyOperation, ExecEvent, ExecSpec, LauncherError, WindowSize};
+use bulkhead_layer::local::MAX_COMPARISON_MEMORY_BYTES;
 use nix::sched::{CloneFlags, setns};
 use rustix::event::{PollFd, PollFlags};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, openat, statat};
@@ -233,8 +234,13 @@ fn start_copy(
         rustix::process::setsid().step("create a process session with setsid")?;
         confine::redirect_stdio(theirs.each_ref().map(AsFd::as_fd))?;
         sys::close_all_but(report).step("close descriptors")?;
-        // An export and the verification of an import both remember the files with several hard links.
-        let memory_bytes = MAX_COPY_MEMORY_BYTES + archive::MAX_LINK_TABLE_BYTES;
+        let table_bytes = if matches!(copy, CopyOperation::Compare) {
+            MAX_COMPARISON_MEMORY_BYTES
+        } else {
+            // An export and the verification of an import both remember the files with several hard links.
+            archive::MAX_LINK_TABLE_BYTES
+        };
+        let memory_bytes = MAX_COPY_MEMORY_BYTES + table_bytes;
         set_limit(Resource::Data, memory_bytes, memory_bytes).step("set resource limits")?;
         unpack::confine(filters, None)?;
         sys::close(report);

@@ -1,10 +1,15 @@
-//! Builds single-layer OCI images in memory. The output is reproducible.
+//! Builds single-layer OCI images. The output is reproducible.
+
+use std::fs::File;
+use std::io::{self, BufWriter, Read, Seek as _};
 
 use bulkhead_compose::value::file::owned_by_root;
-use bulkhead_oci::layout::SingleLayerImage;
-use bulkhead_oci::write_tar;
+use bulkhead_oci::layout::{SingleLayerImage, blob_path};
+use bulkhead_oci::{TarContent, write_tar, write_tar_entries};
 use bulkhead_proto::Digest;
+use bulkhead_trust::TargetHasher;
 use serde_json::json;
+use tempfile::SpooledTempFile;
 
 use crate::error::{ClientError, Code};
 
@@ -21,9 +26,58 @@ pub struct PackedImage {
     pub manifest: Digest,
 }
 
-/// Packs one layer into an image that has no entry point.
-pub(crate) fn pack_layer(layer: &[u8]) -> Result<PackedImage, ClientError> {
-    single_layer_image(layer, FILES_ARCHITECTURE, &json!({}), None)
+/// An image without an entry point, whose only layer holds the files of a service. It may be too large for memory.
+pub(crate) struct FilesImage {
+    /// Digest of the manifest.
+    pub(crate) manifest: Digest,
+    documents: SingleLayerImage<'static>,
+    layer: SpooledTempFile,
+    layer_digest: Digest,
+    layer_size: u64,
+}
+
+impl FilesImage {
+    /// Hashes a layer that is positioned at its start.
+    pub(crate) fn new(mut layer: SpooledTempFile) -> io::Result<Self> {
+        let mut hasher = TargetHasher::default();
+        io::copy(&mut layer, &mut hasher)?;
+        let hashed = hasher.target();
+        let documents =
+            SingleLayerImage::without_layer(hashed.digest, hashed.size, FILES_ARCHITECTURE, &json!({}));
+        Ok(Self {
+            manifest: documents.digest(),
+            documents,
+            layer,
+            layer_digest: hashed.digest,
+            layer_size: hashed.size,
+        })
+    }
+
+    /// Writes the image's layout as a tar to a temporary file that has no name.
+    pub(crate) fn into_archive(mut self) -> io::Result<File> {
+        self.layer.rewind()?;
+        let [documents @ .., _] = self.documents.layout_files(None);
+        let mut files: Vec<(String, u64, Box<dyn Read>)> = Vec::new();
+        for (path, content) in documents {
+            files.push((
+                path,
+                content.len() as u64,
+                Box::new(io::Cursor::new(content.into_owned())),
+            ));
+        }
+        files.push((
+            blob_path(self.layer_digest),
+            self.layer_size,
+            Box::new(self.layer),
+        ));
+        let entries = files.into_iter().map(|(path, size, content)| {
+            Ok((path, TarContent::File(content.take(size)), owned_by_root(0o644)))
+        });
+        let output = BufWriter::new(tempfile::tempfile()?);
+        let mut archive = write_tar_entries(output, entries)?.into_inner()?;
+        archive.rewind()?;
+        Ok(archive)
+    }
 }
 
 /// Builds a single-layer image with the runtime configuration `run`.
@@ -48,4 +102,26 @@ pub fn single_layer_image(
 pub fn archive_error(e: std::io::Error) -> ClientError {
     let help = "give the binary a shorter, simpler name";
     ClientError::new(Code::BadField, "archive", e.to_string(), help)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+
+    use super::*;
+
+    /// A different digest would replace the tasks of every service with files.
+    #[test]
+    fn files_image_equals_the_image_that_is_built_in_memory() {
+        let content = [7; 2_048];
+        let mut layer = SpooledTempFile::new(1_024);
+        layer.write_all(&content).expect("write the layer");
+        layer.rewind().expect("rewind the layer");
+        let image = FilesImage::new(layer).expect("hash the layer");
+        let expected = single_layer_image(&content, FILES_ARCHITECTURE, &json!({}), None).expect("an image");
+        assert_eq!(image.manifest, expected.manifest);
+        let (mut file, mut archive) = (image.into_archive().expect("an archive"), Vec::new());
+        file.read_to_end(&mut archive).expect("read the archive");
+        assert_eq!(archive, expected.archive);
+    }
 }

@@ -3,6 +3,7 @@
 //! The comparison counts as a read of the volume, so it needs the same permission as an export, and no signature.
 
 use std::collections::BTreeSet;
+use std::io::{BufReader, Seek as _};
 
 use bulkhead_compose::value::mount::mount_points;
 use bulkhead_layer::local::{Candidate, Comparison, MAX_NAMED_CONFLICTS, Upload, parse_upload_path};
@@ -12,6 +13,7 @@ use bulkhead_proto::wire::{
     CopyFiles, DependencyState, Image, RevisionState, Service, ServiceSpec, StackChange,
 };
 
+use super::uploads::on_temporary_files;
 use super::{LoadedStack, LocalVolume, ServiceAction, ServiceChange, count};
 use crate::connection::ApiConnection;
 use crate::copy::{self, CopyRequest};
@@ -51,24 +53,27 @@ struct Subject<'a> {
 
 impl LoadedStack {
     /// Returns the files that the services apply to volumes. It must be called before the uploads are looked up.
-    pub(super) fn volume_uploads(&self) -> Result<Vec<VolumeUpload>, ClientError> {
+    pub(super) async fn volume_uploads(&mut self) -> Result<Vec<VolumeUpload>, ClientError> {
         let mut found = Vec::new();
-        for (spec, layer) in self.specs.services.iter().zip(&self.layers) {
-            let Ok(Some(layer)) = layer else { continue };
-            for path in spec.uploads.iter().map(|upload| upload.path.as_str()) {
-                let Some((service, mount_point)) = parse_upload_path(path) else {
+        for (spec, built) in self.specs.services.iter().zip(&mut self.layers) {
+            let Ok(built) = built else { continue };
+            for staged in &spec.uploads {
+                let Some((service, mount_point)) = parse_upload_path(&staged.path) else {
                     continue;
                 };
                 let Some(mount) = spec.volumes.iter().find(|mount| mount.path == mount_point) else {
                     continue;
                 };
-                let secrets = spec.secrets.iter().map(|secret| secret.path.as_str());
-                let configs = spec.configs.iter().map(|config| config.path.as_str());
-                let others = mount_points(spec).chain(secrets).chain(configs);
-                let mut upload = Upload::new(service, mount_point, others);
-                upload
-                    .add_layer(layer, path)
-                    .or_error(Code::Internal, &spec.name, "try again")?;
+                let Some(mut layer) = built.take() else { continue };
+                let mut upload = empty_upload(spec, service, mount_point);
+                let path = staged.path.clone();
+                let (layer, upload) = on_temporary_files(move || {
+                    upload.add_layer(BufReader::new(&mut layer), &path)?;
+                    layer.rewind()?;
+                    Ok((layer, upload))
+                })
+                .await?;
+                *built = Some(layer);
                 let mut dependencies = self.specs.services.iter().flat_map(|other| &other.depends_on);
                 found.push(VolumeUpload {
                     service: spec.name.clone(),
@@ -82,6 +87,17 @@ impl LoadedStack {
         }
         Ok(found)
     }
+}
+
+/// Returns an upload without files for the volume that `spec` mounts at `mount_point`.
+fn empty_upload(spec: &ServiceSpec, service: &str, mount_point: &str) -> Upload {
+    let secrets = spec.secrets.iter().map(|secret| secret.path.as_str());
+    let configs = spec.configs.iter().map(|config| config.path.as_str());
+    Upload::new(
+        service,
+        mount_point,
+        mount_points(spec).chain(secrets).chain(configs),
+    )
 }
 
 /// Fails if the `changes` would not bring the `uploads` into their volumes, or only in the place of a task's write.

@@ -229,7 +229,7 @@ impl Client {
             stack.if_index = reviewed.index;
         }
         Box::pin(stack.apply_pins(connection)).await?;
-        let uploads = stack.volume_uploads()?;
+        let uploads = Box::pin(stack.volume_uploads()).await?;
         let mut response = Box::pin(stack.check(frontend, connection, options)).await?;
         Box::pin(stack.check_project(connection, &self.config)).await?;
         *volumes = storage::find_local_volumes(connection, stack).await?;

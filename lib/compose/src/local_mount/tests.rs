@@ -60,8 +60,10 @@ impl TestStack {
     fn uploaded(&self) -> Vec<String> {
         let application = &self.application;
         let layer = build_layer(application, &application.services[0], &Default::default());
-        let layer = layer.expect("the layer is built").unwrap_or_default();
-        let mut archive = tar::Archive::new(&layer[..]);
+        let Some(layer) = layer.expect("the layer is built") else {
+            return Vec::new();
+        };
+        let mut archive = tar::Archive::new(layer);
         let entries = archive.entries().expect("a tar archive");
         entries
             .map(|entry| {
@@ -121,6 +123,24 @@ fn uploaded_directory_excludes_subdirectories_that_are_mounted_as_volumes() {
         notes.iter().any(|note| note.contains(". and ./data overlap")),
         "{notes:?}"
     );
+}
+
+#[test]
+fn writable_directory_may_be_larger_than_a_read_only_upload() {
+    for (mount, size, is_accepted) in [
+        ("'./site:/site'", 65 << 20, true),
+        ("'./site:/site:ro'", 65 << 20, false),
+        ("'./site:/site'", (1 << 30) + 1, false),
+    ] {
+        let stack = TestStack::load(&["site/video"], &[mount]);
+        let application = &stack.application;
+        let video = std::fs::File::create(application.directory.join("site/video"));
+        video
+            .and_then(|video| video.set_len(size))
+            .expect("enlarge the file");
+        let layer = build_layer(application, &application.services[0], &Default::default());
+        assert_eq!(layer.is_ok(), is_accepted, "{mount} with {size} bytes");
+    }
 }
 
 #[test]

@@ -12,8 +12,18 @@ use sha2::{Digest as _, Sha256};
 const UPLOAD_PREFIX: &str = "/.bulkhead-local/";
 /// The start of the names that the launcher uses in a volume. Local files with such a name are not applied.
 pub const RESERVED_NAME: &str = ".bulkhead-local";
-/// Maximum size of an encoded [`Upload`], and of the launcher's manifest.
-pub const MAX_MANIFEST_BYTES: u64 = 16 << 20;
+/// Maximum total size of the files in the uploads of one service. The launcher's limits are derived from this and the next two.
+pub const MAX_UPLOAD_BYTES: u64 = 1 << 30;
+/// Maximum number of their entries.
+pub const MAX_UPLOAD_ENTRIES: usize = 100_000;
+/// Maximum total length of their paths and symlink targets.
+pub const MAX_UPLOAD_NAME_BYTES: usize = 16 << 20;
+/// Maximum size of an encoded [`Entry`], without its path and symlink target.
+const MAX_ENTRY_BYTES: usize = 160;
+/// Maximum size of an encoded [`Upload`], and of the launcher's manifest, which describes two uploads during a merge.
+pub const MAX_MANIFEST_BYTES: u64 = 2 * (MAX_UPLOAD_ENTRIES * MAX_ENTRY_BYTES + MAX_UPLOAD_NAME_BYTES) as u64;
+/// Maximum heap size of a comparison, which holds an upload, the manifest and their difference.
+pub const MAX_COMPARISON_MEMORY_BYTES: u64 = 4 * MAX_MANIFEST_BYTES;
 /// Maximum number of paths in a [`Comparison`].
 pub const MAX_NAMED_CONFLICTS: usize = 20;
 
@@ -89,7 +99,7 @@ impl Upload {
     ///
     /// # Errors
     /// Fails if `layer` is not a tar archive.
-    pub fn add_layer(&mut self, layer: &[u8], directory: &str) -> io::Result<()> {
+    pub fn add_layer(&mut self, layer: impl Read, directory: &str) -> io::Result<()> {
         let prefix = format!("{}/", directory.trim_matches('/'));
         let mut archive = ::tar::Archive::new(layer);
         for entry in archive.entries()? {

@@ -24,8 +24,22 @@ pub struct SingleLayerImage<'a> {
 impl<'a> SingleLayerImage<'a> {
     /// Builds the config and the manifest. `execution` becomes the `config` field of the image config.
     pub fn new(layer: &'a [u8], architecture: &str, execution: &serde_json::Value) -> Self {
+        Self {
+            layer,
+            ..Self::without_layer(Digest::of(layer), layer.len() as u64, architecture, execution)
+        }
+    }
+
+    /// Like [`Self::new`], for a layer with this digest and size that is not in memory. The caller must provide it in
+    /// place of the last of the [`Self::layout_files`].
+    pub fn without_layer(
+        digest: Digest,
+        size: u64,
+        architecture: &str,
+        execution: &serde_json::Value,
+    ) -> Self {
         let platform = Platform::linux(architecture);
-        let layer_descriptor = ContentDescriptor::for_content(media_type::LAYER, layer);
+        let layer_descriptor = ContentDescriptor::new(media_type::LAYER, digest, size);
         let config = crate::to_canonical_json(&ImageConfig {
             os: platform.os.clone(),
             architecture: platform.architecture.clone(),
@@ -38,7 +52,7 @@ impl<'a> SingleLayerImage<'a> {
         let config_descriptor = ContentDescriptor::for_content(media_type::CONFIG, config.as_bytes());
         let manifest = OciManifest::new(config_descriptor, vec![layer_descriptor]).to_json();
         Self {
-            layer,
+            layer: &[],
             config,
             manifest,
             platform,

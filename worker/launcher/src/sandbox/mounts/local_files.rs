@@ -13,8 +13,8 @@ mod tests;
 
 use super::*;
 use bulkhead_layer::local::{
-    Candidate, Comparison, Content, Entry, MAX_MANIFEST_BYTES, MAX_NAMED_CONFLICTS, RESERVED_NAME, Upload,
-    is_valid_path,
+    Candidate, Comparison, Content, Entry, MAX_MANIFEST_BYTES, MAX_NAMED_CONFLICTS, MAX_UPLOAD_BYTES,
+    MAX_UPLOAD_ENTRIES, RESERVED_NAME, Upload, is_valid_path,
 };
 use rustix::fs::{Dir, XattrFlags, fchmod, fgetxattr, fremovexattr, fsetxattr, readlinkat, syncfs, unlinkat};
 use std::cell::Cell;
@@ -25,9 +25,9 @@ const MANIFEST_NAME: &str = "manifest";
 /// The attribute of the volume with the digest of the last applied upload. It survives a task that deletes the files it
 /// does not know. With a service's name as suffix, it has the digest of that service's last upload.
 const DIGEST_ATTRIBUTE: &str = "user.bulkhead.local";
-/// Maximum number of bytes that one call hashes. An upload has at most an eighth of it.
-const MAX_HASHED_BYTES: u64 = 512 << 20;
-const MAX_ENTRIES: usize = 20_000;
+/// Maximum number of bytes that one call hashes: the upload, the files that it replaces, and the displaced files.
+const MAX_HASHED_BYTES: u64 = 8 * MAX_UPLOAD_BYTES;
+const MAX_ENTRIES: usize = 2 * MAX_UPLOAD_ENTRIES;
 /// How often a merge is tried. It fails if another task removes a directory that it writes to.
 const MAX_ATTEMPTS: usize = 3;
 
@@ -96,8 +96,9 @@ impl<'a> LocalVolume<'a> {
     fn apply(&self, files: &OwnedFd, mut upload: Upload, layer: &str) -> io::Result<Vec<String>> {
         upload.files = self.scan(files)?;
         let digest = digest(&upload)?;
-        let stored = self.read_manifest();
-        let is_applied = stored.is_some() && !self.is_new(&upload, &digest, stored.as_ref());
+        let is_applied = self
+            .read_manifest()
+            .is_some_and(|stored| !self.is_new(&upload, &digest, Some(&stored)));
         if is_applied && self.read_upload(layer).is_some() {
             return Ok(Vec::new());
         }

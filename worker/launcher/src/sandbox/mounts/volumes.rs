@@ -15,7 +15,7 @@ use std::time::Duration;
 /// mount point of a volume. The mode denies all access, so no application uses it for a data directory.
 pub(crate) const UNINITIALIZED_MODE: u32 = 0o1000;
 /// Maximum time a task waits for another task that is initializing the same volume.
-const INIT_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
+const INIT_LOCK_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The directories from which a volume gets files.
 pub(super) struct VolumeSources<'a> {

@@ -12,6 +12,8 @@ const STORE_ATTRIBUTE: &str = "user.bulkhead.store";
 const UPLOADS_NAME: &str = "uploads";
 /// Maximum number of these lists. A service keeps five revisions.
 const MAX_RECORDED_UPLOADS: usize = 20;
+/// Maximum total size of the earlier lists. It is that of eight of the largest uploads.
+const MAX_RECORDED_BYTES: u64 = 4 * MAX_MANIFEST_BYTES;
 /// The mode of a directory that everybody may read.
 const READABLE_MODE: u32 = 0o755;
 
@@ -63,8 +65,14 @@ impl LocalVolume<'_> {
         name: &str,
         value: &impl serde::Serialize,
     ) -> io::Result<File> {
+        let encoded = serde_json::to_vec(value)?;
+        if encoded.len() as u64 > MAX_MANIFEST_BYTES {
+            return Err(io::Error::other(
+                "the list of local files is too large to be read again",
+            ));
+        }
         let mut file = create_file(parent, name, 0o600)?;
-        file.write_all(&serde_json::to_vec(value)?)?;
+        file.write_all(&encoded)?;
         let volume = fstat(self.top)?;
         change_owner(&file, "", volume.st_uid, volume.st_gid)?;
         fchmod(&file, Mode::from_raw_mode(0o644))?;
@@ -89,12 +97,16 @@ impl LocalVolume<'_> {
             let name = name?;
             let stat = statat(&uploads, name.as_str(), AtFlags::SYMLINK_NOFOLLOW)?;
             if name != layer {
-                others.push((stat.st_mtime, stat.st_mtime_nsec, name));
+                others.push((stat.st_mtime, stat.st_mtime_nsec, name, stat.st_size));
             }
         }
         others.sort();
-        for (_, _, name) in others.iter().rev().skip(MAX_RECORDED_UPLOADS - 1) {
-            kept::delete(&uploads, name);
+        let mut total_bytes = 0_u64;
+        for (index, (_, _, name, size)) in others.iter().rev().enumerate() {
+            total_bytes = total_bytes.saturating_add(size.unsigned_abs());
+            if index + 1 >= MAX_RECORDED_UPLOADS || total_bytes > MAX_RECORDED_BYTES {
+                kept::delete(&uploads, name);
+            }
         }
         let slot = self.create_slot()?;
         self.write_json(&slot, kept::DRAFT_NAME, upload)?.sync_all()?;

@@ -73,7 +73,7 @@ impl Trees {
         layer.append_dir_all("top", self.at("local")).expect("readable");
         let mut upload = Upload::new("web", "/data", std::iter::empty());
         let layer = layer.into_inner().expect("in memory");
-        upload.add_layer(&layer, "/top").expect("a tar archive");
+        upload.add_layer(&layer[..], "/top").expect("a tar archive");
         self.compare_with(&Candidate::New(upload)).expect("readable")
     }
 
