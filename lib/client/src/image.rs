@@ -14,4 +14,5 @@ pub(crate) use pack::FilesImage;
 pub use pack::{PackedImage, archive_error, single_layer_image};
 pub(crate) use resolve::{ResolvedImage, preview, stage};
 pub use resolve::{describe_digest_change, resolve, resolve_quietly};
+pub(crate) use upload::has_blobs;
 pub use upload::{ImageDestination, find_as, load_as, store, upload};

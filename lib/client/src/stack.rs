@@ -25,7 +25,7 @@ pub use bulkhead_compose::LoadOptions;
 pub use bulkhead_compose::value::pull_policy::PullPolicy;
 use bulkhead_compose::{ComposeApplication, ComposeError, InterpolationVariables, StackServiceSpecs};
 use bulkhead_proto::feature::GatedFeature;
-use bulkhead_proto::wire::{DeployStackRequest, DeployStackResponse};
+use bulkhead_proto::wire::{DeployStackRequest, DeployStackResponse, Image};
 use bulkhead_proto::{Digest, limits};
 use prost::Message as _;
 use tempfile::SpooledTempFile;
@@ -53,6 +53,8 @@ pub struct LoadedStack {
     values: inputs::SecretAndConfigValues,
     /// The layers that the cluster does not have yet.
     missing_uploads: Vec<uploads::PendingFileUpload>,
+    /// The layers for which the cluster has an image, with that image.
+    stored_uploads: Vec<(Image, uploads::PendingFileUpload)>,
     /// The manifest digest of the image that holds each service's uploaded local files, by the service's
     /// index in the stack.
     files_digests: BTreeMap<usize, Digest>,
@@ -91,6 +93,7 @@ impl LoadedStack {
             specs: bulkhead_compose::build_specs(&application.name, &application),
             values: inputs::SecretAndConfigValues::read(&application, &variables),
             missing_uploads: Vec::new(),
+            stored_uploads: Vec::new(),
             files_digests: BTreeMap::new(),
             staged_images: BTreeMap::new(),
             pinned_digests: BTreeMap::new(),

@@ -99,6 +99,9 @@ fn scheduled_backup_restores_the_cluster_and_its_volume_on_new_hosts() {
         });
     };
     until_logged("db");
+    let stack = "services: {web: {image: 'web:1', restart: always, volumes: ['./site.yml:/site.yml:ro']}}";
+    fs::write(cluster.directory().join("site.yml"), stack).expect("write the stack file");
+    cluster.ok("stack deploy -d -c site.yml site");
     let socket = format!("--socket {}", cluster.socket("manager-1").display());
     cluster.ok(&format!("{socket} backup key create -o recovery.key"));
 
@@ -169,6 +172,9 @@ fn scheduled_backup_restores_the_cluster_and_its_volume_on_new_hosts() {
     cluster.ok("service create -d --name reader --restart-condition none --volume data:/data --entrypoint /bin/bulkhead-probe web:2 keep /data");
     until_logged("reader");
     assert!(cluster.ok("service ls").contains("db"));
+    // The backup lists the image with the uploaded files, but does not contain it.
+    cluster.pack("web:1");
+    cluster.ok("stack deploy -c site.yml site");
 }
 
 #[test]

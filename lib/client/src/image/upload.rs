@@ -6,7 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bulkhead_oci::layout::{BlobDescriptor, ImageInLayout, ImageLayout, ImageLayoutErrorKind};
-use bulkhead_proto::wire::{BlobHeader, CreateImageRequest, PushBlobRequest, push_blob_request::Message};
+use bulkhead_proto::wire::{
+    BlobHeader, CreateImageRequest, Image, PushBlobRequest, push_blob_request::Message,
+};
 use bulkhead_proto::{Digest, platform};
 use futures::{StreamExt as _, TryStreamExt as _};
 use tempfile::NamedTempFile;
@@ -102,6 +104,40 @@ pub async fn upload(
         frontend.info(&message);
     }
     Ok(id)
+}
+
+/// Returns whether the manager has the blobs of a stored single-platform image. A cluster that was restored from a backup
+/// lists its images, but has none of their blobs.
+pub(crate) async fn has_blobs(connection: &mut ApiConnection, image: &Image) -> bool {
+    let documents = [
+        (&image.manifest_digest, image.manifest_size),
+        (&image.config_digest, image.config_size),
+    ];
+    let layers = image.layers.iter().map(|layer| (&layer.digest, layer.size));
+    let header = |(digest, size): (&Vec<u8>, u64)| PushBlobRequest {
+        message: Some(Message::Header(BlobHeader {
+            digest: digest.clone(),
+            size,
+        })),
+    };
+    let headers: Vec<PushBlobRequest> = documents.into_iter().chain(layers).map(header).collect();
+    for header in headers {
+        // An upload without data succeeds only if the blob exists. The upload that follows a failure reports its cause.
+        let probe = async |mut control: Control| {
+            let pushed = control.push_blob(tokio_stream::iter([header.clone()])).await;
+            Ok::<_, Status>(Response::new(pushed.is_ok()))
+        };
+        let found = connection.call(
+            RequestSideEffect::Read,
+            RequestTimeouts::BLOBS,
+            &image.name,
+            &probe,
+        );
+        if !Box::pin(found).await.unwrap_or(false) {
+            return false;
+        }
+    }
+    true
 }
 
 /// Uploads the blobs of an image, and then creates it.

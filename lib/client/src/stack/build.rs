@@ -193,7 +193,13 @@ impl LoadedStack {
         for (name, id) in ids {
             // An image's id is the digest of its configuration, which covers the layers.
             let stored: Result<Image, ClientError> = image::find(connection, &self.name, name).await;
-            if !is_signed && stored.is_ok_and(|image| text::hex(&image.config_digest) == id) {
+            let is_unchanged = match stored {
+                Ok(stored) if !is_signed && text::hex(&stored.config_digest) == id => {
+                    image::has_blobs(connection, &stored).await
+                }
+                _ => false,
+            };
+            if is_unchanged {
                 frontend.info(&format!("image {name} is unchanged"));
                 continue;
             }

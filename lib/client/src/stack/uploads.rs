@@ -13,7 +13,7 @@ use crate::connection::ApiConnection;
 use crate::error::{ClientError, Code, ResultExt as _};
 use crate::image::{self, FilesImage};
 
-/// The local files of a service, which the cluster does not have yet.
+/// The local files of a service.
 pub(super) struct PendingFileUpload {
     /// The service's index in the stack's list of services.
     pub(super) service: usize,
@@ -37,7 +37,11 @@ impl LoadedStack {
                 .get::<Image>(&stored_image_name(&self.name, &name))
                 .await
             {
-                Ok(stored) => spec.files_id = stored.id,
+                Ok(stored) => {
+                    spec.files_id.clone_from(&stored.id);
+                    self.stored_uploads
+                        .push((stored, PendingFileUpload { service, name, image }));
+                }
                 Err(error) if error.code() != Code::NotFound => return Err(error),
                 Err(_) => self
                     .missing_uploads
@@ -54,6 +58,11 @@ impl LoadedStack {
         frontend: &mut dyn Frontend,
         connection: &mut ApiConnection,
     ) -> Result<(), ClientError> {
+        for (stored, upload) in std::mem::take(&mut self.stored_uploads) {
+            if !image::has_blobs(connection, &stored).await {
+                self.missing_uploads.push(upload);
+            }
+        }
         for upload in std::mem::take(&mut self.missing_uploads) {
             let local_digest = Some(upload.image.manifest);
             let (layout, files) = open_layout(upload.image, &upload.name).await?;
