@@ -138,14 +138,20 @@ load_image() {
     rm -rf "$image" "$image.tar"
 }
 
+# Prints the tasks and the last log lines of all services to stderr.
+show_services() {
+    local service
+    for service in $(bulkhead service ls --format json | jq -r '.[].name'); do
+        bulkhead service ps "$service" --no-trunc
+        bulkhead service logs "$service" --tail 30
+    done >&2
+}
+
 clean_up() {
-    local status=$? service
+    local status=$?
     set +e
     if [ $status != 0 ] && [ -d "$BULKHEAD_DEV_DIR" ]; then
-        for service in $(bulkhead service ls --format json | jq -r '.[].name'); do
-            bulkhead service ps "$service" --no-trunc
-            bulkhead service logs "$service" --tail 30
-        done >&2
+        show_services
         tail -n 15 "$work"/*/*.log "$BULKHEAD_DEV_DIR"/*/log >&2 2>/dev/null
     fi
     [ ! -d "$BULKHEAD_DEV_DIR" ] || bulkhead dev down >/dev/null 2>&1

@@ -6,7 +6,7 @@
 # `package` adds the tools for `make package`, and `lint` rustfmt and clippy.
 # `hosts`, `applications`, `monitoring`, `dashboard`, `interop`, `rotation`, `tuf` and `fuzz` add the tools for those suites of `make test-full`,
 # without starting Prometheus as a service. `applications` also updates the package index from which its images are built.
-# `deployments` does the same for its suite.
+# `deployments` and `wordpress` do the same for their suites.
 # `bench` adds the load generators and peers for `make bench`, without starting their services. Debian does not package Nomad.
 set -eu
 
@@ -81,6 +81,10 @@ if [ "${1:-}" = deployments ]; then # Django, Gunicorn and PostgreSQL are only u
     for tool in jq python3; do
         command -v "$tool" >/dev/null || missing+=("$tool")
     done
+fi
+if [ "${1:-}" = wordpress ]; then # the servers are only unpacked into images
+    apt-get update -qq || fail "cannot update the package index"
+    command -v pgrep >/dev/null || missing+=(procps)
 fi
 if [ "${1:-}" = monitoring ]; then
     command -v strip >/dev/null || missing+=(binutils)

@@ -7,7 +7,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 # The suites with debug binaries come first, because the optimized build takes half an hour on two CPUs.
-SUITES=(test lint upgrade rotation commands volumes chaos scenarios explore groups interop tuf applications deployments monitoring dashboard kernels nfs mutants fuzz compose compose-v2 hosts os soak)
+SUITES=(test lint upgrade rotation commands volumes chaos scenarios explore groups interop tuf applications deployments wordpress monitoring dashboard kernels nfs mutants fuzz compose compose-v2 hosts os soak)
 # The exit code of a suite that cannot run, as in Automake.
 SKIPPED=77
 
@@ -131,7 +131,7 @@ suite_applications() {
     need_docker
     setup applications
     build
-    local names=${APPLICATIONS:-$(basename -s .sh tests/applications/*.sh | grep -vx lib)} name
+    local names=${APPLICATIONS:-$(basename -s .sh tests/applications/*.sh | grep -vx -e lib -e wordpress)} name
     for name in ${names//,/ }; do
         BULKHEAD_BIN=$debug APPLICATION_CACHE=$target/applications bash "tests/applications/$name.sh"
     done
@@ -142,6 +142,13 @@ suite_deployments() {
     setup deployments
     build
     BULKHEAD_BIN=$debug APPLICATION_CACHE=$target/applications REPORTS=$directory/deployments bash tests/applications/django/deployments.sh
+}
+
+suite_wordpress() {
+    need_root
+    setup networks wordpress
+    build
+    BULKHEAD_BIN=$debug APPLICATION_CACHE=$target/applications bash tests/applications/wordpress.sh
 }
 
 suite_monitoring() {
