@@ -191,15 +191,35 @@ pub(super) fn describe(failed: &wire::Task) -> String {
         TaskState::Rejected => "could not be started",
         _ => "terminated",
     };
+    // A worker's message starts with its own words for the exit status, which a hint may follow.
+    let (first, hint) = status
+        .message
+        .split_once("; ")
+        .unwrap_or((status.message.as_str(), ""));
+    let is_repeated = match (status.exit_code, status.signal) {
+        _ if status.out_of_memory => false,
+        (Some(code), _) => first == format!("exited with code {code}"),
+        (None, Some(signal)) => ["killed", "terminated"]
+            .iter()
+            .any(|verb| first == format!("{verb} by signal {signal}")),
+        (None, None) => false,
+    };
+    let reason = if is_repeated {
+        hint
+    } else {
+        status.message.as_str()
+    };
     let cause = match (status.exit_code, status.signal) {
+        _ if reason.starts_with("out of memory") => String::new(),
         _ if status.out_of_memory => " (out of memory)".to_owned(),
         (Some(code), _) => format!(" with exit code {code}"),
         (None, Some(signal)) => format!(" by signal {signal}"),
         (None, None) => String::new(),
     };
-    match &*status.message {
-        "" => format!("{outcome}{cause}"),
-        reason => format!("{outcome}{cause}: {reason}"),
+    if reason.is_empty() {
+        format!("{outcome}{cause}")
+    } else {
+        format!("{outcome}{cause}: {reason}")
     }
 }
 
@@ -223,6 +243,44 @@ pub(crate) fn parallelism(policy: &UpdatePolicy) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn failure_names_its_exit_status_once() {
+        for (exit_code, signal, message, expected) in [
+            (Some(1), None, "exited with code 1", "terminated with exit code 1"),
+            (
+                Some(1),
+                None,
+                "exited with code 1; a hint",
+                "terminated with exit code 1: a hint",
+            ),
+            (
+                Some(1),
+                None,
+                "unhealthy; a hint",
+                "terminated with exit code 1: unhealthy; a hint",
+            ),
+            (None, Some(9), "killed by signal 9", "terminated by signal 9"),
+            (
+                None,
+                Some(9),
+                "out of memory; a hint",
+                "terminated: out of memory; a hint",
+            ),
+        ] {
+            let status = wire::TaskStatus {
+                exit_code,
+                signal,
+                message: message.into(),
+                ..Default::default()
+            };
+            let task = wire::Task {
+                status: Some(status),
+                ..Default::default()
+            };
+            assert_eq!(describe(&task), expected);
+        }
+    }
 
     #[test]
     fn rollback_uses_rollback_policy_instead_of_update_policy_if_set() {
