@@ -83,6 +83,10 @@ fn anonymous_volume_that_is_named_while_its_task_runs_outlives_the_task() {
         return;
     }
     let mut node = TestLauncher::start();
+    let empty = vec![LayerArchiveBuilder::scratch()];
+    append_and_list(&mut node, "earlier", empty, ["/data", "outdated"], |spec| {
+        spec.volumes = vec![at(Some("kept"), "/data")];
+    });
     let image = LayerArchiveBuilder::scratch().file("data/first", b"from the image", 0o644);
     let mut old = node.spec("old", vec![image], &["sleep"]);
     old.volumes = vec![at(None, "/data"), at(None, "/other")];
@@ -94,8 +98,12 @@ fn anonymous_volume_that_is_named_while_its_task_runs_outlives_the_task() {
     };
     node.request(name(0)).unwrap();
     node.request(name(0)).expect("the request can be repeated");
-    assert!(node.request(name(1)).is_err(), "it would replace a volume");
+    assert!(node.request(name(1)).is_err(), "it would replace a volume in use");
     node.clear();
+    let volumes = node.data().join("launcher/volumes");
+    for kept in ["kept~1".to_owned(), format!("kept~{}-1", old.task)] {
+        assert!(volumes.join(&kept).join("root").is_dir(), "{kept} is deleted");
+    }
 
     let image = vec![LayerArchiveBuilder::scratch()];
     let seen = append_and_list(&mut node, "new", image, ["/data", ""], |spec| {

@@ -232,10 +232,11 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
     ) -> Result<(), AgentError> {
         loop {
             self.world.launched = self.runtime.tasks().await?;
-            Box::pin(self.name_anonymous_volumes()).await;
+            let must_retry = Box::pin(self.name_anonymous_volumes()).await;
             let layers = self.runtime.layers().await?;
             self.world.layers = self.images.update_layers(&layers, &self.world);
             let wait = self.sync_store().min(self.reconcile().map_err(AgentError::Disk)?);
+            let wait = if must_retry { wait.min(RETRY_DELAY) } else { wait };
             // If the channel is full, reports stay in the reporter until the session accepts them again.
             if let Ok(permit) = outputs.try_reserve()
                 && let Some(batch) = self.next_status_batch()

@@ -127,7 +127,8 @@ pub enum Request {
         task: TaskId,
         /// The index of the mount in the task's [`TaskSpec::volumes`].
         index: usize,
-        /// The volume's new id, which no volume may have.
+        /// The volume's new id. A volume that has it is set aside. If that one is in use, the request fails and must be
+        /// repeated, but the task's data is kept.
         volume: VolumeId,
     },
     /// Lists the named volumes whose directory exists. Reply: [`LauncherReply::Volumes`].

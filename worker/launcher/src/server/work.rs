@@ -105,21 +105,57 @@ impl LauncherServer {
     }
 
     pub(super) fn name_volume(&mut self, id: &TaskId, index: usize, volume: &VolumeId) -> HandlerResult {
+        let uses = |task: &TrackedTask| {
+            task.is_alive() && task.record.volumes.iter().any(|name| name == volume.as_str())
+        };
+        let job = StorageJobTarget::Volume(volume.to_string());
+        let is_busy =
+            self.tasks.values().any(uses) || self.jobs.is_removing(&job) || self.jobs.is_formatting(&job);
         // A task that is starting has yet to find the directory under its old name.
         let running = self
             .tasks
             .get_mut(id)
             .filter(|task| task.state == TaskState::Running);
         let task = running.ok_or_else(|| not_running(id))?;
-        let anonymous = format!("{id}.{index}");
-        if let Some(name) = task.record.volumes.iter_mut().find(|name| **name == anonymous) {
-            self.volumes
-                .rename(&anonymous, volume)
-                .step_as(LauncherErrorCode::Internal, "name a volume")?;
-            *name = volume.to_string();
+        // While the id is in use, the data waits under a name that outlives the task too.
+        let waiting = volumes::set_aside_name(volume.as_str(), format!("{id}-{index}"));
+        let target = if is_busy {
+            waiting.clone()
+        } else {
+            volume.to_string()
+        };
+        let old_names = [format!("{id}.{index}"), waiting];
+        let Some(name) = task
+            .record
+            .volumes
+            .iter_mut()
+            .find(|name| old_names.contains(name))
+        else {
+            return Ok(Some(LauncherReply::Done));
+        };
+        // An interrupted request may have renamed the directory without recording that.
+        let step = "name a volume";
+        for old in old_names.iter().filter(|old| **old != target) {
+            if self
+                .volumes
+                .path(old)
+                .try_exists()
+                .step_as(LauncherErrorCode::Internal, step)?
+            {
+                self.volumes
+                    .rename(old, &target)
+                    .step_as(LauncherErrorCode::Internal, step)?;
+                break;
+            }
+        }
+        if *name != target {
+            *name = target;
             self.directories
                 .save(&task.record)
                 .step_as(LauncherErrorCode::Internal, "record a volume's name")?;
+        }
+        if is_busy {
+            return Err(LauncherError::busy("the volume with this id is in use"));
         }
         Ok(Some(LauncherReply::Done))
     }

@@ -59,6 +59,11 @@ pub(crate) fn task_of(name: &str) -> Option<TaskId> {
     TaskId::try_from(name.split_once('.')?.0.to_owned()).ok()
 }
 
+/// Returns a directory name that is neither a volume's id nor anonymous, so that only an administrator deletes it.
+pub(crate) fn set_aside_name(name: &str, suffix: impl std::fmt::Display) -> String {
+    format!("{name}~{suffix}")
+}
+
 impl VolumeStore {
     pub(crate) fn open(directory: PathBuf) -> io::Result<VolumeStore> {
         safe_fs::create_private_dirs(&directory)?;
@@ -141,9 +146,18 @@ impl VolumeStore {
         root.is_ok_and(|root| root.is_dir() && owners.contains(&root.uid()))
     }
 
-    /// Gives a volume another id, also while it is mounted. Fails if a volume has that id, because its directory is not empty.
-    pub(crate) fn rename(&self, name: &str, id: &VolumeId) -> io::Result<()> {
-        fs::rename(self.path(name), self.path(id.as_str()))?;
+    /// Gives a volume another name, also while it is mounted. A directory that has this name is [set aside](set_aside_name).
+    pub(crate) fn rename(&self, from: &str, to: &str) -> io::Result<()> {
+        if self.path(to).try_exists()? {
+            let mut number = 1_u64;
+            while self.path(&set_aside_name(to, number)).try_exists()? {
+                number += 1;
+            }
+            let kept = self.path(&set_aside_name(to, number));
+            fs::rename(self.path(to), &kept)?;
+            tracing::warn!(path = %kept.display(), "set aside a volume that a running task's data replaces");
+        }
+        fs::rename(self.path(from), self.path(to))?;
         fs::File::open(&self.directory)?.sync_all()
     }
 

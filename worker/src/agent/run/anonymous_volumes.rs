@@ -8,7 +8,7 @@ use crate::agent::assignment::volume;
 use crate::agent::plan::find_assignment;
 use crate::agent::start::{kept_volumes, volumes};
 use crate::agent::{AssignedImage, TaskAssignment};
-use bulkhead_launcher_protocol::message::{Request, TaskState};
+use bulkhead_launcher_protocol::message::{Request, TaskId as LaunchId, TaskState};
 
 impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
     /// Checks that a task may start with its anonymous volumes, and records their names.
@@ -40,20 +40,25 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
     }
 
     /// Has the launcher keep the anonymous volumes of the running tasks. It would delete them when their task exits.
-    pub(super) async fn name_anonymous_volumes(&mut self) {
+    /// Returns whether a request has failed. The next call repeats it.
+    pub(super) async fn name_anonymous_volumes(&mut self) -> bool {
         let requests = self.take_naming_requests();
         // During an upgrade, the old launcher may start the new worker. The new launcher starts another one.
-        if requests.is_empty() || !self.runtime.probe().await.is_ok_and(|host| host.lists_volumes) {
-            return;
+        if requests.is_empty() || self.runtime.probe().await.is_ok_and(|host| !host.lists_volumes) {
+            return false;
         }
-        for request in requests {
+        let mut has_failed = false;
+        for (task, request) in requests {
             if let Err(error) = self.runtime.execute(request).await {
-                tracing::warn!(%error, "could not keep an anonymous volume beyond its task");
+                tracing::warn!(task.id = %task, %error, "could not name an anonymous volume; trying again");
+                self.has_named_volumes.remove(&task);
+                has_failed = true;
             }
         }
+        has_failed
     }
 
-    fn take_naming_requests(&mut self) -> Vec<Request> {
+    fn take_naming_requests(&mut self) -> Vec<(LaunchId, Request)> {
         let (world, mut requests) = (&self.world, Vec::new());
         let known = std::mem::take(&mut self.has_named_volumes);
         for status in world
@@ -74,11 +79,12 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                     if let Some(index) = mounts.iter().position(|mount| mount.path == kept.path)
                         && self.trust.bind_volume(kept.id, &kept.name).is_ok()
                     {
-                        requests.push(Request::NameVolume {
+                        let request = Request::NameVolume {
                             task: status.task.clone(),
                             index,
                             volume: volume(kept.id),
-                        });
+                        };
+                        requests.push((status.task.clone(), request));
                     }
                 }
             }
