@@ -305,7 +305,9 @@ impl<'a> ObservedService<'a> {
             .update
             .as_ref()
             .filter(|update| update.state() == UpdateState::Paused)?;
-        let verb = if rollback_target(self.service).is_some() {
+        // A rollback would run a job's previous spec again, such as an old migration on the new schema.
+        let is_job = self.service.revisions.last().is_some_and(|part| part.is_job);
+        let verb = if !is_job && rollback_target(self.service).is_some() {
             "rollback"
         } else {
             "ps"

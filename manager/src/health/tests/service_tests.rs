@@ -157,6 +157,31 @@ fn failed_job_has_a_paused_update_only_if_a_rollback_would_change_it() {
 }
 
 #[test]
+fn failed_migration_is_not_advised_to_run_its_previous_spec_again() {
+    let mut cluster = Observation::healthy();
+    cluster.service("migrate", 1, |spec| restarts(spec, RestartCondition::None));
+    cluster.update("migrate").run("migrate", SECOND_MS, Failed);
+    cluster.edit(&id("migrate"), |service: &mut Service| {
+        service.update = paused();
+        delay_restarts(service.versions[0].spec.get_or_insert_default());
+        service.revisions.push(wire::StackRevision {
+            number: 1,
+            state: wire::RevisionState::Failed.into(),
+            is_job: true,
+            ..Default::default()
+        });
+    });
+    let conditions = cluster.conditions();
+    let found = conditions
+        .iter()
+        .find(|found| found.code == "ServiceUpdatePaused");
+    assert_eq!(
+        found.map(|found| &*found.command),
+        Some("bulkhead service ps migrate")
+    );
+}
+
+#[test]
 fn service_that_is_not_restarted_is_a_problem_only_if_it_has_failed() {
     for (state, expected) in [(Complete, &[][..]), (Failed, &[("ServiceFailed", Critical)])] {
         let mut cluster = Observation::healthy();
