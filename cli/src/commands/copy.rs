@@ -38,7 +38,27 @@ fn parse_task_path(text: &str) -> Option<(&str, &str)> {
     (!task.is_empty() && !task.contains('/')).then_some((task, path))
 }
 
+/// Returns the reason and the hint if `docker cp` gives the arguments a meaning that this command does not have.
+fn unsupported_form(source: &str, target: &str) -> Option<(&'static str, &'static str)> {
+    if source == "-" || target == "-" {
+        Some((
+            "'-' for a tar archive on stdin or stdout is not supported",
+            "name a local path, such as ./- for a file of that name",
+        ))
+    } else if source == "." || source.ends_with("/.") {
+        Some((
+            "copying only the content of a directory with '.' is not supported",
+            "name the directory itself; it is copied into the target, or becomes the target if that does not exist",
+        ))
+    } else {
+        None
+    }
+}
+
 pub(crate) async fn run(cp: CopyArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+    if let Some((reason, help)) = unsupported_form(&cp.source, &cp.target) {
+        return Err(CliError::new(Code::BadField, "cp", reason, help));
+    }
     let mut connection = app.connect()?;
     let warnings = match (parse_task_path(&cp.source), parse_task_path(&cp.target)) {
         (Some((task, path)), None) => {
@@ -102,6 +122,23 @@ fn pack(archive: ArchiveWriter, source: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn cp_rejects_the_forms_that_docker_would_copy_elsewhere() {
+        for (source, target, is_rejected) in [
+            ("web:/a", "-", true),
+            ("-", "web:/a", true),
+            ("site/.", "web:/a", true),
+            (".", "web:/a", true),
+            ("web:/a/.", "b", true),
+            ("web:/a", ".", false),
+            ("web:/a", "./-", false),
+            ("./site", "web:/a/.", false),
+        ] {
+            let found = unsupported_form(source, target);
+            assert_eq!(found.is_some(), is_rejected, "{source} {target}");
+        }
+    }
 
     #[test]
     fn cp_argument_with_a_slash_before_the_colon_is_a_local_path() {
