@@ -42,6 +42,9 @@ pub(crate) struct RunOneOffArgs {
     /// Command and arguments [default: those of the service]
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     command: Vec<String>,
+    /// No effect: the task is always removed
+    #[arg(long, hide = true)]
+    rm: bool,
     #[command(flatten)]
     process: ProcessArgs,
 }
