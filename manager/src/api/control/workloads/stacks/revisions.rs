@@ -305,7 +305,7 @@ pub(super) fn rollback_request(
         .filter(has_succeeded);
     let Some(target) = parts.find(|part| part.number == number) else {
         return Err(not_found(format!(
-            "stack {stack} has no revision {number} that succeeded"
+            "revision {number} of stack {stack} has not succeeded, or is no longer in its history"
         )));
     };
     let belongs_to_target = |service: &&Service| {
