@@ -682,6 +682,35 @@ fn volume_and_tmpfs_follow_the_symlinks_of_the_image() {
 }
 
 #[test]
+fn volume_does_not_follow_a_symlink_that_another_mount_replaces() {
+    if !has_root() {
+        return;
+    }
+    let mut node = TestLauncher::start();
+    let image = vec![LayerArchiveBuilder::scratch().symlink("var/run", "/run")];
+    let seen = append_and_list(&mut node, "a", image, ["/var/run/app", "x"], |spec| {
+        spec.volumes = vec![at(None, "/var/run/app"), at(None, "/var/run/secrets")];
+    });
+    assert_eq!(seen, "1000:1001 755\nkept 1000:1001 644 x \n");
+}
+
+#[test]
+fn task_does_not_start_if_a_symlink_in_a_volume_leads_another_volume_below_a_tmpfs() {
+    if !has_root() {
+        return;
+    }
+    let mut node = TestLauncher::start();
+    // The outer volume starts with this symlink.
+    let image = LayerArchiveBuilder::scratch()
+        .directory("data", 0o755)
+        .symlink("data/inner", "/tmp");
+    let mut spec = node.spec("hidden", vec![image], &["sleep"]);
+    spec.volumes = vec![at(Some("outer"), "/data"), at(Some("inner"), "/data/inner")];
+    let error = node.start_task(&spec).unwrap_err();
+    assert!(error.message.contains("leads /data/inner away"), "{error}");
+}
+
+#[test]
 fn image_volume_inside_a_volume_is_created_if_missing() {
     if !has_root() {
         return;

@@ -325,6 +325,7 @@ impl StagedMounts {
             };
             placed.attach(&root, layout.target(&placed.path), &mount_points, &sources)?;
         }
+        layout::check_persistent(&self.mounts, &root).step("attach a volume or bind mount")?;
         make_read_only(&self.dev).step("make /dev read-only")?;
 
         let proc = new_proc().step("mount /proc")?;

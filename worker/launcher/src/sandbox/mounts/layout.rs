@@ -2,7 +2,7 @@
 //!
 //! As under Docker, a target follows the image's symlinks within the image's root. A missing mount point comes from a
 //! generated layer, whose directories copy the owners and modes that they hide. A symlink is replaced only if it forms
-//! a loop, or would put the mount over one of the sandbox's own.
+//! a loop, or would put the mount over one of the sandbox's own. No other mount follows it then.
 
 use super::*;
 use rustix::fs::{Stat, readlinkat};
@@ -86,6 +86,29 @@ impl Layout {
     }
 }
 
+/// Fails if the path of a volume or bind mount does not lead to one in the assembled tree `root`, because the task's writes
+/// would be lost. A symlink in the image or in a volume can put such a mount below another one. As under Docker, symlinks may
+/// lead two of them to one target.
+pub(super) fn check_persistent(mounts: &[PendingMount], root: &OwnedFd) -> io::Result<()> {
+    let identity = |file: &OwnedFd| fstat(file).map(|stat| (stat.st_dev, stat.st_ino));
+    let mut persistent = Vec::new();
+    for placed in mounts {
+        if matches!(placed.kind, MountKind::Volume { .. } | MountKind::Host { .. }) {
+            persistent.push((placed.path.as_str(), identity(&placed.mount)?));
+        }
+    }
+    for (path, _) in &persistent {
+        let opened = system::open_existing(root, path, OFlags::empty())?;
+        let found = opened.as_ref().map(identity).transpose()?;
+        if !persistent.iter().any(|(_, mount)| found == Some(*mount)) {
+            return Err(io::Error::other(format!(
+                "a symlink in the image or in a volume leads {path} away from its mount; remove it, or use another path"
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// Returns the positions of the mounts of `stage` outside the kernel's directories. `root` is the image, and `files` holds
 /// the uploads.
 fn place<'a>(
@@ -107,24 +130,35 @@ fn place<'a>(
         }
     }
     mounts.sort_by_key(|(path, ..)| *path);
-    let mut placements = Vec::new();
-    for (path, stat, is_upload) in mounts {
-        let target = resolve(root, path, &placements)?
-            .filter(|target| !RESERVED_TARGETS.contains(&target.as_str()) && !is_in_kernel_directory(target))
-            .unwrap_or_else(|| path.to_owned());
+    let mut placements: Vec<Placement<'a>> = Vec::new();
+    let mut literal: Vec<&str> = Vec::new();
+    while let Some(&(path, ref stat, is_upload)) = mounts.get(placements.len()) {
+        let target = resolve(root, path, &placements, &literal)?
+            .filter(|target| !RESERVED_TARGETS.contains(&target.as_str()) && !is_in_kernel_directory(target));
+        if target.is_none() && !literal.contains(&path) {
+            // An earlier mount may have followed a symlink that this one replaces.
+            literal.push(path);
+            placements.clear();
+            continue;
+        }
         placements.push(Placement {
             path,
-            target,
-            is_directory: file_type(&stat) == FileType::Directory,
+            target: target.unwrap_or_else(|| path.to_owned()),
+            is_directory: file_type(stat) == FileType::Directory,
             is_upload,
         });
     }
     Ok(placements)
 }
 
-/// Follows the image's symlinks in `path`, which need not exist, except for those that one of `outer` hides. Returns an
-/// empty string for the root, and `None` for a loop.
-fn resolve(root: &OwnedFd, path: &str, outer: &[Placement<'_>]) -> io::Result<Option<String>> {
+/// Follows the image's symlinks in `path`, which need not exist, except for those that one of `outer` hides, or that a
+/// mount at one of the `literal` paths replaces. Returns an empty string for the root, and `None` for a loop.
+fn resolve(
+    root: &OwnedFd,
+    path: &str,
+    outer: &[Placement<'_>],
+    literal: &[&str],
+) -> io::Result<Option<String>> {
     let mut resolved = String::new();
     let mut remaining: Vec<String> = path.rsplit('/').map(str::to_owned).collect();
     let mut symlinks = 0;
@@ -137,7 +171,8 @@ fn resolve(root: &OwnedFd, path: &str, outer: &[Placement<'_>]) -> io::Result<Op
         }
         let next = format!("{resolved}/{name}");
         let is_symlink = stat_below(root, &next).is_ok_and(|stat| file_type(&stat) == FileType::Symlink);
-        if !is_symlink || outer.iter().any(|mount| is_within(&next, &mount.target)) {
+        let is_replaced = literal.iter().any(|other| is_within(other, &next));
+        if !is_symlink || is_replaced || outer.iter().any(|mount| is_within(&next, &mount.target)) {
             resolved = next;
             continue;
         }

@@ -60,7 +60,7 @@ pub(super) fn protect(root: &OwnedFd) -> io::Result<()> {
 
 /// Opens a path of the image with the flags `kind`. Returns `None` if the path does not exist or has the
 /// wrong file type.
-fn open_existing(root: &OwnedFd, path: &str, kind: OFlags) -> io::Result<Option<OwnedFd>> {
+pub(super) fn open_existing(root: &OwnedFd, path: &str, kind: OFlags) -> io::Result<Option<OwnedFd>> {
     loop {
         return match open_in(root, path, kind) {
             Ok(file) => Ok(Some(file)),
