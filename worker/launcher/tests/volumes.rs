@@ -711,6 +711,30 @@ fn task_does_not_start_if_a_symlink_in_a_volume_leads_another_volume_below_a_tmp
 }
 
 #[test]
+fn node_keeps_the_list_of_local_files_outside_the_volume_until_that_is_removed() {
+    if !has_root() {
+        return;
+    }
+    let mut node = TestLauncher::start();
+    let uploads = LayerArchiveBuilder::new().file(".bulkhead-local/web.0/data/page", b"text", 0o644);
+    let layers = vec![LayerArchiveBuilder::scratch(), uploads];
+    let mut spec = node.spec("web", layers, &["show", "/data/page"]);
+    spec.volumes = vec![at(Some("data"), "/data")];
+    let (path, read_only) = ("/.bulkhead-local/web.0/data".to_owned(), true);
+    spec.image_mounts.push(ImageMount { path, read_only });
+    assert!(node.run(&spec).1.ends_with(" text\n"));
+    let directory = node.data().join("launcher/volumes/data");
+    let copy = fs::read_to_string(directory.join("manifest")).unwrap();
+    assert!(copy.contains("\"page\""), "{copy}");
+    node.clear();
+    node.request(Request::RemoveVolume {
+        volume: volume("data"),
+    })
+    .unwrap();
+    assert!(!directory.exists());
+}
+
+#[test]
 fn image_volume_inside_a_volume_is_created_if_missing() {
     if !has_root() {
         return;

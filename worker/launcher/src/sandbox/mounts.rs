@@ -16,10 +16,12 @@ use crate::id_range::IdRange;
 use crate::safe_fs::{FilesystemUidGuard, change_owner, create_file, open_directory};
 use crate::sandbox::cgroup::CgroupSet;
 use crate::sandbox::disk::{CONTENT_DIR, EncryptedDisk};
+use crate::storage::volumes::MANIFEST_COPY_FILE;
 use bulkhead_launcher_protocol::message::{
     AllowedPath, BindMount, FileOwner, ImageMount, LauncherError, LauncherErrorCode, SandboxMode, TaskSpec,
     Tmpfs, WORKLOAD_API_PATH,
 };
+use bulkhead_layer::local::parse_upload_path;
 use libc::{MOUNT_ATTR_NODEV, MOUNT_ATTR_NOEXEC, MOUNT_ATTR_NOSUID, MOUNT_ATTR_RDONLY};
 use nix::sched::{CloneFlags, unshare};
 use rustix::fs::{
@@ -157,6 +159,8 @@ enum MountKind {
     File(Option<FileOwner>),
     Volume {
         read_only: bool,
+        /// The open [`MANIFEST_COPY_FILE`], if the task applies local files to the volume.
+        manifest_copy: Option<File>,
     },
 }
 
@@ -314,7 +318,7 @@ impl StagedMounts {
         let image_directories: Vec<Option<OwnedFd>> = mounts.iter().map(in_image).collect();
         for (placed, image) in mounts.into_iter().zip(image_directories) {
             let local_files = of_image.iter().find_map(|upload| {
-                let (service, mount_point) = bulkhead_layer::local::parse_upload_path(&upload.path)?;
+                let (service, mount_point) = parse_upload_path(&upload.path)?;
                 (mount_point == placed.path).then_some((service, &upload.mount))
             });
             let sources = volumes::VolumeSources {
@@ -357,7 +361,7 @@ impl StagedMounts {
                     }
                     make_read_only(mount).step("make a secret or config read-only")?;
                 }
-                MountKind::Volume { read_only } => {
+                MountKind::Volume { read_only, .. } => {
                     volumes::apply_ownership(mount, user).step("change the owner of a volume")?;
                     if *read_only {
                         make_read_only(mount).step("make a volume read-only")?;
@@ -414,8 +418,9 @@ impl PendingMount {
                 scan.run(top).step("remove the setuid bits in a bind mount")
             }
             MountKind::Image => image::attach(mount, root, path).step("attach an uploaded file"),
-            MountKind::Volume { .. } => {
-                volumes::attach(mount, root, path, mount_points, sources).step("attach a volume")
+            MountKind::Volume { manifest_copy, .. } => {
+                volumes::attach(mount, manifest_copy.as_ref(), root, path, mount_points, sources)
+                    .step("attach a volume")
             }
         }
     }
@@ -484,11 +489,24 @@ fn open_volumes(
         let mount = clone_tree(&format!("volumes/{name}/root/{content}")).step("open a volume")?;
         mount_setattr(mount.as_fd(), NOSUID_NODEV, mapping)
             .step_as(LauncherErrorCode::Unsupported, "map the ids of a volume")?;
+        let has_local_files = task.spec.image_mounts.iter().any(|upload| {
+            parse_upload_path(&upload.path).is_some_and(|(_, mount_point)| mount_point == volume.path)
+        });
+        let open_copy = || {
+            let path = format!("volumes/{name}/{MANIFEST_COPY_FILE}");
+            let flags = OFlags::CREATE | OFlags::RDWR | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            openat(CWD, path, flags, Mode::RUSR | Mode::WUSR).map(File::from)
+        };
+        let manifest_copy = has_local_files.then(open_copy).transpose();
+        let manifest_copy = manifest_copy.step("open the list of a volume's local files")?;
         let read_only = volume.read_only;
         placed.push(PendingMount::new(
             &volume.path,
             mount,
-            MountKind::Volume { read_only },
+            MountKind::Volume {
+                read_only,
+                manifest_copy,
+            },
         ));
     }
     Ok(placed)

@@ -24,6 +24,8 @@ use std::path::PathBuf;
 
 /// The file that backs a volume's own file system.
 const DISK_FILE: &str = "disk";
+/// The copy of the manifest of a volume's local files. Unlike the one in `root`, no task can delete it.
+pub(crate) const MANIFEST_COPY_FILE: &str = "manifest";
 
 /// The store of volumes in the launcher's data directory.
 #[derive(Debug, Serialize, Deserialize)]
@@ -235,7 +237,9 @@ impl VolumeStore {
     /// Removes what remains of a volume's directory after its content, in the subdirectory `root`, has been deleted.
     pub(crate) fn remove_emptied(&self, name: &str) -> io::Result<()> {
         let path = self.path(name);
-        safe_fs::ignore_not_found(fs::remove_file(path.join(DISK_FILE)))?;
+        for file in [DISK_FILE, MANIFEST_COPY_FILE] {
+            safe_fs::ignore_not_found(fs::remove_file(path.join(file)))?;
+        }
         // An interrupted removal or creation leaves no `root`.
         safe_fs::ignore_not_found(fs::remove_dir(path.join("root")))?;
         fs::remove_dir(path)

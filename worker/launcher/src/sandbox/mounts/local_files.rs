@@ -4,7 +4,8 @@
 //! last. Only paths that differ between the two are touched. They always get the uploaded version, so a conflict never
 //! keeps a task from starting; [`kept`] holds what a task has written there. A plan finds conflicts with [`compare`].
 //!
-//! Tasks control the volume and the manifest, so no path is resolved through a symlink or out of the volume.
+//! Tasks control the volume and the manifest, so no path is resolved through a symlink or out of the volume. The node
+//! keeps a copy of the manifest outside the volume, because a task may delete the manifest after a plan has found it.
 
 mod kept;
 mod store;
@@ -19,6 +20,7 @@ use bulkhead_layer::local::{
 use rustix::fs::{Dir, XattrFlags, fchmod, fgetxattr, fremovexattr, fsetxattr, readlinkat, syncfs, unlinkat};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Seek as _;
 
 /// The name of the manifest in the volume's [`store`].
 const MANIFEST_NAME: &str = "manifest";
@@ -48,6 +50,8 @@ enum Action {
 /// The directory of a volume, during one merge or comparison.
 struct LocalVolume<'a> {
     top: &'a OwnedFd,
+    /// The node's copy of the manifest. It is empty after a move or a restore, and a comparison does not have it.
+    manifest_copy: Option<&'a File>,
     /// The number of bytes that may still be hashed.
     hash_budget: Cell<u64>,
     /// Called between the changes to the volume. Tests crash there, or write as another task.
@@ -62,8 +66,14 @@ pub(super) fn apply(
     upload: Upload,
     layer: &str,
     volume: &OwnedFd,
+    manifest_copy: Option<&File>,
 ) -> io::Result<Vec<String>> {
-    LocalVolume::new(volume, &|| ()).apply(files, upload, layer)
+    let between_steps = || ();
+    let volume = LocalVolume {
+        manifest_copy,
+        ..LocalVolume::new(volume, &between_steps)
+    };
+    volume.apply(files, upload, layer)
 }
 
 /// Reads a [`Candidate`] from `input`, and writes its [`Comparison`] with the volume at `root` to `output`.
@@ -88,6 +98,7 @@ impl<'a> LocalVolume<'a> {
     fn new(top: &'a OwnedFd, between_steps: &'a dyn Fn()) -> Self {
         Self {
             top,
+            manifest_copy: None,
             hash_budget: Cell::new(MAX_HASHED_BYTES),
             between_steps,
         }
@@ -98,7 +109,7 @@ impl<'a> LocalVolume<'a> {
         let digest = digest(&upload)?;
         let is_applied = self
             .read_manifest()
-            .is_some_and(|stored| !self.is_new(&upload, &digest, Some(&stored)));
+            .is_some_and(|stored| !self.is_new(&upload, &digest, Some(&stored)) && !self.must_copy(&stored));
         if is_applied && self.read_upload(layer).is_some() {
             return Ok(Vec::new());
         }
@@ -117,7 +128,7 @@ impl<'a> LocalVolume<'a> {
     }
 
     fn merge(&self, files: &OwnedFd, upload: &Upload, digest: &str) -> io::Result<()> {
-        let stored = self.read_manifest();
+        let stored = self.recover_manifest()?;
         let is_new = self.is_new(upload, digest, stored.as_ref());
         let mut manifest = match stored {
             Some(manifest) => manifest,
@@ -347,11 +358,52 @@ impl<'a> LocalVolume<'a> {
     /// Reads the manifest. Returns `None` if it is missing, or if no upload can have produced it.
     fn read_manifest(&self) -> Option<Manifest> {
         let manifest: Manifest = read_json(&self.open_store().ok()?, MANIFEST_NAME, MAX_MANIFEST_BYTES)?;
-        let is_valid = manifest
-            .iter()
-            .all(|(path, versions)| is_valid_path(path) && !versions.is_empty());
-        is_valid.then_some(manifest)
+        Some(manifest).filter(is_valid_manifest)
     }
+
+    /// Like [`Self::read_manifest`], but restores a lost manifest from the node's copy, and an outdated copy from the manifest.
+    fn recover_manifest(&self) -> io::Result<Option<Manifest>> {
+        if let Some(manifest) = self.read_manifest() {
+            if self.must_copy(&manifest) {
+                let _ = self.write_copy(&manifest); // a full disk must not prevent a restart
+            }
+            return Ok(Some(manifest));
+        }
+        let copy = self.read_copy();
+        if let Some(manifest) = &copy {
+            self.write_manifest(manifest)?;
+        }
+        Ok(copy)
+    }
+
+    fn must_copy(&self, manifest: &Manifest) -> bool {
+        self.manifest_copy.is_some() && self.read_copy().as_ref() != Some(manifest)
+    }
+
+    fn read_copy(&self) -> Option<Manifest> {
+        let mut file: &File = self.manifest_copy?;
+        file.rewind().ok()?;
+        let reader = io::BufReader::new(file.take(MAX_MANIFEST_BYTES));
+        serde_json::from_reader(reader).ok().filter(is_valid_manifest)
+    }
+
+    /// Overwrites the node's copy. The volume must already have `manifest`, because a crash can leave the copy unreadable.
+    fn write_copy(&self, manifest: &Manifest) -> io::Result<()> {
+        let Some(mut file) = self.manifest_copy else {
+            return Ok(());
+        };
+        let encoded = serde_json::to_vec(manifest)?;
+        file.set_len(0)?;
+        file.rewind()?;
+        file.write_all(&encoded)?;
+        file.sync_all()
+    }
+}
+
+fn is_valid_manifest(manifest: &Manifest) -> bool {
+    manifest
+        .iter()
+        .all(|(path, versions)| is_valid_path(path) && !versions.is_empty())
 }
 
 /// Decides what happens to a path, given the versions that the launcher may have left there, its local version and its

@@ -33,6 +33,7 @@ pub(super) struct VolumeSources<'a> {
 /// path.
 pub(super) fn attach(
     mount: &OwnedFd,
+    manifest_copy: Option<&File>,
     root: &OwnedFd,
     path: &str,
     mount_points: &[MountPoint],
@@ -47,7 +48,7 @@ pub(super) fn attach(
             path,
             mount_points.iter().map(|(other, _)| other.as_str()),
         );
-        let kept = local_files::apply(files, upload, sources.layer, &directory)
+        let kept = local_files::apply(files, upload, sources.layer, &directory, manifest_copy)
             .map_err(|error| io::Error::new(error.kind(), format!("{path}: {error}")))?;
         for line in kept {
             let line = format!("bulkhead: {path}: {line}\n");

@@ -97,6 +97,7 @@ impl LocalVolume<'_> {
         renameat(&slot, DRAFT_NAME, &store, MANIFEST_NAME)?;
         fsync(&store)?;
         fsync(self.top)?;
+        self.write_copy(manifest)?;
         (self.between_steps)();
         Ok(())
     }

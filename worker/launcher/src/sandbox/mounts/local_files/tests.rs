@@ -57,7 +57,7 @@ impl Trees {
 
     fn apply_as(&self, service: &str, directory: &str, mount_points: &[&str]) -> Vec<String> {
         let upload = Upload::new(service, "/data", mount_points.iter().copied());
-        apply(&self.open(directory), upload, "a0", &self.open("volume")).expect("a task always starts")
+        apply(&self.open(directory), upload, "a0", &self.open("volume"), None).expect("a task always starts")
     }
 
     /// Returns the path of `name` in the volume's store.
@@ -224,7 +224,7 @@ fn earlier_upload_is_compared_by_the_name_of_its_layer() {
     let trees = Trees::with(&["both", "other"]);
     trees.write("local/both", "second");
     let upload = Upload::new("web", "/data", std::iter::empty());
-    apply(&trees.open("local"), upload, "b1", &trees.open("volume")).expect("a task always starts");
+    apply(&trees.open("local"), upload, "b1", &trees.open("volume"), None).expect("a task always starts");
     let earlier = |layer: &str| trees.compare_with(&Candidate::Earlier(layer.to_owned()));
     trees.write("volume/other", "task");
     let found = earlier("a0").expect("recorded");
@@ -250,6 +250,31 @@ fn lost_manifest_is_reported_until_a_restart_restores_it() {
     assert!(!trees.compare().has_lost_manifest);
     trees.apply();
     assert!(!trees.at("volume/deleted").exists());
+}
+
+#[test]
+fn deployment_and_its_rollback_delete_files_even_if_a_task_deletes_the_store_before_each_start() {
+    if !has_root() {
+        return;
+    }
+    let trees = Trees::with(&["written", "old"]);
+    let copy = tempfile::tempfile().expect("a file");
+    let start = || {
+        let upload = Upload::new("web", "/data", std::iter::empty());
+        let (files, volume) = (trees.open("local"), trees.open("volume"));
+        apply(&files, upload, "a0", &volume, Some(&copy)).expect("a task always starts");
+        trees.remove(&trees.in_store(""));
+    };
+    start(); // a restart fills the copy, as after a move
+    trees.write("volume/written", "task");
+    for (deleted, added) in [("old", "new"), ("new", "old")] {
+        trees.remove(&format!("local/{deleted}"));
+        trees.write(&format!("local/{added}"), "first");
+        start();
+        assert_eq!(trees.read(&format!("volume/{deleted}")), None);
+        assert_eq!(trees.read(&format!("volume/{added}")).as_deref(), Some("first"));
+        assert_eq!(trees.read("volume/written").as_deref(), Some("task"));
+    }
 }
 
 #[test]
