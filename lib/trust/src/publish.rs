@@ -10,7 +10,7 @@ use serde::Serialize;
 use crate::document::{
     MetadataHeader, SignedEnvelope, SnapshotOrTimestampDocument, parse_document, parse_expiry,
 };
-use crate::repository::MAX_VERSION_LEAD_MS;
+use crate::repository::{MAX_VERSION_LEAD_MS, UnverifiedDelegations};
 use crate::{
     Delegation, ExpiryCheck, MetadataChange, MetadataFiles, MetadataSource, RoleSigners, RoleStatus,
     RootDocument, Signer, TargetsDocument, TrustError, TrustPolicy, TrustedRepository, path, role,
@@ -205,6 +205,10 @@ fn verify_change(
     for (name, file) in &change.files {
         repository.role_status(name, source)?;
         if name != role::ROOT {
+            if let Some(delegate) = UnverifiedDelegations::parse(&file.content).find_malformed() {
+                let reason = format!("its delegation to {delegate:.128} has an invalid path pattern");
+                return Err(TrustError::malformed(name, reason));
+            }
             for delegation in TargetsDocument::parse(name, &file.content)?.delegations() {
                 // Managers match each path against the patterns of a role, so only `targets` may add patterns.
                 let is_hash_bin = delegation.paths.is_empty() && delegation.path_hash_prefixes.len() == 1;

@@ -54,6 +54,18 @@ impl UnverifiedDelegations {
             .filter(move |role| role.matches_path(path).unwrap_or(false));
         matching.map(|role| role.name.as_str())
     }
+
+    /// Returns a role with a malformed path pattern, which would fail every search that reaches it.
+    pub(crate) fn find_malformed(self) -> Option<String> {
+        self.0.into_iter().find_map(|mut role| {
+            // A role stops at its first match, so it gets one pattern at a time.
+            let is_malformed = role.paths.take()?.into_iter().any(|pattern| {
+                role.paths = Some(vec![pattern]);
+                role.matches_path("").is_err()
+            });
+            is_malformed.then_some(role.name)
+        })
+    }
 }
 
 /// A delegated TUF role that the search for a target has yet to visit.

@@ -726,3 +726,24 @@ fn delegated_tuf_role_may_delegate_only_to_its_hash_bins() {
         );
     }
 }
+
+#[test]
+fn delegation_with_an_invalid_path_pattern_is_not_published() {
+    let publish_with = |pattern: &str| {
+        let mut repository = TestRepository::new();
+        let mut change = repository.prepare(&[], |editor| editor.renew(role::TARGETS));
+        let file = change.files.get_mut(role::TARGETS).expect("renewed");
+        let mut files = MetadataFiles([(role::TARGETS.to_owned(), file.content.clone())].into());
+        let mut targets = document(&files, role::TARGETS);
+        targets["delegations"]["roles"][0]["paths"] = json!(["*", pattern]);
+        store(&mut files, role::TARGETS, &targets, MANAGERS);
+        file.content = files.0[role::TARGETS].clone();
+        repository.publish(&change)
+    };
+    assert_eq!(publish_with("*/*"), Ok(()));
+    let published = publish_with("*/***");
+    assert!(
+        matches!(published, Err(TrustError::Malformed { .. })),
+        "{published:?}"
+    );
+}
