@@ -48,8 +48,9 @@ create_initramfs_tree "$work/initramfs" virtio_pci virtio_blk virtio_rng overlay
 install "$repository/tests/guest/nfs-init" "$work/initramfs/init"
 pack_initramfs "$work/initramfs" "$work/initrd"
 
+# With -icount, the guest's clock advances by 1 ns for each instruction, so its timeouts do not depend on the host's speed or load.
 timeout --foreground "$GUEST_TIMEOUT_SECONDS" qemu-system-x86_64 -nodefaults -display none -no-reboot -nic none \
-    -machine q35 -accel tcg -cpu qemu64,+aes,+pclmulqdq,+ssse3,+sse4.1,+sse4.2,+popcnt -smp 2 -m 2048 \
+    -machine q35 -accel tcg -cpu qemu64,+aes,+pclmulqdq,+ssse3,+sse4.1,+sse4.2,+popcnt -icount shift=0 -m 2048 \
     -kernel "$vmlinuz" -initrd "$work/initrd" -serial "file:$log" -device virtio-rng-pci \
     -drive "file=$work/disk,format=raw,if=virtio,cache=unsafe" \
     -append "console=ttyS0 loglevel=3 panic=-1 no_timer_check nowatchdog mitigations=off cryptomgr.notests" </dev/null ||
