@@ -1,6 +1,6 @@
 //! Upgrades three machines under load, one after another, rolls one back and upgrades it again, and raises the feature
 //! version. Each machine runs a manager and a worker. The test fails if a task restarts, or if a request fails or reaches
-//! the wrong service.
+//! the wrong service, or if the data of an anonymous volume is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr};
@@ -11,6 +11,8 @@ use std::time::{Duration, SystemTime};
 use bulkhead_harness::BareHost;
 use bulkhead_proto::feature::FEATURE_VERSION;
 use bulkhead_tests::{CommandOutput, eventually, has_root, has_tool};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use serde_json::Value;
 
 use super::{Cli, curl, log_of, on_lan, socket_flag, until_contains, until_equal};
@@ -20,6 +22,8 @@ const ADDRESSES: [&str; 3] = ["192.0.2.10", "192.0.2.11", "192.0.2.12"];
 const MAX_REQUEST_SECONDS: u32 = 40;
 /// The pause between two rounds of a client's requests.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
+/// The word that `store` writes to its volumes before the upgrade.
+const STORED_WORD: &str = "written-before-the-upgrade";
 
 /// The addresses of `db`, `cache` and their slots by name, as the old release resolves them.
 type CachedAddresses = BTreeMap<String, Ipv4Addr>;
@@ -41,6 +45,7 @@ fn upgrade_and_rollback_restart_no_task_and_fail_no_request() {
         };
         let mut hosts = [("a", 10), ("b", 11), ("c", 12)].map(|(name, octet)| old.add_host(name, lan, octet));
         let cached = deploy(old, &mut hosts);
+        deploy_store(old, &hosts[1]);
         let mut upgrade = Upgrade {
             old,
             new,
@@ -51,10 +56,15 @@ fn upgrade_and_rollback_restart_no_task_and_fail_no_request() {
         let needs_raise = old_version != FEATURE_VERSION.to_string();
 
         under_load(&cached, || {
-            for host in &mut hosts {
+            upgrade.install(&mut hosts[0], new);
+            if old_version == "1" {
+                check_lossy_export(new);
+            }
+            for host in &mut hosts[1..] {
                 upgrade.install(host, new);
             }
             upgrade.install(&mut hosts[2], old);
+            check_data_survives(new, |pid| kill(pid, Signal::SIGKILL).expect("the task runs"));
             // Both releases must also start new tasks.
             new.ok("service create --name everywhere --mode global probe:1 serve");
             upgrade.tasks = tasks(new);
@@ -70,6 +80,15 @@ fn upgrade_and_rollback_restart_no_task_and_fail_no_request() {
             let what = format!("the new task of db responds at {address}");
             until_equal(&what, "hello from db-1", || call(address));
         }
+        until_contains("the anonymous volume is listed", "store-data-", || {
+            new.output("volume ls")
+        });
+        check_data_survives(new, |_| {
+            // A change of the volumes converts the service.
+            new.ok("service update --volume-add extra:/extra store");
+            let spec = new.ok("service inspect store");
+            assert!(spec.contains("store-data-"), "the volume has no name: {spec}");
+        });
         if needs_raise {
             upgrade.check_late_rollback(&mut hosts[2]);
         }
@@ -109,6 +128,49 @@ fn deploy(cli: &Cli<'_>, hosts: &mut [BareHost]) -> CachedAddresses {
         });
     }
     cached
+}
+
+/// Starts `store` on `host`, and writes to its anonymous volume and its named volume.
+fn deploy_store(cli: &Cli<'_>, host: &BareHost) {
+    let node = &host.worker.name;
+    cli.ok(&format!(
+        "service create --name store --constraint node.name=={node} --volume /data --volume named:/named probe:1 serve"
+    ));
+    for path in ["/data", "/named"] {
+        cli.ok(&format!(
+            "exec store -- /bin/bulkhead-probe keep {path} {STORED_WORD}"
+        ));
+    }
+}
+
+/// Checks that an export needs `--allow-lossy`. The worker of `store` must run release 0.1.
+fn check_lossy_export(cli: &Cli<'_>) {
+    let denied = cli.run("volume export named").assert_contains("--allow-lossy");
+    assert_ne!(denied.code, 0, "{}", denied.describe());
+    let archive = cli.ok("volume export --allow-lossy named");
+    assert!(archive.contains(STORED_WORD), "the archive lacks the data");
+}
+
+/// Calls `replace` with the process of `store`, and checks that the next task has the data of the anonymous volume.
+fn check_data_survives(cli: &Cli<'_>, replace: impl FnOnce(Pid)) {
+    let running_pid = || -> Result<Pid, String> {
+        let tasks = cli.run("task ls --service store --format json").json();
+        let mut listed = tasks.as_array().expect("a list").iter();
+        let running = listed.find(|task| task["state"] == "running");
+        let pid = running
+            .and_then(|task| task["pid"].as_u64())
+            .ok_or_else(|| tasks.to_string())?;
+        Ok(Pid::from_raw(i32::try_from(pid).expect("a process id")))
+    };
+    let before = eventually("store runs", running_pid);
+    replace(before);
+    eventually("another task of store runs", || {
+        let pid = running_pid()?;
+        (pid != before).then_some(()).ok_or(pid.to_string())
+    });
+    until_contains("the new task has the data", STORED_WORD, || {
+        cli.output("exec store -- /bin/bulkhead-probe show /data/kept")
+    });
 }
 
 /// The state of an upgrade that is in progress.
