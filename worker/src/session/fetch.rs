@@ -52,7 +52,7 @@ impl ManagerBlobFetcher {
         let mut client =
             DispatcherClient::new(session.channel).max_decoding_message_size(limits::CHUNK_BYTES + 1_024);
         let response = timeout(READ_TIMEOUT, client.fetch_blob(request)).await?;
-        Ok(response.map_err(io::Error::other)?.into_inner())
+        Ok(response.map_err(request_error)?.into_inner())
     }
 
     /// Makes one attempt to download an image layer. The received data stays in the writer `ingest`, so that
@@ -100,6 +100,18 @@ impl BlobFetcher for ManagerBlobFetcher {
     }
 }
 
+/// Converts a manager's rejection of a download to the reason that the waiting tasks report.
+fn request_error(status: tonic::Status) -> io::Error {
+    if status.code() != tonic::Code::NotFound {
+        return io::Error::other(status);
+    }
+    // With the digest in the reason, the status of a task that lacks two blobs would change at each retry.
+    io::Error::other(
+        "no reachable manager has this task's image or uploaded files; after a restore from a backup, push the image \
+         again, and deploy the stack from the files of this version",
+    )
+}
+
 /// Reads an index, a manifest or a config, up to a size limit and a deadline.
 async fn read_document(
     digest: Digest,
@@ -124,6 +136,13 @@ async fn read_document(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn all_missing_blobs_have_one_reason_that_names_the_remedy() {
+        let [first, second] = ["a", "b"].map(|blob| request_error(tonic::Status::not_found(blob)));
+        assert_eq!(first.to_string(), second.to_string());
+        assert!(first.to_string().contains("push the image again"), "{first}");
+    }
 
     #[tokio::test(start_paused = true)]
     async fn endless_or_slow_download_of_a_manifest_is_cut_off() {
