@@ -134,6 +134,11 @@ rm -r "$packages"
 readonly SITE=http://localhost:8080
 http() { curl -fsS --max-time 120 --connect-to "::${host_address[$entry]}:" -b "$work/cookies" -c "$work/cookies" "$@"; }
 quietly() { "$@" >"$work/command.log" 2>&1 || fail "$*: $(cat "$work/command.log")"; }
+# Runs a command that must fail with an error that matches a pattern: fails_with PATTERN COMMAND...
+fails_with() {
+    ! "${@:2}" >"$work/command.log" 2>&1 || fail "${*:2} has succeeded"
+    sed -n '/^error/,$p' "$work/command.log" | grep "$1" >/dev/null || fail "the error lacks '$1': $(cat "$work/command.log")"
+}
 deploy() { quietly bulkhead stack deploy blog --wait-timeout 10m; }
 sql() { bulkhead exec blog_db -- mariadb -N -u wordpress -pexample wordpress -e "$1"; }
 running() { bulkhead service ps "$1" --format json | jq -r ".[] | select(.state == \"running\") | .$2"; }
@@ -207,6 +212,13 @@ eventually "Apache has restarted" is_replaced blog_wordpress "$web_task"
 eventually "MariaDB has restarted" is_replaced blog_db "$db_task"
 check_and_upload
 
+step "deploying a local edit of a file that the task has changed too"
+shared=${plugin#wordpress/}/class-000000.php
+bulkhead exec blog_wordpress -- sh -c "echo '// task' >>/var/www/html/$shared"
+echo '// local' >>"wordpress/$shared"
+fails_with "tasks have changed 1 path.*$shared" bulkhead stack deploy blog
+sed -i '$d' "wordpress/$shared"
+
 step "deploying a new image and a local edit"
 load_wordpress 2
 edit_and_deploy
@@ -252,3 +264,10 @@ check_and_upload
 step "deploying a local edit after the restore"
 edit_and_deploy
 check_and_upload
+
+step "rolling back to a revision whose image and files the backup does not contain"
+web_task=$(running blog_wordpress id)
+fails_with 'no reachable manager has' bulkhead stack rollback -y blog 1 --wait-timeout 20s
+check_and_upload
+deploy
+prints "$web_task" running blog_wordpress id || fail "the rollback has stopped WordPress"
