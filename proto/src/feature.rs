@@ -79,6 +79,8 @@ pub enum GatedFeature {
     KeptAnonymousVolumes,
     /// An NFS export as `BindMount.source` or `Grant.host_path`. Release 0.1 would reject the task.
     NfsVolumes,
+    /// The field `VolumeMount.no_copy`.
+    NoCopyMounts,
     /// The field `VolumeMove.permit`.
     VolumePermits,
     /// A task of the old spec next to an update's waiting replacement. A leader of release 0.1 could start both.
@@ -170,6 +172,7 @@ impl GatedFeature {
             Self::FaithfulCopies => (2, "copying a volume without loss"),
             Self::KeptAnonymousVolumes => (2, "keeping the data of an anonymous volume"),
             Self::NfsVolumes => (2, "using an NFS volume"),
+            Self::NoCopyMounts => (2, "the mount option nocopy"),
             Self::VolumePermits => (2, "moving a volume with a signed permit"),
             Self::InterimTasks => (2, "running the old spec while an update waits"),
             Self::SharedSignerHealth => (2, "asking all managers about an external signer"),

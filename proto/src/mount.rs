@@ -102,6 +102,10 @@ pub fn anonymous_mounts(spec: &ServiceSpec, image_volumes: &[String]) -> Vec<Vol
         .map(|mount| mount.path.clone());
     let named = |path: String| VolumeMount {
         source: anonymous_volume_name(spec, &path),
+        no_copy: spec
+            .volumes
+            .iter()
+            .any(|mount| mount.path == path && mount.no_copy),
         path,
         read_only: false,
     };
@@ -201,6 +205,7 @@ mod tests {
                     source: source.into(),
                     path: "/data".into(),
                     read_only,
+                    no_copy: false,
                 }],
                 ..Default::default()
             };

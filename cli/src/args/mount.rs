@@ -1,7 +1,7 @@
 //! Parses `--volume`, `--mount`, `--tmpfs` and `--device` in Docker's syntax.
 
 pub(crate) use bulkhead_compose::value::mount::{ServiceMount, device};
-use bulkhead_proto::wire::TmpfsMount;
+use bulkhead_proto::wire::{TmpfsMount, VolumeMount};
 
 use crate::args::field::{field_error, validate_mount_path};
 use crate::args::quantity::size;
@@ -25,7 +25,7 @@ fn bind_mount(subject: &str, source: &str, path: &str, read_only: bool) -> Resul
     ))
 }
 
-/// Parses `NAME:/path`, optionally with `:ro` or `:rw`, or `/path`.
+/// Parses `NAME:/path`, optionally with options such as `:ro,nocopy`, or `/path`.
 pub(crate) fn volume(text: &str) -> Result<ServiceMount, CliError> {
     let subject = "volume";
     let parts: Vec<&str> = text.split(':').collect();
@@ -42,25 +42,28 @@ pub(crate) fn volume(text: &str) -> Result<ServiceMount, CliError> {
             ));
         }
     };
-    let read_only = match options {
-        "" | "rw" => false,
-        "ro" => true,
-        other => {
-            return Err(field_error(
-                subject,
-                format!("'{other}' is neither ro nor rw"),
-                VOLUME_HINT,
-            ));
+    let is_bind = source.starts_with(['/', '.', '~']);
+    let (mut read_only, mut no_copy) = (false, false);
+    for option in options.split(',') {
+        match option {
+            "" | "rw" => {}
+            "ro" => read_only = true,
+            "nocopy" if !is_bind => no_copy = true,
+            other => {
+                let reason = format!("'{other}' is neither ro nor rw, nor nocopy for a volume");
+                return Err(field_error(subject, reason, VOLUME_HINT));
+            }
         }
-    };
-    if source.starts_with(['/', '.', '~']) {
+    }
+    if is_bind {
         return bind_mount(subject, source, path, read_only);
     }
-    Ok(ServiceMount::volume(
-        source,
-        &validate_mount_path(subject, path, VOLUME_HINT)?,
+    Ok(ServiceMount::Volume(VolumeMount {
+        source: source.to_owned(),
+        path: validate_mount_path(subject, path, VOLUME_HINT)?,
         read_only,
-    ))
+        no_copy,
+    }))
 }
 
 /// Parses `/path` or `/path:size=64m`.
@@ -87,6 +90,7 @@ pub(crate) fn mount(text: &str) -> Result<ServiceMount, CliError> {
     let subject = "mount";
     let invalid = |reason| field_error(subject, reason, MOUNT_HINT);
     let (mut kind, mut source, mut target, mut read_only, mut size) = ("volume", "", "", false, None);
+    let mut no_copy = false;
     for part in text.split(',') {
         match part.split_once('=').unwrap_or((part, "true")) {
             ("type", value) => kind = value,
@@ -94,6 +98,8 @@ pub(crate) fn mount(text: &str) -> Result<ServiceMount, CliError> {
             ("target" | "dst" | "destination", value) => target = value,
             ("readonly" | "ro", "true" | "1") => read_only = true,
             ("readonly" | "ro", "false" | "0") => read_only = false,
+            ("volume-nocopy", "true" | "1") => no_copy = true,
+            ("volume-nocopy", "false" | "0") => no_copy = false,
             ("tmpfs-size", value) => size = Some(value),
             _ => return Err(invalid(format!("unknown option '{part}'"))),
         }
@@ -105,13 +111,18 @@ pub(crate) fn mount(text: &str) -> Result<ServiceMount, CliError> {
                 let reason = format!("'{source}' is a path, not a volume name");
                 return Err(field_error(subject, reason, "use type=bind for a host directory"));
             }
-            Ok(ServiceMount::volume(source, &path, read_only))
+            Ok(ServiceMount::Volume(VolumeMount {
+                source: source.to_owned(),
+                path,
+                read_only,
+                no_copy,
+            }))
         }
-        "tmpfs" if source.is_empty() && !read_only => {
+        "tmpfs" if source.is_empty() && !read_only && !no_copy => {
             let size = size.map_or_else(String::new, |size| format!(":size={size}"));
             tmpfs(&format!("{target}{size}"))
         }
-        "bind" if size.is_none() => bind_mount(subject, source, target, read_only),
+        "bind" if size.is_none() && !no_copy => bind_mount(subject, source, target, read_only),
         "volume" | "tmpfs" | "bind" => Err(invalid(format!(
             "'{text}' combines options that belong to different mount types"
         ))),
@@ -121,7 +132,7 @@ pub(crate) fn mount(text: &str) -> Result<ServiceMount, CliError> {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{BindMount, VolumeMount};
+    use bulkhead_proto::wire::BindMount;
 
     use super::*;
 
@@ -130,6 +141,7 @@ mod tests {
             source: source.into(),
             path: path.into(),
             read_only,
+            no_copy: false,
         }
     }
 
@@ -160,6 +172,19 @@ mod tests {
             let error = volume(text).expect_err(text).to_string();
             assert!(error.contains(part), "{text}: {error}");
         }
+    }
+
+    #[test]
+    fn nocopy_applies_only_to_a_volume() {
+        let want = Ok(ServiceMount::Volume(VolumeMount {
+            no_copy: true,
+            ..of("data", "/data", true)
+        }));
+        assert_eq!(volume("data:/data:ro,nocopy"), want);
+        assert_eq!(mount("src=data,dst=/data,ro,volume-nocopy"), want);
+        assert!(volume("/srv:/data:nocopy").is_err());
+        assert!(mount("type=bind,src=/srv,dst=/data,volume-nocopy").is_err());
+        assert!(mount("type=tmpfs,dst=/data,volume-nocopy=true").is_err());
     }
 
     #[test]

@@ -112,6 +112,7 @@ impl From<&ServiceSpec> for SpecJson {
                     source: mount.source.clone(),
                     path: mount.path.clone(),
                     read_only: mount.read_only,
+                    no_copy: mount.no_copy,
                 })
                 .collect(),
             bind_mounts: spec
@@ -121,6 +122,7 @@ impl From<&ServiceSpec> for SpecJson {
                     source: mount.source.clone(),
                     path: mount.path.clone(),
                     read_only: mount.read_only,
+                    no_copy: false,
                 })
                 .collect(),
             uploads: spec
@@ -222,6 +224,8 @@ struct MountJson {
     source: String,
     path: String,
     read_only: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    no_copy: bool,
 }
 
 #[derive(Debug, Serialize)]

@@ -139,9 +139,13 @@ impl StackExporter<'_> {
         for mount in &spec.volumes {
             let source = (!mount.source.is_empty()).then(|| self.resource("volumes", &mount.source, true));
             let read_only = mount.read_only.then_some(true);
-            all.push(
-                json!({ "type": "volume", "source": source, "target": mount.path, "read_only": read_only }),
-            );
+            all.push(json!({
+                "type": "volume",
+                "source": source,
+                "target": mount.path,
+                "read_only": read_only,
+                "volume": mount.no_copy.then(|| json!({ "nocopy": true })),
+            }));
         }
         for mount in &spec.tmpfs {
             let options = nonzero(mount.size_bytes).map(|size| json!({ "size": format!("{size}b") }));
@@ -301,7 +305,7 @@ services:
     ports: ["8080:80", "127.0.0.1:53:53/udp", {target: 81, published: "81", mode: host}]
     networks: {default: {aliases: [www]}, outer: }
     depends_on: {db: {condition: service_healthy}, job: {condition: service_completed_successfully}}
-    volumes: ["data:/data:ro", "/cache", {type: tmpfs, target: /t, tmpfs: {size: 1m}}, "/srv/media:/media:ro"]
+    volumes: ["data:/data:ro,nocopy", "/cache", {type: tmpfs, target: /t, tmpfs: {size: 1m}}, "/srv/media:/media:ro"]
     secrets: [{source: key, target: other, uid: "5", mode: 0400}, key]
     configs: [{source: conf, target: /etc/conf}]
     x-egress: ["api.example.com:443"]

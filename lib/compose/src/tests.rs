@@ -46,6 +46,29 @@ fn check(text: &str, list: &str, expected: &[&str]) {
 }
 
 #[test]
+fn custom_seccomp_and_apparmor_profiles_are_errors() {
+    let options = "['seccomp=./strict.json', 'apparmor:mine', 'apparmor=docker-default', 'seccomp=builtin']";
+    let text = format!("services:\n  a:\n    image: a:1\n    security_opt: {options}\n");
+    let expected = [
+        "unsupported :4 services.a.security_opt[0]",
+        "unsupported :4 services.a.security_opt[1]",
+    ];
+    check(&text, "errors", &expected);
+}
+
+#[test]
+fn nocopy_reaches_the_spec_in_both_syntaxes() {
+    let long = json!({ "type": "volume", "source": "v", "target": "/b", "volume": { "nocopy": true } });
+    let service = json!({ "image": "a:1", "volumes": ["v:/a:ro,nocopy", long, "v:/c"] });
+    let file = json!({ "services": { "a": service }, "volumes": { "v": {} } });
+    let (spec, _) = crate::service_of(&file).expect("a valid service");
+    assert_eq!(
+        Vec::from_iter(spec.volumes.iter().map(|mount| mount.no_copy)),
+        [true, true, false]
+    );
+}
+
+#[test]
 fn unset_variable_as_volume_source_is_an_error() {
     let text = "services:\n  db:\n    image: db:1\n    volumes: [\"${PGDATA}:/data\"]\n";
     check(text, "errors", &["undefined-volume :4 services.db.volumes[0]"]);

@@ -270,6 +270,7 @@ mod tests {
                     source: source.into(),
                     path: path.into(),
                     read_only,
+                    no_copy: false,
                 }];
             });
             assert_eq!(

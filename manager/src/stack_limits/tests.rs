@@ -80,6 +80,7 @@ fn volumes_that_the_scheduler_would_create_count_toward_the_size_of_the_stack() 
             ),
             path: format!("/{number}"),
             read_only: false,
+            no_copy: false,
         };
         let volumes = (0..32).map(mount).collect();
         service(

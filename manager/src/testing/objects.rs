@@ -84,6 +84,7 @@ pub(crate) fn service_with_two_volumes(data_node: u8, logs_node: u8) -> State {
         source: source.into(),
         path: format!("/{source}"),
         read_only: false,
+        no_copy: false,
     };
     state([
         node(4, "old", Role::Worker),

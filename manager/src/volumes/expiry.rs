@@ -128,6 +128,7 @@ mod tests {
                 source: "data".into(),
                 path: "/data".into(),
                 read_only: false,
+                no_copy: false,
             }];
         });
         let mut step = AtomicChangeSet::default();

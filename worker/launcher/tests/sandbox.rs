@@ -369,6 +369,7 @@ fn configs_are_mounted_read_only_at_requested_paths() {
         must_exist: false,
         path: "/data".into(),
         read_only: false,
+        no_copy: false,
     }];
     let given = |path: &str, owner| SecretFile {
         name: "a".into(),

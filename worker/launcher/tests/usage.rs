@@ -107,6 +107,7 @@ fn volume_is_measured_only_while_a_task_uses_it() {
             must_exist: false,
             path: "/data".into(),
             read_only: false,
+            no_copy: false,
         });
         node.start_with_values(&spec, &[]).unwrap();
         let measured = space(&mut node, &volume).unwrap();

@@ -38,6 +38,7 @@ fn at(name: Option<&str>, path: &str) -> TaskVolumeMount {
         must_exist: false,
         path: path.into(),
         read_only: false,
+        no_copy: false,
     }
 }
 
@@ -188,6 +189,27 @@ fn new_volume_is_initialized_from_image_and_persists() {
     assert!(seen.contains("one two") && !seen.contains("other"), "{seen}");
     let write_error = append_and_list(&mut node, "d", other(), ["/data", "three"], read_only);
     assert!(write_error.starts_with("Read-only file system"), "{write_error}");
+}
+
+#[test]
+fn volume_with_nocopy_gets_the_files_of_a_later_image_only_while_it_is_empty() {
+    if !has_root() {
+        return;
+    }
+    let mut node = TestLauncher::start();
+    let mut run = |task: &str, name: &str, word: &str, no_copy: bool| {
+        let image = vec![LayerArchiveBuilder::scratch().file("data/first", b"", 0o644)];
+        append_and_list(&mut node, task, image, ["/data", word], |spec| {
+            spec.volumes = vec![at(Some(name), "/data")];
+            spec.volumes[0].no_copy = no_copy;
+        })
+    };
+    assert_eq!(run("a", "empty", "", true), "1000:1001 1755\n");
+    assert!(run("b", "empty", "", false).contains("first 0:0 644"));
+
+    let written = "1000:1001 1755\nkept 1000:1001 644 one \n";
+    assert_eq!(run("c", "used", "one", true), written);
+    assert_eq!(run("d", "used", "", false), written);
 }
 
 #[test]

@@ -393,6 +393,7 @@ pub(super) fn volumes(assignment: &TaskAssignment, image: &AssignedImage) -> Vec
             must_exist: named.is_some_and(|volume| volume.has_data),
             path: mount.path.clone(),
             read_only: mount.read_only,
+            no_copy: mount.no_copy,
         }
     });
     let anonymous = unmounted_image_volumes(spec, &image.config.volumes)
@@ -403,6 +404,7 @@ pub(super) fn volumes(assignment: &TaskAssignment, image: &AssignedImage) -> Vec
             must_exist: false,
             path,
             read_only: false,
+            no_copy: false,
         });
     let mut mounts = Vec::from_iter(volumes.chain(anonymous).take(limits::MAX_TASK_VOLUMES));
     for kept in kept_volumes(assignment, image) {
@@ -537,6 +539,7 @@ mod tests {
             source: "own-{{.Task.Slot}}".into(),
             path: "/own".into(),
             read_only: false,
+            no_copy: false,
         }];
         for (has_disk_limit, expected) in [(false, (1, 0)), (true, (0, 1))] {
             assignment.has_disk_limit = has_disk_limit;
@@ -711,6 +714,7 @@ mod tests {
             source: source.into(),
             path: path.into(),
             read_only: false,
+            no_copy: false,
         };
         let service = wire::ServiceSpec {
             command: words("/x"),

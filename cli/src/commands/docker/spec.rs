@@ -182,6 +182,7 @@ mod tests {
             source: "shop_db-data-8c8cc69f.{{.Task.Slot}}".into(),
             path: "/data".into(),
             read_only: false,
+            no_copy: false,
         });
         let reported = reported_spec(&current);
         assert!(reported.task_template.container_spec.mounts.is_empty());

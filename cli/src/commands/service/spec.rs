@@ -106,7 +106,7 @@ pub(crate) struct CreateServiceArgs {
     /// bind mount, which requires an entry in the host's allowlist and a grant ('bulkhead grant --help')
     #[arg(short, long, value_name = "NAME:/PATH", value_parser = clap_parser(mount::volume))]
     volume: Vec<ServiceMount>,
-    /// Add a mount in long syntax: type=volume,source=NAME,target=/path[,readonly],
+    /// Add a mount in long syntax: type=volume,source=NAME,target=/path[,readonly][,volume-nocopy],
     /// type=tmpfs,target=/path[,tmpfs-size=64m] or type=bind,source=/path,target=/path[,readonly]
     #[arg(long, value_name = "type=…,target=…", value_parser = clap_parser(mount::mount))]
     mount: Vec<ServiceMount>,

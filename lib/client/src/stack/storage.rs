@@ -288,6 +288,7 @@ mod tests {
                 source: source.into(),
                 path: path.into(),
                 read_only: false,
+                no_copy: false,
             }],
             ..Default::default()
         }

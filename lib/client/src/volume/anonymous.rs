@@ -139,6 +139,7 @@ mod tests {
         let mut spec = service();
         spec.volumes.push(VolumeMount {
             path: "/cache".into(),
+            no_copy: true,
             ..VolumeMount::default()
         });
         spec.tmpfs.push(TmpfsMount {
@@ -151,6 +152,7 @@ mod tests {
             volume_names(&spec, 2),
             ["shop_db-cache-2a877b5d.2", "shop_db-data-8c8cc69f.2"]
         );
+        assert!(spec.volumes[0].no_copy && !spec.volumes[1].no_copy);
         assert_eq!(notes(&spec).len(), 2);
         assert!(!assign_names(&mut spec, &declared).expect("replicated"));
     }

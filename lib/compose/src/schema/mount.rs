@@ -5,7 +5,7 @@ use std::path::Path;
 
 use bulkhead_proto::mount::is_time_zone;
 use bulkhead_proto::nfs;
-use bulkhead_proto::wire::{BindMount, ConfigReference, FileOwner, ServiceSpec, TmpfsMount};
+use bulkhead_proto::wire::{BindMount, ConfigReference, FileOwner, ServiceSpec, TmpfsMount, VolumeMount};
 use serde_json::{Value as Json, json};
 
 use crate::finding::StackFileFindingKind;
@@ -130,7 +130,7 @@ fn parse_short_syntax(text: &str) -> Result<MountSpec, String> {
             }
             other => {
                 return Err(format!(
-                    "'{other}' is not a valid option; the options are ro and rw"
+                    "'{other}' is not a valid option; the options are ro, rw and nocopy"
                 ));
             }
         }
@@ -217,13 +217,14 @@ impl MountSpec {
         if let Some(source) = &self.source {
             reader.refer(StackFileFindingKind::UndefinedVolume, source, location);
         }
-        if self.no_copy {
-            reader.note(
-                "'nocopy' has no effect: an empty local volume is populated with the image's content at that path",
-            );
-        }
         let source = self.source.as_deref().unwrap_or("");
-        ServiceMount::volume(source, target, self.read_only).add_to(spec);
+        let mount = VolumeMount {
+            source: source.to_owned(),
+            path: target.to_owned(),
+            read_only: self.read_only,
+            no_copy: self.no_copy,
+        };
+        ServiceMount::Volume(mount).add_to(spec);
         without_empty(json!({
             "kind": "volume",
             "source": source,

@@ -191,7 +191,7 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
         reader.add(StackFileFindingKind::Device, &node.location, DEVICE_NOTE, GPU_HINT);
     })
     .denied(GPU_HINT),
-    SchemaKey::custom("security_opt", security).denied("if it disables part of the sandbox"),
+    SchemaKey::custom("security_opt", security).denied("if it disables part of the sandbox; custom profiles are not supported"),
     SchemaKey::custom("pid ipc", host_namespace).denied("if it is host or service:NAME"),
     SchemaKey::custom("uts userns_mode cgroup", host_namespace).denied("if it is host"),
     SchemaKey::custom("use_api_socket", |reader, node, _| {
@@ -434,6 +434,11 @@ fn security(reader: &mut StackFileReader<'_>, node: &YamlNode, _: &mut ServiceBu
             let what = format!("'{text}' disables part of the sandbox");
             let help = "remove the option: ordinary applications work in the sandbox";
             reader.add(StackFileFindingKind::Unconfined, &location, what, help);
+        } else if matches!(name, "seccomp" | "apparmor") && !matches!(value, "builtin" | "docker-default") {
+            let what = format!("'{text}' selects a custom profile, which is not supported");
+            let help =
+                "remove the option: every task has the cluster's own seccomp filter and Landlock rules";
+            reader.add(StackFileFindingKind::Unsupported, &location, what, help);
         } else if name != "no-new-privileges" {
             let what = format!("'{text}' has no effect");
             let help = "every task has the cluster's own sandbox, which is stricter than most";

@@ -23,6 +23,7 @@ impl ServiceMount {
             source: source.to_owned(),
             path: path.to_owned(),
             read_only,
+            no_copy: false,
         })
     }
 

@@ -173,6 +173,7 @@ fn volume_mount(mount: &wire::VolumeMount) -> Mount {
         source,
         path,
         read_only,
+        no_copy: _,
     } = mount;
     Mount {
         kind: "volume",

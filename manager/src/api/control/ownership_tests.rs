@@ -152,6 +152,7 @@ fn mount(spec: &mut ServiceSpec, source: &str) {
         source: source.into(),
         path: "/data".into(),
         read_only: true,
+        no_copy: false,
     });
 }
 

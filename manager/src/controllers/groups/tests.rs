@@ -134,6 +134,7 @@ fn volume_with_service() -> (Vec<Change>, Service) {
             source: "data".into(),
             path: "/data".into(),
             read_only: false,
+            no_copy: false,
         }],
         constraints: vec![Constraint {
             key: "node.labels.zone".into(),

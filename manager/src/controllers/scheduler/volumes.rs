@@ -234,6 +234,7 @@ mod tests {
             source: (*source).into(),
             path: format!("/{source}"),
             read_only: false,
+            no_copy: false,
         };
         sources.iter().map(mount).collect()
     }

@@ -3,7 +3,7 @@
 use crate::safe_fs::{change_owner, create_file, open_directory};
 use blake3::Hasher;
 use rustix::fs::{
-    AtFlags, Dir, FileType, Mode, OFlags, RenameFlags, Stat, Timespec, Timestamps, chmodat, fstat, mkdirat,
+    AtFlags, Dir, FileType, Mode, OFlags, RenameFlags, Stat, Timespec, Timestamps, fchmod, fstat, mkdirat,
     openat, readlinkat, renameat_with, statat, symlinkat, unlinkat, utimensat,
 };
 use rustix::io::Errno;
@@ -190,6 +190,16 @@ fn drain(
     Ok(())
 }
 
+/// Returns whether a directory has no entries.
+pub(crate) fn is_empty(directory: BorrowedFd<'_>) -> io::Result<bool> {
+    for entry in Dir::read_from(directory)? {
+        if !matches!(entry?.file_name().to_bytes(), b"." | b"..") {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
 /// Copies the contents of a directory, preserving owners, modes and times. Returns whether there was anything
 /// to copy.
 pub(crate) fn copy(from: BorrowedFd<'_>, to: BorrowedFd<'_>) -> io::Result<bool> {
@@ -197,25 +207,29 @@ pub(crate) fn copy(from: BorrowedFd<'_>, to: BorrowedFd<'_>) -> io::Result<bool>
     for name in &names {
         let stat = statat(from, name, AtFlags::SYMLINK_NOFOLLOW)?;
         let kind = FileType::from_raw_mode(stat.st_mode);
-        match kind {
+        let created = match kind {
             FileType::Directory => {
                 mkdirat(to, name, Mode::RWXU)?;
-                copy(
-                    open_directory(from, name)?.as_fd(),
-                    open_directory(to, name)?.as_fd(),
-                )?;
+                let directory = open_directory(to, name)?;
+                copy(open_directory(from, name)?.as_fd(), directory.as_fd())?;
+                Some(File::from(directory))
             }
             FileType::RegularFile => {
                 let mut source = File::from(openat(from, name, READ, Mode::empty())?);
-                io::copy(&mut source, &mut create_file(to, name, 0o400)?)?;
+                let mut file = create_file(to, name, 0o400)?;
+                io::copy(&mut source, &mut file)?;
+                Some(file)
             }
-            FileType::Symlink => symlinkat(readlinkat(from, name, Vec::new())?, to, name)?,
+            FileType::Symlink => {
+                symlinkat(readlinkat(from, name, Vec::new())?, to, name)?;
+                None
+            }
             _ => continue, // an unpacked layer has nothing else
-        }
+        };
         change_owner(to, name, stat.st_uid, stat.st_gid)?;
-        if kind != FileType::Symlink {
-            let permissions = Mode::from_raw_mode(stat.st_mode & 0o7777);
-            chmodat(to, name, permissions, AtFlags::empty())?;
+        // A running task may have replaced the entry with a symlink.
+        if let Some(created) = created {
+            fchmod(created, Mode::from_raw_mode(stat.st_mode & 0o7777))?;
         }
         let time = |seconds, nanoseconds: u64| Timespec {
             tv_sec: seconds,

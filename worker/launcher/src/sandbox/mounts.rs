@@ -159,6 +159,7 @@ enum MountKind {
     File(Option<FileOwner>),
     Volume {
         read_only: bool,
+        image_copy: volumes::ImageCopy,
         /// The open [`MANIFEST_COPY_FILE`], if the task applies local files to the volume.
         manifest_copy: Option<File>,
     },
@@ -361,8 +362,13 @@ impl StagedMounts {
                     }
                     make_read_only(mount).step("make a secret or config read-only")?;
                 }
-                MountKind::Volume { read_only, .. } => {
-                    volumes::apply_ownership(mount, user).step("change the owner of a volume")?;
+                MountKind::Volume {
+                    read_only,
+                    image_copy,
+                    ..
+                } => {
+                    volumes::apply_ownership(mount, *image_copy, user)
+                        .step("change the owner of a volume")?;
                     if *read_only {
                         make_read_only(mount).step("make a volume read-only")?;
                     } else {
@@ -418,10 +424,20 @@ impl PendingMount {
                 scan.run(top).step("remove the setuid bits in a bind mount")
             }
             MountKind::Image => image::attach(mount, root, path).step("attach an uploaded file"),
-            MountKind::Volume { manifest_copy, .. } => {
-                volumes::attach(mount, manifest_copy.as_ref(), root, path, mount_points, sources)
-                    .step("attach a volume")
-            }
+            MountKind::Volume {
+                image_copy,
+                manifest_copy,
+                ..
+            } => volumes::attach(
+                mount,
+                *image_copy,
+                manifest_copy.as_ref(),
+                root,
+                path,
+                mount_points,
+                sources,
+            )
+            .step("attach a volume"),
         }
     }
 }
@@ -505,6 +521,7 @@ fn open_volumes(
             mount,
             MountKind::Volume {
                 read_only,
+                image_copy: volumes::ImageCopy::of(volume),
                 manifest_copy,
             },
         ));

@@ -41,6 +41,7 @@ pub(in crate::attack) async fn mount_foreign(fixture: &mut AttackFixture) -> Att
         source: VOLUME.into(),
         path: "/data".into(),
         read_only: false,
+        no_copy: false,
     }];
     let definition = ServiceDefinition::new(&spec, plain.content().clone(), [0; 16]);
     spec.definition = definition.as_bytes().to_vec();

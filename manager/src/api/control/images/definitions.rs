@@ -330,6 +330,7 @@ mod tests {
                     source: source.into(),
                     path: "/data".into(),
                     read_only: false,
+                    no_copy: false,
                 }],
                 ..spec("serve")
             };

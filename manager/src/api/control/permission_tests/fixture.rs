@@ -262,6 +262,7 @@ fn spec_with_shared_objects(stack: &str, name: &str, port: u32) -> ServiceSpec {
             source: "shop_db".into(),
             path: "/data".into(),
             read_only: false,
+            no_copy: false,
         }],
         ..Default::default()
     }

@@ -515,6 +515,7 @@ mod tests {
             source: source.into(),
             path: format!("/{}", &source[..3]),
             read_only: false,
+            no_copy: false,
         };
         let mut state = state([
             node(4, "old", Role::Worker),
@@ -701,6 +702,7 @@ mod tests {
                     source,
                     path,
                     read_only: false,
+                    no_copy: false,
                 }];
             }),
             volume(20, "data-7", 4),

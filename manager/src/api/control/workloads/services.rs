@@ -221,6 +221,10 @@ pub(crate) fn resolve(
         let enabled = GatedFeature::SingleFamilyPorts.require(feature_version);
         with.collect(enabled.map_err(Status::from))?;
     }
+    if requested.volumes.iter().any(|mount| mount.no_copy) {
+        let enabled = GatedFeature::NoCopyMounts.require(feature_version);
+        with.collect(enabled.map_err(Status::from))?;
+    }
     if requested.bind_mounts.iter().any(|mount| is_nfs(&mount.source)) {
         let enabled = GatedFeature::NfsVolumes.require(feature_version);
         with.collect(enabled.map_err(Status::from))?;
@@ -513,6 +517,20 @@ mod tests {
         let status = create_at(1).expect_err("release 0.1 may still run");
         assert_error(&status, Code::Unsupported, "0.0.0.0", "--feature-version 2");
         create_at(2).expect("all nodes are upgraded");
+    }
+
+    #[test]
+    fn nocopy_needs_feature_version_2() {
+        let mut spec = spec();
+        spec.volumes.push(bulkhead_proto::wire::VolumeMount {
+            source: "data".into(),
+            path: "/data".into(),
+            read_only: false,
+            no_copy: true,
+        });
+        let old = crate::testing::objects::state_at_version(1, [image(1, "web:1"), secret(2, "db")]);
+        let status = create(&old, &creation(spec), 7).expect_err("release 0.1 would copy");
+        assert_error(&status, Code::Unsupported, "nocopy", "--feature-version 2");
     }
 
     #[test]

@@ -36,6 +36,7 @@ fn with_volume(user: &str) -> ServiceSpec {
             source: "data".into(),
             path: "/data".into(),
             read_only: false,
+            no_copy: false,
         }],
         ..TestCluster::spec(1, user)
     }

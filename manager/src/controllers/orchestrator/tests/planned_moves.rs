@@ -39,6 +39,7 @@ pub(super) fn volume_spec() -> wire::ServiceSpec {
             source: "data".into(),
             path: "/data".into(),
             read_only: false,
+            no_copy: false,
         }],
         ..TestCluster::spec(1, "good")
     }

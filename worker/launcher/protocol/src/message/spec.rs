@@ -180,6 +180,9 @@ pub struct TaskVolumeMount {
     pub path: String,
     /// Whether the mount is read-only.
     pub read_only: bool,
+    /// Whether a new volume stays empty, instead of getting the image's files at `path`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_copy: bool,
 }
 
 /// A bind mount of a host directory, file or device, which must be in the host's allowlist.

@@ -7,6 +7,7 @@
 use super::*;
 use crate::clock;
 use crate::safe_fs::tree;
+use bulkhead_launcher_protocol::message::TaskVolumeMount;
 use bulkhead_layer::local::Upload;
 use rustix::fs::{FlockOperation, Stat, fchmod, flock};
 use std::time::Duration;
@@ -14,8 +15,29 @@ use std::time::Duration;
 /// A sentinel file mode with two meanings: a volume is not initialized yet, or a directory exists only as the
 /// mount point of a volume. The mode denies all access, so no application uses it for a data directory.
 pub(crate) const UNINITIALIZED_MODE: u32 = 0o1000;
+/// The mode of a volume that a task with `nocopy` has initialized.
+const UNCOPIED_MODE: u32 = 0o1755;
 /// Maximum time a task waits for another task that is initializing the same volume.
 const INIT_LOCK_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// When a mount copies the image's files into its volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ImageCopy {
+    Never,
+    IfNew,
+    /// Also if a task with `nocopy` has left the volume empty, so that it does not matter which task starts first.
+    IfUncopied,
+}
+
+impl ImageCopy {
+    pub(super) fn of(mount: &TaskVolumeMount) -> Self {
+        match (mount.no_copy, mount.read_only) {
+            (true, _) => Self::Never,
+            (false, true) => Self::IfNew,
+            (false, false) => Self::IfUncopied,
+        }
+    }
+}
 
 /// The directories from which a volume gets files.
 pub(super) struct VolumeSources<'a> {
@@ -33,6 +55,7 @@ pub(super) struct VolumeSources<'a> {
 /// path.
 pub(super) fn attach(
     mount: &OwnedFd,
+    image_copy: ImageCopy,
     manifest_copy: Option<&File>,
     root: &OwnedFd,
     path: &str,
@@ -41,7 +64,20 @@ pub(super) fn attach(
 ) -> io::Result<()> {
     let target = open_in(root, path, OFlags::DIRECTORY)?;
     let image = sources.image.as_ref().unwrap_or(&target);
-    let directory = init_once(mount, |directory| populate(directory, image))?;
+    let directory = init_once(mount, |directory| {
+        // Remove anything left by an interrupted start.
+        tree::remove_contents(directory.as_fd())?;
+        match image_copy {
+            ImageCopy::Never => Ok(()),
+            ImageCopy::IfNew | ImageCopy::IfUncopied => populate(directory, image),
+        }
+    })?;
+    if image_copy == ImageCopy::IfUncopied && mode(&fstat(&directory)?) == UNCOPIED_MODE {
+        let _lock = lock(&directory)?;
+        if tree::is_empty(directory.as_fd())? {
+            populate(&directory, image)?;
+        }
+    }
     if let Some((service, files)) = sources.local_files {
         let upload = Upload::new(
             service,
@@ -59,11 +95,15 @@ pub(super) fn attach(
     attach_to(mount, &target)
 }
 
-/// Makes the task's user the owner of a new volume if the image has no directory at the volume's path.
+/// Makes the task's user the owner of a new volume that has not got a directory of the image.
 /// Otherwise no user could write to the volume.
-pub(super) fn apply_ownership(mount: &OwnedFd, user: &ResolvedUser) -> io::Result<()> {
+pub(super) fn apply_ownership(mount: &OwnedFd, image_copy: ImageCopy, user: &ResolvedUser) -> io::Result<()> {
+    let mode = match image_copy {
+        ImageCopy::Never => UNCOPIED_MODE,
+        ImageCopy::IfNew | ImageCopy::IfUncopied => 0o755,
+    };
     init_once(mount, |directory| {
-        mark_initialized(directory, user.uid, user.gid, 0o755)
+        mark_initialized(directory, user.uid, user.gid, mode)
     })
     .map(drop)
 }
@@ -130,8 +170,6 @@ pub(super) fn lock(directory: &OwnedFd) -> io::Result<OwnedFd> {
 
 fn populate(directory: &OwnedFd, target: &OwnedFd) -> io::Result<()> {
     let stat = fstat(target)?;
-    // Remove anything left by an interrupted start.
-    tree::remove_contents(directory.as_fd())?;
     if mode(&stat) == UNINITIALIZED_MODE {
         return Ok(());
     }

@@ -297,6 +297,7 @@ fn stack_deploy_creates_secrets_and_services_in_one_transaction() {
         source: "shop_data".into(),
         path: "/data".into(),
         read_only: false,
+        no_copy: false,
     });
     let expected = [
         "Create Secret shop_key",
@@ -474,6 +475,7 @@ fn size_in_a_stack_file_is_given_to_a_new_volume_and_must_match_an_existing_one(
             source: name.into(),
             path: "/data".into(),
             read_only: false,
+            no_copy: false,
         });
         let name = name.to_owned();
         DeployStackRequest {

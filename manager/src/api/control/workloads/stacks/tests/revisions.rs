@@ -426,6 +426,7 @@ fn renamed_service_cannot_take_what_the_pruned_one_holds() {
             source: "shop_data".into(),
             path: "/data".into(),
             read_only: false,
+            no_copy: false,
         });
     };
     let name: fn(&mut ServiceSpec) = |spec| spec.hostname = "primary".into();
