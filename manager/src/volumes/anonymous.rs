@@ -41,8 +41,8 @@ pub(crate) fn recorded<'a>(state: &'a State, spec: &ServiceSpec, slot: u32) -> V
     mounts(state, spec).iter().filter_map(record).collect()
 }
 
-/// Returns the records that the anonymous volumes of `service` lack. Those of a global service belong to its nodes, like host paths.
-pub(crate) fn unrecorded(state: &State, service: &Service) -> Vec<Volume> {
+/// Returns the records that the anonymous volumes of `service` lack. Those of a global service never get one.
+fn unrecorded(state: &State, service: &Service) -> Vec<Volume> {
     let Some(spec) = current_spec(service).filter(|spec| !spec.global && !service.removing) else {
         return Vec::new();
     };
@@ -91,10 +91,49 @@ pub(crate) fn plan_records(state: &State, service: &Service) -> ControllerPlan {
     unrecorded(state, service).into_iter().map(record).collect()
 }
 
-/// Returns the names of the volumes on `node` that have no record yet.
+/// Returns the anonymous volumes of a global service. Every worker counts, because the tasks of a node that is drained, dead or
+/// no longer suitable are deleted.
+fn of_global_service(state: &State, service: &Service) -> Vec<Volume> {
+    let Some(spec) = current_spec(service).filter(|spec| spec.global && !service.removing) else {
+        return Vec::new();
+    };
+    let (unnamed, mut volumes) = (mounts(state, spec), Vec::new());
+    if unnamed.is_empty() {
+        return volumes;
+    }
+    let workers = state
+        .nodes()
+        .filter(|node| node.role().runs_tasks() && keeps_data(node));
+    for node in workers {
+        volumes.extend(unnamed.iter().map(|mount| {
+            let name = volume_name(mount, 0);
+            Volume {
+                id: anonymous_volume_id(&service.id, &name).to_wire(),
+                name,
+                node_id: node.id.clone(),
+                ..Default::default()
+            }
+        }));
+    }
+    volumes
+}
+
+/// Returns the volumes that nodes keep without a record.
+pub(crate) fn all_unrecorded(state: &State) -> impl Iterator<Item = Volume> {
+    let services = state.services();
+    services.flat_map(move |service| [unrecorded(state, service), of_global_service(state, service)].concat())
+}
+
+/// Returns whether a replica has a volume whose node is known only from its tasks.
+pub(crate) fn has_unrecorded_data(state: &State, spec: &ServiceSpec, slot: u32) -> bool {
+    let held = held_volumes(state, spec, slot);
+    held.iter().any(|(name, _)| state.named::<Volume>(name).is_none())
+}
+
+/// Returns the names of the volumes on `node` that have no record.
 pub(crate) fn unrecorded_on(state: &State, node: &Node) -> Vec<String> {
-    let all = state.services().flat_map(|service| unrecorded(state, service));
-    all.filter(|volume| volume.node_id == node.id)
+    all_unrecorded(state)
+        .filter(|volume| volume.node_id == node.id)
         .map(|volume| volume.name)
         .collect()
 }
@@ -178,6 +217,19 @@ pub(crate) fn check_conversion_keeps_data(state: &State, spec: &ServiceSpec) -> 
     let Some(converted) = unnamed.iter().find(|mount| spec.volumes.contains(mount)) else {
         return Ok(());
     };
+    // Only the start of its task would record the volume of a replica.
+    let is_left_behind =
+        |task: &&Task| task.slot > spec.replicas && has_unrecorded_data(state, spec, task.slot);
+    if let Some(task) = placed_tasks(state, service).find(is_left_behind) {
+        return Err(Code::Unsupported.to_status(
+            format!(
+                "the update would lose track of the anonymous volume at {} of replica {}, which is scaled away",
+                converted.path.escape_debug(),
+                task.slot
+            ),
+            "raise the cluster's feature version first, or keep that replica for this update",
+        ));
+    }
     let running = placed_tasks(state, service).filter(|task| task.state() == TaskState::Running);
     let workers = running.filter_map(|task| state.by_id::<Node>(&task.node_id));
     let managers = state.nodes().filter(|node| node.role().is_raft_member());
@@ -239,6 +291,7 @@ mod tests {
     fn unnamed() -> ServiceSpec {
         ServiceSpec {
             name: "db".into(),
+            replicas: 1,
             image_id: vec![1; 16],
             volumes: vec![VolumeMount {
                 path: "/data".into(),
@@ -309,6 +362,25 @@ mod tests {
     }
 
     #[test]
+    fn worker_holds_the_data_of_a_global_service_even_after_its_tasks_were_deleted() {
+        let global = ServiceSpec {
+            global: true,
+            platform: "linux/riscv64".into(),
+            ..unnamed()
+        };
+        let others = [
+            node(5, "drained", Role::Worker),
+            node(6, "manager", Role::Manager),
+        ];
+        let state = state(objects(global).into_iter().chain(others));
+        let held =
+            [4, 5, 6].map(|id| unrecorded_on(&state, state.by_id::<Node>(&[id; 16]).expect("a node")).len());
+        assert_eq!(held, [1, 1, 0]);
+        let service = state.services().next().expect("a service");
+        assert!(plan_records(&state, service).steps.is_empty());
+    }
+
+    #[test]
     fn only_a_service_that_has_an_anonymous_volume_may_keep_it_unnamed() {
         let check = |state: State| check_none_is_added(&state, &unnamed());
         let error = check(state([])).expect_err("a new service");
@@ -341,6 +413,22 @@ mod tests {
             assert_eq!(check_conversion_keeps_data(&state, &named()).is_ok(), is_allowed);
             assert!(check_conversion_keeps_data(&state, &unnamed()).is_ok());
         }
+    }
+
+    #[test]
+    fn conversion_is_rejected_while_it_would_leave_the_data_of_a_replica_unrecorded() {
+        let scaled_down = ServiceSpec {
+            replicas: 0,
+            ..named()
+        };
+        let error = check_conversion_keeps_data(&state_at_version(1, objects(unnamed())), &scaled_down);
+        assert_error(
+            &error.expect_err("no record"),
+            Code::Unsupported,
+            "replica 1",
+            "feature version",
+        );
+        assert!(check_conversion_keeps_data(&state(objects(unnamed())), &scaled_down).is_ok());
     }
 
     #[test]

@@ -315,6 +315,12 @@ fn remove_record(
         ));
     }
     let mut volumes: Vec<String> = state.users_of::<Volume>(node).map(label).collect();
+    let remedy = match volumes.is_empty() {
+        true => {
+            "copy anonymous volumes out of their tasks with `bulkhead cp` and change their services' mounts"
+        }
+        false => "remove unneeded volumes with `bulkhead volume rm`",
+    };
     volumes.extend(crate::volumes::anonymous::unrecorded_on(state, node));
     if !volumes.is_empty() && !request.force {
         return Err(Code::InUse.to_status(
@@ -323,7 +329,7 @@ fn remove_record(
                 label(node),
                 volumes.join(", ")
             ),
-            "remove unneeded volumes with `bulkhead volume rm`, or repeat with --force to discard their data",
+            format!("{remedy}, or repeat with --force to discard their data"),
         ));
     }
     if !request.force {

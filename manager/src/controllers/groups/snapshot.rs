@@ -155,10 +155,7 @@ fn describe_volumes(state: &State) -> Vec<VolumeSnapshot> {
             is_anonymous: unnamed.iter().any(|mount| may_use(mount, &volume.name)),
         });
     }
-    let unrecorded = state
-        .services()
-        .flat_map(|service| anonymous::unrecorded(state, service));
-    snapshots.extend(unrecorded.map(|volume| VolumeSnapshot {
+    snapshots.extend(anonymous::all_unrecorded(state).map(|volume| VolumeSnapshot {
         id: volume.id,
         name: volume.name,
         node_id: volume.node_id,

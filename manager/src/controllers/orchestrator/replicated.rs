@@ -29,6 +29,7 @@ use crate::ownership::ports::find_taken_port;
 use crate::plan::{AtomicChangeSet, ControllerPlan};
 use crate::queries::is_update_in_progress;
 use crate::stack_limits;
+use crate::volumes::anonymous;
 use crate::wall_clock::ObservedTime;
 
 /// The tasks of a service, grouped by slot (replica position). Each slot's tasks are ordered oldest first.
@@ -205,7 +206,8 @@ impl<'a> ReconcilePass<'a> {
             let surplus = slots.iter().filter(|(slot, _)| !desired.contains(**slot));
             surplus.map(|(_, tasks)| tasks)
         };
-        let to_delete = deletable_tasks(surplus());
+        let locates_data = |slot| anonymous::has_unrecorded_data(self.state, self.spec, slot);
+        let to_delete = deletable_tasks(surplus(), locates_data);
         let is_deleted = |task: &wire::Task| to_delete.contains_key(&task.id[..]);
         let retired = surplus().filter_map(|tasks| retire_slot(self.service, tasks, is_deleted, self.now_ms));
         plan.steps.extend(retired.take(MAX_SLOTS_PER_PASS));
@@ -482,17 +484,25 @@ pub(crate) fn can_overlap_when_moved(spec: &wire::ServiceSpec) -> bool {
 
 /// Returns the tasks to delete after a scale-down. Only slots (replica positions) above the replica count
 /// whose tasks have all stopped are considered. The few slots that stopped most recently keep their last
-/// task, so that its logs stay readable.
-fn deletable_tasks<'t, 'a: 't>(surplus: impl Iterator<Item = &'t Vec<&'a wire::Task>>) -> TasksToDelete<'a> {
+/// task, so that its logs stay readable. A slot that `locates_data` keeps its last placed task, because nothing else
+/// says which node has its volumes.
+fn deletable_tasks<'t, 'a: 't>(
+    surplus: impl Iterator<Item = &'t Vec<&'a wire::Task>>,
+    locates_data: impl Fn(u32) -> bool,
+) -> TasksToDelete<'a> {
     let stopped_slots = surplus.filter(|tasks| tasks.iter().all(|task| task::is_over(task)));
     let stopped_slots: Vec<_> = stopped_slots.collect();
     let latest_tasks = stopped_slots.iter().filter_map(|tasks| tasks.last().copied());
     let mut latest_tasks: Vec<&wire::Task> = latest_tasks.filter(|task| !task.node_id.is_empty()).collect();
     latest_tasks
         .sort_by_key(|task| std::cmp::Reverse((task.status.as_ref().map(|status| status.at), task.slot)));
-    let kept: BTreeSet<&[u8]> = latest_tasks
+    let last_placed = stopped_slots
         .iter()
+        .filter_map(|tasks| tasks.iter().copied().rfind(|task| !task.node_id.is_empty()));
+    let kept: BTreeSet<&[u8]> = latest_tasks
+        .into_iter()
         .take(limits::MAX_RETAINED_SLOTS)
+        .chain(last_placed.filter(|task| locates_data(task.slot)))
         .map(|task| &task.id[..])
         .collect();
     let to_delete = stopped_slots

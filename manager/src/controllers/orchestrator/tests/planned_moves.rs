@@ -58,6 +58,31 @@ pub(super) fn serving_on(cluster: &TestCluster, node: u8) -> usize {
 }
 
 #[test]
+fn replica_that_is_scaled_away_returns_only_to_the_node_with_its_anonymous_volume() {
+    let mut spec = volume_spec();
+    spec.volumes[0].source.clear();
+    spec.replicas = 2 * u32::try_from(limits::MAX_RETAINED_SLOTS).expect("a small number");
+    let mut cluster = TestCluster::with_service(2, spec.clone());
+    cluster.run(5);
+    let before = [1, 2].map(|node| serving_on(&cluster, node));
+    assert!(before[0] > 0 && cluster.state.volumes().next().is_none());
+
+    cluster.revise(wire::ServiceSpec {
+        replicas: 0,
+        ..spec.clone()
+    });
+    cluster.run(5);
+    assert_eq!(cluster.running(), []);
+    drain(&mut cluster, 1);
+    cluster.revise(spec);
+    cluster.run(5);
+    assert_eq!(serving_on(&cluster, 2), before[1]);
+    cluster.reconnect_node(1);
+    cluster.run(5);
+    assert_eq!([1, 2].map(|node| serving_on(&cluster, node)), before);
+}
+
+#[test]
 fn stop_first_update_stops_the_old_task_only_after_the_new_one_has_its_image() {
     let one = || TestCluster::spec(1, "good");
     let host_port = wire::ServiceSpec {
