@@ -54,3 +54,13 @@ pub(crate) fn about(subject: &str, status: &Status) -> Status {
     let message = format!("{subject}: {}", status.message());
     Status::with_metadata(status.code(), message, status.metadata().clone())
 }
+
+/// Returns the error for a request of a user who has used up its quota of audit records.
+pub(crate) fn audit_quota_error() -> Status {
+    error_status(
+        Code::AuditQuota,
+        tonic::Code::FailedPrecondition,
+        "this request would exceed the user's quota of audit records for 24 hours",
+        "`bulkhead audit --actor NAME` shows an auditor what used up the quota; wait, or ask an admin to run `bulkhead user update NAME --audit-quota unlimited`",
+    )
+}

@@ -135,6 +135,7 @@ impl RaftProposer {
         match rejection.code() {
             // A task that was assigned concurrently refers to its node without changing the node's record.
             RejectionCode::Stale | RejectionCode::Referenced => Ok(None),
+            RejectionCode::AuditQuota => Err(crate::status_error::audit_quota_error()),
             _ => Err(failed_precondition(Code::Conflict, rejection.detail, "try again")),
         }
     }

@@ -4,10 +4,12 @@ use bulkhead_harness::TestCluster;
 use bulkhead_harness::client::{create, new_id, new_user, poll_until, retry_unavailable, secret};
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
-    AuditRecord, CreateServiceRequest, ListAuditRequest, RoleBinding, SecretReference, ServiceSpec, UserRole,
+    AuditRecord, ConfirmBackupRequest, CreateServiceRequest, ListAuditRequest, RoleBinding, SecretReference,
+    ServiceSpec, UpdateUserRequest, UserRole,
 };
 use serde_json::Value;
 
+use super::credentials::log_in;
 use super::fixture::{AttackFixture, STEP_TIMEOUT, key_file};
 use super::{AttackBlockReason, AttackOutcome, AttackResult};
 
@@ -91,6 +93,36 @@ pub(super) async fn flood_the_log(fixture: &mut AttackFixture) -> AttackResult {
         Some(rejection) => AttackOutcome::Blocked(rejection),
         None => AttackOutcome::Succeeded("a deployer replaced all records of the audit log".into()),
     })
+}
+
+/// Runs an attack in which a user with the role `backup` fills the audit log by confirming backups that do not exist.
+pub(super) async fn flood_with_confirmations(fixture: &mut AttackFixture) -> AttackResult {
+    /// Twice this many calls stay within the burst of the method's rate limit.
+    const QUOTA: u8 = 5;
+    let user = new_user("confirmer", RoleBinding::new(UserRole::Backup, ""))?;
+    let mut attacker = log_in(fixture, user).await?;
+    let limit = UpdateUserRequest {
+        request_id: new_id()?,
+        selector: "confirmer".into(),
+        audit_quota: Some(QUOTA.into()),
+        ..Default::default()
+    };
+    fixture.control(0)?.update_user(limit).await?;
+    for number in 0..2 * QUOTA {
+        let request = ConfirmBackupRequest {
+            request_id: new_id()?,
+            at: i64::MAX,
+            root_digest: vec![number; 32],
+        };
+        let confirm = async || attacker.confirm_backup(request.clone()).await;
+        if let Err(status) = retry_unavailable(STEP_TIMEOUT, confirm).await {
+            anyhow::ensure!(number > 0, "the first confirmation was rejected: {status}");
+            return Ok(AttackOutcome::Blocked(status.into()));
+        }
+    }
+    Ok(AttackOutcome::Succeeded(
+        "the user caused twice its quota of audit records".into(),
+    ))
 }
 
 /// Runs an attack in which several users use up their quotas, which together exceed the audit log and its archive.

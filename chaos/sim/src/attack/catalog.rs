@@ -563,6 +563,14 @@ const CLUSTER_ATTACKS: &[AttackCase] = &[
         run: |fixture| audit_log::flood_the_log(fixture).boxed_local(),
     },
     AttackCase {
+        name: "backup-confirmation-flood",
+        attack: "confirms backups that do not exist until older records leave the audit log",
+        capabilities: "the key of a user with the role backup",
+        expected: Coded(Code::AuditQuota),
+        slow: false,
+        run: |fixture| audit_log::flood_with_confirmations(fixture).boxed_local(),
+    },
+    AttackCase {
         name: "foreign-secret-overwrite",
         attack: "gives the name of another stack's secret to a value of its own",
         capabilities: "a stack file that an admin deploys",

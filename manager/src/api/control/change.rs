@@ -15,7 +15,7 @@ use super::object::{StateObject, id_text};
 use super::remove::{describe_object, in_use, users};
 use crate::plan::AtomicChangeSet;
 use crate::queries::feature_version;
-use crate::status_error::error_status;
+use crate::status_error::{audit_quota_error, error_status};
 
 /// Returns the cluster object from `state`. The authorization layer has already checked that `state` is up to
 /// date.
@@ -170,12 +170,7 @@ pub(crate) fn rejected(state: &State, rejection: &Rejection) -> Status {
             format!("the request refers to {what}, which does not exist"),
             "create the referenced object first",
         ),
-        RejectionCode::AuditQuota => error_status(
-            Code::AuditQuota,
-            tonic::Code::FailedPrecondition,
-            "this request would exceed the user's quota of audit records for 24 hours",
-            "`bulkhead audit --actor NAME` shows an auditor what used up the quota; wait, or ask an admin to run `bulkhead user update NAME --audit-quota unlimited`",
-        ),
+        RejectionCode::AuditQuota => audit_quota_error(),
         RejectionCode::Unspecified
         | RejectionCode::JoinToken
         | RejectionCode::Invalid

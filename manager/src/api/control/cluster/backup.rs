@@ -16,6 +16,7 @@ use tonic::{Response, Status};
 use crate::api::control::change::request_id;
 use crate::api::control::check;
 use crate::api::control::cluster;
+use crate::api::control::observability::audit;
 use crate::auth::authz::Principal;
 use crate::context::ManagerContext;
 use crate::keys::autolock;
@@ -134,11 +135,16 @@ pub(crate) async fn confirm(
     let at = request.at.min(now_ms);
     let decide = |state: &State| {
         let old = cluster(state)?;
+        let user_is_unchanged = caller.check_user_access(state, context.now_ms())?;
         // A slow backup must not hide a newer one.
         if at < old.last_backup_at && old.last_backup_at <= now_ms {
             return Ok(None);
         }
-        Ok(AtomicChangeSet::editing(old, |cluster| record_backup(cluster, at, root)).if_any())
+        let mut step = AtomicChangeSet::editing(old, |cluster| record_backup(cluster, at, root));
+        // `ControlService::change_cluster` would add these, but it lets only admins change the cluster.
+        step.preconditions.extend(user_is_unchanged);
+        step.preconditions.extend(audit::quota(state, &caller.access));
+        Ok(step.if_any())
     };
     let committed = context.change(&caller.actor, id, decide).await?;
     Ok(Response::new(ChangeResponse {
