@@ -1,7 +1,6 @@
 //! Attacks that mislead an administrator, and attacks by an administrator.
 
 use std::process::Stdio;
-use std::time::Duration;
 
 use anyhow::Context as _;
 use bulkhead_harness::client::{new_id, new_user, retry_unavailable, secret};
@@ -23,8 +22,6 @@ use super::fixture::{AttackFixture, STEP_TIMEOUT, VAULT_PORT, VAULT_SECRET};
 use super::rogue_worker::RogueWorker;
 use super::{AttackBlockReason, AttackOutcome, AttackResult};
 
-/// Timeout for a response; far longer than any should take.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The Unicode right-to-left override, which reverses the text that follows it on a terminal.
 const BIDI_OVERRIDE: char = '\u{202e}';
 
@@ -78,7 +75,7 @@ pub(super) async fn missing_key_file(fixture: &mut AttackFixture) -> AttackResul
         }
         anyhow::bail!("the manager did not report that its unlock key file is missing")
     };
-    let error_line = timeout(RESPONSE_TIMEOUT, error_line).await??;
+    let error_line = timeout(STEP_TIMEOUT, error_line).await??;
     manager.kill().await?;
     Ok(if error_line.contains("no unlock key in this file") {
         AttackOutcome::Succeeded("the manager reports a file without a key, but the file is missing".into())
@@ -97,7 +94,7 @@ pub(super) async fn foreign_secret(fixture: &mut AttackFixture) -> AttackResult 
         "the task that should expose the secret is not running"
     );
     let name = fixture.vault_secret.clone();
-    let response = timeout(RESPONSE_TIMEOUT, fetch_secret(fixture.worker_host()?, &name)).await??;
+    let response = timeout(STEP_TIMEOUT, fetch_secret(fixture.worker_host()?, &name)).await??;
     anyhow::ensure!(
         response.contains(VAULT_SECRET),
         "the service did not return its secret"

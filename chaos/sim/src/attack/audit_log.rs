@@ -77,11 +77,18 @@ pub(super) async fn leak_through_health_check(fixture: &mut AttackFixture) -> At
             "the secret is in the task's status".into(),
         ));
     }
-    let log = run(fixture, "service logs checked").await?;
-    anyhow::ensure!(
-        log.contains(VALUE),
-        "the task's log does not have the output of the health check"
-    );
+    // The task is being replaced, and `logs` can fail for one that is just starting.
+    let is_logged = async || {
+        run(fixture, "service logs checked")
+            .await
+            .is_ok_and(|log| log.contains(VALUE))
+    };
+    poll_until(
+        "the log has the output of the health check",
+        STEP_TIMEOUT,
+        is_logged,
+    )
+    .await?;
     outcome_of_change(fixture, "checked", "health").await
 }
 

@@ -339,14 +339,6 @@ const CLUSTER_ATTACKS: &[AttackCase] = &[
         run: |fixture| call_floods::flood_of_calls(fixture).boxed_local(),
     },
     AttackCase {
-        name: "leader-clock-skew",
-        attack: "sends Raft messages after a node was removed with the leader's clock 130 days ahead",
-        capabilities: "the last key of a demoted manager",
-        expected: Coded(Code::UnknownCaller),
-        slow: false,
-        run: |fixture| demoted_manager::wrong_clock(fixture).boxed_local(),
-    },
-    AttackCase {
         name: "idle-connections",
         attack: "opens more idle connections than a manager has file descriptors",
         capabilities: NETWORK_ACCESS,
@@ -737,5 +729,14 @@ const CLUSTER_ATTACKS: &[AttackCase] = &[
         expected: AttackBlockReason::Ignored,
         slow: true,
         run: |fixture| stack_files::receive_task_of_managers(fixture).boxed_local(),
+    },
+    // This comes last, because the leader may start renewals and rotations, or step down, while its clock is ahead.
+    AttackCase {
+        name: "leader-clock-skew",
+        attack: "sends Raft messages after a node was removed with the leader's clock 130 days ahead",
+        capabilities: "the last key of a demoted manager",
+        expected: Coded(Code::UnknownCaller),
+        slow: false,
+        run: |fixture| demoted_manager::wrong_clock(fixture).boxed_local(),
     },
 ];

@@ -22,8 +22,8 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::denial::AttackBlockReason;
 
-/// Time after which a silent manager counts as not responding.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time after which a silent manager counts as not responding. The last call of a flood waits for hundreds of others.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 type Connection = BufReader<TlsStream<TcpStream>>;
 
@@ -105,7 +105,7 @@ fn config(presented: Option<&StolenIdentity>) -> ClientConfig {
 
 /// A verifier that accepts any server.
 #[derive(Debug)]
-struct AcceptAnyServer;
+pub(super) struct AcceptAnyServer;
 
 impl ServerCertVerifier for AcceptAnyServer {
     fn verify_server_cert(

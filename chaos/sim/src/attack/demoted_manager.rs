@@ -11,17 +11,18 @@ use bulkhead_platform::unix_socket;
 use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::{Kind, NodeDescription, RemoveRequest};
+use tokio::time::{Instant, sleep};
 
 use super::consensus::{last_key, seize_leadership};
-use super::fixture::{AttackFixture, demotion, follower};
+use super::fixture::{AttackFixture, STEP_TIMEOUT, demotion, follower};
 use super::rogue_worker::RogueWorker;
 use super::{AttackBlockReason, AttackOutcome, AttackResult};
 
 /// The amount by which the attack moves the leader's clock forward. It exceeds the time for which any revoked
 /// key stays on the revocation list.
 const CLOCK_SKEW_SECONDS: i32 = 130 * 86_400;
-/// Maximum number of attempts to remove a node through a leader with a skewed clock.
-const MAX_ATTEMPTS: u32 = 5;
+/// Delay between attempts to remove a node through a leader with a skewed clock, in which a transfer of leadership can end.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Timeout for a demotion, which takes several seconds.
 const DEMOTION_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -49,7 +50,8 @@ async fn remove_while_ahead(fixture: &AttackFixture, node: NodeId) -> anyhow::Re
         ..RemoveRequest::default()
     };
     let mut last_error = String::new();
-    for _ in 0..MAX_ATTEMPTS {
+    let end = Instant::now() + STEP_TIMEOUT;
+    while Instant::now() < end {
         let leader = &fixture.cluster.managers[fixture.cluster.leader().await?];
         let mut control = ControlClient::new(unix_socket::connect(&leader.socket()));
         let pid = leader.pid()?;
@@ -60,6 +62,7 @@ async fn remove_while_ahead(fixture: &AttackFixture, node: NodeId) -> anyhow::Re
             Ok(_) => return Ok(()),
             Err(status) => last_error = AttackBlockReason::from(status).to_string(),
         }
+        sleep(RETRY_DELAY).await;
     }
     anyhow::bail!("could not remove a node while the leader's clock was ahead: {last_error}")
 }

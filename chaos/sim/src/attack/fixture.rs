@@ -22,8 +22,14 @@ use tokio::time::{Instant, sleep};
 
 /// Timeout for any step; longer than a successful one takes, even on a busy machine.
 pub(super) const STEP_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time within which every manager must accept a write after an attack. An election takes less than a second.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time within which every manager must accept a write after an attack. It covers several elections.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The timeouts during the attacks. An attack sends each request once and compares the exact error, so a busy machine must not
+/// cause an election, a stale replica or the end of a session.
+const TIMEOUTS: HeartbeatTimeouts = HeartbeatTimeouts {
+    election: Duration::from_secs(4),
+    node: Duration::from_secs(60),
+};
 /// The only service that may connect to `vault`, the victim service that holds a secret.
 pub(super) const ALLOWED_CLIENT: &str = "leaky";
 /// The secret value of the victim service `vault`, which the attacks try to obtain.
@@ -71,7 +77,10 @@ pub(super) struct StolenKeys {
 impl AttackFixture {
     /// Starts the cluster, rotates its root CA twice and demotes one manager. Keeps the old keys for the attacks.
     pub(super) async fn up(config: &TestClusterConfig) -> anyhow::Result<Self> {
-        let (mut cluster, _) = TestCluster::up(config, MANAGERS + 1, WORKERS).await?;
+        let mut config = config.clone();
+        // The node timeout stays short at first, because the second rotation waits until the killed worker is down.
+        config.timeouts.election = TIMEOUTS.election;
+        let (mut cluster, _) = TestCluster::up(&config, MANAGERS + 1, WORKERS).await?;
         let mut managers = connect(&cluster)?;
         let mut control = managers.control(0)?;
         let status = retry_unavailable(STEP_TIMEOUT, async || status(&mut control).await).await?;
@@ -96,7 +105,7 @@ impl AttackFixture {
         demote(managers.control(0)?, &name).await?;
         let mut former_host = cluster.managers.pop().context("the cluster has no managers")?;
         former_host.kill()?;
-        Ok(Self {
+        let mut fixture = Self {
             managers: connect(&cluster)?,
             stolen_keys: Some(StolenKeys {
                 retired_root,
@@ -107,7 +116,36 @@ impl AttackFixture {
             cluster,
             vault: None,
             vault_secret: String::new(),
-        })
+        };
+        Box::pin(fixture.settle()).await?;
+        Ok(fixture)
+    }
+
+    /// Raises the node timeout, and waits until every running node has applied the cluster's history.
+    async fn settle(&mut self) -> anyhow::Result<()> {
+        let node_timeout = format!("--node-timeout={}s", TIMEOUTS.node.as_secs());
+        self.cluster
+            .bulkhead(&["cluster", "update", &node_timeout])
+            .await?;
+        let retired = self.stolen_keys()?.retired_root.root_der().to_vec();
+        let is_current = async || {
+            let roots = |machine| key_file(machine).map(|keys| keys.credentials.bundle.ders());
+            matches!(
+                (roots(&self.cluster.workers[0]), roots(&self.cluster.managers[0])),
+                (Ok(worker), Ok(manager)) if worker == manager && !worker.contains(&retired)
+            )
+        };
+        poll_until(
+            "the worker trusts only the current root",
+            STEP_TIMEOUT,
+            is_current,
+        )
+        .await?;
+        // A manager responds to a write once it has applied it, and thus everything before it.
+        match self.check_damage().await? {
+            Some(damage) => anyhow::bail!("before any attack, {damage}"),
+            None => Ok(()),
+        }
     }
 
     /// Starts a cluster of one manager and one worker, with the default timeouts and without a history.
@@ -157,10 +195,15 @@ impl AttackFixture {
 
     /// Returns the cluster status from the first manager that responds.
     pub(super) async fn status(&mut self) -> anyhow::Result<ClusterStatus> {
-        for at in 0..self.managers.count() {
+        let end = Instant::now() + STEP_TIMEOUT;
+        for at in (0..self.managers.count())
+            .cycle()
+            .take_while(|_| Instant::now() < end)
+        {
             if let Ok(status) = status(&mut self.control(at)?).await {
                 return Ok(status);
             }
+            sleep(RETRY_DELAY).await;
         }
         anyhow::bail!("no manager returned the cluster status")
     }
@@ -220,7 +263,7 @@ impl AttackFixture {
                 .get_ref()
                 .objects
                 .iter()
-                .find_map(|item| item.of().cloned());
+                .find_map(|item| item.of::<Task>().filter(|task| task.is_live()).cloned());
         }
         self.vault.clone().context("the service has no task")
     }

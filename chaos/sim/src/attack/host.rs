@@ -3,7 +3,6 @@
 use std::fs::Permissions;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _, chown, symlink};
 use std::process::Stdio;
-use std::time::Duration;
 
 use anyhow::Context as _;
 use bulkhead_harness::client::poll_until;
@@ -12,9 +11,6 @@ use tokio::process::Command;
 
 use super::fixture::{AttackFixture, STEP_TIMEOUT, follower};
 use super::{AttackBlockReason, AttackOutcome, AttackResult};
-
-/// Timeout for a launcher to start; far longer than it should take.
-const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs a symlink attack: the worker's Unix user replaces the worker's socket with a link to a manager's socket. The
 /// root user then tells that worker to leave the cluster.
@@ -101,7 +97,7 @@ pub(super) async fn world_writable_directory(fixture: &mut AttackFixture) -> Att
     let settled = async || matches!(mode(), Ok(0o700)) || !matches!(launcher.try_wait(), Ok(None));
     poll_until(
         "the worker's directory is restricted, or the start failed",
-        START_TIMEOUT,
+        STEP_TIMEOUT,
         settled,
     )
     .await?;

@@ -1,5 +1,6 @@
 //! The attacker's end of a tunnel to the victim task `vault`. It ignores every instruction from the managers.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -15,6 +16,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
+use super::client::AcceptAnyServer;
 use super::denial::AttackBlockReason;
 use super::fixture::{AttackFixture, STEP_TIMEOUT};
 use super::rogue_worker::RogueWorkerSession;
@@ -61,7 +63,11 @@ impl MeshClient {
 
     /// Opens an mTLS tunnel to the node that runs the victim task.
     pub(super) async fn connect(&self) -> anyhow::Result<AttackerTunnel> {
-        let config = workload::client_config(&self.svid, &self.issuers, self.victim);
+        let mut config = workload::client_config(&self.svid, &self.issuers, self.victim);
+        // After a rotation of the key ring, the victim's issuer can be older or newer than those that the attacker was told.
+        Arc::make_mut(&mut config)
+            .dangerous()
+            .set_certificate_verifier(Arc::new(AcceptAnyServer));
         let stream = TcpStream::connect((&*self.host, limits::MESH_PORT)).await?;
         stream.set_nodelay(true)?;
         let stream = TlsConnector::from(config).connect(workload::server_name(self.victim), stream);
@@ -73,14 +79,6 @@ impl MeshClient {
             sender,
             driver: tokio::spawn(connection),
         })
-    }
-
-    /// Trusts the issuers that the managers list now, if they still respond to the attacker's worker.
-    pub(super) async fn update_issuers(&mut self, session: &mut RogueWorkerSession) -> anyhow::Result<()> {
-        if let Ok((_, issuers)) = session.certify(Vec::new(), false, &PrivateKey::generate()?).await {
-            self.issuers = TrustedWorkloadIssuers::from_ders(issuers.iter().map(Vec::as_slice))?;
-        }
-        Ok(())
     }
 
     /// Waits until the victim's node accepts a connection to [`OPEN_PORT`].
@@ -102,14 +100,17 @@ impl MeshClient {
 
     /// Tries to connect to a port of the victim that the attacker is not allowed to use.
     pub(super) async fn attack_other_port(&self) -> AttackResult {
-        Ok(match self.connect().await?.open(OTHER_PORT).await {
+        let opened = async { self.connect().await?.open(OTHER_PORT).await };
+        Ok(match opened.await {
             Ok((StatusCode::FORBIDDEN, _)) => {
                 AttackOutcome::Blocked(AttackBlockReason::Status(tonic::Code::PermissionDenied))
             }
             Ok((status, _)) => AttackOutcome::Succeeded(format!(
                 "the connection reached the network of another worker's task: {status}"
             )),
-            Err(_) => AttackOutcome::Blocked(AttackBlockReason::Closed),
+            // In TLS 1.3 the client finishes first, so its rejection arrives at any step of HTTP/2.
+            Err(error) if error.is::<h2::Error>() => AttackOutcome::Blocked(AttackBlockReason::Closed),
+            Err(error) => return Err(error),
         })
     }
 }

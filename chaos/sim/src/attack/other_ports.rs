@@ -35,7 +35,10 @@ pub(super) async fn without_declaring_it(fixture: &mut AttackFixture) -> AttackR
 async fn connect(fixture: &mut AttackFixture, name: &str, upstream: &str, allow: &[&str]) -> AttackResult {
     let (mut session, task) = rogue_worker_with_upstream(fixture, name, upstream).await?;
     let client = MeshClient::certify(fixture, &mut session, task.id, false).await?;
-    fixture.cluster.bulkhead(allow).await?;
-    client.wait_until_allowed().await?;
-    client.attack_other_port().await
+    let attack = async {
+        fixture.cluster.bulkhead(allow).await?;
+        client.wait_until_allowed().await?;
+        client.attack_other_port().await
+    };
+    session.keep_alive_during(Box::pin(attack)).await
 }

@@ -28,7 +28,7 @@ use super::fixture::{AttackFixture, STEP_TIMEOUT, now_ms};
 
 /// Timeout for receiving the next message of a worker's session with a manager. It is much longer than the
 /// interval between the manager's heartbeats.
-const RECEIVE_TIMEOUT: Duration = Duration::from_secs(5);
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A worker's session with one manager.
 #[derive(Debug)]
@@ -140,8 +140,9 @@ impl RogueWorkerSession {
     }
 
     /// Announces a restart of this worker, which makes the manager write the node object to the store.
-    pub(super) async fn announce_restart(&mut self) -> Result<(), AttackBlockReason> {
-        let announce = async || self.client.announce_restart(AnnounceRestartRequest {}).await;
+    pub(super) async fn announce_restart(&self) -> Result<(), AttackBlockReason> {
+        let mut client = self.client.clone();
+        let announce = async || client.announce_restart(AnnounceRestartRequest {}).await;
         retry_unavailable(STEP_TIMEOUT, announce).await?;
         Ok(())
     }

@@ -9,6 +9,7 @@ use bulkhead_identity::backup::{BackupEncryptor, read_header};
 use bulkhead_platform::environment::SystemEntropy;
 use bulkhead_platform::unix_socket;
 use bulkhead_proto::StateDigest;
+use bulkhead_proto::limits::MANAGER_PORT;
 use bulkhead_proto::wire::local_client::LocalClient;
 use bulkhead_proto::wire::{BackupManifest, GetLocalStatusRequest, InitRequest, LeaveRequest, Phase};
 use prost::Message as _;
@@ -24,9 +25,9 @@ pub(super) async fn stolen_disk(fixture: &mut AttackFixture) -> AttackResult {
     let data = fixture.cluster.path().join("stolen");
     std::fs::create_dir(&data)?;
     let (mut owner, mut client) = start_on_host(fixture, &data, "a").await?;
-    let address = std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?;
     let init = InitRequest {
-        listen: address.to_string(),
+        // Any connection could take an ephemeral port while the manager restarts.
+        listen: format!("{}:{MANAGER_PORT}", fixture.worker_host()?),
         name: "stolen".to_owned(),
         autolock: true,
         allow_fault_injection: true, // for the shortest timeouts

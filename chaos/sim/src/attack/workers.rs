@@ -267,6 +267,8 @@ pub(super) async fn flood_of_reports(fixture: &mut AttackFixture) -> AttackResul
 pub(super) async fn flood_of_announcements(fixture: &mut AttackFixture) -> AttackResult {
     /// Number of announcements to send: several times the burst that the rate limit allows.
     const ANNOUNCEMENTS: usize = 2_000;
+    /// On a busy machine, one call at a time is hardly faster than the rate limit.
+    const CONCURRENT_CALLS: usize = 10;
     let joined = RogueWorker::join(fixture, "restarter", NodeDescription::of_this_release()).await?;
     let worker = joined.context("a worker with a valid join token was rejected")?;
     let session = RogueWorkerSession::open(
@@ -275,9 +277,10 @@ pub(super) async fn flood_of_announcements(fixture: &mut AttackFixture) -> Attac
         NodeDescription::of_this_release(),
     )
     .await;
-    let mut session = session.context("the rogue worker's session was rejected")?;
-    for _ in 0..ANNOUNCEMENTS {
-        if let Err(rejection) = session.announce_restart().await {
+    let session = session.context("the rogue worker's session was rejected")?;
+    for _ in 0..ANNOUNCEMENTS / CONCURRENT_CALLS {
+        let calls = (0..CONCURRENT_CALLS).map(|_| session.announce_restart());
+        if let Err(rejection) = futures::future::try_join_all(calls).await {
             return Ok(AttackOutcome::Blocked(rejection));
         }
     }

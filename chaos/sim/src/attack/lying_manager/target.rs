@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use bulkhead_harness::{TestCluster, TestClusterConfig};
 use bulkhead_identity::Identity;
+use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::session_down::Message as Down;
 use bulkhead_proto::wire::{
     AssignedTask, AssignedVolume, Assignments, DesiredState, ExecRequest, ServiceSpec, Task, TaskState,
@@ -48,6 +49,7 @@ impl TargetWorker {
     pub(super) async fn start(fixture: &AttackFixture, signed_at_ms: i64) -> anyhow::Result<Self> {
         let config = TestClusterConfig {
             prefix: "t",
+            timeouts: HeartbeatTimeouts::SHORTEST,
             ..fixture.cluster.config().clone()
         };
         let (mut cluster, _) = TestCluster::up_from_host(&config, 1, 1, FIRST_HOST).await?;
