@@ -7,6 +7,7 @@
 mod changes;
 mod consent;
 pub(crate) mod ports;
+mod prefixes;
 
 use bulkhead_proto::stack_name;
 use bulkhead_proto::wire::object::Object as Any;

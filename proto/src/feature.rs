@@ -17,6 +17,8 @@ pub const FEATURE_VERSION: u32 = 2;
 pub enum GatedFeature {
     /// The field `ServiceSpec.pull_policy`.
     StoredPullPolicy,
+    /// The names of services and networks that only Docker allowed before. Release 0.1 takes each prefix for a stack.
+    DockerNames,
     /// Relying on the field `LogUp.complete`, which release 0.1 neither sends nor relays.
     CompleteLogs,
     /// More than 16 key rollover notes in a manager's chain. Release 0.1 would reject its handshakes and its key file.
@@ -142,6 +144,7 @@ impl GatedFeature {
     const fn row(self) -> (u32, &'static str) {
         match self {
             Self::StoredPullPolicy => (2, "storing a service's pull policy"),
+            Self::DockerNames => (2, "a service or network with such a name"),
             Self::CompleteLogs => (2, "detecting a truncated log"),
             Self::LongKeyHistory => (2, "keeping a long history of a manager's keys"),
             Self::ManagerHistory => (2, "keeping a signed history of the managers"),

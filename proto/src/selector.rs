@@ -70,6 +70,9 @@ pub enum NameError {
     /// The name, which is used as a file name, is empty, too long or has invalid characters.
     #[error("'{0}' is not a valid name")]
     File(String),
+    /// The name of a service is empty, too long or has invalid characters.
+    #[error("'{0}' is not a valid name")]
+    Service(String),
     /// The name would be mistaken for an id.
     #[error("'{0}' is not a valid name: it has the format of an id")]
     Id(String),
@@ -84,6 +87,9 @@ impl NameError {
             }
             Self::File(_) => {
                 "use letters, digits, '_', '.' and '-', start with a letter or digit, at most 63 characters"
+            }
+            Self::Service(_) => {
+                "use a-z, 0-9, '-' and '_', start and end with a letter or digit, at most 63 characters"
             }
             Self::Id(_) => "shorten the name, or add a '-'",
         }
@@ -108,25 +114,54 @@ pub fn validate_name(text: &str) -> Result<(), NameError> {
     }
 }
 
-/// Validates a service or network name. The name is either a plain name ([`validate_name`]), or a stack's
-/// name and a name from its stack file, joined by an underscore.
+/// Validates the name of a service. It can be any name that Swarm allows, in lowercase.
 ///
 /// # Errors
-/// Fails with [`NameError::Characters`].
+/// Fails with [`NameError::Service`].
 pub fn validate_member_name(text: &str) -> Result<(), NameError> {
-    let Some((stack, own)) = text.split_once('_') else {
-        return validate_name(text);
-    };
-    let inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "_-".contains(c);
-    let good = text.len() <= MAX_NAME_CHARS
-        && validate_name(stack).is_ok()
-        && own.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && own.chars().all(inner);
-    if good {
+    let is_swarm_name = has_member_characters(text) && !text.ends_with(['_', '-']);
+    if is_swarm_name || is_basic_member_name(text) {
         Ok(())
     } else {
-        Err(NameError::Characters(quoted(text)))
+        Err(NameError::Service(quoted(text)))
     }
+}
+
+/// Returns whether every feature version allows this name for a service or network: a plain name ([`validate_name`]), or a
+/// stack's name and a name from its stack file, joined by an underscore.
+pub fn is_basic_member_name(text: &str) -> bool {
+    match text.split_once('_') {
+        Some((stack, own)) => {
+            text.len() <= MAX_NAME_CHARS && validate_name(stack).is_ok() && has_member_characters(own)
+        }
+        None => validate_name(text).is_ok(),
+    }
+}
+
+fn has_member_characters(text: &str) -> bool {
+    let inner = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "_-".contains(c);
+    text.len() <= MAX_NAME_CHARS
+        && text.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && text.chars().all(inner)
+}
+
+/// Validates the name of a network, which is in no host name. As in Docker, it can have several words.
+///
+/// # Errors
+/// Fails with [`NameError::File`].
+pub fn validate_network_name(text: &str) -> Result<(), NameError> {
+    if text.len() <= MAX_NAME_CHARS && text.split(' ').all(is_file_name) {
+        Ok(())
+    } else {
+        Err(NameError::File(quoted(text)))
+    }
+}
+
+fn is_file_name(text: &str) -> bool {
+    let inner = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
+    text.len() <= MAX_NAME_CHARS
+        && text.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && text.chars().all(inner)
 }
 
 /// Validates the name of a new object whose name becomes a file or directory name rather than a host name.
@@ -135,13 +170,10 @@ pub fn validate_member_name(text: &str) -> Result<(), NameError> {
 /// # Errors
 /// Fails with [`NameError`].
 pub fn validate_new_file_name(text: &str) -> Result<(), NameError> {
-    let inner = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
-    let starts = text.starts_with(|c: char| c.is_ascii_alphanumeric());
-    match starts && text.len() <= MAX_NAME_CHARS && text.chars().all(inner) {
-        false => Err(NameError::File(quoted(text))),
-        true if is_id(text) => Err(NameError::Id(quoted(text))),
-        true => Ok(()),
+    if !is_file_name(text) {
+        return Err(NameError::File(quoted(text)));
     }
+    reject_id(text)
 }
 
 /// Validates the name of a new object.
@@ -150,6 +182,14 @@ pub fn validate_new_file_name(text: &str) -> Result<(), NameError> {
 /// Fails with [`NameError`].
 pub fn validate_new_name(text: &str) -> Result<(), NameError> {
     validate_name(text)?;
+    reject_id(text)
+}
+
+/// Checks that the name of a new object cannot be mistaken for an id.
+///
+/// # Errors
+/// Fails with [`NameError::Id`].
+pub fn reject_id(text: &str) -> Result<(), NameError> {
     if is_id(text) {
         Err(NameError::Id(quoted(text)))
     } else {
@@ -224,20 +264,40 @@ mod tests {
 
     #[test]
     fn name_of_an_object_in_a_stack_may_have_the_stack_prefix() {
-        for good in ["web", "shop_web", "shop_db_2", "shop_1a", "my-shop_nightly-copy"] {
+        for good in [
+            "web",
+            "shop_web",
+            "shop_db_2",
+            "shop_1a",
+            "my-shop_nightly-copy",
+            "shop__web",
+            "3proxy",
+        ] {
             assert_eq!(validate_member_name(good), Ok(()), "{good}");
         }
         for bad in [
-            "",
-            "_web",
-            "shop_",
-            "Shop_web",
-            "shop__web",
-            "shop_Web",
-            "shop_a.b",
-            "shop.web",
+            "", "_web", "shop_", "Shop_web", "shop_Web", "shop_a.b", "shop.web",
         ] {
             assert!(validate_member_name(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn network_name_can_have_words_but_no_flags_or_control_characters() {
+        for good in ["shop_front", "My.Net", "test 01"] {
+            assert_eq!(validate_network_name(good), Ok(()), "{good}");
+        }
+        for bad in [
+            "",
+            " a",
+            "a ",
+            "a  b",
+            "a --force",
+            "a\nb",
+            "a/b",
+            &"a".repeat(64),
+        ] {
+            assert!(validate_network_name(bad).is_err(), "{bad}");
         }
     }
 

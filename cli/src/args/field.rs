@@ -92,12 +92,18 @@ pub(crate) fn validate_mount_path(subject: &str, path: &str, help: &str) -> Resu
     Err(field_error(subject, reason, help))
 }
 
-/// Validates the name of an existing service or network. The name may include the prefix of a stack.
+/// Validates the name of an existing service. The name may include the prefix of a stack.
 pub(crate) fn member_name(text: &str) -> Result<String, String> {
     match selector::validate_member_name(text) {
         Ok(()) => Ok(text.to_owned()),
         Err(error) => Err(format!("{error}; {}", error.hint())),
     }
+}
+
+/// Validates the name of an existing network.
+pub(crate) fn network_name(text: &str) -> Result<String, String> {
+    selector::validate_network_name(text).map_err(|error| format!("{error}; {}", error.hint()))?;
+    Ok(text.to_owned())
 }
 
 /// Validates the name of a secret or volume.

@@ -41,7 +41,8 @@ pub(crate) fn check_changes(state: &State, access: &UserAccess, changes: &[Chang
             .filter_map(|object| Some((object.key()?, object)))
             .collect(),
     };
-    steps().try_for_each(|step| check.check_step(step))
+    steps().try_for_each(|step| check.check_step(step))?;
+    super::prefixes::check(state, check.written.values().copied())
 }
 
 /// Checks that a user with the permissions `access` may change or remove `object`.

@@ -211,7 +211,7 @@ impl FieldValidator {
         }
     }
 
-    /// Checks the name of a service or network, which need not exist yet.
+    /// Checks the name of a service, which need not exist yet.
     fn check_name(&mut self, field: &str, name: &str) {
         if let Err(error) = selector::validate_member_name(name) {
             self.add(field, error.to_string(), error.hint());

@@ -59,7 +59,7 @@ pub(super) fn network(text: &str) -> Result<NetworkMember, String> {
     let alias = |part: &str| part.strip_prefix("alias=").map(str::to_owned);
     let aliases = parts.map(alias).collect::<Option<Vec<_>>>();
     Ok(NetworkMember {
-        name: member_name(name.strip_prefix("name=").unwrap_or(name))?,
+        name: crate::args::field::network_name(name.strip_prefix("name=").unwrap_or(name))?,
         aliases: aliases.ok_or("expected alias=NAME after the name, like edge,alias=api")?,
         ..NetworkMember::default()
     })

@@ -44,8 +44,8 @@ mod tests {
             ..Default::default()
         };
         assert!(create(&network("front").into_any(), vec![1; 16]).is_ok());
-        let status = create(&network("Front").into_any(), vec![1; 16]).expect_err("no name");
-        assert_error(&status, Code::BadField, "'Front'", "a-z");
+        let status = create(&network("front/").into_any(), vec![1; 16]).expect_err("no name");
+        assert_error(&status, Code::BadField, "'front/'", "letters");
         for other in [
             Cluster::default().into_any(),
             Node::default().into_any(),

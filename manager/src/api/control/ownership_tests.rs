@@ -353,6 +353,33 @@ fn stack_cannot_name_an_object_after_the_id_prefix_of_another_object() {
 }
 
 #[test]
+fn stack_and_a_service_outside_it_never_share_a_prefix() {
+    let outside = |state: &mut State, access: &UserAccess, name: &str| {
+        code(create_service(state, access, |spec| {
+            (spec.name, spec.stack) = (name.into(), String::new())
+        }))
+    };
+    let mut state = cluster();
+    assert_eq!(
+        outside(&mut state, &admin(), "billing_web"),
+        Some(Code::OtherOwner)
+    );
+    for name in ["billing_web", "shop_web", "my_web"] {
+        assert_eq!(
+            outside(&mut state, &deployer("shop"), name),
+            Some(Code::Denied),
+            "{name}"
+        );
+    }
+    assert_eq!(outside(&mut state, &admin(), "my_web"), None);
+    assert_eq!(
+        code(store_config(&mut state, &admin(), "my", "my_conf", 30)),
+        Some(Code::NameTaken)
+    );
+    assert_eq!(code(store_config(&mut state, &admin(), "", "my_conf", 30)), None);
+}
+
+#[test]
 fn deployer_cannot_create_a_network_for_another_stack() {
     for (stack, name) in [("billing", "billing_x"), ("", "front")] {
         let network = Network {

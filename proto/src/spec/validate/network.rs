@@ -103,7 +103,9 @@ impl FieldValidator {
         }
         let mut known = BTreeSet::new();
         for (field, network) in with_field_paths("networks", &spec.networks, MAX_LIST_ENTRIES) {
-            self.check_name(&field, &network.name);
+            if let Err(error) = crate::selector::validate_network_name(&network.name) {
+                self.add(&field, error.to_string(), error.hint());
+            }
             self.check_unique(known.insert(&network.name), &field, &network.name);
             for alias in &network.aliases {
                 self.check_alias(&field, alias);

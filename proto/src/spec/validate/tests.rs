@@ -160,7 +160,7 @@ fn all_service_spec_errors_are_reported_with_hints() {
     assert_eq!(
         messages,
         [
-            "name: 'Web' is not a valid name; use a-z, 0-9 and '-', start with a letter, end without '-', at most 63 \
+            "name: 'Web' is not a valid name; use a-z, 0-9, '-' and '_', start and end with a letter or digit, at most 63 \
              characters",
             "replicas: 100001; the limit is 100000; use a smaller value",
             "ports[0].host: 0 is not a port; use 1 to 65535",

@@ -21,14 +21,10 @@ type ServiceCounts<'a> = BTreeMap<&'a str, usize>;
 /// Validates the name and the labels of a new network.
 pub(crate) fn check(network: &Network) -> Result<(), Status> {
     match network.stack.is_empty() {
-        true => check::name(&network.name)?,
-        false if network.name.starts_with(&format!("{}_", network.stack)) => check_name(&network.name)?,
-        false => {
-            return Err(check::invalid(
-                "name",
-                "the name of a stack's network must start with the stack's name, as in shop_front",
-            ));
-        }
+        true => selector::validate_network_name(&network.name)
+            .and(selector::reject_id(&network.name))
+            .map_err(|error| check::bad_name(&error))?,
+        false => check_deployed_name(&network.stack, &network.name)?,
     }
     if !network.shared_with.is_empty() {
         return Err(check::invalid(

@@ -130,7 +130,7 @@ fn resolve_one(
     };
     // An existing service keeps its name even if that would no longer be valid.
     if requested.stack.is_empty() && current.is_none_or(|old| old.name != requested.name) {
-        check::name(&requested.name)?;
+        bulkhead_proto::selector::reject_id(&requested.name).map_err(|error| check::bad_name(&error))?;
     }
     if current.is_some_and(|old| old.stack != requested.stack) {
         return Err(check::invalid(
