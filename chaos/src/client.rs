@@ -218,6 +218,7 @@ impl ControlApiClient {
             selector: spec.name.clone(),
             spec: Some(spec),
             version,
+            raise_version: false,
         };
         let send = |mut control: Control, request| async move { control.update_service(request).await };
         self.send_with_retry(RPC_TIMEOUT, request, send).await

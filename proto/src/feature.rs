@@ -17,6 +17,9 @@ pub const FEATURE_VERSION: u32 = 2;
 pub enum GatedFeature {
     /// The field `ServiceSpec.pull_policy`.
     StoredPullPolicy,
+    /// `ServiceSpec.job`, `container_labels`, `discard_logs` and `docker_notation`, `Network.docker`, `Node.docker_name`, and less
+    /// than 0.01 CPUs.
+    DockerSettings,
     /// The names of services and networks that only Docker allowed before. Release 0.1 takes each prefix for a stack.
     DockerNames,
     /// Relying on the field `LogUp.complete`, which release 0.1 neither sends nor relays.
@@ -145,6 +148,7 @@ impl GatedFeature {
         match self {
             Self::StoredPullPolicy => (2, "storing a service's pull policy"),
             Self::DockerNames => (2, "a service or network with such a name"),
+            Self::DockerSettings => (2, "this setting of Docker's API"),
             Self::CompleteLogs => (2, "detecting a truncated log"),
             Self::LongKeyHistory => (2, "keeping a long history of a manager's keys"),
             Self::ManagerHistory => (2, "keeping a signed history of the managers"),

@@ -192,6 +192,7 @@ pub(super) async fn redeploy(managers: Vec<Control>, stack: &str, name: &str) ->
             selector: selector.clone(),
             spec: Some(spec),
             version: service.meta.as_ref().map_or(0, |meta| meta.version),
+            raise_version: false,
         };
         let response = within(REQUEST_TIMEOUT, control.update_service(request)).await;
         let Err(status) = response else {

@@ -275,6 +275,7 @@ fn create_request((name, labels): (&str, &[Label]), value: &[u8], replace: bool)
         labels: labels.to_vec(),
         replace,
         stack: String::new(),
+        keep_value: false,
     }
 }
 

@@ -98,6 +98,7 @@ pub async fn send_update(
             selector: text::id(&service.id),
             spec: Some(spec.clone()),
             version: service.meta.as_ref().map_or(0, |m| m.version),
+            raise_version: false,
         };
         match connection
             .change(&subject, request, Control::update_service)

@@ -62,6 +62,12 @@ pub struct SpecJson {
     resources: BTreeMap<String, u64>,
     platform: Option<String>,
     pull_policy: Option<String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    container_labels: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    max_concurrent: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    log_driver: Option<&'static str>,
     priority: i32,
     placement: &'static str,
     spread: Vec<String>,
@@ -172,6 +178,9 @@ impl From<&ServiceSpec> for SpecJson {
                 .map(|resource| (resource.name.clone(), resource.amount))
                 .collect(),
             platform: (!spec.platform.is_empty()).then(|| spec.platform.clone()),
+            container_labels: text::labels(&spec.container_labels),
+            max_concurrent: spec.job.map(|job| job.max_concurrent),
+            log_driver: spec.discard_logs.then_some("none"),
             pull_policy: (!spec.pull_policy.is_empty()).then(|| spec.pull_policy.clone()),
             priority: spec.priority,
             placement: if spec.pack { "pack" } else { "spread" },

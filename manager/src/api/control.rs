@@ -156,7 +156,9 @@ impl Service for ControlService {
         let (kind, id) = (object.kind(), &request.request_id);
         kind.write_permission().check(&caller.access)?;
         let decide = |state| async move {
-            ids::plan_creation(&state, id, kind, |assigned| create::create(object, assigned))
+            ids::plan_creation(&state, id, kind, |assigned| {
+                create::create(&state, object, assigned)
+            })
         };
         self.plan_and_commit(&caller, id, kind, decide)
             .await

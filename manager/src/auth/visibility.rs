@@ -51,6 +51,7 @@ pub(crate) fn public_node(node: &Node) -> Node {
         meta: node.meta.clone(),
         id: node.id.clone(),
         name: node.name.clone(),
+        docker_name: node.docker_name.clone(),
         role: node.role,
         availability: node.availability,
         labels: node.labels.clone(),

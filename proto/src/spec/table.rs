@@ -8,9 +8,10 @@
 
 use super::generate::spec_table;
 use crate::wire::{
-    AccessPolicy, BindMount, ConfigReference, Constraint, Dependency, Egress, ExtraHost, GenericResource,
-    HealthCheck, Label, NetworkMember, PublishedPort, Resources, RestartPolicy, Schedule, SecretReference,
-    ServiceSpec, Sysctl, TmpfsMount, Ulimit, UpdatePolicy, UploadMount, Upstream, VolumeMount,
+    AccessPolicy, BindMount, ConfigReference, Constraint, Dependency, DockerNotation, Egress, ExtraHost,
+    GenericResource, HealthCheck, Job, Label, NetworkMember, PublishedPort, Resources, RestartPolicy,
+    Schedule, SecretReference, ServiceSpec, Sysctl, TmpfsMount, Ulimit, UpdatePolicy, UploadMount, Upstream,
+    VolumeMount,
 };
 
 spec_table! {
@@ -28,6 +29,7 @@ spec_table! {
     working_dir: String                     = ReplacesTasks, Signed,   [sandbox docker];
     init: bool                              = ReplacesTasks, Signed,   [sandbox docker];
     health: Option<HealthCheck>             = ReplacesTasks, Signed,   [docker];
+    discard_logs: bool                      = ReplacesTasks, Signed,   [sandbox docker];
     stop_signal: u32                        = ReplacesTasks, Signed,   [sandbox docker];
     stop_grace_ms: u64                      = ReplacesTasks, Signed,   [sandbox docker];
 
@@ -78,6 +80,8 @@ spec_table! {
     force_update: u64                       = ReplacesTasks, Unsigned, [docker];
     depends_on: Vec<Dependency>             = KeepsTasks,    Unsigned, [];
     schedule: Option<Schedule>              = KeepsTasks,    Unsigned, [];
+    job: Option<Job>                        = ReplacesTasks, Unsigned, [docker];
+    container_labels: Vec<Label>            = ReplacesTasks, Unsigned, [docker];
     labels: Vec<Label>                      = KeepsTasks,    Unsigned, [docker];
 
     // Who may connect. A manager is the CA, so it can pose as any client in any case.
@@ -87,6 +91,9 @@ spec_table! {
 
     // Only a record of the stack file. The digest that the policy led to is signed.
     pull_policy: String                     = KeepsTasks,    Unsigned, [];
+
+    // Only a record of a request, which is checked against the other fields whenever it is read.
+    docker_notation: Vec<DockerNotation>    = KeepsTasks,    Unsigned, [];
 
     // The managers set these. The definition has the digests of the content that the ids refer to.
     image_id: Vec<u8>                       = ReplacesTasks, Unsigned, [];

@@ -80,6 +80,8 @@ pub fn validate_spec(spec: &ServiceSpec) -> Result<(), Vec<FieldError>> {
     let mut check = FieldValidator::default();
     check.check_name("name", &spec.name);
     check.check_labels("labels", &spec.labels);
+    check.check_labels("container_labels", &spec.container_labels);
+    check.check_len("docker_notation", &spec.docker_notation, MAX_LIST_ENTRIES);
     check.at_most("replicas", spec.replicas, limits::MAX_REPLICAS);
     check.check_image(&spec.image_name);
     check.check_platform(&spec.platform);

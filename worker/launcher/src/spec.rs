@@ -173,15 +173,15 @@ fn validate_limits(spec: &TaskSpec) -> Result<(), LauncherError> {
     require(
         limits
             .cpu_millis
-            .is_none_or(|millis| (10..=10_000_000).contains(&millis)),
-        "the CPU limit must be from 0.01 to 10000",
+            .is_none_or(|millis| (1..=10_000_000).contains(&millis)),
+        "the CPU limit must be from 0.001 to 10000",
     )?;
     require(
         (1..=10_000).contains(&limits.cpu_weight),
         "the CPU weight must be from 1 to 10000",
     )?;
     require(
-        (256 << 10..=1 << 30).contains(&limits.log_bytes),
+        limits.log_bytes == 0 || (256 << 10..=1 << 30).contains(&limits.log_bytes),
         "the log size must be from 256 KiB to 1 GiB",
     )?;
     require(spec.stop_signal <= 64, "the stop signal is above 64")?;

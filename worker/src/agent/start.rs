@@ -49,6 +49,7 @@ pub(super) fn task_spec(
         limit: _,
         default_limit: _,
         reservation,
+        discard_logs,
         stop_signal,
         stop_grace_ms,
         // The code below reads these from the spec.
@@ -106,7 +107,10 @@ pub(super) fn task_spec(
         image_mounts: uploads.iter().map(image_mount).collect(),
         host_network: *host_network,
         options: options(assignment, image, services),
-        limits: task_limits(assignment.spec.effective_limit(), reservation.unwrap_or_default()),
+        limits: TaskResourceLimits {
+            log_bytes: if *discard_logs { 0 } else { limits::TASK_LOG_BYTES },
+            ..task_limits(assignment.spec.effective_limit(), reservation.unwrap_or_default())
+        },
         secrets: assignment
             .file_mounts
             .iter()
@@ -300,7 +304,6 @@ fn task_limits(requested: wire::Resources, reserved: wire::Resources) -> TaskRes
         pids,
         // A value above `u32::MAX` millicores exceeds any machine and is treated as unlimited.
         cpu_millis: u32::try_from(cpu_millis).ok().filter(|millis| *millis > 0),
-        log_bytes: limits::TASK_LOG_BYTES,
         ..TaskResourceLimits::default()
     }
 }

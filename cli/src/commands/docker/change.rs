@@ -212,6 +212,7 @@ async fn update_service(
         selector: text::id(&service.id),
         spec: Some(spec),
         version: version.map_err(|_| bad_request("the parameter 'version' is missing"))?,
+        raise_version: false,
     };
     let target = format!("service {}", current.name);
     connection

@@ -13,8 +13,6 @@ pub(super) struct UnsupportedDockerFlags {
     #[arg(long = "endpoint-mode", value_name = "MODE", hide = true, value_parser = endpoint_mode)]
     _endpoint_mode: Option<String>,
     #[arg(long, hide = true)]
-    log_driver: Option<String>,
-    #[arg(long, hide = true)]
     log_opt: Vec<String>,
     #[arg(short, long, hide = true)]
     tty: bool,
@@ -33,8 +31,8 @@ impl UnsupportedDockerFlags {
     pub(super) fn notes(&self) -> impl Iterator<Item = String> {
         let flags = [
             (
-                self.log_driver.is_some() || !self.log_opt.is_empty(),
-                "--log-driver or --log-opt",
+                !self.log_opt.is_empty(),
+                "--log-opt",
                 "use 'bulkhead service logs', or forward all logs of a worker with its --send-logs flag",
             ),
             (

@@ -349,6 +349,9 @@ struct ProcessFlags {
     /// Override the image's working directory
     #[arg(short, long, value_name = "DIR")]
     workdir: Option<String>,
+    /// Keep the output of the tasks on their nodes (local or json-file), or discard it (none)
+    #[arg(long, value_name = "DRIVER", value_parser = ["local", "json-file", "none"])]
+    log_driver: Option<String>,
     /// Override the image's stop signal, like SIGINT
     #[arg(long, value_name = "SIGNAL", value_parser = value::stop_signal)]
     stop_signal: Option<u32>,
@@ -379,6 +382,9 @@ impl ProcessFlags {
         }
         if let Some(directory) = &self.workdir {
             spec.working_dir.clone_from(directory);
+        }
+        if let Some(driver) = &self.log_driver {
+            spec.discard_logs = driver == "none";
         }
         spec.stop_signal = self.stop_signal.unwrap_or(spec.stop_signal);
         spec.init = self.init.unwrap_or(spec.init);

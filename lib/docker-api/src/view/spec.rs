@@ -64,6 +64,9 @@ pub(super) fn service_spec(spec: &wire::ServiceSpec) -> ServiceSpec {
         force_update,
         // A client can set these, but they are not reported.
         shm_bytes: _,
+        job: _,
+        container_labels: _,
+        discard_logs: _,
         host_network: _,
     } = DockerSpec::of(spec);
     let mounts = volumes

@@ -8,6 +8,7 @@ pub(crate) mod pending_joins;
 pub(crate) mod providers;
 mod reboot;
 
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::Role;
 use bulkhead_proto::wire::change::Change as Step;
 use bulkhead_proto::wire::{
@@ -94,6 +95,13 @@ pub(super) fn update(state: &State, request: &UpdateNodeRequest) -> Result<Plann
     }
     check::labels(&request.label_add)?;
     let mut new = node.clone();
+    if let Some(name) = &request.docker_name {
+        GatedFeature::DockerSettings.require(crate::queries::feature_version(state))?;
+        if !name.is_empty() {
+            check::file_name(name)?;
+        }
+        new.docker_name.clone_from(name);
+    }
     if request.clear_alarm {
         new.clone_alarm = None;
         new.clone_seen_at = 0;

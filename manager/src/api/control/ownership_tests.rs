@@ -387,8 +387,8 @@ fn deployer_cannot_create_a_network_for_another_stack() {
             stack: stack.into(),
             ..Default::default()
         };
-        let created = commit(&mut cluster(), &deployer("shop"), |_| {
-            create::create(&network.into_any(), vec![30; 16])
+        let created = commit(&mut cluster(), &deployer("shop"), |view| {
+            create::create(view, &network.into_any(), vec![30; 16])
         });
         assert_eq!(code(created), Some(Code::Denied), "{name}");
     }

@@ -26,7 +26,7 @@ use crate::api::control::images::admission::check_restored_image;
 use crate::api::control::images::definitions::check_signed;
 use crate::controllers::scheduler::SchedulerCache;
 use crate::ownership::ports::find_taken_port;
-use crate::plan::{AtomicChangeSet, ControllerPlan};
+use crate::plan::{AtomicChangeSet, ControllerPlan, written};
 use crate::queries::is_update_in_progress;
 use crate::stack_limits;
 use crate::volumes::anonymous;
@@ -45,15 +45,15 @@ pub(super) const MAX_SLOTS_PER_PASS: usize = 4_096;
 const MAX_DELETIONS_PER_PASS: usize = 500;
 
 /// Returns a service's tasks in the slots (replica positions) that need reconciliation, including slots above
-/// the replica count. If the service is global or must leave a drained node, all slots are included, because they
-/// then depend on each other.
+/// the replica count. If the service is global, is a job with a concurrency limit, or must leave a drained node, all slots
+/// are included, because they then depend on each other.
 fn collect_slots<'a>(
     cache: &'a SchedulerCache,
     service: &wire::Service,
     dirty: &mut ReplicaSlotsToReconcile,
 ) -> Slots<'a> {
     let latest = current_spec(service);
-    if latest.is_some_and(|spec| spec.global) {
+    if latest.is_some_and(|spec| spec.global || max_concurrent(spec).is_some()) {
         *dirty = ReplicaSlotsToReconcile::all();
     }
     let surplus = latest.map_or(0, |spec| spec.replicas).saturating_add(1);
@@ -69,6 +69,16 @@ fn collect_slots<'a>(
         return collect_slots(cache, service, dirty);
     }
     slots
+}
+
+/// Returns how many slots of a job may run at a time, unless all of them may.
+fn max_concurrent(spec: &wire::ServiceSpec) -> Option<usize> {
+    let limit = spec.job?.max_concurrent;
+    (1..spec.replicas).contains(&limit).then_some(limit as usize)
+}
+
+fn has_live_task(tasks: &[&wire::Task]) -> bool {
+    tasks.iter().any(|task| task.is_live())
 }
 
 /// Returns whether any of the tasks is serving on a drained node.
@@ -249,10 +259,16 @@ impl<'a> ReconcilePass<'a> {
             );
             plan.wake_at(self.now_ms.saturating_add(drain::RECHECK_INTERVAL_MS));
         }
+        let active = || slots.values().filter(|tasks| has_live_task(tasks)).count();
+        let mut free = max_concurrent(self.spec).map(|limit| limit.saturating_sub(active()));
         while plan.steps.len() < MAX_SLOTS_PER_PASS
             && let Some(slot) = desired.next(dirty)
         {
-            plan.steps.extend(match slots.get(&slot) {
+            let is_idle = slots.get(&slot).is_none_or(|tasks| !has_live_task(tasks));
+            if is_idle && free == Some(0) {
+                continue;
+            }
+            let step = match slots.get(&slot) {
                 // A slot that is new, or is needed again, would start with the newest spec.
                 tasks
                     if is_held
@@ -267,7 +283,14 @@ impl<'a> ReconcilePass<'a> {
                 }
                 None if due.as_ref().is_some_and(|due| !due.should_start(None)) => None,
                 None => Some(self.fill_slot(slot)),
-            });
+            };
+            if let (Some(free), Some(step)) = (&mut free, &step)
+                && is_idle
+                && written::<wire::Task>(&step.changes).any(wire::Task::is_live)
+            {
+                *free -= 1;
+            }
+            plan.steps.extend(step);
         }
         plan
     }

@@ -22,6 +22,14 @@ use super::replicated::Slots;
 /// Returns the effective policy: the rollback policy during a rollback, if there is one, and otherwise the
 /// update policy.
 pub(crate) fn policy(service: &wire::Service, spec: &wire::ServiceSpec) -> UpdatePolicy {
+    if spec.job.is_some() {
+        // As in Docker, a new run ends the previous one at once, and only the job's own limit paces it.
+        return UpdatePolicy {
+            parallelism: limits::MAX_REPLICAS,
+            failure_action: FailureAction::Continue.into(),
+            ..UpdatePolicy::default()
+        };
+    }
     let is_rollback = service.update.as_ref().is_some_and(|status| status.is_rollback);
     let rollback_policy = spec.rollback.filter(|_| is_rollback);
     rollback_policy.or(spec.update).unwrap_or_default()

@@ -8,7 +8,7 @@ use crate::constraint::{NodeAttribute, PlacementConstraint};
 use crate::limits;
 use crate::wire::ServiceSpec;
 
-const CPU_MILLIS: RangeInclusive<u64> = 10..=10_000_000;
+const CPU_MILLIS: RangeInclusive<u64> = 1..=10_000_000;
 
 impl FieldValidator {
     pub(super) fn check_constraints(&mut self, spec: &ServiceSpec) {
@@ -31,7 +31,7 @@ impl FieldValidator {
         for (of, amounts) in [("reservation", reserved), ("limit", limit)] {
             if amounts.cpu_millis != 0 && !CPU_MILLIS.contains(&amounts.cpu_millis) {
                 let problem = format!("{} millicores is out of range", amounts.cpu_millis);
-                self.add(&format!("{of}.cpu"), problem, "use 0.01 to 10000 CPUs");
+                self.add(&format!("{of}.cpu"), problem, "use 0.001 to 10000 CPUs");
             }
             if amounts.memory_bytes != 0 && !MEMORY_BYTES.contains(&amounts.memory_bytes) {
                 let problem = format!("{} bytes is out of range", amounts.memory_bytes);

@@ -372,7 +372,7 @@ fn out_of_range_numbers_in_service_spec_are_rejected() {
         })
     };
     check(
-        |spec| spec.limit = resources(9, (4 << 20) - 1, 100_001),
+        |spec| spec.limit = resources(10_000_001, (4 << 20) - 1, 100_001),
         &["limit.cpu", "limit.memory", "limit.pids"],
     );
     check(

@@ -132,13 +132,14 @@ pub struct LogWriter {
     number: u64,
     written: u64,
     max_file_bytes: u64,
+    discards_output: bool,
     is_minimal: bool,
     lost_bytes: u64,
 }
 
 impl LogWriter {
     /// Creates a task's log in `directory`. The current and the previous log file together hold at most
-    /// `total` bytes.
+    /// `total` bytes. If that is 0, the log has no output.
     pub fn create(directory: OwnedFd, total: u64) -> io::Result<LogWriter> {
         let file = new_file(&directory, 0)?;
         let bound = (total / 2).max(MIN_FILE_BYTES);
@@ -148,6 +149,7 @@ impl LogWriter {
             number: 0,
             written: HEADER_BYTES as u64,
             max_file_bytes: bound,
+            discards_output: total == 0,
             is_minimal: false,
             lost_bytes: 0,
         })
@@ -160,6 +162,9 @@ impl LogWriter {
 
     /// Appends task output.
     pub fn append(&mut self, stream: LogRecordKind, time_ns: u64, content: &[u8]) {
+        if self.discards_output {
+            return;
+        }
         for piece in content.chunks(MAX_RECORD_BYTES) {
             if self.lost_bytes > 0 {
                 let note = self.lost_bytes.to_string();

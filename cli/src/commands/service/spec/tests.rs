@@ -117,7 +117,8 @@ fn docker_flags_that_behave_differently_in_bulkhead_print_a_note() {
         ("web:1 --read-only=true", Some("--read-only follows the image")),
         ("web:1 -- --read-only", None),
         ("web:1 --appendonly yes", None),
-        ("--log-driver syslog web:1", Some("--log-driver")),
+        ("--log-opt max-size=1m web:1", Some("--log-opt")),
+        ("--log-driver none web:1", None),
         ("--with-registry-auth web:1", Some("registry login")),
         ("--detach=false --endpoint-mode vip web:1", None),
     ] {

@@ -121,6 +121,7 @@ fn service_from_before_the_rule_keeps_its_reserved_port_but_gets_no_other() {
             selector: "shop_git".into(),
             version: service.version(),
             spec: Some(spec),
+            raise_version: false,
         };
         let updated = commit(&mut state, &admin(), |view| services::update(view, &request, 2));
         assert_eq!(code(updated), expected, "{ports:?}");

@@ -32,6 +32,8 @@ fn public_spec(state: &State, spec: &ServiceSpec) -> ServiceSpec {
         labels: spec.labels.clone(),
         replicas: spec.replicas,
         global: spec.global,
+        job: spec.job,
+        container_labels: spec.container_labels.clone(),
         image_name: spec.image_name.clone(),
         ports: spec.ports.clone(),
         networks: spec.networks.iter().filter(is_visible).cloned().collect(),
@@ -296,6 +298,10 @@ mod tests {
             }],
             environment: vec!["PASSWORD=canary".into()],
             command: vec!["canary".into()],
+            docker_notation: vec![bulkhead_proto::wire::DockerNotation {
+                field: "TaskTemplate.ContainerSpec.Healthcheck".into(),
+                json: "canary".into(),
+            }],
             ..Default::default()
         };
         let redacted = public_spec(&state([]), &spec);

@@ -32,6 +32,16 @@ pub(crate) fn check(network: &Network) -> Result<(), Status> {
             "share the network with `bulkhead stack share`",
         ));
     }
+    let encrypted = network
+        .docker
+        .as_ref()
+        .and_then(|flags| flags.encrypted.as_deref());
+    if !matches!(encrypted, None | Some("" | "true" | "True" | "1")) {
+        return Err(check::invalid(
+            "encrypted",
+            "every network is encrypted; the value must be empty or true",
+        ));
+    }
     check::labels(&network.labels)
 }
 

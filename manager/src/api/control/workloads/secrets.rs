@@ -26,14 +26,16 @@ pub(crate) fn create(
     let id = new_id(&request.secret_id)?;
     check::file_name(&request.name)?;
     check::labels(&request.labels)?;
-    values::check_size("secret", value.len(), limits::MAX_SECRET_BYTES)?;
     let old = state.named::<Secret>(&request.name).filter(|_| request.replace);
+    if !request.keep_value || old.is_none() {
+        values::check_size("secret", value.len(), limits::MAX_SECRET_BYTES)?;
+    }
     let old_owner = old.map(|old| old.stack.as_str());
     let stack = values::owner(state, Kind::Secret, &request.name, &request.stack, old_owner)?;
     // This comes before the comparison, so that the error does not reveal whether a guess is right.
     old.map_or(Ok(()), |old| values::check_replaceable(state, old))?;
     if let Some(old) = old
-        && has_value(old, value, cluster, ring)?
+        && (request.keep_value || has_value(old, value, cluster, ring)?)
     {
         return Ok(PlannedTransaction::edit(old, |secret| {
             secret.labels.clone_from(&request.labels)

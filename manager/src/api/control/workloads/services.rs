@@ -63,6 +63,11 @@ pub(crate) fn update(
     if new.versions != service.versions {
         super::stacks::leave_deployment(state, service, &mut new)?;
     }
+    if request.raise_version {
+        return Ok(PlannedTransaction::about(&service.id)
+            .unless_changed(service)
+            .replace(new));
+    }
     Ok(PlannedTransaction::change(service, new))
 }
 
@@ -216,6 +221,7 @@ pub(crate) fn resolve(
     if !GatedFeature::StoredPullPolicy.is_enabled(feature_version) {
         spec.pull_policy.clear();
     }
+    with.collect(gate_docker_settings(&mut spec, feature_version))?;
     let mut addresses = requested.ports.iter().filter_map(PublishedPort::listen_address);
     if addresses.any(|address| address.is_unspecified()) {
         let enabled = GatedFeature::SingleFamilyPorts.require(feature_version);
@@ -269,6 +275,28 @@ pub(crate) fn resolve(
         egress::check(state, &spec, current, &with.published_ports)?;
     }
     Ok(spec)
+}
+
+/// Checks that the feature version allows the settings of Docker's API in `spec`. Drops their notation, which has no effect.
+fn gate_docker_settings(spec: &mut ServiceSpec, feature_version: u32) -> Result<(), Status> {
+    let Err(error) = GatedFeature::DockerSettings.require(feature_version) else {
+        return Ok(());
+    };
+    spec.docker_notation.clear();
+    let mut amounts = spec.limit.iter().chain(&spec.reservation);
+    let settings = [
+        (spec.job.is_some(), "a job"),
+        (!spec.container_labels.is_empty(), "container labels"),
+        (spec.discard_logs, "the log driver none"),
+        (
+            amounts.any(|amount| (1..10).contains(&amount.cpu_millis)),
+            "less than 0.01 CPUs",
+        ),
+    ];
+    match settings.into_iter().find(|(is_used, _)| *is_used) {
+        Some((_, setting)) => Err(Code::Unsupported.to_status(format!("{setting}: {error}"), error.hint())),
+        None => Ok(()),
+    }
 }
 
 /// Resolves the images, networks, secrets and configs of a spec to ids, and checks that the service's stack
@@ -477,6 +505,7 @@ mod tests {
             selector: "shop".into(),
             spec: Some(spec),
             version: find::<Service>(state, "shop").expect("there").version(),
+            raise_version: false,
         }
     }
 

@@ -8,6 +8,33 @@ use super::cases::running;
 use super::cluster::{TestCluster, update_state};
 
 #[test]
+fn each_run_of_a_job_completes_all_slots_within_its_concurrency_limit() {
+    let job = |iteration| wire::ServiceSpec {
+        job: Some(wire::Job {
+            max_concurrent: 2,
+            iteration,
+        }),
+        restart: Some(wire::RestartPolicy {
+            condition: wire::RestartCondition::OnFailure.into(),
+            ..Default::default()
+        }),
+        ..TestCluster::spec(5, "good")
+    };
+    let mut cluster = TestCluster::with_service(3, job(1));
+    for iteration in [1, 2] {
+        for slot in 1..=5 {
+            cluster.run(8);
+            let expected = (slot..=5).take(2).map(|slot| (slot, iteration));
+            assert_eq!(cluster.running(), Vec::from_iter(expected));
+            cluster.observe(&cluster.latest_task(slot), TaskState::Complete);
+        }
+        cluster.run(8);
+        assert!(cluster.running().is_empty());
+        cluster.revise(job(iteration + 1));
+    }
+}
+
+#[test]
 fn rolling_update_monitors_each_new_replica_before_replacing_the_next() {
     let mut cluster = running(3, 3);
     cluster.revise(TestCluster::spec(3, "better"));

@@ -242,6 +242,7 @@ pub struct TaskResourceLimits {
     /// The relative CPU share under contention, from 1 to 10,000. The default is 100.
     pub cpu_weight: u32,
     /// The maximum combined size of the task's current and previous log file, in bytes.
+    /// With 0, the task's output is discarded.
     pub log_bytes: u64,
 }
 

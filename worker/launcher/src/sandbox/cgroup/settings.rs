@@ -6,6 +6,8 @@ use bulkhead_launcher_protocol::message::TaskResourceLimits;
 /// The CFS bandwidth period, which is the kernel's default. A shorter period smooths latency but costs more
 /// context switches.
 const PERIOD_US: u64 = 100_000;
+/// The period for less than 0.01 CPUs, because the kernel accepts no quota below 1 ms.
+const LONG_PERIOD_US: u64 = 1_000_000;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct CgroupSetting {
@@ -25,9 +27,13 @@ pub(super) fn settings(
         optional,
     };
     let memory = limits.memory_bytes.to_string();
+    let period_us = match limits.cpu_millis {
+        Some(0..10) => LONG_PERIOD_US,
+        _ => PERIOD_US,
+    };
     let quota = limits
         .cpu_millis
-        .map(|millis| u64::from(millis) * PERIOD_US / 1_000);
+        .map(|millis| u64::from(millis) * period_us / 1_000);
     let mut all = Vec::new();
     for controller in controllers {
         match (version, controller.as_str()) {
@@ -48,7 +54,7 @@ pub(super) fn settings(
                 let limit = quota.map_or("-1".to_owned(), |quota| quota.to_string());
                 all.extend([
                     set("cpu.shares", shares.max(2).to_string(), false),
-                    set("cpu.cfs_period_us", PERIOD_US.to_string(), true),
+                    set("cpu.cfs_period_us", period_us.to_string(), true),
                     set("cpu.cfs_quota_us", limit, quota.is_none()),
                 ]);
             }
@@ -56,7 +62,7 @@ pub(super) fn settings(
                 let limit = quota.map_or("max".to_owned(), |quota| quota.to_string());
                 all.extend([
                     set("cpu.weight", limits.cpu_weight.to_string(), false),
-                    set("cpu.max", format!("{limit} {PERIOD_US}"), false),
+                    set("cpu.max", format!("{limit} {period_us}"), false),
                 ]);
             }
             _ => {}

@@ -261,6 +261,7 @@ fn update(
         selector: name.into(),
         spec: Some(spec),
         version: stored.meta.as_ref().expect("stored").version,
+        raise_version: false,
     };
     services::update(state, &request, 8)
 }
