@@ -192,6 +192,16 @@ impl TestCluster {
         command
     }
 
+    /// Returns a port of 127.0.0.1 that only this test uses. Any socket could take an ephemeral port before the test binds it.
+    pub fn localhost_port(&self) -> u16 {
+        let slot = self
+            .network()
+            .split('.')
+            .nth(1)
+            .and_then(|octet| octet.parse::<u16>().ok());
+        24_000 + slot.expect("the network has three octets")
+    }
+
     /// Runs `bulkhead` with these arguments.
     pub fn run(&self, line: &str) -> CommandOutput {
         self.run_with_input(line, b"")

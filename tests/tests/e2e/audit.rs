@@ -63,7 +63,7 @@ fn every_manager_records_each_operation_once_in_its_audit_log() {
     if !has_root() {
         return;
     }
-    let cluster = TestCluster::with_fast_failover(3, 2);
+    let cluster = TestCluster::up(3, 2);
     let admin = text(&cluster.list("user ls")[0], "name");
     let joined: Vec<String> = records(&cluster, "audit", "join")
         .into_iter()
@@ -115,7 +115,7 @@ fn every_manager_records_each_operation_once_in_its_audit_log() {
         socket.display()
     ));
     for _ in 0..2 {
-        // The command fails while a worker reconnects, which these short timeouts cause on a busy machine.
+        // The command fails while a worker reconnects.
         eventually("the logs are complete", || {
             let output = cluster.run("service logs web");
             (output.code == 0).then_some(()).ok_or_else(|| output.describe())

@@ -67,6 +67,7 @@ fn locked_managers_wait_for_the_unlock_key_and_then_catch_up_with_the_cluster() 
         return;
     }
     let cluster = TestCluster::with_fast_failover(3, 1);
+    cluster.ok("cluster update --node-timeout 2m"); // only managers fail here
     cluster.pack("web:1");
     cluster.secret("db-password", CANARY);
     cluster.ok("service create -d --name web --secret db-password web:1");

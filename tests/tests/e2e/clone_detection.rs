@@ -19,7 +19,7 @@ fn reuse_of_an_old_node_key_revokes_a_worker_but_only_raises_an_alarm_for_a_mana
     if !has_root() {
         return;
     }
-    let cluster = TestCluster::with_fast_failover(3, 2);
+    let cluster = TestCluster::up(3, 2);
     cluster.pack("web:1");
     cluster.ok("service create -d --name web --replicas 2 web:1");
     cluster.until_running("web", 2);

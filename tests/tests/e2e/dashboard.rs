@@ -106,7 +106,7 @@ fn dashboard_follows_the_cluster_within_the_permissions_of_its_user() {
     if !has_root() {
         return;
     }
-    let cluster = TestCluster::with_fast_failover(1, 1);
+    let cluster = TestCluster::up(1, 1);
     cluster.pack("web:1");
     cluster.secret("password", PLANTED.as_bytes());
     cluster.ok(&format!(

@@ -1,7 +1,5 @@
 //! Tests `exec`, `run`, `port-forward` and `cp` through any manager, and health checks.
 
-use std::net::TcpListener;
-
 use bulkhead_tests::{CommandOutputReader, TestCluster, eventually, get, has_root};
 
 #[test]
@@ -122,11 +120,10 @@ fn port_forward_reaches_an_unpublished_port_and_fails_if_nothing_listens() {
         .run("port-forward web 0:81")
         .assert_error(1, "BH-E0106")
         .assert_contains("refused");
-    let free = TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
-    let address = free.expect("a free port");
-    let line = format!("port-forward web {}:80", address.port());
+    let port = cluster.localhost_port();
+    let line = format!("port-forward web {port}:80");
     let _forwarding = CommandOutputReader::start(&mut cluster.command(&line));
-    eventually("the task responds", || get(&address.to_string(), "/"));
+    eventually("the task responds", || get(&format!("127.0.0.1:{port}"), "/"));
     eventually("the connection is in the audit log", || {
         let log = cluster.ok("audit");
         log.contains("connecting to port 80 in task web.1")

@@ -292,7 +292,7 @@ fn published_port_responds_on_every_worker() {
     if !has_root() {
         return;
     }
-    let cluster = TestCluster::with_fast_failover(1, 2);
+    let cluster = TestCluster::up(1, 2);
     cluster.pack("web:1");
     cluster.ok("service create -d --name web --publish 8080:80 --publish 5300-5301:80-81/udp web:1");
     let node = text(&cluster.until_running("web", 1)[0], "node");

@@ -83,6 +83,7 @@ fn exporter_and_support_bundle_report_dead_nodes_and_reveal_no_secret() {
         return;
     }
     let cluster = TestCluster::with_fast_failover(2, 1);
+    cluster.ok("cluster update --node-timeout 2m"); // only managers fail here
     cluster.pack("web:1");
     cluster.secret("password", PLANTED.as_bytes());
     cluster

@@ -14,12 +14,6 @@ fn chaos_run(cluster: &TestCluster, port: u16, length: &str, fault: &str) -> Com
     ))
 }
 
-/// Returns a port that is free on 127.0.0.1, where the run also listens and which all tests share.
-fn free_port() -> u16 {
-    let free = std::net::TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr());
-    free.expect("find a free port").port()
-}
-
 #[test]
 fn chaos_test_of_a_stack_measures_downtime_and_reverts_its_faults() {
     if !has_root() {
@@ -27,7 +21,7 @@ fn chaos_test_of_a_stack_measures_downtime_and_reverts_its_faults() {
     }
     let cluster = TestCluster::with_fast_failover(1, 1);
     cluster.pack("web:1");
-    let port = free_port();
+    let port = cluster.localhost_port();
     let stack = format!(
         "name: shop\nvolumes: {{data: {{}}}}\n\
          services: {{db: {{image: 'web:1', ports: ['{port}:80'], volumes: ['data:/data']}}}}\n"
@@ -96,7 +90,7 @@ fn replicated_stack_serves_every_request_while_the_leader_fails_over_with_the_de
     }
     let cluster = TestCluster::up(3, 2);
     cluster.pack("web:1");
-    let port = free_port();
+    let port = cluster.localhost_port();
     let stack = format!(
         "name: shop\nservices: {{web: {{image: 'web:1', ports: ['{port}:80'], deploy: {{replicas: 2}}}}}}\n"
     );
@@ -125,7 +119,7 @@ fn each_fault_of_a_service_fails_requests_and_ends_by_itself() {
         return;
     }
     cluster.pack("web:1");
-    let port = free_port();
+    let port = cluster.localhost_port();
     let stack = format!(
         "
 name: shop

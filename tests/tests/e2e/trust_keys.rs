@@ -7,7 +7,7 @@ fn tuf_keys_can_be_created_shared_and_rotated_without_restarting_tasks() {
     if !has_root() {
         return;
     }
-    let cluster = TestCluster::with_fast_failover(1, 2);
+    let cluster = TestCluster::up(1, 2);
     cluster.pack("web:1");
     cluster.ok("service create --name web --constraint node.hostname==worker-1 web:1");
     let pids = cluster.pids("web");

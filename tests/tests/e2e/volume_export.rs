@@ -142,7 +142,7 @@ fn task_paused_for_a_volume_export_resumes_even_if_the_export_fails() {
     if !has_root() {
         return;
     }
-    let cluster = TestCluster::with_fast_failover(1, 1);
+    let cluster = TestCluster::up(1, 1);
     if cluster
         .ok("node inspect worker-1")
         .contains("volumes cannot have a size limit")
