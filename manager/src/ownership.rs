@@ -2,8 +2,9 @@
 //!
 //! `check_changes` checks every transaction of every user before it is committed, whichever request planned
 //! it. `withheld_object` lets the scheduler stop the tasks that use an object which is no longer shared with
-//! their stack. `ports` decides who owns the ports of the hosts.
+//! their stack. `ports` decides who owns the ports of the hosts, and `assigned_ports` chooses free ones.
 
+pub(crate) mod assigned_ports;
 mod changes;
 mod consent;
 pub(crate) mod ports;

@@ -94,6 +94,8 @@ pub enum GatedFeature {
     SharedSignerHealth,
     /// The wildcard addresses in `PublishedPort.address_v6`. Release 0.1 would reject them, or open the port for both families.
     SingleFamilyPorts,
+    /// The fields `PublishedPort.assigned` and `host_range`.
+    AssignedPorts,
     /// The query `NodeQuery.fault`, and the audit action `FAULT`.
     ServiceFaults,
     /// The field `Node.listen_ports`.
@@ -187,6 +189,7 @@ impl GatedFeature {
                 2,
                 "limiting a published port to IPv4 or IPv6 with the address 0.0.0.0 or [::]",
             ),
+            Self::AssignedPorts => (2, "assigning a host port"),
             Self::ServiceFaults => (2, "injecting a fault into a service"),
             Self::ManagerPorts => (2, "storing the ports of a manager"),
             Self::AddressLeases => (2, "allocating virtual addresses"),

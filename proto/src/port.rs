@@ -5,6 +5,12 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use crate::wire::{PortRange, PortRanges, PublishMode, PublishedPort, ServiceSpec};
 
+/// The ports that the managers may assign if a service names no range.
+const UNPRIVILEGED_PORTS: PortRange = PortRange {
+    first: 1_024,
+    last: 65_535,
+};
+
 /// A port with its protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HostPort(u32);
@@ -50,6 +56,26 @@ impl PublishedPort {
         HostPort(u32::from(self.udp) << 16 | self.host)
     }
 
+    /// Returns whether the managers choose the host port, or have chosen it.
+    pub fn is_assigned(&self) -> bool {
+        self.assigned || self.host == 0
+    }
+
+    /// Returns the host ports that the managers may choose for this port.
+    pub fn assignable_range(&self) -> PortRange {
+        self.host_range.unwrap_or(UNPRIVILEGED_PORTS)
+    }
+
+    /// Returns the port as its user has requested it, without the managers' choice. A number that they may not choose stays.
+    #[must_use]
+    pub fn as_requested(&self) -> Self {
+        let mut port = self.clone();
+        if self.host == 0 || (self.assigned && self.assignable_range().contains(self.host)) {
+            (port.host, port.assigned) = (0, false);
+        }
+        port
+    }
+
     /// Returns `tcp` or `udp`.
     pub fn protocol(&self) -> &'static str {
         if self.udp { "udp" } else { "tcp" }
@@ -71,11 +97,26 @@ impl PublishedPort {
         }
     }
 
-    /// Returns whether the two ports conflict on the same worker.
+    /// Returns whether the two ports conflict on the same worker. A port without a number conflicts only with
+    /// an assigned port for the same target.
     pub fn overlaps(&self, other: &Self) -> bool {
+        let request = |port: &Self| {
+            (
+                port.is_assigned(),
+                port.target,
+                port.udp,
+                port.mode,
+                port.host_range,
+            )
+        };
+        let is_same_port = if self.host == 0 || other.host == 0 {
+            request(self) == request(other)
+        } else {
+            self.on_host() == other.on_host()
+        };
         let (here, there) = (self.listen_address(), other.listen_address());
         let includes = |outer, inner: Option<IpAddr>| inner.is_none_or(|inner| listens_on(outer, inner));
-        self.on_host() == other.on_host() && (includes(here, there) || includes(there, here))
+        is_same_port && (includes(here, there) || includes(there, here))
     }
 
     /// Returns this port with its listen address set to `address`.
@@ -104,6 +145,11 @@ pub fn listens_on(listen_address: Option<IpAddr>, address: IpAddr) -> bool {
 }
 
 impl PortRange {
+    /// Returns whether the range contains `port`.
+    pub fn contains(&self, port: u32) -> bool {
+        (self.first..=self.last).contains(&port)
+    }
+
     /// Returns whether the range contains at least one port, and only ports from 1 to 65535.
     pub fn is_valid(&self) -> bool {
         1 <= self.first && self.first <= self.last && self.last <= u32::from(u16::MAX)
@@ -121,8 +167,7 @@ impl PortRanges {
 
     /// Returns whether one of the ranges contains `port`.
     pub fn contains(&self, port: u32) -> bool {
-        let mut ranges = self.ranges.iter();
-        ranges.any(|range| (range.first..=range.last).contains(&port))
+        self.ranges.iter().any(|range| range.contains(port))
     }
 }
 
@@ -152,7 +197,10 @@ pub fn find_port_conflict<'a>(
     spec: &ServiceSpec,
     own_ports: &[PublishedPort],
 ) -> Option<(&'a ServiceSpec, HostPort)> {
-    let new = spec.ports.iter().filter(|port| !own_ports.contains(port));
+    let new = spec
+        .ports
+        .iter()
+        .filter(|port| port.host != 0 && !own_ports.contains(port));
     let both = others.flat_map(|other| other.ports.iter().map(move |taken| (other, taken)));
     let mut both = both.flat_map(|(other, taken)| new.clone().map(move |port| (other, taken, port)));
     both.find_map(|(other, taken, port)| {

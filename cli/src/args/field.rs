@@ -55,17 +55,14 @@ pub(crate) fn label_value(text: &str) -> Result<Label, String> {
     clap_parser(label)(text)
 }
 
-/// Parses the short or long form of `--publish`. The host port defaults to the target port.
+/// Parses the short or long form of `--publish`.
 pub(crate) fn published_ports(text: &str) -> Result<Vec<PublishedPort>, CliError> {
     let read = if text.contains('=') {
         PublishSpec::long(text)
     } else {
         PublishSpec::short(text)
     };
-    let ports = read.and_then(|mut publish| {
-        publish.host = publish.host.or_else(|| publish.target.clone());
-        publish.ports()
-    });
+    let ports = read.and_then(|publish| publish.ports());
     let help =
         "write PORT:TASK_PORT, like 8080:80, 127.0.0.1:8080:80 or 53:53/udp, or published=8080,target=80";
     ports.map_err(|error| field_error("publish", error.to_string(), help))
@@ -182,7 +179,9 @@ mod tests {
         };
         for (text, ports) in [
             ("8080:80", "8080>80"),
-            ("80", "80>80"),
+            ("80", "0>80"),
+            ("0:80", "0>80"),
+            ("127.0.0.1::80", "127.0.0.1:0>80"),
             ("8080:80/tcp", "8080>80"),
             ("53:5353/udp", "53/udp>5353"),
             ("127.0.0.1:8080:80", "127.0.0.1:8080>80"),
@@ -192,7 +191,7 @@ mod tests {
             ("[::]:8080:80", "[::]:8080>80"),
             ("6000-6002:5000-5002", "6000>5000 6001>5001 6002>5002"),
             ("published=8080,target=80,mode=host", "8080>80 here"),
-            ("target=80,mode=ingress", "80>80"),
+            ("target=80,mode=ingress", "0>80"),
             (
                 "published=53,target=53,protocol=udp,host_ip=10.0.0.1",
                 "10.0.0.1:53/udp>53",
@@ -202,14 +201,13 @@ mod tests {
         }
         for text in [
             "",
-            "0:80",
             "80:0",
             "65536:1",
             "+80",
             "1:2:3",
             "80/sctp",
             "localhost:80:80",
-            "1-2:3",
+            "1-2:3-5",
             "2-1:2-1",
             "published=1",
             "target=1,target=2",

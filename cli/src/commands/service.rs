@@ -30,7 +30,7 @@ use crate::commands::{explain, image, task};
 use crate::error::{CliError, Code, Exit};
 use crate::output::{FilterArgs, OutputTable, OutputTableRow, text, to_value};
 use crate::resource::{self, PrintableObject};
-use crate::view::differences;
+use crate::view::{differences, ports};
 
 pub(crate) use crate::client::wait::WaitOptions;
 use bulkhead_client::service::{KnownChange, WaitTarget, newest_number, wait_until_removed};
@@ -217,11 +217,27 @@ async fn create(create: spec::CreateServiceArgs, app: &mut CliInvocation<'_>) ->
     image::report_admitted(app, &created.admitted_images);
     // Print the id first, so that a user who interrupts the wait still has it.
     app.show_id(&ObjectName::new(&created.id, &spec.name))?;
+    Box::pin(report_assigned_ports(app, &mut connection, &spec)).await;
     let target = WaitTarget {
         name: spec.name,
         change: KnownChange::NoUpdate,
     };
     wait_for(app, &mut connection, &[target], waiting).await
+}
+
+/// Prints the host ports that `requested` has left to the managers. The change is committed, so this does not fail.
+async fn report_assigned_ports(
+    app: &mut CliInvocation<'_>,
+    connection: &mut ApiConnection,
+    requested: &ServiceSpec,
+) {
+    if requested.ports.iter().all(|port| port.host != 0) {
+        return;
+    }
+    match connection.get(&requested.name).await {
+        Ok(service) => ports::assigned(&newest(&service)).for_each(|line| app.info(&line)),
+        Err(_) => app.info("'bulkhead service ls' shows the assigned ports"),
+    }
 }
 
 async fn update(update: UpdateServiceArgs, app: &mut CliInvocation<'_>) -> Result<Exit, CliError> {
@@ -277,6 +293,7 @@ async fn update(update: UpdateServiceArgs, app: &mut CliInvocation<'_>) -> Resul
             app.info(&message);
         }
     }
+    Box::pin(report_assigned_ports(app, &mut connection, &updated.spec)).await;
     for caller in update.changes.still_permitted(&updated.spec) {
         let command = format!("bulkhead policy show {}", updated.spec.name);
         app.info(&format!(

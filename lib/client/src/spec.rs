@@ -401,6 +401,9 @@ fn update_json(update: UpdatePolicy) -> UpdateJson {
 #[derive(Debug, Serialize)]
 struct PortJson {
     host: u32,
+    /// The range that the managers may choose `host` from, if it is theirs to choose.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    assigned_from: Option<String>,
     target: u32,
     mode: &'static str,
     protocol: &'static str,
@@ -414,6 +417,7 @@ fn port_json(port: &PublishedPort) -> PortJson {
     };
     PortJson {
         host: port.host,
+        assigned_from: port.is_assigned().then(|| port.assignable_range().to_string()),
         target: port.target,
         mode,
         protocol: port.protocol(),

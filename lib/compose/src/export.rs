@@ -302,7 +302,7 @@ services:
     ulimits: {nofile: 1024, memlock: {soft: -1, hard: -1}}
     sysctls: {net.core.somaxconn: 1024}
     healthcheck: {test: ["CMD", "/ok"], interval: 2s, retries: 4}
-    ports: ["8080:80", "127.0.0.1:53:53/udp", {target: 81, published: "81", mode: host}]
+    ports: ["8080:80", "3000", "9000-9009:90", "127.0.0.1:53:53/udp", {target: 81, published: "81", mode: host}]
     networks: {default: {aliases: [www]}, outer: }
     depends_on: {db: {condition: service_healthy}, job: {condition: service_completed_successfully}}
     volumes: ["data:/data:ro,nocopy", "/cache", {type: tmpfs, target: /t, tmpfs: {size: 1m}}, "/srv/media:/media:ro"]

@@ -157,6 +157,8 @@ fn preserve_native_settings(current: &ServiceSpec, updated: &mut ServiceSpec) {
                 // These are restored below.
                 address: _,
                 address_v6: _,
+                assigned: _,
+                host_range: _,
             } = *port;
             let index = unmatched
                 .iter()

@@ -148,6 +148,11 @@ impl ServiceDefinition {
         for (config, unsigned) in spec.configs.iter_mut().zip(&unsigned.configs) {
             config.config_id.clone_from(&unsigned.config_id);
         }
+        for (port, unsigned) in spec.ports.iter_mut().zip(&unsigned.ports) {
+            if port.host == 0 && port.assignable_range().contains(unsigned.host) {
+                (port.host, port.assigned) = (unsigned.host, true);
+            }
+        }
         if self.content.files.is_none() {
             spec.files_id.clear();
         }
@@ -214,6 +219,10 @@ fn signed_fields(spec: &ServiceSpec) -> ServiceSpec {
     let mut signed = with_unsigned_fields(spec, &ServiceSpec::default());
     if is_injected(Bug::SkipsSignedField) {
         signed.environment.clear();
+    }
+    // The managers assign a port after the definition is signed.
+    for port in &mut signed.ports {
+        *port = port.as_requested();
     }
     // A secret gets a new id when it is rotated.
     for SecretReference {

@@ -17,6 +17,9 @@ use sha2::{Digest as _, Sha256};
 use crate::plan::AtomicChangeSet;
 use crate::queries::feature_version;
 
+/// The number of locks that all assigned ports share.
+const ASSIGNED_PORT_LOCKS: u32 = 64;
+
 /// One of the locks of a stack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Lock {
@@ -73,6 +76,12 @@ impl<'a> LockSet<'a> {
         };
         let held = self.modes.entry((stack.to_owned(), lock)).or_insert(mode);
         *held = mode.max(*held);
+    }
+
+    /// Adds the exclusive lock for assigning a port. Its name has a space, so it belongs to no stack.
+    pub(crate) fn take_assigned_port(&mut self, number: u32) {
+        let name = format!("assigned {}", number % ASSIGNED_PORT_LOCKS);
+        self.take(&name, Lock::Ports, LockMode::Exclusive);
     }
 
     /// Returns the preconditions and the changes that take the locks.

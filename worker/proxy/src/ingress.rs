@@ -238,6 +238,9 @@ fn port_mappings(ports: &[PublishedPort]) -> impl Iterator<Item = (BindAddress, 
             // `listen_address` reads these fields.
             address: _,
             address_v6: _,
+            // The managers have put their choice into `host`.
+            assigned: _,
+            host_range: _,
         } = *port;
         let bind = BindAddress {
             port: HostPort::new(host.try_into().ok()?, udp),

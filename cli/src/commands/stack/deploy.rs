@@ -14,7 +14,7 @@ use crate::commands::image;
 use crate::commands::service::{self, WaitOptions};
 use crate::error::{CliError, Exit};
 use crate::output::{lines, text};
-use crate::view::differences;
+use crate::view::{differences, ports};
 
 pub(super) async fn plan(app: &mut CliInvocation<'_>, wanted: &DeployOptions) -> Result<Exit, CliError> {
     let (_, plan) = make_plan(app, wanted, PlanMode::Exact).await?;
@@ -140,6 +140,7 @@ fn format_plan(plan: &Plan) -> String {
         };
         let details = change.differences.iter().chain(&change.new_access).cloned();
         let details = details
+            .chain(change.after.iter().flat_map(ports::assigned))
             .chain(signed.map(|what| format!("{what} would be signed, which needs a signing key")))
             .chain(change.placement.iter().flat_map(Placement::describe));
         all.extend(details.map(|detail| format!("    {detail}")));
@@ -155,7 +156,16 @@ fn format_deployment(deployment: &Deployment) -> String {
         .services
         .iter()
         .filter(|change| change.action != ServiceAction::Keep);
-    all.extend(changed.map(format_service));
+    for change in changed {
+        all.push(format_service(change));
+        all.extend(
+            change
+                .after
+                .iter()
+                .flat_map(ports::assigned)
+                .map(|line| format!("    {line}")),
+        );
+    }
     lines(&all)
 }
 

@@ -2,6 +2,7 @@
 //!
 //! That release opens a port on `0.0.0.0` or `[::]` for both address families, and the managers now reject these
 //! addresses at its feature version. Ports are signed, so only the client can keep them as they are.
+//! Of a range of host ports for one target, that release publishes the first.
 
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::object::current_spec;
@@ -13,6 +14,34 @@ use crate::ClientError;
 use crate::connection::ApiConnection;
 
 impl LoadedStack {
+    /// If the cluster cannot assign ports yet, replaces each range of host ports with its first port, and adds a note.
+    pub(super) async fn pin_port_ranges(
+        &mut self,
+        connection: &mut ApiConnection,
+    ) -> Result<(), ClientError> {
+        let has_range = |spec: &ServiceSpec| spec.ports.iter().any(|port| port.host_range.is_some());
+        if !self.specs.services.iter().any(has_range) {
+            return Ok(());
+        }
+        let Err(error) = GatedFeature::AssignedPorts.require(connection.status().await?.feature_version)
+        else {
+            return Ok(());
+        };
+        for spec in &mut self.specs.services {
+            for port in &mut spec.ports {
+                if let Some(range) = port.host_range.take() {
+                    port.host = range.first;
+                    let note = format!(
+                        "{}: of the host ports {range}, the first is published, because {error}",
+                        spec.name
+                    );
+                    self.specs.notes.push(note);
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// If the cluster cannot limit a port to one address family yet, leaves the ports that are already open for both as
     /// they are, and adds a note for each.
     pub(super) async fn keep_open_ports(

@@ -220,6 +220,7 @@ impl LoadedStack {
         problems: &mut Vec<DeploymentProblem>,
     ) -> Result<DeployStackResponse, ClientError> {
         self.find_uploads(connection).await?;
+        Box::pin(self.pin_port_ranges(connection)).await?;
         Box::pin(self.keep_open_ports(connection)).await?;
         let response = self.send_deploy(connection, wanted, true).await?;
         let problem = |found: &StackProblem| {

@@ -273,8 +273,8 @@ secrets: {key: {external: true}}
         (&json!("nobody"), &json!("echo $(date) $1 a$"))
     );
     assert_eq!(
-        (&web["ports"][0]["published"], &web["mounts"][0]["mode"]),
-        (&json!(8000), &json!("0400"))
+        (&web["ports"][0]["published_range"], &web["mounts"][0]["mode"]),
+        (&json!("8000-9000"), &json!("0400"))
     );
     assert_eq!(application.services[0].spec.depends_on, []);
 }

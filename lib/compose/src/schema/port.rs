@@ -52,27 +52,7 @@ pub(crate) fn read(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut S
             Some(text) => PublishSpec::short(text),
             None => Ok(reader.item(item, PORT, PublishSpec::default())),
         };
-        let ports = written.and_then(|mut publish| {
-            publish.host = publish.host.filter(|host| !matches!(&**host, "" | "0"));
-            // With a range for a single target, Docker picks any free port of the range.
-            if publish
-                .target
-                .as_ref()
-                .is_some_and(|target| !target.contains('-'))
-                && let Some((first, last)) = publish
-                    .host
-                    .clone()
-                    .as_ref()
-                    .and_then(|host| host.split_once('-'))
-            {
-                reader.note(format!(
-                    "of the host ports {first}-{last}, only {first} is published"
-                ));
-                publish.host = Some(first.to_owned());
-            }
-            publish.address = publish.address.filter(|address| !address.is_empty());
-            publish.ports()
-        });
+        let ports = written.and_then(|publish| publish.ports());
         let Ok(ports) = ports.map_err(|error| reader.bad_value(&item.location, error.to_string(), HELP))
         else {
             continue;
@@ -87,11 +67,6 @@ pub(crate) fn read(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut S
             reader.add(StackFileFindingKind::LoopbackPort, &item.location, what, help);
         }
         for port in ports {
-            if port.host == 0 {
-                let (target, protocol) = (port.target, if port.udp { "/udp" } else { "" });
-                let why = format!("port {target}{protocol} has no host port to be published on");
-                reader.deploy_error(format!("{why}; write \"{target}:{target}\""));
-            }
             add(&mut to.spec.ports, port);
         }
     }
@@ -130,6 +105,7 @@ fn report_sctp(reader: &mut StackFileReader<'_>, node: &YamlNode) {
 fn port_json(port: &PublishedPort) -> Value {
     without_empty(json!({
         "published": nonzero(port.host),
+    "published_range": port.host_range.map(|range| range.to_string()),
         "target": port.target,
         "protocol": port.protocol(),
         "mode": port.docker_mode(),
@@ -139,9 +115,13 @@ fn port_json(port: &PublishedPort) -> Value {
 
 /// Exports a port in the long form, omitting defaults.
 pub(crate) fn exported(port: &PublishedPort) -> Value {
+    let published = match port.is_assigned() {
+        true => port.host_range.map(|range| range.to_string()),
+        false => Some(port.host.to_string()),
+    };
     without_empty(json!({
         "target": port.target,
-        "published": port.host.to_string(),
+        "published": published,
         "protocol": port.udp.then_some("udp"),
         "mode": (port.mode() == PublishMode::Host).then_some("host"),
         "host_ip": port.listen_address(),

@@ -70,7 +70,7 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
     SchemaKey::<ServiceBuilder>::field("labels", Pairs(|object| &mut object.labels))
         .note("merged with deploy.labels"),
     SchemaKey::custom("ports", port::read)
-        .note("published on every node unless mode is host")
+        .note("published on every node unless mode is host; the managers assign a host port that is omitted or a range")
         .export(|object| object.spec.ports.iter().map(port::exported).collect()),
     SchemaKey::custom("volumes", mount::volumes)
         .note("volumes, and files next to the stack file; bind mounts need a grant"),

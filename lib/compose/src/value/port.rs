@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use bulkhead_proto::wire::{PublishMode, PublishedPort};
+use bulkhead_proto::wire::{PortRange, PublishMode, PublishedPort};
 
 /// A published port or port range, as the user wrote it.
 #[derive(Debug, Default)]
@@ -73,19 +73,26 @@ impl PublishSpec {
         Ok(all)
     }
 
-    /// Pairs each host port with its target port. An unspecified host port is 0.
+    /// Pairs each host port with its target port. The managers assign a host port that is unspecified, or that is a
+    /// range for a single target.
     pub fn ports(&self) -> Result<Vec<PublishedPort>, PublishError> {
         let targets = range(self.target.as_deref().ok_or(PublishError::MissingTarget)?)?;
-        let hosts = self.host.as_deref().map(range).transpose()?;
+        let host = self.host.as_deref().filter(|host| !matches!(*host, "" | "0"));
+        let mut hosts = host.map(range).transpose()?;
+        let choices = hosts.take_if(|hosts| hosts.len() > 1 && targets.len() == 1);
         if hosts.as_ref().is_some_and(|hosts| hosts.len() != targets.len()) {
             return Err(PublishError::RangeLengths);
         }
         let mut like = PublishedPort {
             udp: self.udp,
+            host_range: choices.map(|hosts| PortRange {
+                first: hosts.start,
+                last: hosts.end - 1,
+            }),
             mode: self.mode.into(),
             ..PublishedPort::default()
         };
-        if let Some(text) = &self.address {
+        if let Some(text) = self.address.as_ref().filter(|text| !text.is_empty()) {
             like = like.with_listen_address(address(text)?);
         }
         let one = |(host, target)| PublishedPort {

@@ -332,6 +332,7 @@ fn network_attachment(network: &wire::NetworkMember) -> NetworkAttachmentConfig 
         name: _,
         // Docker has no equivalent.
         optional: _,
+        create: _,
     } = network;
     NetworkAttachmentConfig {
         target: id(network_id),
@@ -373,6 +374,8 @@ fn port_config(port: &wire::PublishedPort) -> EndpointPortConfig {
         // Swarm ports have no listen address.
         address: _,
         address_v6: _,
+        assigned: _,
+        host_range: _,
     } = port;
     EndpointPortConfig {
         protocol: port.protocol(),

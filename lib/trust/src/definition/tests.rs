@@ -172,3 +172,37 @@ fn signed_encoding_is_that_of_release_0_1() {
         "sha256:a612108bbfe7b60c6f022f8762e730f4fef3dc10e4f79374d9d12b4f5e676397"
     );
 }
+
+#[test]
+fn managers_can_choose_only_the_host_ports_that_a_definition_leaves_to_them() {
+    let range = Some(wire::PortRange { first: 80, last: 81 });
+    for (signed, host_range, chosen, is_allowed) in [
+        (0, None, 30_000, true),
+        (0, None, 443, false),
+        (0, range, 81, true),
+        (0, range, 30_000, false),
+        (8080, None, 30_000, false),
+    ] {
+        let mut spec = signed_spec();
+        spec.ports.push(wire::PublishedPort {
+            host: signed,
+            target: 80,
+            host_range,
+            ..Default::default()
+        });
+        let definition = ServiceDefinition::new(&spec, content(), [7; 16]);
+        (spec.ports[0].host, spec.ports[0].assigned) = (chosen, true);
+        assert_eq!(
+            definition.check_spec(&spec).is_ok(),
+            is_allowed,
+            "{:?}",
+            spec.ports
+        );
+        assert_eq!(
+            definition.build_spec(&spec) == spec,
+            is_allowed,
+            "{:?}",
+            spec.ports
+        );
+    }
+}

@@ -171,6 +171,9 @@ impl ControlService {
             return Ok(Some((self.state().index(), Vec::new())));
         }
         let state = self.state();
+        if ownership::assigned_ports::is_outdated(&state, &plan.changes) {
+            return Ok(None);
+        }
         ownership::check_changes(&state, &caller.access, &plan.changes)?;
         super::images::definitions::check_signed(&state, &plan.changes, self.now())?;
         let plan = super::access::stack_limits::enforce(&state, &caller.access, plan)?;

@@ -109,10 +109,11 @@ impl FieldValidator {
                 && !spec
                     .ports
                     .iter()
-                    .any(|published| published.host == port && !published.udp)
+                    .any(|published| published.host == port && !published.udp && !published.assigned)
             {
-                let problem =
-                    format!("cannot terminate TLS on port {port}, which the service does not publish");
+                let problem = format!(
+                    "cannot terminate TLS on port {port}, which the service does not publish as a fixed port"
+                );
                 let hint = "use the published port, such as tls=443 with --publish 443:8080, or remove the \
                  certificate with --secret-rm";
                 self.add(&field, problem, hint);

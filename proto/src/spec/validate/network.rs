@@ -29,11 +29,18 @@ impl FieldValidator {
 
     pub(super) fn check_ports(&mut self, ports: &[wire::PublishedPort]) {
         for (number, (field, port)) in self.checked_entries("ports", ports, MAX_LIST_ENTRIES).enumerate() {
-            for (side, value) in [("host", port.host), ("target", port.target)] {
-                if !(1..=u16::MAX.into()).contains(&value) {
+            for (side, value, lowest) in [("host", port.host, 0), ("target", port.target, 1)] {
+                if !(lowest..=u16::MAX.into()).contains(&value) {
                     let problem = format!("{value} is not a port");
                     self.add(&format!("{field}.{side}"), problem, "use 1 to 65535");
                 }
+            }
+            if port
+                .host_range
+                .is_some_and(|range| !range.is_valid() || !port.is_assigned())
+            {
+                let hint = "specify either a host port, or a range within 1 to 65535";
+                self.add(&format!("{field}.host_range"), "not a range to choose from", hint);
             }
             self.check_enum::<wire::PublishMode>(&format!("{field}.mode"), port.mode);
             let is_canonical = |at: IpAddr| port.clone().with_listen_address(at) == *port;
@@ -42,7 +49,13 @@ impl FieldValidator {
                 self.add(&format!("{field}.address"), "not a single IP address", hint);
             }
             if ports[..number].iter().any(|earlier| earlier.overlaps(port)) {
-                let problem = format!("host port {} is published twice", port.on_host());
+                let problem = match port.host {
+                    0 => format!(
+                        "target port {} is published twice without a host port",
+                        port.target
+                    ),
+                    _ => format!("host port {} is published twice", port.on_host()),
+                };
                 self.add(&format!("{field}.host"), problem, "publish each host port once");
             }
         }

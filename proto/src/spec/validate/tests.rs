@@ -154,7 +154,7 @@ fn all_service_spec_errors_are_reported_with_hints() {
     let mut invalid = valid_spec();
     invalid.name = "Web".into();
     invalid.replicas = limits::MAX_REPLICAS + 1;
-    invalid.ports = vec![port(0, 70_000)];
+    invalid.ports = vec![port(70_000, 0)];
     let errors = validate_spec(&invalid).expect_err("wrong");
     let messages: Vec<_> = errors.iter().map(ToString::to_string).collect();
     assert_eq!(
@@ -163,8 +163,8 @@ fn all_service_spec_errors_are_reported_with_hints() {
             "name: 'Web' is not a valid name; use a-z, 0-9, '-' and '_', start and end with a letter or digit, at most 63 \
              characters",
             "replicas: 100001; the limit is 100000; use a smaller value",
-            "ports[0].host: 0 is not a port; use 1 to 65535",
-            "ports[0].target: 70000 is not a port; use 1 to 65535",
+            "ports[0].host: 70000 is not a port; use 1 to 65535",
+            "ports[0].target: 0 is not a port; use 1 to 65535",
         ]
     );
 }
@@ -201,7 +201,9 @@ fn service_with_tls_must_publish_a_port_and_have_exactly_one_certificate() {
     for port in [80, 444] {
         assert_eq!(
             errors_for(&[site("a", port)]),
-            format!("secrets[0]: cannot terminate TLS on port {port}, which the service does not publish")
+            format!(
+                "secrets[0]: cannot terminate TLS on port {port}, which the service does not publish as a fixed port"
+            )
         );
     }
 }
@@ -486,7 +488,9 @@ fn stack_is_checked_for_invalid_services_shared_ports_and_its_size() {
         publishing("a", 80),
         publishing("b", 81),
         publishing("c", 80),
-        publishing("d", 0),
+        publishing("d", 70_000),
+        publishing("e", 0),
+        publishing("f", 0),
     ];
     assert_eq!(errors(&services), ["c ports", "d ports[0].host"]);
     let many = vec![valid_spec(); limits::MAX_STACK_SERVICES + 1];

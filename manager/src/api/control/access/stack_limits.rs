@@ -16,6 +16,7 @@ use crate::api::control::change::{PlannedTransaction, conflict_error};
 use crate::api::control::check;
 use crate::api::control::object::{StateObject as _, current_spec};
 use crate::api::control::workloads::stacks::{MAX_PROBLEMS, to_problem};
+use crate::ownership::assigned_ports::newly_assigned;
 use crate::ownership::ports::claimed_ports;
 use crate::stack_limits::locks::{Lock, LockMode, LockSet};
 use crate::stack_limits::{
@@ -144,6 +145,15 @@ pub(crate) fn enforce(
     };
     for rival in state.all::<Stack>().filter(may_claim) {
         locks.take(&rival.name, Lock::Ports, mode);
+    }
+    // Other users need no limit that contains the port, so they may have no lock in common yet.
+    if !is_confined {
+        for (number, _) in newly_assigned(state, &plan.changes)
+            .into_iter()
+            .flat_map(|(_, ports)| ports)
+        {
+            locks.take_assigned_port(number);
+        }
     }
     Ok(plan.with_all(locks.into_changes()))
 }

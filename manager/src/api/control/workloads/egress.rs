@@ -18,8 +18,9 @@ const BLOCKED_HINT: &str = "no rule can allow loopback, link-local, multicast or
 
 /// Returns the numbers of the ports that these services publish to other hosts.
 pub(crate) fn published_ports<'a>(specs: impl IntoIterator<Item = &'a ServiceSpec>) -> BTreeSet<u32> {
-    let is_public =
-        |port: &&PublishedPort| port.listen_address().is_none_or(|address| !address.is_loopback());
+    let is_public = |port: &&PublishedPort| {
+        port.host != 0 && port.listen_address().is_none_or(|address| !address.is_loopback())
+    };
     let ports = specs.into_iter().flat_map(|spec| &spec.ports);
     ports.filter(is_public).map(|port| port.host).collect()
 }

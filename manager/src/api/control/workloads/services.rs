@@ -25,6 +25,7 @@ use crate::api::control::check;
 use crate::api::control::images::check_digest_in_name;
 use crate::api::control::object::{StateObject, current_spec, find, label};
 use crate::controllers::orchestrator::revision::{self, ServiceRevisionError};
+use crate::ownership::assigned_ports;
 use crate::queries::{completed_replicas, is_on_down_node};
 use crate::status_error::failed_precondition;
 
@@ -143,9 +144,11 @@ fn resolve_one(
             "a service cannot be moved into or out of a stack",
         ));
     }
+    let mut requested = requested.clone();
+    assigned_ports::assign(state, &mut requested, current, std::iter::empty())?;
     let spec = resolve(
         state,
-        requested,
+        &requested,
         current,
         &ServiceSpecResolutionContext::default(),
     )?;

@@ -250,13 +250,20 @@ fn plan_services<'a>(
         let old = existing.remove(&*requested.name);
         let current = old.and_then(current_spec);
         // `service restart` raises this counter, and a stack file cannot set it. Resetting it would replace the tasks again.
-        let requested = &ServiceSpec {
+        let mut requested = ServiceSpec {
             force_update: current
                 .map_or(0, |spec| spec.force_update)
                 .max(requested.force_update),
             ..requested.clone()
         };
-        let resolved = services::resolve(state, requested, current, with);
+        let siblings = request.services.iter().chain(&specs);
+        with.collect(ownership::assigned_ports::assign(
+            state,
+            &mut requested,
+            current,
+            siblings,
+        ))?;
+        let resolved = services::resolve(state, &requested, current, with);
         let resolved = with.collect(resolved)?;
         // The check for conflicts takes quadratic time. A list that is too long has its own error.
         let has_few_ports = |spec: &&ServiceSpec| spec.ports.len() <= limits::MAX_SPEC_LIST_ENTRIES;

@@ -1,3 +1,4 @@
+mod assigned_ports;
 mod revisions;
 
 use bulkhead_proto::wire::change::Change as Step;
