@@ -96,6 +96,8 @@ pub enum GatedFeature {
     SingleFamilyPorts,
     /// The fields `PublishedPort.assigned` and `host_range`.
     AssignedPorts,
+    /// The field `NetworkMember.create`.
+    NamedNetworks,
     /// The query `NodeQuery.fault`, and the audit action `FAULT`.
     ServiceFaults,
     /// The field `Node.listen_ports`.
@@ -190,6 +192,7 @@ impl GatedFeature {
                 "limiting a published port to IPv4 or IPv6 with the address 0.0.0.0 or [::]",
             ),
             Self::AssignedPorts => (2, "assigning a host port"),
+            Self::NamedNetworks => (2, "storing which named networks a stack creates"),
             Self::ServiceFaults => (2, "injecting a fault into a service"),
             Self::ManagerPorts => (2, "storing the ports of a manager"),
             Self::AddressLeases => (2, "allocating virtual addresses"),

@@ -120,7 +120,7 @@ impl StackExporter<'_> {
     }
 
     fn network(&mut self, network: &NetworkMember) -> (String, Value) {
-        let is_own = network.name.starts_with(&self.prefix);
+        let is_own = network.create || network.name.starts_with(&self.prefix);
         let short = self.resource("networks", &network.name, is_own);
         (short, without_empty(json!({ "aliases": network.aliases })))
     }
@@ -303,7 +303,7 @@ services:
     sysctls: {net.core.somaxconn: 1024}
     healthcheck: {test: ["CMD", "/ok"], interval: 2s, retries: 4}
     ports: ["8080:80", "3000", "9000-9009:90", "127.0.0.1:53:53/udp", {target: 81, published: "81", mode: host}]
-    networks: {default: {aliases: [www]}, outer: }
+    networks: {default: {aliases: [www]}, outer: , spine: }
     depends_on: {db: {condition: service_healthy}, job: {condition: service_completed_successfully}}
     volumes: ["data:/data:ro,nocopy", "/cache", {type: tmpfs, target: /t, tmpfs: {size: 1m}}, "/srv/media:/media:ro"]
     secrets: [{source: key, target: other, uid: "5", mode: 0400}, key]
@@ -330,7 +330,7 @@ services:
   job: {image: "job:1", x-schedule: "0 3 * * * Europe/Berlin"}
   local: {image: "local:1", network_mode: host}
   agent: {image: "agent:1", deploy: {mode: global}, healthcheck: {disable: true}}
-networks: {outer: {external: true, name: edge}}
+networks: {spine: {name: spine}, outer: {external: true, name: edge}}
 volumes: {data: , shared: {name: "x-{{.Task.Slot}}"}}
 secrets: {key: {external: true, name: site-key}}
 configs: {conf: {external: true}}

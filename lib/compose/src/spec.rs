@@ -282,16 +282,16 @@ fn networks(
             Some(network) => network.name.clone(),
             None => member_name(stack, &member.name),
         };
+        member.create = !is_external && !member.name.starts_with(&prefixed(stack, ""));
         let alias = service.name.to_lowercase();
         if alias.contains('.') && !member.aliases.contains(&alias) {
             member.aliases.push(alias);
         }
     }
-    // The managers create only networks with the stack's prefix and a valid name.
-    let can_be_created =
-        |name: &str| name.starts_with(&format!("{stack}_")) && selector::validate_member_name(name).is_ok();
-    spec.networks
-        .retain(|member| !member.optional || can_be_created(&member.name));
+    // A long name of the stack leaves no room for that of its default network, which a single service does not need.
+    spec.networks.retain(|member| {
+        !member.optional || member.create || selector::validate_member_name(&member.name).is_ok()
+    });
 }
 
 /// Resolves volume names. A tmpfs-backed volume becomes a separate tmpfs mount in each task.

@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_platform::fair_share::may_take_another;
 use bulkhead_proto::object::current_spec;
-use bulkhead_proto::wire::{Network, Service, ServiceSpec};
+use bulkhead_proto::wire::{Kind, Network, Service, ServiceSpec};
 use bulkhead_proto::{limits, selector};
 use bulkhead_raft::state::{IntoObject as _, State};
 use tonic::Status;
 
 use crate::api::control::check;
+use crate::ownership::other_owner_error;
 use crate::stack_limits::desired_spec;
 
 /// The number of services that the owner of a network, and each stack that it is shared with, can have even in a full network.
@@ -48,6 +49,17 @@ pub(crate) fn check(network: &Network) -> Result<(), Status> {
 /// Validates a name that may have a stack prefix.
 pub(crate) fn check_name(name: &str) -> Result<(), Status> {
     selector::validate_member_name(name).map_err(|error| check::bad_name(&error))
+}
+
+/// Validates the name of a network that a deployment of `stack` creates.
+pub(super) fn check_deployed_name(stack: &str, name: &str) -> Result<(), Status> {
+    // Every stack needs that network, so the name is reserved even before the stack exists.
+    if let Some((other, "default")) = name.split_once('_')
+        && other != stack
+    {
+        return Err(other_owner_error(Kind::Network, name, other, stack));
+    }
+    check::file_name(name)
 }
 
 /// Checks that the networks have room for `specs`, which are all the services that `stack` will have.

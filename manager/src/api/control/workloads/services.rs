@@ -225,6 +225,9 @@ pub(crate) fn resolve(
         spec.pull_policy.clear();
     }
     with.collect(gate_docker_settings(&mut spec, feature_version))?;
+    for member in &mut spec.networks {
+        member.create &= GatedFeature::NamedNetworks.is_enabled(feature_version);
+    }
     let mut addresses = requested.ports.iter().filter_map(PublishedPort::listen_address);
     if addresses.any(|address| address.is_unspecified()) {
         let enabled = GatedFeature::SingleFamilyPorts.require(feature_version);

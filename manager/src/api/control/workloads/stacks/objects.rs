@@ -102,8 +102,8 @@ pub(super) fn plan<'a>(
             stack: request.stack.clone(),
             ..Network::default()
         };
-        let step =
-            networks::check_name(name).map(|()| PlannedTransaction::about(&network.id).create(network));
+        let step = networks::check_deployed_name(&request.stack, name)
+            .map(|()| PlannedTransaction::about(&network.id).create(network));
         with.collect(objects.add::<Network>(name, step))?;
     }
     let sizes: BTreeMap<&str, u64> = request
@@ -320,15 +320,14 @@ fn mark_as_from_stack_file(mut step: PlannedTransaction) -> PlannedTransaction {
     step
 }
 
-/// Returns the networks to create: those that have the stack's prefix, are used by its services, and do not exist yet.
+/// Returns the networks to create: those that the stack's services use, that have its prefix or are defined by its file, and
+/// that do not exist yet.
 fn missing_networks<'a>(state: &State, request: &'a DeployStackRequest) -> BTreeSet<&'a str> {
     let members = request.services.iter().flat_map(|spec| &spec.networks);
-    let is_missing = |name: &&str| {
-        stack_name::prefix(name) == Some(request.stack.as_str()) && state.named::<Network>(name).is_none()
-    };
     members
+        .filter(|member| member.create || stack_name::prefix(&member.name) == Some(request.stack.as_str()))
         .map(|member| member.name.as_str())
-        .filter(is_missing)
+        .filter(|name| state.named::<Network>(name).is_none())
         .collect()
 }
 

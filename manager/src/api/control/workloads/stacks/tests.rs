@@ -1,4 +1,5 @@
 mod assigned_ports;
+mod named_networks;
 mod revisions;
 
 use bulkhead_proto::wire::change::Change as Step;
