@@ -28,7 +28,7 @@ impl LabelError {
     pub fn hint(&self) -> &'static str {
         match self {
             Self::InvalidKey(_) => {
-                "use key=value, where the key consists of letters, digits, '.', '_', '-' and '/'"
+                "use key=value, where the key consists of letters, digits, '.', '_', '-', '/', '[' and ']'"
             }
             Self::TooLong => "shorten the value to fit the limit",
             Self::UnprintableValue(_) => "remove that character",
@@ -43,7 +43,7 @@ pub fn errors(labels: &[Label]) -> Vec<(usize, LabelError)> {
     let mut keys = BTreeSet::new();
     let mut errors = Vec::new();
     for (position, Label { key, value }) in labels.iter().take(MAX_LABELS).enumerate() {
-        if key.is_empty() || !is_alphanumeric_or(key, "._-/") {
+        if key.is_empty() || !is_alphanumeric_or(key, "._-/[]") {
             errors.push((position, LabelError::InvalidKey(quoted(key))));
         }
         if key.len().max(value.chars().count()) > MAX_LABEL_CHARS {

@@ -110,6 +110,21 @@ pub fn find_unknown(text: &str) -> Option<&str> {
     None
 }
 
+/// Returns the template actions in `text` that use Swarm's data or functions. Others, such as `{{.Level}}`, are meant for
+/// the application.
+pub fn swarm_placeholders(text: &str) -> impl Iterator<Item = &str> {
+    let first = split_at_placeholder(text);
+    let actions = std::iter::successors(first, |&(_, _, after)| split_at_placeholder(after));
+    actions.map(|(_, written, _)| written).filter(|written| {
+        let mut words = written.split(|c: char| !c.is_ascii_alphanumeric() && !"._".contains(c));
+        let is_swarm_field = |word: &str| {
+            let root = word.strip_prefix('.').and_then(|path| path.split('.').next());
+            matches!(root, Some("Service" | "Node" | "Task"))
+        };
+        parse_placeholder(written).is_some() || words.any(is_swarm_field)
+    })
+}
+
 /// Splits `text` into the part before the next placeholder, the placeholder, and the rest.
 fn split_at_placeholder(text: &str) -> Option<(&str, &str, &str)> {
     let start = text.find("{{")?;

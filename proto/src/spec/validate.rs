@@ -6,6 +6,7 @@
 //! spec records what was requested. Errors never contain the values of environment variables, which may be
 //! misplaced secrets.
 
+mod additions;
 mod lifecycle;
 mod mounts;
 mod names;
@@ -18,6 +19,7 @@ use std::ops::RangeInclusive;
 
 use prost::Message as _;
 
+pub use self::additions::{DEFAULT_CAPABILITIES, is_available_capability, is_engine_socket};
 use crate::port::find_port_conflict;
 use crate::selector::{self, NameError};
 use crate::text::{is_alphanumeric_or, is_printable, printable};
@@ -77,6 +79,14 @@ pub fn validate_labels(field: &str, labels: &[wire::Label]) -> Vec<FieldError> {
 /// # Errors
 /// Returns all validation errors, up to a fixed limit.
 pub fn validate_spec(spec: &ServiceSpec) -> Result<(), Vec<FieldError>> {
+    validate_change(spec, None)
+}
+
+/// Validates a spec that replaces `current`, like [`validate_spec`]. It may keep the settings that only release 0.1 accepted.
+///
+/// # Errors
+/// Returns all validation errors, up to a fixed limit.
+pub fn validate_change(spec: &ServiceSpec, current: Option<&ServiceSpec>) -> Result<(), Vec<FieldError>> {
     let mut check = FieldValidator::default();
     check.check_name("name", &spec.name);
     check.check_labels("labels", &spec.labels);
@@ -110,6 +120,7 @@ pub fn validate_spec(spec: &ServiceSpec) -> Result<(), Vec<FieldError>> {
     check.check_lifecycle(spec);
     check.check_health(spec.health.as_ref());
     check.check_process(spec);
+    check.check_additions(spec, current.unwrap_or(&ServiceSpec::default()));
     let bytes = spec.encoded_len();
     if bytes > limits::MAX_SPEC_BYTES {
         let problem = format!("{bytes} bytes; the limit is {}", limits::MAX_SPEC_BYTES);

@@ -3,7 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use bulkhead_proto::template::NAMES;
 use serde_json::json;
 
 use crate::finding::StackFileFindingKind;
@@ -133,18 +132,6 @@ pub(crate) fn finish(
         };
         if is_password(&name, &value) {
             warn_about_password(reader, &location, &name, service);
-        }
-        let left = NAMES
-            .iter()
-            .fold(value.clone(), |left, known| left.replace(known, ""));
-        if left.contains("{{.") {
-            let what = format!("{name} contains an unknown placeholder, which is passed through unexpanded");
-            reader.add(
-                StackFileFindingKind::Ignored,
-                &location,
-                what,
-                format!("supported placeholders: {}", NAMES.join(" ")),
-            );
         }
         all.insert(name, value);
     }

@@ -4,8 +4,9 @@
 use std::path::Path;
 
 use bulkhead_proto::mount::is_time_zone;
-use bulkhead_proto::nfs;
+use bulkhead_proto::spec::validate::is_engine_socket;
 use bulkhead_proto::wire::{BindMount, ConfigReference, FileOwner, ServiceSpec, TmpfsMount, VolumeMount};
+use bulkhead_proto::{nfs, template};
 use serde_json::{Value as Json, json};
 
 use crate::finding::StackFileFindingKind;
@@ -258,6 +259,11 @@ impl MountSpec {
             ServiceMount::host(source, target, read_only).add_to(&mut to.spec);
             return json!({ "kind": "host", "source": source, "target": target, "read_only": read_only });
         }
+        if let Some(placeholder) = template::swarm_placeholders(source).next() {
+            let what = format!("the placeholder {placeholder} is not expanded in a path");
+            let help = "for a directory per replica, use a volume with {{.Task.Slot}} in its name";
+            reader.bad_value(location, what, help);
+        }
         if let Some(source) = LocalPath::resolve(reader, &location.source.directory, source) {
             let shown =
                 json!({ "kind": "beside", "source": source.name, "target": target, "read_only": read_only });
@@ -295,13 +301,17 @@ fn report_bind_mount(
     read_only: bool,
 ) -> bool {
     let is_below = |directory: &str| Path::new(source).starts_with(directory);
-    let sockets = ["/docker.sock", "/podman.sock", "/containerd.sock"];
-    if sockets.iter().any(|socket| source.ends_with(socket)) {
+    if is_engine_socket(&normalize(source)) {
         report_docker_socket(reader, location);
     } else if read_only && (is_below("/proc") || is_below("/sys")) {
-        let what = format!("'{source}' exposes information about every process on the host");
+        let what =
+            format!("'{source}' exposes information about every process on the host, which requires a grant");
         let help = "'bulkhead node inspect' shows a node's resources";
         reader.add(StackFileFindingKind::HostFigures, location, what, help);
+        reader
+            .findings
+            .mark_grantable(StackFileFindingKind::HostFigures, location);
+        return true;
     } else if source.starts_with('/') {
         let what = format!("'{source}' is a host path, which requires a grant");
         let help = "use a volume and fill it with 'bulkhead volume import'; or add the path to the host's allowlist \

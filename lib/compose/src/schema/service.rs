@@ -2,6 +2,7 @@
 
 use bulkhead_proto::grant::is_device;
 use bulkhead_proto::signal;
+use bulkhead_proto::spec::validate::{DEFAULT_CAPABILITIES, is_available_capability};
 use bulkhead_proto::wire::{
     BindMount, Dependency, DependencyState, HealthCheck, NetworkMember, RestartCondition, Sysctl, Ulimit,
 };
@@ -27,20 +28,6 @@ use crate::value::quantity::{millis, nonzero};
 use crate::value::service as value;
 
 const NODE_MANAGED_NOTE: &str = "managed by the node";
-
-/// The default capabilities of root in a task. Stack files often set `cap_drop: [ALL]` and then add some of
-/// these capabilities back.
-const BASELINE_CAPABILITIES: &[&str] = &[
-    "CHOWN",
-    "DAC_OVERRIDE",
-    "FOWNER",
-    "FSETID",
-    "KILL",
-    "SETGID",
-    "SETUID",
-    "NET_BIND_SERVICE",
-    "SYS_CHROOT",
-];
 
 pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
     SchemaKey::<ServiceBuilder>::field("image", Text(|object| &mut object.spec.image_name))
@@ -182,7 +169,7 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
         .note("at the trust level services, allows exec, cp into its tasks and imports into its volumes"),
     SchemaKey::custom("privileged", privileged).denied("every task runs in a sandbox"),
     SchemaKey::custom("cap_add", cap_add)
-        .denied("except those that tasks already have by default")
+        .denied("except NET_RAW, and those that tasks have by default")
         .export(|object| json!(object.spec.capabilities_added)),
     SchemaKey::custom("devices", devices)
         .denied("unless they are granted")
@@ -359,11 +346,11 @@ fn runtime(reader: &mut StackFileReader<'_>, node: &YamlNode, _: &mut ServiceBui
 }
 
 fn cap_add(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
-    let mut baseline = Vec::new();
+    let mut added = Vec::new();
     for (location, name) in reader.texts(node) {
         let name = value::capability_name(&name);
-        if BASELINE_CAPABILITIES.contains(&&*name) {
-            baseline.push(name);
+        if is_available_capability(&name) {
+            added.push(name);
             continue;
         }
         let what = format!("the capability {name} allows operations that the sandbox forbids");
@@ -371,11 +358,12 @@ fn cap_add(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBu
             application needs";
         reader.add(StackFileFindingKind::Capability, &location, what, help);
     }
-    reader.show("cap_add", baseline.as_slice());
-    // If nothing is dropped, the task already has these capabilities.
-    if !to.spec.capabilities_dropped.is_empty() {
-        to.spec.capabilities_added = baseline;
+    reader.show("cap_add", added.as_slice());
+    // If nothing is dropped, the task already has the default capabilities.
+    if to.spec.capabilities_dropped.is_empty() {
+        added.retain(|name| !DEFAULT_CAPABILITIES.contains(&name.as_str()));
     }
+    to.spec.capabilities_added = added;
 }
 
 fn devices(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {

@@ -54,8 +54,8 @@ pub(crate) fn labels(labels: &[Label]) -> Result<(), Status> {
 }
 
 /// Runs the checks on a service spec that do not need the cluster state.
-pub(crate) fn spec(spec: &ServiceSpec) -> Result<(), Status> {
-    validate::validate_spec(spec).map_err(|errors| validation_error(&errors))
+pub(crate) fn spec(spec: &ServiceSpec, current: Option<&ServiceSpec>) -> Result<(), Status> {
+    validate::validate_change(spec, current).map_err(|errors| validation_error(&errors))
 }
 
 /// Validates an image name and returns it as `repository:tag`. The default tag is `latest`.
@@ -99,7 +99,7 @@ mod tests {
             replicas: limits::MAX_REPLICAS + 1,
             ..Default::default()
         };
-        let status = spec(&invalid_spec).expect_err("two validation errors");
+        let status = spec(&invalid_spec, None).expect_err("two validation errors");
         super::super::testing::assert_error(&status, Code::BadField, "name: ", "a-z");
         super::super::testing::assert_error(&status, Code::BadField, "replicas: ", "");
     }

@@ -209,7 +209,7 @@ pub(crate) fn resolve(
     current: Option<&ServiceSpec>,
     with: &ServiceSpecResolutionContext,
 ) -> Result<ServiceSpec, Status> {
-    let validated = check::spec(requested);
+    let validated = check::spec(requested, current);
     let is_valid = match validated {
         // The size limit also bounds the work below.
         Err(status) if requested.encoded_len() > limits::MAX_SPEC_BYTES => return Err(status),
@@ -260,7 +260,7 @@ pub(crate) fn resolve(
         state, &mut spec, current,
     ))?;
     if is_valid {
-        with.collect(check::spec(&spec))?;
+        with.collect(check::spec(&spec, current))?;
     }
     with.collect(crate::volumes::anonymous::check_conversion_keeps_data(
         state, &spec,

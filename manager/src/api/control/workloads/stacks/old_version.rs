@@ -40,7 +40,7 @@ pub(super) fn defer_settings(
             continue;
         };
         let merged = merge(old, spec);
-        let is_valid = merged == *spec || check::spec(&merged).is_ok();
+        let is_valid = merged == *spec || check::spec(&merged, Some(&merged)).is_ok();
         let immediate = immediate_change(old, spec)
             .or_else(|| (!is_valid).then_some("networks, allowed clients or restart policy"));
         if let Some(what) = immediate.filter(|_| request.rollback_to == 0)
