@@ -267,7 +267,7 @@ check_and_upload
 
 step "rolling back to a revision whose image and files the backup does not contain"
 web_task=$(running blog_wordpress id)
-fails_with 'no reachable manager has' bulkhead stack rollback -y blog 1 --wait-timeout 20s
+fails_with 'no reachable manager has .* in revision 1' bulkhead stack rollback -y blog 1
 check_and_upload
 deploy
 prints "$web_task" running blog_wordpress id || fail "the rollback has stopped WordPress"

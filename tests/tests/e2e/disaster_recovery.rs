@@ -101,6 +101,8 @@ fn scheduled_backup_restores_the_cluster_and_its_volume_on_new_hosts() {
     until_logged("db");
     let stack = "services: {web: {image: 'web:1', restart: always, volumes: ['./site.yml:/site.yml:ro']}}";
     fs::write(cluster.directory().join("site.yml"), stack).expect("write the stack file");
+    cluster.ok("stack deploy -c site.yml site");
+    fs::write(cluster.directory().join("site.yml"), format!("{stack}\n")).expect("edit the stack file");
     cluster.ok("stack deploy -d -c site.yml site");
     let socket = format!("--socket {}", cluster.socket("manager-1").display());
     cluster.ok(&format!("{socket} backup key create -o recovery.key"));
@@ -175,6 +177,11 @@ fn scheduled_backup_restores_the_cluster_and_its_volume_on_new_hosts() {
     // The backup lists the image with the uploaded files, but does not contain it.
     cluster.pack("web:1");
     cluster.ok("stack deploy -c site.yml site");
+    let missing = bulkhead_proto::Code::NotFound;
+    cluster
+        .run("stack rollback -y site 1")
+        .assert_error(missing.exit() as i32, missing.as_str())
+        .assert_contains("the uploaded files");
 }
 
 #[test]

@@ -99,6 +99,10 @@ impl ControlService {
             };
             let plan = || plan_deployment(&state, request, &context);
             let deployment = self.cpu.plan(&caller.access, plan).await?;
+            if request.rollback_to != 0 {
+                let (number, changes) = (request.rollback_to, &deployment.changes);
+                Box::pin(revisions::check_images(&self.registry, &state, number, changes)).await?;
+            }
             let committed = if request.dry_run || deployment.plan.changes.is_empty() {
                 Some((state.index(), Vec::new()))
             } else {

@@ -1,14 +1,16 @@
 //! Opens the revision of a deployment, which the leader then carries out, and finds the specs of an earlier one.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{
-    DependencyState, DeployStackRequest, RevisionState, Service, ServiceSpec, StackRevision, Task, TaskState,
-    UpdateState,
+    DependencyState, DeployStackRequest, Image, RevisionState, Service, ServiceSpec, StackChange,
+    StackRevision, Task, TaskState, UpdateState,
 };
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::State;
+use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::{DeployContext, WrittenService, services_of};
@@ -18,10 +20,13 @@ use crate::controllers::orchestrator::can_overlap_when_moved;
 use crate::controllers::orchestrator::deployment::with_deferred_settings;
 use crate::controllers::orchestrator::restart::{RestartDecision, decide};
 use crate::health::replica::Replica;
+use crate::images::{ImageRegistry, parse_digest};
 use crate::queries::{feature_version, replica_tasks};
 
 /// Maximum number of pruned services that a revision names. Each service of the deployment stores the list.
 const MAX_PRUNED_NAMES: usize = 3;
+/// Maximum time that a rollback waits for other managers to look for its images. A silent manager must not prevent it.
+const IMAGE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the state of the newest task of each replica that has ended and will not be restarted.
 fn final_states(state: &State, service: &Service) -> Vec<TaskState> {
@@ -368,4 +373,41 @@ pub(super) fn rollback_request(
         services: specs,
         ..request.clone()
     })
+}
+
+/// Fails if the `changes` that restore the revision `number` return to an image or to uploaded files that no manager has. A
+/// restored cluster lists its images without their content. The manifest stands for the layers, which take long to fetch.
+pub(super) async fn check_images(
+    registry: &ImageRegistry,
+    state: &State,
+    number: u64,
+    changes: &[StackChange],
+) -> Result<(), Status> {
+    let deadline = Instant::now() + IMAGE_CHECK_TIMEOUT;
+    for change in changes {
+        let (Some(before), Some(after)) = (&change.before, &change.after) else {
+            continue;
+        };
+        for (current, id, what) in [
+            (
+                &before.image_id,
+                &after.image_id,
+                format!("image {}", after.image_name),
+            ),
+            (&before.files_id, &after.files_id, "uploaded files".to_owned()),
+        ] {
+            let Some(image) = state.by_id::<Image>(id).filter(|_| id != current) else {
+                continue;
+            };
+            let manifest = parse_digest(&image.manifest_digest)?;
+            if let Ok(Err(_)) = timeout_at(deadline, registry.ensure(manifest)).await {
+                return Err(Code::NotFound.to_status(
+                    format!("no reachable manager has the {what} that service {} had in revision {number}", after.name),
+                    "a backup contains no images or uploads; push the images again, and deploy the files of that revision \
+                     with `bulkhead stack deploy`",
+                ));
+            }
+        }
+    }
+    Ok(())
 }
