@@ -9,17 +9,20 @@ use crate::clock;
 use crate::descriptors::next_descriptor;
 use crate::error::LauncherErrorContext;
 use crate::id_range::IMAGE_RANGE;
+use crate::safe_fs::ignore_not_found;
 use crate::sandbox::archive;
 use crate::sandbox::broker::{BrokeredCalls, SyscallBroker};
 use crate::sandbox::cgroup::CgroupSet;
 use crate::sandbox::confine::{self, SandboxedCommand};
 use crate::sandbox::disk::EncryptedDisk;
 use crate::sandbox::landlock::LandlockIpcScope;
+use crate::sandbox::ledger::Ledger;
 use crate::sandbox::namespaces::{TASK_NAMESPACES, map_ids};
 use crate::sandbox::options::{limit_core_dumps, set_limit};
 use crate::sandbox::process::PidfdProcess;
 use crate::sandbox::seccomp::SeccompFilters;
 use crate::sandbox::{capabilities, child, mounts, snapshot, sys};
+use crate::storage::volumes::LEDGER_DIR;
 use crate::supervisor::{maximize_oom_score, raise_oom_score};
 use crate::unpack;
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
@@ -35,6 +38,7 @@ use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
 use std::time::Duration;
 
 /// Maximum time an exec command's process may take to reach `execve`. The task's other processes can stop or
@@ -198,7 +202,7 @@ fn start_in_task(
     Ok((process, ours))
 }
 
-/// Starts a process that copies files from or to a volume. The process sees only that volume, and runs as uid
+/// Starts a process that copies files from or to a volume. The process sees only that volume and its ledger, and runs as uid
 /// 0 of the uid range that owns the volume's files. `launcher` is the socket on which the launcher reports that it has
 /// paused the volume's tasks. It becomes the process's stdin.
 fn start_copy(
@@ -224,6 +228,9 @@ fn start_copy(
     mounts::enter_volume(disk.as_ref())?;
     let is_on_node_disk = disk.is_none();
     drop(disk);
+    if matches!(copy, CopyOperation::All) {
+        Ledger::create(Path::new("..")).step("create the volume's ledger")?;
+    }
     let (ours, mut theirs) = create_streams(None).step("create the standard streams")?;
     let pauses_tasks = launcher.is_some();
     if let Some(launcher) = launcher {
@@ -242,14 +249,20 @@ fn start_copy(
         };
         let memory_bytes = MAX_COPY_MEMORY_BYTES + table_bytes;
         set_limit(Resource::Data, memory_bytes, memory_bytes).step("set resource limits")?;
+        let ledger = ignore_not_found(mounts::clone_tree(&format!("../{LEDGER_DIR}")).and_then(Ledger::open));
+        let ledger = ledger.step("open the volume's ledger")?;
+        // The ledger does not describe the archive of a subdirectory.
+        let is_partial = matches!(copy, CopyOperation::Out { path } if Path::new(path).file_name().is_some());
+        let ledger = ledger.as_ref().filter(|_| !is_partial);
         unpack::confine(filters, None)?;
         sys::close(report);
         sys::exit_now(match copy {
-            CopyOperation::Out { path } if pauses_tasks => snapshot::export(path),
-            CopyOperation::Out { path } => archive::export_unpaused(path),
-            CopyOperation::All if is_on_node_disk => archive::import_to_node_disk(),
-            CopyOperation::Compare => archive::compare_volume(),
-            _ => archive::copy(copy),
+            CopyOperation::Out { path } if pauses_tasks => snapshot::export(path, ledger),
+            CopyOperation::Out { path } => archive::export_unpaused(path, ledger),
+            CopyOperation::All if is_on_node_disk => archive::import_to_node_disk(ledger),
+            CopyOperation::All => archive::import_to_own_disk(ledger),
+            CopyOperation::Compare => archive::compare_volume(ledger),
+            CopyOperation::In { .. } => archive::copy(copy),
         })
     })?;
     Ok((process, ours))

@@ -13,6 +13,7 @@ pub(crate) mod confine;
 pub(crate) mod disk;
 mod exec_error;
 pub(crate) mod landlock;
+pub(crate) mod ledger;
 pub(crate) mod mounts;
 pub(crate) mod namespaces;
 pub(crate) mod network;

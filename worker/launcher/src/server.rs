@@ -183,6 +183,10 @@ impl LauncherServer {
             self.run_once();
             phase = self.advance(phase);
             if phase == LauncherPhase::Done {
+                // Every import creates a ledger. After a downgrade, release 0.1.0 could not remove a volume that has one.
+                for name in self.volumes.existing().unwrap_or_default() {
+                    let _ = self.volumes.remove_empty_ledger(&name); // one with records needs feature version 2
+                }
                 self.children.iter_mut().for_each(ChildDaemon::release);
                 return Ok(());
             }

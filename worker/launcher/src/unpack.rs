@@ -17,6 +17,7 @@ use crate::sandbox::namespaces::{TASK_NAMESPACES, map_ids};
 use crate::sandbox::options::set_limit;
 use crate::sandbox::seccomp::SeccompFilters;
 use crate::sandbox::{capabilities, child, sys};
+use crate::storage::volumes::LEDGER_DIR;
 use crate::supervisor::maximize_oom_score;
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{
@@ -185,9 +186,9 @@ pub(crate) fn confine(filters: &SeccompFilters, limits: Option<&LayerLimits>) ->
 fn run_job(job: &ImageLayerJob, blob: Option<File>, limits: &LayerLimits) -> JobResult {
     let open = |name| open_directory(CWD, name);
     if *job == ImageLayerJob::Remove {
-        for name in ["root", "mask"] {
+        for name in ["root", "mask", LEDGER_DIR] {
             match open(name) {
-                Err(Errno::NOENT) => {} // a volume has no mask
+                Err(Errno::NOENT) => {} // a volume has no mask, and a layer has no ledger
                 directory => {
                     tree::remove_contents(directory.step("open the layer or volume directory")?.as_fd())
                         .step("empty the layer or volume directory")?
@@ -198,13 +199,14 @@ fn run_job(job: &ImageLayerJob, blob: Option<File>, limits: &LayerLimits) -> Job
     }
     let root = open("root").step("open the layer or volume directory")?;
     if *job == ImageLayerJob::Measure {
-        let used = tree::disk_usage(root.as_fd(), MAX_MEASURED_ENTRIES);
-        let used = used.step_as(LauncherErrorCode::Unsupported, "measure the volume")?;
-        return Ok(ImageLayerJobResult {
-            entries: used.inodes,
-            bytes: used.bytes,
-            ..ImageLayerJobResult::default()
-        });
+        let mut totals = ImageLayerJobResult::default();
+        for directory in [root].into_iter().chain(open(LEDGER_DIR).ok()) {
+            let used = tree::disk_usage(directory.as_fd(), MAX_MEASURED_ENTRIES);
+            let used = used.step_as(LauncherErrorCode::Unsupported, "measure the volume")?;
+            totals.entries += used.inodes;
+            totals.bytes = totals.bytes.saturating_add(used.bytes);
+        }
+        return Ok(totals);
     }
     let mask = open("mask").step("open the layer")?;
     let mut totals = ImageLayerJobResult::default();

@@ -746,8 +746,9 @@ fn node_keeps_the_list_of_local_files_outside_the_volume_until_that_is_removed()
     spec.image_mounts.push(ImageMount { path, read_only });
     assert!(node.run(&spec).1.ends_with(" text\n"));
     let directory = node.data().join("launcher/volumes/data");
-    let copy = fs::read_to_string(directory.join("manifest")).unwrap();
+    let copy = fs::read_to_string(directory.join("ledger/state")).unwrap();
     assert!(copy.contains("\"page\""), "{copy}");
+    assert_eq!(fs::read_dir(directory.join("root")).unwrap().count(), 1);
     node.clear();
     node.request(Request::RemoveVolume {
         volume: volume("data"),

@@ -12,7 +12,9 @@ use std::io::{self, BufWriter, Read, Write};
 use std::path::{Component, Path, PathBuf};
 
 use bulkhead_client::copy::CHUNK_BYTES;
-use bulkhead_layer::volume::{VolumeArchiveReader, VolumeEntryKind, at, write_end, write_entry};
+use bulkhead_layer::volume::{
+    VolumeArchiveReader, VolumeEntryKind, at, write_end, write_entry, write_ledger_file,
+};
 use tar::{EntryType, Header};
 
 /// Maximum size of the headers of one entry, which hold its path and the target of a link.
@@ -86,7 +88,7 @@ pub(crate) fn copy_volume_archive(input: impl Read, output: impl Write) -> io::R
     let mut output = BufWriter::with_capacity(CHUNK_BYTES, output);
     let mut archive = VolumeArchiveReader::new(input);
     let mut tree = ArchiveTreeChecker::default();
-    while let Some(entry) = archive.next_entry()? {
+    while let Some(entry) = archive.next_entry(|name, data| write_ledger_file(&mut output, name, data))? {
         let added = tree.add_volume_entry(&entry.path, &entry.kind);
         added.map_err(|problem| {
             invalid(format!(

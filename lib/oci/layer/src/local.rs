@@ -20,12 +20,26 @@ pub const MAX_UPLOAD_ENTRIES: usize = 100_000;
 pub const MAX_UPLOAD_NAME_BYTES: usize = 16 << 20;
 /// Maximum size of an encoded [`Entry`], without its path and symlink target.
 const MAX_ENTRY_BYTES: usize = 160;
-/// Maximum size of an encoded [`Upload`], and of the launcher's manifest, which describes two uploads during a merge.
+/// Maximum size of an encoded [`Upload`], and of a [`LedgerState`], which describes two uploads during a merge.
 pub const MAX_MANIFEST_BYTES: u64 = 2 * (MAX_UPLOAD_ENTRIES * MAX_ENTRY_BYTES + MAX_UPLOAD_NAME_BYTES) as u64;
 /// Maximum heap size of a comparison, which holds an upload, the manifest and their difference.
 pub const MAX_COMPARISON_MEMORY_BYTES: u64 = 4 * MAX_MANIFEST_BYTES;
 /// Maximum number of paths in a [`Comparison`].
 pub const MAX_NAMED_CONFLICTS: usize = 20;
+/// The file of a volume's ledger that has its [`LedgerState`] as JSON.
+pub const LEDGER_STATE_NAME: &str = "state";
+
+/// The uploaded versions that a volume may have at each path, with `None` for an absent path. A path has several while a
+/// merge is unfinished.
+pub type Manifest = BTreeMap<String, Vec<Option<Entry>>>;
+
+/// What has been applied to a volume. The launcher keeps it in the volume's ledger, which tasks cannot reach.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LedgerState {
+    pub manifest: Manifest,
+    /// The digest of each service's last upload.
+    pub applied: BTreeMap<String, String>,
+}
 
 /// The files that one service has uploaded for a volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,12 +90,26 @@ pub struct Comparison {
     pub differs: bool,
     /// Whether the task would apply the upload. It does not if its service has done so before.
     pub is_new: bool,
-    /// Whether a task has deleted the record of the last applied version. Locally deleted files would then stay.
-    pub has_lost_manifest: bool,
     /// The number of paths at which it would displace what a task has written.
     pub conflict_count: usize,
     /// The first of these paths.
     pub conflicts: Vec<String>,
+}
+
+impl LedgerState {
+    /// Records that the volume may or may not have `version` at `path`. The next merge examines the path.
+    pub fn add_possible_version(&mut self, path: &str, version: Option<Entry>) {
+        let versions = self.manifest.entry(path.to_owned()).or_insert_with(|| vec![None]);
+        if !versions.contains(&version) {
+            versions.push(version);
+        }
+    }
+
+    /// Returns whether uploads can have produced this state.
+    pub fn is_valid(&self) -> bool {
+        let mut paths = self.manifest.iter();
+        paths.all(|(path, versions)| is_valid_path(path) && !versions.is_empty())
+    }
 }
 
 impl Upload {

@@ -2,6 +2,9 @@
 //!
 //! Export, backup and import share this module, so whatever [`write_entry`] accepts, a [`VolumeArchiveReader`] accepts too.
 //! The `tar` crate only encodes the fields of a header. Its PAX parser splits binary values at line breaks.
+//!
+//! The files of a volume's [ledger](crate::local::LedgerState) are comments in global PAX headers. Other tools ignore these, and no
+//! file that a task creates can become one.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -31,6 +34,9 @@ pub const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
 const XATTR_PREFIX: &[u8] = b"SCHILY.xattr.";
 /// Tar has no type for a socket, so a socket is a FIFO with this record.
 const FILE_TYPE_KEY: &[u8] = b"SCHILY.filetype";
+const COMMENT_KEY: &[u8] = b"comment";
+/// The start of a comment with a part of a ledger's file. The file's name, a space and the data follow.
+const LEDGER_PREFIX: &[u8] = b"bulkhead.ledger ";
 /// The attributes that a node's security module or file system sets by itself.
 const NODE_XATTRS: [&[u8]; 5] = [
     b"security.selinux",
@@ -186,6 +192,23 @@ pub fn write_entry(output: &mut impl Write, entry: &VolumeEntry, content: impl R
     write_padded(output, content, stored_bytes)
 }
 
+/// Appends `content` to the file `name` of the archive's ledger.
+pub fn write_ledger_file(output: &mut impl Write, name: &str, mut content: impl Read) -> io::Result<()> {
+    loop {
+        let mut comment = [LEDGER_PREFIX, name.as_bytes(), b" ".as_slice()].concat();
+        if content
+            .by_ref()
+            .take(MAX_EXTENSION_BYTES / 2)
+            .read_to_end(&mut comment)?
+            == 0
+        {
+            return Ok(());
+        }
+        let record = encode_record(COMMENT_KEY, &comment);
+        write_extension(output, Header::new_ustar(), EntryType::XGlobalHeader, &record)?;
+    }
+}
+
 /// Writes the marker without which an archive counts as truncated.
 pub fn write_end(output: &mut impl Write) -> io::Result<()> {
     output.write_all(&[0; 1_024])?;
@@ -229,18 +252,16 @@ fn write_extension(
     write_padded(output, data, data.len() as u64)
 }
 
+fn encode_record(key: &[u8], value: &[u8]) -> Vec<u8> {
+    // The length includes its own digits.
+    let rest = key.len() + value.len() + 3;
+    let length = rest + (rest + rest.to_string().len()).to_string().len();
+    [format!("{length} ").as_bytes(), key, b"=", value, b"\n"].concat()
+}
+
 fn encode_records(entry: &VolumeEntry) -> Vec<u8> {
     let mut records = Vec::new();
-    let mut add = |key: &[u8], value: &[u8]| {
-        // The length includes its own digits.
-        let rest = key.len() + value.len() + 3;
-        let length = rest + (rest + rest.to_string().len()).to_string().len();
-        records.extend_from_slice(format!("{length} ").as_bytes());
-        records.extend_from_slice(key);
-        records.push(b'=');
-        records.extend_from_slice(value);
-        records.push(b'\n');
-    };
+    let mut add = |key: &[u8], value: &[u8]| records.extend(encode_record(key, value));
     if entry.mtime_nanos < 0 || entry.mtime_nanos % NANOS_PER_SECOND != 0 {
         let (sign, nanos) = (
             if entry.mtime_nanos < 0 { "-" } else { "" },
@@ -311,7 +332,11 @@ impl<R: Read> VolumeArchiveReader<R> {
     }
 
     /// Returns the next entry, or `None` at the end marker. Fails for anything that a volume cannot hold.
-    pub fn next_entry(&mut self) -> io::Result<Option<VolumeEntry>> {
+    /// `on_ledger` gets the parts of the ledger's files that precede the entry, each with the file's unchecked name.
+    pub fn next_entry(
+        &mut self,
+        mut on_ledger: impl FnMut(&str, &[u8]) -> io::Result<()>,
+    ) -> io::Result<Option<VolumeEntry>> {
         let mut records = Attributes::new();
         let (mut long_name, mut long_link) = (None, None);
         while let Some(header) = self.read_header()? {
@@ -320,7 +345,13 @@ impl<R: Read> VolumeArchiveReader<R> {
                     records = parse_records(&self.read_extension(&header)?)
                         .ok_or_else(|| malformed("a PAX record"))?
                 }
-                EntryType::XGlobalHeader => drop(self.read_extension(&header)?),
+                EntryType::XGlobalHeader => {
+                    let global = parse_records(&self.read_extension(&header)?)
+                        .ok_or_else(|| malformed("a PAX record"))?;
+                    if let Some((name, data)) = parse_ledger_part(&global) {
+                        on_ledger(name, data)?;
+                    }
+                }
                 EntryType::GNULongName => long_name = Some(until_nul(self.read_extension(&header)?)),
                 EntryType::GNULongLink => long_link = Some(until_nul(self.read_extension(&header)?)),
                 _ => {
@@ -499,6 +530,13 @@ fn parse_records(mut data: &[u8]) -> Option<Attributes> {
     Some(records)
 }
 
+/// Returns the name and the data of a ledger's file, if the `records` of a global header have a part of one.
+fn parse_ledger_part(records: &Attributes) -> Option<(&str, &[u8])> {
+    let part = records.get(COMMENT_KEY)?.strip_prefix(LEDGER_PREFIX)?;
+    let mut fields = part.splitn(2, |byte| *byte == b' ');
+    Some((std::str::from_utf8(fields.next()?).ok()?, fields.next()?))
+}
+
 /// Returns the extended attributes among `records`. Fails for a record whose data would otherwise be lost.
 fn decode_xattrs(records: &Attributes) -> io::Result<Attributes> {
     let lacks = |name: &[u8]| !records.contains_key(&[XATTR_PREFIX, name].concat());
@@ -620,6 +658,20 @@ mod tests {
     }
 
     #[test]
+    fn ledger_file_that_exceeds_one_header_round_trips() -> io::Result<()> {
+        let (content, mut archive, mut read) = (b"a =\n".repeat(300_000), Vec::new(), Vec::new());
+        write_ledger_file(&mut archive, "state", content.as_slice())?;
+        write_end(&mut archive)?;
+        let entry = VolumeArchiveReader::new(archive.as_slice()).next_entry(|name, data| {
+            assert_eq!(name, "state");
+            read.extend_from_slice(data);
+            Ok(())
+        })?;
+        assert!(entry.is_none() && read == content);
+        Ok(())
+    }
+
+    #[test]
     fn binary_attributes_of_any_length_round_trip() {
         for length in 0..1_100 {
             let value: Vec<u8> = b"\n13 path=evil\n\0"
@@ -630,7 +682,7 @@ mod tests {
                 .collect();
             let entry = fifo(&"n".repeat(length + 1), "user.a=%3D", &value);
             let archive = encode(&entry).expect("within the limits");
-            let read = VolumeArchiveReader::new(archive.as_slice()).next_entry();
+            let read = VolumeArchiveReader::new(archive.as_slice()).next_entry(|_, _| Ok(()));
             assert_eq!(read.expect("a valid archive"), Some(entry));
         }
     }
@@ -643,7 +695,7 @@ mod tests {
             fifo("a/../../b", "user.a", b""),
         ] {
             let archive = encode(&entry).expect("within the limits");
-            let read = VolumeArchiveReader::new(archive.as_slice()).next_entry();
+            let read = VolumeArchiveReader::new(archive.as_slice()).next_entry(|_, _| Ok(()));
             assert_eq!(
                 read.map_err(|error| error.kind()),
                 Err(io::ErrorKind::InvalidData)
@@ -657,14 +709,14 @@ mod tests {
         entry.kind = VolumeEntryKind::Whiteout;
         let archive = encode(&entry)?;
         assert_eq!(
-            VolumeArchiveReader::new(archive.as_slice()).next_entry()?,
+            VolumeArchiveReader::new(archive.as_slice()).next_entry(|_, _| Ok(()))?,
             Some(entry)
         );
 
         let mut header = Header::from_byte_slice(&archive[archive.len() - 512..]).clone();
         header.set_device_major(1)?;
         header.set_cksum();
-        let read = VolumeArchiveReader::new(header.as_bytes().as_slice()).next_entry();
+        let read = VolumeArchiveReader::new(header.as_bytes().as_slice()).next_entry(|_, _| Ok(()));
         assert!(read.is_err_and(|error| error.to_string().contains("a device")));
         Ok(())
     }

@@ -9,6 +9,7 @@ mod replace;
 pub(crate) use export::{MAX_LINK_TABLE_BYTES, export_volume};
 
 use self::import::{Extraction, apply_attributes};
+use super::ledger::{Ledger, LedgerImport};
 use crate::error::error_chain;
 use crate::safe_fs::remove_all;
 use crate::storage::reserve::check_reserve;
@@ -34,40 +35,51 @@ pub(crate) fn copy(request: &CopyOperation) -> i32 {
         CopyOperation::In { path } => {
             extract(Path::new(path), BufReader::new(stream(io::stdin().as_fd())?)).map(|()| true)
         }
-        CopyOperation::All => import(|_| Ok(())),
+        CopyOperation::All => import(None, |_| Ok(())),
         CopyOperation::Compare => Err(io::Error::other("only a volume can be compared with local files")),
     };
     exit_code(run())
 }
 
 /// Writes an archive of a volume to stdout, like [`copy`], while its tasks may run.
-pub(crate) fn export_unpaused(path: &str) -> i32 {
-    let run = || export_volume(Path::new(path), BufWriter::new(stream(io::stdout().as_fd())?));
+pub(crate) fn export_unpaused(path: &str, ledger: Option<&Ledger>) -> i32 {
+    let run = || {
+        export_volume(
+            Path::new(path),
+            ledger,
+            BufWriter::new(stream(io::stdout().as_fd())?),
+        )
+    };
     exit_code(run().map(|()| true))
 }
 
 /// Compares a volume with the list of local files on stdin, and writes the result to stdout, like [`copy`].
-pub(crate) fn compare_volume() -> i32 {
+pub(crate) fn compare_volume(ledger: Option<&Ledger>) -> i32 {
     let run = || {
         let (input, output) = (stream(io::stdin().as_fd())?, stream(io::stdout().as_fd())?);
-        super::mounts::compare_local_files(Path::new("/"), input, output)
+        super::mounts::compare_local_files(Path::new("/"), ledger, input, output)
     };
     exit_code(run().map(|()| true))
 }
 
 /// Fills a volume that has no size, like [`copy`]. The archive may come from a compromised worker, so the import fails
 /// before it fills the node's disk.
-pub(crate) fn import_to_node_disk() -> i32 {
+pub(crate) fn import_to_node_disk(ledger: Option<&Ledger>) -> i32 {
     let run = || {
         let root = File::open("/")?;
-        import(|bytes| check_reserve(&fstatvfs(&root)?, bytes))
+        import(ledger, |bytes| check_reserve(&fstatvfs(&root)?, bytes))
     };
     exit_code(run())
 }
 
-fn import(check_space: impl Fn(u64) -> io::Result<()>) -> io::Result<bool> {
+/// Fills a volume that has a size, like [`copy`].
+pub(crate) fn import_to_own_disk(ledger: Option<&Ledger>) -> i32 {
+    exit_code(import(ledger, |_| Ok(())))
+}
+
+fn import(ledger: Option<&Ledger>, check_space: impl Fn(u64) -> io::Result<()>) -> io::Result<bool> {
     let input = BufReader::new(stream(io::stdin().as_fd())?);
-    extract_all(Path::new("/"), input, check_space).map(|()| true)
+    extract_all(Path::new("/"), ledger, input, check_space).map(|()| true)
 }
 
 /// Opens a standard stream as a file, to bypass the standard library's line buffering.
@@ -244,23 +256,33 @@ fn extract(path: &Path, input: impl Read) -> io::Result<()> {
 ///
 /// An empty `root` stays empty unless the archive is complete, and its files were read back from the disk. Otherwise the
 /// files are overwritten in place, because the volume may have no room for both versions.
-fn extract_all(root: &Path, input: impl Read, check_space: impl Fn(u64) -> io::Result<()>) -> io::Result<()> {
+/// If the archive has no ledger, its files then count as the writes of a task.
+pub(super) fn extract_all(
+    root: &Path,
+    ledger: Option<&Ledger>,
+    input: impl Read,
+    check_space: impl Fn(u64) -> io::Result<()>,
+) -> io::Result<()> {
     // An interrupted import may still be deleting its files. A task that would initialize the volume waits too.
     let directory = File::open(root)?;
     flock(&directory, FlockOperation::LockExclusive)?;
     let staging = root.join(STAGING_DIR);
     remove_all(&staging)?; // an import that was killed has left it
     let is_empty = fs::read_dir(root)?.next().is_none();
+    let mut ledger_import = ledger.map(LedgerImport::new);
     let extraction = if is_empty {
+        ledger.map(Ledger::clear).transpose()?;
         DirBuilder::new().mode(0o700).create(&staging)?;
-        let extracted = Extraction::run(&staging, input, check_space).and_then(|extraction| {
-            extraction.verify()?;
-            move_entries(&staging, root).map(|()| extraction)
-        });
+        let extracted =
+            Extraction::run(&staging, ledger_import.as_mut(), input, check_space).and_then(|extraction| {
+                extraction.verify()?;
+                move_entries(&staging, root).map(|()| extraction)
+            });
         extracted.inspect_err(|_| drop(remove_all(&staging)))?
     } else {
-        Extraction::run(root, input, check_space)?
+        Extraction::run(root, ledger_import.as_mut(), input, check_space)?
     };
+    ledger_import.map(LedgerImport::commit).transpose()?;
     if let Some(entry) = &extraction.root_entry {
         apply_attributes(root, entry)?;
     }
@@ -391,7 +413,7 @@ mod tests {
             Permissions::from_mode(crate::sandbox::mounts::UNINITIALIZED_MODE),
         )
         .expect("set the mode");
-        let error = extract_all(&volume, cut, |_| Ok(())).expect_err("the archive is truncated");
+        let error = extract_all(&volume, None, cut, |_| Ok(())).expect_err("the archive is truncated");
         assert!(error.to_string().contains("is truncated"), "{error}");
         let mode = |path: &Path| fs::metadata(path).expect("the path exists").permissions().mode() & 0o7777;
         assert_eq!(
@@ -402,9 +424,9 @@ mod tests {
         let entries = || fs::read_dir(&volume).expect("a directory").count();
         assert_eq!(entries(), 0, "no file is left");
         fs::create_dir_all(volume.join(STAGING_DIR).join("killed")).expect("create the directory");
-        extract_all(&volume, &archive[..], |_| Ok(())).expect("the archive is complete");
+        extract_all(&volume, None, &archive[..], |_| Ok(())).expect("the archive is complete");
         assert_eq!((mode(&volume), entries()), (0o755, 1));
-        extract_all(&volume, cut, |_| Ok(())).expect_err("the archive is truncated");
+        extract_all(&volume, None, cut, |_| Ok(())).expect_err("the archive is truncated");
         assert!(volume.join("from/file").exists(), "earlier files are kept");
     }
 
@@ -427,9 +449,9 @@ mod tests {
                 Ok(())
             }
         };
-        Extraction::run(volume.path(), &archive[..], check).expect_err("the disk is full");
+        Extraction::run(volume.path(), None, &archive[..], check).expect_err("the disk is full");
         assert!(!exists("a/b"));
-        Extraction::run(volume.path(), &archive[..], |_| Ok(())).expect("the disk has room");
+        Extraction::run(volume.path(), None, &archive[..], |_| Ok(())).expect("the disk has room");
         assert!(exists("a/b/c/d"));
     }
 
@@ -449,7 +471,7 @@ mod tests {
         let full = Err(io::ErrorKind::StorageFull);
         for (free, expected) in [((1_499, 50), full), ((1_500, 49), full), ((1_500, 50), Ok(()))] {
             (disk.f_bavail, disk.f_favail) = free;
-            let imported = extract_all(&to, &archive[..], |bytes| check_reserve(&disk, bytes));
+            let imported = extract_all(&to, None, &archive[..], |bytes| check_reserve(&disk, bytes));
             assert_eq!(imported.map_err(|error| error.kind()), expected, "{free:?}");
             assert_eq!(to.join("from/file").exists(), expected.is_ok(), "{free:?}");
         }
@@ -464,6 +486,6 @@ mod tests {
                 Ok(())
             }
         };
-        extract_all(&to, &archive[..], check).expect_err("the disk is full");
+        extract_all(&to, None, &archive[..], check).expect_err("the disk is full");
     }
 }

@@ -16,7 +16,8 @@ use crate::id_range::IdRange;
 use crate::safe_fs::{FilesystemUidGuard, change_owner, create_file, open_directory};
 use crate::sandbox::cgroup::CgroupSet;
 use crate::sandbox::disk::{CONTENT_DIR, EncryptedDisk};
-use crate::storage::volumes::MANIFEST_COPY_FILE;
+use crate::sandbox::ledger::Ledger;
+use crate::storage::volumes::LEDGER_DIR;
 use bulkhead_launcher_protocol::message::{
     AllowedPath, BindMount, FileOwner, ImageMount, LauncherError, LauncherErrorCode, SandboxMode, TaskSpec,
     Tmpfs, WORKLOAD_API_PATH,
@@ -160,8 +161,8 @@ enum MountKind {
     Volume {
         read_only: bool,
         image_copy: volumes::ImageCopy,
-        /// The open [`MANIFEST_COPY_FILE`], if the task applies local files to the volume.
-        manifest_copy: Option<File>,
+        /// A mount of the volume's [`Ledger`], if the task applies local files to the volume.
+        ledger: Option<OwnedFd>,
     },
 }
 
@@ -425,13 +426,11 @@ impl PendingMount {
             }
             MountKind::Image => image::attach(mount, root, path).step("attach an uploaded file"),
             MountKind::Volume {
-                image_copy,
-                manifest_copy,
-                ..
+                image_copy, ledger, ..
             } => volumes::attach(
                 mount,
                 *image_copy,
-                manifest_copy.as_ref(),
+                ledger.as_ref(),
                 root,
                 path,
                 mount_points,
@@ -508,13 +507,17 @@ fn open_volumes(
         let has_local_files = task.spec.image_mounts.iter().any(|upload| {
             parse_upload_path(&upload.path).is_some_and(|(_, mount_point)| mount_point == volume.path)
         });
-        let open_copy = || {
-            let path = format!("volumes/{name}/{MANIFEST_COPY_FILE}");
-            let flags = OFlags::CREATE | OFlags::RDWR | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            openat(CWD, path, flags, Mode::RUSR | Mode::WUSR).map(File::from)
+        let open_ledger = || -> io::Result<OwnedFd> {
+            let parent = format!("volumes/{name}/root/{content}/..");
+            Ledger::create(Path::new(&parent))?;
+            let ledger = clone_tree(&format!("{parent}/{LEDGER_DIR}"))?;
+            mount_setattr(ledger.as_fd(), NOSUID_NODEV, mapping)?;
+            Ok(ledger)
         };
-        let manifest_copy = has_local_files.then(open_copy).transpose();
-        let manifest_copy = manifest_copy.step("open the list of a volume's local files")?;
+        let ledger = has_local_files
+            .then(open_ledger)
+            .transpose()
+            .step("open a volume's ledger")?;
         let read_only = volume.read_only;
         placed.push(PendingMount::new(
             &volume.path,
@@ -522,7 +525,7 @@ fn open_volumes(
             MountKind::Volume {
                 read_only,
                 image_copy: volumes::ImageCopy::of(volume),
-                manifest_copy,
+                ledger,
             },
         ));
     }

@@ -6,6 +6,7 @@
 //! nothing remains after a crash. If the archive is too large for the file, it is sent while the tasks stay paused.
 
 use super::archive::{exit_code, export_volume, stream};
+use super::ledger::Ledger;
 use crate::clock;
 use crate::storage::reserve::FreeSpace;
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
@@ -26,11 +27,11 @@ const BUFFER_BYTES: usize = 256 << 10;
 pub(crate) type PauseMessage = Result<usize, LauncherError>;
 
 /// Writes a crash-consistent archive of `path` to stdout, and reports errors on stderr. Returns the exit code.
-pub(crate) fn export(path: &str) -> i32 {
-    exit_code(write_snapshot(Path::new(path)).map(|()| true))
+pub(crate) fn export(path: &str, ledger: Option<&Ledger>) -> i32 {
+    exit_code(write_snapshot(Path::new(path), ledger).map(|()| true))
 }
 
-fn write_snapshot(path: &Path) -> io::Result<()> {
+fn write_snapshot(path: &Path, ledger: Option<&Ledger>) -> io::Result<()> {
     let launcher = SeqpacketConnection::from_descriptor(io::stdin().as_fd().try_clone_to_owned()?)?;
     let paused_tasks = receive(&launcher)?;
     // Without the temporary file, the archive is the same, and the time limit still ends the pause.
@@ -44,7 +45,7 @@ fn write_snapshot(path: &Path) -> io::Result<()> {
         launcher: &launcher,
         output: &mut spool,
     };
-    export_volume(path, BufWriter::with_capacity(BUFFER_BYTES, output))?;
+    export_volume(path, ledger, BufWriter::with_capacity(BUFFER_BYTES, output))?;
     rustix::net::shutdown(&launcher, Shutdown::Write)?;
     receive(&launcher)?;
     spool.drain()

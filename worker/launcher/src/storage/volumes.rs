@@ -1,6 +1,6 @@
 //! The directories of volumes in the launcher's data directory.
 //!
-//! Each contains one directory, `root`, which the image id range owns. A size-limited volume also has its own
+//! Each contains a directory, `root`, which the image id range owns. A size-limited volume also has its own
 //! file system in the file `disk`, which is mounted over `root` only in the mount namespaces of its users.
 //!
 //! The name of an anonymous volume is its task's id followed by a dot, which no volume id contains. Root
@@ -24,8 +24,10 @@ use std::path::PathBuf;
 
 /// The file that backs a volume's own file system.
 const DISK_FILE: &str = "disk";
-/// The copy of the manifest of a volume's local files. Unlike the one in `root`, no task can delete it.
-pub(crate) const MANIFEST_COPY_FILE: &str = "manifest";
+/// The [ledger](crate::sandbox::ledger) of a volume. In a volume with a size, it is inside that file system.
+pub(crate) const LEDGER_DIR: &str = "ledger";
+/// The directory in which the ledger is created.
+pub(crate) const LEDGER_STAGING_DIR: &str = "ledger.draft";
 
 /// The store of volumes in the launcher's data directory.
 #[derive(Debug, Serialize, Deserialize)]
@@ -234,12 +236,17 @@ impl VolumeStore {
         Ok(Some((filler, fs::metadata(&file)?.len())))
     }
 
+    /// Removes a volume's ledger, if it has one. Fails unless it is empty.
+    pub(crate) fn remove_empty_ledger(&self, name: &str) -> io::Result<()> {
+        safe_fs::ignore_not_found(fs::remove_dir(self.path(name).join(LEDGER_DIR))).map(drop)
+    }
+
     /// Removes what remains of a volume's directory after its content, in the subdirectory `root`, has been deleted.
     pub(crate) fn remove_emptied(&self, name: &str) -> io::Result<()> {
         let path = self.path(name);
-        for file in [DISK_FILE, MANIFEST_COPY_FILE] {
-            safe_fs::ignore_not_found(fs::remove_file(path.join(file)))?;
-        }
+        safe_fs::ignore_not_found(fs::remove_file(path.join(DISK_FILE)))?;
+        safe_fs::remove_all(&path.join(LEDGER_STAGING_DIR))?;
+        self.remove_empty_ledger(name)?;
         // An interrupted removal or creation leaves no `root`.
         safe_fs::ignore_not_found(fs::remove_dir(path.join("root")))?;
         fs::remove_dir(path)

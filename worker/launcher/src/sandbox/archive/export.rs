@@ -2,6 +2,7 @@
 
 use super::TreeWalk;
 use crate::safe_fs::ignore_not_found;
+use crate::sandbox::ledger::Ledger;
 use bulkhead_layer::volume::{
     Attributes, BLOCK_BYTES, MAX_EXTENTS, NANOS_PER_SECOND, VolumeEntry, VolumeEntryKind, at,
     is_copied_xattr, write_end, write_entry,
@@ -20,8 +21,12 @@ pub(crate) const MAX_LINK_TABLE_BYTES: u64 = 128 << 20;
 /// The memory that such a file takes in addition to its path.
 const LINK_OVERHEAD_BYTES: u64 = 128;
 
-/// Writes an archive of the directory `root`.
-pub(crate) fn export_volume(root: &Path, mut output: impl Write) -> io::Result<()> {
+/// Writes an archive of the directory `root` and its `ledger`.
+pub(crate) fn export_volume(root: &Path, ledger: Option<&Ledger>, mut output: impl Write) -> io::Result<()> {
+    // It comes first, so that it is never newer than the files.
+    if let Some(ledger) = ledger {
+        ledger.export(&mut output)?;
+    }
     let mut links = HardLinkTable::default();
     walk(root, |path, name, metadata| {
         let Some((mut entry, file)) = ignore_not_found(read_entry(path, name, metadata))? else {

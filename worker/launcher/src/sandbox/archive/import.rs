@@ -3,6 +3,7 @@
 use super::digest::{TreeDigest, hash_content};
 use super::{SpaceCheckingReader, create_parents};
 use crate::safe_fs::ignore_not_found;
+use crate::sandbox::ledger::LedgerImport;
 use bulkhead_layer::volume::{
     ACCESS_ACL, Attributes, DEFAULT_ACL, MAX_DEPTH, NANOS_PER_SECOND, VolumeArchiveReader, VolumeEntry,
     VolumeEntryKind, at,
@@ -34,6 +35,7 @@ impl Extraction {
     /// Extracts an archive into `root`. `check_space` gets the size of each entry and of each read.
     pub(super) fn run(
         root: &Path,
+        mut ledger: Option<&mut LedgerImport<'_>>,
         input: impl Read,
         check_space: impl Fn(u64) -> io::Result<()>,
     ) -> io::Result<Self> {
@@ -48,7 +50,13 @@ impl Extraction {
             digest: TreeDigest::default(),
             is_whole_tree: true,
         };
-        while let Some(entry) = archive.next_entry()? {
+        let mut on_ledger = |name: &str, data: &[u8]| match &mut ledger {
+            Some(ledger) => ledger.append(name, data),
+            None => Err(io::Error::other(
+                "the destination cannot keep the archive's record of local files",
+            )),
+        };
+        while let Some(entry) = archive.next_entry(&mut on_ledger)? {
             if entry.path.as_os_str().is_empty() {
                 extraction.root_entry = Some(entry);
                 continue;
@@ -311,8 +319,8 @@ mod tests {
             let (from, to, by_tar) = (tempfile::tempdir()?, tempfile::tempdir()?, tempfile::tempdir()?);
             generate(from.path(), seed)?;
             let archive = tempfile::NamedTempFile::new()?;
-            export_volume(from.path(), archive.as_file())?;
-            extract_all(to.path(), archive.reopen()?, |_| Ok(()))?;
+            export_volume(from.path(), None, archive.as_file())?;
+            extract_all(to.path(), None, archive.reopen()?, |_| Ok(()))?;
             assert_eq!(differences(from.path(), to.path()), "", "seed {seed}");
 
             let mut tar = Command::new("tar");
@@ -343,7 +351,7 @@ mod tests {
         fs::write(from.path().join("file"), "content")?;
         set_mtime(&from.path().join("file"), 0)?;
         let mut archive = Vec::new();
-        export_volume(from.path(), &mut archive)?;
+        export_volume(from.path(), None, &mut archive)?;
         let faults: [fn(&Path) -> io::Result<()>; 4] = [
             |path| fs::write(path, "corrupt").and_then(|()| set_mtime(path, 0)),
             |path| fs::set_permissions(path, Permissions::from_mode(0o700)),
@@ -352,7 +360,7 @@ mod tests {
         ];
         for fault in faults {
             let to = tempfile::tempdir()?;
-            let extraction = Extraction::run(to.path(), archive.as_slice(), |_| Ok(()))?;
+            let extraction = Extraction::run(to.path(), None, archive.as_slice(), |_| Ok(()))?;
             extraction.verify()?;
             fault(&to.path().join("file"))?;
             let error = extraction.verify().expect_err("the file has changed");
@@ -373,14 +381,14 @@ mod tests {
             )?;
         }
         let mut archive = Vec::new();
-        export_volume(from.path(), &mut archive)?;
+        export_volume(from.path(), None, &mut archive)?;
         // A kernel without I/O accounting has no such file.
         let read_bytes = || {
             let counters = fs::read_to_string("/proc/thread-self/io").ok()?;
             counters.split_whitespace().nth(1)?.parse::<usize>().ok()
         };
         let before = read_bytes();
-        let extraction = Extraction::run(to.path(), archive.as_slice(), |_| Ok(()))?;
+        let extraction = Extraction::run(to.path(), None, archive.as_slice(), |_| Ok(()))?;
         extraction.verify()?;
         if let Some((before, after)) = before.zip(read_bytes()) {
             assert!(after - before < 2 * FILE_BYTES, "{}", after - before);

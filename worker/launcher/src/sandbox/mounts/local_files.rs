@@ -1,11 +1,10 @@
 //! Applies the edits of a stack's local directory to the volume that stands for it, before the task starts.
 //!
-//! The directory's files are uploaded with the service, and a manifest in the volume records the version that was applied
+//! The directory's files are uploaded with the service, and the volume's [`Ledger`] records the version that was applied
 //! last. Only paths that differ between the two are touched. They always get the uploaded version, so a conflict never
 //! keeps a task from starting; [`kept`] holds what a task has written there. A plan finds conflicts with [`compare`].
 //!
-//! Tasks control the volume and the manifest, so no path is resolved through a symlink or out of the volume. The node
-//! keeps a copy of the manifest outside the volume, because a task may delete the manifest after a plan has found it.
+//! Tasks control the volume, so no path is resolved through a symlink or out of the volume.
 
 mod kept;
 mod store;
@@ -14,28 +13,18 @@ mod tests;
 
 use super::*;
 use bulkhead_layer::local::{
-    Candidate, Comparison, Content, Entry, MAX_MANIFEST_BYTES, MAX_NAMED_CONFLICTS, MAX_UPLOAD_BYTES,
-    MAX_UPLOAD_ENTRIES, RESERVED_NAME, Upload, is_valid_path,
+    Candidate, Comparison, Content, Entry, LedgerState, MAX_MANIFEST_BYTES, MAX_NAMED_CONFLICTS,
+    MAX_UPLOAD_BYTES, MAX_UPLOAD_ENTRIES, Manifest, RESERVED_NAME, Upload, is_valid_path,
 };
-use rustix::fs::{Dir, XattrFlags, fchmod, fgetxattr, fremovexattr, fsetxattr, readlinkat, syncfs, unlinkat};
+use rustix::fs::{Dir, XattrFlags, fchmod, fgetxattr, fsetxattr, readlinkat, syncfs, unlinkat};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Seek as _;
 
-/// The name of the manifest in the volume's [`store`].
-const MANIFEST_NAME: &str = "manifest";
-/// The attribute of the volume with the digest of the last applied upload. It survives a task that deletes the files it
-/// does not know. With a service's name as suffix, it has the digest of that service's last upload.
-const DIGEST_ATTRIBUTE: &str = "user.bulkhead.local";
 /// Maximum number of bytes that one call hashes: the upload, the files that it replaces, and the displaced files.
 const MAX_HASHED_BYTES: u64 = 8 * MAX_UPLOAD_BYTES;
 const MAX_ENTRIES: usize = 2 * MAX_UPLOAD_ENTRIES;
 /// How often a merge is tried. It fails if another task removes a directory that it writes to.
 const MAX_ATTEMPTS: usize = 3;
-
-/// The versions that the launcher may have left at each path, with `None` for an absent path. A path has several while a
-/// merge is unfinished.
-type Manifest = BTreeMap<String, Vec<Option<Entry>>>;
 
 /// What happens to one path of the volume.
 #[derive(Debug, PartialEq, Eq)]
@@ -50,8 +39,6 @@ enum Action {
 /// The directory of a volume, during one merge or comparison.
 struct LocalVolume<'a> {
     top: &'a OwnedFd,
-    /// The node's copy of the manifest. It is empty after a move or a restore, and a comparison does not have it.
-    manifest_copy: Option<&'a File>,
     /// The number of bytes that may still be hashed.
     hash_budget: Cell<u64>,
     /// Called between the changes to the volume. Tests crash there, or write as another task.
@@ -66,31 +53,32 @@ pub(super) fn apply(
     upload: Upload,
     layer: &str,
     volume: &OwnedFd,
-    manifest_copy: Option<&File>,
+    ledger: &Ledger,
 ) -> io::Result<Vec<String>> {
-    let between_steps = || ();
-    let volume = LocalVolume {
-        manifest_copy,
-        ..LocalVolume::new(volume, &between_steps)
-    };
-    volume.apply(files, upload, layer)
+    LocalVolume::new(volume, &|| ()).apply(ledger, files, upload, layer)
 }
 
 /// Reads a [`Candidate`] from `input`, and writes its [`Comparison`] with the volume at `root` to `output`.
-pub(crate) fn compare(root: &Path, input: impl Read, mut output: impl Write) -> io::Result<()> {
+pub(crate) fn compare(
+    root: &Path,
+    ledger: Option<&Ledger>,
+    input: impl Read,
+    mut output: impl Write,
+) -> io::Result<()> {
     let candidate: Candidate = serde_json::from_reader(io::BufReader::new(input.take(MAX_MANIFEST_BYTES)))?;
     let top = open_directory(CWD, root)?;
     let volume = LocalVolume::new(&top, &|| ());
     let upload = match candidate {
         Candidate::New(upload) => upload,
-        Candidate::Earlier(layer) => volume
-            .read_upload(&layer)
+        Candidate::Earlier(layer) => ledger
+            .and_then(|ledger| ledger.read_upload(&layer))
             .ok_or_else(|| io::Error::other("the volume no longer has the list of these files"))?,
     };
     if upload.files.len() > MAX_ENTRIES || !upload.files.keys().all(|path| is_valid_path(path)) {
         return Err(io::Error::other("the list of local files is invalid"));
     }
-    let comparison = volume.compare(&upload)?;
+    let state = ledger.map(Ledger::read_state).transpose()?.unwrap_or_default();
+    let comparison = volume.compare(&state, &upload)?;
     output.write_all(&serde_json::to_vec(&comparison)?)
 }
 
@@ -98,127 +86,89 @@ impl<'a> LocalVolume<'a> {
     fn new(top: &'a OwnedFd, between_steps: &'a dyn Fn()) -> Self {
         Self {
             top,
-            manifest_copy: None,
             hash_budget: Cell::new(MAX_HASHED_BYTES),
             between_steps,
         }
     }
 
-    fn apply(&self, files: &OwnedFd, mut upload: Upload, layer: &str) -> io::Result<Vec<String>> {
+    fn apply(
+        &self,
+        ledger: &Ledger,
+        files: &OwnedFd,
+        mut upload: Upload,
+        layer: &str,
+    ) -> io::Result<Vec<String>> {
         upload.files = self.scan(files)?;
         let digest = digest(&upload)?;
-        let is_applied = self
-            .read_manifest()
-            .is_some_and(|stored| !self.is_new(&upload, &digest, Some(&stored)) && !self.must_copy(&stored));
-        if is_applied && self.read_upload(layer).is_some() {
+        if !is_new(&ledger.read_state()?, &upload, &digest) && ledger.read_upload(layer).is_some() {
             return Ok(Vec::new());
         }
         let _lock = volumes::lock(self.top)?;
-        let mut merged = self.merge(files, &upload, &digest);
+        let mut merged = self.merge(ledger, files, &upload, &digest);
         for _ in 1..MAX_ATTEMPTS {
-            merged = merged.or_else(|_| self.merge(files, &upload, &digest));
+            merged = merged.or_else(|_| self.merge(ledger, files, &upload, &digest));
         }
         if merged.is_ok() {
             // Without the list, a rollback to these files is refused.
-            let _ = self.record_upload(layer, &upload);
+            let _ = ledger.record_upload(layer, &upload);
         }
         // After a failure, this frees the space of the drafts for the rollback.
-        let kept = self.prune();
+        let kept = self.prune(ledger.modified_at());
         merged.map(|()| kept)
     }
 
-    fn merge(&self, files: &OwnedFd, upload: &Upload, digest: &str) -> io::Result<()> {
-        let stored = self.recover_manifest()?;
-        let is_new = self.is_new(upload, digest, stored.as_ref());
-        let mut manifest = match stored {
-            Some(manifest) => manifest,
-            None if !upload.files.is_empty() && self.has_digest(DIGEST_ATTRIBUTE, digest) => {
-                let manifest = manifest_of(upload);
-                self.write_manifest(&manifest)?;
-                manifest
-            }
-            None => Manifest::new(),
-        };
-        if !is_new {
+    fn merge(&self, ledger: &Ledger, files: &OwnedFd, upload: &Upload, digest: &str) -> io::Result<()> {
+        let mut state = ledger.read_state()?;
+        if !is_new(&state, upload, digest) {
             return Ok(());
         }
-        let edited = edited_paths(&manifest, upload);
-        let own_attribute = service_attribute(upload);
-        if !edited.is_empty() {
-            let (actions, _) = self.plan(&manifest, upload, &edited)?;
-            for path in &edited {
-                let local = upload.files.get(path).cloned();
-                let versions = manifest.entry(path.clone()).or_insert_with(|| vec![None]);
-                if !versions.contains(&local) {
-                    versions.push(local);
-                }
-            }
-            self.write_manifest(&manifest)?;
-            for name in [DIGEST_ATTRIBUTE, own_attribute.as_str()] {
-                let _ = fremovexattr(self.top, name); // it may not exist
-            }
-            // A directory is emptied before it is removed, and created before it is filled.
-            let (removals, others): (Vec<_>, Vec<_>) = actions
-                .iter()
-                .partition(|(path, _)| !upload.files.contains_key(*path));
-            for (path, action) in removals.into_iter().rev().chain(others) {
-                (self.between_steps)();
-                self.execute(files, path, action, versions(&manifest, path))
-                    .map_err(|error| io::Error::new(error.kind(), format!("{path:?}: {error}")))?;
-            }
-            // After a power failure, the manifest must not describe files that were lost.
-            syncfs(self.top)?;
-            manifest.retain(|path, _| !edited.contains(path));
-            manifest.extend(manifest_of(upload));
-            self.write_manifest(&manifest)?;
+        let edited = edited_paths(&state.manifest, upload);
+        if edited.is_empty() {
+            state.applied.insert(upload.service.clone(), digest.to_owned());
+            // A full disk must not prevent this start. The next task then compares the upload with the manifest again.
+            let _ = ledger.write_state(&state);
+            return Ok(());
         }
-        for name in [DIGEST_ATTRIBUTE, own_attribute.as_str()] {
+        let (actions, _) = self.plan(&state.manifest, upload, &edited)?;
+        for path in &edited {
+            state.add_possible_version(path, upload.files.get(path).cloned());
+        }
+        state.applied.remove(&upload.service);
+        (self.between_steps)();
+        ledger.write_state(&state)?;
+        // A directory is emptied before it is removed, and created before it is filled.
+        let (removals, others): (Vec<_>, Vec<_>) = actions
+            .iter()
+            .partition(|(path, _)| !upload.files.contains_key(*path));
+        for (path, action) in removals.into_iter().rev().chain(others) {
             (self.between_steps)();
-            // Without the attribute, the next task compares the upload with the manifest again.
-            let _ = fsetxattr(self.top, name, digest.as_bytes(), XattrFlags::empty());
+            self.execute(files, path, action, versions(&state.manifest, path))
+                .map_err(|error| io::Error::new(error.kind(), format!("{path:?}: {error}")))?;
         }
-        Ok(())
+        // After a power failure, the manifest must not describe files that were lost.
+        syncfs(self.top)?;
+        state.manifest.retain(|path, _| !edited.contains(path));
+        state.manifest.extend(manifest_of(upload));
+        state.applied.insert(upload.service.clone(), digest.to_owned());
+        (self.between_steps)();
+        ledger.write_state(&state)
     }
 
-    fn compare(&self, upload: &Upload) -> io::Result<Comparison> {
-        let digest = digest(upload)?;
-        let stored = self.read_manifest();
-        let is_new = self.is_new(upload, &digest, stored.as_ref());
-        let has_lost_manifest = stored.is_none()
-            && self
-                .attribute(DIGEST_ATTRIBUTE)
-                .is_some_and(|last| last != digest);
-        let manifest = match stored {
-            Some(manifest) => manifest,
-            None if self.has_digest(DIGEST_ATTRIBUTE, &digest) => manifest_of(upload),
-            None => Manifest::new(),
-        };
-        let edited = edited_paths(&manifest, upload);
+    fn compare(&self, state: &LedgerState, upload: &Upload) -> io::Result<Comparison> {
+        let is_new = is_new(state, upload, &digest(upload)?);
+        let edited = edited_paths(&state.manifest, upload);
         let mut conflicts = Vec::new();
         if is_new {
-            conflicts = self.plan(&manifest, upload, &edited)?.1;
+            conflicts = self.plan(&state.manifest, upload, &edited)?.1;
         }
         let conflict_count = conflicts.len();
         conflicts.truncate(MAX_NAMED_CONFLICTS);
         Ok(Comparison {
             differs: !edited.is_empty(),
             is_new,
-            has_lost_manifest,
             conflict_count,
             conflicts,
         })
-    }
-
-    /// Returns whether an upload is to be applied. A service that only restarts must not revert another service's newer files.
-    fn is_new(&self, upload: &Upload, digest: &str, stored: Option<&Manifest>) -> bool {
-        let is_unfinished =
-            stored.is_some_and(|manifest| manifest.values().any(|versions| versions.len() > 1));
-        is_unfinished || !self.has_digest(&service_attribute(upload), digest)
-    }
-
-    fn has_digest(&self, attribute: &str, digest: &str) -> bool {
-        self.attribute(attribute)
-            .is_some_and(|recorded| recorded == digest)
     }
 
     fn attribute(&self, name: &str) -> Option<String> {
@@ -354,56 +304,17 @@ impl<'a> LocalVolume<'a> {
         };
         Ok(Some(Entry::new(content, stat.st_mode)))
     }
-
-    /// Reads the manifest. Returns `None` if it is missing, or if no upload can have produced it.
-    fn read_manifest(&self) -> Option<Manifest> {
-        let manifest: Manifest = read_json(&self.open_store().ok()?, MANIFEST_NAME, MAX_MANIFEST_BYTES)?;
-        Some(manifest).filter(is_valid_manifest)
-    }
-
-    /// Like [`Self::read_manifest`], but restores a lost manifest from the node's copy, and an outdated copy from the manifest.
-    fn recover_manifest(&self) -> io::Result<Option<Manifest>> {
-        if let Some(manifest) = self.read_manifest() {
-            if self.must_copy(&manifest) {
-                let _ = self.write_copy(&manifest); // a full disk must not prevent a restart
-            }
-            return Ok(Some(manifest));
-        }
-        let copy = self.read_copy();
-        if let Some(manifest) = &copy {
-            self.write_manifest(manifest)?;
-        }
-        Ok(copy)
-    }
-
-    fn must_copy(&self, manifest: &Manifest) -> bool {
-        self.manifest_copy.is_some() && self.read_copy().as_ref() != Some(manifest)
-    }
-
-    fn read_copy(&self) -> Option<Manifest> {
-        let mut file: &File = self.manifest_copy?;
-        file.rewind().ok()?;
-        let reader = io::BufReader::new(file.take(MAX_MANIFEST_BYTES));
-        serde_json::from_reader(reader).ok().filter(is_valid_manifest)
-    }
-
-    /// Overwrites the node's copy. The volume must already have `manifest`, because a crash can leave the copy unreadable.
-    fn write_copy(&self, manifest: &Manifest) -> io::Result<()> {
-        let Some(mut file) = self.manifest_copy else {
-            return Ok(());
-        };
-        let encoded = serde_json::to_vec(manifest)?;
-        file.set_len(0)?;
-        file.rewind()?;
-        file.write_all(&encoded)?;
-        file.sync_all()
-    }
 }
 
-fn is_valid_manifest(manifest: &Manifest) -> bool {
-    manifest
-        .iter()
-        .all(|(path, versions)| is_valid_path(path) && !versions.is_empty())
+/// Returns whether an upload is to be applied. A service that only restarts must not revert another service's newer files,
+/// unless their merge is unfinished.
+fn is_new(state: &LedgerState, upload: &Upload, digest: &str) -> bool {
+    let is_unfinished = |path: &String| versions(&state.manifest, path).len() > 1;
+    state
+        .applied
+        .get(&upload.service)
+        .is_none_or(|last| last != digest)
+        || edited_paths(&state.manifest, upload).iter().any(is_unfinished)
 }
 
 /// Decides what happens to a path, given the versions that the launcher may have left there, its local version and its
@@ -478,10 +389,6 @@ fn ancestors(path: &str) -> impl Iterator<Item = &str> {
 fn digest(upload: &Upload) -> io::Result<String> {
     let hash = blake3::hash(&serde_json::to_vec(&upload.files)?);
     Ok(hash.to_hex()[..32].to_owned())
-}
-
-fn service_attribute(upload: &Upload) -> String {
-    format!("{DIGEST_ATTRIBUTE}.{}", upload.service)
 }
 
 /// Returns the names in a directory.

@@ -56,7 +56,7 @@ pub(super) struct VolumeSources<'a> {
 pub(super) fn attach(
     mount: &OwnedFd,
     image_copy: ImageCopy,
-    manifest_copy: Option<&File>,
+    ledger: Option<&OwnedFd>,
     root: &OwnedFd,
     path: &str,
     mount_points: &[MountPoint],
@@ -64,8 +64,10 @@ pub(super) fn attach(
 ) -> io::Result<()> {
     let target = open_in(root, path, OFlags::DIRECTORY)?;
     let image = sources.image.as_ref().unwrap_or(&target);
+    let ledger = ledger.map(Ledger::open).transpose()?;
     let directory = init_once(mount, |directory| {
         // Remove anything left by an interrupted start.
+        ledger.as_ref().map(Ledger::clear).transpose()?;
         tree::remove_contents(directory.as_fd())?;
         match image_copy {
             ImageCopy::Never => Ok(()),
@@ -78,13 +80,13 @@ pub(super) fn attach(
             populate(&directory, image)?;
         }
     }
-    if let Some((service, files)) = sources.local_files {
+    if let Some(((service, files), ledger)) = sources.local_files.zip(ledger) {
         let upload = Upload::new(
             service,
             path,
             mount_points.iter().map(|(other, _)| other.as_str()),
         );
-        let kept = local_files::apply(files, upload, sources.layer, &directory, manifest_copy)
+        let kept = local_files::apply(files, upload, sources.layer, &directory, &ledger)
             .map_err(|error| io::Error::new(error.kind(), format!("{path}: {error}")))?;
         for line in kept {
             let line = format!("bulkhead: {path}: {line}\n");

@@ -5,7 +5,7 @@
 
 use super::*;
 use crate::sandbox::sys;
-use rustix::fs::{RenameFlags, fsync, renameat, renameat_with, statat};
+use rustix::fs::{RenameFlags, renameat, renameat_with, statat};
 use serde::{Deserialize, Serialize};
 
 /// The directory of the slots in the store. It exists only while it has any.
@@ -15,7 +15,7 @@ const PRIVATE_MODE: u32 = 0o700;
 /// The displaced file of a slot.
 pub(super) const FILE_NAME: &str = "file";
 /// The new file of a slot while it is incomplete.
-pub(super) const DRAFT_NAME: &str = "draft";
+const DRAFT_NAME: &str = "draft";
 /// The [`Origin`] of a slot.
 const ORIGIN_NAME: &str = "origin";
 const MAX_ORIGIN_BYTES: u64 = 64 << 10;
@@ -86,25 +86,9 @@ impl LocalVolume<'_> {
         Ok(())
     }
 
-    pub(super) fn write_manifest(&self, manifest: &Manifest) -> io::Result<()> {
-        let slot = self.create_slot()?;
-        self.write_json(&slot, DRAFT_NAME, manifest)?.sync_all()?;
-        (self.between_steps)();
-        let store = self.open_store()?;
-        if open_directory(&store, MANIFEST_NAME).is_ok() {
-            renameat(&store, MANIFEST_NAME, &slot, FILE_NAME)?;
-        }
-        renameat(&slot, DRAFT_NAME, &store, MANIFEST_NAME)?;
-        fsync(&store)?;
-        fsync(self.top)?;
-        self.write_copy(manifest)?;
-        (self.between_steps)();
-        Ok(())
-    }
-
     /// Deletes the slots that hold nothing of value. Returns a line about each of the first files that a task has changed.
-    /// A slot that cannot be examined stays.
-    pub(super) fn prune(&self) -> Vec<String> {
+    /// A slot that cannot be examined stays. `merged_at` is the time of the last merge, in Unix seconds.
+    pub(super) fn prune(&self, merged_at: Option<i64>) -> Vec<String> {
         let mut lines = Vec::new();
         let Ok(store) = self.open_store() else {
             return lines;
@@ -112,11 +96,7 @@ impl LocalVolume<'_> {
         let Ok(kept) = open_directory(&store, KEPT_NAME) else {
             return lines;
         };
-        // The manifest has the time of the last merge.
-        let manifest = statat(&store, MANIFEST_NAME, AtFlags::SYMLINK_NOFOLLOW);
-        let expired_before = manifest.map_or(0, |stat| {
-            stat.st_mtime.saturating_sub(i64::from(RETENTION_SECONDS))
-        });
+        let expired_before = merged_at.map_or(0, |time| time.saturating_sub(i64::from(RETENTION_SECONDS)));
         let names = kept.try_clone().and_then(list).into_iter().flatten();
         for name in Vec::from_iter(names.map_while(Result::ok).take(MAX_PRUNED_SLOTS)) {
             (self.between_steps)();
@@ -141,6 +121,7 @@ impl LocalVolume<'_> {
             }
         }
         delete(&store, KEPT_NAME);
+        delete(self.top, &self.store_name());
         lines
     }
 
@@ -176,16 +157,11 @@ impl LocalVolume<'_> {
             is_deleted: new.is_none(),
             uploaded: uploaded.map(|entry| entry.content.clone()).collect(),
         };
-        let slot = self.create_slot()?;
+        let kept = self.create_directory(&self.create_store()?, KEPT_NAME, PRIVATE_MODE)?;
+        let slot = self.create_directory(&kept, &store::random_name(), PRIVATE_MODE)?;
         self.write_json(&slot, ORIGIN_NAME, &origin)?;
         (self.between_steps)();
         Ok(slot)
-    }
-
-    /// Creates an empty slot.
-    pub(super) fn create_slot(&self) -> io::Result<OwnedFd> {
-        let kept = self.create_directory(&self.create_store()?, KEPT_NAME, PRIVATE_MODE)?;
-        self.create_directory(&kept, &store::random_name(), PRIVATE_MODE)
     }
 }
 
@@ -215,7 +191,7 @@ fn write_draft(slot: &OwnedFd, mut content: impl Read, mode: u32) -> io::Result<
 }
 
 /// Deletes a file or an empty directory. Returns whether it has.
-pub(super) fn delete(parent: &OwnedFd, name: &str) -> bool {
+fn delete(parent: &OwnedFd, name: &str) -> bool {
     unlinkat(parent, name, AtFlags::empty()).is_ok() || unlinkat(parent, name, AtFlags::REMOVEDIR).is_ok()
 }
 

@@ -1,5 +1,6 @@
 use super::kept::{FILE_NAME, KEPT_NAME, RETENTION_SECONDS};
 use super::*;
+use crate::sandbox::archive::{export_volume, extract_all};
 use bulkhead_test_requirements::has_root;
 use proptest::prelude::{Just, ProptestConfig, Strategy, any, prop_oneof, proptest};
 use std::cell::RefCell;
@@ -8,7 +9,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The directories `local`, `volume` and `outside`.
+/// The directories `local`, `volume`, `ledger` and `outside`.
 struct Trees(tempfile::TempDir);
 
 impl Trees {
@@ -20,7 +21,7 @@ impl Trees {
         };
         let in_memory = tempfile::tempdir_in("/dev/shm").ok().filter(has_attributes);
         let trees = Self(in_memory.unwrap_or_else(|| tempfile::tempdir().expect("a directory")));
-        for name in ["local", "volume", "outside"] {
+        for name in ["local", "volume", "ledger", "outside"] {
             fs::create_dir(trees.at(name)).expect("create the directory");
         }
         for name in files {
@@ -51,13 +52,35 @@ impl Trees {
         let _ = fs::remove_file(self.at(path)).or_else(|_| fs::remove_dir_all(self.at(path)));
     }
 
+    fn ledger(&self) -> Ledger {
+        Ledger::open(self.open("ledger")).expect("the directory exists")
+    }
+
+    /// Replaces the volume and its ledger with what their archive has.
+    fn move_volume(&self) {
+        let (volume, mut archive) = (self.at("volume"), Vec::new());
+        export_volume(&volume, Some(&self.ledger()), &mut archive).expect("readable");
+        for name in ["volume", "ledger"] {
+            self.remove(name);
+            fs::create_dir(self.at(name)).expect("create the directory");
+        }
+        extract_all(&volume, Some(&self.ledger()), archive.as_slice(), |_| Ok(())).expect("a valid archive");
+    }
+
     fn apply(&self) -> Vec<String> {
         self.apply_as("web", "local", &[])
     }
 
     fn apply_as(&self, service: &str, directory: &str, mount_points: &[&str]) -> Vec<String> {
         let upload = Upload::new(service, "/data", mount_points.iter().copied());
-        apply(&self.open(directory), upload, "a0", &self.open("volume"), None).expect("a task always starts")
+        apply(
+            &self.open(directory),
+            upload,
+            "a0",
+            &self.open("volume"),
+            &self.ledger(),
+        )
+        .expect("a task always starts")
     }
 
     /// Returns the path of `name` in the volume's store.
@@ -79,7 +102,7 @@ impl Trees {
 
     fn compare_with(&self, candidate: &Candidate) -> io::Result<Comparison> {
         let (input, mut output) = (serde_json::to_vec(candidate)?, Vec::new());
-        compare(&self.at("volume"), &input[..], &mut output)?;
+        compare(&self.at("volume"), Some(&self.ledger()), &input[..], &mut output)?;
         Ok(serde_json::from_slice(&output)?)
     }
 
@@ -169,7 +192,7 @@ fn conflict_is_reported_until_it_is_resolved_in_either_direction() {
         trees.apply();
         assert_eq!(trees.read("volume/both").as_deref(), Some(version));
     }
-    assert!(!trees.at(&trees.in_store(KEPT_NAME)).exists());
+    assert!(!trees.at(&trees.in_store("")).exists());
 }
 
 #[test]
@@ -224,53 +247,37 @@ fn earlier_upload_is_compared_by_the_name_of_its_layer() {
     let trees = Trees::with(&["both", "other"]);
     trees.write("local/both", "second");
     let upload = Upload::new("web", "/data", std::iter::empty());
-    apply(&trees.open("local"), upload, "b1", &trees.open("volume"), None).expect("a task always starts");
+    apply(
+        &trees.open("local"),
+        upload,
+        "b1",
+        &trees.open("volume"),
+        &trees.ledger(),
+    )
+    .expect("a task always starts");
+    trees.move_volume();
     let earlier = |layer: &str| trees.compare_with(&Candidate::Earlier(layer.to_owned()));
     trees.write("volume/other", "task");
     let found = earlier("a0").expect("recorded");
     assert!(found.differs && found.is_new && found.conflicts.is_empty());
     trees.write("volume/both", "task");
     assert_eq!(earlier("a0").expect("recorded").conflicts, ["both"]);
-    assert!(earlier("c2").is_err() && earlier("../manifest").is_err());
+    assert!(earlier("c2").is_err() && earlier("../ledger/a0").is_err());
 }
 
 #[test]
-fn lost_manifest_is_reported_until_a_restart_restores_it() {
-    if !has_root() {
-        return;
-    }
-    let trees = Trees::with(&["file", "deleted"]);
-    trees.remove(&trees.in_store(""));
-    assert_eq!(trees.compare(), Comparison::default());
-    trees.remove("local/deleted");
-    assert!(trees.compare().has_lost_manifest);
-    trees.write("local/deleted", "first");
-    trees.apply();
-    trees.remove("local/deleted");
-    assert!(!trees.compare().has_lost_manifest);
-    trees.apply();
-    assert!(!trees.at("volume/deleted").exists());
-}
-
-#[test]
-fn deployment_and_its_rollback_delete_files_even_if_a_task_deletes_the_store_before_each_start() {
+fn deployment_and_its_rollback_delete_files_even_if_a_task_deletes_the_store_and_the_volume_moves() {
     if !has_root() {
         return;
     }
     let trees = Trees::with(&["written", "old"]);
-    let copy = tempfile::tempfile().expect("a file");
-    let start = || {
-        let upload = Upload::new("web", "/data", std::iter::empty());
-        let (files, volume) = (trees.open("local"), trees.open("volume"));
-        apply(&files, upload, "a0", &volume, Some(&copy)).expect("a task always starts");
-        trees.remove(&trees.in_store(""));
-    };
-    start(); // a restart fills the copy, as after a move
     trees.write("volume/written", "task");
     for (deleted, added) in [("old", "new"), ("new", "old")] {
         trees.remove(&format!("local/{deleted}"));
         trees.write(&format!("local/{added}"), "first");
-        start();
+        trees.remove(&trees.in_store(""));
+        trees.move_volume();
+        trees.apply();
         assert_eq!(trees.read(&format!("volume/{deleted}")), None);
         assert_eq!(trees.read(&format!("volume/{added}")).as_deref(), Some("first"));
         assert_eq!(trees.read("volume/written").as_deref(), Some("task"));
@@ -324,21 +331,26 @@ fn restart_of_a_service_at_an_older_revision_changes_nothing_but_its_rollback_do
 }
 
 #[test]
-fn task_that_deletes_or_forges_the_manifest_can_restart() {
+fn files_and_attributes_of_a_task_never_become_the_ledger() {
     if !has_root() {
         return;
     }
-    let trees = Trees::with(&["written", "edited"]);
-    trees.write("volume/written", "task");
-    trees.remove(&trees.in_store(""));
-    trees.apply();
-    let forged = r#"{"../outside":[{"content":"Directory","mode":0}]}"#;
-    trees.write(&trees.in_store(MANIFEST_NAME), forged);
-    trees.apply();
-    trees.write("local/edited", "second");
-    trees.apply();
-    assert_eq!(trees.read("volume/written").as_deref(), Some("task"));
-    assert_eq!(trees.read("volume/edited").as_deref(), Some("second"));
+    let trees = Trees::with(&["file"]);
+    let state = trees.ledger().read_state().expect("valid");
+    let forged = r#"bulkhead.ledger state {"manifest":{},"applied":{}}"#;
+    for name in ["ledger/state", "@Extension", "pax_global_header"] {
+        trees.write(&format!("volume/{name}"), forged);
+    }
+    rustix::fs::setxattr(
+        trees.at("volume"),
+        "user.\n1 comment",
+        forged.as_bytes(),
+        XattrFlags::empty(),
+    )
+    .expect("set the attribute");
+    trees.move_volume();
+    assert_eq!(trees.ledger().read_state().expect("valid"), state);
+    assert_eq!(trees.read("volume/ledger/state").as_deref(), Some(forged));
 }
 
 #[test]
@@ -347,16 +359,17 @@ fn symlinks_pipes_and_huge_files_of_a_task_are_neither_followed_nor_read() {
         return;
     }
     let trees = Trees::with(&["directory/file", "huge", "pipe"]);
-    let (manifest, kept) = (trees.in_store(MANIFEST_NAME), trees.in_store(KEPT_NAME));
-    for path in ["volume/directory", "volume/pipe", manifest.as_str()] {
+    let kept = trees.in_store(KEPT_NAME);
+    fs::create_dir(trees.at(&trees.in_store(""))).expect("create the directory");
+    trees.ledger().clear().expect("writable"); // so all paths are examined
+    for path in ["volume/directory", "volume/pipe"] {
         trees.remove(path);
     }
     for path in ["volume/directory", kept.as_str()] {
         symlink(trees.at("outside"), trees.at(path)).expect("create the symlink");
     }
-    for path in ["volume/pipe", manifest.as_str()] {
-        rustix::fs::mknodat(CWD, trees.at(path), FileType::Fifo, Mode::RWXU, 0).expect("create the pipe");
-    }
+    rustix::fs::mknodat(CWD, trees.at("volume/pipe"), FileType::Fifo, Mode::RWXU, 0)
+        .expect("create the pipe");
     let huge = File::create(trees.at("volume/huge")).expect("writable");
     huge.set_len(1 << 40).expect("a sparse file");
     trees.write("local/directory/new", "second");
@@ -381,7 +394,8 @@ enum Step {
     TaskWrite(usize),
     /// A task opens a file, and writes to it after all other steps.
     TaskOpen(usize),
-    DeleteManifest,
+    /// The tasks stop, and the volume moves.
+    Move,
     /// Starts a task. Another task writes to a path at the merge's step `race`, and the merge is killed at its step `crash`.
     Start {
         race: (usize, usize),
@@ -396,7 +410,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => any::<usize>().prop_map(Step::RollBack),
         2 => path().prop_map(Step::TaskWrite),
         1 => path().prop_map(Step::TaskOpen),
-        1 => Just(Step::DeleteManifest),
+        1 => Just(Step::Move),
         4 => ((0..20_usize, path()), 0..40_usize).prop_map(|(race, crash)| Step::Start { race, crash }),
     ]
 }
@@ -438,7 +452,10 @@ fn run(steps: &[Step]) {
             Step::RollBack(revision) => local.clone_from(&history[revision % history.len()]),
             Step::TaskWrite(path) => task_write(path),
             Step::TaskOpen(path) => opened.extend(open(path)),
-            Step::DeleteManifest => trees.remove(&trees.in_store(MANIFEST_NAME)),
+            Step::Move => {
+                opened.drain(..).for_each(append);
+                trees.move_volume();
+            }
             Step::Start { race, crash } => {
                 history.push(local.clone());
                 trees.remove("local");
@@ -458,7 +475,8 @@ fn run(steps: &[Step]) {
                 };
                 let (files, top) = (trees.open("local"), trees.open("volume"));
                 let upload = Upload::new("web", "/data", std::iter::empty());
-                let start = || LocalVolume::new(&top, &between_steps).apply(&files, upload, "a0");
+                let start =
+                    || LocalVolume::new(&top, &between_steps).apply(&trees.ledger(), &files, upload, "a0");
                 if let Ok(result) = catch_unwind(AssertUnwindSafe(start)) {
                     result.expect("a task always starts");
                     // Each file has its local version, to which tasks may have appended.
@@ -466,6 +484,10 @@ fn run(steps: &[Step]) {
                         let found = trees.read(&format!("volume/{path}")).unwrap_or_default();
                         let is_current = found.split('<').next() == Some(text.as_str());
                         assert!(is_current, "{path}: {found:?} instead of {text:?}");
+                    }
+                    for path in PATHS.iter().filter(|path| !local.contains_key(**path)) {
+                        let found = trees.read(&format!("volume/{path}")).unwrap_or_default();
+                        assert_eq!(found.split('<').next(), Some(""), "{path} was deleted locally");
                     }
                 }
             }
