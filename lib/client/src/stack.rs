@@ -24,6 +24,7 @@ use std::path::PathBuf;
 pub use bulkhead_compose::LoadOptions;
 pub use bulkhead_compose::value::pull_policy::PullPolicy;
 use bulkhead_compose::{ComposeApplication, ComposeError, InterpolationVariables, StackServiceSpecs};
+use bulkhead_layer::local::LedgerState;
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{DeployStackRequest, DeployStackResponse, Image};
 use bulkhead_proto::{Digest, limits};
@@ -67,6 +68,8 @@ pub struct LoadedStack {
     superseded_pins: BTreeSet<String>,
     /// The digests of the signed archives that fill new volumes, by the volume's name.
     archive_digests: BTreeMap<String, Digest>,
+    /// The ledgers with which new volumes start, by the volume's name.
+    seed_ledgers: BTreeMap<String, LedgerState>,
     /// The index after which a change to the stack makes a deployment fail; 0 makes it unconditional.
     if_index: u64,
 }
@@ -99,6 +102,7 @@ impl LoadedStack {
             pinned_digests: BTreeMap::new(),
             superseded_pins: BTreeSet::new(),
             archive_digests: BTreeMap::new(),
+            seed_ledgers: BTreeMap::new(),
             if_index: 0,
             application,
             directory,

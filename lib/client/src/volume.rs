@@ -13,7 +13,7 @@ use crate::connection::{ApiConnection, Control, removal};
 use crate::copy::{CopyRequest, CopyWarnings};
 use crate::error::{ClientError, Code};
 use crate::text;
-pub(crate) use seed::{hash_directory, seed};
+pub(crate) use seed::{SeedSource, hash_directory, seed};
 
 /// Whether a new volume is kept if nothing ever uses it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

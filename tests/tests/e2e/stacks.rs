@@ -210,6 +210,73 @@ services:
 }
 
 #[test]
+fn local_files_that_a_failed_deployment_has_left_are_noticed() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    cluster.pack("web:1");
+    let data = cluster.directory().join("data");
+    // The local directory has only `file`. The first job exits with `code`, and no service depends on the second.
+    let run = |verb: &str, file: &str, code: u8| {
+        let _ = std::fs::remove_dir_all(&data);
+        std::fs::create_dir(&data).expect("create the directory");
+        std::fs::write(data.join(file), "text").expect("written");
+        let [first, second] = [code, 0].map(|code| {
+            format!("image: 'web:1', restart: 'no', entrypoint: [/bin/bulkhead-probe, exit, '{code}']")
+        });
+        let after = "depends_on: {first: {condition: service_completed_successfully}}";
+        let stack = format!(
+            "services: {{first: {{{first}}}, second: {{{second}, {after}, volumes: ['./data:/data']}}}}"
+        );
+        std::fs::write(cluster.directory().join("compose.yaml"), stack).expect("written");
+        cluster.run(&format!("stack {verb} shop"))
+    };
+    let export = || {
+        let archive = cluster.command("volume export shop_local.data").output();
+        archive.expect("it runs").stdout
+    };
+    let has_entry = |archive: &[u8], name: &[u8]| archive.chunks(512).any(|block| block.starts_with(name));
+    let until_complete = || {
+        eventually("the job has completed", || {
+            let tasks = cluster.list("service ps shop_second");
+            let is_done = tasks.iter().all(|task| task["state"] == "complete");
+            is_done.then_some(()).ok_or_else(|| format!("{tasks:?}"))
+        });
+    };
+
+    // The directory is copied, but no task mounts the volume.
+    run("deploy", "one", 1).assert_contains("revision 1 failed");
+    // Like the leader's next check, an empty import makes the provisional copy permanent.
+    cluster
+        .run_with_input("volume import shop_local.data", &[0; 1_024])
+        .success();
+    run("deploy", "two", 0).success();
+    until_complete();
+    let archive = export();
+    assert!(has_entry(&archive, b"two\0") && !has_entry(&archive, b"one\0"));
+
+    // The volume returns to other files than those of the finished job.
+    run("deploy", "three", 0).success();
+    until_complete();
+    cluster
+        .run_with_input("volume import --replace --yes shop_local.data", &archive)
+        .success();
+    let invalid = bulkhead_proto::Code::Invalid;
+    run("deploy", "three", 0)
+        .assert_error(invalid.exit() as i32, invalid.as_str())
+        .assert_contains("no task would apply");
+    run("deploy", "four", 0).success();
+    until_complete();
+    let archive = export();
+    assert!(has_entry(&archive, b"four\0") && !has_entry(&archive, b"two\0"));
+
+    run("deploy", "five", 1).assert_contains("revision 5 failed");
+    cluster.ok("dev kill worker-1");
+    run("plan", "four", 0).assert_contains("cannot compare it with ./data after revision 5");
+}
+
+#[test]
 fn copy_of_an_interrupted_deployment_is_provisional_until_the_next_one_is_committed() {
     if !has_root() {
         return;

@@ -2,15 +2,19 @@
 //!
 //! The comparison counts as a read of the volume, so it needs the same permission as an export, and no signature.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufReader, Seek as _};
 
 use bulkhead_compose::value::mount::mount_points;
-use bulkhead_layer::local::{Candidate, Comparison, MAX_NAMED_CONFLICTS, Upload, parse_upload_path};
+use bulkhead_layer::local::{
+    Candidate, Comparison, LedgerState, MAX_NAMED_CONFLICTS, Upload, parse_upload_path,
+};
 use bulkhead_proto::mount::follows_local_files;
+use bulkhead_proto::object::current_spec;
 use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::{
-    CopyFiles, DependencyState, Image, RevisionState, Service, ServiceSpec, StackChange,
+    CopyFiles, Image, Kind, ListItem, ListRequest, RevisionState, Service, ServiceSpec, StackChange,
+    UpdateState,
 };
 
 use super::uploads::on_temporary_files;
@@ -28,16 +32,36 @@ pub(super) struct VolumeUpload {
     service: String,
     volume: String,
     files: Candidate,
-    /// Whether other services wait for the service to complete, so that it runs only when it changes.
-    is_job: bool,
+    /// When a task of the service starts, unless it is a job that has already run.
+    next_start: NextStart,
+}
+
+/// When a service that has not applied its files to a volume does so.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum NextStart {
+    /// Before the deployment succeeds.
+    Now,
+    /// At its next scheduled run, or when it is scaled up.
+    Later,
+    /// It is a job that does not run again.
+    Never,
+}
+
+impl NextStart {
+    fn of(spec: &ServiceSpec) -> Self {
+        if spec.schedule.is_some() || (spec.replicas == 0 && !spec.global) {
+            Self::Later
+        } else {
+            Self::Now
+        }
+    }
 }
 
 /// The comparison of one service's files with a volume.
 #[derive(Debug)]
 struct Finding {
     comparison: Comparison,
-    /// Whether another task of the service will start.
-    will_start: bool,
+    next_start: NextStart,
 }
 
 /// A volume, and the words for the errors about it.
@@ -45,6 +69,10 @@ struct Subject<'a> {
     volume: &'a str,
     /// The files that it is compared with.
     files: &'a str,
+    /// Whether these differ from the files of the deployed services.
+    is_edited: bool,
+    /// The result of [`failed_revision`].
+    failed_revision: Option<u64>,
     /// How to proceed without the comparison, or if no task would apply the files.
     alternative: String,
     /// How to resolve a conflict.
@@ -74,14 +102,11 @@ impl LoadedStack {
                 })
                 .await?;
                 *built = Some(layer);
-                let mut dependencies = self.specs.services.iter().flat_map(|other| &other.depends_on);
                 found.push(VolumeUpload {
                     service: spec.name.clone(),
                     volume: mount.source.clone(),
                     files: Candidate::New(upload),
-                    is_job: dependencies.any(|dependency| {
-                        dependency.service == spec.name && dependency.state() == DependencyState::Completed
-                    }),
+                    next_start: NextStart::of(spec),
                 });
             }
         }
@@ -100,6 +125,28 @@ fn empty_upload(spec: &ServiceSpec, service: &str, mount_point: &str) -> Upload 
     )
 }
 
+/// Returns the ledger of each volume that starts as a copy of uploaded files, by the volume's name. If the deployment fails
+/// before a task has started, the next one still knows which files are local.
+pub(super) fn seed_ledgers(
+    uploads: &[VolumeUpload],
+    volumes: &[LocalVolume],
+) -> BTreeMap<String, LedgerState> {
+    let mut ledgers: BTreeMap<String, LedgerState> = BTreeMap::new();
+    for VolumeUpload { volume, files, .. } in uploads {
+        if let Candidate::New(upload) = files
+            && volumes
+                .iter()
+                .any(|local| local.name == *volume && local.needs_copy())
+        {
+            let state = ledgers.entry(volume.clone()).or_default();
+            for (path, entry) in &upload.files {
+                state.add_possible_version(path, Some(entry.clone()));
+            }
+        }
+    }
+    ledgers
+}
+
 /// Fails if the `changes` would not bring the `uploads` into their volumes, or only in the place of a task's write.
 pub(super) async fn check(
     connection: &mut ApiConnection,
@@ -107,37 +154,41 @@ pub(super) async fn check(
     volumes: &[LocalVolume],
     changes: &[ServiceChange],
 ) -> Result<(), ClientError> {
+    if uploads.is_empty() {
+        return Ok(());
+    }
+    let listed = connection.list(ListRequest::of(Kind::Service)).await?;
+    let services = Vec::from_iter(listed.iter().filter_map(|item| item.of::<Service>().cloned()));
+    let finished = Vec::from_iter(listed.iter().filter_map(finished_job));
     for LocalVolume { name, path, .. } in volumes.iter().filter(|volume| volume.node.is_some()) {
         let subject = Subject {
             volume: name,
             files: path,
+            is_edited: changes.iter().any(|change| edits(change, name)),
+            failed_revision: failed_revision(&services, name),
             alternative: "set x-persist: true on the mount to deploy without the local edits".to_owned(),
             resolution: format!(
                 "to keep the tasks' version, copy it from 'bulkhead volume export {name}' to {path}. To use yours, deploy \
                  theirs first, or delete theirs with 'bulkhead exec'"
             ),
         };
-        let is_edited = changes.iter().any(|change| edits(change, name));
-        let mut findings = Vec::new();
+        let mut candidates = Vec::new();
         for upload in uploads.iter().filter(|upload| upload.volume == *name) {
             let is_replaced = changes.iter().any(|change| {
                 change.name == upload.service
                     && [ServiceAction::Create, ServiceAction::Replace].contains(&change.action)
             });
-            match Box::pin(compare(connection, &subject, &upload.files)).await {
-                Ok(comparison) => findings.push(Finding {
-                    comparison,
-                    will_start: is_replaced || !upload.is_job,
-                }),
-                Err(error) if is_edited => return Err(error),
-                // The volume's node may be down, which must not block a deployment without local edits.
-                Err(_) => {
-                    findings.clear();
-                    break;
-                }
-            }
+            let has_run = !is_replaced && finished.contains(&upload.service.as_str());
+            candidates.push((
+                upload.files.clone(),
+                if has_run {
+                    NextStart::Never
+                } else {
+                    upload.next_start
+                },
+            ));
         }
-        judge(&subject, &findings, is_edited)?;
+        Box::pin(check_volume(connection, &subject, candidates)).await?;
     }
     Ok(())
 }
@@ -165,16 +216,17 @@ pub(super) async fn check_rollback(
     let files = format!("the local files of revision {revision}");
     let followed: BTreeSet<&str> = restored.iter().copied().flat_map(followed_volumes).collect();
     for volume in followed {
-        let is_edited = edited.contains(volume);
         let subject = Subject {
             volume,
             files: &files,
+            is_edited: edited.contains(volume),
+            failed_revision: failed_revision(services, volume),
             alternative: "use 'bulkhead stack deploy' with the files of that revision".to_owned(),
             resolution: format!(
                 "save the tasks' version with 'bulkhead volume export {volume}', delete it with 'bulkhead exec', and try again"
             ),
         };
-        let mut findings = Vec::new();
+        let mut candidates = Vec::new();
         for spec in &restored {
             if !followed_volumes(spec).contains(&volume) {
                 continue;
@@ -182,27 +234,74 @@ pub(super) async fn check_rollback(
             let id = text::id(&spec.files_id);
             let layers = Box::pin(connection.get::<Image>(&id)).await?.layers;
             let diff_id = layers.last().map_or(&[][..], |layer| &layer.diff_id[..]);
-            let digits: Vec<String> = diff_id.iter().map(|byte| format!("{byte:02x}")).collect();
-            let candidate = Candidate::Earlier(digits.concat());
+            let candidate = Candidate::Earlier(text::hex(diff_id));
             // A rollback leaves jobs as they are.
             let is_kept = changes.iter().any(|change| {
                 change.orphaned && change.before.as_ref().is_some_and(|kept| kept.name == spec.name)
             });
-            match Box::pin(compare(connection, &subject, &candidate)).await {
-                Ok(comparison) => findings.push(Finding {
-                    comparison,
-                    will_start: !is_kept,
-                }),
-                Err(error) if is_edited => return Err(error),
-                Err(_) => {
-                    findings.clear();
-                    break;
-                }
-            }
+            candidates.push((
+                candidate,
+                if is_kept {
+                    NextStart::Never
+                } else {
+                    NextStart::of(spec)
+                },
+            ));
         }
-        judge(&subject, &findings, is_edited)?;
+        Box::pin(check_volume(connection, &subject, candidates)).await?;
     }
     Ok(())
+}
+
+/// Compares a volume with the files of each service that mounts it, and judges the result.
+async fn check_volume(
+    connection: &mut ApiConnection,
+    subject: &Subject<'_>,
+    candidates: Vec<(Candidate, NextStart)>,
+) -> Result<(), ClientError> {
+    let mut findings = Vec::new();
+    for (candidate, next_start) in candidates {
+        match Box::pin(compare(connection, subject, &candidate)).await {
+            Ok(comparison) => findings.push(Finding {
+                comparison,
+                next_start,
+            }),
+            // The last deployment has left these files in the volume, so a node that is down need not block this one.
+            Err(_) if !subject.is_edited && subject.failed_revision.is_none() => return Ok(()),
+            Err(error) => return Err(error),
+        }
+    }
+    judge(subject, &findings)
+}
+
+/// Returns the name of a service if all its replicas have completed, and nothing is about to run them again.
+fn finished_job(item: &ListItem) -> Option<&str> {
+    let service = item.of::<Service>()?;
+    let spec = current_spec(service)?;
+    let is_due =
+        spec.schedule.is_some() || service.is_held() || service.update_state() == UpdateState::Updating;
+    (item.done >= item.desired.max(1) && !is_due).then_some(spec.name.as_str())
+}
+
+/// Returns the latest revision that involves the local files of `volume`, if it has ended without success. Its tasks may
+/// have left their files there.
+fn failed_revision(services: &[Service], volume: &str) -> Option<u64> {
+    let follows = |service: &&Service| {
+        let mut specs = service
+            .versions
+            .iter()
+            .filter_map(|version| version.spec.as_ref());
+        specs.any(|spec| followed_volumes(spec).contains(&volume))
+    };
+    let parts = services
+        .iter()
+        .filter(follows)
+        .filter_map(|service| service.revisions.last());
+    let latest = parts.max_by_key(|part| part.number)?;
+    match latest.state() {
+        RevisionState::Succeeded | RevisionState::Unspecified => None,
+        RevisionState::Failed | RevisionState::RolledBack | RevisionState::Superseded => Some(latest.number),
+    }
 }
 
 /// Returns the names of the volumes to which the tasks of `spec` apply local files.
@@ -240,7 +339,15 @@ async fn compare(
     let input = serde_json::to_vec(candidate).or_error(Code::Internal, &name, "try again")?;
     let output = Box::pin(copy::exchange(connection, request, &input, MAX_COMPARISON_BYTES)).await;
     let output = output.map_err(|error| {
-        let reason = format!("cannot compare it with {}: {}", subject.files, error.reason());
+        let occasion = subject
+            .failed_revision
+            .map(|number| format!(" after revision {number}, which did not succeed"))
+            .unwrap_or_default();
+        let reason = format!(
+            "cannot compare it with {}{occasion}: {}",
+            subject.files,
+            error.reason()
+        );
         let help = format!(
             "'bulkhead volume ls' shows its node, which must be ready. Or {}; nothing was changed",
             subject.alternative
@@ -250,27 +357,19 @@ async fn compare(
     serde_json::from_slice(&output).or_error(Code::UnexpectedResponse, &name, "try again")
 }
 
-/// Returns the error for the findings about a volume, if there is one. `is_edited` tells whether the files are to change.
-fn judge(subject: &Subject<'_>, findings: &[Finding], is_edited: bool) -> Result<(), ClientError> {
+/// Returns the error for the findings about a volume, if there is one.
+fn judge(subject: &Subject<'_>, findings: &[Finding]) -> Result<(), ClientError> {
     let Subject { volume, files, .. } = subject;
     let error = |reason: String, help: String| {
         let help = format!("{help}. Or {}; nothing was changed", subject.alternative);
         ClientError::new(Code::Invalid, format!("volume {volume}"), reason, help)
     };
-    if is_edited && findings.iter().any(|found| found.comparison.has_lost_manifest) {
-        return Err(error(
-            "a task has deleted the record of its local files, so deleted files would stay".to_owned(),
-            "restart the service with the files that it had last, which restores the record, and try again"
-                .to_owned(),
-        ));
-    }
-    let starting = findings.iter().filter(|found| found.will_start);
-    let applied = Vec::from_iter(
-        starting
-            .map(|found| &found.comparison)
-            .filter(|found| found.is_new),
-    );
-    if is_edited && let Some(found) = applied.iter().find(|found| found.conflict_count > 0) {
+    let will_apply = |found: &&Finding| found.comparison.is_new && found.next_start != NextStart::Never;
+    let applied = Vec::from_iter(findings.iter().filter(will_apply));
+    let mut comparisons = applied.iter().map(|found| &found.comparison);
+    if subject.is_edited
+        && let Some(found) = comparisons.find(|found| found.conflict_count > 0)
+    {
         let named = Vec::from_iter(found.conflicts.iter().take(MAX_NAMED_CONFLICTS));
         let paths = count(found.conflict_count, "path");
         return Err(error(
@@ -279,7 +378,12 @@ fn judge(subject: &Subject<'_>, findings: &[Finding], is_edited: bool) -> Result
         ));
     }
     let is_stale = !findings.is_empty() && findings.iter().all(|found| found.comparison.differs);
-    if is_stale && applied.is_empty() {
+    // A service that runs must not see the wrong files until another one starts.
+    let is_in_use = findings.iter().any(|found| found.next_start == NextStart::Now);
+    let is_corrected = applied
+        .iter()
+        .any(|found| found.next_start == NextStart::Now || !is_in_use);
+    if is_stale && !is_corrected {
         return Err(error(
             format!(
                 "a job or another service has applied other files, and no task would apply {files} again"
@@ -296,8 +400,10 @@ mod tests {
 
     #[test]
     fn plan_fails_for_a_conflict_and_for_files_that_no_task_would_apply() {
-        let subject = Subject {
+        let subject = |is_edited| Subject {
             volume: "data",
+            is_edited,
+            failed_revision: None,
             files: "./data",
             alternative: String::new(),
             resolution: String::new(),
@@ -309,14 +415,16 @@ mod tests {
                 conflict_count,
                 ..Comparison::default()
             },
-            will_start: true,
+            next_start: NextStart::Now,
         };
         let job = || Finding {
-            will_start: false,
+            next_start: NextStart::Never,
             ..found(true, true, 0)
         };
-        let mut lost = found(true, true, 0);
-        lost.comparison.has_lost_manifest = true;
+        let scheduled = || Finding {
+            next_start: NextStart::Later,
+            ..job()
+        };
         for (findings, passes_with_edits, passes_without) in [
             (vec![], true, true),
             (vec![found(false, false, 0)], true, true),
@@ -326,9 +434,10 @@ mod tests {
             (vec![job()], false, false),
             (vec![job(), found(true, false, 0)], false, false),
             (vec![job(), found(true, true, 0)], true, true),
-            (vec![lost], false, true),
+            (vec![scheduled()], true, true),
+            (vec![scheduled(), found(true, false, 0)], false, false),
         ] {
-            let passes = [true, false].map(|is_edited| judge(&subject, &findings, is_edited).is_ok());
+            let passes = [true, false].map(|is_edited| judge(&subject(is_edited), &findings).is_ok());
             assert_eq!(passes, [passes_with_edits, passes_without], "{findings:?}");
         }
     }

@@ -233,6 +233,7 @@ impl Client {
         let mut response = Box::pin(stack.check(frontend, connection, options)).await?;
         Box::pin(stack.check_project(connection, &self.config)).await?;
         *volumes = storage::find_local_volumes(connection, stack).await?;
+        stack.seed_ledgers = conflicts::seed_ledgers(&uploads, volumes);
         let is_exact = options.mode != PlanMode::Latest;
         for (name, policy) in stack.images_to_pull(options) {
             let mut planned = None;

@@ -59,8 +59,7 @@ impl LoadedStack {
         }
         for local in volumes {
             if signer.signs_definitions() && local.needs_copy() {
-                let file_access = self.application.file_access.clone();
-                let archive = volume::hash_directory(file_access, self.directory.join(&local.path)).await?;
+                let archive = volume::hash_directory(self.seed_source(&local.name, &local.path)).await?;
                 signer.add_volume_archive(&self.name, &local.name, archive);
                 self.archive_digests.insert(local.name.clone(), archive.digest);
             }

@@ -162,6 +162,17 @@ impl CreatedVolume {
     }
 }
 
+impl LoadedStack {
+    /// Returns what the new volume `name` for the local directory `path` starts with.
+    pub(super) fn seed_source(&self, name: &str, path: &str) -> volume::SeedSource {
+        volume::SeedSource {
+            file_access: self.application.file_access.clone(),
+            directory: self.directory.join(path),
+            ledger: self.seed_ledgers.get(name).cloned(),
+        }
+    }
+}
+
 /// Copies each local directory that has content to its volume, unless the volume already has data. Adds the
 /// volumes that it creates to `created`.
 pub(super) async fn seed_volumes(
@@ -207,13 +218,11 @@ pub(super) async fn seed_volumes(
             stack: stack.name.clone(),
             ..Volume::default()
         };
-        let file_access = stack.application.file_access.clone();
         let seeded = volume::seed(
             connection,
             &wanted,
             node.clone(),
-            file_access,
-            stack.directory.join(path),
+            stack.seed_source(name, path),
             stack.archive_digests.get(name).copied(),
         );
         let seeded = Box::pin(seeded).await;

@@ -5,6 +5,8 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use bulkhead_compose::{LocalDirectoryEntry, LocalDirectoryEntryKind, LocalFileAccess, LocalFileError};
+use bulkhead_layer::local::{LEDGER_STATE_NAME, LedgerState};
+use bulkhead_layer::volume::write_ledger_file;
 use bulkhead_proto::Digest;
 use bulkhead_proto::wire::Volume;
 use bulkhead_trust::{Target, TargetHasher};
@@ -18,7 +20,15 @@ use crate::error::{ClientError, Code, ResultExt as _};
 /// The highest uid or gid that exists in a task.
 const MAX_TASK_ID: u32 = 65_534;
 
-/// Copies `directory` to the volume `wanted` on `node`. Fails if a task has ever used the volume.
+/// A local directory with which a new volume starts.
+pub(crate) struct SeedSource {
+    pub(crate) file_access: LocalFileAccess,
+    pub(crate) directory: PathBuf,
+    /// The record of its files, if deployments apply their edits. Without it, they would count as the writes of tasks.
+    pub(crate) ledger: Option<LedgerState>,
+}
+
+/// Copies `source` to the volume `wanted` on `node`. Fails if a task has ever used the volume.
 ///
 /// The copy gets the volume's name only when it is complete, so an interrupted copy leaves the volume unused. A new
 /// volume expires unless a service mounts it. `signed` is the digest from [`hash_directory`], if the archive is signed.
@@ -26,8 +36,7 @@ pub(crate) async fn seed(
     connection: &mut ApiConnection,
     wanted: &Volume,
     node: String,
-    file_access: LocalFileAccess,
-    directory: PathBuf,
+    source: SeedSource,
     signed: Option<Digest>,
 ) -> Result<CopyWarnings, ClientError> {
     let volume = find_or_create(connection, wanted, VolumeLifetime::Provisional).await?;
@@ -46,8 +55,8 @@ pub(crate) async fn seed(
     let fill = async |connection: &mut ApiConnection, import: CopyRequest| {
         let import = import.signed_as(&wanted.stack, signed).of_plain_files();
         copy::send(connection, import, move |archive| {
-            super::idle::copy_while_idle(&file_access, &directory, || {
-                write_archive(&file_access, &directory, archive)
+            super::idle::copy_while_idle(&source.file_access, &source.directory, || {
+                write_archive(&source, archive)
             })
         })
         .await
@@ -55,15 +64,12 @@ pub(crate) async fn seed(
     replace(connection, &volume, node, VolumeLifetime::Provisional, fill).await
 }
 
-/// Returns the size and the digest of the archive that [`seed`] sends for `directory`, as long as it does not change.
-pub(crate) async fn hash_directory(
-    file_access: LocalFileAccess,
-    directory: PathBuf,
-) -> Result<Target, ClientError> {
-    let subject = directory.display().to_string();
+/// Returns the size and the digest of the archive that [`seed`] sends for `source`, as long as it does not change.
+pub(crate) async fn hash_directory(source: SeedSource) -> Result<Target, ClientError> {
+    let subject = source.directory.display().to_string();
     let hashed = spawn_blocking(move || {
         let mut hasher = TargetHasher::default();
-        write_archive(&file_access, &directory, &mut hasher).map(|()| hasher.target())
+        write_archive(&source, &mut hasher).map(|()| hasher.target())
     });
     let hashed = hashed.await.or_error(Code::Internal, &subject, "try again")?;
     hashed.or_error(Code::Unreadable, &subject, "check the source")
@@ -71,9 +77,18 @@ pub(crate) async fn hash_directory(
 
 /// Writes a directory as a tar archive, with owners, modes and times. Symlinks are not followed. Sockets, pipes and
 /// devices hold no data, and are skipped.
-fn write_archive(file_access: &LocalFileAccess, directory: &Path, output: impl Write) -> io::Result<()> {
+fn write_archive(source: &SeedSource, output: impl Write) -> io::Result<()> {
     let mut archive = tar::Builder::new(BufWriter::with_capacity(copy::CHUNK_BYTES, output));
-    let walked = file_access.walk(directory, &[], |entry| append(&mut archive, entry));
+    if let Some(state) = &source.ledger {
+        write_ledger_file(
+            archive.get_mut(),
+            LEDGER_STATE_NAME,
+            serde_json::to_vec(state)?.as_slice(),
+        )?;
+    }
+    let walked = source
+        .file_access
+        .walk(&source.directory, &[], |entry| append(&mut archive, entry));
     walked.map_err(|error| match error {
         LocalFileError::Io(error) => error,
         denial => io::Error::other(denial),
@@ -139,8 +154,12 @@ mod tests {
             files: vec![at("table")],
             ..Default::default()
         });
-        write_archive(&application.file_access, directory.path(), &mut bytes)
-            .expect("the directory is readable");
+        let source = SeedSource {
+            file_access: application.file_access,
+            directory: directory.path().to_owned(),
+            ledger: None,
+        };
+        write_archive(&source, &mut bytes).expect("the directory is readable");
 
         let mut archive = tar::Archive::new(&bytes[..]);
         let entries = archive.entries().expect("a tar archive").map(|entry| {
