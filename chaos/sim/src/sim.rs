@@ -8,6 +8,7 @@
 
 mod client;
 mod cluster;
+mod connection;
 pub(crate) mod fault;
 pub(crate) mod flood;
 pub(crate) mod host;

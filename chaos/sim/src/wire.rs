@@ -18,6 +18,7 @@ mod sandbox;
 mod tests;
 
 use std::cell::{Cell, RefCell};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Once;
@@ -33,7 +34,7 @@ use crate::counts::ChaosEventKind;
 use crate::rules::InvariantRule;
 use crate::sim::record::{SimEventKind, SimRecorder, SimRunResult};
 use crate::sim::rng::SimRng;
-use crate::sim::world::{self, STEPPED, SimClock};
+use crate::sim::world::{self, IS_STEPPING, STEPPED, SimClock};
 use crate::sim::{REPLICA_CONVERGENCE_TIMEOUT, START_MS, SimulationPlan};
 
 /// The port on which each manager listens, at its own address.
@@ -82,7 +83,7 @@ thread_local! {
     static PANICS: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Starts recording this thread's panics, which would otherwise go unnoticed in a daemon's spawned tasks.
+/// Starts recording this thread's panics, with their messages and locations.
 fn capture_panics() {
     static HOOK_INSTALLED: Once = Once::new();
     HOOK_INSTALLED.call_once(|| {
@@ -93,6 +94,24 @@ fn capture_panics() {
         }));
     });
     PANICS.take();
+}
+
+/// Advances all hosts by one tick, and returns whether the clients have finished. After a panic or an error, it records a
+/// violation and returns `None`.
+fn step_hosts(sim: &mut turmoil::Sim<'static>, record: &SimRecorder) -> Option<bool> {
+    IS_STEPPING.set(true);
+    let stepped = catch_unwind(AssertUnwindSafe(|| sim.step()));
+    IS_STEPPING.set(false);
+    STEPPED.set(sim.elapsed());
+    // A task's panic ends its runtime, which panics again. The first one is the cause.
+    let why = match (PANICS.take().into_iter().next(), stepped) {
+        (None, Ok(Ok(has_finished))) => return Some(has_finished),
+        (None, Ok(Err(error))) => format!("the simulation ended: {error}"),
+        (None, Err(_)) => "a host panicked".to_owned(),
+        (Some(panic), _) => panic,
+    };
+    record.violation(InvariantRule::NoPanic, why);
+    None
 }
 
 /// Builds a healthy network without hosts, which advances by `tick` in each step and fails after `limit`.
@@ -193,16 +212,10 @@ impl DaemonSimulation<'_> {
     /// Advances all simulated hosts by one time slice, and checks the invariants.
     fn step(&mut self) {
         let record = &self.context.record;
-        let stepped = self.sim.step();
-        let now = self.sim.elapsed();
-        STEPPED.set(now);
-        let stopped = stepped
-            .err()
-            .map(|error| format!("the simulation ended: {error}"));
-        for panic in stopped.into_iter().chain(PANICS.take()) {
-            record.violation(InvariantRule::NoPanic, panic);
+        if step_hosts(&mut self.sim, record).is_none() {
             self.context.phase.set(SimulationPhase::Finished);
         }
+        let now = self.sim.elapsed();
         for machine in &self.context.machines {
             if let Some(replica) = machine.replica() {
                 record.observe(&replica, machine.id, &mut machine.seen.borrow_mut());

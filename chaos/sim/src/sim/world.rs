@@ -17,6 +17,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use turmoil::net::{TcpListener, TcpStream};
 
+use super::connection::SimConnection;
 use super::rng::SimRng;
 use super::{START_MS, host};
 
@@ -60,7 +61,7 @@ impl SimulatedOs for SimEnvironment {
     }
 
     fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn AsyncByteStream>>> {
-        Box::pin(async move { Ok(Box::new(TcpStream::connect(to).await?) as Box<dyn AsyncByteStream>) })
+        Box::pin(async move { SimConnection::register(TcpStream::connect(to).await?) })
     }
 
     fn listen_local(&self, path: &Path) -> io::Result<mpsc::Receiver<Box<dyn AsyncByteStream>>> {
@@ -106,7 +107,7 @@ impl ListeningSocket for SimListener {
     fn accept(&self) -> BoxFuture<'_, io::Result<(Box<dyn AsyncByteStream>, SocketAddr)>> {
         Box::pin(async {
             let (stream, from) = self.0.accept().await?;
-            Ok((Box::new(stream) as Box<dyn AsyncByteStream>, from))
+            Ok((SimConnection::register(stream)?, from))
         })
     }
 }
@@ -116,6 +117,8 @@ thread_local! {
     /// reports this time while no simulated host is running, which is the case between steps and while a host
     /// is stopped.
     pub(crate) static STEPPED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    /// Whether `turmoil` is running the hosts. They are stopped and restarted between its steps.
+    pub(crate) static IS_STEPPING: Cell<bool> = const { Cell::new(false) };
 }
 
 /// The clock of the simulated machines. They share the monotonic time, and [`host`] can step their wall clocks.

@@ -222,6 +222,14 @@ async fn bootstrap_cluster(context: &SimAdminContext) -> anyhow::Result<(UserCre
         tasks.iter().filter(|task| is_running(task)).count() > replicas
     })
     .await;
+    // The daemons handle tasks in the order of their IDs, so these belong in the run's digest.
+    let tasks = tasks_of(&mut control, &services)
+        .await
+        .context("cannot list the tasks")?;
+    for task in tasks.iter().filter_map(ListItem::of::<Task>) {
+        let id = TaskId::try_from(task.id.as_slice())?;
+        context.record.note(format_args!("task {id} is running"));
+    }
     let guest = new_user(GUEST, RoleBinding::new(UserRole::Viewer, ""))?;
     let guest = admin.add_user(&context.addresses[0], guest).await?;
     Ok((admin, guest))

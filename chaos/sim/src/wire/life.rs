@@ -20,7 +20,7 @@ use bulkhead_proto::wire::Role;
 use self::cluster::{LifeCluster, LifeMachine};
 use self::episode::Episode;
 use super::machines::{ProcessState, SimDaemonMachine};
-use super::{PANICS, PORT, RESTART_DELAY, build_network, capture_panics, create_directory};
+use super::{PORT, RESTART_DELAY, build_network, capture_panics, create_directory, step_hosts};
 use crate::rules::InvariantRule;
 use crate::sim::record::{SimEventKind, SimRecorder, SimRunResult};
 use crate::sim::rng::SimRng;
@@ -71,17 +71,7 @@ fn run_episodes(plan: SimulationPlan, episodes: Vec<Episode>) -> SimRunResult {
         for machine in &cluster.machines {
             supervise(&mut sim, machine, &record, &crashes);
         }
-        match sim.step() {
-            Ok(has_finished) => is_over = has_finished,
-            Err(error) => record.violation(
-                InvariantRule::NoPanic,
-                format_args!("the simulation ended: {error}"),
-            ),
-        }
-        STEPPED.set(sim.elapsed());
-        for panic in PANICS.take() {
-            record.violation(InvariantRule::NoPanic, panic);
-        }
+        is_over = step_hosts(&mut sim, &record).unwrap_or(true);
     }
     record.report()
 }

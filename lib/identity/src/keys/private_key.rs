@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bulkhead_proto::KeyId;
-use ring::rand::SystemRandom;
+use ring::rand::{SecureRandom, SystemRandom};
 use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair as _};
 use rustls::sign::{Signer, SigningKey};
 use rustls::{SignatureAlgorithm, SignatureScheme};
@@ -64,7 +64,7 @@ impl PrivateKey {
         if pkcs8.len() > MAX_PKCS8_BYTES {
             return Err(KeyError::Pkcs8);
         }
-        let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, pkcs8, &SystemRandom::new())
+        let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, pkcs8, &*nonce_source())
             .map_err(|_| KeyError::Pkcs8)?;
         let key_id = KeyId::of_spki(&spki(pair.public_key().as_ref()));
         let mut private = LockedMemory::new(PrivateKeyMaterial {
@@ -102,7 +102,7 @@ impl PrivateKey {
         let signature = self
             .private
             .pair
-            .sign(&SystemRandom::new(), message)
+            .sign(&*nonce_source(), message)
             .map_err(|_| KeyError::Sign)?;
         Ok(signature.as_ref().to_vec())
     }
@@ -118,6 +118,17 @@ impl PrivateKey {
         let request = params.serialize_request(self).map_err(|_| KeyError::Sign)?;
         Ok(request.der().to_vec())
     }
+}
+
+/// Returns the randomness that ring hashes with the key and the message into a signature's nonce.
+fn nonce_source() -> Box<dyn SecureRandom> {
+    // The IDs of objects derive from the root certificate, so a simulation repeats only if its signatures do.
+    #[cfg(feature = "simulated")]
+    #[expect(deprecated, reason = "ring has no other way to sign deterministically")]
+    if bulkhead_platform::simulated::world().is_some() {
+        return Box::new(ring::test::rand::FixedByteRandom { byte: 0 });
+    }
+    Box::new(SystemRandom::new())
 }
 
 impl fmt::Debug for PrivateKey {
