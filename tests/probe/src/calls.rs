@@ -24,6 +24,7 @@ const ATTEMPTS: &[Attempt] = &[
     }),
     ("clone3", || call!(libc::SYS_clone3, 0, 0)),
     ("delete_module", || call!(libc::SYS_delete_module, 0, 0)),
+    ("fchmodat2", || call!(452, -1, 0, 0, 0)),
     ("finit_module", || call!(libc::SYS_finit_module, -1, 0, 0)),
     ("fsmount", || call!(libc::SYS_fsmount, -1, 0, 0)),
     ("fsopen", || call!(libc::SYS_fsopen, c"tmpfs".as_ptr(), 0)),
@@ -136,6 +137,8 @@ fn error_name(error: &io::Error) -> String {
     match error.raw_os_error() {
         Some(libc::EPERM) => "EPERM".to_owned(),
         Some(libc::ENOSYS) => "ENOSYS".to_owned(),
+        Some(libc::EAFNOSUPPORT) => "EAFNOSUPPORT".to_owned(),
+        Some(libc::EPROTONOSUPPORT) => "EPROTONOSUPPORT".to_owned(),
         Some(libc::EACCES) => "EACCES".to_owned(),
         Some(number) => format!("error {number}"),
         None => "unknown".to_owned(),

@@ -254,7 +254,9 @@ fn assert_system_calls_denied(node: &mut TestLauncher, spec: &TaskSpec) {
     let results: Value = serde_json::from_str(&output).unwrap_or_else(|_| panic!("{output} {error}"));
     for (name, outcome) in results.as_object().unwrap() {
         let expected = match name.as_str() {
-            "clone3" | "unknown" => "ENOSYS",
+            "clone3" | "fchmodat2" | "io_uring_setup" | "unknown" => "ENOSYS",
+            "socket_alg" | "socket_alg_high" | "socket_packet" | "socket_vsock" => "EAFNOSUPPORT",
+            "socket_audit" => "EPROTONOSUPPORT",
             "abi_x32" | "abi_i386" => "signal 31",
             // `chroot` stays within the task's root, and setpriv needs `keep_capabilities` before it changes
             // user.

@@ -1,8 +1,8 @@
 //! The seccomp filters that restrict a task's system calls.
 //!
 //! There are two filters, and the kernel applies the stricter result. The *list* filter allows system calls
-//! by name. Any other call that libseccomp knows fails with EPERM, and a newer one fails with ENOSYS, so that
-//! the C library falls back instead of giving up. A call through another ABI of the same CPU kills the
+//! by name. Any other call fails with EPERM, as under Docker, or with ENOSYS if programs have a fallback for kernels
+//! that lack it. A call through another ABI of the same CPU kills the
 //! process. The *arguments* filter is hand-assembled, because libseccomp compares 64 bits where the kernel
 //! reads 32: `TIOCSTI | 1 << 32` is TIOCSTI.
 //!
@@ -46,9 +46,10 @@ const PROCESSES: &str =
     sched_yield set_robust_list set_thread_area set_tid_address setfsgid setfsuid setgid setgroups setpgid
     setpriority setregid setresgid setresuid setreuid setrlimit setsid setuid sysinfo tgkill times tkill uname
     vfork wait4 waitid";
-/// System calls for signals, timers and clocks. The host's clocks can only be read.
+/// System calls for signals, timers and clocks. The host's clocks can only be read: adjusting one needs a
+/// capability outside the task's user namespace.
 const SIGNALS_AND_TIME: &str =
-    "alarm clock_getres clock_gettime clock_nanosleep getitimer gettimeofday nanosleep
+    "adjtimex alarm clock_adjtime clock_getres clock_gettime clock_nanosleep getitimer gettimeofday nanosleep
     pause rt_sigaction rt_sigpending rt_sigprocmask rt_sigqueueinfo rt_sigreturn rt_sigsuspend
     rt_sigtimedwait rt_tgsigqueueinfo setitimer sigaltstack signalfd signalfd4 time timer_create timer_delete
     timer_getoverrun timer_gettime timer_settime timerfd_create timerfd_gettime timerfd_settime";
@@ -76,6 +77,12 @@ pub const TASK_SYSTEM_CALLS: [&str; 8] = [
     ASYNC_IO,
     OTHERS,
 ];
+
+/// The denied calls that fail with ENOSYS. Libraries then use `clone`, whose flags can be checked, and epoll.
+const CALLS_WITH_FALLBACK: &str = "clone3 io_uring_enter io_uring_register io_uring_setup";
+/// The number of the first system call that Linux 6.1 lacks, on all architectures. From here on, a denied call fails with
+/// ENOSYS even if libseccomp knows it. glibc, for example, falls back from `fchmodat2` only then.
+const FIRST_RECENT_CALL: i32 = 451;
 
 /// The namespace flags of `clone`. They are denied so that a task cannot become root in a nested user
 /// namespace and reach more kernel code.
@@ -119,19 +126,26 @@ const ARGUMENT_RULES: &[SyscallArgumentRule] = &[
         SyscallArgumentCondition::NoneOf(&[0x800c_6613, 0x5000_9401, 0x5000_940e, 0x5000_9417, 0x5000_9418]),
     ),
     // Unix, IPv4, IPv6 and netlink routing. Every other family is kernel code that few applications need and
-    // many escapes have used (AF_ALG, AF_PACKET, AF_VSOCK).
-    rule(
-        libc::SYS_socket,
-        0,
-        SyscallArgumentCondition::OneOf(&[1, 2, 10, AF_NETLINK]),
-    ),
-    rule(libc::SYS_socketpair, 0, SyscallArgumentCondition::OneOf(&[1])),
+    // many escapes have used (AF_ALG, AF_PACKET, AF_VSOCK). The errors are those of a kernel without that code:
+    // PAM and useradd give up if the audit socket fails in any other way.
+    SyscallArgumentRule {
+        otherwise: NO_SUCH_FAMILY,
+        ..rule(
+            libc::SYS_socket,
+            0,
+            SyscallArgumentCondition::OneOf(&[1, 2, 10, AF_NETLINK]),
+        )
+    },
+    SyscallArgumentRule {
+        otherwise: NOT_SUPPORTED,
+        ..rule(libc::SYS_socketpair, 0, SyscallArgumentCondition::OneOf(&[1]))
+    },
     SyscallArgumentRule {
         call: libc::SYS_socket,
         when: Some((0, JUMP_EQUAL, AF_NETLINK)),
         argument: 2,
         check: SyscallArgumentCondition::OneOf(&[0]),
-        otherwise: DENY,
+        otherwise: NO_SUCH_PROTOCOL,
     },
     rule(
         libc::SYS_clone,
@@ -336,7 +350,10 @@ impl SeccompFilters {
 /// not know are skipped, and so are denied.
 fn compile_list(names: &str) -> io::Result<Vec<u64>> {
     let allowed: Vec<ScmpSyscall> = names.split_whitespace().filter_map(native).collect();
-    let clone3 = native("clone3"); // ENOSYS, so that libraries use `clone`, whose flags can be checked
+    let with_fallback: Vec<ScmpSyscall> = CALLS_WITH_FALLBACK
+        .split_whitespace()
+        .filter_map(native)
+        .collect();
     let file = File::from(memfd_create("filter", MemfdFlags::CLOEXEC)?);
     let compile = || {
         let mut filter = ScmpFilterContext::new(ScmpAction::Errno(libc::ENOSYS))?;
@@ -345,9 +362,9 @@ fn compile_list(names: &str) -> io::Result<Vec<u64>> {
         for call in &allowed {
             filter.add_rule(ScmpAction::Allow, *call)?;
         }
-        for call in (0..1_000).map(ScmpSyscall::from_raw_syscall) {
+        for call in (0..FIRST_RECENT_CALL).map(ScmpSyscall::from_raw_syscall) {
             let known = call.get_name_by_arch(ScmpArch::native()).is_ok();
-            if known && !allowed.contains(&call) && Some(call) != clone3 {
+            if known && !allowed.contains(&call) && !with_fallback.contains(&call) {
                 filter.add_rule(ScmpAction::Errno(libc::EPERM), call)?;
             }
         }
@@ -382,6 +399,8 @@ const ALLOW: u32 = 0x7fff_0000;
 const DENY: u32 = 0x0005_0000 | libc::EPERM as u32;
 const NOT_IMPLEMENTED: u32 = 0x0005_0000 | libc::ENOSYS as u32;
 const NOT_SUPPORTED: u32 = 0x0005_0000 | libc::EOPNOTSUPP as u32;
+const NO_SUCH_FAMILY: u32 = 0x0005_0000 | libc::EAFNOSUPPORT as u32;
+const NO_SUCH_PROTOCOL: u32 = 0x0005_0000 | libc::EPROTONOSUPPORT as u32;
 const NOTIFY: u32 = libc::SECCOMP_RET_USER_NOTIF;
 #[cfg(target_arch = "x86_64")]
 const NATIVE: u32 = 0xc000_003e;
@@ -494,11 +513,11 @@ mod tests {
             check(libc::SYS_socket, [family, 1, 0], ALLOW);
         }
         for family in [0, 3, 9, 17, 38, 40, 38 | 1 << 32] {
-            check(libc::SYS_socket, [family, 1, 0], DENY);
+            check(libc::SYS_socket, [family, 1, 0], NO_SUCH_FAMILY);
         }
-        check(libc::SYS_socket, [16, 3, 9], DENY);
+        check(libc::SYS_socket, [16, 3, 9], NO_SUCH_PROTOCOL);
         check(libc::SYS_socket, [2, 3, 9], ALLOW);
-        check(libc::SYS_socketpair, [2, 1, 0], DENY);
+        check(libc::SYS_socketpair, [2, 1, 0], NOT_SUPPORTED);
         check(
             libc::SYS_clone,
             [u64::from(libc::SIGCHLD.cast_unsigned()), 0, 0],
