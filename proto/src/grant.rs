@@ -51,9 +51,9 @@ pub fn includes(path: &str, source: &str) -> bool {
 }
 
 /// The entries that every task has in `/dev`.
-const DEFAULT_DEV_ENTRIES: [&str; 13] = [
-    "fd", "full", "null", "ptmx", "pts", "random", "shm", "stderr", "stdin", "stdout", "tty", "urandom",
-    "zero",
+const DEFAULT_DEV_ENTRIES: [&str; 15] = [
+    "core", "fd", "full", "mqueue", "null", "ptmx", "pts", "random", "shm", "stderr", "stdin", "stdout",
+    "tty", "urandom", "zero",
 ];
 
 /// Returns whether a host device can be mounted at `path` in a task without replacing a default entry of

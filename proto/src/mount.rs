@@ -93,7 +93,7 @@ pub fn unmounted_image_volumes(spec: &ServiceSpec, image_volumes: &[String]) -> 
 /// Returns a mount with a name for each anonymous volume of `spec` whose data must outlive a task, including the
 /// `image_volumes` that no mount covers.
 pub fn anonymous_mounts(spec: &ServiceSpec, image_volumes: &[String]) -> Vec<VolumeMount> {
-    // A volume at /tmp only makes that directory executable or large, and must not tie a replica to its node.
+    // A volume at /tmp only makes that directory large, and must not tie a replica to its node.
     let is_kept = |mount: &&VolumeMount| mount.source.is_empty() && !mount.read_only && mount.path != "/tmp";
     let paths = spec
         .volumes

@@ -46,7 +46,7 @@ pub(crate) fn of_service(spec: &ServiceSpec) -> Vec<String> {
         ),
         (
             !disk_mounts.any(|path| path == "/tmp"),
-            "volumes: files outside of volumes use the task's memory, and those in /tmp cannot be executed",
+            "volumes: files outside of volumes use the task's memory",
         ),
         (default_limit.memory_bytes > 0, &memory),
         (limit.pids == 0, &pids),

@@ -286,7 +286,7 @@ fn create_streams(terminal: Option<WindowSize>) -> io::Result<(Vec<OwnedFd>, [Ow
         return Ok((ours, [input_end.into(), output_end.into(), error_end.into()]));
     };
     let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
-    let ours = openat(CWD, "/dev/ptmx", flags, Mode::empty())?;
+    let ours = openat(CWD, "/dev/pts/ptmx", flags, Mode::empty())?;
     tcsetwinsize(&ours, window.into())?;
     let theirs = sys::open_pty_peer(ours.as_fd())?;
     let ends = [theirs.try_clone()?, theirs.try_clone()?, theirs];

@@ -15,6 +15,17 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 use support::{LayerArchiveBuilder, TestLauncher, rootless};
 
+/// The only parts of `/sys` that a task may see.
+const SYS_MOUNTS: [&str; 7] = [
+    "/sys/class/net",
+    "/sys/devices/system/cpu",
+    "/sys/devices/system/node",
+    "/sys/devices/virtual/net",
+    "/sys/fs/cgroup",
+    "/sys/kernel/mm/hugepages",
+    "/sys/kernel/mm/transparent_hugepage",
+];
+
 /// Repeats the tests in this file with a rootless launcher, whose tasks must be isolated from the host's
 /// users in the same way.
 #[test]
@@ -121,13 +132,15 @@ fn mounts_and_devices_leak_no_host_path() {
     for path in &mount_points {
         let known = ["/", "/dev", "/proc", "/tmp"].contains(path)
             || path.starts_with("/dev/")
-            || path.starts_with("/sys/fs/cgroup")
+            || SYS_MOUNTS.iter().any(|mount| path.starts_with(mount))
             || path.starts_with("/proc/");
         assert!(known, "{path}");
     }
     let devices = [
+        "core",
         "fd",
         "full c1:7",
+        "mqueue",
         "null c1:3",
         "ptmx",
         "pts",
@@ -222,7 +235,7 @@ fn root_user_in_a_baseline_sandbox_has_no_privileges_outside_its_container() {
     for path in ["/", "/etc"] {
         assert_eq!(report["write"][path], "ok", "{path}");
     }
-    let system = ["/", "/etc", "/etc/hosts", "/run", "/run/secrets"];
+    let system = ["/", "/dev", "/etc", "/etc/hosts", "/run", "/run/secrets"];
     let writable_paths = [&system[..], &["/tmp", "/dev/shm", "/dev/null"]].concat();
     assert_isolated(&report, &writable_paths);
 

@@ -199,12 +199,10 @@ impl MountSpec {
     // Each of the next three methods adds one kind of mount to the spec, and returns its `stack config` output.
 
     fn add_tmpfs(&self, target: &str, spec: &mut ServiceSpec) -> Json {
-        // Each task already has a tmpfs at /tmp.
-        if target != "/tmp" || self.size.is_some() {
-            let path = target.to_owned();
-            let size_bytes = self.size.unwrap_or(0);
-            spec.tmpfs.push(TmpfsMount { path, size_bytes });
-        }
+        spec.tmpfs.push(TmpfsMount {
+            path: target.to_owned(),
+            size_bytes: self.size.unwrap_or(0),
+        });
         without_empty(json!({ "kind": "tmpfs", "target": target, "size": self.size }))
     }
 

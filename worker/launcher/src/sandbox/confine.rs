@@ -189,7 +189,7 @@ impl SandboxedCommand<'_> {
 fn writable_paths(spec: &TaskSpec) -> Vec<&str> {
     let volumes = spec.volumes.iter().filter(|mount| !mount.read_only);
     let host = spec.bind_mounts().filter(|mount| !mount.read_only);
-    let mut paths = vec!["/tmp", "/dev/shm"];
+    let mut paths = vec!["/tmp", "/dev/shm", "/dev/mqueue"];
     paths.extend(spec.tmpfs.iter().map(|mount| mount.path.as_str()));
     paths.extend(volumes.map(|mount| mount.path.as_str()));
     paths.extend(host.map(|mount| mount.path.as_str()));

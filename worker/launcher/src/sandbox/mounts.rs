@@ -2,7 +2,7 @@
 //!
 //! [`StagedMounts::build`] runs in the supervisor, as host root in its own mount namespace, because only
 //! there can layers be id-mapped and secrets be kept out of swap. It finishes inside the *stage*, a small
-//! tmpfs that contains nothing from the host. [`StagedMounts::assemble`] runs in the task's own process and
+//! tmpfs that contains no files of the host. [`StagedMounts::assemble`] runs in the task's own process and
 //! namespaces. It mounts the overlay with the task's ids, so that overlayfs has no privileges over host
 //! files. Everything is passed between the two as descriptors, and every mount point is resolved within the
 //! image's root, so nothing in an image can redirect a mount outside it.
@@ -53,6 +53,7 @@ mod overlay;
 mod primitive;
 mod secrets;
 mod skeleton;
+mod sysfs;
 mod system;
 mod time_zone;
 mod volumes;
@@ -115,6 +116,7 @@ pub(crate) struct StagedMounts {
     writable: bool,
     /// Whether the system directories need read-only mounts, because the rest of the root is writable.
     protects_system: bool,
+    host_network: bool,
     dev: OwnedFd,
     /// The detached mounts.
     mounts: Vec<PendingMount>,
@@ -241,7 +243,11 @@ impl StagedMounts {
             attach(layer, &target).step("mount an image layer")?;
         }
         for tmpfs_spec in &in_memory {
-            let tmpfs_mount = tmpfs(base, tmpfs_spec.size_bytes, "1777", DATA_ONLY).step("create a tmpfs")?;
+            // As under Docker, programs can load the libraries that they unpack to /tmp, unless it is a declared tmpfs.
+            let is_default_tmp = tmpfs_spec.path == "/tmp" && !spec.mount_points().any(|path| path == "/tmp");
+            let attributes = if is_default_tmp { NOSUID_NODEV } else { DATA_ONLY };
+            let tmpfs_mount =
+                tmpfs(base, tmpfs_spec.size_bytes, "1777", attributes).step("create a tmpfs")?;
             placed.push(PendingMount::new(
                 &tmpfs_spec.path,
                 tmpfs_mount,
@@ -264,6 +270,7 @@ impl StagedMounts {
             lower: format!("/s:{}/b", layers.collect::<String>()),
             writable: spec.writable,
             protects_system: spec.writable && !spec.options.writable_system_directories,
+            host_network: spec.host_network,
             dev,
             mounts: placed,
             image_mounts: spec.image_mounts.clone(),
@@ -301,6 +308,8 @@ impl StagedMounts {
         attach_below(&root, &self.dev, "dev").step("attach /dev")?;
         let terminals = new_devpts().step("mount /dev/pts")?;
         attach_below(&root, &terminals, "dev/pts").step("mount /dev/pts")?;
+        attach_message_queues(&root).step("mount /dev/mqueue")?;
+        sysfs::assemble(&root, self.host_network).step("mount /sys")?;
         // Attach parents before their children, so that no mount hides another. If symlinks lead two mounts to one
         // target, a tmpfs must not hide the other.
         let mut mounts: Vec<&PendingMount> = self.mounts.iter().chain(of_image).collect();
@@ -332,7 +341,10 @@ impl StagedMounts {
             placed.attach(&root, layout.target(&placed.path), &mount_points, &sources)?;
         }
         layout::check_persistent(&self.mounts, &root).step("attach a volume or bind mount")?;
-        make_read_only(&self.dev).step("make /dev read-only")?;
+        // A syslog daemon creates /dev/log. No task can create a device.
+        if !self.writable {
+            make_read_only(&self.dev).step("make /dev read-only")?;
+        }
 
         let proc = new_proc().step("mount /proc")?;
         attach_below(&root, &proc, "proc").step("attach /proc")?;
@@ -342,7 +354,7 @@ impl StagedMounts {
             (&MASKED_PROC_DIRS[..], "/void"),
         ] {
             for name in names {
-                mask_proc_path(&proc, name, cover).step("mask a path in /proc")?;
+                mask_path(&proc, name, cover).step("mask a path in /proc")?;
             }
         }
         make_read_only(&proc).step("make /proc read-only")?;
@@ -559,9 +571,9 @@ pub(crate) fn enter_volume(disk: Option<&EncryptedDisk>) -> Result<(), LauncherE
     rustix::process::chdir(format!("{}/{CONTENT_DIR}", disk.directory)).step("enter the volume's directory")
 }
 
-/// Masks a path in procfs, if it exists, with an empty read-only file or directory from the staging tmpfs.
-fn mask_proc_path(proc: &OwnedFd, name: &str, cover: &str) -> io::Result<()> {
-    match open_below(proc, name) {
+/// Masks a path below `root`, if it exists, with an empty read-only file or directory from the staging tmpfs.
+fn mask_path(root: &OwnedFd, name: &str, cover: &str) -> io::Result<()> {
+    match open_below(root, name) {
         Err(Errno::NOENT) => Ok(()),
         Err(error) => Err(error.into()),
         Ok(target) => attach_to(&clone_tree(cover)?, &target),

@@ -33,7 +33,9 @@ const SYMPTOMS: [SandboxDenialPattern; 5] = [
     SandboxDenialPattern {
         texts: &["failed to map segment", "noexec"],
         hint: |_| {
-            Some("files in /tmp and in a tmpfs cannot be executed: add the directory to 'volumes' (--volume)")
+            Some(
+                "files in /dev/shm and in a 'tmpfs' cannot be executed: use 'volumes' (--volume) for the directory",
+            )
         },
     },
     SandboxDenialPattern {

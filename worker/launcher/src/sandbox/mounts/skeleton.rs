@@ -16,7 +16,8 @@ const DEVICES: [(&str, u32, u32); 6] = [
     ("tty", 5, 0),
 ];
 
-const DEVICE_LINKS: [(&str, &str); 5] = [
+const DEVICE_LINKS: [(&str, &str); 6] = [
+    ("core", "/proc/kcore"),
     ("fd", "/proc/self/fd"),
     ("stdin", "/proc/self/fd/0"),
     ("stdout", "/proc/self/fd/1"),
@@ -28,7 +29,7 @@ const DEVICE_LINKS: [(&str, &str); 5] = [
 pub(super) const FILE_MOUNT_MODE: u32 = libc::S_IFREG | 0o644;
 
 /// The directories in `/dev` that have their own mounts.
-const DEVICE_DIRECTORIES: [&str; 2] = ["shm", "pts"];
+const DEVICE_DIRECTORIES: [&str; 3] = ["shm", "pts", "mqueue"];
 
 /// Returns whether `path` is, or is inside, one of the entries that every task has in `/dev`.
 pub(crate) fn is_standard_device(path: &str) -> bool {
@@ -52,7 +53,7 @@ pub(super) fn enter_stage(base: u32) -> Result<(), LauncherError> {
     attach(&stage, "stage").step("enter the staging root")?;
     rustix::process::fchdir(&stage).step("enter the staging root")?;
     let owner = FilesystemUidGuard::become_id(base);
-    for directory in ["proc", "b", "f", "l", "m", "q", "r", "s", "u", "void"] {
+    for directory in ["proc", "sys", "b", "f", "l", "m", "q", "r", "s", "u", "void"] {
         create_dirs(directory).step("create the staging root")?;
     }
     File::create("empty").step("create the staging root")?;
@@ -62,6 +63,7 @@ pub(super) fn enter_stage(base: u32) -> Result<(), LauncherError> {
     let proc = new_proc().or_else(|_| clone_whole_tree("/proc"));
     let attached = proc.and_then(|proc| attach(&proc, "proc"));
     attached.step("mount an unmasked /proc in the staging root")?;
+    sysfs::attach_to_stage().step("mount /sys in the staging root")?;
     change_root(&stage).step("pivot out of the host's root file system")
 }
 
@@ -84,6 +86,10 @@ pub(super) fn build_skeleton(
     for (target, _) in groups {
         create_dirs(format!("s/{target}"))?;
     }
+    sysfs::create_mount_points()?;
+    symlinkat("/proc/mounts", CWD, "s/etc/mtab")?;
+    // Programs look for this file to learn that they run in a container.
+    create_file(CWD, "s/.dockerenv", 0o755)?;
     // A volume that contains a skeleton path takes its owner and mode from here, and must be writable by the
     // task's user.
     let mut directories: Vec<&String> = with_mode(mount_points, UNINITIALIZED_MODE).collect();
@@ -192,6 +198,14 @@ pub(super) fn fill_dev(dev: BorrowedFd<'_>) -> io::Result<()> {
         mkdirat(dev, directory, Mode::from_raw_mode(0o755))?;
     }
     Ok(())
+}
+
+/// Mounts the POSIX message queues of the current IPC namespace below `root`, if the kernel supports them.
+pub(super) fn attach_message_queues(root: &OwnedFd) -> io::Result<()> {
+    match new_mount("mqueue", &[], DATA_ONLY) {
+        Err(error) if error.raw_os_error() == Some(libc::ENODEV) => Ok(()),
+        queues => attach_below(root, &queues?, "dev/mqueue"),
+    }
 }
 
 /// Creates the Workload API socket in the top overlayfs layer and listens on it. Also returns a bind mount of

@@ -73,7 +73,7 @@ pub(super) fn open_existing(root: &OwnedFd, path: &str, kind: OFlags) -> io::Res
 }
 
 /// Mounts a directory or symlink read-only on itself, unless it is already read-only.
-fn bind_read_only(target: &OwnedFd) -> io::Result<()> {
+pub(super) fn bind_read_only(target: &OwnedFd) -> io::Result<()> {
     if fstatvfs(target)?.f_flag.contains(StatVfsMountFlags::RDONLY) {
         return Ok(());
     }
