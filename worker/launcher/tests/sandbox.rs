@@ -227,9 +227,9 @@ fn root_user_in_a_baseline_sandbox_has_no_privileges_outside_its_container() {
     let mut spec = node.spec("baseline", vec![image], &["inspect"]);
     (spec.sandbox, spec.writable) = (SandboxMode::Baseline, true);
     let report = node.inspect_inside(&spec);
-    // CHOWN, DAC_OVERRIDE, FOWNER, FSETID, KILL, SETGID, SETUID, NET_BIND_SERVICE, SYS_CHROOT.
+    // CHOWN, DAC_OVERRIDE, FOWNER, FSETID, KILL, SETGID, SETUID, SETPCAP, NET_BIND_SERVICE, SYS_CHROOT, MKNOD, AUDIT_WRITE.
     let sets = ["CapPrm", "CapEff", "CapBnd", "CapInh", "CapAmb"].map(|set| report["status"][set].clone());
-    let (some, none) = (json!("00000000000404fb"), json!("0000000000000000"));
+    let (some, none) = (json!("00000000280405fb"), json!("0000000000000000"));
     assert_eq!(sets, [some.clone(), some.clone(), some, none.clone(), none]);
     assert_eq!(report["status"]["NoNewPrivs"], "1");
     for path in ["/", "/etc"] {

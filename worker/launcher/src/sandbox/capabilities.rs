@@ -11,8 +11,9 @@ use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread
 use std::io;
 
 /// The capabilities of root in the "baseline" sandbox, which apply only within the task's user namespace. The
-/// set is Docker's 14 default capabilities, minus those that create devices, open raw sockets, write the
-/// host's audit log, or set file and process capabilities.
+/// set is Docker's 14 default capabilities, minus NET_RAW, which exposes more of the kernel, and SETFCAP (see
+/// [`super::setuid`]). SETPCAP lets a daemon give up privileges. The kernel ignores AUDIT_WRITE and MKNOD in a user namespace,
+/// but a daemon that asks to keep them would fail without them.
 pub(super) const BASELINE: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::DAC_OVERRIDE)
     .union(CapabilitySet::FOWNER)
@@ -20,6 +21,9 @@ pub(super) const BASELINE: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::KILL)
     .union(CapabilitySet::SETGID)
     .union(CapabilitySet::SETUID)
+    .union(CapabilitySet::SETPCAP)
+    .union(CapabilitySet::AUDIT_WRITE)
+    .union(CapabilitySet::MKNOD)
     .union(CapabilitySet::NET_BIND_SERVICE)
     .union(CapabilitySet::SYS_CHROOT);
 
