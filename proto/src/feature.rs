@@ -86,6 +86,8 @@ pub enum GatedFeature {
     NfsVolumes,
     /// The field `VolumeMount.no_copy`.
     NoCopyMounts,
+    /// The fields `ServiceSpec.tty` and `open_stdin`.
+    TaskTerminals,
     /// The field `VolumeMove.permit`.
     VolumePermits,
     /// A task of the old spec next to an update's waiting replacement. A leader of release 0.1 could start both.
@@ -184,6 +186,7 @@ impl GatedFeature {
             Self::KeptAnonymousVolumes => (2, "keeping the data of an anonymous volume"),
             Self::NfsVolumes => (2, "using an NFS volume"),
             Self::NoCopyMounts => (2, "the mount option nocopy"),
+            Self::TaskTerminals => (2, "giving a service a terminal or an open stdin"),
             Self::VolumePermits => (2, "moving a volume with a signed permit"),
             Self::InterimTasks => (2, "running the old spec while an update waits"),
             Self::SharedSignerHealth => (2, "asking all managers about an external signer"),

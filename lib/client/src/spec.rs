@@ -316,6 +316,8 @@ struct ProcessJson {
     /// A signal number.
     stop_signal: Option<u64>,
     init: bool,
+    tty: bool,
+    stdin_open: bool,
     groups: Vec<String>,
     ulimits: Vec<UlimitJson>,
     sysctls: BTreeMap<String, String>,
@@ -338,6 +340,8 @@ fn process_json(spec: &ServiceSpec) -> ProcessJson {
         working_dir: spec.working_dir.clone(),
         stop_signal: nonzero(spec.stop_signal),
         init: spec.init,
+        tty: spec.tty,
+        stdin_open: spec.open_stdin,
         groups: spec.groups.clone(),
         ulimits: spec
             .ulimits

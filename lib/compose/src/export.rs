@@ -286,6 +286,8 @@ services:
     labels: {traefik.enable: "true"}
     user: "1000:1000"
     init: true
+    tty: true
+    stdin_open: true
     group_add: [audio, 44]
     hostname: "web{{.Task.Slot}}"
     domainname: lan

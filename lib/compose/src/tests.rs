@@ -233,7 +233,7 @@ fn stack_file_warnings_are_reported_once_per_location() {
     let text = "\
 x-both: &both
   image: web
-  tty: true
+  attach: false
   environment: {DB_PASSWORD: secret, NOTE: \"$NOSUCH\"}
 services:
   a:
@@ -245,7 +245,7 @@ services:
 ";
     let expected = [
         "latest :2 x-both.image",
-        "ignored :3 x-both.tty",
+        "ignored :3 x-both.attach",
         "password-in-environment :4 x-both.environment.DB_PASSWORD",
         "unset-variable :4 x-both.environment.NOTE",
         "loopback-port :8 services.a.ports[0]",

@@ -28,6 +28,8 @@ spec_table! {
     groups: Vec<String>                     = ReplacesTasks, Signed,   [sandbox docker];
     working_dir: String                     = ReplacesTasks, Signed,   [sandbox docker];
     init: bool                              = ReplacesTasks, Signed,   [sandbox docker];
+    tty: bool                               = ReplacesTasks, Signed,   [sandbox];
+    open_stdin: bool                        = ReplacesTasks, Signed,   [sandbox];
     health: Option<HealthCheck>             = ReplacesTasks, Signed,   [docker];
     discard_logs: bool                      = ReplacesTasks, Signed,   [sandbox docker];
     stop_signal: u32                        = ReplacesTasks, Signed,   [sandbox docker];

@@ -21,7 +21,7 @@ use crate::sandbox::namespaces::{TASK_NAMESPACES, map_ids};
 use crate::sandbox::options::{limit_core_dumps, set_limit};
 use crate::sandbox::process::PidfdProcess;
 use crate::sandbox::seccomp::SeccompFilters;
-use crate::sandbox::{capabilities, child, mounts, snapshot, sys};
+use crate::sandbox::{capabilities, child, mounts, snapshot, streams, sys};
 use crate::storage::volumes::LEDGER_DIR;
 use crate::supervisor::{maximize_oom_score, raise_oom_score};
 use crate::unpack;
@@ -30,9 +30,8 @@ use bulkhead_launcher_protocol::message::{CopyOperation, ExecEvent, ExecSpec, La
 use bulkhead_layer::local::MAX_COMPARISON_MEMORY_BYTES;
 use nix::sched::{CloneFlags, setns};
 use rustix::event::{PollFd, PollFlags};
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, openat, statat};
+use rustix::fs::{AtFlags, statat};
 use rustix::process::{Pid, Resource, Signal, kill_process_group};
-use rustix::termios::tcsetwinsize;
 use rustix::thread::CapabilitySet;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -285,11 +284,7 @@ fn create_streams(terminal: Option<WindowSize>) -> io::Result<(Vec<OwnedFd>, [Ow
         let ours = vec![input.into(), output.into(), error.into()];
         return Ok((ours, [input_end.into(), output_end.into(), error_end.into()]));
     };
-    let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
-    let ours = openat(CWD, "/dev/pts/ptmx", flags, Mode::empty())?;
-    tcsetwinsize(&ours, window.into())?;
-    let theirs = sys::open_pty_peer(ours.as_fd())?;
-    let ends = [theirs.try_clone()?, theirs.try_clone()?, theirs];
+    let (ours, ends) = streams::open_terminal(window)?;
     Ok((vec![ours], ends))
 }
 

@@ -24,5 +24,6 @@ pub(crate) mod resolver_files;
 pub(crate) mod seccomp;
 pub(crate) mod setuid;
 pub(crate) mod snapshot;
+pub(crate) mod streams;
 pub(crate) mod sys;
 pub(crate) mod user;

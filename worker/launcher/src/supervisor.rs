@@ -23,6 +23,7 @@ use crate::sandbox::network::{self, TaskNetwork};
 use crate::sandbox::options::limit_core_dumps;
 use crate::sandbox::process::PidfdProcess;
 use crate::sandbox::seccomp::SeccompFilters;
+use crate::sandbox::streams::TaskStreams;
 use crate::sandbox::{capabilities, child};
 use crate::tasks::socket_path;
 use bulkhead_launcher_protocol::connection::{SeqpacketConnection, listen};
@@ -68,6 +69,8 @@ struct TaskSupervisor {
     process: PidfdProcess,
     /// The read ends of the task's stdout and stderr. Each is `None` after EOF.
     streams: [Option<PipeReader>; 2],
+    /// The descriptor that keeps the task's stdin or terminal open.
+    held_stream: Option<OwnedFd>,
     log: LogWriter,
     output_tail: TaskOutputTail,
     output_budget: OutputBudget,
@@ -190,8 +193,7 @@ fn start(
     drop(disks);
 
     let owner = FilesystemUidGuard::become_id(ids.root()); // so that the task can reopen its streams through /dev/stdout
-    let (output, output_end) = io::pipe().step("create the standard streams")?;
-    let (error, error_end) = io::pipe().step("create the standard streams")?;
+    let streams = TaskStreams::new(&spec.options).step("create the standard streams")?;
     drop(owner);
     let workload_api = stage.workload_api.take();
     let prepare = |process: &PidfdProcess| {
@@ -217,16 +219,19 @@ fn start(
     set_dumpable_behavior(DumpableBehavior::Dumpable).step("make the supervisor dumpable")?;
     let flags = namespaces::clone_flags(spec);
     let (process, calls) = child::start_in_cgroups(&cgroups, flags, None, prepare, |report| {
-        let output = [output_end.as_fd(), error_end.as_fd()];
-        run_task(spec, &stage, &task_filters, broker.as_ref(), output, report)
+        run_task(spec, &stage, &task_filters, broker.as_ref(), &streams, report)
     })?;
-    drop((stage, output_end, error_end, cgroups));
+    drop((stage, cgroups));
+    let ends = streams
+        .into_supervisor_ends()
+        .step("connect the standard streams")?;
 
     capabilities::drop_all_except(CapabilitySet::empty()).step("drop the supervisor's capabilities")?;
     own_filters.load().step("load the supervisor's seccomp filter")?;
     Ok(TaskSupervisor {
         process,
-        streams: [Some(output), Some(error)],
+        streams: ends.outputs.map(Some),
+        held_stream: ends.held,
         log,
         output_tail: TaskOutputTail::default(),
         output_budget: OutputBudget::default(),

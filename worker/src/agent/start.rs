@@ -61,6 +61,8 @@ pub(super) fn task_spec(
         capabilities_added: _,
         capabilities_dropped: _,
         init: _,
+        tty: _,
+        open_stdin: _,
         ulimits: _,
         sysctls: _,
         groups: _,
@@ -321,6 +323,8 @@ fn options(assignment: &TaskAssignment, image: &AssignedImage, services: &Servic
         capabilities_added: spec.capabilities_added.clone(),
         capabilities_dropped: spec.capabilities_dropped.clone(),
         init: spec.init || assignment.is_one_off,
+        tty: spec.tty && !assignment.is_one_off,
+        open_stdin: spec.open_stdin,
         builtin: assignment.is_one_off.then_some(BuiltinCommand::Idle),
         ulimits: spec.ulimits.iter().map(ulimit).collect(),
         sysctls: sysctls

@@ -14,8 +14,6 @@ pub(super) struct UnsupportedDockerFlags {
     _endpoint_mode: Option<String>,
     #[arg(long, hide = true)]
     log_opt: Vec<String>,
-    #[arg(short, long, hide = true)]
-    tty: bool,
     #[arg(long, hide = true)]
     with_registry_auth: bool,
     #[arg(long = "isolation", alias = "credential-spec", value_name = "VALUE", hide = true,
@@ -34,11 +32,6 @@ impl UnsupportedDockerFlags {
                 !self.log_opt.is_empty(),
                 "--log-opt",
                 "use 'bulkhead service logs', or forward all logs of a worker with its --send-logs flag",
-            ),
-            (
-                self.tty,
-                "--tty",
-                "a service has no terminal; 'bulkhead exec -t' allocates one",
             ),
             (
                 self.with_registry_auth,

@@ -358,6 +358,12 @@ struct ProcessFlags {
     /// Run an init as PID 1 that reaps zombie processes and forwards signals
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     init: Option<bool>,
+    /// Run the command in a terminal, whose output goes to the log
+    #[arg(short, long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    tty: Option<bool>,
+    /// Keep stdin open, so that a command that reads it waits instead of exiting
+    #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    stdin_open: Option<bool>,
     /// Set a resource limit, like nofile=1024:2048 or memlock=-1; capped by the limits of the node's launcher
     #[arg(long, value_name = "NAME=SOFT[:HARD]", value_parser = value::ulimit, alias = "ulimit-add")]
     ulimit: Vec<Ulimit>,
@@ -388,6 +394,8 @@ impl ProcessFlags {
         }
         spec.stop_signal = self.stop_signal.unwrap_or(spec.stop_signal);
         spec.init = self.init.unwrap_or(spec.init);
+        spec.tty = self.tty.unwrap_or(spec.tty);
+        spec.open_stdin = self.stdin_open.unwrap_or(spec.open_stdin);
         spec.shm_bytes = self.shm_size.unwrap_or(spec.shm_bytes);
         replace(&mut spec.ulimits, &self.ulimit, |ulimit| ulimit.name.clone());
         replace(&mut spec.sysctls, &self.sysctl, |sysctl| sysctl.name.clone());

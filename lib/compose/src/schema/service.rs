@@ -94,6 +94,8 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
     SchemaKey::custom("links", names::links).note("DNS aliases for this service only; the services must share a network"),
     SchemaKey::field("working_dir", Text(|object| &mut object.spec.working_dir)),
     SchemaKey::field("init", Bool(|object| &mut object.spec.init)),
+    SchemaKey::field("tty", Bool(|object| &mut object.spec.tty)),
+    SchemaKey::field("stdin_open", Bool(|object| &mut object.spec.open_stdin)),
     SchemaKey::<ServiceBuilder>::field(
         "read_only",
         Bool(|object| object.spec.read_only.get_or_insert_default()),
@@ -208,7 +210,6 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
     SchemaKey::unread("storage_opt").unsupported("use a volume with a size instead"),
     SchemaKey::unread("annotations").ignored_with_warning("for other tools"),
     SchemaKey::unread("attach").ignored_with_warning("for 'docker compose up'"),
-    SchemaKey::unread("stdin_open tty").ignored_with_warning("a service has no terminal; 'bulkhead exec -it' gives one"),
     SchemaKey::unread("isolation").ignored_with_warning("for Windows"),
     SchemaKey::unread("device_cgroup_rules").unsupported(DEVICE_NOTE),
     SchemaKey::unread("volumes_from").unsupported("name the volumes in both services"),

@@ -9,6 +9,7 @@ use super::broker::SyscallBroker;
 use super::landlock::{self, LandlockIpcScope};
 use super::mounts::StagedMounts;
 use super::seccomp::SeccompFilters;
+use super::streams::TaskStreams;
 use super::user::{MAX_ACCOUNTS_BYTES, ResolvedUser, UserSpec};
 use super::{capabilities, exec_error, options, sys};
 use crate::error::LauncherErrorContext;
@@ -34,14 +35,14 @@ use std::os::unix::fs::fchown;
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Confines the current process and executes the task's command. The mounts, the seccomp filters and the
-/// write ends of stdout and stderr were prepared before the fork. Returns only on failure, with the error to
+/// streams were prepared before the fork. Returns only on failure, with the error to
 /// send over `report`.
 pub(crate) fn run_task(
     spec: &TaskSpec,
     stage: &StagedMounts,
     filters: &SeccompFilters,
     broker: Option<&SyscallBroker>,
-    [output, error]: [BorrowedFd<'_>; 2],
+    streams: &TaskStreams,
     report: BorrowedFd<'_>,
 ) -> Result<Infallible, LauncherError> {
     // 1. Become root in the task's user namespace, unprivileged on the host, and non-dumpable.
@@ -50,7 +51,7 @@ pub(crate) fn run_task(
     nix::unistd::sethostname(&spec.hostname).step("set the host name")?;
 
     // 2. Assemble the root file system, and set namespaced sysctls while procfs is writable.
-    stage.assemble(error, |proc| {
+    stage.assemble(streams.log(), |proc| {
         // Allow privileged ports without a capability. Forbid nested user namespaces, even if a seccomp
         // filter allows them.
         if !spec.host_network {
@@ -76,14 +77,14 @@ pub(crate) fn run_task(
     // 3. Resolve the task's user and give it its files.
     let user = resolve_user(spec)?;
     stage.apply_ownership(spec, &user)?;
-    let null = openat(CWD, "/dev/null", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty());
-    let null = ManuallyDrop::new(null.step("open /dev/null")?); // closed later with all other descriptors
+    // They are closed later, with all other descriptors.
+    let standard = ManuallyDrop::new(streams.open_in_task().step("open the standard streams")?);
     let command = SandboxedCommand {
         spec,
         filters,
         broker,
-        streams: [null.as_fd(), output, error],
-        terminal: false,
+        streams: standard.each_ref().map(AsFd::as_fd),
+        terminal: spec.options.tty,
         copy: None,
         scope: LandlockIpcScope::Descendants,
         report,
@@ -119,9 +120,9 @@ impl SandboxedCommand<'_> {
     pub(crate) fn run(self, user: &ResolvedUser) -> Result<Infallible, LauncherError> {
         let spec = self.spec;
         let is_exec = self.scope != LandlockIpcScope::Descendants;
-        // The main process reads from the shared /dev/null, whose owner must not change. An exec command owns
-        // all three streams.
-        for stream in &self.streams[usize::from(!is_exec)..] {
+        // The owner of the shared /dev/null must not change.
+        let reads_null = !is_exec && !spec.options.tty && !spec.options.open_stdin;
+        for stream in &self.streams[usize::from(reads_null)..] {
             fchown(stream, Some(user.uid), Some(user.gid))
                 .step("change the owner of the standard streams")?;
         }
@@ -254,6 +255,7 @@ fn environment(spec: &TaskSpec, home: &str) -> Vec<String> {
         ("HOSTNAME", &spec.hostname),
         ("HOME", home),
     ];
+    all.extend(spec.options.tty.then_some(("TERM", "xterm")));
     all.retain(|(name, _)| !spec.env.iter().any(|(specified, _)| specified == name));
     all.extend(spec.env.iter().map(|(name, value)| (&name[..], &value[..])));
     let texts = all.iter().map(|(name, value)| format!("{name}={value}"));

@@ -223,7 +223,7 @@ impl StagedMounts {
             .step("create the mount points of the task's root file system")?;
         placed.extend(time_zone.stage().step("copy the host's time zone")?);
         placed.extend(image::open_hidden_resolver_files(spec).step("mount the resolver's files")?);
-        fill_dev(dev.as_fd()).step("populate /dev")?;
+        fill_dev(dev.as_fd(), spec).step("populate /dev")?;
         let mut workload_api = None;
         if spec.network.as_ref().is_some_and(|network| network.workload_api) {
             let (listener, socket_mount) = open_workload_api().step("create the Workload API socket")?;

@@ -109,7 +109,11 @@ impl TaskSupervisor {
             return;
         };
         match source.read(&mut buffer) {
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::Interrupted | io::ErrorKind::WouldBlock
+                ) => {}
             Ok(0) | Err(_) => self.streams[stream] = None,
             Ok(read) => {
                 let kind = [LogRecordKind::Output, LogRecordKind::Error][stream];
@@ -255,6 +259,7 @@ impl TaskSupervisor {
 
     /// Finishes the log, writes the exit record, and then notifies the connected launchers.
     pub(super) fn finish(mut self) -> io::Result<()> {
+        drop(self.held_stream.take());
         let deadline = clock::monotonic() + DRAIN_TIMEOUT;
         for stream in [0, 1] {
             while let Some(source) = &self.streams[stream]

@@ -237,6 +237,10 @@ pub(crate) fn resolve(
         let enabled = GatedFeature::NoCopyMounts.require(feature_version);
         with.collect(enabled.map_err(Status::from))?;
     }
+    if requested.tty || requested.open_stdin {
+        let enabled = GatedFeature::TaskTerminals.require(feature_version);
+        with.collect(enabled.map_err(Status::from))?;
+    }
     if requested.bind_mounts.iter().any(|mount| is_nfs(&mount.source)) {
         let enabled = GatedFeature::NfsVolumes.require(feature_version);
         with.collect(enabled.map_err(Status::from))?;

@@ -69,6 +69,12 @@ pub struct ProcessOptions {
     /// Whether the launcher provides PID 1, which reaps zombies, forwards signals and exits with the
     /// application's status.
     pub init: bool,
+    /// Whether the standard streams are a terminal, whose output goes to the log.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub tty: bool,
+    /// Whether stdin is a pipe that stays open and empty, instead of `/dev/null`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub open_stdin: bool,
     /// Resource limits that override the defaults.
     pub ulimits: Vec<Ulimit>,
     /// Namespaced sysctls, such as `net.core.somaxconn`, and their values.

@@ -187,12 +187,16 @@ pub(super) fn new_dev(base: u32, host: &HostMounts) -> io::Result<OwnedFd> {
     Ok(dev)
 }
 
-pub(super) fn fill_dev(dev: BorrowedFd<'_>) -> io::Result<()> {
+pub(super) fn fill_dev(dev: BorrowedFd<'_>, spec: &TaskSpec) -> io::Result<()> {
     for (name, _, _) in DEVICES {
         create_file(dev, name, 0o644)?;
     }
     for (name, target) in DEVICE_LINKS {
         symlinkat(target, dev, name)?;
+    }
+    if spec.options.tty {
+        // The task's terminal will be the first one. A device of the host at this path takes precedence.
+        ignore_exists(symlinkat("pts/0", dev, "console"))?;
     }
     for directory in DEVICE_DIRECTORIES {
         mkdirat(dev, directory, Mode::from_raw_mode(0o755))?;
