@@ -14,6 +14,8 @@ mod network;
 mod placement;
 mod process;
 
+pub use process::{NAMESPACED_SYSCTLS, ULIMIT_NAMES};
+
 use std::fmt;
 use std::ops::RangeInclusive;
 

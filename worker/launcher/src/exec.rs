@@ -18,7 +18,7 @@ use crate::sandbox::disk::EncryptedDisk;
 use crate::sandbox::landlock::LandlockIpcScope;
 use crate::sandbox::ledger::Ledger;
 use crate::sandbox::namespaces::{TASK_NAMESPACES, map_ids};
-use crate::sandbox::options::{limit_core_dumps, set_limit};
+use crate::sandbox::options::{limit_core_dumps, raise_hard_limits, set_limit};
 use crate::sandbox::process::PidfdProcess;
 use crate::sandbox::seccomp::SeccompFilters;
 use crate::sandbox::{capabilities, child, mounts, snapshot, streams, sys};
@@ -166,6 +166,7 @@ fn start_in_task(
     filters: &SeccompFilters,
     broker: Option<&SyscallBroker>,
 ) -> StartResult {
+    raise_hard_limits(&spec.process.options);
     let enter_groups = groups.open_for_attach()?;
     // This directory keeps showing the current namespaces after the process has joined others.
     let namespace_dir = File::open("/proc/self/ns").step("inspect the network namespace")?;

@@ -26,4 +26,5 @@ pub(crate) mod setuid;
 pub(crate) mod snapshot;
 pub(crate) mod streams;
 pub(crate) mod sys;
+pub(crate) mod sysctls;
 pub(crate) mod user;

@@ -20,11 +20,11 @@ use crate::sandbox::disk::EncryptedDisk;
 use crate::sandbox::mounts::{HostMounts, StagedMounts, TaskMounts};
 use crate::sandbox::namespaces;
 use crate::sandbox::network::{self, TaskNetwork};
-use crate::sandbox::options::limit_core_dumps;
+use crate::sandbox::options::{limit_core_dumps, raise_hard_limits};
 use crate::sandbox::process::PidfdProcess;
 use crate::sandbox::seccomp::SeccompFilters;
 use crate::sandbox::streams::TaskStreams;
-use crate::sandbox::{capabilities, child};
+use crate::sandbox::{capabilities, child, sysctls};
 use crate::tasks::socket_path;
 use bulkhead_launcher_protocol::connection::{SeqpacketConnection, listen};
 use bulkhead_launcher_protocol::log_file::LogWriter;
@@ -158,6 +158,7 @@ fn start(
     rustix::process::setsid().step("create a process session with setsid")?;
     raise_oom_score();
     limit_core_dumps().step("limit core dumps")?;
+    raise_hard_limits(&spec.options);
     let is_unlimited = |mount: &TaskVolumeMount| !mount.read_only && mount.bytes == 0;
     // A volume beyond those of the spec holds the writable layer.
     let can_fill_disk = spec.volumes.iter().any(is_unlimited) || record.volumes.len() > spec.volumes.len();
@@ -198,6 +199,7 @@ fn start(
     let workload_api = stage.workload_api.take();
     let prepare = |process: &PidfdProcess| {
         ids.apply(process)?;
+        sysctls::preset_ipc(process, &spec.options)?;
         // Join the task's network namespace, so that sockets created for the proxy never touch the host's.
         // This happens before the task's command runs, so that not even its first connection bypasses the
         // mesh.

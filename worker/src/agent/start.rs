@@ -491,6 +491,14 @@ mod tests {
     }
 
     #[test]
+    fn launcher_and_managers_support_the_same_ulimits_and_sysctls() {
+        use bulkhead_launcher_protocol::message;
+        use bulkhead_proto::spec::validate;
+        assert_eq!(message::ULIMIT_NAMES, validate::ULIMIT_NAMES);
+        assert_eq!(message::NAMESPACED_SYSCTLS, validate::NAMESPACED_SYSCTLS);
+    }
+
+    #[test]
     fn launcher_and_managers_support_the_same_nfs_options() {
         assert_eq!(
             bulkhead_launcher_protocol::nfs::OPTIONS,

@@ -364,7 +364,7 @@ struct ProcessFlags {
     /// Keep stdin open, so that a command that reads it waits instead of exiting
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     stdin_open: Option<bool>,
-    /// Set a resource limit, like nofile=1024:2048 or memlock=-1; capped by the limits of the node's launcher
+    /// Set a resource limit, like nofile=1024:2048 or memlock=-1
     #[arg(long, value_name = "NAME=SOFT[:HARD]", value_parser = value::ulimit, alias = "ulimit-add")]
     ulimit: Vec<Ulimit>,
     /// Set a namespaced kernel parameter, like net.core.somaxconn=1024

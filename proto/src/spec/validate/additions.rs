@@ -53,6 +53,12 @@ impl FieldValidator {
                 );
             }
         }
+        if spec.ulimits != current.ulimits {
+            self.check_ulimits(&spec.ulimits);
+        }
+        if spec.sysctls != current.sysctls || spec.host_network != current.host_network {
+            self.check_sysctls(spec);
+        }
         self.check_placeholders(spec, current);
     }
 
@@ -105,7 +111,7 @@ mod tests {
     use super::*;
     use crate::spec::validate::{validate_change, validate_spec};
     use crate::template::TemplateValues;
-    use crate::wire::{BindMount, VolumeMount};
+    use crate::wire::{BindMount, Sysctl, Ulimit, VolumeMount};
     use crate::{NodeId, ServiceId, TaskId};
 
     fn edited(edit: impl FnOnce(&mut ServiceSpec)) -> ServiceSpec {
@@ -187,6 +193,32 @@ mod tests {
         for spec in [
             edited(|spec| spec.environment.push("A={{.Node.Role}}".into())),
             edited(|spec| spec.capabilities_added.push("SYS_ADMIN".into())),
+            edited(|spec| {
+                spec.ulimits.push(Ulimit {
+                    name: "files".into(),
+                    soft: 1,
+                    hard: 1,
+                })
+            }),
+            edited(|spec| {
+                spec.ulimits.push(Ulimit {
+                    name: "nofile".into(),
+                    soft: 2,
+                    hard: 1,
+                })
+            }),
+            edited(|spec| {
+                spec.sysctls.push(Sysctl {
+                    name: "vm.swappiness".into(),
+                    value: "1".into(),
+                })
+            }),
+            edited(|spec| {
+                spec.sysctls.push(Sysctl {
+                    name: "fs.mqueue./../x".into(),
+                    value: "1".into(),
+                })
+            }),
             bind("/run/docker.sock", "/a"),
             bind("/{{.Task.Slot}}", "/a"),
         ] {

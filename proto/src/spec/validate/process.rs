@@ -2,10 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use super::{FieldValidator, MAX_LIST_ENTRIES, TMPFS_BYTES, is_word, quoted};
+use super::{FieldValidator, MAX_LIST_ENTRIES, TMPFS_BYTES, is_word, quoted, with_field_paths};
 use crate::limits;
 use crate::text::{is_printable, variable_name};
 use crate::wire::{self, ServiceSpec};
+
+/// The names of the resource limits, separated by whitespace.
+pub const ULIMIT_NAMES: &str =
+    "as core cpu data fsize locks memlock msgqueue nice nofile nproc rss rtprio rttime sigpending stack";
+/// The sysctls that belong to a task's own namespaces, separated by whitespace. An entry that ends with a dot is a prefix.
+pub const NAMESPACED_SYSCTLS: &str =
+    "net. fs.mqueue. kernel.msgmax kernel.msgmnb kernel.msgmni kernel.sem kernel.shmall kernel.shmmax
+    kernel.shmmni kernel.shm_rmid_forced";
 
 impl FieldValidator {
     pub(super) fn check_image(&mut self, name: &str) {
@@ -81,8 +89,7 @@ impl FieldValidator {
         }
     }
 
-    /// Checks the process settings. The node's launcher validates the names of ulimits, sysctls and
-    /// capabilities.
+    /// Checks the process settings.
     pub(super) fn check_process(&mut self, spec: &ServiceSpec) {
         if !matches!(&*spec.working_dir, "" | "/") {
             self.check_clean_path("working_dir", &spec.working_dir);
@@ -104,6 +111,41 @@ impl FieldValidator {
         self.check_len("sysctls", &spec.sysctls, MAX_LIST_ENTRIES);
         self.check_len("capabilities", &spec.capabilities_added, MAX_LIST_ENTRIES);
         self.check_len("capabilities", &spec.capabilities_dropped, MAX_LIST_ENTRIES);
+    }
+
+    pub(super) fn check_ulimits(&mut self, ulimits: &[wire::Ulimit]) {
+        for (field, limit) in with_field_paths("ulimits", ulimits, MAX_LIST_ENTRIES) {
+            if !ULIMIT_NAMES.split_whitespace().any(|name| name == limit.name) {
+                let problem = format!("{} is not a resource limit", quoted(&limit.name));
+                self.add(&field, problem, "use a name such as nofile, nproc or memlock");
+            } else if limit.soft > limit.hard {
+                self.add(
+                    &field,
+                    "the soft limit exceeds the hard limit",
+                    "raise the hard limit",
+                );
+            }
+        }
+    }
+
+    pub(super) fn check_sysctls(&mut self, spec: &ServiceSpec) {
+        for (field, sysctl) in with_field_paths("sysctls", &spec.sysctls, MAX_LIST_ENTRIES) {
+            let name = sysctl.name.as_str();
+            let covers = |entry: &str| name == entry || entry.ends_with('.') && name.starts_with(entry);
+            if !NAMESPACED_SYSCTLS.split_whitespace().any(covers)
+                || name
+                    .split('.')
+                    .any(|part| part.is_empty() || !crate::text::is_alphanumeric_or(part, "_-"))
+                || spec.host_network && name.starts_with("net.")
+            {
+                let problem = format!("{} is not a sysctl of the task's own namespaces", quoted(name));
+                self.add(
+                    &field,
+                    problem,
+                    "remove it, and set it on the hosts of the workers",
+                );
+            }
+        }
     }
 
     /// Checks a string that is passed to `execve`: an argument or an environment variable.

@@ -32,8 +32,8 @@ pub use network::{
 };
 use serde::{Deserialize, Serialize};
 pub use spec::{
-    BindMount, BuiltinCommand, FileOwner, ImageMount, ProcessOptions, SandboxMode, SecretFile,
-    TaskResourceLimits, TaskSpec, TaskVolumeMount, Tmpfs, Ulimit,
+    BindMount, BuiltinCommand, FileOwner, ImageMount, NAMESPACED_SYSCTLS, ProcessOptions, SandboxMode,
+    SecretFile, TaskResourceLimits, TaskSpec, TaskVolumeMount, Tmpfs, ULIMIT_NAMES, Ulimit,
 };
 pub use status::{ExitCause, ExitRecord, SandboxProfile, TaskState, TaskStatus};
 use std::io;

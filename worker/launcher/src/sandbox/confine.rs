@@ -10,6 +10,7 @@ use super::landlock::{self, LandlockIpcScope};
 use super::mounts::StagedMounts;
 use super::seccomp::SeccompFilters;
 use super::streams::TaskStreams;
+use super::sysctls::{self, write_sysctl};
 use super::user::{MAX_ACCOUNTS_BYTES, ResolvedUser, UserSpec};
 use super::{capabilities, exec_error, options, sys};
 use crate::error::LauncherErrorContext;
@@ -64,19 +65,15 @@ pub(crate) fn run_task(
             write_sysctl(proc, "sys/net/ipv4/tcp_max_tw_buckets", "0")
                 .step("disable TIME_WAIT in the task's network namespace")?;
         }
-        for (name, value) in &spec.options.sysctls {
-            let file = format!("sys/{}", name.replace('.', "/"));
-            write_sysctl(proc, &file, value).map_err(|error| {
-                let message = format!("the kernel rejected the value for sysctl {name}: {error}");
-                LauncherError::invalid(message)
-            })?;
-        }
+        sysctls::apply(proc, &spec.options)?;
         write_sysctl(proc, "sys/user/max_user_namespaces", "0").step("forbid user namespaces")
     })?;
 
     // 3. Resolve the task's user and give it its files.
     let user = resolve_user(spec)?;
     stage.apply_ownership(spec, &user)?;
+    let capped = options::describe_capped_limits(&spec.options);
+    rustix::io::write(streams.log(), capped.as_bytes()).step("write to the task's log")?;
     // They are closed later, with all other descriptors.
     let standard = ManuallyDrop::new(streams.open_in_task().step("open the standard streams")?);
     let command = SandboxedCommand {
@@ -232,13 +229,6 @@ pub(crate) fn redirect_stdio([input, output, error]: [BorrowedFd<'_>; 3]) -> Res
     nix::unistd::dup2_stdin(input).step("connect standard input")?;
     nix::unistd::dup2_stdout(output).step("connect standard output")?;
     nix::unistd::dup2_stderr(error).step("connect standard error")
-}
-
-fn write_sysctl(proc: BorrowedFd<'_>, setting: &str, value: &str) -> io::Result<()> {
-    let flags = OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let file = openat(proc, setting, flags, Mode::empty())?;
-    rustix::io::write(&file, value.as_bytes())?;
-    Ok(())
 }
 
 /// Resolves the spec's user and groups with the image's account files.

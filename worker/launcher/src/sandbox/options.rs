@@ -3,7 +3,7 @@
 
 use super::capabilities::BASELINE;
 use crate::syntax::is_name;
-use bulkhead_launcher_protocol::message::{LauncherError, ProcessOptions};
+use bulkhead_launcher_protocol::message::{LauncherError, NAMESPACED_SYSCTLS, ProcessOptions, Ulimit};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::thread::CapabilitySet;
 use std::io;
@@ -13,7 +13,7 @@ use std::io;
 /// binaries.
 const ALLOWED_CAPABILITIES: CapabilitySet = BASELINE.union(CapabilitySet::NET_RAW);
 
-const RESOURCES: [(&str, Resource); 15] = [
+const RESOURCES: [(&str, Resource); 16] = [
     ("as", Resource::As),
     ("core", Resource::Core),
     ("cpu", Resource::Cpu),
@@ -25,6 +25,7 @@ const RESOURCES: [(&str, Resource); 15] = [
     ("nice", Resource::Nice),
     ("nofile", Resource::Nofile),
     ("nproc", Resource::Nproc),
+    ("rss", Resource::Rss),
     ("rtprio", Resource::Rtprio),
     ("rttime", Resource::Rttime),
     ("sigpending", Resource::Sigpending),
@@ -39,19 +40,10 @@ const DEFAULT_LIMITS: [(Resource, u64); 3] = [
     (Resource::Memlock, 8 << 20),
 ];
 
-/// The namespaced sysctls that a task may set, as prefixes or full names.
-const ALLOWED_SYSCTLS: [&str; 10] = [
-    "net.",
-    "fs.mqueue.",
-    "kernel.msgmax",
-    "kernel.msgmnb",
-    "kernel.msgmni",
-    "kernel.sem",
-    "kernel.shmall",
-    "kernel.shmmax",
-    "kernel.shmmni",
-    "kernel.shm_rmid_forced",
-];
+/// The limits that a task may raise above the launcher's own, because its cgroup is charged for what they allow. Others,
+/// such as `rtprio`, would let it take from other tasks.
+const RAISABLE_LIMITS: [Resource; 2] = [Resource::Memlock, Resource::Nofile];
+
 const MAX_SYSCTLS: usize = 64;
 const MAX_VALUE_BYTES: usize = 256;
 
@@ -83,8 +75,10 @@ pub(crate) fn validate(options: &ProcessOptions) -> Result<(), LauncherError> {
         return reject(format!("too many sysctls (the limit is {MAX_SYSCTLS})"));
     }
     for (name, value) in &options.sysctls {
-        let is_own = |allowed: &&str| name == allowed || allowed.ends_with('.') && name.starts_with(allowed);
-        if !ALLOWED_SYSCTLS.iter().any(is_own) || !name.split('.').all(|part| is_name(part, usize::MAX)) {
+        let is_own = |allowed: &str| name == allowed || allowed.ends_with('.') && name.starts_with(allowed);
+        if !NAMESPACED_SYSCTLS.split_whitespace().any(is_own)
+            || !name.split('.').all(|part| is_name(part, usize::MAX))
+        {
             return reject(format!(
                 "'{name}' is not a namespaced sysctl: the name must start with net., fs.mqueue., \
                  kernel.msg, kernel.sem or kernel.shm"
@@ -114,21 +108,58 @@ pub(super) fn capabilities(options: &ProcessOptions) -> CapabilitySet {
     BASELINE.difference(dropped) | named(&options.capabilities_added) & ALLOWED_CAPABILITIES
 }
 
-/// Sets the requested resource limits, or else the defaults. Each is capped at this process's hard limit,
-/// because raising that needs a privilege that root may lack.
-pub(super) fn set_limits(options: &ProcessOptions) -> io::Result<()> {
-    for (name, resource) in RESOURCES {
-        let requested = options.ulimits.iter().rfind(|ulimit| ulimit.name == name);
-        let default_limit = DEFAULT_LIMITS
-            .iter()
-            .find(|(default_limit, _)| *default_limit == resource);
-        match (requested, default_limit) {
-            (Some(limit), _) => set_limit(resource, limit.soft, limit.hard)?,
-            (None, Some((_, max))) => set_limit(resource, *max, *max)?,
-            (None, None) => {}
+/// Returns the limits that the task sets. Of two entries with one name, the later one applies.
+fn requested_limits(options: &ProcessOptions) -> impl Iterator<Item = (Resource, &Ulimit)> {
+    RESOURCES.into_iter().filter_map(move |(name, resource)| {
+        Some((
+            resource,
+            options.ulimits.iter().rfind(|ulimit| ulimit.name == name)?,
+        ))
+    })
+}
+
+/// Returns this process's hard limit for `resource`, if it is below `requested`.
+fn lower_hard_limit(resource: Resource, requested: &Ulimit) -> Option<u64> {
+    getrlimit(resource).maximum.filter(|hard| *hard < requested.hard)
+}
+
+/// Raises this process's hard limits to those of [`RAISABLE_LIMITS`] that the task requests, which is impossible inside the
+/// task's user namespace.
+pub(crate) fn raise_hard_limits(options: &ProcessOptions) {
+    for (resource, requested) in requested_limits(options) {
+        if RAISABLE_LIMITS.contains(&resource) && lower_hard_limit(resource, requested).is_some() {
+            let maximum = (requested.hard < u64::MAX).then_some(requested.hard);
+            // It fails without CAP_SYS_RESOURCE, which `describe_capped_limits` then reports.
+            let _ = setrlimit(
+                resource,
+                Rlimit {
+                    maximum,
+                    ..getrlimit(resource)
+                },
+            );
         }
     }
-    Ok(())
+}
+
+/// Returns a line for the task's log about each requested limit that [`set_limits`] will cap.
+pub(super) fn describe_capped_limits(options: &ProcessOptions) -> String {
+    let lines = requested_limits(options).filter_map(|(resource, requested)| {
+        let (name, hard) = (&requested.name, lower_hard_limit(resource, requested)?);
+        Some(format!(
+            "bulkhead: the ulimit {name} is {hard}, because this node allows no more\n"
+        ))
+    });
+    lines.collect()
+}
+
+/// Sets the requested resource limits, or else the defaults. Each is capped at this process's hard limit.
+pub(super) fn set_limits(options: &ProcessOptions) -> io::Result<()> {
+    for (resource, max) in DEFAULT_LIMITS {
+        if !requested_limits(options).any(|(requested, _)| requested == resource) {
+            set_limit(resource, max, max)?;
+        }
+    }
+    requested_limits(options).try_for_each(|(resource, limit)| set_limit(resource, limit.soft, limit.hard))
 }
 
 /// Sets the limit for core dumps of this process and its descendants to 0 if the host passes them to a handler. The handler
@@ -162,7 +193,12 @@ pub(crate) fn set_limit(resource: Resource, soft: u64, hard: u64) -> io::Result<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use bulkhead_launcher_protocol::message::Ulimit;
+    use bulkhead_launcher_protocol::message::ULIMIT_NAMES;
+
+    #[test]
+    fn each_ulimit_of_the_protocol_has_a_resource() {
+        assert_eq!(RESOURCES.map(|(name, _)| name).join(" "), ULIMIT_NAMES);
+    }
 
     #[test]
     fn core_dumps_are_allowed_only_if_they_stay_in_the_task() {

@@ -3,6 +3,14 @@
 use super::{DiffId, DnsResolverSettings, TaskId, TaskNetworkConfig, VolumeId};
 use serde::{Deserialize, Serialize};
 
+/// The names of the resource limits, separated by whitespace.
+pub const ULIMIT_NAMES: &str =
+    "as core cpu data fsize locks memlock msgqueue nice nofile nproc rss rtprio rttime sigpending stack";
+/// The sysctls that belong to a task's own namespaces, separated by whitespace. An entry that ends with a dot is a prefix.
+pub const NAMESPACED_SYSCTLS: &str =
+    "net. fs.mqueue. kernel.msgmax kernel.msgmnb kernel.msgmni kernel.sem kernel.shmall kernel.shmmax
+    kernel.shmmni kernel.shm_rmid_forced";
+
 /// The settings with which the launcher starts a task's container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -110,7 +118,7 @@ pub enum BuiltinCommand {
     },
 }
 
-/// A resource limit (getrlimit(2)), capped at the launcher's own.
+/// A resource limit (getrlimit(2)).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Ulimit {
