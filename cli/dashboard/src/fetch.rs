@@ -63,7 +63,7 @@ async fn request(store: &Store, mut control: Control, query: &Query) -> Result<A
     check_permission(store, query)?;
     Ok(match query.clone() {
         Query::Usage(request) => Answer::Usage(with_deadline(control.get_usage(request)).await?),
-        Query::Explain(request) => Answer::Explain(with_deadline(control.explain(request)).await?),
+        Query::Explain(request) => Answer::Explain(Box::new(with_deadline(control.explain(request)).await?)),
         Query::List(request) => Answer::List(with_deadline(control.list_objects(request)).await?.objects),
         Query::Rotation => {
             Answer::Rotation(with_deadline(control.get_rotation(GetRotationRequest {})).await?)

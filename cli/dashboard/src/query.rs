@@ -42,7 +42,7 @@ impl Query {
 pub(crate) enum Answer {
     Usage(GetUsageResponse),
     Traffic(Traffic),
-    Explain(ExplainResponse),
+    Explain(Box<ExplainResponse>),
     List(Vec<ListItem>),
     Logs(Logs),
     Rotation(RotationStatus),

@@ -1,4 +1,4 @@
-//! `explain`: shows which scheduler filters reject each node, and suggests the smallest fix.
+//! `explain`: shows which scheduler filters reject each node, suggests the smallest fix, and says why the last task failed.
 
 use bulkhead_client::connection::Control;
 use bulkhead_client::policy_file::PolicyFileEntry;
@@ -89,6 +89,13 @@ pub(crate) fn format_explanation(response: &ExplainResponse) -> String {
             task::reason(pending)
         ));
     }
+    if let Some(failed) = &response.last_failure {
+        above.push(format!(
+            "last failure: {}: {}",
+            task::title(failed),
+            task::reason(failed)
+        ));
+    }
     let mut below: Vec<String> = response.upstreams.iter().map(format_upstream).collect();
     for condition in &response.conditions {
         below.push(format!(
@@ -163,6 +170,7 @@ struct Explanation<'a> {
     egress: Vec<String>,
     conditions: Vec<ConditionJson<'a>>,
     pending: Vec<TaskJson>,
+    last_failure: Option<TaskJson>,
 }
 
 #[derive(Serialize)]
@@ -232,6 +240,10 @@ fn json(response: &ExplainResponse) -> Explanation<'_> {
             .collect(),
         egress: response.egress.iter().map(egress_text).collect(),
         conditions: response.conditions.iter().map(ConditionJson::from).collect(),
+        last_failure: response
+            .last_failure
+            .as_ref()
+            .and_then(|item| Some(item.of::<Task>()?.json(item))),
         pending: response
             .pending
             .iter()

@@ -30,7 +30,7 @@ pub enum Event {
     /// Why each node cannot run a service. It is reported before a wait fails for that reason.
     Unplaceable {
         #[serde(serialize_with = "serialize_explanation")]
-        explanation: ExplainResponse,
+        explanation: Box<ExplainResponse>,
     },
 }
 

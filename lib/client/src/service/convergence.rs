@@ -542,7 +542,7 @@ impl ServiceWatcher {
                     } else if stalled >= limits::UNPLACEABLE_TIMEOUT {
                         let error = unplaceable(name, &response);
                         frontend.report(Event::Unplaceable {
-                            explanation: response,
+                            explanation: Box::new(response),
                         });
                         return Err(error);
                     }

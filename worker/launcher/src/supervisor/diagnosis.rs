@@ -1,7 +1,8 @@
 //! Explains a task's exit. If a limit or a restriction of the sandbox may have caused it, the message names the
 //! stack file key and the flag that lift the restriction.
 //!
-//! The kernel counts OOM kills and denied forks, but not other failed system calls. Those are recognized by the
+//! The kernel counts OOM kills and denied forks, and enforces some restrictions with a signal. It does not count other
+//! failed system calls. Those are recognized by the
 //! standard error texts in the task's last output. The output only selects a constant hint, and is never quoted.
 
 use bulkhead_launcher_protocol::message::{ExitCause, SandboxMode, TaskSpec};
@@ -20,7 +21,31 @@ struct SandboxDenialPattern {
 }
 
 /// The sandbox restrictions that can be recognized in a task's output, most specific first.
-const SYMPTOMS: [SandboxDenialPattern; 5] = [
+const SYMPTOMS: [SandboxDenialPattern; 8] = [
+    SandboxDenialPattern {
+        texts: &[
+            "sysctl: setting key",
+            "sysctl: error setting key",
+            "sysctl: permission denied",
+        ],
+        hint: |_| Some("the sandbox denies writing to /proc/sys: set the parameter in 'sysctls' (--sysctl)"),
+    },
+    SandboxDenialPattern {
+        texts: &[
+            "\"no new privileges\" flag",
+            "effective uid is not 0",
+            "must be suid",
+        ],
+        hint: |_| {
+            Some(
+                "the sandbox denies setuid binaries, such as sudo, their privileges: set 'user: root' (--user root)",
+            )
+        },
+    },
+    SandboxDenialPattern {
+        texts: &["too many open files"],
+        hint: |_| Some("it ran out of file descriptors: raise 'nofile' in 'ulimits' (--ulimit)"),
+    },
     SandboxDenialPattern {
         texts: &["read-only file system"],
         hint: |_| {
@@ -86,6 +111,101 @@ const SYMPTOMS: [SandboxDenialPattern; 5] = [
         },
     },
 ];
+
+/// The texts of the errors with which the sandbox denies an operation, in lowercase.
+const DENIAL_TEXTS: [&str; 6] = [
+    "not permitted",
+    "eperm",
+    "not implemented",
+    "enosys",
+    "not supported",
+    "are you root",
+];
+
+/// The operations that no task may perform by default: the words by which an error message names one, and the hint.
+const DENIED_OPERATIONS: [(&str, &str); 12] = [
+    (
+        "mount umount pivot_root",
+        "mounting a file system: declare the mount in 'volumes' or 'tmpfs'",
+    ),
+    (
+        "unshare setns namespace",
+        "creating or entering a namespace, which no key allows: turn off the program's own sandbox",
+    ),
+    (
+        "ptrace ptrace_traceme process_vm_readv",
+        "tracing a process (ptrace), which no key allows",
+    ),
+    (
+        "io_uring io_uring_setup io_uring_queue_init",
+        "io_uring, which no key allows: configure the program to use epoll or AIO",
+    ),
+    (
+        "bpf perf_event_open",
+        "BPF and performance counters, which no key allows",
+    ),
+    (
+        "mknod",
+        "creating a device (mknod): add the device to 'devices' (--device)",
+    ),
+    (
+        "setcap cap_setfcap",
+        "setting file capabilities, which no key allows; ports below 1024 need none",
+    ),
+    (
+        "sethostname",
+        "changing the host name: set 'hostname' (--hostname)",
+    ),
+    (
+        "setrlimit ulimit mlockall",
+        "exceeding a resource limit: raise it in 'ulimits' (--ulimit)",
+    ),
+    (
+        "iptables nft rtnetlink",
+        "configuring the network, which no key allows",
+    ),
+    (
+        "af_packet af_alg af_vsock netlink tcpdump",
+        "sockets other than Unix, IP and netlink routing, which no key allows",
+    ),
+    (
+        "ping traceroute sock_raw",
+        "raw sockets: add NET_RAW to 'cap_add' (--cap-add), and run as root",
+    ),
+];
+
+/// Returns the hint for the last line of `output` that names both a denied operation and its error.
+fn find_denied_operation(output: &str) -> Option<&'static str> {
+    let mut errors = output
+        .lines()
+        .rev()
+        .filter(|line| DENIAL_TEXTS.iter().any(|text| line.contains(text)));
+    errors.find_map(|line| {
+        // A path stays one word, so that a directory's name is not taken for an operation.
+        let words = Vec::from_iter(line.split(|c: char| !c.is_ascii_alphanumeric() && !"_/".contains(c)));
+        let mut operations = DENIED_OPERATIONS.iter();
+        let (_, hint) = operations.find(|(names, _)| names.split(' ').any(|name| words.contains(&name)))?;
+        Some(*hint)
+    })
+}
+
+/// Returns the hint for an exit by a signal with which the kernel enforces a restriction.
+fn explain_signal(cause: &ExitCause) -> Option<&'static str> {
+    let signal = match cause {
+        ExitCause::Signal(signal) => *signal,
+        // A shell or an init process reports the signal of its child this way.
+        ExitCause::Code(code) => code - 128,
+        ExitCause::Lost => return None,
+    };
+    match signal {
+        libc::SIGSYS => Some(
+            "the sandbox denies 32-bit system calls with SIGSYS, and no key allows them: use a 64-bit binary",
+        ),
+        libc::SIGXCPU => Some("it exceeded its CPU time (SIGXCPU): raise 'cpu' in 'ulimits' (--ulimit)"),
+        libc::SIGXFSZ => Some("it exceeded its file size (SIGXFSZ): raise 'fsize' in 'ulimits' (--ulimit)"),
+        _ => None,
+    }
+}
 
 /// The last bytes that a task wrote to stdout and stderr.
 #[derive(Debug, Default)]
@@ -154,7 +274,13 @@ impl TaskExit {
                 "it was denied a new process with a limit of {limit} processes: raise 'pids_limit' (--limit-pids)"
             ));
         }
+        if let Some(hint) = explain_signal(&self.cause) {
+            return Some(hint.to_owned());
+        }
         let output = self.last_output.to_ascii_lowercase();
+        if let Some(operation) = find_denied_operation(&output) {
+            return Some(format!("the sandbox denies {operation}"));
+        }
         let mut seen = SYMPTOMS
             .iter()
             .filter(|symptom| symptom.texts.iter().any(|text| output.contains(text)));
@@ -196,6 +322,19 @@ mod tests {
             ("write /tmp/x: no space left on device", "'volumes'"),
             ("wget: bad address 'example.com'", "'x-egress'"),
             ("Error: getaddrinfo EAI_AGAIN example.com", "'x-egress'"),
+            ("chown: /srv/mount: Operation not permitted", "'user: root'"),
+            ("mount: permission denied (are you root?)", "denies mounting"),
+            (
+                "unshare: unshare failed: Operation not permitted",
+                "entering a namespace",
+            ),
+            ("io_uring_setup(): Function not implemented", "denies io_uring"),
+            ("mknod: /dev/net/tun: Operation not permitted", "'devices'"),
+            (
+                "sysctl: setting key \"net.a\": Read-only file system",
+                "'sysctls'",
+            ),
+            ("sudo: The \"no new privileges\" flag is set", "setuid binaries"),
             ("chown: /data: Operation not permitted", "'user: root'"),
         ] {
             let message = failure(output).message(&valid_spec());
@@ -241,6 +380,20 @@ mod tests {
         };
         for (exit, expected) in [
             (oom(true), "limit of 32 MiB; raise 'mem_limit'"),
+            (
+                TaskExit {
+                    cause: ExitCause::Signal(libc::SIGSYS),
+                    ..failure("")
+                },
+                "32-bit system calls",
+            ),
+            (
+                TaskExit {
+                    cause: ExitCause::Code(128 + libc::SIGXFSZ),
+                    ..failure("")
+                },
+                "'fsize' in 'ulimits'",
+            ),
             (oom(false), "share 32 MiB; set 'mem_reservation'"),
             (
                 TaskExit {

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use bulkhead_platform::fair_share::fair_limit;
+use bulkhead_proto::spec::task_template;
 use bulkhead_proto::wire::{
     DesiredState, ExplainRequest, ExplainResponse, Image, Kind, ListItem, ListRequest, Node, Service,
-    ServiceSpec, Task, UpstreamCheck, object::Object as Any,
+    ServiceSpec, Task, TaskState, UpstreamCheck, object::Object as Any,
 };
 use bulkhead_proto::{limits, stack_name};
 use bulkhead_raft::state::{ObjectKey, State};
@@ -106,6 +107,27 @@ fn limit_permissions(checks: &mut [UpstreamCheck]) {
     }
 }
 
+/// Returns the task of `service` that failed last, if it ran `spec`. If `only` is set, no other task counts.
+fn last_failure(
+    state: &State,
+    service: &Service,
+    spec: &ServiceSpec,
+    only: Option<&Task>,
+) -> Option<ListItem> {
+    let failures = state.referrers(service.key()?, Kind::Task).filter_map(|stored| {
+        let object = stored.object.as_ref()?;
+        let task = Task::of_any(object).filter(|task| only.is_none_or(|only| only.id == task.id))?;
+        let status = task.status.as_ref()?;
+        let has_failed = matches!(status.state(), TaskState::Failed | TaskState::Rejected);
+        has_failed.then_some((status.at, task.spec_version, object))
+    });
+    let (_, version, object) = failures.max_by_key(|(at, ..)| *at)?;
+    (task_template(service.spec(version)?) == task_template(spec)).then(|| ListItem {
+        spec: None,
+        ..to_list_item(state, object, 0)
+    })
+}
+
 /// Reports which nodes could run one more task, and why the other nodes could not.
 pub(crate) fn explain(state: &State, request: &ExplainRequest) -> Result<ExplainResponse, Status> {
     let (service, task) = match (&*request.service, &*request.task) {
@@ -162,6 +184,7 @@ pub(crate) fn explain(state: &State, request: &ExplainRequest) -> Result<Explain
         egress: spec.egress.clone(),
         subject,
         pending,
+        last_failure: last_failure(state, service, spec, task),
     })
 }
 
@@ -169,8 +192,8 @@ pub(crate) fn explain(state: &State, request: &ExplainRequest) -> Result<Explain
 mod tests {
     use bulkhead_proto::Code;
     use bulkhead_proto::wire::{
-        AccessPolicy, Availability, NodeDescription, NodeStatus, Permission, Resources, Role, TaskState,
-        TaskStatus, Upstream,
+        AccessPolicy, Availability, NodeDescription, NodeStatus, Permission, Resources, Role, TaskStatus,
+        Upstream,
     };
 
     use super::*;
@@ -309,6 +332,18 @@ mod tests {
             ("shop", "here", "web:1")
         );
         assert!(list(&state, &query("nope", "", false), 0).is_err());
+    }
+
+    #[test]
+    fn explanation_has_the_last_failure_of_its_subject_until_the_service_changes() {
+        let state = fixture();
+        let shop = state.named::<Service>("shop").expect("a service");
+        let mut spec = current_spec(shop).expect("a spec").clone();
+        let failed = last_failure(&state, shop, &spec, None).expect("a failure");
+        assert_eq!(failed.of::<Task>().expect("a task").id[0], 21);
+        assert!(last_failure(&state, shop, &spec, Some(&Task::default())).is_none());
+        spec.user = "other".into();
+        assert!(last_failure(&state, shop, &spec, None).is_none());
     }
 
     #[test]
