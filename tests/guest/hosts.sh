@@ -2,14 +2,14 @@
 # Installs the packages on three Debian 12 guests, follows docs/tutorials/three-servers.md, and then disrupts the cluster.
 # Usage: tests/guest/hosts.sh PACKAGE-DIRECTORY [PHASE...]
 # Without phases, the script runs all of them and stops the guests. With phases, the guests keep running until the phase `stop`.
-# GUESTS=server1 boots only one guest, which is enough for the phases tarball, monitoring, task_limits, tpm and dev_up.
+# GUESTS=server1 boots only one guest, which is enough for the phases tarball, monitoring, deployments, task_limits, tpm and dev_up.
 # The phases slow_network and two_years each need only the phase boot, and end with guests that have no package.
 set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 . "$(dirname "$0")/debian.sh"
 
 PHASES=(boot install form deploy restart upgrade backup replace address proxy_memory signing reboot power_cut remove_node purge
-    bad_input ssh slow_network two_years tarball monitoring task_limits tpm dev_up)
+    bad_input ssh slow_network two_years tarball monitoring deployments task_limits tpm dev_up)
 read -ra GUESTS <<<"${GUESTS:-server1 server2 server3}"
 TUTORIAL=$repository/docs/tutorials/three-servers.md
 MONITORING_GUIDE=$repository/docs/how-to/monitor-a-cluster.md
@@ -604,6 +604,15 @@ END
     run_as_admin server1 "$block"
     check_exporter
     pass "the exporter logs in again after its user was replaced"
+    purge_package server1
+}
+
+phase_deployments() {
+    install_package server1
+    follow "Create the cluster" server1 >/dev/null
+    wait_for "the node is ready" nodes_are_ready 1
+    on server1 'cat >/tmp/deployments.sh' <"$repository/tests/guest/deployments.sh"
+    on -n server1 bash /tmp/deployments.sh
     purge_package server1
 }
 
