@@ -41,24 +41,14 @@ pub fn document(stack: &str, services: &[ServiceSpec], names: &NamesById) -> (Va
 
 /// Returns the settings of a service that no stack file key can express.
 fn unexportable_settings(spec: &ServiceSpec) -> impl Iterator<Item = &'static str> {
-    let health = spec.health.clone().unwrap_or_default();
-    let schedule = spec.schedule.clone().unwrap_or_default();
     let prefix = format!("{}_", spec.stack);
     let has_calls = !spec.upstreams.iter().all(|upstream| is_link(spec, upstream))
         || !spec.allow_from.iter().all(|client| client.starts_with(&prefix));
-    let has_tls = spec.secrets.iter().any(|secret| secret.tls_port != 0);
-    let is_once = spec.restart.unwrap_or_default().once;
     let all = [
         (!spec.files_id.is_empty()).then_some("files that were uploaded with its stack file"),
         has_calls.then_some("its upstreams and allowed clients (--upstream, --allow-from)"),
         (spec.policy.is_some() && policy::export(spec).is_none())
             .then_some("its policy ('bulkhead policy show')"),
-        spec.workload_api.then_some("the Workload API (--workload-api)"),
-        (spec.sandbox != 0).then_some("its sandbox (--sandbox)"),
-        has_tls.then_some("certificates of its ports (--secret NAME,tls=PORT)"),
-        (health.http.is_some() || health.tcp_port != 0).then_some("its health check by HTTP or TCP"),
-        (schedule.overlap != 0 || schedule.deadline_ms != 0).then_some("how late runs are handled"),
-        is_once.then_some("at-most-once execution (--at-most-once)"),
     ];
     all.into_iter().flatten()
 }
@@ -183,7 +173,7 @@ impl StackExporter<'_> {
 
     fn secrets(&mut self, spec: &ServiceSpec) -> Value {
         let mut all = Vec::new();
-        for secret in spec.secrets.iter().filter(|reference| reference.tls_port == 0) {
+        for secret in &spec.secrets {
             let source = if secret.source.is_empty() {
                 &secret.name
             } else {
@@ -198,7 +188,9 @@ impl StackExporter<'_> {
             } else {
                 &secret.path
             };
-            all.push(file(&self.resource("secrets", name, false), path, secret.owner));
+            let mut entry = file(&self.resource("secrets", name, false), path, secret.owner);
+            entry["x-tls"] = nonzero(secret.tls_port).into();
+            all.push(without_empty(entry));
         }
         all.into()
     }
@@ -308,7 +300,7 @@ services:
     networks: {default: {aliases: [www]}, outer: , spine: }
     depends_on: {db: {condition: service_healthy}, job: {condition: service_completed_successfully}}
     volumes: ["data:/data:ro,nocopy", "/cache", {type: tmpfs, target: /t, tmpfs: {size: 1m}}, "/srv/media:/media:ro"]
-    secrets: [{source: key, target: other, uid: "5", mode: 0400}, key]
+    secrets: [{source: key, target: other, uid: "5", mode: 0400}, key, {source: key, x-tls: 8080}]
     configs: [{source: conf, target: /etc/conf}]
     x-egress: ["api.example.com:443"]
     x-allow-from: ["db:80", job]
@@ -316,6 +308,9 @@ services:
     x-cluster-api: true
     x-priority: -5
     x-pack: true
+    x-sandbox: baseline
+    x-workload-api: true
+    cap_add: [NET_RAW]
     platform: linux/aarch64
     devices: ["/dev/ttyUSB0:/dev/stick:r", /dev/dri]
     deploy:
@@ -325,12 +320,12 @@ services:
         constraints: [node.labels.zone==eu, "node.labels.cores>=8"]
         preferences: [{spread: node.labels.rack}]
         max_replicas_per_node: 2
-      restart_policy: {condition: on-failure, delay: 1s, max_attempts: 3, window: 1m, x-lost-after: never}
+      restart_policy: {condition: on-failure, delay: 1s, max_attempts: 3, window: 1m, x-lost-after: never, x-at-most-once: true}
       update_config: {parallelism: 0, delay: 10s, order: start-first, failure_action: rollback, max_failure_ratio: 0.1}
       rollback_config: {parallelism: 2, monitor: 1s}
-  db: {image: "db:1", volumes: ["shared:/x"]}
-  job: {image: "job:1", x-schedule: "0 3 * * * Europe/Berlin"}
-  local: {image: "local:1", network_mode: host}
+  db: {image: "db:1", volumes: ["shared:/x"], healthcheck: {x-http: 80/ready}}
+  job: {image: "job:1", x-schedule: "0 3 * * * Europe/Berlin", x-schedule-overlap: wait, x-schedule-deadline: 1m}
+  local: {image: "local:1", network_mode: host, healthcheck: {x-tcp: 80}}
   agent: {image: "agent:1", deploy: {mode: global}, healthcheck: {disable: true}}
 networks: {spine: {name: spine}, outer: {external: true, name: edge}}
 volumes: {data: , shared: {name: "x-{{.Task.Slot}}"}}

@@ -34,6 +34,9 @@ pub enum ValueError {
     /// An entry of `/etc/hosts` has no name or no IP address.
     #[error("write NAME:ADDRESS, like db.example.com:192.0.2.1")]
     ExtraHost,
+    /// An HTTP health check has no valid port.
+    #[error("expected a port and a path, like 8080/ready")]
+    HttpCheck,
 }
 
 /// Returns whether a build context or a stack file is given as a URL, or in Git's `git@HOST:PATH` form.

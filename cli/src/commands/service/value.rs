@@ -3,10 +3,8 @@
 use std::num::{NonZeroU16, ParseIntError};
 
 use bulkhead_compose::value::service::{capability_name, explicit_entrypoint, shell_command};
-pub(super) use bulkhead_compose::value::service::{egress, egress_text, ratio, spread};
-use bulkhead_proto::wire::{
-    GenericResource, HttpCheck, NetworkMember, PublishedPort, Sysctl, Ulimit, Upstream,
-};
+pub(super) use bulkhead_compose::value::service::{egress, egress_text, health_http, ratio, spread};
+use bulkhead_proto::wire::{GenericResource, NetworkMember, PublishedPort, Sysctl, Ulimit, Upstream};
 use bulkhead_proto::{limits, signal};
 
 use crate::args::field::{clap_parser, member_name};
@@ -74,18 +72,6 @@ pub(super) fn health_command(text: &str) -> Result<Command, String> {
     match text.trim() {
         "" => Err("expected a command; use --no-healthcheck to disable the check".into()),
         _ => Ok(shell_command(text)),
-    }
-}
-
-pub(super) fn health_http(text: &str) -> Result<HttpCheck, String> {
-    let (port, path) = text.split_once('/').unwrap_or((text, ""));
-    let digits = port.bytes().all(|b| b.is_ascii_digit());
-    match port.parse::<u16>() {
-        Ok(port @ 1..) if digits => Ok(HttpCheck {
-            port: port.into(),
-            path: format!("/{path}"),
-        }),
-        _ => Err("expected a port and a path, like 8080/ready".into()),
     }
 }
 

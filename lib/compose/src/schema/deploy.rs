@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use crate::finding::StackFileFindingKind;
 use crate::schema::builder::ServiceBuilder;
 use crate::schema::field::ComposeSchemaField::{
-    Cpus, DefaultedTime, Limit, Number, Order, Pairs, Parallelism, Ratio, Size, Text, Time, Word,
+    Bool, Cpus, DefaultedTime, Limit, Number, Order, Pairs, Parallelism, Ratio, Size, Text, Time, Word,
 };
 use crate::schema::host_access::{DEVICE_NOTE, GPU_HINT};
 use crate::schema::key::{SchemaKey, exported};
@@ -181,6 +181,8 @@ pub(crate) const RESTART: &[SchemaKey<RestartPolicy>] = &[
     SchemaKey::field("max_attempts", Number(|object| &mut object.max_attempts)),
     SchemaKey::<RestartPolicy>::field("window", Time(|object| &mut object.window_ms))
         .note("the attempt count is reset once a task has run for this long"),
+    SchemaKey::<RestartPolicy>::field("x-at-most-once", Bool(|object| &mut object.once))
+        .note("a task that the cluster has stopped, or whose node was lost, is not replaced"),
     SchemaKey::<RestartPolicy>::custom("x-lost-after", |reader, node, to| {
         to.lost_after_ms = reader.quantity(node, millis_or_never);
         reader.show("lost_after", to.lost_after_ms.map(millis_or_never_text));

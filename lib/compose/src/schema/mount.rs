@@ -14,7 +14,7 @@ use crate::json::without_empty;
 use crate::local_mount::{LocalMount, LocalPath};
 use crate::location::SourceLocation;
 use crate::schema::builder::ServiceBuilder;
-use crate::schema::field::ComposeSchemaField::{Bool, Size, Text};
+use crate::schema::field::ComposeSchemaField::{Bool, Number, Size, Text};
 use crate::schema::key::SchemaKey;
 use crate::schema::reader::StackFileReader;
 use crate::syntax::yaml::YamlNode;
@@ -410,6 +410,7 @@ struct FileMount {
     uid: String,
     gid: String,
     mode: u32,
+    tls_port: u32,
 }
 
 const FILE: &[SchemaKey<FileMount>] = &[
@@ -424,11 +425,20 @@ const FILE: &[SchemaKey<FileMount>] = &[
             .unwrap_or(to.mode);
     })
     .note("octal, like 0440"),
+    SchemaKey::<FileMount>::field("x-tls", Number(|object| &mut object.tls_port))
+        .note("only for a secret: the published port that terminates TLS with it; the task gets no file"),
 ];
 
 /// Reads a service's `configs`.
 pub(crate) fn configs(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
     for file in files(reader, node, to, StackFileFindingKind::UndefinedConfig, "/") {
+        if file.tls_port != 0 {
+            reader.bad_value(
+                &node.location,
+                "x-tls applies only to a secret",
+                "store the certificate and its key in a secret",
+            );
+        }
         to.spec.configs.push(ConfigReference {
             owner: file.owner(reader),
             name: file.source,
@@ -447,7 +457,8 @@ pub(crate) fn secrets(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mu
         StackFileFindingKind::UndefinedSecret,
         SECRETS_DIR,
     ) {
-        let secret = secret_reference(file.source.clone(), &file.target, file.owner(reader));
+        let mut secret = secret_reference(file.source.clone(), &file.target, file.owner(reader));
+        secret.tls_port = file.tls_port;
         to.spec.secrets.push(secret);
     }
 }
@@ -469,6 +480,7 @@ fn files(
             uid: "0".to_owned(),
             gid: "0".to_owned(),
             mode: 0o444,
+            tls_port: 0,
         };
         if item.text().is_none() {
             file = reader.item(item, FILE, file);
@@ -488,7 +500,7 @@ fn files(
             file.target.insert_str(0, directory);
         }
         reader.refer(undefined, &file.source, &item.location);
-        files.retain(|known| known.target != file.target);
+        files.retain(|known| known.target != file.target || known.tls_port != file.tls_port);
         files.push(file);
     }
     to.mounts

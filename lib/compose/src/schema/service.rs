@@ -14,14 +14,16 @@ use crate::json::without_empty;
 use crate::model::ServiceDefinition;
 use crate::schema::builder::ServiceBuilder;
 use crate::schema::deploy::DEPLOY;
-use crate::schema::field::ComposeSchemaField::{Bool, DefaultedTime, Number, Pairs, Size, Text, Texts, Time};
+use crate::schema::field::ComposeSchemaField::{
+    Bool, DefaultedTime, Number, Pairs, Size, Text, Texts, Time, Word,
+};
 use crate::schema::field::cpus_json;
 use crate::schema::host_access::{DEVICE_NOTE, GPU_HINT, GRANT_DEVICE, report_host_network};
 use crate::schema::key::{SchemaKey, exported};
 use crate::schema::reader::StackFileReader;
 use crate::schema::{environment, mount, names, port};
 use crate::syntax::yaml::YamlNode;
-use crate::value::keyword::RESTART_CONDITION;
+use crate::value::keyword::{OVERLAP, RESTART_CONDITION, SANDBOX};
 use crate::value::mount::ServiceMount;
 use crate::value::pull_policy::PullPolicy;
 use crate::value::quantity::{millis, nonzero};
@@ -150,6 +152,20 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
         Text(|object| &mut object.spec.schedule.get_or_insert_default().cron),
     )
     .note("a cron schedule on which its tasks run to completion, like 0 3 * * * Europe/Berlin"),
+    SchemaKey::<ServiceBuilder>::field(
+        "x-schedule-overlap",
+        Word(OVERLAP, |object| &mut object.spec.schedule.get_or_insert_default().overlap),
+    )
+    .note("skip, wait or replace: the action if the previous run is still in progress"),
+    SchemaKey::<ServiceBuilder>::field(
+        "x-schedule-deadline",
+        Time(|object| &mut object.spec.schedule.get_or_insert_default().deadline_ms),
+    )
+    .note("a run that could not start within this time is skipped"),
+    SchemaKey::<ServiceBuilder>::field("x-sandbox", Word(SANDBOX, |object| &mut object.spec.sandbox))
+        .note("restricted or baseline; the default is baseline if the image starts as root"),
+    SchemaKey::<ServiceBuilder>::field("x-workload-api", Bool(|object| &mut object.spec.workload_api))
+        .note("gives its tasks their certificates through the SPIFFE Workload API"),
     SchemaKey::<ServiceBuilder>::custom("x-priority", |reader, node, to| {
         let priority = reader.parse(node, "a number from -1000 to 1000", |text| text.parse().ok());
         to.spec.priority = priority.unwrap_or(0);
@@ -274,9 +290,25 @@ pub(crate) const HEALTH: &[SchemaKey<HealthCheck>] = &[
         reader.show("test", test);
     })
     .export(|object| object.docker_test().into()),
+    SchemaKey::<HealthCheck>::custom("x-http", |reader, node, to| {
+        to.http = reader.parse(node, "a port and a path, like 8080/ready", |text| {
+            value::health_http(text).ok()
+        });
+        reader.show("http", node.text());
+    })
+    .note("instead of test: an HTTP request that must succeed, like 8080/ready")
+    .export(|object| {
+        object
+            .http
+            .as_ref()
+            .map(|http| format!("{}{}", http.port, http.path))
+            .into()
+    }),
+    SchemaKey::<HealthCheck>::field("x-tcp", Number(|object| &mut object.tcp_port))
+        .note("instead of test: a port that must accept connections"),
     SchemaKey::custom("disable", |reader, node, to| {
         if reader.boolean(node) == Some(true) {
-            (to.none, to.command) = (true, Vec::new());
+            (to.none, to.command, to.http, to.tcp_port) = (true, Vec::new(), None, 0);
             reader.show("test", ["NONE"].as_slice());
         }
     }),

@@ -92,6 +92,19 @@ pub fn explicit_entrypoint(words: Vec<String>) -> Vec<String> {
     }
 }
 
+/// Parses an HTTP health check, like `8080/ready`.
+pub fn health_http(text: &str) -> Result<wire::HttpCheck, ValueError> {
+    let (port, path) = text.split_once('/').unwrap_or((text, ""));
+    let digits = port.bytes().all(|b| b.is_ascii_digit());
+    match port.parse::<u16>() {
+        Ok(port @ 1..) if digits => Ok(wire::HttpCheck {
+            port: port.into(),
+            path: format!("/{path}"),
+        }),
+        _ => Err(ValueError::HttpCheck),
+    }
+}
+
 /// Normalizes a capability name: `NET_RAW`, `net_raw` or `CAP_NET_RAW`.
 pub fn capability_name(text: &str) -> String {
     let name = text.to_uppercase();

@@ -276,3 +276,100 @@ fn service_update_changes_only_the_given_fields() {
         "an empty update keeps the spec, which resumes a paused update"
     );
 }
+
+/// Returns the spec of the service with these keys, if a stack file can deploy it with the necessary grants.
+fn from_stack_file(keys: &str) -> Option<ServiceSpec> {
+    let directory = tempfile::tempdir().expect("a directory");
+    let path = directory.path().join("compose.yaml");
+    let text = format!("services: {{web: {{image: 'web:1', restart: always, {keys}}}}}");
+    std::fs::write(&path, text).expect("the file is writable");
+    let (application, _) = bulkhead_compose::load(&bulkhead_compose::LoadOptions {
+        files: vec![path],
+        ..Default::default()
+    });
+    let mut specs = bulkhead_compose::build_specs("", &application);
+    let is_denied = application.ungrantable_denials().next().is_some();
+    let mut spec = specs.services.pop()?;
+    // Only a stack has a default network.
+    spec.networks.clear();
+    (application.errors.is_empty() && specs.errors.is_empty() && !is_denied).then_some(spec)
+}
+
+#[test]
+fn stack_file_and_flags_allow_the_same_values_with_the_same_meaning() {
+    let is_valid = |spec: &ServiceSpec| bulkhead_proto::spec::validate::validate_spec(spec).is_ok();
+    for (flags, keys, allowed, rejected) in [
+        (
+            "--cap-add=@",
+            "cap_add: [@]",
+            "NET_RAW cap_net_raw",
+            "NET_ADMIN SYS_ADMIN IPC_LOCK ALL",
+        ),
+        (
+            "--cap-drop=ALL --cap-add=@",
+            "cap_drop: [ALL], cap_add: [@]",
+            "CHOWN NET_RAW",
+            "SYS_PTRACE",
+        ),
+        (
+            "--publish=@",
+            "ports: [@]",
+            "80 0:80 53/udp 80-81 81:80 81-89:80 127.0.0.1::80",
+            "0 80/sctp 1-2:3-5",
+        ),
+        (
+            "--volume=@",
+            "volumes: [@]",
+            "/a /srv:/a /sys:/a:ro",
+            "/run/docker.sock:/a /srv:/proc /{{.Task.Slot}}:/a",
+        ),
+        ("--device=@", "devices: [@]", "/dev/dri /dev/a:/dev/b:r", "/srv"),
+        ("--tmpfs=@", "tmpfs: [@]", "/a /a:size=1m", "/proc /a:ro"),
+        (
+            "--env=@",
+            "environment: [@]",
+            "a.b=1 A={{.Task.Slot}} A={{.Level}}",
+            "A={{.Service.Labels.a}}",
+        ),
+        ("--label=@", "labels: [@]", "a=b tls.domains[0].main=a", "=b"),
+        (
+            "--hostname=@",
+            "hostname: @",
+            "a{{.Task.Slot}}",
+            "a/b {{.Node.Role}}",
+        ),
+        ("--user=@", "user: @", "1:1 nobody", "70000"),
+        ("--sysctl=@", "sysctls: [@]", "net.core.somaxconn=9", ""),
+        ("--ulimit=nofile=@", "ulimits: {nofile: @}", "1024 -1", "many"),
+        ("--stop-signal=@", "stop_signal: @", "SIGINT 3", "SIGNONE"),
+        ("--limit-memory=@", "mem_limit: @", "64m", "1k"),
+        (
+            "--egress=@",
+            "x-egress: [@]",
+            "any example.com:443",
+            "127.0.0.1:80",
+        ),
+        ("--priority=@", "x-priority: @", "-5", "1001"),
+        ("--sandbox=@", "x-sandbox: @", "restricted baseline", "none"),
+        (
+            "--health-http=@",
+            "healthcheck: {x-http: @}",
+            "80 80/ready",
+            "/ready",
+        ),
+        ("--health-tcp=@", "healthcheck: {x-tcp: @}", "80", "70000"),
+        ("--workload-api", "x-workload-api: @", "true", ""),
+        ("--host-network", "network_mode: @", "host", ""),
+    ] {
+        for (values, is_allowed) in [(allowed, true), (rejected, false)] {
+            for value in values.split_whitespace() {
+                let [flags, keys] = [flags, keys].map(|text| text.replace('@', &format!("'{value}'")));
+                let of_flags = created(&format!("--name web {flags} web:1"))
+                    .ok()
+                    .filter(is_valid);
+                assert_eq!(of_flags.is_some(), is_allowed, "{flags}");
+                assert_eq!(from_stack_file(&keys).filter(is_valid), of_flags, "{keys}");
+            }
+        }
+    }
+}
