@@ -1,9 +1,12 @@
 //! Renders the table of all keys, for the documentation and 'bulkhead help stack-keys'. It is generated from
-//! the parser's own tables, so the two cannot disagree.
+//! the parser's own tables, so the two cannot disagree. The tests in `examples` show that each row is true.
+
+#[cfg(test)]
+mod examples;
 
 use crate::loader;
 use crate::schema::key::{ComposeKeySupportLevel, SchemaKey};
-use crate::schema::{build, deploy, resource, service};
+use crate::schema::{build, deploy, mount, port, resource, service};
 
 /// Returns the table of all stack file keys in Markdown.
 pub fn key_reference() -> String {
@@ -12,10 +15,20 @@ pub fn key_reference() -> String {
         rows("", loader::FILE),
         rows("services.NAME.", service::SERVICE),
         rows("services.NAME.build.", build::BUILD),
+        rows("services.NAME.build.secrets[].", build::SECRET),
+        rows("services.NAME.ports[].", port::PORT),
+        rows("services.NAME.volumes[].", mount::LONG_SYNTAX),
+        rows("services.NAME.volumes[].bind.", mount::BIND_OPTIONS),
+        rows("services.NAME.volumes[].volume.", mount::VOLUME_OPTIONS),
+        rows("services.NAME.volumes[].tmpfs.", mount::TMPFS_OPTIONS),
+        rows("services.NAME.secrets[].", mount::FILE),
+        rows("services.NAME.networks.NAME.", service::NETWORK),
+        rows("services.NAME.depends_on.NAME.", service::DEPENDENCY),
         rows("services.NAME.healthcheck.", service::HEALTH),
         rows("services.NAME.deploy.", deploy::DEPLOY),
         rows("services.NAME.deploy.placement.", deploy::PLACEMENT),
         rows("services.NAME.deploy.resources.limits.", deploy::AMOUNTS),
+        rows("services.NAME.deploy.resources.reservations.", deploy::AMOUNTS),
         rows("services.NAME.deploy.restart_policy.", deploy::RESTART),
         rows("services.NAME.deploy.update_config.", deploy::UPDATE),
         rows("networks.NAME.", resource::NETWORK),
@@ -44,67 +57,7 @@ fn rows<T>(path: &str, keys: &[SchemaKey<T>]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
-
-    /// The keys that code outside of their table applies.
-    fn read_elsewhere<T>(keys: &[SchemaKey<T>]) -> Vec<&'static str> {
-        keys.iter()
-            .filter(|key| key.is_read_elsewhere())
-            .map(|key| key.names)
-            .collect()
-    }
-
-    #[test]
-    fn every_key_is_read_rejected_or_reported() {
-        let unread = [
-            read_elsewhere(loader::FILE),
-            read_elsewhere(service::SERVICE),
-            read_elsewhere(build::BUILD),
-            read_elsewhere(service::HEALTH),
-            read_elsewhere(deploy::DEPLOY),
-            read_elsewhere(deploy::PLACEMENT),
-            read_elsewhere(deploy::AMOUNTS),
-            read_elsewhere(deploy::RESTART),
-            read_elsewhere(deploy::UPDATE),
-            read_elsewhere(resource::NETWORK),
-            read_elsewhere(resource::VOLUME),
-            read_elsewhere(resource::CONFIG),
-            read_elsewhere(resource::SECRET),
-        ];
-        assert_eq!(
-            unread.concat().join(" "),
-            "name services networks volumes configs secrets include extends profiles build context"
-        );
-        for row in key_reference().lines().skip(2) {
-            let cells: Vec<&str> = row.split('|').map(str::trim).collect();
-            let (key, support, note) = (
-                cells[1].trim_matches('`').replace("NAME", "a"),
-                cells[2],
-                cells[3],
-            );
-            if matches!(support, "supported" | "denied") {
-                continue;
-            }
-            assert!(!note.is_empty(), "{key} has no hint");
-            // A build needs a directory.
-            if key.contains(".build.") {
-                continue;
-            }
-            let mut file = json!({ "services": { "a": { "image": "a:1" } } });
-            *key.split('.').fold(&mut file, |map, name| &mut map[name]) = json!("true");
-            let application = loader::read_document(&file.to_string());
-            let findings = match support {
-                "ignored with a warning" => &application.warned,
-                _ => &application.errors,
-            };
-            assert!(
-                findings.iter().any(|finding| finding.key == key),
-                "{key}: {findings:?}"
-            );
-        }
-    }
 
     /// Returns the specs that a file with one service deploys, and its findings and notes.
     fn outcome(service: &str, sections: &str) -> String {

@@ -4,10 +4,10 @@
 
 mod environment;
 mod host_access;
-mod mount;
+pub(crate) mod mount;
 mod names;
 pub(crate) mod policy;
-mod port;
+pub(crate) mod port;
 
 pub(crate) mod build;
 pub(crate) mod builder;

@@ -704,6 +704,7 @@ fn value_that_would_not_take_effect_is_rejected() {
             "services.a.deploy.resources.reservations",
         ),
         ("restart: 'on-failure:often'", "", "services.a.restart"),
+        ("volumes: ['/srv:/srv:ro,rshared']", "", "services.a.volumes[0]"),
         ("tmpfs: ['/run:ro']", "", "services.a.tmpfs[0]"),
         (
             "",

@@ -60,6 +60,10 @@ impl LocalPath {
         })
     }
 
+    pub(crate) fn is_missing(&self) -> bool {
+        self.content == LocalPathContent::Missing
+    }
+
     /// Returns the path as a stack file would write it.
     pub(super) fn display(&self) -> String {
         if self.name == "." || self.name.starts_with("../") || self.name.starts_with("~/") {

@@ -237,7 +237,7 @@ fn mounting_the_hosts_time_zone_files_is_allowed() {
 
 #[test]
 fn short_option_without_an_effect_is_reported() {
-    for option in ["z", "cached", "rshared", "nocopy"] {
+    for option in ["z", "cached", "nocopy"] {
         let stack = TestStack::load(&["conf/a"], &[&format!("'./conf:/conf:ro,{option}'")]);
         let warned = &stack.application.warned;
         let quoted = format!("'{option}'");

@@ -108,7 +108,7 @@ pub(crate) const BUILD: &[SchemaKey<BuildDefinition>] = &[
     .denied(BUILD_YOURSELF),
     SchemaKey::unread("cache_from cache_to").ignored_with_warning("the builder uses its local cache"),
     SchemaKey::unread("provenance sbom").ignored_with_warning("the cluster stores no attestations"),
-    SchemaKey::unread("ulimits").ignored_with_warning("the builder uses its own limits"),
+    SchemaKey::unread("ulimits").unsupported(BUILD_YOURSELF),
     SchemaKey::unread("isolation").ignored_with_warning("for Windows"),
 ];
 
@@ -312,12 +312,13 @@ fn additional_contexts(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &m
     }
 }
 
+pub(crate) const SECRET: &[SchemaKey<BuildSecret>] = &[
+    SchemaKey::field("source", Text(|object| &mut object.source)),
+    SchemaKey::field("target", Text(|object| &mut object.id)),
+    SchemaKey::unread("uid gid mode").ignored_with_warning("the Dockerfile sets them"),
+];
+
 fn secrets(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut BuildDefinition) {
-    const SECRET: &[SchemaKey<BuildSecret>] = &[
-        SchemaKey::field("source", Text(|object| &mut object.source)),
-        SchemaKey::field("target", Text(|object| &mut object.id)),
-        SchemaKey::unread("uid gid mode").ignored_with_warning("the Dockerfile sets them"),
-    ];
     for item in reader.items(node, "write secrets: [NAME]") {
         let mut secret = BuildSecret::default();
         match item.text() {

@@ -134,7 +134,7 @@ fn reserved(spec: &ServiceSpec) -> ResourceAmounts {
 pub(crate) const AMOUNTS: &[SchemaKey<ResourceAmounts>] = &[
     SchemaKey::field("cpus", Cpus(|object| &mut object.0.cpu_millis)),
     SchemaKey::field("memory", Size(|object| &mut object.0.memory_bytes)),
-    SchemaKey::field("pids", Limit(|object| &mut object.0.pids)),
+    SchemaKey::<ResourceAmounts>::field("pids", Limit(|object| &mut object.0.pids)).note("only under limits"),
     SchemaKey::custom("devices", |reader, node, _| {
         for item in node.items() {
             reader.add(

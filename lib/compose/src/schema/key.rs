@@ -84,12 +84,6 @@ impl<T> SchemaKey<T> {
         Self::new(name, ComposeKeyHandler::Alias).note(note)
     }
 
-    /// Returns whether the key is accepted without a warning, although its table does not read it.
-    #[cfg(test)]
-    pub(crate) fn is_read_elsewhere(&self) -> bool {
-        matches!(self.handler, ComposeKeyHandler::Unread) && self.support == ComposeKeySupportLevel::Supported
-    }
-
     /// Sets the function that `stack export` uses for the key. Null and empty values are omitted.
     pub(crate) const fn export(mut self, write: fn(&mut T) -> Json) -> Self {
         self.export = Some(write);

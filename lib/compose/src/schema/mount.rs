@@ -22,25 +22,27 @@ use crate::value::file::{SECRETS_DIR, file_mode, secret_reference, user_id};
 use crate::value::mount::ServiceMount;
 
 const VOLUME_HINT: &str = "write NAME:/path for a volume, or ./file:/path for a file next to the stack file";
+const NO_PROPAGATION: &str = "mounts do not propagate between a task and its node";
 const TMPFS_NOTE: &str = "a tmpfs is private to its task, and all of the task's users can write to it";
 pub(crate) const LIST_HINT: &str = "write each mount on a line that begins with '- '";
 
 /// A mount as the file specifies it.
 #[derive(Debug, Default)]
-struct MountSpec {
+pub(crate) struct MountSpec {
     kind: Option<&'static str>,
     /// The volume name or path. An empty source comes from an unset variable, and is an error.
     source: Option<String>,
     target: String,
     read_only: bool,
     no_copy: bool,
+    must_exist: bool,
     /// The options of the short syntax that have no effect, each with the reason.
     ignored: Vec<(String, &'static str)>,
     persist: Option<bool>,
     size: Option<u64>,
 }
 
-const LONG_SYNTAX: &[SchemaKey<MountSpec>] = &[
+pub(crate) const LONG_SYNTAX: &[SchemaKey<MountSpec>] = &[
     SchemaKey::<MountSpec>::custom("type", |reader, node, to| {
         to.kind = reader.word(node, &["volume", "bind", "tmpfs"]);
     })
@@ -53,17 +55,33 @@ const LONG_SYNTAX: &[SchemaKey<MountSpec>] = &[
         reader.fields(node, VOLUME_OPTIONS, to)
     }),
     SchemaKey::custom("tmpfs", |reader, node, to| reader.fields(node, TMPFS_OPTIONS, to)),
-    SchemaKey::unread("bind").ignored_with_warning("mount propagation options do not apply"),
+    SchemaKey::custom("bind", |reader, node, to| reader.fields(node, BIND_OPTIONS, to)),
+    SchemaKey::unread("image").unsupported("use a volume, or copy the files into the image"),
     SchemaKey::unread("consistency").ignored_with_warning("applies only to non-Linux systems"),
 ];
 
-const VOLUME_OPTIONS: &[SchemaKey<MountSpec>] = &[
+pub(crate) const BIND_OPTIONS: &[SchemaKey<MountSpec>] = &[
+    SchemaKey::<MountSpec>::custom("propagation", |reader, node, _| {
+        if reader.text(node).is_some_and(|mode| !matches!(&*mode, "private" | "rprivate")) {
+            reader.add(StackFileFindingKind::Unsupported, &node.location, NO_PROPAGATION, "remove the key");
+        }
+    })
+    .note("private or rprivate"),
+    SchemaKey::<MountSpec>::custom("create_host_path", |reader, node, to| {
+        to.must_exist = reader.boolean(node) == Some(false);
+    })
+    .note("false: a missing local path is an error, and does not become a volume; a host path must always exist"),
+    SchemaKey::unread("recursive").unsupported("mount each file system separately"),
+    SchemaKey::unread("selinux").ignored_with_warning("files are not relabeled for SELinux"),
+];
+
+pub(crate) const VOLUME_OPTIONS: &[SchemaKey<MountSpec>] = &[
     SchemaKey::field("nocopy", Bool(|object| &mut object.no_copy)),
     SchemaKey::unread("labels").ignored_with_warning("volumes have no labels"),
     SchemaKey::unread("subpath").unsupported("mount the volume whole, or use a separate volume"),
 ];
 
-const TMPFS_OPTIONS: &[SchemaKey<MountSpec>] = &[
+pub(crate) const TMPFS_OPTIONS: &[SchemaKey<MountSpec>] = &[
     SchemaKey::field("size", Size(|object| object.size.get_or_insert_default())),
     SchemaKey::unread("mode").ignored_with_warning(TMPFS_NOTE),
 ];
@@ -124,10 +142,7 @@ fn parse_short_syntax(text: &str) -> Result<MountSpec, String> {
                     .push((option.to_owned(), "it applies only to non-Linux systems"));
             }
             "shared" | "rshared" | "slave" | "rslave" => {
-                wanted.ignored.push((
-                    option.to_owned(),
-                    "mounts do not propagate between a task and its node",
-                ));
+                return Err(format!("{NO_PROPAGATION}; remove '{option}'"));
             }
             other => {
                 return Err(format!(
@@ -263,6 +278,15 @@ impl MountSpec {
             reader.bad_value(location, what, help);
         }
         if let Some(source) = LocalPath::resolve(reader, &location.source.directory, source) {
+            if self.must_exist && source.is_missing() {
+                let what = format!("{} does not exist, and create_host_path is false", source.name);
+                reader.add(
+                    StackFileFindingKind::Unreadable,
+                    location,
+                    what,
+                    "create it, or correct the path",
+                );
+            }
             let shown =
                 json!({ "kind": "beside", "source": source.name, "target": target, "read_only": read_only });
             to.local_mounts.push(LocalMount {
@@ -404,7 +428,7 @@ pub(super) fn report_tmpfs_options(
 
 /// A config or secret mounted as a file.
 #[derive(Debug)]
-struct FileMount {
+pub(crate) struct FileMount {
     source: String,
     target: String,
     uid: String,
@@ -413,7 +437,7 @@ struct FileMount {
     tls_port: u32,
 }
 
-const FILE: &[SchemaKey<FileMount>] = &[
+pub(crate) const FILE: &[SchemaKey<FileMount>] = &[
     SchemaKey::field("source", Text(|object| &mut object.source)),
     SchemaKey::field("target", Text(|object| &mut object.target)),
     SchemaKey::field("uid", Text(|object| &mut object.uid)),

@@ -16,7 +16,7 @@ use crate::value::quantity::nonzero;
 const HELP: &str =
     "write it like \"8080:80\", \"127.0.0.1:8080:80\", \"53:53/udp\" or \"6000-6002:5000-5002\"";
 
-const PORT: &[SchemaKey<PublishSpec>] = &[
+pub(crate) const PORT: &[SchemaKey<PublishSpec>] = &[
     SchemaKey::field("target", Text(|object| object.target.get_or_insert_default())),
     SchemaKey::field("published", Text(|object| object.host.get_or_insert_default())),
     SchemaKey::custom("protocol", |reader, node, to| {

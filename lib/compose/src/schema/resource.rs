@@ -23,7 +23,7 @@ const LABELS: SchemaKey<ResourceDefinition> =
 pub(crate) const NETWORK: &[SchemaKey<ResourceDefinition>] = &[
     NAME,
     EXTERNAL,
-    LABELS.ignored_with_warning("networks have no labels"),
+    LABELS.ignored_with_warning("the networks of a stack have no labels"),
     SchemaKey::<ResourceDefinition>::field("internal", Bool(|object| &mut object.internal))
         .ignored_with_warning("each service declares its own egress either way"),
     SchemaKey::custom("driver_opts", network_options).ignored_with_warning(
@@ -42,7 +42,7 @@ pub(crate) const NETWORK: &[SchemaKey<ResourceDefinition>] = &[
     SchemaKey::unread("enable_ipv4").ignored_with_warning("services reach each other over IPv4 and IPv6"),
     SchemaKey::unread("enable_ipv6").ignored_with_warning("services reach each other over IPv4 and IPv6"),
     SchemaKey::unread("ipam")
-        .ignored_with_warning("networks have no IPAM settings: services have stable addresses and DNS names"),
+        .unsupported("remove it: the cluster assigns the addresses, and services have DNS names"),
 ];
 
 pub(crate) const VOLUME: &[SchemaKey<ResourceDefinition>] = &[

@@ -209,18 +209,19 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
         .ignored_with_warning("services in the same network find each other by name; an alias is an error"),
     SchemaKey::unread("expose")
         .ignored_with_warning("services in the same network can reach all of each other's ports"),
-    SchemaKey::unread("logging")
-        .ignored_with_warning("use 'bulkhead service logs'; logs are limited in size"),
+    SchemaKey::custom("logging", logging)
+        .ignored_with_warning("use 'bulkhead service logs'; logs are limited in size; a driver other than json-file or local is an error"),
     SchemaKey::unread("develop").ignored_with_warning("it only applies to development machines"),
     SchemaKey::unread("mac_address").unsupported("a task has no network interface of its own"),
     SchemaKey::unread("oom_kill_disable")
         .ignored_with_warning("as under Docker with cgroup v2, a task that exceeds its memory limit is killed"),
     SchemaKey::unread("cpu_shares")
-        .ignored_with_warning("reserve CPUs with deploy.resources.reservations.cpus"),
+        .unsupported("reserve CPUs with deploy.resources.reservations.cpus"),
     SchemaKey::unread("cpu_count cpu_percent")
         .ignored_with_warning("for Windows; limit CPUs with deploy.resources.limits.cpus"),
-    SchemaKey::unread("oom_score_adj mem_swappiness memswap_limit cpu_rt_runtime cpu_rt_period")
-        .ignored_with_warning(NODE_MANAGED_NOTE),
+    SchemaKey::unread("mem_swappiness memswap_limit").ignored_with_warning("tasks run as on a host without swap"),
+    SchemaKey::unread("oom_score_adj").unsupported("protect a task with deploy.resources.reservations.memory"),
+    SchemaKey::unread("cpu_rt_runtime cpu_rt_period").unsupported("tasks cannot use real-time scheduling"),
     SchemaKey::unread("cpuset").unsupported("tasks are not pinned to CPUs; limit them with cpus"),
     SchemaKey::unread("cgroup_parent blkio_config").unsupported(NODE_MANAGED_NOTE),
     SchemaKey::unread("storage_opt").unsupported("use a volume with a size instead"),
@@ -368,6 +369,19 @@ fn external_links(reader: &mut StackFileReader<'_>, node: &YamlNode, _: &mut Ser
     }
 }
 
+/// Rejects a logging driver that would discard the logs or send them elsewhere.
+fn logging(reader: &mut StackFileReader<'_>, node: &YamlNode, _: &mut ServiceBuilder) {
+    let Some(driver) = node.get("driver") else { return };
+    if let Some(name) = reader
+        .text(driver)
+        .filter(|name| !matches!(&**name, "" | "json-file" | "local"))
+    {
+        let what = format!("the logging driver {name} is not supported");
+        let help = "remove the key; each node keeps the logs of its tasks, and can forward them";
+        reader.add(StackFileFindingKind::Unsupported, &driver.location, what, help);
+    }
+}
+
 fn runtime(reader: &mut StackFileReader<'_>, node: &YamlNode, _: &mut ServiceBuilder) {
     let is_default = |name: &String| matches!(&**name, "" | "runc" | "io.containerd.runc.v2");
     if let Some(name) = reader.text(node).filter(|name| !is_default(name)) {
@@ -481,16 +495,17 @@ fn host_namespace(reader: &mut StackFileReader<'_>, node: &YamlNode, _: &mut Ser
     }
 }
 
+pub(crate) const NETWORK: &[SchemaKey<Vec<String>>] = &[
+    SchemaKey::field("aliases", Texts(|list| list)),
+    SchemaKey::unread("ipv4_address ipv6_address")
+        .unsupported("a service has one stable address, which the cluster assigns: use its name"),
+    SchemaKey::unread("link_local_ips mac_address interface_name driver_opts")
+        .unsupported("a task has one network interface, which the cluster configures"),
+    SchemaKey::unread("priority gw_priority")
+        .ignored_with_warning("one interface serves all networks of a task"),
+];
+
 fn networks(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
-    const NETWORK: &[SchemaKey<Vec<String>>] = &[
-        SchemaKey::field("aliases", Texts(|list| list)),
-        SchemaKey::unread("ipv4_address ipv6_address")
-            .unsupported("a service has one stable address, which the cluster assigns: use its name"),
-        SchemaKey::unread("link_local_ips mac_address")
-            .unsupported("a task has no network interface of its own"),
-        SchemaKey::unread("interface_name priority gw_priority driver_opts")
-            .ignored_with_warning("a task has no network interface of its own"),
-    ];
     let mut shown = Map::new();
     for (name, value) in reader.named(node, "write networks: [NAME]").entries() {
         let aliases = reader.item(value, NETWORK, Vec::new());
@@ -531,21 +546,23 @@ fn network_mode(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut Serv
     reader.show("network_mode", mode);
 }
 
+const CONDITIONS: &[&str] = &[
+    "service_started",
+    "service_healthy",
+    "service_completed_successfully",
+];
+
+/// The keys of a `depends_on` entry: the condition to wait for, and whether the file must define the dependency.
+pub(crate) const DEPENDENCY: &[SchemaKey<(Option<&str>, bool)>] = &[
+    SchemaKey::custom("condition", |reader, node, to| {
+        to.0 = reader.word(node, CONDITIONS)
+    }),
+    SchemaKey::field("required", Bool(|object| &mut object.1)),
+    SchemaKey::unread("restart")
+        .ignored_with_warning("a service is not restarted when a dependency restarts"),
+];
+
 fn depends_on(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
-    const CONDITIONS: &[&str] = &[
-        "service_started",
-        "service_healthy",
-        "service_completed_successfully",
-    ];
-    /// The keys of a `depends_on` entry: the condition to wait for, and whether the file must define the dependency.
-    const DEPENDENCY: &[SchemaKey<(Option<&str>, bool)>] = &[
-        SchemaKey::custom("condition", |reader, node, to| {
-            to.0 = reader.word(node, CONDITIONS)
-        }),
-        SchemaKey::field("required", Bool(|object| &mut object.1)),
-        SchemaKey::unread("restart")
-            .ignored_with_warning("a service is not restarted when a dependency restarts"),
-    ];
     let mut shown = Map::new();
     for (name, value) in reader.named(node, "write depends_on: [NAME]").entries() {
         let (condition, is_required) = reader.item(value, DEPENDENCY, (None, true));
@@ -645,6 +662,9 @@ impl ServiceBuilder {
         spec.health.take_if(|health| *health == HealthCheck::default());
         for dropped in &mut spec.capabilities_dropped {
             *dropped = value::capability_name(dropped);
+        }
+        if spec.working_dir.len() > 1 && spec.working_dir.ends_with('/') {
+            spec.working_dir.pop();
         }
         spec.labels = value::labels(&self.labels);
         let sysctl = |(name, value)| Sysctl { name, value };
