@@ -106,6 +106,8 @@ pub enum GatedFeature {
     ManagerPorts,
     /// The object kind `AddressLease`, and the task IDs and routes that are derived from it.
     AddressLeases,
+    /// The field `ServiceSpec.dns_round_robin`.
+    DnsRoundRobin,
     /// The fields `Task.held_until` and `ExecStart.one_off_service`.
     OneOffTasks,
     /// The field `ExecCommand.port`.
@@ -199,6 +201,7 @@ impl GatedFeature {
             Self::ServiceFaults => (2, "injecting a fault into a service"),
             Self::ManagerPorts => (2, "storing the ports of a manager"),
             Self::AddressLeases => (2, "allocating virtual addresses"),
+            Self::DnsRoundRobin => (2, "the endpoint mode dnsrr"),
             Self::OneOffTasks => (2, "running a one-off task"),
             Self::PortForwarding => (2, "forwarding a port"),
             Self::StackLocks => (2, "locking a stack without rewriting its limits"),

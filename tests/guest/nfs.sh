@@ -44,7 +44,7 @@ chmod 1777 "$root/tmp"
 install "$repository/tests/guest/nfs-init" "$root/init"
 mke2fs -q -t ext4 -O ^has_journal -d "$root" "$work/disk" 16G >/dev/null
 
-create_initramfs_tree "$work/initramfs" virtio_pci virtio_blk virtio_rng overlay loop xts ecb cts sha512_generic nfsd nfsv3 nfsv4
+create_initramfs_tree "$work/initramfs" virtio_pci virtio_blk virtio_rng overlay veth loop xts ecb cts sha512_generic nfsd nfsv3 nfsv4
 install "$repository/tests/guest/nfs-init" "$work/initramfs/init"
 pack_initramfs "$work/initramfs" "$work/initrd"
 

@@ -57,6 +57,7 @@ pub struct SpecJson {
     policy: Option<AccessPolicyJson>,
     networks: Vec<NetworkMemberJson>,
     host_network: bool,
+    endpoint_mode: &'static str,
     constraints: Vec<String>,
     /// The amount of each generic resource, by name.
     resources: BTreeMap<String, u64>,
@@ -171,6 +172,7 @@ impl From<&ServiceSpec> for SpecJson {
                 })
                 .collect(),
             host_network: spec.host_network,
+            endpoint_mode: if spec.dns_round_robin { "dnsrr" } else { "vip" },
             constraints: spec.constraints.iter().map(constraint::text).collect(),
             resources: spec
                 .resources

@@ -694,11 +694,6 @@ fn cpu_quota_sets_the_cpu_limit() {
 fn value_that_would_not_take_effect_is_rejected() {
     for (service, rest, key) in [
         (
-            "deploy: {endpoint_mode: dnsrr}",
-            "",
-            "services.a.deploy.endpoint_mode",
-        ),
-        (
             "deploy: {resources: {reservations: {pids: 9}}}",
             "",
             "services.a.deploy.resources.reservations",

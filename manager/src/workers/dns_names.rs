@@ -33,6 +33,15 @@ enum DnsNamePrecedence {
     ForeignAlias,
 }
 
+impl DnsNamePrecedence {
+    fn is_alias(self) -> bool {
+        match self {
+            Self::Alias | Self::ForeignAlias => true,
+            Self::Full | Self::Short | Self::WithStack | Self::ForeignWithStack => false,
+        }
+    }
+}
+
 /// The host names of the numbered replicas of each service, so that they are expanded once for all clients of a node.
 pub(super) type HostnameCache<'a> = BTreeMap<&'a str, Vec<String>>;
 
@@ -99,8 +108,8 @@ fn claimed_hostnames(state: &State, node: NodeId, service: &Service, spec: &Serv
 /// Returns the additional DNS names of each service that shares a network with `client`, in the order of `members`. A
 /// service without additional names gets its full name.
 ///
-/// Each name resolves to one service. An alias cannot shadow an egress destination or an upstream that the client
-/// declares. The time grows with the number of names, and not with its square.
+/// A name resolves to one service, except for an alias that services of one stack share. An alias cannot shadow an egress
+/// destination or an upstream that the client declares. The time grows with the number of names, and not with its square.
 pub(super) fn aliases<'a>(
     state: &State,
     client: &ServiceSpec,
@@ -126,22 +135,31 @@ pub(super) fn aliases<'a>(
             || upstreams.any(|upstream| upstream.service == name || upstream.alias == name)
     };
     let replica_names = ReplicaNames::new(client, members, cache);
-    let mut owners: BTreeMap<String, (DnsNamePrecedence, usize)> = BTreeMap::new();
+    let mut claimants: BTreeMap<String, BTreeSet<(DnsNamePrecedence, usize)>> = BTreeMap::new();
     for (index, (_, member)) in members.iter().enumerate() {
         for (rank, name) in claims[index].iter().cloned() {
             if rank == DnsNamePrecedence::ForeignAlias && may_capture(&name, member) {
                 continue;
             }
             if rank < DnsNamePrecedence::ForeignWithStack || !replica_names.is_taken(&name, member) {
-                let owner = owners.entry(name).or_insert((rank, index));
-                *owner = (rank, index).min(*owner);
+                claimants.entry(name).or_default().insert((rank, index));
             }
         }
     }
     let mut aliases = vec![Vec::new(); members.len()];
-    for (name, (rank, index)) in owners {
-        if rank != DnsNamePrecedence::Full && !is_declared(&name) {
-            aliases[index].push(name);
+    for (name, claims) in claimants {
+        let Some(&(best, owner)) = claims.first() else {
+            continue;
+        };
+        if best == DnsNamePrecedence::Full || is_declared(&name) {
+            continue;
+        }
+        for (rank, index) in claims {
+            let is_shared =
+                best.is_alias() && rank.is_alias() && members[index].1.stack == members[owner].1.stack;
+            if is_shared || (rank, index) == (best, owner) {
+                aliases[index].push(name.clone());
+            }
         }
     }
     for (names, (_, member)) in aliases.iter_mut().zip(members) {
@@ -472,6 +490,17 @@ mod tests {
             names,
             ["intruder.aaa unclaimed", "db db.shop ledger", "web web.shop"]
         );
+    }
+
+    #[test]
+    fn only_the_services_of_one_stack_share_an_alias() {
+        let specs = [("aaa", "x"), ("shop", "a"), ("shop", "b")]
+            .map(|(stack, name)| member(stack, name, "", &["search"]));
+        let service = Service::default();
+        let members = specs.each_ref().map(|spec| (&service, spec));
+        let names = aliases(&State::default(), &specs[1], &members, &mut HostnameCache::new());
+        let names = Vec::from_iter(names.iter().map(|names| names.join(" ")));
+        assert_eq!(names, ["x.aaa", "a a.shop search", "b b.shop search"]);
     }
 
     #[test]

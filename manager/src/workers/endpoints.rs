@@ -103,9 +103,10 @@ pub(crate) fn routes_for_node(node_tasks: &NodeTasks<'_>) -> (UpstreamServices, 
             }
             if entry.local_sources.is_empty() {
                 let lease = state.named::<AddressLease>(&upstream_spec.name);
-                entry.key = lease
-                    .and_then(|lease| ReplicaSlotKey::leased(lease, 0))
-                    .map(|key| key.0);
+                let key_of = |slot| Some(ReplicaSlotKey::leased(lease?, slot)?.0);
+                entry.key = key_of(0);
+                entry.only_slot_key =
+                    key_of(1).filter(|_| !upstream_spec.global && upstream_spec.replicas <= 1);
                 let tasks = reachable_tasks(state, upstream, &node);
                 entry.slots = dns_names::slots(state, upstream, upstream_spec, &tasks);
                 entry.tasks = tasks
@@ -145,7 +146,8 @@ fn has_inbound_rules(spec: &ServiceSpec) -> bool {
         allow_from,
         policy,
         networks,
-        // These only give the DNS names of individual replicas.
+        // These only affect DNS.
+        dns_round_robin: _,
         replicas: _,
         hostname: _,
         domainname: _,
@@ -190,6 +192,8 @@ fn empty_entry(spec: &ServiceSpec) -> ServiceEndpoints {
         key: None,
         hidden_hostnames: Vec::new(),
         hides_slot_names: false,
+        dns_round_robin: spec.dns_round_robin,
+        only_slot_key: None,
     }
 }
 

@@ -86,8 +86,9 @@ spec_table! {
     container_labels: Vec<Label>            = ReplacesTasks, Unsigned, [docker];
     labels: Vec<Label>                      = KeepsTasks,    Unsigned, [docker];
 
-    // Who may connect. A manager is the CA, so it can pose as any client in any case.
+    // Who may connect, and to which addresses. A manager is the CA, so it can pose as any client in any case.
     networks: Vec<NetworkMember>            = KeepsTasks,    Unsigned, [inbound docker];
+    dns_round_robin: bool                   = KeepsTasks,    Unsigned, [inbound];
     allow_from: Vec<String>                 = KeepsTasks,    Unsigned, [inbound];
     policy: Option<AccessPolicy>            = KeepsTasks,    Unsigned, [inbound];
 

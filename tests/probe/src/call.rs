@@ -2,6 +2,7 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
+use std::os::fd::FromRawFd as _;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
@@ -14,12 +15,17 @@ pub fn dial(name: &str) -> String {
 }
 
 /// Sends an HTTP request to `NAME:PORT`, `NAME:PORT/PATH` or the path of a Unix socket. Returns the last line
-/// of the response, or the error. A target with the prefix `udp:` gets a datagram instead.
+/// of the response, or the error. A target with the prefix `udp:` gets a datagram instead, and `ping:NAME` an echo
+/// request. `resolve:NAME` returns the name's address.
 pub fn call(method: &str, target: &str) -> String {
     if let Some(target) = target.strip_prefix("udp:") {
         return send_datagram(target);
     }
-    let response = if target.starts_with('/') {
+    let response = if let Some(name) = target.strip_prefix("ping:") {
+        ping(name)
+    } else if let Some(name) = target.strip_prefix("resolve:") {
+        resolve(name, 0).map(|address| address.ip().to_string())
+    } else if target.starts_with('/') {
         UnixStream::connect(target).and_then(|stream| send_request(stream, method, ""))
     } else {
         call_by_name(method, target)
@@ -29,6 +35,23 @@ pub fn call(method: &str, target: &str) -> String {
         Err(error) if error.kind() == ErrorKind::NotFound => "no such name".to_owned(),
         Err(error) => error.kind().to_string(),
     }
+}
+
+/// Sends an echo request over IPv4 without any capability, and waits for the reply.
+fn ping(name: &str) -> std::io::Result<String> {
+    // SAFETY: `socket` takes no pointers.
+    let descriptor = unsafe { libc::socket(libc::AF_INET, libc::SOCK_DGRAM, libc::IPPROTO_ICMP) };
+    if descriptor < 0 {
+        return Err(std::io::Error::last_os_error());
+    }
+    // SAFETY: the descriptor is open, and nothing else owns it.
+    let socket = unsafe { UdpSocket::from_raw_fd(descriptor) };
+    socket.set_read_timeout(Some(Duration::from_secs(10)))?;
+    socket.connect(resolve(name, 0)?)?;
+    socket.send(b"\x08\0\0\0\0\0\0\x01pong")?;
+    let mut reply = [0; 12];
+    socket.recv(&mut reply)?;
+    Ok(String::from_utf8_lossy(&reply[8..]).into_owned())
 }
 
 fn call_by_name(method: &str, target: &str) -> std::io::Result<String> {
@@ -76,7 +99,7 @@ fn look_up<const BYTES: usize>(name: &str, record: u8) -> std::io::Result<[u8; B
     }
     query.extend([0, 0, record, 0, 1]);
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-    socket.set_read_timeout(Some(Duration::from_secs(2)))?;
+    socket.set_read_timeout(Some(Duration::from_secs(30)))?; // the node's proxy may still be starting
     socket.connect((Ipv4Addr::new(127, 0, 0, 11), 53))?;
     socket.send(&query)?;
     let mut response = [0; 512];

@@ -68,6 +68,14 @@ pub fn inspect(descriptors: &[i32]) -> String {
         ),
         ("bind_80", string(&result(TcpListener::bind("127.0.0.1:80")))),
         (
+            "network_namespace",
+            strings(
+                std::fs::read_link("/proc/self/ns/net")
+                    .iter()
+                    .filter_map(|link| link.to_str()),
+            ),
+        ),
+        (
             "interfaces",
             strings(
                 read("/proc/net/dev")

@@ -93,8 +93,6 @@ fn higher_priority_task_gets_scarce_host_resources_and_task_logs_are_forwarded_t
     cluster.ok("grant create host-network --service beside");
     cluster.ok("service create --name beside --host-network --mode job --entrypoint /bin/bulkhead-probe web:1 inspect");
     let inside = cluster.ok("service logs beside");
-    assert!(
-        !inside.contains(r#""interfaces":["lo"]"#) && inside.contains("interfaces"),
-        "{inside}"
-    );
+    let host = std::fs::read_link("/proc/thread-self/ns/net").expect("the host's network namespace");
+    assert!(inside.contains(&*host.to_string_lossy()), "{inside}");
 }

@@ -96,9 +96,17 @@ fn connections_between_services_require_permission_from_the_destination() {
     for target in ["near:80/hi", "far:80/hi"] {
         assert_eq!(send_udp(&cluster, target), format!("hi from {near}"), "{target}");
     }
-    // IPv6 behaves the same. The address is the AAAA record of `far`.
-    let twin = query_web(&cluster, "/ask/far");
-    assert!(twin.starts_with("fd62:756c:6b68::"), "{twin}");
+    for (name, expected) in [
+        ("localhost", "pong"),
+        ("near", "pong"),
+        ("far", "pong"),
+        ("shut", "host unreachable"),
+    ] {
+        wait_for_response(&cluster, &format!("ping:{name}"), expected);
+    }
+    // IPv6 behaves the same. As under Docker, a service has no AAAA record.
+    assert_eq!(query_web(&cluster, "/ask/far"), "entity not found");
+    let twin = format!("fd62:756c:6b68::{}", call(&cluster, "resolve:far"));
     assert_eq!(call(&cluster, &format!("{twin}:80/caller")), near);
     assert_eq!(
         send_udp(&cluster, &format!("{twin}:80/hi")),
@@ -117,6 +125,36 @@ fn connections_between_services_require_permission_from_the_destination() {
     cluster.ok("service update -d --allow-from-add web far");
     wait_for_response(&cluster, "far:80/health", "ok");
     assert_eq!(cluster.pids("far"), before);
+}
+
+#[test]
+fn only_replica_has_the_address_of_its_service_which_is_balanced_after_a_scale_up() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    cluster.pack("web:1");
+    cluster.ok("network create peers");
+    cluster.ok("service create -d --name db --network peers web:1");
+    cluster.ok("service create -d --name web --publish 8080:80 --network peers web:1");
+    cluster.until_running("web", 1);
+    wait_for_response(&cluster, "db:80/health", "ok");
+    let address = call(&cluster, "resolve:db");
+    wait_for_response(&cluster, "db:80/call/web:80/caller", &address);
+    let inside = call(&cluster, "db:80/inspect");
+    assert!(inside.contains(r#""eth0""#), "{inside}");
+
+    let proxy = Pid::from_raw(cluster.pid("worker-1", "bulkhead-proxy"));
+    kill(proxy, Signal::SIGKILL).expect("the test's proxy can be killed");
+    cluster.ok("service update -d --replicas 2 db");
+    let cached = format!("{address}:80/");
+    wait_for_response(&cluster, &cached, "hello from db-2");
+    wait_for_response(&cluster, &cached, "hello from db-1");
+
+    cluster.ok("service update -d --replicas 0 db");
+    wait_for_response(&cluster, &cached, "host unreachable");
+    cluster.ok("service update -d --endpoint-mode dnsrr db");
+    wait_for_response(&cluster, "resolve:db", "no such name");
 }
 
 #[test]

@@ -19,7 +19,7 @@ use crate::sandbox::confine::run_task;
 use crate::sandbox::disk::EncryptedDisk;
 use crate::sandbox::mounts::{HostMounts, StagedMounts, TaskMounts};
 use crate::sandbox::namespaces;
-use crate::sandbox::network::{self, TaskNetwork};
+use crate::sandbox::network::{self, TaskInterface, TaskNetwork};
 use crate::sandbox::options::{limit_core_dumps, raise_hard_limits};
 use crate::sandbox::process::PidfdProcess;
 use crate::sandbox::seccomp::SeccompFilters;
@@ -84,6 +84,8 @@ struct TaskSupervisor {
     /// The task's freezer, if the host has one. Only the launcher freezes a task.
     freezer: Option<CgroupThawHandle>,
     network: Option<TaskNetwork>,
+    /// The task loses its `eth0` when this is dropped.
+    _interface: Option<TaskInterface>,
     /// The task's broker exits when this is dropped.
     _broker: Option<SyscallBroker>,
     /// See [`HostMounts::file_servers`].
@@ -209,10 +211,13 @@ fn start(
         if !spec.host_network {
             network::bring_up_loopback().step("bring up the loopback interface")?;
         }
-        let calls = spec.network.as_ref();
-        calls
-            .map(|config| TaskNetwork::prepare(config, workload_api))
-            .transpose()
+        let interface = spec
+            .network
+            .as_ref()
+            .map(|config| TaskInterface::create(config, &spec.options))
+            .transpose()?;
+        let mesh = network::mesh_config(spec).map(|config| TaskNetwork::prepare(config, workload_api));
+        Ok((interface, mesh.transpose()?))
     };
     namespaces::become_namespace_owner(record.range).step("become the owner of the task's user namespace")?;
     // Changing the fsuid has made this process and its children non-dumpable, so only a process with host
@@ -220,7 +225,7 @@ fn start(
     // non-dumpable again.
     set_dumpable_behavior(DumpableBehavior::Dumpable).step("make the supervisor dumpable")?;
     let flags = namespaces::clone_flags(spec);
-    let (process, calls) = child::start_in_cgroups(&cgroups, flags, None, prepare, |report| {
+    let (process, (interface, mesh)) = child::start_in_cgroups(&cgroups, flags, None, prepare, |report| {
         run_task(spec, &stage, &task_filters, broker.as_ref(), &streams, report)
     })?;
     drop((stage, cgroups));
@@ -243,7 +248,8 @@ fn start(
         memory,
         pids_events,
         freezer,
-        network: calls,
+        network: mesh,
+        _interface: interface,
         _broker: broker,
         _file_servers: file_servers,
         spec: assignment.spec,

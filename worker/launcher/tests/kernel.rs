@@ -3,14 +3,36 @@
 
 mod support;
 
-use bulkhead_launcher_protocol::message::{ExitCause, SandboxMode, TaskSpec};
+use bulkhead_launcher_protocol::message::{ExitCause, SandboxMode, TaskNetworkConfig, TaskSpec};
 use bulkhead_test_requirements::{has, has_root};
 use std::fs;
 use support::{LayerArchiveBuilder, TestLauncher, rootless};
 
 #[test]
+fn task_with_an_address_has_eth0() {
+    if !has_root() {
+        return;
+    }
+    let mut node = TestLauncher::start();
+    let mut spec = node.spec("ethernet", vec![LayerArchiveBuilder::scratch()], &["inspect"]);
+    spec.network = Some(TaskNetworkConfig {
+        address: [10, 64, 0, 7].into(),
+        dns_server: [127, 0, 0, 11].into(),
+        names: Vec::new(),
+        open: Vec::new(),
+        required: false,
+        workload_api: false,
+    });
+    node.start_task(&spec).unwrap();
+    node.wait_exit(&spec.task);
+    let (output, _) = node.log(&spec.task);
+    assert!(output.contains(r#""interfaces":["lo","eth0"]"#), "{output}");
+}
+
+#[test]
 fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
     rootless::repeat(&[
+        "task_with_an_address_has_eth0",
         "main_process_of_a_task_can_create_threads",
         "startup_sandbox_check_passes_and_cleans_up_after_itself",
         "writable_root_file_system_allows_replacing_a_directory_of_the_image",

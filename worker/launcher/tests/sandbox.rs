@@ -674,7 +674,7 @@ fn task_connects_only_to_allowed_destinations() {
     for socket in &sockets {
         rustix::io::ioctl_fionbio(socket, false).unwrap();
     }
-    let [listener, datagrams, raw, _raw_v6, workload_api] = <[_; 5]>::try_from(sockets).unwrap();
+    let [listener, datagrams, raw, .., workload_api] = <[_; 8]>::try_from(sockets).unwrap();
     // The test acts as the proxy. The handshake waits for its decision, even for an allowed destination.
     let syn = receive_syn(&raw);
     let (client, service, segment) = (&syn[12..16], &syn[16..20], &syn[20..]);

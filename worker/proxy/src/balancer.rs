@@ -88,6 +88,12 @@ impl LoadBalancer {
         Some(next.backend)
     }
 
+    /// Returns the replica that is most likely to be reachable, without counting a connection.
+    pub(crate) fn nearest(&self, avoided: &BTreeSet<SocketAddr>) -> Option<Backend> {
+        let backends = self.replicas.iter().map(|replica| replica.backend);
+        backends.min_by_key(|backend| backend.node_address.map(|at| avoided.contains(&at)))
+    }
+
     /// Records that a connection has closed. Does nothing if the replica has been removed.
     pub(crate) fn release(&mut self, backend: Backend) {
         if let Some(replica) = self.find(backend) {

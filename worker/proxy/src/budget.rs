@@ -29,6 +29,8 @@ pub(crate) const TUNNEL_STREAM: Resources = cost(1, 32 << 10);
 /// The estimated cost of an mTLS tunnel between nodes, including one that is still in its TLS handshake.
 pub(crate) const TUNNEL: Resources = cost(1, 128 << 10);
 pub(crate) const UDP_FLOW: Resources = cost(1, 32 << 10);
+/// The estimated cost of an echo request that waits for its destination. It may need a DNS query.
+pub(crate) const PING: Resources = cost(4, 96 << 10);
 /// The estimated cost of a DNS query that the proxy forwards. It can be waiting for several DNS servers at once.
 pub(crate) const FORWARDED_DNS_QUERY: Resources = cost(4, 32 << 10);
 /// The estimated cost of a connection to the SPIFFE Workload API, with all of its streams.

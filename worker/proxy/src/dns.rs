@@ -29,7 +29,7 @@ pub(crate) enum DnsAnswer {
     Addresses(Vec<Ipv4Addr>),
     /// The host name that answers a reverse lookup.
     HostName(String),
-    /// Records from an external DNS server.
+    /// Records from an external DNS server. If there are none, the name exists without the requested type.
     Records(Vec<Record>),
     NoSuchName,
     /// The external DNS servers did not answer.
@@ -115,7 +115,10 @@ impl DnsQuery {
         let record_type = self.question.query_type();
         let record = |data| Record::from_rdata(self.question.name().clone(), TTL, data);
         match answer {
-            DnsAnswer::Addresses(addresses) if !addresses.is_empty() => {
+            DnsAnswer::Addresses(mut addresses) if !addresses.is_empty() => {
+                // Many clients use only the first address. Resolvers choose the ID of a query at random.
+                let first = usize::from(self.metadata.id) % addresses.len();
+                addresses.rotate_left(first);
                 let data = addresses.into_iter().filter_map(|address| match record_type {
                     RecordType::A | RecordType::ANY => Some(RData::A(address.into())),
                     RecordType::AAAA if has_v6 => Some(RData::AAAA(ipv6::to_ipv6(address).into())),

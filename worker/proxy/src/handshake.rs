@@ -1,11 +1,12 @@
 //! Completes the TCP handshake of a task's connection only after the proxy has reached the destination. If it
-//! cannot, the task's `connect` fails with "connection refused", as it does on an ordinary network.
+//! cannot, the task's `connect` is refused, finds no route or times out, as it does on an ordinary network.
 //!
 //! The launcher's socket filters keep the task's SYN from the listener, and pass it to the [`RawSockets`]. To accept
 //! the connection, the proxy sends the same SYN again, and the listener responds. To refuse it, the proxy sends a reset.
 
 use crate::address;
 use crate::handover::HostListeningSockets;
+use crate::icmp::Unreachable;
 use crate::inbound::connect::ProxiedStreamEndpoint as _;
 use crate::mesh::pause_after_accept_error;
 use crate::raw_socket::{RawSockets, TransportProtocol};
@@ -49,6 +50,28 @@ impl WaitingClientConnection {
         };
         let _ = stream.set_nodelay(true); // a failure only affects latency
         Some(WatchedStream::new(stream, permit))
+    }
+
+    /// Makes the client's `connect` fail as the proxy's own attempt has.
+    pub(crate) fn fail(self, error: io::ErrorKind) {
+        let Self::Held(syn, handshakes) = &self else {
+            return self.refuse();
+        };
+        let reason = match error {
+            // The client repeats its SYN until its own timeout, and each one starts another attempt.
+            io::ErrorKind::TimedOut => return,
+            io::ErrorKind::HostUnreachable => Unreachable::Host,
+            io::ErrorKind::NetworkUnreachable => Unreachable::Network,
+            _ => return self.refuse(),
+        };
+        let (from, to) = syn.addresses;
+        reason.report(
+            &handshakes.raw,
+            TransportProtocol::Tcp,
+            from.ip(),
+            to.ip(),
+            &syn.header,
+        );
     }
 
     /// Refuses the connection, or resets it if the handshake is already complete.
@@ -217,10 +240,9 @@ pub(crate) mod tests {
     pub(crate) fn abandoned_client() -> WaitingClientConnection {
         let loopback = IpAddr::from([127, 0, 0, 1]);
         let syn = TcpSynSegment::parse(loopback, loopback, &SEGMENT).expect("a SYN");
-        // This socket cannot send to an IP address, so the SYN is dropped.
-        let socket = std::os::unix::net::UnixDatagram::unbound().expect("a socket");
+        // Without a socket, the SYN is dropped.
         let handshakes = PendingTcpHandshakes {
-            raw: Arc::new(RawSockets::new(socket.into(), None).expect("a pollable socket")),
+            raw: Arc::default(),
             expected: Mutex::default(),
         };
         WaitingClientConnection::Held(syn, Arc::new(handshakes))

@@ -19,6 +19,7 @@ mod handshake;
 mod health;
 mod heap;
 mod host_socket;
+mod icmp;
 mod identity;
 mod inbound;
 mod ingress;

@@ -1,12 +1,15 @@
-//! The outbound traffic of one task on this node: TCP connections, UDP datagrams and DNS queries. The
+//! The outbound traffic of one task on this node: TCP connections, UDP datagrams, DNS queries and pings. The
 //! destination address determines whether traffic goes to the discovery API, a service or an egress
 //! destination.
 
+mod address_book;
 mod cluster_host;
 mod discovery_api;
 mod egress;
 mod name_server;
+mod ping;
 pub(crate) mod route;
+mod single_replica;
 #[cfg(feature = "testing")]
 pub(crate) mod testing;
 mod workload_api;
@@ -33,6 +36,8 @@ use egress::{EgressResolver, EgressTarget};
 use name_server::DnsLimits;
 use rustix::net::AddressFamily;
 use rustix::net::sockopt::socket_domain;
+use single_replica::LearnedReplicas;
+use std::fs::File;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::OwnedFd;
@@ -57,6 +62,7 @@ pub(crate) struct LocalTask {
     pub(crate) id: TaskId,
     pub(crate) mesh: Arc<ServiceMesh>,
     egress: EgressResolver,
+    learned_replicas: Mutex<LearnedReplicas>,
     dns_limits: DnsLimits,
     /// Limits the task's concurrent connections to the discovery API.
     discovery_permits: Arc<Semaphore>,
@@ -69,6 +75,7 @@ impl LocalTask {
             id,
             mesh,
             egress: EgressResolver::default(),
+            learned_replicas: Mutex::default(),
             dns_limits: DnsLimits::default(),
             discovery_permits: Arc::new(Semaphore::new(discovery_api::MAX_CONNECTIONS)),
             workload_certificate: Arc::default(),
@@ -80,19 +87,24 @@ impl LocalTask {
     /// sockets.
     pub(crate) async fn serve(self: &Arc<Self>, mut sockets: Vec<OwnedFd>) -> io::Result<()> {
         let api = sockets.pop_if(|socket| socket_domain(&*socket) == Ok(AddressFamily::UNIX));
+        if let Some(file) = sockets.pop_if(|file| socket_domain(&*file).is_err()) {
+            let file = Arc::new(File::from(file));
+            self.egress.restore(&file);
+            *lock(&self.learned_replicas) = LearnedReplicas::load(&file);
+        }
         let mut sockets = sockets.into_iter();
-        let (Some(listener), Some(datagrams), Some(v4)) = (sockets.next(), sockets.next(), sockets.next())
-        else {
+        let (Some(listener), Some(datagrams)) = (sockets.next(), sockets.next()) else {
             return Err(io::Error::other(
                 bulkhead_launcher_client::RuntimeError::UnexpectedResponse,
             ));
         };
-        let raw = Arc::new(RawSockets::new(v4, sockets.next())?);
+        let raw = Arc::new(RawSockets::new(sockets)?);
         let listener = TcpListener::from_std(listener.into())?;
         budget::limit_local_buffers(&listener)?;
         let connect = |client, to| self.clone().admit(client, to);
         tokio::select! {
             result = self.serve_datagrams(datagrams, raw.clone()) => result,
+            result = self.serve_pings(raw.clone()) => result,
             result = workload_api::serve(api, self.clone()) => result,
             result = handshake::serve(&self.mesh.listeners, listener, raw.clone(), connect) => result,
         }
@@ -187,7 +199,7 @@ impl LocalTask {
             Ok(server) => WatchedStream::new(server, permit),
             Err(error) => {
                 tracing::info!(task.id = %self.id, host = edge.destination, port = edge.port, %error, "egress connection failed");
-                client.refuse();
+                client.fail(error.kind());
                 return Err(error.into());
             }
         };
@@ -209,6 +221,7 @@ impl LocalTask {
     ) -> io::Result<(ServiceGraphEdge, Result<OutboundRoute, ConnectError>)> {
         let task = self.id;
         let routes = table.task_routes(task)?;
+        let to = lock(&self.learned_replicas).record_connection(&table, task, to);
         let edge = |destination: &str| ServiceGraphEdge::new(&routes.service, destination, to.port());
         if !self.egress.has_allocated(*to.ip())
             && let Some(target) = table.resolve_target(task, to)
@@ -242,7 +255,7 @@ impl LocalTask {
         port: HostPort,
         servers: &[std::net::IpAddr],
     ) -> Result<OutboundRoute, ConnectError> {
-        let found = EgressTarget::look_up(host, port, servers).await;
+        let found = EgressTarget::look_up(host, servers).await;
         let table = self.mesh.table();
         let cluster = ClusterHostEgressRules {
             table: &table,

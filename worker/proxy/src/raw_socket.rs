@@ -1,9 +1,9 @@
-//! The raw sockets in a task's network namespace. They receive the task's TCP SYNs, and send packets from any
-//! source address.
+//! The raw sockets in a task's network namespace. They receive the task's TCP SYNs and ICMP messages, and send
+//! packets from any source address.
 
 use crate::udp;
 use bulkhead_launcher_client::register;
-use rustix::net::{SendFlags, sendto};
+use rustix::net::{AddressFamily, SendFlags, ipproto, sendto, sockopt};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
@@ -16,8 +16,10 @@ const TTL: u8 = 64;
 /// A transport protocol, with its IP protocol number.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum TransportProtocol {
+    Icmp = 1,
     Tcp = 6,
     Udp = 17,
+    IcmpV6 = 58,
 }
 
 impl TransportProtocol {
@@ -26,47 +28,75 @@ impl TransportProtocol {
         match self {
             Self::Tcp => 16,
             Self::Udp => 6,
+            Self::Icmp | Self::IcmpV6 => 2,
         }
     }
 }
 
-/// A task's raw sockets, one for each address family.
-#[derive(Debug)]
-pub(crate) struct RawSockets {
-    v4: AsyncFd<OwnedFd>,
+/// The source, the destination and the payload of an IP packet.
+type ReceivedPacket = (IpAddr, IpAddr, Vec<u8>);
+
+/// The raw sockets of one protocol.
+#[derive(Debug, Default)]
+struct SocketsByFamily {
+    v4: Option<AsyncFd<OwnedFd>>,
     v6: Option<AsyncFd<OwnedFd>>,
 }
 
-impl RawSockets {
-    pub(crate) fn new(v4: OwnedFd, v6: Option<OwnedFd>) -> io::Result<Self> {
-        Ok(Self {
-            v4: register(v4)?,
-            v6: v6.map(register).transpose()?,
-        })
-    }
-
-    /// Returns whether the task has IPv6.
-    pub(crate) fn has_v6(&self) -> bool {
-        self.v6.is_some()
-    }
-
-    /// Receives the next SYN of the task, and returns its source, its destination and its TCP segment. Cancel-safe.
-    pub(crate) async fn receive_syn(&self) -> io::Result<(IpAddr, IpAddr, Vec<u8>)> {
-        let from_v6 = async {
-            match &self.v6 {
-                Some(socket) => receive(socket).await,
-                None => std::future::pending().await,
-            }
-        };
+impl SocketsByFamily {
+    async fn receive(&self) -> io::Result<ReceivedPacket> {
         tokio::select! {
-            received = receive(&self.v4) => {
+            received = receive(self.v4.as_ref()) => {
                 // Only an IPv4 socket returns the IP header. The header's length is given in 32-bit words.
                 let (from, to, packet) = received?;
                 let header_bytes = packet.first().map_or(0, |first| usize::from(first & 0x0f) * 4);
                 Ok((from, to, packet.get(header_bytes..).unwrap_or_default().to_vec()))
             }
-            received = from_v6 => received,
+            received = receive(self.v6.as_ref()) => received,
         }
+    }
+}
+
+/// A task's raw sockets. A task that release 0.1 has started has none for ICMP.
+#[derive(Debug, Default)]
+pub(crate) struct RawSockets {
+    /// These sockets also send the packets of all protocols.
+    tcp: SocketsByFamily,
+    icmp: SocketsByFamily,
+}
+
+impl RawSockets {
+    pub(crate) fn new(sockets: impl Iterator<Item = OwnedFd>) -> io::Result<Self> {
+        let mut all = Self::default();
+        for socket in sockets {
+            let place = match (
+                sockopt::socket_domain(&socket)?,
+                sockopt::socket_protocol(&socket)?,
+            ) {
+                (AddressFamily::INET, Some(ipproto::TCP)) => &mut all.tcp.v4,
+                (AddressFamily::INET6, Some(ipproto::TCP)) => &mut all.tcp.v6,
+                (AddressFamily::INET, Some(ipproto::ICMP)) => &mut all.icmp.v4,
+                (AddressFamily::INET6, Some(ipproto::ICMPV6)) => &mut all.icmp.v6,
+                _ => continue, // from the supervisor of a later release
+            };
+            *place = Some(register(socket)?);
+        }
+        Ok(all)
+    }
+
+    /// Returns whether the task has IPv6.
+    pub(crate) fn has_v6(&self) -> bool {
+        self.tcp.v6.is_some()
+    }
+
+    /// Receives the next SYN of the task. Cancel-safe.
+    pub(crate) async fn receive_syn(&self) -> io::Result<ReceivedPacket> {
+        self.tcp.receive().await
+    }
+
+    /// Receives the next ICMP message in the task's network. Cancel-safe.
+    pub(crate) async fn receive_icmp(&self) -> io::Result<ReceivedPacket> {
+        self.icmp.receive().await
     }
 
     /// Sends a UDP reply to an application, with the application's original destination as the source address.
@@ -83,13 +113,13 @@ impl RawSockets {
         );
     }
 
-    /// Sends a TCP segment or a UDP datagram, and fills in its checksum. The packet is dropped if the send buffer is
+    /// Sends a segment, a datagram or a message, and fills in its checksum. The packet is dropped if the send buffer is
     /// full.
     pub(crate) fn send(&self, transport: TransportProtocol, from: IpAddr, to: IpAddr, segment: &[u8]) {
         let socket = if to.is_ipv4() {
-            Some(&self.v4)
+            self.tcp.v4.as_ref()
         } else {
-            self.v6.as_ref()
+            self.tcp.v6.as_ref()
         };
         let (Some(socket), Some(packet)) = (socket, build_packet(transport, from, to, segment)) else {
             return;
@@ -101,8 +131,11 @@ impl RawSockets {
     }
 }
 
-/// Receives the next packet, with its source and destination addresses.
-async fn receive(socket: &AsyncFd<OwnedFd>) -> io::Result<(IpAddr, IpAddr, Vec<u8>)> {
+/// Receives the next packet. Never returns without a socket.
+async fn receive(socket: Option<&AsyncFd<OwnedFd>>) -> io::Result<ReceivedPacket> {
+    let Some(socket) = socket else {
+        return std::future::pending().await;
+    };
     loop {
         let received = socket.async_io(Interest::READABLE, |_| udp::receive(socket));
         if let (packet, Some((from, to))) = received.await? {
@@ -113,7 +146,12 @@ async fn receive(socket: &AsyncFd<OwnedFd>) -> io::Result<(IpAddr, IpAddr, Vec<u
 
 /// Builds an IPv4 packet (RFC 791) or an IPv6 packet (RFC 8200). Returns `None` if the addresses are of different
 /// families, or the segment has an impossible length.
-fn build_packet(transport: TransportProtocol, from: IpAddr, to: IpAddr, segment: &[u8]) -> Option<Vec<u8>> {
+pub(crate) fn build_packet(
+    transport: TransportProtocol,
+    from: IpAddr,
+    to: IpAddr,
+    segment: &[u8],
+) -> Option<Vec<u8>> {
     let protocol = transport as u8;
     let [high, low] = u16::try_from(segment.len()).ok()?.to_be_bytes();
     let (header, addresses) = match (from, to) {
@@ -131,7 +169,12 @@ fn build_packet(transport: TransportProtocol, from: IpAddr, to: IpAddr, segment:
     let mut segment = segment.to_vec();
     let field = transport.checksum_offset()..transport.checksum_offset() + 2;
     segment.get_mut(field.clone())?.fill(0);
-    let checksum = checksum(&[&addresses[..], &[0, protocol, high, low], &segment]);
+    let checksum = match transport {
+        TransportProtocol::Icmp => checksum(&[&segment[..]]),
+        TransportProtocol::Tcp | TransportProtocol::Udp | TransportProtocol::IcmpV6 => {
+            checksum(&[&addresses[..], &[0, protocol, high, low], &segment])
+        }
+    };
     segment[field].copy_from_slice(&checksum.to_be_bytes());
     Some([header, addresses, segment].concat())
 }

@@ -50,6 +50,10 @@ pub struct ServiceRoutes {
     pub(crate) stack: String,
     /// The service's own virtual address, once the managers have leased one to it.
     pub(crate) address: Option<Ipv4Addr>,
+    /// The address of slot 1, if the service has no further replica. The service's names then resolve to it.
+    pub(crate) only_replica: Option<Ipv4Addr>,
+    /// Whether the service's names resolve to the addresses of its tasks.
+    pub(crate) dns_round_robin: bool,
     /// The DNS names of the service's slots (replica positions), by virtual IP address.
     pub(crate) slots: BTreeMap<Ipv4Addr, SlotNames>,
     /// The DNS aliases of this service, keyed by client service. A client service is listed if it has tasks
@@ -112,6 +116,8 @@ pub fn parse_services(message: &UpstreamServices) -> Services {
             key,
             hidden_hostnames,
             hides_slot_names,
+            only_slot_key,
+            dns_round_robin,
         } = service;
         let starting = tasks.iter().filter(|endpoint| endpoint.starting);
         let routes = ServiceRoutes {
@@ -130,6 +136,8 @@ pub fn parse_services(message: &UpstreamServices) -> Services {
                 .collect(),
             stack: stack.clone(),
             address: key.map(|key| address::of_slot(ReplicaSlotKey(key))),
+            only_replica: only_slot_key.map(|key| address::of_slot(ReplicaSlotKey(key))),
+            dns_round_robin: *dns_round_robin,
             slots: slots
                 .iter()
                 .map(|slot| (address::of_slot(ReplicaSlotKey(slot.key)), slot.clone()))
@@ -185,8 +193,8 @@ pub struct TaskRoutes {
     /// The DNS names of the services and the declared external hosts that the task may connect to, with their
     /// virtual IP addresses.
     pub names: BTreeMap<String, Ipv4Addr>,
-    /// The names that are aliases in a network, and can therefore pass to another service.
-    pub network_aliases: BTreeSet<String>,
+    /// The names that are aliases in a network, which several services can share.
+    network_aliases: BTreeSet<String>,
     addresses: TaskAddresses,
     /// The task's search domains, in lowercase.
     search_domains: Vec<String>,
@@ -287,8 +295,11 @@ impl TaskRoutes {
             {
                 let port = u16::try_from(*port).unwrap_or(0);
                 let local = names_of(upstream).flat_map(|name| self.addresses.local_addresses(name));
-                by_name.extend(peer.address.iter().chain(local).map(|address| at(*address, port)));
+                let leased = peer.address.iter().chain(&peer.only_replica);
+                by_name.extend(leased.chain(local).map(|address| at(*address, port)));
+                // The address of a slot without a task can stand for the service.
                 let addresses = peer.tasks.keys().map(|task| address::of_task(*task));
+                let addresses = addresses.chain(peer.slots.keys().copied());
                 tasks.push(addresses.map(move |address| at(address, port)));
             }
         }
@@ -516,6 +527,18 @@ impl RoutingTable {
         let target = targets.pop()?;
         let is_unambiguous = targets.iter().all(|other| other.service == target.service);
         is_unambiguous.then_some(target)
+    }
+
+    /// Returns a port on which the task `source` may connect to the service or replica at this address. 0 means all ports.
+    pub(crate) fn allowed_port(&self, source: TaskId, at: Ipv4Addr) -> Option<u16> {
+        let upstreams = self.local_tasks.get(&source)?.upstreams.iter();
+        let ports: BTreeSet<u16> = upstreams
+            .filter_map(|upstream| upstream.port.try_into().ok())
+            .collect();
+        ports.into_iter().find(|port| {
+            self.resolve_target(source, SocketAddrV4::new(at, *port))
+                .is_some()
+        })
     }
 
     /// Returns whether `to` is the discovery API and the task may use it.

@@ -151,7 +151,47 @@ impl ServiceMesh {
                 .header(CLIENT_HEADER, address.to_string())
                 .header(ENTRY_PORT_HEADER, port);
         }
-        let source = from.source_task();
+        if port.is_udp() {
+            request = request.header(DATAGRAMS_HEADER, "1");
+        }
+        let published_port = match from {
+            ConnectionOrigin::External(client) => Some(HostPort::new(client.port, port.is_udp())),
+            ConnectionOrigin::Task { .. } => None,
+        };
+        let (status, stream) = self
+            .send_tunnel_request(from.source_task(), published_port, destination, at, request)
+            .await?;
+        match status {
+            StatusCode::OK => Ok(stream),
+            StatusCode::FORBIDDEN => Err(io::ErrorKind::PermissionDenied.into()),
+            StatusCode::SERVICE_UNAVAILABLE => Err(LAUNCHER_RESTARTING.into()),
+            _ => Err(io::ErrorKind::ConnectionRefused.into()),
+        }
+    }
+
+    /// Returns whether a task on another node runs, and the local task `source` has a working tunnel to it. The request
+    /// names no port, so that node rejects it without involving the application.
+    pub(crate) async fn ping_through_tunnel(
+        &self,
+        source: TaskId,
+        destination: TaskId,
+        at: SocketAddr,
+    ) -> bool {
+        let response = self
+            .send_tunnel_request(Some(source), None, destination, at, Request::connect("task"))
+            .await;
+        response.is_ok_and(|(status, _)| status == StatusCode::BAD_REQUEST)
+    }
+
+    /// Sends a request for a local task or a published port, and opens its tunnel first if necessary.
+    async fn send_tunnel_request(
+        &self,
+        source: Option<TaskId>,
+        published_port: Option<HostPort>,
+        destination: TaskId,
+        at: SocketAddr,
+        request: http::request::Builder,
+    ) -> io::Result<(StatusCode, TunnelStream)> {
         let slot = self.pool.slot_for(source, destination);
         let source_svid = self.identities.svid(source).ok_or(io::ErrorKind::NotConnected)?;
         let mut slot = slot.lock().await;
@@ -164,20 +204,12 @@ impl ServiceMesh {
             Some(connection) => connection,
             None => {
                 let table = self.table();
-                let publisher = match from {
-                    ConnectionOrigin::External(client) => {
-                        table.publisher(HostPort::new(client.port, port.is_udp()))
-                    }
-                    ConnectionOrigin::Task { .. } => "",
-                };
+                let publisher = published_port.map_or("", |port| table.publisher(port));
                 let client = budget::tunnel_client(&source_svid.workload.path, publisher);
                 drop(table);
                 connect(self, &source_svid, client, destination, at).await?
             }
         };
-        if port.is_udp() {
-            request = request.header(DATAGRAMS_HEADER, "1");
-        }
         let request = request.body(()).map_err(io::Error::other)?;
         let permit = connection.permit.upgrade().ok_or(io::ErrorKind::NotConnected)?;
         let sent = connection.requests.send_request(request, false);
@@ -185,16 +217,9 @@ impl ServiceMesh {
         drop(slot);
         let (response, send) = sent.map_err(io::Error::other)?;
         let response = response.await.map_err(io::Error::other)?;
-        match response.status() {
-            StatusCode::OK => Ok(TunnelStream::new(
-                send,
-                StreamReceiver::shared(response.into_body()),
-                permit,
-            )),
-            StatusCode::FORBIDDEN => Err(io::ErrorKind::PermissionDenied.into()),
-            StatusCode::SERVICE_UNAVAILABLE => Err(LAUNCHER_RESTARTING.into()),
-            _ => Err(io::ErrorKind::ConnectionRefused.into()),
-        }
+        let status = response.status();
+        let receiver = StreamReceiver::shared(response.into_body());
+        Ok((status, TunnelStream::new(send, receiver, permit)))
     }
 }
 
@@ -468,12 +493,13 @@ async fn open_inbound(
     destination: TaskId,
     mesh: &ServiceMesh,
 ) -> io::Result<Either<InboundConnection<ApplicationConnection>, InboundConnection<UdpSocket>>> {
+    // `ping_through_tunnel` relies on this check being the first.
+    let table = mesh.table();
+    let task_routes = table.task_routes(destination)?;
     let port = request.uri.port_u16();
     let port = port.filter(|_| request.method == Method::CONNECT);
     let port = port.ok_or(io::ErrorKind::InvalidInput)?;
     let udp = request.headers.contains_key(DATAGRAMS_HEADER);
-    let table = mesh.table();
-    let task_routes = table.task_routes(destination)?;
     let (service, client) = match &caller.path {
         SpiffeIdPath::Task { task, service } => (Some(&**service), ClientKind::Task(address::of_task(*task))),
         SpiffeIdPath::Ingress(_) if task_routes.published.contains(&HostPort::new(port, udp)) => {

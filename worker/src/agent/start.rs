@@ -4,8 +4,8 @@ use super::assignment::{self, AssignedImage, TaskAssignment};
 use super::names;
 use bulkhead_launcher_client::launcher_task_id;
 use bulkhead_launcher_protocol::message::{
-    BindMount, BuiltinCommand, ImageMount, MAX_DESTINATIONS, MAX_MESSAGE_BYTES, ProcessOptions, SandboxMode,
-    TaskNetworkConfig, TaskResourceLimits, TaskSpec, TaskVolumeMount, Tmpfs, Ulimit, WORKLOAD_API_PATH,
+    BindMount, BuiltinCommand, ImageMount, MAX_MESSAGE_BYTES, ProcessOptions, SandboxMode, TaskNetworkConfig,
+    TaskResourceLimits, TaskSpec, TaskVolumeMount, Tmpfs, Ulimit, WORKLOAD_API_PATH,
 };
 use bulkhead_proto::mount::{
     SLOT_PLACEHOLDER, anonymous_mounts, anonymous_volume_id, normalize_path, unmounted_image_volumes,
@@ -163,24 +163,16 @@ fn network(assignment: &TaskAssignment, services: &Services) -> Option<TaskNetwo
         services,
         None,
     );
-    let own_names = names::own_names(assignment, services);
-    // The DNS server resolves external hosts, which may not exist, aliases, which may pass to another service, and the
-    // names beyond the limit.
-    let is_external = |name: &String| assignment.spec.egress.iter().any(|rule| rule.host == *name);
-    let is_listed = |name: &String| {
-        !is_external(name) && !own_names.contains(name) && !routes.network_aliases.contains(name)
-    };
-    let listed = routes
+    // The DNS server resolves all other names, because their addresses depend on the services' replicas.
+    let discovery = routes
         .names
-        .clone()
-        .into_iter()
-        .filter(|(name, _)| is_listed(name));
-    // A launcher without the mesh ignores a network that is not required.
+        .get_key_value(DISCOVERY_API.0)
+        .filter(|_| assignment.spec.cluster_api);
     (!assignment.spec.host_network).then(|| TaskNetworkConfig {
         address: task_address(assignment.task),
         dns_server: DNS_SERVER,
         open: routes.allowed_destinations(services),
-        names: listed.take(MAX_DESTINATIONS).collect(),
+        names: Vec::from_iter(discovery.map(|(name, at)| (name.clone(), *at))),
         required: requires_mesh(assignment, services),
         workload_api: assignment.spec.workload_api,
     })

@@ -278,6 +278,16 @@ async fn check_sandbox() -> Vec<HostCheckResult> {
         }
     };
     let mut findings = Vec::from(required.map(check));
+    let has_veth = read("/proc/kallsyms").contains(" veth_newlink")
+        || succeeds("modprobe", &["--dry-run", "--quiet", "veth"]).await;
+    if !has_veth {
+        let fix = "install the kernel's veth module";
+        findings.push(HostCheckResult::warning(
+            "veth",
+            "not available; tasks have no eth0",
+            fix,
+        ));
+    }
     findings.push(if read("/sys/kernel/security/lsm").contains("landlock") {
         HostCheckResult::ok("Landlock", "available")
     } else {

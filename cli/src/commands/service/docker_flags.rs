@@ -10,8 +10,6 @@ use clap::Args;
 /// Flags that only Docker implements.
 #[derive(Debug, Args)]
 pub(super) struct UnsupportedDockerFlags {
-    #[arg(long = "endpoint-mode", value_name = "MODE", hide = true, value_parser = endpoint_mode)]
-    _endpoint_mode: Option<String>,
     #[arg(long, hide = true)]
     log_opt: Vec<String>,
     #[arg(long, hide = true)]
@@ -41,14 +39,6 @@ impl UnsupportedDockerFlags {
         ];
         let set = flags.into_iter().filter(|(is_set, ..)| *is_set);
         set.map(|(_, flag, reason)| format!("{flag} has no effect: {reason}"))
-    }
-}
-
-/// Accepts only the endpoint mode that every service has.
-fn endpoint_mode(mode: &str) -> Result<String, &'static str> {
-    match mode {
-        "vip" => Ok(mode.to_owned()),
-        _ => Err("only vip is supported; remove the flag, and resolve tasks.NAME for the tasks' addresses"),
     }
 }
 

@@ -30,6 +30,10 @@ pub(super) struct ServiceSettingsArgs {
     /// 'baseline' sandbox, only system directories such as /usr/bin and /usr/lib are read-only]
     #[arg(long, value_name = "true|false", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     read_only: Option<bool>,
+    /// What the service's name resolves to: 'vip' is one address that balances connections, and 'dnsrr' is the
+    /// address of each replica [default: vip]
+    #[arg(long, value_name = "vip|dnsrr", value_parser = ["vip", "dnsrr"], hide_possible_values = true)]
+    endpoint_mode: Option<String>,
     #[command(flatten)]
     rollout: RolloutFlags,
     #[command(flatten)]
@@ -48,6 +52,9 @@ impl ServiceSettingsArgs {
         }
         spec.sandbox = self.sandbox.unwrap_or(spec.sandbox);
         spec.read_only = self.read_only.or(spec.read_only);
+        if let Some(mode) = &self.endpoint_mode {
+            spec.dns_round_robin = mode == "dnsrr";
+        }
         self.rollout.apply(spec);
         self.needs.apply(spec);
         self.health.apply(spec);

@@ -30,17 +30,13 @@ pub(crate) const DEPLOY: &[SchemaKey<ServiceBuilder>] = &[
     SchemaKey::<ServiceBuilder>::field("labels", Pairs(|object| &mut object.labels))
         .note("merged with the service's own labels")
         .export(|_| Value::Null),
-    SchemaKey::<ServiceBuilder>::custom("endpoint_mode", |reader, node, _| {
+    SchemaKey::<ServiceBuilder>::custom("endpoint_mode", |reader, node, to| {
         let mode = reader.word(node, &["vip", "dnsrr"]);
-        if mode == Some("dnsrr") {
-            let what =
-                "endpoint_mode dnsrr is not supported: a service's name resolves to one stable address";
-            let help = "remove the key; clients that need the addresses of the tasks resolve tasks.NAME";
-            reader.add(StackFileFindingKind::Unsupported, &node.location, what, help);
-        }
+        to.spec.dns_round_robin = mode == Some("dnsrr");
         reader.show("endpoint_mode", mode);
     })
-    .note("vip; instead of dnsrr, resolve tasks.NAME to get the addresses of the tasks"),
+    .note("vip, or dnsrr for a name with the address of each replica")
+    .export(|object| object.spec.dns_round_robin.then_some("dnsrr").into()),
     SchemaKey::<ServiceBuilder>::custom("placement", |reader, node, to| {
         reader.fields(node, PLACEMENT, &mut to.spec)
     })

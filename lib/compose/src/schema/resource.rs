@@ -39,8 +39,8 @@ pub(crate) const NETWORK: &[SchemaKey<ResourceDefinition>] = &[
     })
     .note("bridge or overlay, which are the same"),
     SchemaKey::unread("attachable").ignored_with_warning("only services are attached to networks"),
-    SchemaKey::unread("enable_ipv4").ignored_with_warning("services reach each other over IPv4 and IPv6"),
-    SchemaKey::unread("enable_ipv6").ignored_with_warning("services reach each other over IPv4 and IPv6"),
+    SchemaKey::unread("enable_ipv4").ignored_with_warning("the names of services have only IPv4 addresses"),
+    SchemaKey::unread("enable_ipv6").ignored_with_warning("the names of services have only IPv4 addresses"),
     SchemaKey::unread("ipam")
         .unsupported("remove it: the cluster assigns the addresses, and services have DNS names"),
 ];

@@ -65,6 +65,8 @@ pub const DEFAULT_MODULES: &[&str] = &[
     "loop",
     "xts",
     "cts",
+    // The network interface of a task.
+    "veth",
 ];
 
 /// The settings that `os.yml` gives to every machine that boots the image.

@@ -71,13 +71,13 @@ impl ProbeTask {
 
     /// Returns the path from this task to the virtual IP address of an upstream.
     pub(super) fn path_to(&self, upstream: &Self) -> anyhow::Result<NetworkPath> {
-        let hosts = std::fs::read_to_string(format!("/proc/{}/root/etc/hosts", self.pid))?;
-        let ip = hosts.lines().find_map(|line| {
-            let mut words = line.split_whitespace();
-            let ip = words.next()?.parse().ok()?;
-            words.any(|name| name == upstream.service).then_some(ip)
-        });
-        let ip = ip.with_context(|| format!("{} cannot resolve {}", self.service, upstream.service))?;
+        let hosts = std::fs::read_to_string(format!("/proc/{}/root/etc/hosts", upstream.pid))?;
+        // The name of a service with one replica resolves to the address of that replica's host name.
+        let mut addresses = hosts
+            .split_whitespace()
+            .filter_map(|word| word.parse::<Ipv4Addr>().ok());
+        let ip = addresses.find(|ip| !ip.is_loopback());
+        let ip = ip.with_context(|| format!("the task of {} has no address", upstream.service))?;
         Ok(NetworkPath {
             client: Endpoint::of_process(self.pid, ip)?,
             server: upstream.listen_endpoint()?,

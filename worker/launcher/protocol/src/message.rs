@@ -28,7 +28,7 @@ pub use host::{AllowedPath, GenericHostResource, HostInfo};
 pub use id::{DiffId, InvalidIdError, TaskId, VolumeId};
 pub use layer::{UnpackLayerRequest, UnpackedLayerMetadata};
 pub use network::{
-    DeniedTraffic, DnsResolverSettings, NetworkDestination, TaskNetworkConfig, WORKLOAD_API_PATH,
+    DeniedTraffic, DnsResolverSettings, GATEWAY, NetworkDestination, TaskNetworkConfig, WORKLOAD_API_PATH,
 };
 use serde::{Deserialize, Serialize};
 pub use spec::{
@@ -187,8 +187,9 @@ pub enum Request {
     /// Requests the sockets through which the proxy handles the traffic of a task with a [`TaskNetworkConfig`]. Every
     /// request returns the same sockets. Reply: [`LauncherReply::Sockets`], with these sockets in order: the listener
     /// for outbound connections, the socket that receives datagrams, and the raw IPv4 socket, which receives
-    /// SYNs and sends from any address. Two more follow if they exist: the raw IPv6 socket, and the Workload
-    /// API's Unix listener.
+    /// SYNs and sends from any address. The others are told apart by their types, because a supervisor may lack
+    /// them: the raw IPv6 socket, a raw ICMP socket for each address family, a file in memory in which the proxy
+    /// records the addresses that the task has resolved, and, always last, the Workload API's Unix listener.
     MeshSockets {
         /// The task's id.
         task: TaskId,

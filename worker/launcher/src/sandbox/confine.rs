@@ -59,11 +59,11 @@ pub(crate) fn run_task(
             write_sysctl(proc, "sys/net/ipv4/ip_unprivileged_port_start", "0")
                 .step("allow privileged ports")?;
         }
-        if spec.network.is_some() {
-            // A task that opens many connections would run out of ports, because closed connections hold
-            // theirs for a minute.
-            write_sysctl(proc, "sys/net/ipv4/tcp_max_tw_buckets", "0")
-                .step("disable TIME_WAIT in the task's network namespace")?;
+        for (setting, value) in super::network::sysctls(spec) {
+            match write_sysctl(proc, setting, &value) {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {} // the kernel has no IPv6
+                written => written.step("set the sysctls of the task's network")?,
+            }
         }
         sysctls::apply(proc, &spec.options)?;
         write_sysctl(proc, "sys/user/max_user_namespaces", "0").step("forbid user namespaces")

@@ -1,23 +1,26 @@
-//! The network namespace of a task that uses the mesh.
+//! The network namespace of a task.
 //!
-//! The namespace has only a loopback interface on which every address is local, so all of the task's traffic
-//! stays inside it. A BPF `sk_lookup` program steers outbound traffic to a listener and a UDP socket, which are
-//! handed to the proxy. Socket filters let the proxy decide whether a TCP handshake completes. There is no packet
-//! filter, no other device and no route out. The setup is complete before the task's command runs.
+//! In the mesh, every address is local, so all of the task's traffic stays inside the namespace. A BPF `sk_lookup`
+//! program steers outbound traffic to a listener and a UDP socket, which are handed to the proxy. Socket filters let
+//! the proxy decide whether a TCP handshake completes. There is no packet filter, and `eth0` leads nowhere. The
+//! setup is complete before the task's command runs.
 
 mod bpf;
+mod interface;
 mod netlink;
 mod syn_filter;
 
-pub(crate) use netlink::bring_up_loopback;
+pub(crate) use interface::{TaskInterface, bring_up_loopback};
 
 use super::sys::{self, MappedBpfArray};
 use crate::error::LauncherErrorContext;
+use crate::id_range::IDS_PER_TASK;
 use bulkhead_launcher_protocol::message::{
-    DeniedTraffic, LauncherError, NetworkDestination, TaskNetworkConfig,
+    DeniedTraffic, LauncherError, NetworkDestination, TaskNetworkConfig, TaskSpec,
 };
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{Ipv4OrigDstAddr, Ipv6OrigDstAddr};
+use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, ipproto, listen, socket_with, sockopt};
 use socket2::SockRef;
 use std::io;
@@ -36,9 +39,7 @@ const RAW_BUFFER_BYTES: usize = 1 << 20;
 /// the task runs.
 #[derive(Debug)]
 pub(crate) struct TaskNetwork {
-    /// The sockets for the proxy, in order: the listener for all outbound TCP connections; the UDP socket for
-    /// all datagrams, such as DNS queries; raw sockets that receive SYNs and send from any address, for
-    /// IPv4 and, if the kernel has it, IPv6; and the Workload API listener, if any.
+    /// The descriptors for the proxy, as `Request::MeshSockets` describes them.
     sockets: Vec<OwnedFd>,
     allowed: MappedBpfArray,
     /// The address of the DNS server, which is always allowed.
@@ -54,10 +55,18 @@ impl TaskNetwork {
         config: &TaskNetworkConfig,
         workload_api: Option<OwnedFd>,
     ) -> Result<TaskNetwork, LauncherError> {
-        let families = netlink::make_all_local(config.address).step("configure the task's addresses")?;
+        let families = match interface::add_ipv6(config.address) {
+            Ok(()) => vec![AddressFamily::INET, AddressFamily::INET6],
+            Err(error) => {
+                tracing::debug!(%error, "could not configure IPv6 in the task's network namespace");
+                vec![AddressFamily::INET]
+            }
+        };
         let mut sockets = open_sockets(config, &families).step("open the task's mesh sockets")?;
         let (allowed, link) =
             attach_bpf_program(config, &sockets[..2]).step("attach the task's BPF program")?;
+        let resolved = memfd_create("resolved-addresses", MemfdFlags::CLOEXEC);
+        sockets.push(resolved.step("create the file for the task's resolved addresses")?);
         sockets.extend(workload_api);
         let dns_server = NetworkDestination {
             address: config.dns_server,
@@ -88,6 +97,31 @@ impl TaskNetwork {
     pub(crate) fn sockets(&self) -> io::Result<Vec<OwnedFd>> {
         self.sockets.iter().map(OwnedFd::try_clone).collect()
     }
+}
+
+/// Returns the network of a task that the launcher has accepted, if the task is in the mesh.
+pub(crate) fn mesh_config(spec: &TaskSpec) -> Option<&TaskNetworkConfig> {
+    spec.network.as_ref().filter(|network| network.required)
+}
+
+/// Returns the sysctls of a task's network, as paths in procfs with their values.
+pub(super) fn sysctls(spec: &TaskSpec) -> Vec<(&'static str, String)> {
+    let mut settings = Vec::new();
+    if spec.network.is_some() {
+        // As under Docker, `ping` needs no capability. Its sockets can send only echo requests.
+        settings.push(("sys/net/ipv4/ping_group_range", format!("0 {}", IDS_PER_TASK - 1)));
+    }
+    if mesh_config(spec).is_some() {
+        settings.extend([
+            // A task that opens many connections would run out of ports, because closed connections hold theirs
+            // for a minute.
+            ("sys/net/ipv4/tcp_max_tw_buckets", "0".to_owned()),
+            // The proxy responds to `ping`. The kernel would respond for every address.
+            ("sys/net/ipv4/icmp_echo_ignore_all", "1".to_owned()),
+            ("sys/net/ipv6/icmp/echo_ignore_all", "1".to_owned()),
+        ]);
+    }
+    settings
 }
 
 /// Returns whether this process can create the BPF maps and load the BPF program that redirect a task's
@@ -134,7 +168,25 @@ fn open_sockets(config: &TaskNetworkConfig, families: &[AddressFamily]) -> io::R
     for family in families {
         sockets.push(open_raw_socket(config, *family)?);
     }
+    for family in families {
+        sockets.push(open_icmp_socket(*family)?);
+    }
     Ok(sockets)
+}
+
+/// Opens a raw socket that receives the task's echo requests, with their destinations.
+fn open_icmp_socket(family: AddressFamily) -> io::Result<OwnedFd> {
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let open = |protocol| socket_with(family, SocketType::RAW, flags, Some(protocol));
+    if family == AddressFamily::INET {
+        let socket = open(ipproto::ICMP)?;
+        setsockopt(&socket, Ipv4OrigDstAddr, &true)?;
+        Ok(socket)
+    } else {
+        let socket = open(ipproto::ICMPV6)?;
+        setsockopt(&socket, Ipv6OrigDstAddr, &true)?;
+        Ok(socket)
+    }
 }
 
 /// Opens a raw socket that receives the task's outbound SYNs, and sends packets that include their IP header.

@@ -1,5 +1,6 @@
 //! Generates a task's `/etc/hosts` and `/etc/resolv.conf`.
 
+use super::network::mesh_config;
 use crate::syntax::is_name;
 use bulkhead_launcher_protocol::message::{DnsResolverSettings, LauncherError, MAX_DESTINATIONS, TaskSpec};
 use std::fs::File;
@@ -29,15 +30,14 @@ pub(crate) fn validate(settings: &DnsResolverSettings) -> Result<(), LauncherErr
     }
 }
 
-/// Returns the contents of `/etc/hosts` and `/etc/resolv.conf`. Services are also listed in `/etc/hosts`, so that their
-/// names resolve before the proxy serves the task. A task on the host network starts from the host's files.
+/// Returns the contents of `/etc/hosts` and `/etc/resolv.conf`. A task on the host network starts from the host's files.
 pub(super) fn generate(spec: &TaskSpec) -> (String, String) {
     let settings = &spec.options.resolver;
     let (mut hosts, mut resolver) = if spec.host_network {
         (read_host_file("/etc/hosts"), read_host_file("/etc/resolv.conf"))
     } else {
-        let resolver = spec.network.as_ref().map_or_else(
-            || "# this task has a loopback network only\n".to_owned(),
+        let resolver = mesh_config(spec).map_or_else(
+            || "# this task has no DNS server\n".to_owned(),
             // As in Docker, `ndots:0` makes resolvers try a service's name before they append a search domain.
             |network| format!("nameserver {}\noptions ndots:0\n", network.dns_server),
         );
@@ -55,7 +55,9 @@ pub(super) fn generate(spec: &TaskSpec) -> (String, String) {
     let qualified = settings.qualified_name.as_ref();
     let qualified = qualified.map_or_else(String::new, |name| format!("{name} "));
     hosts += &format!("{own_address}\t{qualified}{}\n", spec.hostname);
-    let own_names = settings.own_names.iter().map(|name| (name, &own_address));
+    // In the mesh, these names follow the service's replicas and aliases, so only the DNS server has them.
+    let own_names = settings.own_names.iter().filter(|_| mesh_config(spec).is_none());
+    let own_names = own_names.map(|name| (name, &own_address));
     let services = spec.network.iter().flat_map(|network| &network.names);
     for (name, address) in own_names.chain(services.map(|(name, address)| (name, address))) {
         let mut extra_names = settings.extra_hosts.iter().map(|(extra, _)| extra);
@@ -117,17 +119,15 @@ mod tests {
             workload_api: false,
         });
         let (hosts, resolver) = generate(&spec);
-        let expected = [
-            "192.0.2.1\tDB",
-            "10.64.0.7\tweb-1.lan web-1",
-            "10.64.0.7\tweb",
-            "10.72.0.1\tapi",
-        ];
+        let expected = ["192.0.2.1\tDB", "10.64.0.7\tweb-1.lan web-1", "10.72.0.1\tapi"];
         assert_eq!(hosts.lines().skip(2).collect::<Vec<_>>(), expected);
         assert_eq!(
             resolver,
             "nameserver 127.0.0.11\noptions ndots:0\nsearch a.example b.example\noptions ndots:2\n"
         );
+        spec.network.as_mut().expect("a network").required = false;
+        let (hosts, resolver) = generate(&spec);
+        assert!(hosts.contains("10.64.0.7\tweb\n") && !resolver.contains("nameserver"));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 use super::*;
 use crate::sandbox::mounts::WritableLayer;
+use crate::sandbox::network;
 use bulkhead_launcher_protocol::message::{MAX_TASKS, Ulimit};
 
 /// A request to start a task, which waits until the task's image layers are verified, its volumes are formatted,
@@ -22,9 +23,10 @@ impl LauncherServer {
         secrets: Option<OwnedFd>,
     ) -> HandlerResult {
         spec::validate(&spec)?;
-        if let Some(network) = spec.network.take_if(|_| !self.host_info.supports_mesh)
-            && network.required
-        {
+        if let Some(network) = &mut spec.network {
+            network.required |= self.host_info.supports_mesh;
+        }
+        if network::mesh_config(&spec).is_some() && !self.host_info.supports_mesh {
             let message = "tasks on this node cannot connect to other services: that requires a launcher running as \
                  root and a kernel with BPF";
             return Err(LauncherError::new(LauncherErrorCode::Unsupported, message));

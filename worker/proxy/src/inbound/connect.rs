@@ -31,8 +31,8 @@ const MAX_READ_BYTES: usize = 128 << 10;
 /// Source address for a client whose address must be hidden. It is never assigned to a task. The task's own
 /// address is unsuitable, because applications may trust it.
 const ANONYMOUS_SOURCE: Ipv4Addr = Ipv4Addr::new(10, 71, 255, 254);
-/// The source address for a client whose address must be hidden, used instead of [`ANONYMOUS_SOURCE`] if the task's
-/// network namespace has only a loopback interface.
+/// The source address for a client whose address must be hidden, used instead of [`ANONYMOUS_SOURCE`] if the task is
+/// outside the mesh.
 const ANONYMOUS_LOOPBACK_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
 
 /// The origin of a connection into a task.
@@ -152,7 +152,7 @@ impl<'a> TaskNamespaceSocket<'a> {
     fn bind_source(&self, from: IpAddr) -> io::Result<()> {
         let bind = |from| io::Result::Ok(rustix::net::bind(self.socket, &self.address(from, 0)?)?);
         if from.is_ipv4() {
-            // The first bind fails if the task has only a loopback interface. Never use 127.0.0.1: databases
+            // The first bind fails if the task is outside the mesh. Never use 127.0.0.1: databases
             // often require no password from it.
             return bind(from).or_else(|_| bind(ANONYMOUS_LOOPBACK_SOURCE.into()));
         }
@@ -184,14 +184,15 @@ pub async fn connect<F: Future<Output = io::Result<OwnedFd>>>(
 ) -> io::Result<TcpStream> {
     // Set if the task has its own addresses and refused a connection on them.
     let mut task_address_refused = false;
+    let mut has_ipv6_routes = false;
     let mut failure = None;
     for pair in candidate_addresses(address::of_task(task), client) {
         let is_open = match client {
             ClientKind::HealthCheck => true,
             // A port that listens only on localhost is not meant for other tasks.
             ClientKind::Task(_) => !pair.1.is_loopback() || !task_address_refused,
-            // Unless the task has its own addresses, a reply would have no route back.
-            ClientKind::External { .. } => pair.1 != IpAddr::V6(Ipv6Addr::LOCALHOST) || task_address_refused,
+            // Outside the mesh, a reply would have no route back.
+            ClientKind::External { .. } => pair.1 != IpAddr::V6(Ipv6Addr::LOCALHOST) || has_ipv6_routes,
         };
         if !is_open {
             continue;
@@ -201,6 +202,7 @@ pub async fn connect<F: Future<Output = io::Result<OwnedFd>>>(
             Err(error) => {
                 let refused = error.kind() == io::ErrorKind::ConnectionRefused;
                 task_address_refused |= refused && !pair.1.is_loopback();
+                has_ipv6_routes |= refused && pair.1.is_ipv6();
                 if refused || failure.is_none() {
                     failure = Some(error);
                 }

@@ -5,17 +5,19 @@
 //! The egress rule applies to the name, whatever it resolves to, except that `cluster_host` decides about
 //! the addresses of the cluster's own hosts.
 
+use super::address_book::{AddressBook, AddressFile, Section};
 use super::cluster_host::{ClusterHostEgressRules, EgressRoute, source_address, unspecified_address};
 use crate::address;
 use crate::budget;
 use crate::forward_proxy::ForwardProxy;
+use crate::icmp::EchoRequest;
 use crate::routing_table::TaskRoutes;
 use crate::stats::ConnectError;
 use bulkhead_platform::environment::{SystemEntropy, random};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::egress::{self, EgressDestination, EgressHost};
 use bulkhead_proto::port::HostPort;
-use std::collections::{BTreeMap, VecDeque};
+use socket2::{Domain, Protocol, Socket, Type};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::sync::Mutex;
@@ -23,38 +25,39 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// Maximum number of resolved external host names that the proxy remembers per task, in addition to the names
-/// in the service's spec. The names that the task has not resolved for the longest time are evicted first. Their
-/// addresses then reach nothing until the allocation has gone through the whole range.
-const MAX_LEARNED_NAMES: usize = 4_096;
-/// Connect timeout per address. A name may resolve to several addresses.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Connect timeout per address. A name may resolve to several addresses. The kernel needs just over three seconds to
+/// report a host on the local network as unreachable.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(3_500);
 
-/// The external host names that one task has resolved, in addition to those in its service's spec.
+/// The external host names that one task has resolved, in addition to those in its service's spec. The address of
+/// an evicted name reaches nothing until the allocation has gone through the whole range.
 #[derive(Debug, Default)]
 pub(super) struct EgressResolver(Mutex<ResolvedEgressNames>);
 
 /// Resolved names by virtual address.
 #[derive(Debug)]
 struct ResolvedEgressNames {
-    names: BTreeMap<Ipv4Addr, String>,
-    oldest_first: VecDeque<Ipv4Addr>,
+    names: AddressBook<String>,
     /// The position of the next address. The addresses are consecutive, so a name cannot select one.
     next: u32,
 }
 
 impl Default for ResolvedEgressNames {
-    /// Starts at a random position, because the task may have cached the addresses that an earlier proxy allocated.
+    /// Starts at a random position, because the task may have cached addresses that an earlier proxy has not recorded.
     fn default() -> Self {
         Self {
-            names: BTreeMap::new(),
-            oldest_first: VecDeque::new(),
+            names: AddressBook::default(),
             next: u32::from_be_bytes(random(&SystemEntropy).unwrap_or_default()),
         }
     }
 }
 
 impl EgressResolver {
+    /// Loads the names that earlier proxies have recorded in `file`, and records further ones there.
+    pub(super) fn restore(&self, file: &AddressFile) {
+        lock(&self.0).names = AddressBook::load(file, Section::ExternalHosts);
+    }
+
     /// Returns the virtual IP address for a lowercase DNS name. Returns `None` unless the name is a service
     /// or an external host that the task may connect to.
     pub(super) fn address(&self, routes: &TaskRoutes, name: &str) -> Option<Ipv4Addr> {
@@ -67,37 +70,25 @@ impl EgressResolver {
         }
         let mut guard = lock(&self.0);
         let learned = &mut *guard;
-        let mut known = learned
+        let known = learned
             .names
-            .iter()
-            .filter(|(_, known)| *known == name)
-            .map(|(at, _)| *at);
-        let known = known.find(|at| !routes.has_local_address(*at));
-        let is_taken = |at: Ipv4Addr| learned.names.contains_key(&at) || routes.has_local_address(at);
+            .addresses_of(name)
+            .find(|at| !routes.has_local_address(*at));
+        let is_taken = |at: Ipv4Addr| learned.names.get(at).is_some() || routes.has_local_address(at);
         let at = known.unwrap_or_else(|| address::next_local(&mut learned.next, is_taken));
-        if learned.names.insert(at, name.to_owned()).is_some()
-            && let Some(position) = learned.oldest_first.iter().rposition(|other| *other == at)
-        {
-            learned.oldest_first.remove(position);
-        }
-        learned.oldest_first.push_back(at);
-        if learned.names.len() > MAX_LEARNED_NAMES
-            && let Some(oldest) = learned.oldest_first.pop_front()
-        {
-            learned.names.remove(&oldest);
-        }
+        learned.names.insert(at, name.to_owned());
         Some(at)
     }
 
     /// Returns whether the task has resolved an external name to `at`. If a name in one of the task's networks gets the same
     /// hashed address later, the address stands for neither of them.
     pub(super) fn has_allocated(&self, at: Ipv4Addr) -> bool {
-        lock(&self.0).names.contains_key(&at)
+        lock(&self.0).names.get(at).is_some()
     }
 
     /// Returns the DNS name that resolves to the virtual IP address `at` for the task.
     pub(super) fn name(&self, routes: &TaskRoutes, at: Ipv4Addr) -> Option<String> {
-        let learned = lock(&self.0).names.get(&at).cloned();
+        let learned = lock(&self.0).names.get(at).cloned();
         match learned {
             Some(name) => (!routes.has_local_address(at)).then_some(name),
             None => routes.name_at(at).cloned(),
@@ -135,16 +126,12 @@ pub(super) struct EgressTarget {
 
 impl EgressTarget {
     /// Resolves `host` with `dns_servers`, or with the node's servers if there are none. Returns `None` for the node's own host.
-    pub(super) async fn look_up(
-        host: &str,
-        port: HostPort,
-        dns_servers: &[IpAddr],
-    ) -> Option<io::Result<Vec<IpAddr>>> {
+    pub(super) async fn look_up(host: &str, dns_servers: &[IpAddr]) -> Option<io::Result<Vec<IpAddr>>> {
         if host == egress::OWN_HOST {
             return None;
         }
-        let found =
-            bulkhead_platform::net::dial::resolve_with(&format!("{host}:{}", port.port()), dns_servers).await;
+        // The port does not matter.
+        let found = bulkhead_platform::net::dial::resolve_with(&format!("{host}:1"), dns_servers).await;
         let found = found.map_err(io::Error::other);
         Some(found.map(|found| found.iter().map(|address| address.ip().to_canonical()).collect()))
     }
@@ -200,6 +187,22 @@ impl EgressTarget {
         Err(last)
     }
 
+    /// Sends an echo request to the first address, and waits for the reply. Fails with `PermissionDenied` unless the
+    /// host's `net.ipv4.ping_group_range` includes the proxy's group.
+    pub(super) async fn ping(self) -> io::Result<()> {
+        let address = *self.addresses?.first().ok_or(io::ErrorKind::NetworkUnreachable)?;
+        let (domain, protocol) = match address {
+            IpAddr::V4(_) => (Domain::IPV4, Protocol::ICMPV4),
+            IpAddr::V6(_) => (Domain::IPV6, Protocol::ICMPV6),
+        };
+        let socket = Socket::new(domain, Type::DGRAM.nonblocking(), Some(protocol))?;
+        let socket = tokio::net::UdpSocket::from_std(socket.into())?;
+        socket.connect((address, 0)).await?;
+        let mut message = EchoRequest::empty_message(address);
+        socket.send(&message).await?;
+        socket.recv(&mut message).await.map(drop)
+    }
+
     /// Connects a UDP socket. Uses the first address, because UDP does not reveal whether an address is reachable.
     pub(super) async fn connect_udp(self) -> io::Result<tokio::net::UdpSocket> {
         let address = *self.addresses?.first().ok_or(io::ErrorKind::NetworkUnreachable)?;
@@ -220,6 +223,7 @@ fn configure_stream(stream: TcpStream) -> TcpStream {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::outbound::address_book::MAX_ENTRIES;
     use crate::routing_table::{RoutingTable, Services};
     use bulkhead_proto::wire::{DenialReason, ServiceSpec, Upstream};
 
@@ -287,16 +291,11 @@ mod tests {
     fn egress_resolver_evicts_the_oldest_resolved_names() {
         let (known, web) = (EgressResolver::default(), routes_with_egress(&["*.a.org:80"]));
         let first = known.address(&web, "n0.a.org").expect("known");
-        for n in 1..=MAX_LEARNED_NAMES {
+        for n in 1..=MAX_ENTRIES {
             assert_eq!(known.address(&web, "n1.a.org"), known.address(&web, "n1.a.org"));
             known.address(&web, &format!("n{n}.a.org")).expect("known");
         }
         assert_eq!(known.allowed_host(&web, SocketAddrV4::new(first, 80)), None);
-        let learned = lock(&known.0);
-        assert_eq!(
-            (learned.names.len(), learned.oldest_first.len()),
-            (MAX_LEARNED_NAMES, MAX_LEARNED_NAMES)
-        );
     }
 
     #[test]
@@ -308,7 +307,7 @@ mod tests {
             address::of_name(attacker, |_| false)
         );
         let cached = known.address(&web, victim).expect("allowed");
-        for n in 0..MAX_LEARNED_NAMES {
+        for n in 0..MAX_ENTRIES {
             known.address(&web, &format!("n{n}.a.org")).expect("allowed");
         }
         assert_ne!(known.address(&web, attacker), Some(cached));
@@ -323,7 +322,7 @@ mod tests {
             open_ports: Vec::new(),
         };
         let port = HostPort::new(80, false);
-        let found = EgressTarget::look_up("localhost", port, &[]).await;
+        let found = EgressTarget::look_up("localhost", &[]).await;
         let resolved = EgressTarget::new("localhost", port, &cluster, found);
         assert!(
             matches!(resolved, Err(ConnectError::Denied(DenialReason::BlockedAddress))),

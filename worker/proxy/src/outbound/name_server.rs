@@ -17,7 +17,9 @@ use bulkhead_launcher_protocol::ipv6;
 use bulkhead_platform::net::dial::with_timeout;
 use bulkhead_platform::net::limiter::{ConnectionPermit, WatchedStream};
 use bulkhead_platform::net::resolver;
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::egress::{EgressDestination, EgressHost, OWN_HOST, SERVICE_NETWORK};
+use bulkhead_proto::slot::ReplicaSlotKey;
 use bulkhead_proto::{TaskId, dns};
 use hickory_resolver::proto::rr::RecordType;
 use std::io;
@@ -86,6 +88,8 @@ impl Default for DnsLimits {
 #[derive(Debug, PartialEq)]
 enum DnsResolution {
     Local(DnsAnswer),
+    /// The addresses of a name in the cluster.
+    InCluster(Vec<Ipv4Addr>),
     /// A reverse lookup of the virtual address of a service or an external host.
     VirtualAddress(Ipv4Addr),
     /// The query is forwarded to an external DNS server, because an egress rule allows the name.
@@ -112,7 +116,7 @@ fn resolve(table: &RoutingTable, task: TaskId, routes: &TaskRoutes, query: &DnsQ
     }
     let name = query.name();
     if let Some(addresses) = table.resolve_name(task, &name) {
-        return DnsResolution::Local(DnsAnswer::Addresses(addresses));
+        return DnsResolution::InCluster(addresses);
     }
     let is_allowed = routes.egress.iter().any(|rule| allows_lookup(rule, &name));
     if is_allowed && matches!(name.parse(), Ok(EgressHost::Name(_))) {
@@ -229,6 +233,18 @@ impl LocalTask {
         };
         match resolve(&table, self.id, routes, query) {
             DnsResolution::Local(answer) => Some(answer),
+            DnsResolution::InCluster(addresses) => {
+                lock(&self.learned_replicas).record_lookup(&table, self.id, &query.name(), &addresses);
+                // Resolvers prefer IPv6, so an AAAA record would give a replica a second address. A task from
+                // feature version 1 may rely on that record.
+                let lacks_type = query.question.query_type() == RecordType::AAAA
+                    && ReplicaSlotKey::of_task(self.id).is_leased();
+                Some(if lacks_type && !addresses.is_empty() {
+                    DnsAnswer::Records(Vec::new())
+                } else {
+                    DnsAnswer::Addresses(addresses)
+                })
+            }
             DnsResolution::VirtualAddress(at) => Some(
                 self.egress
                     .name(routes, at)

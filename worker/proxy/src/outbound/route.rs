@@ -51,7 +51,7 @@ enum BackendConnection<S> {
 
 impl ServiceMesh {
     /// Connects a client to a replica and proxies the traffic until the connection closes or the policy
-    /// denies it. If no replica accepts, refuses the client's connection and returns the last error.
+    /// denies it. If no replica accepts, fails the client's connection and returns the last error.
     pub(crate) async fn proxy_tcp(
         &self,
         client: WaitingClientConnection,
@@ -69,7 +69,7 @@ impl ServiceMesh {
         let (_lease, connection) = match self.pick_replica::<ApplicationConnection>(from, balancer).await {
             Ok(picked) => picked,
             Err(error) => {
-                client.refuse();
+                client.fail(error);
                 return Err(error);
             }
         };
@@ -190,7 +190,7 @@ impl ServiceMesh {
         balancer: &'a Mutex<LoadBalancer>,
     ) -> Result<(BackendConnectionGuard<'a>, BackendConnection<S>), io::ErrorKind> {
         let replicas = lock(balancer).len();
-        let (mut tried, mut last) = (Vec::new(), io::ErrorKind::NotFound);
+        let (mut tried, mut last) = (Vec::new(), io::ErrorKind::HostUnreachable);
         let restart_deadline = Instant::now() + LAUNCHER_RESTART_TIMEOUT;
         let issuer_deadline = Instant::now() + NEW_ISSUER_TIMEOUT;
         let mut attempts_left = replicas.clamp(*ATTEMPTS.start(), *ATTEMPTS.end());
@@ -231,8 +231,12 @@ impl ServiceMesh {
             tried.push(backend);
             last = error.kind();
             match last {
-                io::ErrorKind::ConnectionRefused if tried.len() >= replicas => break, // no replica listens on the port
-                io::ErrorKind::ConnectionRefused => {}
+                io::ErrorKind::ConnectionRefused | io::ErrorKind::HostUnreachable
+                    if tried.len() >= replicas =>
+                {
+                    break;
+                }
+                io::ErrorKind::ConnectionRefused | io::ErrorKind::HostUnreachable => {}
                 // The replica's node may not have received the policy or the task's certificate yet.
                 _ => sleep(RETRY_DELAY).await,
             }

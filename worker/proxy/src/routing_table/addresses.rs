@@ -31,8 +31,8 @@ type NameOwners<'a> = BTreeMap<String, Option<&'a str>>;
 /// What a task's routes pass on from one routing table to the next.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct TaskAddresses {
-    /// The names in the task's first routes, each with whether it belonged to the task's own spec or stack. They may be in
-    /// its `/etc/hosts`, so they keep their local addresses after their services are gone.
+    /// The names in the task's first routes, each with whether it belonged to the task's own spec or stack. It may have
+    /// cached them, so they keep their local addresses after their services are gone.
     first_names: Option<Arc<BTreeMap<String, bool>>>,
     /// The local addresses of each name. DNS returns the first one.
     by_name: BTreeMap<String, Vec<Ipv4Addr>>,
@@ -259,10 +259,13 @@ impl TaskRoutes {
             if upstream.service == format!("{}_{}", peer.stack, upstream.alias) {
                 label.clone_from(&upstream.alias);
             }
+            let label = label.clone();
+            labels.extend(peer.only_replica.map(|replica| (replica, label)));
         }
         // The statistics keep naming a declared upstream after it has denied the task, or was removed.
+        let current: BTreeSet<String> = labels.values().cloned().collect();
         for (at, name) in std::mem::take(&mut self.addresses.labels) {
-            if declared.contains(&name) && labels.values().all(|label| *label != name) {
+            if declared.contains(&name) && !current.contains(&name) {
                 labels.entry(at).or_insert(name);
             }
         }

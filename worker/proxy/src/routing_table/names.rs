@@ -11,11 +11,12 @@
 //! An alias or a host name from another stack never hides a name that the task looks up to find its own stack or an
 //! external host.
 
-use super::{DISCOVERY_API, RoutingTable, ServiceRoutes, TaskRoutes, is_foreign};
+use super::{DISCOVERY_API, RoutingTable, ServiceRoutes, TaskRoutes, is_foreign, names_of};
 use crate::address;
+use bulkhead_proto::slot::ReplicaSlotKey;
 use bulkhead_proto::wire::SlotNames;
 use bulkhead_proto::{TaskId, dns};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 impl ServiceRoutes {
@@ -35,10 +36,32 @@ impl RoutingTable {
     /// The list is empty for `tasks.NAME` if the service has no task, and for a new service until it has its address.
     pub(crate) fn resolve_name(&self, source: TaskId, name: &str) -> Option<Vec<Ipv4Addr>> {
         let routes = self.local_tasks.get(&source)?;
-        if routes.own_names.iter().any(|own| own == name) {
+        let named = self.services_named(routes, name);
+        let is_own = routes.own_names.iter().any(|own| own == name);
+        if is_own && !named.contains_key(routes.service.as_str()) {
             return Some(vec![address::of_task(source)]);
         }
         let known = routes.names.get(name).copied();
+        if !named.is_empty() {
+            let is_shared = named.len() > 1;
+            let has_any_task = named.values().any(|peer| !peer.tasks.is_empty());
+            let mut addresses = BTreeSet::new();
+            for (service, peer) in named {
+                let is_member = service == routes.service;
+                if is_member && is_own {
+                    addresses.insert(address::of_task(source));
+                } else if peer.dns_round_robin || (is_shared && peer.address.is_none()) {
+                    addresses.extend(task_addresses(peer, is_member));
+                } else if !has_any_task || !peer.tasks.is_empty() {
+                    // A one-off task has the address of slot 1 itself. For a task from feature version 1, no proxy
+                    // could record what the address stands for.
+                    let may_use_replica = !is_member && ReplicaSlotKey::of_task(source).is_leased();
+                    let replica = peer.only_replica.filter(|_| may_use_replica);
+                    addresses.extend(replica.or(peer.address).or(known));
+                }
+            }
+            return Some(addresses.into_iter().collect());
+        }
         if routes.upstream_named(name).is_some() {
             return Some(Vec::from_iter(known));
         }
@@ -46,18 +69,44 @@ impl RoutingTable {
             return (name == DISCOVERY_API.0).then(|| vec![known]);
         }
         let service = name.strip_prefix(dns::TASKS_PREFIX);
-        if let Some(upstream) = service.and_then(|service| routes.upstream_named(service)) {
-            let Some(peer) = routes.allowed_upstream(upstream, &self.services) else {
-                return Some(Vec::new());
-            };
-            // Replicas discover each other through this name, so they see all tasks.
-            let addresses: BTreeSet<Ipv4Addr> = if upstream.service == routes.service {
-                peer.tasks.keys().copied().map(address::of_task).collect()
-            } else {
-                preferred_addresses(peer)
-            };
-            return Some(addresses.into_iter().collect());
+        if let Some(service) = service.filter(|service| routes.upstream_named(service).is_some()) {
+            let named = self.services_named(routes, service).into_iter();
+            let addresses = named.flat_map(|(service, peer)| task_addresses(peer, service == routes.service));
+            return Some(BTreeSet::from_iter(addresses).into_iter().collect());
         }
+        self.resolve_replica_name(routes, name)
+    }
+
+    /// Returns the services that have a name, and that the task may connect to. A name belongs to the first upstream
+    /// that has it. Only the services of one stack can share it, as a network alias.
+    fn services_named<'a>(
+        &'a self,
+        routes: &'a TaskRoutes,
+        name: &str,
+    ) -> BTreeMap<&'a str, &'a ServiceRoutes> {
+        let count = if routes.network_aliases.contains(name) {
+            usize::MAX
+        } else {
+            1
+        };
+        let upstreams = routes.upstreams.iter();
+        let mut named = BTreeMap::new();
+        let mut stack = None;
+        for upstream in upstreams
+            .filter(|upstream| names_of(upstream).any(|known| known == name))
+            .take(count)
+        {
+            if let Some(peer) = routes.allowed_upstream(upstream, &self.services)
+                && *stack.get_or_insert(&peer.stack) == &peer.stack
+            {
+                named.insert(upstream.service.as_str(), peer);
+            }
+        }
+        named
+    }
+
+    /// Returns the addresses of the slots that have this name or host name.
+    fn resolve_replica_name(&self, routes: &TaskRoutes, name: &str) -> Option<Vec<Ipv4Addr>> {
         // Only a user who may deploy to the whole cluster chooses the host names of a service without a stack.
         let is_hidden = |peer: &ServiceRoutes| {
             if peer.stack.is_empty() {
@@ -104,7 +153,7 @@ impl RoutingTable {
 
     /// Returns the services that a task may connect to, each with a flag that is `true` if it is neither the
     /// task's own service nor in the task's stack. Services with that flag come last.
-    fn reachable_services(&self, routes: &TaskRoutes) -> Vec<(bool, &ServiceRoutes)> {
+    pub(crate) fn reachable_services(&self, routes: &TaskRoutes) -> Vec<(bool, &ServiceRoutes)> {
         let upstreams = routes.upstreams.iter();
         let allowed =
             upstreams.filter(|upstream| routes.allowed_upstream(upstream, &self.services).is_some());
@@ -120,6 +169,15 @@ impl RoutingTable {
         services
             .filter_map(|(foreign, name)| Some((foreign, self.services.get(name)?)))
             .collect()
+    }
+}
+
+/// Returns the addresses of a service's tasks. Its own members discover each other through them, so they see all tasks.
+fn task_addresses(service: &ServiceRoutes, is_member: bool) -> BTreeSet<Ipv4Addr> {
+    if is_member {
+        service.tasks.keys().copied().map(address::of_task).collect()
+    } else {
+        preferred_addresses(service)
     }
 }
 
@@ -149,7 +207,6 @@ mod tests {
     use super::*;
     use crate::routing_table::ReplicaSelection;
     use bulkhead_proto::egress::EgressDestination;
-    use bulkhead_proto::slot::ReplicaSlotKey;
     use bulkhead_proto::wire::{
         ProxyConfig, ProxyTask, ServiceAliases, ServiceEndpoints, ServiceSpec, TaskEndpoint, UpstreamServices,
     };

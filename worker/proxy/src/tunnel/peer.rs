@@ -130,7 +130,11 @@ impl OutboundTunnel {
         let own = identities.verify(&source.certificate);
         let own = own.ok_or(io::ErrorKind::NotConnected)?;
         let connector = TlsConnector::from(workload::client_config(source, &issuers, destination));
-        let stream = TcpStream::connect(at).await?;
+        let stream = TcpStream::connect(at).await.map_err(|error| match error.kind() {
+            // The node has refused, which says nothing about the task's port.
+            io::ErrorKind::ConnectionRefused => io::Error::new(io::ErrorKind::HostUnreachable, error),
+            _ => error,
+        })?;
         set_keepalive(&stream)?;
         let stream = connector
             .connect(workload::server_name(destination), wrap(stream))

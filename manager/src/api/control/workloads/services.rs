@@ -228,6 +228,10 @@ pub(crate) fn resolve(
     for member in &mut spec.networks {
         member.create &= GatedFeature::NamedNetworks.is_enabled(feature_version);
     }
+    if requested.dns_round_robin {
+        let enabled = GatedFeature::DnsRoundRobin.require(feature_version);
+        with.collect(enabled.map_err(Status::from))?;
+    }
     let mut addresses = requested.ports.iter().filter_map(PublishedPort::listen_address);
     if addresses.any(|address| address.is_unspecified()) {
         let enabled = GatedFeature::SingleFamilyPorts.require(feature_version);

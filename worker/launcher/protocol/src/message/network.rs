@@ -8,6 +8,9 @@ use std::net::{IpAddr, Ipv4Addr};
 /// and a path with a directory is not a valid authority.
 pub const WORKLOAD_API_PATH: &str = "/workload-api.sock";
 
+/// The gateway of a task's default route. It is the first address in the subnet of all tasks and services.
+pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 64, 0, 1);
+
 /// A task's configuration for the service mesh: its address, its DNS names and the destinations that it may
 /// reach.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,13 +20,14 @@ pub struct TaskNetworkConfig {
     pub address: Ipv4Addr,
     /// The address of the task's DNS server. The task can reach this address as soon as it starts.
     pub dns_server: Ipv4Addr,
-    /// The DNS names and addresses of the task's upstreams, which are the services that it connects to.
+    /// Entries of `/etc/hosts`, for names whose addresses never change.
     pub names: Vec<(String, Ipv4Addr)>,
     /// The destinations, in the cluster or external, to which the task may send UDP datagrams from the start.
     pub open: Vec<NetworkDestination>,
     /// Whether the task needs the service mesh to start, for example because it connects to other services.
-    /// The mesh needs a kernel with BPF. Without BPF, a task that does not need the mesh starts with only a
-    /// loopback interface. That task sees loopback addresses instead of its clients' addresses.
+    /// The mesh needs a kernel with BPF. Without BPF, a task that does not need the mesh starts in an isolated
+    /// network. That task sees loopback addresses instead of its clients' addresses. A launcher that has the mesh
+    /// sets this field before it passes the spec to a supervisor.
     pub required: bool,
     /// Whether the task gets the Workload API socket at [`WORKLOAD_API_PATH`].
     pub workload_api: bool,
@@ -35,7 +39,7 @@ pub struct TaskNetworkConfig {
 pub struct DnsResolverSettings {
     /// The fully qualified name of the task, if it has a domain name.
     pub qualified_name: Option<String>,
-    /// Additional DNS names that resolve to the task's own address.
+    /// Additional names of the task's own address. In the mesh, the DNS server resolves them instead.
     pub own_names: Vec<String>,
     /// Additional entries of `/etc/hosts`. They take precedence over the names of services.
     pub extra_hosts: Vec<(String, IpAddr)>,
