@@ -4,4 +4,5 @@
 pub(crate) mod application;
 pub(crate) mod authorize;
 pub(crate) mod connect;
+pub(crate) mod datagrams;
 mod http;

@@ -8,7 +8,7 @@ use crate::balancer::{Backend, LoadBalancer};
 use crate::budget;
 use crate::handover::ListenerHandle;
 use crate::handshake::WaitingClientConnection;
-use crate::host_socket::bind_addresses;
+use crate::host_socket::{UdpClient, bind_addresses};
 use crate::inbound::connect::ExternalClient;
 use crate::ipc::PortErrors;
 use crate::mesh::{ServiceMesh, accept_loop};
@@ -26,6 +26,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
+use tokio::io::Interest;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::task::JoinSet;
 use tokio::task::coop::consume_budget;
@@ -152,6 +153,7 @@ impl IngressProxy {
             let _runtime = self.mesh.threads.next_runtime().enter();
             if bind.port.is_udp() {
                 let (socket, registration) = self.mesh.listeners.bind_udp(at)?;
+                UdpClient::prepare(&socket)?;
                 let serving = serve_udp_port(socket, at, served, mesh, closed);
                 tokio::spawn(self.mesh.listeners.connections.track_future(serving));
                 Ok(registration)
@@ -315,15 +317,17 @@ async fn serve_udp_port(
             return;
         }
         // An error here refers to an earlier reply that could not be delivered.
-        let Ok((datagram, from)) = read_datagram(|buffer| socket.try_recv_from(buffer)) else {
+        let receive = || read_datagram(|buffer| UdpClient::receive(&socket, buffer));
+        let Ok((datagram, sender)) = socket.try_io(Interest::READABLE, receive) else {
             continue;
         };
+        let from = sender.address;
         let client = || budget::external_client(&mesh.table(), HostPort::new(at.port(), true), from.ip());
-        flows.dispatch(from, datagram, client, |received_datagrams| {
+        flows.dispatch(sender, datagram, client, |received_datagrams| {
             let (socket, balancer, mesh) = (socket.clone(), balancer.clone(), mesh.clone());
             async move {
                 let send_reply = move |datagram: &[u8]| {
-                    let _ = socket.try_send_to(datagram, from); // dropped if the send buffer is full
+                    let _ = sender.send(&socket, datagram); // dropped if the send buffer is full
                 };
                 let origin = ConnectionOrigin::External(ExternalClient::new(from.ip(), at));
                 let permit = received_datagrams.permit();

@@ -15,6 +15,7 @@ use crate::budget;
 use crate::inbound::application::ApplicationConnection;
 use crate::inbound::authorize::{InboundConnection, wait_for_table};
 use crate::inbound::connect::{ClientKind, ExternalClient};
+use crate::inbound::datagrams::ApplicationDatagrams;
 use crate::mesh::{ServiceMesh, accept_loop};
 use crate::routing_table::RoutingTable;
 use crate::threads;
@@ -41,7 +42,7 @@ use std::pin::pin;
 use std::str::FromStr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -492,7 +493,7 @@ async fn open_inbound(
     caller: &WorkloadIdentity,
     destination: TaskId,
     mesh: &ServiceMesh,
-) -> io::Result<Either<InboundConnection<ApplicationConnection>, InboundConnection<UdpSocket>>> {
+) -> io::Result<Either<InboundConnection<ApplicationConnection>, InboundConnection<ApplicationDatagrams>>> {
     // `ping_through_tunnel` relies on this check being the first.
     let table = mesh.table();
     let task_routes = table.task_routes(destination)?;

@@ -3,6 +3,7 @@
 use crate::budget;
 use crate::inbound::application::ApplicationConnection;
 use crate::inbound::connect::{self, ClientKind, ProxiedStreamEndpoint};
+use crate::inbound::datagrams::ApplicationDatagrams;
 use crate::inbound::http;
 use crate::mesh::ServiceMesh;
 use crate::metrics::PairMetrics;
@@ -20,7 +21,6 @@ use futures::FutureExt as _;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, Weak};
-use tokio::net::UdpSocket;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 use tokio_rustls::LazyConfigAcceptor;
@@ -187,25 +187,6 @@ pub(crate) trait TaskSocket: Sized {
     ) -> io::Result<Self>;
 }
 
-impl TaskSocket for UdpSocket {
-    const UDP: bool = true;
-
-    async fn open(
-        mesh: &ServiceMesh,
-        task: TaskId,
-        port: u16,
-        client: ClientKind,
-        _: PortAccess,
-    ) -> io::Result<Self> {
-        connect::connect_udp(
-            mesh.sockets.request(&mesh.runtime, task, client, true).await?,
-            task,
-            port,
-            client,
-        )
-    }
-}
-
 impl ServiceMesh {
     /// Opens a socket to a local task if its service's policy allows `caller`, which is a service name or
     /// `None` for an external client.
@@ -272,21 +253,21 @@ pub(crate) struct InboundConnection<S> {
     pub(crate) tls: Option<IngressCertificate>,
 }
 
-impl InboundConnection<UdpSocket> {
+impl InboundConnection<ApplicationDatagrams> {
     /// Relays datagrams without inspecting them.
     pub(crate) async fn relay(
-        mut self,
+        self,
         client: &mut impl udp::DatagramEndpoint,
         permit: &ConnectionPermit,
     ) -> io::Result<()> {
-        permit.watch_socket(&self.server);
+        let mut server = self.server.watched_by(permit);
         let listed = self.authorizer.would_allow_all();
         let _counted = self.authorizer.metrics().open_connection();
         let _open = self
             .authorizer
             .stats
             .record_allowed(self.authorizer.edge.clone(), listed);
-        udp::relay(client, &mut self.server, self.authorizer.connection_revoked()).await
+        udp::relay(client, &mut server, self.authorizer.connection_revoked()).await
     }
 }
 

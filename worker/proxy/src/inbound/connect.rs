@@ -212,25 +212,18 @@ pub async fn connect<F: Future<Output = io::Result<OwnedFd>>>(
     Err(failure.unwrap_or_else(|| io::ErrorKind::ConnectionRefused.into()))
 }
 
-/// Connects a UDP socket in a task's network namespace to a port of that task, so that the application sees
-/// the client's address.
+/// Connects a UDP socket in a task's network namespace to a port of that task. The application sees the address `from`, or
+/// an anonymous one.
 pub(crate) fn connect_udp(
     socket: OwnedFd,
     task: TaskId,
     port: u16,
-    client: ClientKind,
+    from: Option<IpAddr>,
 ) -> io::Result<UdpSocket> {
-    let task_address = IpAddr::V4(address::of_task(task));
-    // UDP does not reveal whether the application listens on IPv6, so always use IPv4, as nearly all do.
-    let visible_address = match client {
-        ClientKind::HealthCheck => task_address,
-        ClientKind::External {
-            source_address: visible_address,
-            ..
-        } => visible_address
-            .filter(IpAddr::is_ipv4)
-            .unwrap_or(ANONYMOUS_SOURCE.into()),
-        ClientKind::Task(address) => address.into(),
+    let visible_address = from.unwrap_or(ANONYMOUS_SOURCE.into());
+    let task_address = match visible_address {
+        IpAddr::V4(_) => IpAddr::V4(address::of_task(task)),
+        IpAddr::V6(_) => IpAddr::V6(ipv6::to_ipv6(address::of_task(task))),
     };
     let namespace_socket = TaskNamespaceSocket::new(&socket)?;
     namespace_socket.bind_source(visible_address)?;
@@ -240,7 +233,11 @@ pub(crate) fn connect_udp(
             &namespace_socket.address(address, port)?,
         )?)
     };
-    to(task_address).or_else(|_| to(Ipv4Addr::LOCALHOST.into()))?;
+    match to(task_address) {
+        // Outside the mesh, a task of release 0.1 has no address.
+        Err(_) if task_address.is_ipv4() => to(Ipv4Addr::LOCALHOST.into())?,
+        connected => connected?,
+    }
     UdpSocket::from_std(std::net::UdpSocket::from(socket))
 }
 
