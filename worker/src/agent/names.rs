@@ -4,7 +4,7 @@ use super::assignment::TaskAssignment;
 use super::start::expand_template;
 use bulkhead_launcher_protocol::message::DnsResolverSettings;
 use bulkhead_proto::{dns, wire};
-use bulkhead_proxy::Services;
+use bulkhead_proxy::{ServiceRoutes, Services};
 
 /// Returns a task's host name.
 pub(super) fn hostname(assignment: &TaskAssignment) -> String {
@@ -24,7 +24,9 @@ pub(super) fn own_names(assignment: &TaskAssignment, services: &Services) -> Vec
     let mut names = Vec::from_iter(dns::qualified_name(&hostname, &spec.domainname));
     names.extend([hostname, dns::slot_name(service, assignment.slot)]);
     let routes = services.get(service);
-    if !routes.is_some_and(|routes| routes.has_peer_replicas(service)) {
+    let has_peers =
+        |routes: &ServiceRoutes| routes.reachable_replicas(service) > usize::from(!assignment.is_one_off);
+    if !routes.is_some_and(has_peers) {
         names.push(service.clone());
         // In a network, the managers decide which aliases the service has.
         match routes.and_then(|routes| routes.aliases_for(service)) {
@@ -81,9 +83,14 @@ mod tests {
     use bulkhead_proxy::parse_services;
 
     fn names_of(hostname: &str, domainname: &str, replicas_in_network: u32) -> String {
+        names_of_task(hostname, domainname, replicas_in_network, false)
+    }
+
+    fn names_of_task(hostname: &str, domainname: &str, replicas_in_network: u32, is_one_off: bool) -> String {
         let mut assignment =
             TaskAssignment::try_from(wire_task(1, wire::DesiredState::Running)).expect("an assignment");
         assignment.service_name = "shop_db".into();
+        assignment.is_one_off = is_one_off;
         assignment.spec = wire::ServiceSpec {
             name: "shop_db".into(),
             stack: "shop".into(),
@@ -122,6 +129,11 @@ mod tests {
         assert_eq!(names_of("", "", 0), "shop-db-1 shop_db db");
         assert_eq!(names_of("", "", 1), "shop-db-1 shop_db db ledger");
         assert_eq!(names_of("", "", 3), "shop-db-1");
+    }
+
+    #[test]
+    fn one_off_task_leaves_the_service_name_to_the_only_replica() {
+        assert_eq!(names_of_task("", "", 1, true), "shop-db-1");
     }
 
     #[test]

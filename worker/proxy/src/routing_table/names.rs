@@ -20,9 +20,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 impl ServiceRoutes {
-    /// Returns whether this service, whose name is `own_name`, has several replicas that may connect to each other.
-    pub fn has_peer_replicas(&self, own_name: &str) -> bool {
-        self.allowed_sources.contains(own_name) && self.slots.len() > 1
+    /// Returns the number of replicas to which a task of this service, whose name is `own_name`, may connect.
+    pub fn reachable_replicas(&self, own_name: &str) -> usize {
+        if self.allowed_sources.contains(own_name) {
+            self.slots.len()
+        } else {
+            0
+        }
     }
 
     /// Returns the DNS aliases of this service for a client that shares a network with it.
