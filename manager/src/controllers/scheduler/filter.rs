@@ -34,6 +34,9 @@ pub(crate) struct PlacementRequest<'a> {
     /// The rejection reason that applies to every node if the task uses an object that another stack has not
     /// shared with its stack.
     missing_consent: Option<NodeRejectionReason>,
+    /// Whether the service's replicas are alone in their network, and some worker could connect them. A cluster without
+    /// such a worker has no traffic between tasks at all, and still runs the service.
+    can_connect_replicas: bool,
 }
 
 /// A placement constraint that is parsed once and then evaluated against every node.
@@ -52,7 +55,7 @@ impl<'a> PlacementRequest<'a> {
         } else {
             TaskSecretAccess::HasSecrets
         };
-        Some(Self {
+        let mut request = Self {
             service: cache::id(service)?,
             spec,
             is_one_off: false,
@@ -71,7 +74,18 @@ impl<'a> PlacementRequest<'a> {
                     command: share_command(kind, &name, &spec.stack),
                 }
             }),
-        })
+            can_connect_replicas: false,
+        };
+        let has_mesh = |node: &wire::Node| {
+            node.role().runs_tasks() && node.description.as_ref().is_some_and(|host| !host.no_mesh)
+        };
+        request.can_connect_replicas = !spec.global
+            && spec.replicas > 1
+            && spec.networks.iter().any(|network| network.optional)
+            && state
+                .all::<wire::Node>()
+                .any(|node| has_mesh(node) && request.allows(node));
+        Some(request)
     }
 
     /// Returns the node that hosts one of the task's volumes, which is the only node that can run it.
@@ -244,7 +258,7 @@ fn static_reasons<'r>(
         )
         .chain(request.missing_consent.clone())
         .chain(platform_reasons(node, request))
-        .chain(missing_features(node, request.spec))
+        .chain(missing_features(node, request))
 }
 
 /// Returns the reasons why the node's platform does not suit the service or its image.
@@ -270,10 +284,13 @@ fn platform_reasons(
 /// does not count as needed: the worker runs the task without it.
 fn missing_features<'r>(
     node: &'r wire::Node,
-    spec: &'r wire::ServiceSpec,
+    request: &'r PlacementRequest<'_>,
 ) -> impl Iterator<Item = NodeRejectionReason> + 'r {
+    let spec: &'r wire::ServiceSpec = request.spec;
+    // A task whose volume is already on a node has no alternative.
+    let connects_replicas = request.can_connect_replicas && request.volume_node().is_none();
     let descriptions = node.description.iter();
-    descriptions.flat_map(|description| {
+    descriptions.flat_map(move |description| {
         let limit = spec.limit.unwrap_or_default();
         let limits = [
             ("cpu", description.no_cpu_limit && limit.cpu_millis > 0),
@@ -282,7 +299,7 @@ fn missing_features<'r>(
         ];
         let limits = limits.into_iter().filter(|(_, lacks)| *lacks);
         let has_clients = policy::callers(spec).next().is_some();
-        let has_peers = spec.networks.iter().any(|network| !network.optional);
+        let has_peers = connects_replicas || spec.networks.iter().any(|network| !network.optional);
         let uses_mesh = !spec.upstreams.is_empty() || has_clients || has_peers;
         let needs_proxy = uses_mesh || !spec.egress.is_empty() || spec.workload_api || spec.cluster_api;
         let first = description.min_published_port;

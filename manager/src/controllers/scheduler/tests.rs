@@ -113,6 +113,33 @@ fn scheduler_skips_rootless_nodes_for_tasks_that_need_privileged_ports_or_resour
     );
 }
 
+#[test]
+fn replicas_that_share_a_network_avoid_rootless_workers_if_another_worker_can_connect_them() {
+    let mut rootless = node(1, 1_000);
+    rootless.description.as_mut().expect("a description").no_mesh = true;
+    for (replicas, has_other_worker, suits) in [(2, true, false), (1, true, true), (2, false, true)] {
+        let mut nodes = vec![rootless.clone()];
+        nodes.extend(has_other_worker.then(|| node(2, 1_000)));
+        let cache = ClusterFixture {
+            nodes,
+            services: vec![],
+            tasks: vec![],
+        }
+        .cache();
+        let spec = wire::ServiceSpec {
+            replicas,
+            networks: vec![wire::NetworkMember {
+                optional: true,
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        let request =
+            super::filter::PlacementRequest::new(cache.state(), &[9; 16], &spec).expect("a valid id");
+        assert_eq!(request.suits(&rootless), suits, "{replicas} {has_other_worker}");
+    }
+}
+
 pub(super) struct ClusterFixture {
     pub(super) nodes: Vec<wire::Node>,
     pub(super) services: Vec<wire::Service>,
