@@ -1,6 +1,6 @@
 //! Clients and servers that measure a network path, whichever system forwards its traffic.
 //!
-//! A task has only a loopback interface. The clients and servers therefore run in the network namespaces of
+//! The host has no route to a task. The clients and servers therefore run in the network namespaces of
 //! tasks, so that the same code measures Bulkhead and its peers.
 
 mod iperf;
