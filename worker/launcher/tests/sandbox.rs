@@ -79,7 +79,7 @@ fn task_starts_with_exactly_the_specified_environment() {
         (&json!("/srv"), &json!("probe-host"), &json!(1))
     );
     assert_eq!(report["processes"], json!([1]));
-    assert_eq!(report["groups"], json!([]));
+    assert_eq!(report["groups"], json!([1001]));
     let status = &report["status"];
     for set in ["CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb"] {
         assert_eq!(status[set], "0000000000000000", "{set}");

@@ -54,7 +54,12 @@ pub(super) fn become_task_user(
     })?;
     let root_capabilities = root_capabilities.unwrap_or(CapabilitySet::empty());
     empty_bounding_set(root_capabilities)?;
-    change_ids(user.uid, user.gid, &user.groups)?;
+    // As after a login, the primary group is also a supplementary one.
+    let mut groups = user.groups.clone();
+    if !groups.contains(&user.gid) {
+        groups.push(user.gid);
+    }
+    change_ids(user.uid, user.gid, &groups)?;
     drop_all_except(match user.uid {
         0 => root_capabilities,
         _ => CapabilitySet::empty(),

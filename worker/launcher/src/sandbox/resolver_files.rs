@@ -41,7 +41,10 @@ pub(super) fn generate(spec: &TaskSpec) -> (String, String) {
             // As in Docker, `ndots:0` makes resolvers try a service's name before they append a search domain.
             |network| format!("nameserver {}\noptions ndots:0\n", network.dns_server),
         );
-        ("127.0.0.1\tlocalhost\n::1\tlocalhost\n".to_owned(), resolver)
+        (
+            "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n".to_owned(),
+            resolver,
+        )
     };
 
     for (name, address) in &settings.extra_hosts {
