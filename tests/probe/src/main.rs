@@ -10,6 +10,7 @@
 
 mod call;
 mod calls;
+mod container;
 mod download;
 mod idle;
 mod inspect;
@@ -28,7 +29,7 @@ use std::time::Duration;
 const USAGE: &str = "usage: bulkhead-probe serve [--port N | --dual-stack] | accept | download | call NAME:PORT[/PATH]... | inspect | syscalls | env | copy | show PATH... | fail PATH | exit CODE | crash |
        keep DIR [WORD] | deep DIR LEVELS | dial ABSTRACT-SOCKET | sleep [SECONDS] | hog-memory | fork-bomb [SECONDS] | log LINES | lines LENGTH COUNT | reopen | ignore-term |
        threads COUNT | replace-directory PATH | hold-memory MIB | load MIB | leak PATH | tamper PATH... | chown ID PATH | setuid DIR | hog-disk DIR
-       grow PATH KIB | ledger-store FILE | ledger-web NAME:PORT FLAW";
+       grow PATH KIB | ledger-store FILE | ledger-web NAME:PORT FLAW | stdin | reopen-terminal | reopen-as-user | run-copy PATH | cat PATH...";
 
 fn main() {
     // Record the inherited descriptors before opening anything else.
@@ -107,6 +108,11 @@ fn main() {
             let id = u32::try_from(number(2, 0)).ok();
             std::os::unix::fs::chown(text(3), id, id).expect("change the owner");
         }
+        Some("stdin") => container::describe_stdin(),
+        Some("reopen-terminal") => container::reopen_terminal(),
+        Some("reopen-as-user") => container::reopen_as_user(),
+        Some("run-copy") => container::run_copy(&text(2)),
+        Some("cat") => container::print_files(&arguments[2..]),
         Some("setuid") => setuid::attempt_all(Path::new(&text(2))),
         Some("hog-disk") => keep::hog_disk(Path::new(&text(2))),
         Some("grow") => keep::grow(Path::new(&text(2)), number(3, 1)),

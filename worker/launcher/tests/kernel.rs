@@ -1,6 +1,8 @@
 //! Behavior that depends on the kernel version. `tests/guest/kernel.sh` also runs these tests on Linux 6.1.
 #![allow(clippy::unwrap_used, reason = "a test fails when a step fails")]
 
+#[path = "kernel/container.rs"]
+mod container;
 mod support;
 
 use bulkhead_launcher_protocol::message::{ExitCause, SandboxMode, TaskNetworkConfig, TaskSpec};
@@ -34,6 +36,8 @@ fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
     rootless::repeat(&[
         "task_with_an_address_has_eth0",
         "main_process_of_a_task_can_create_threads",
+        "container::sys_describes_the_cpus_and_the_tasks_interfaces_but_no_devices",
+        "container::streams_work_as_under_docker",
         "startup_sandbox_check_passes_and_cleans_up_after_itself",
         "writable_root_file_system_allows_replacing_a_directory_of_the_image",
         "root_user_cannot_modify_system_directories_even_if_the_root_file_system_is_writable",
