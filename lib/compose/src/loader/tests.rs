@@ -501,3 +501,20 @@ fn stack_that_repeats_a_large_part_is_rejected() {
         );
     }
 }
+
+#[test]
+fn idioms_of_public_compose_files_equal_their_plain_forms() {
+    let specs = |keys: &str| {
+        let application = super::read_document(&format!("services: {{web: {{image: 'a:1', {keys}}}}}"));
+        assert_eq!(application.errors, [], "{keys}");
+        build_specs("shop", &application).services
+    };
+    for (idiom, plain) in [
+        ("deploy: {restart_policy: {condition: always}}", "restart: always"),
+        ("deploy: {restart_policy: {condition: 'no'}}", "restart: 'no'"),
+        ("volumes: ['/dev/urandom:/dev/random:ro']", "volumes: []"),
+        ("working_dir: /app/", "working_dir: /app"),
+    ] {
+        assert_eq!(specs(idiom), specs(plain), "{idiom}");
+    }
+}

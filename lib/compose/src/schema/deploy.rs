@@ -1,7 +1,9 @@
 //! The keys under a service's `deploy`: replicas, placement, resources, and how tasks are replaced.
 
 use bulkhead_proto::constraint::{self, PlacementConstraint};
-use bulkhead_proto::wire::{GenericResource, Resources, RestartPolicy, ServiceSpec, UpdatePolicy};
+use bulkhead_proto::wire::{
+    GenericResource, Resources, RestartCondition, RestartPolicy, ServiceSpec, UpdatePolicy,
+};
 use serde_json::{Value, json};
 
 use crate::finding::StackFileFindingKind;
@@ -168,11 +170,24 @@ const DISCRETE_RESOURCE: &[SchemaKey<GenericResource>] = &[
 ];
 
 pub(crate) const RESTART: &[SchemaKey<RestartPolicy>] = &[
-    SchemaKey::<RestartPolicy>::field(
-        "condition",
-        Word(RESTART_CONDITION, |object| &mut object.condition),
-    )
-    .note("none, on-failure or any"),
+    SchemaKey::<RestartPolicy>::custom("condition", |reader, node, to| {
+        let condition = match node.text() {
+            Some("always" | "unless-stopped") => Some(RestartCondition::Any.into()),
+            Some("no") => Some(RestartCondition::None.into()),
+            _ => reader.one_of(node, RESTART_CONDITION),
+        };
+        to.condition = condition.unwrap_or(to.condition);
+        reader.show(
+            "condition",
+            condition.map(|number| RESTART_CONDITION.word(number)),
+        );
+    })
+    .note("none, on-failure or any; as under Compose, also no, always and unless-stopped")
+    .export(|object| {
+        (object.condition != 0)
+            .then(|| RESTART_CONDITION.word(object.condition))
+            .into()
+    }),
     SchemaKey::field("delay", Time(|object| &mut object.delay_ms)),
     SchemaKey::field("max_attempts", Number(|object| &mut object.max_attempts)),
     SchemaKey::<RestartPolicy>::field("window", Time(|object| &mut object.window_ms))

@@ -307,8 +307,16 @@ impl MountSpec {
         if is_time_zone && !read_only {
             reader.note(format!("{target} is mounted read-only"));
         }
-        // The managers would suggest a grant for any host path in the spec.
-        if is_time_zone || report_bind_mount(reader, location, source, read_only) {
+        if (source, target) == ("/dev/urandom", "/dev/random") {
+            let help = "remove it: since Linux 5.6, /dev/random does not block either";
+            reader.add(
+                StackFileFindingKind::Ignored,
+                location,
+                "this mount has no effect",
+                help,
+            );
+        } else if is_time_zone || report_bind_mount(reader, location, source, read_only) {
+            // The managers would suggest a grant for any host path in the spec.
             ServiceMount::Host(mount).add_to(&mut to.spec);
         }
         json!({ "kind": "host", "source": source, "target": target, "read_only": read_only })
