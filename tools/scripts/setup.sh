@@ -4,7 +4,7 @@
 # for rootless clusters, `jq`, for the example provider, `openssl`, as an independent TLS client, and `busybox`, for an image.
 # `demo` adds the demo's dependencies. `guest` adds QEMU and the tools that tests/guest/kernel.sh needs.
 # `package` adds the tools for `make package`, and `lint` rustfmt and clippy.
-# `hosts`, `applications`, `monitoring`, `dashboard`, `interop`, `rotation`, `tuf` and `fuzz` add the tools for those suites of `make test-full`,
+# `hosts`, `applications`, `monitoring`, `dashboard`, `interop`, `rotation`, `tuf`, `templates` and `fuzz` add the tools for those suites of `make test-full`,
 # without starting Prometheus as a service. `applications` also updates the package index from which its images are built.
 # `deployments` and `wordpress` do the same for their suites.
 # `bench` adds the load generators and peers for `make bench`, without starting their services. Debian does not package Nomad.
@@ -106,6 +106,9 @@ fi
 if [ "${1:-}" = tuf ]; then
     command -v faketime >/dev/null || missing+=(faketime)
     python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
+fi
+if [ "${1:-}" = templates ]; then
+    /usr/bin/python3 -c 'import yaml' 2>/dev/null || missing+=(python3-yaml)
 fi
 if [ "${1:-}" = fuzz ]; then # libFuzzer is written in C++
     command -v c++ >/dev/null || missing+=(g++)

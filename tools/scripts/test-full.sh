@@ -7,7 +7,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 # The suites with debug binaries come first, because the optimized build takes half an hour on two CPUs.
-SUITES=(test lint upgrade rotation commands volumes chaos scenarios explore groups interop tuf applications deployments wordpress monitoring dashboard kernels nfs mutants fuzz compose compose-v2 hosts os soak)
+SUITES=(test lint upgrade rotation commands volumes chaos scenarios explore groups interop tuf templates applications deployments wordpress monitoring dashboard kernels nfs mutants fuzz compose compose-v2 hosts os soak)
 # The exit code of a suite that cannot run, as in Automake.
 SKIPPED=77
 
@@ -124,6 +124,18 @@ suite_tuf() {
     setup tuf
     build
     BULKHEAD_BIN=$debug bash tools/scripts/test-tuf.sh "$TUF_SUITE"
+}
+
+suite_templates() {
+    [ -n "${DOKPLOY_TEMPLATES:-}" ] || skip "DOKPLOY_TEMPLATES, a checkout of Dokploy/templates"
+    [ -n "${COOLIFY:-}" ] || skip "COOLIFY, a checkout of coollabsio/coolify"
+    [ -n "${COMPOSE_SPEC:-}" ] || skip "COMPOSE_SPEC, a checkout of compose-spec/compose-spec"
+    ${COMPOSE:-docker compose} version || skip "Compose v2 or later, as 'docker compose' or in COMPOSE"
+    need_root
+    setup networks templates
+    build
+    python3 tests/templates/schema_keys.py "$COMPOSE_SPEC/schema/compose-spec.json" lib/compose/src/key_reference/examples.txt
+    BULKHEAD_BIN=$debug bash tests/templates/templates.sh "$DOKPLOY_TEMPLATES" "$COOLIFY" "$target/templates"
 }
 
 suite_applications() {
