@@ -8,8 +8,8 @@ const SHOP: &str = r#"
 services:
   front:
     image: web:1
-    ports: ["8080:80"]
-    networks: [default, meeting]
+    ports: ["8080:80", "80"]
+    networks: [default, meeting, spine]
     depends_on: [api]
     secrets: [key]
     deploy: {update_config: {monitor: 100ms}}
@@ -21,6 +21,7 @@ services:
       update_config: {order: start-first, failure_action: rollback, monitor: 1s}
 networks:
   meeting: {external: true}
+  spine: {name: spine}
 secrets:
   key: {file: key.txt}
 "#;
@@ -101,7 +102,14 @@ fn stacks_are_deployed_atomically_and_their_services_can_connect_and_roll_back()
         .assert_contains("meeting");
     assert_eq!(cluster.ok("service ls -q"), "");
     cluster.ok("network create meeting");
-    cluster.ok("stack deploy -c shop.yml shop");
+    let deployed = cluster.ok("stack deploy -c shop.yml shop");
+    let assigned = deployed
+        .lines()
+        .find_map(|line| line.split_once("assigned port ")?.1.parse().ok());
+    let assigned = assigned.expect(&deployed);
+    eventually("the assigned port responds", || {
+        cluster.get("worker-2", assigned, "/health")
+    });
     cluster.ok("stack plan -c shop.yml shop"); // a nonzero exit code would mean pending changes
     wait_for_response(&cluster, "api:80/health", "ok");
     wait_for_response(&cluster, "late_stock:80/health", "no such name");
