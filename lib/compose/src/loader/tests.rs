@@ -518,3 +518,10 @@ fn idioms_of_public_compose_files_equal_their_plain_forms() {
         assert_eq!(specs(idiom), specs(plain), "{idiom}");
     }
 }
+
+#[test]
+fn empty_driver_options_of_a_volume_are_accepted() {
+    let text =
+        "{services: {web: {image: 'a:1'}}, volumes: {v: {driver_opts: {type: '', o: '', device: ''}}}}";
+    assert_eq!(super::read_document(text).errors, []);
+}

@@ -140,7 +140,7 @@ fn volume_options(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut Re
     for (name, _, location) in reader.pairs(node) {
         match &*name {
             "type" | "size" => {}
-            "device" if is_tmpfs => {}
+            "device" if is_tmpfs || to.option("device").is_empty() => {}
             "o" if is_tmpfs => report_tmpfs_options(reader, &location, to.option("o")),
             "o" => {
                 let mut options = to.option("o").split(',');
