@@ -6,7 +6,8 @@
 mod change;
 mod events;
 mod logs;
-mod spec;
+mod remove;
+mod service;
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
@@ -14,16 +15,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bulkhead_client::connection::ApiConnection;
-use bulkhead_docker_api::response::{DistributionInspect, SystemInfo};
+use bulkhead_docker_api::response::{DistributionInspect, ImageInspect, SystemInfo};
+use bulkhead_docker_api::service::name_secrets;
 use bulkhead_docker_api::view::NoReachableAddresses;
 use bulkhead_docker_api::{
-    ApiError, Body, ClusterStateReader, DockerObject, QueryParameters, find_by_selector, handle_get,
-    json_body, kind_for_segment, path_segments, serve, url_decode, view,
+    ApiError, Body, ClusterStateReader, DockerObject, QueryParameters, handle_get, inspect, json_body,
+    kind_for_segment, list_filtered, path_segments, serve, url_decode, view,
 };
 use bulkhead_oci::short_image_name;
 use bulkhead_platform::net::limiter::{
     ACCEPT_RETRY_DELAY, Account, Client, ConnectionLimiter, ConnectionPermit, Resources,
 };
+use bulkhead_proto::object::StateObject;
 use bulkhead_proto::wire::{ClusterStatus, Kind, ListRequest, Secret};
 use bytes::Bytes;
 use clap::Subcommand;
@@ -134,6 +137,12 @@ struct DockerClientSession {
     allow_changes: bool,
 }
 
+impl DockerClientSession {
+    async fn get<T: StateObject + Default>(&self, id: &str) -> Result<T, ApiError> {
+        self.connection.lock().await.get(id).await.map_err(api_error)
+    }
+}
+
 /// Reserves a slot for a new connection in the connection limiter, which accounts it to the client's process.
 fn admit(limiter: &ConnectionLimiter, client: &UnixStream) -> Option<Arc<ConnectionPermit>> {
     // Processes in another pid namespace have no pid here, and share one account.
@@ -154,11 +163,12 @@ fn api_error(error: CliError) -> ApiError {
     let message = format!("{}; {}", error.reason(), error.help());
     match error.code() {
         Code::NotFound => ApiError::NotFound(message),
-        Code::NameTaken | Code::InUse => ApiError::Conflict(message),
+        Code::NameTaken | Code::InUse | Code::OtherOwner => ApiError::Conflict(message),
         Code::BadField | Code::Invalid | Code::OverLimit | Code::UnknownReference => {
             ApiError::BadRequest(message)
         }
-        Code::Denied => ApiError::Forbidden(message),
+        Code::Unsupported => ApiError::NotImplemented(message),
+        Code::Denied | Code::NotShared => ApiError::Forbidden(message),
         Code::Conflict => ApiError::OutOfSequence(error.reason().to_string()),
         _ => ApiError::Unavailable(message),
     }
@@ -177,7 +187,7 @@ impl ClusterStateReader for DockerClientSession {
         };
         let items = connection.list(request).await.map_err(api_error)?;
         let secrets: Vec<Secret> = match kind {
-            Kind::Service => connection.all().await.map_err(api_error)?,
+            Kind::Service | Kind::Task => connection.all().await.map_err(api_error)?,
             _ => Vec::new(),
         };
         let mut objects: Vec<DockerObject> = items
@@ -185,9 +195,7 @@ impl ClusterStateReader for DockerClientSession {
             .filter_map(|item| view::object(item, &status, &NoReachableAddresses))
             .collect();
         for object in &mut objects {
-            if let DockerObject::Service(service) = object {
-                view::name_secrets(&mut service.spec, &secrets);
-            }
+            name_secrets(object, &secrets);
         }
         Ok(objects)
     }
@@ -215,7 +223,7 @@ async fn handle_request(
     request: Request<Incoming>,
 ) -> Result<(StatusCode, Body), ApiError> {
     let path = request.uri().path().to_owned();
-    let query = QueryParameters::parse(request.uri().query().unwrap_or_default());
+    let query = QueryParameters::parse(request.uri().query().unwrap_or_default())?;
     if ![Method::GET, Method::HEAD].contains(request.method()) {
         if !session.allow_changes {
             let message = "this socket is read-only: start it with 'bulkhead api docker --allow-changes', or use 'bulkhead service update' and 'bulkhead stack deploy'";
@@ -225,29 +233,50 @@ async fn handle_request(
     }
     let body = match path_segments(&path)[..] {
         ["_ping"] => Full::new(Bytes::from_static(b"OK")).boxed_unsync(),
-        ["events"] => events::stream(&mut *session.connection.lock().await, query)
-            .await
-            .map_err(api_error)?,
+        ["events"] => events::stream(&mut *session.connection.lock().await, query).await?,
         [kind @ ("services" | "tasks"), selector, "logs"] => {
             let kind = kind_for_segment(kind).expect("services and tasks can be listed");
-            let objects = session.list(kind).await?;
-            let object = find_by_selector(&objects, selector)
-                .ok_or_else(|| ApiError::NotFound(format!("{selector} not found")))?;
-            logs::stream(&mut *session.connection.lock().await, object, query)
-                .await
-                .map_err(api_error)?
+            let object = inspect(session, kind, selector).await?;
+            logs::stream(&mut *session.connection.lock().await, &object, query).await?
+        }
+        // The managers list configs without their content.
+        ["configs"] => {
+            query.allow(&["filters"])?;
+            let mut configs = Vec::new();
+            for listed in list_filtered(session, Kind::Config, &query).await? {
+                match session.get(listed.id()).await {
+                    Err(ApiError::NotFound(_)) => {}
+                    config => configs.push(view::config(&config?)),
+                }
+            }
+            json_body(&configs)
         }
         ["configs", selector] => {
-            // Inspecting a single config includes its content.
-            let mut connection = session.connection.lock().await;
-            json_body(&view::config(
-                &connection.get(&url_decode(selector)).await.map_err(api_error)?,
-            ))
+            query.allow(&[])?;
+            let listed = inspect(session, Kind::Config, selector).await?;
+            json_body(&view::config(&session.get(listed.id()).await?))
         }
-        ["distribution", .., "json"] => json_body(&distribution(session, &path).await?),
+        ["images", ref name @ .., "json"] if !name.is_empty() => {
+            query.allow(&[])?;
+            json_body(&Box::pin(inspect_image(session, &url_decode(&name.join("/")))).await?)
+        }
+        ["distribution", .., "json"] => {
+            query.allow(&[])?;
+            json_body(&distribution(session, &path).await?)
+        }
         _ => handle_get(session, &path, &query).await?,
     };
     Ok((StatusCode::OK, body))
+}
+
+async fn inspect_image(session: &DockerClientSession, name: &str) -> Result<ImageInspect, ApiError> {
+    let mut connection = session.connection.lock().await;
+    let stack = OwnerStackArgs::default()
+        .image_stack(&mut connection)
+        .await
+        .map_err(api_error)?;
+    let image = image::find(&mut connection, &stack, short_image_name(name)).await;
+    Ok(view::image_details(&image.map_err(api_error)?))
 }
 
 /// Resolves an image name to its digest. The Docker CLI requests this before it creates a service.

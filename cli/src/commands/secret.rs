@@ -257,7 +257,7 @@ async fn trace(app: &mut CliInvocation<'_>, secret: &str, filters: &FilterArgs) 
 
 /// Stores a secret and returns its ID. With `replace`, it replaces the secret of that name, unless the value
 /// is unchanged.
-pub(crate) async fn store(
+async fn store(
     connection: &mut ApiConnection,
     (name, labels): (&str, &[Label]),
     value: &Zeroizing<Vec<u8>>,
@@ -279,7 +279,11 @@ fn create_request((name, labels): (&str, &[Label]), value: &[u8], replace: bool)
     }
 }
 
-async fn send(connection: &mut ApiConnection, request: CreateSecretRequest) -> Result<Vec<u8>, CliError> {
+/// Sends a request that stores a secret, and returns the ID of the secret.
+pub(crate) async fn send(
+    connection: &mut ApiConnection,
+    request: CreateSecretRequest,
+) -> Result<Vec<u8>, CliError> {
     let subject = format!("secret {}", request.name);
     let response = connection
         .change(&subject, request, Control::create_secret)

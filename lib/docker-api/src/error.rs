@@ -1,5 +1,7 @@
 //! The errors that the API returns to clients.
 
+use std::fmt::Display;
+
 use http::StatusCode;
 
 /// An error response. The variant selects the HTTP status, and Docker's clients display the message.
@@ -17,9 +19,9 @@ pub enum ApiError {
     /// The name is taken, or the object is in use (409).
     #[error("{0}")]
     Conflict(String),
-    /// The object changed after the client read it (500). Docker's clients recognize this case by the prefix
+    /// The object changed after the client read it (500). Docker's clients recognize this case by the end
     /// of the message.
-    #[error("update out of sequence: {0}")]
+    #[error("{0}: update out of sequence")]
     OutOfSequence(String),
     /// Bulkhead does not support this part of the API (501).
     #[error("{0}")]
@@ -30,6 +32,20 @@ pub enum ApiError {
 }
 
 impl ApiError {
+    /// Returns the error for a field of the body, such as `TaskTemplate.Placement`.
+    pub fn field(path: &str, problem: impl Display) -> Self {
+        Self::BadRequest(format!("{path}: {problem}"))
+    }
+
+    /// Returns the error for a query parameter.
+    pub fn parameter(name: &str, problem: impl Display) -> Self {
+        Self::BadRequest(format!("invalid parameter '{name:.80}': {problem}"))
+    }
+
+    pub(crate) fn filter(name: &str, problem: impl Display) -> Self {
+        Self::BadRequest(format!("invalid filter '{name:.80}': {problem}"))
+    }
+
     /// Returns the HTTP status of the response.
     pub fn status(&self) -> StatusCode {
         match self {

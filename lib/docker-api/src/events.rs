@@ -3,6 +3,7 @@
 use bulkhead_proto::object::noun;
 use bulkhead_proto::wire::{Event, Kind, event::Change};
 
+use crate::error::ApiError;
 use crate::query::QueryParameters;
 use crate::response::{EventActor, EventAttributes, EventMessage};
 use crate::{server, view};
@@ -16,6 +17,12 @@ pub const KINDS: [Kind; 6] = [
     Kind::Config,
     Kind::Volume,
 ];
+
+/// Rejects the parameters and filters that the stream would not apply.
+pub fn check_query(query: &QueryParameters) -> Result<(), ApiError> {
+    query.allow(&["since", "until", "filters"])?;
+    query.allow_filters(&[&["type", "event", "scope"][..], &KINDS.map(noun)].concat())
+}
 
 /// Encodes an event as one line of JSON. The result is empty if the query's filters exclude the event.
 pub fn encode(event: &Event, query: &QueryParameters) -> Vec<u8> {
@@ -95,7 +102,7 @@ mod tests {
             (r#"{"service":["db"]}"#, false),
             (r#"{"network":["web"]}"#, false),
         ] {
-            let query = QueryParameters::parse(&format!("filters={filters}"));
+            let query = QueryParameters::parse(&format!("filters={filters}")).expect("valid");
             assert_eq!(matches_filters(&event, &query), expected, "{filters}");
         }
     }

@@ -2,11 +2,11 @@
 
 use serde::Serialize;
 
-use crate::query::url_decode;
 use crate::response::{
     DockerNetwork, DockerVolume, ImageSummary, Labels, SwarmConfig, SwarmNode, SwarmSecret, SwarmService,
     SwarmTask,
 };
+use crate::shape::{flag, text};
 
 /// A cluster object in Docker's format.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -37,22 +37,23 @@ impl DockerObject {
         }
     }
 
-    /// Returns the name, which is empty for a task or an image.
+    /// Returns the name, which is empty for an image.
     pub fn name(&self) -> &str {
         match self {
-            Self::Service(service) => &service.spec.name,
+            Self::Service(service) => text(&service.spec["Name"]),
             Self::Node(node) => &node.description.hostname,
             Self::Network(network) => &network.name,
             Self::Secret(secret) => &secret.spec.name,
             Self::Config(config) => &config.spec.name,
             Self::Volume(volume) => &volume.name,
-            Self::Task(_) | Self::Image(_) => "",
+            Self::Task(task) => &task.name,
+            Self::Image(_) => "",
         }
     }
 
     pub(crate) fn labels(&self) -> &Labels {
         match self {
-            Self::Service(service) => &service.spec.labels,
+            Self::Service(service) => &service.labels,
             Self::Task(task) => &task.labels,
             Self::Node(node) => &node.spec.labels,
             Self::Network(network) => &network.labels,
@@ -81,31 +82,37 @@ impl DockerObject {
         Some(node)
     }
 
-    /// Returns the network, or `None` for another kind of object.
-    pub(crate) fn as_network(&self) -> Option<&DockerNetwork> {
-        let Self::Network(network) = self else { return None };
-        Some(network)
-    }
-
-    /// Returns the volume, or `None` for another kind of object.
-    pub(crate) fn as_volume(&self) -> Option<&DockerVolume> {
-        let Self::Volume(volume) = self else { return None };
-        Some(volume)
-    }
-
-    /// Returns the image, or `None` for another kind of object.
-    pub(crate) fn as_image(&self) -> Option<&ImageSummary> {
-        let Self::Image(image) = self else { return None };
-        Some(image)
+    /// Returns whether the object is a service or task with a terminal.
+    pub fn has_terminal(&self) -> bool {
+        let template = self
+            .as_service()
+            .map(|service| &service.spec["TaskTemplate"])
+            .or(self.as_task().map(|task| &task.spec));
+        template.is_some_and(|template| flag(&template["ContainerSpec"]["TTY"]))
     }
 }
 
-/// Finds an object by its ID, its name or a unique prefix of its ID. `selector` is URL-encoded.
-pub fn find_by_selector<'a>(objects: &'a [DockerObject], selector: &str) -> Option<&'a DockerObject> {
-    let selector = url_decode(selector);
-    let exact_match = objects
+/// Finds an object by its ID, its name or a unique prefix of its ID. The name of a service matches in any case.
+pub(crate) fn find_by_selector<'a>(objects: &'a [DockerObject], selector: &str) -> Option<&'a DockerObject> {
+    let is_named = |object: &DockerObject| match object.as_service() {
+        Some(_) => object.name().eq_ignore_ascii_case(selector),
+        None => object.name() == selector,
+    };
+    find(objects, selector, |object| object.id().to_owned(), is_named)
+}
+
+/// Finds the object with the ID `selector`, or else the one that `is_named`, or else the only one whose ID starts with it.
+pub(crate) fn find<'a, T>(
+    objects: &'a [T],
+    selector: &str,
+    id: impl Fn(&T) -> String,
+    is_named: impl Fn(&T) -> bool,
+) -> Option<&'a T> {
+    let mut by_prefix = objects
         .iter()
-        .find(|object| object.id() == selector || object.name() == selector);
-    let mut prefix_matches = objects.iter().filter(|object| object.id().starts_with(&selector));
-    exact_match.or_else(|| prefix_matches.next().filter(|_| prefix_matches.next().is_none()))
+        .filter(|object| !selector.is_empty() && id(object).starts_with(selector));
+    let only = by_prefix.next().filter(|_| by_prefix.next().is_none());
+    only.filter(|object| id(object) == selector)
+        .or_else(|| objects.iter().find(|object| is_named(object)))
+        .or(only)
 }

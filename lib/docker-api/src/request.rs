@@ -1,178 +1,202 @@
-//! The request bodies of the Docker Engine API, with the type and field names of Docker's API reference.
-//!
-//! Unknown fields are ignored. A field that is `null` or has the wrong JSON type is treated as absent, except in a
-//! service's placement.
-
-mod lenient;
-pub(crate) mod service;
+//! Parses the requests for secrets, configs, networks, volumes and nodes. [`crate::service`] has those for services.
 
 use std::fmt;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bulkhead_proto::wire::{Availability, Label};
-use serde::Deserialize;
+use bulkhead_proto::wire::{
+    Availability, CreateVolumeRequest, DockerNetworkFlags, Label, Network, Node, UpdateNodeRequest,
+};
 use serde_json::Value;
 use zeroize::Zeroizing;
 
-use crate::TEMPLATE_ENGINE;
 use crate::error::ApiError;
-pub use lenient::{JsonObject, parse};
+use crate::shape::Shape::{self, Flag, Object, Pairs, Text, Unsupported, Word};
+use crate::shape::{flag, labels, text};
+use crate::{STACK_LABEL, TEMPLATE_ENGINE, view};
 
-/// The name and labels of an object to create or update.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-pub struct NameAndLabels {
-    #[serde(deserialize_with = "lenient::or_default")]
-    name: String,
-    #[serde(deserialize_with = "lenient::or_default")]
-    labels: JsonObject,
+const FINAL_VALUE: Shape = Unsupported("send the final value in Data");
+const NO_DRIVER: Shape = Object(&[("Name", FINAL_VALUE), ("Options", FINAL_VALUE)]);
+const SECRET: Shape = Object(&[
+    ("Name", Text),
+    ("Labels", Pairs),
+    ("Data", Text),
+    ("Driver", NO_DRIVER),
+    ("Templating", NO_DRIVER),
+]);
+const CONFIG: Shape = Object(&[
+    ("Name", Text),
+    ("Labels", Pairs),
+    ("Data", Text),
+    (
+        "Templating",
+        Object(&[
+            ("Name", Word(&[TEMPLATE_ENGINE])),
+            ("Options", Unsupported("remove them")),
+        ]),
+    ),
+]);
+
+const OWN_ADDRESSES: Shape = Unsupported("the cluster assigns all addresses");
+const NETWORK: Shape = Object(&[
+    ("Name", Text),
+    ("Labels", Pairs),
+    ("CheckDuplicate", Flag), // as in Swarm, names are always unique
+    ("Driver", Word(&["overlay"])),
+    ("Scope", Word(&["swarm"])),
+    ("Internal", Flag),
+    ("Attachable", Flag),
+    ("EnableIPv6", Flag),
+    ("Options", Pairs),
+    ("Ingress", Unsupported("published ports need no network")),
+    (
+        "IPAM",
+        Object(&[
+            ("Driver", Word(&["default"])),
+            ("Config", OWN_ADDRESSES),
+            ("Options", OWN_ADDRESSES),
+        ]),
+    ),
+    ("ConfigOnly", OWN_ADDRESSES),
+    ("ConfigFrom", Object(&[("Network", OWN_ADDRESSES)])),
+]);
+
+const VOLUME: Shape = Object(&[
+    ("Name", Text),
+    ("Labels", Pairs),
+    ("Driver", Word(&["local"])),
+    (
+        "DriverOpts",
+        Unsupported("put NFS options into the mount, or use 'bulkhead volume create'"),
+    ),
+]);
+
+const NODE: Shape = Object(&[
+    ("Name", Text),
+    ("Labels", Pairs),
+    ("Role", Word(&["worker", "manager"])),
+    ("Availability", Word(&["active", "pause", "drain"])),
+]);
+
+/// Returns the stack that the labels of `body` name, and the other labels.
+fn stack_and_labels(body: &Value) -> (String, Vec<Label>) {
+    let mut others = labels(&body["Labels"]);
+    others.retain(|label| label.key != STACK_LABEL);
+    (text(&body["Labels"][STACK_LABEL]).to_owned(), others)
 }
 
-impl NameAndLabels {
-    /// Returns the name, or an error if it is absent or empty.
-    pub fn name(&self) -> Result<&str, ApiError> {
-        if self.name.is_empty() {
-            return Err(ApiError::BadRequest(
-                "the request's 'Name' field is missing or empty".to_owned(),
+/// The body of a request that creates or updates a secret or config. `Debug` prints only its name.
+pub struct ValueRequest {
+    pub name: String,
+    pub stack: String,
+    pub labels: Vec<Label>,
+    pub data: Option<Zeroizing<Vec<u8>>>,
+    pub is_template: bool,
+}
+
+impl ValueRequest {
+    /// Parses the spec of a secret.
+    pub fn secret(body: &Value) -> Result<Self, ApiError> {
+        Self::of(&SECRET.normalize("", body)?)
+    }
+
+    /// Parses the spec of a config.
+    pub fn config(body: &Value) -> Result<Self, ApiError> {
+        Self::of(&CONFIG.normalize("", body)?)
+    }
+
+    fn of(body: &Value) -> Result<Self, ApiError> {
+        let data = body["Data"]
+            .as_str()
+            .map(|data| STANDARD.decode(data).map(Zeroizing::new));
+        let (stack, labels) = stack_and_labels(body);
+        Ok(Self {
+            name: text(&body["Name"]).to_owned(),
+            stack,
+            labels,
+            data: data
+                .transpose()
+                .map_err(|_| ApiError::field("Data", "expected base64"))?,
+            is_template: body["Templating"]["Name"].is_string(),
+        })
+    }
+}
+
+impl fmt::Debug for ValueRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ValueRequest")
+            .field("name", &self.name)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Parses the body of `POST /networks/create`. The caller adds the ID.
+pub fn network(body: &Value) -> Result<Network, ApiError> {
+    let body = NETWORK.normalize("", body)?;
+    Object(&[("encrypted", Text)]).normalize("Options", &body["Options"])?;
+    let (stack, own_labels) = stack_and_labels(&body);
+    Ok(Network {
+        name: text(&body["Name"]).to_owned(),
+        labels: own_labels,
+        stack,
+        keep_unused: true,
+        docker: Some(DockerNetworkFlags {
+            internal: flag(&body["Internal"]),
+            attachable: flag(&body["Attachable"]),
+            ipv6: flag(&body["EnableIPv6"]),
+            encrypted: labels(&body["Options"]).pop().map(|option| option.value),
+        }),
+        ..Network::default()
+    })
+}
+
+/// Parses the body of `POST /volumes/create`. The caller adds the IDs, and a name if there is none.
+pub fn volume(body: &Value) -> Result<CreateVolumeRequest, ApiError> {
+    let body = VOLUME.normalize("", body)?;
+    let (stack, labels) = stack_and_labels(&body);
+    Ok(CreateVolumeRequest {
+        name: text(&body["Name"]).to_owned(),
+        labels,
+        stack,
+        ..CreateVolumeRequest::default()
+    })
+}
+
+/// Returns the request that gives `node` the spec in `body`. The caller adds the request ID.
+pub fn node_update(body: &Value, node: &Node) -> Result<UpdateNodeRequest, ApiError> {
+    let (body, current) = (NODE.normalize("", body)?, view::node_spec(node));
+    if body["Role"] != current.role {
+        let problem = format!(
+            "expected {}; to change it, see 'bulkhead node promote' and 'demote'",
+            current.role
+        );
+        return Err(ApiError::field("Role", problem));
+    }
+    let availability = match text(&body["Availability"]) {
+        same if same == current.availability => Availability::Unspecified,
+        "active" => Availability::Active,
+        "pause" => Availability::Pause,
+        "drain" => Availability::Drain,
+        _ => {
+            return Err(ApiError::field(
+                "Availability",
+                "expected active or pause or drain",
             ));
         }
-        Ok(&self.name)
-    }
-
-    /// Returns the labels, sorted by key. A value that is not a string becomes an empty string.
-    pub fn labels(&self) -> Vec<Label> {
-        let to_label = |(key, value): (&String, &Value)| Label {
-            key: key.clone(),
-            value: value.as_str().unwrap_or_default().to_owned(),
-        };
-        self.labels.iter().map(to_label).collect()
-    }
-}
-
-/// The base64-encoded value of a secret or config. `Debug` does not print it.
-#[derive(Default, Deserialize)]
-#[serde(transparent)]
-pub struct Base64Data(Value);
-
-impl Base64Data {
-    /// Returns whether the field was absent or `null`.
-    pub fn is_absent(&self) -> bool {
-        self.0.is_null()
-    }
-
-    /// Decodes the value. The result is empty if the field was not a string.
-    pub fn decode(&self) -> Result<Zeroizing<Vec<u8>>, ApiError> {
-        STANDARD
-            .decode(self.0.as_str().unwrap_or_default())
-            .map(Zeroizing::new)
-            .map_err(|_| ApiError::BadRequest("the request's 'Data' field is not valid base64".to_owned()))
-    }
-}
-
-impl fmt::Debug for Base64Data {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Base64Data(redacted)")
-    }
-}
-
-/// The body of a request that creates or updates a secret.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-pub struct SecretSpec {
-    #[serde(flatten)]
-    pub annotations: NameAndLabels,
-    pub data: Base64Data,
-    #[serde(deserialize_with = "lenient::object")]
-    driver: DriverSpec,
-    #[serde(deserialize_with = "lenient::object")]
-    templating: DriverSpec,
-}
-
-impl SecretSpec {
-    /// Returns the value, or an error if the request asks for a driver or a template to produce another one.
-    pub fn value(&self) -> Result<Zeroizing<Vec<u8>>, ApiError> {
-        if self.driver.name.is_empty() && self.templating.name.is_empty() {
-            return self.data.decode();
-        }
-        let message =
-            "a secret's 'Driver' and 'Templating' are not supported; send the final value in 'Data'";
-        Err(ApiError::BadRequest(message.to_owned()))
-    }
-}
-
-/// The body of a request that creates or updates a config.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-pub struct ConfigSpec {
-    #[serde(flatten)]
-    pub annotations: NameAndLabels,
-    pub data: Base64Data,
-    #[serde(deserialize_with = "lenient::object")]
-    templating: DriverSpec,
-}
-
-impl ConfigSpec {
-    /// Returns whether the config is a template, or an error if the request names an unknown template engine.
-    pub fn is_template(&self) -> Result<bool, ApiError> {
-        match self.templating.name.as_str() {
-            "" => Ok(false),
-            TEMPLATE_ENGINE => Ok(true),
-            _ => Err(ApiError::BadRequest(format!(
-                "a config's 'Templating' supports only the name '{TEMPLATE_ENGINE}'"
-            ))),
-        }
-    }
-}
-
-/// A template engine or a secret driver.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-struct DriverSpec {
-    #[serde(deserialize_with = "lenient::or_default")]
-    name: String,
-}
-
-/// The body of `POST /networks/create`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-pub struct NetworkCreateRequest {
-    #[serde(flatten)]
-    pub annotations: NameAndLabels,
-}
-
-/// The body of `POST /volumes/create`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-pub struct VolumeCreateOptions {
-    #[serde(flatten)]
-    pub annotations: NameAndLabels,
-    #[serde(deserialize_with = "lenient::or_default")]
-    pub driver_opts: JsonObject,
-}
-
-/// The body of `POST /nodes/{id}/update`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-pub struct NodeSpec {
-    #[serde(flatten)]
-    pub annotations: NameAndLabels,
-    #[serde(deserialize_with = "lenient::or_default")]
-    pub role: Option<String>,
-    #[serde(deserialize_with = "lenient::or_default")]
-    pub availability: String,
-}
-
-impl NodeSpec {
-    /// Returns the requested availability, or `Unspecified` if it is absent or unknown.
-    pub fn availability(&self) -> Availability {
-        match self.availability.as_str() {
-            "active" => Availability::Active,
-            "pause" => Availability::Pause,
-            "drain" => Availability::Drain,
-            _ => Availability::Unspecified,
-        }
-    }
+    };
+    let name = text(&body["Name"]);
+    Ok(UpdateNodeRequest {
+        selector: view::id(&node.id),
+        availability: availability.into(),
+        label_add: labels(&body["Labels"]),
+        label_rm: current
+            .labels
+            .into_keys()
+            .filter(|key| body["Labels"][key].is_null())
+            .collect(),
+        docker_name: (name != node.docker_name).then(|| name.to_owned()),
+        ..UpdateNodeRequest::default()
+    })
 }
 
 #[cfg(test)]
@@ -182,27 +206,53 @@ mod tests {
     use super::*;
 
     #[test]
-    fn malformed_field_in_docker_api_request_does_not_affect_other_fields() {
-        let body =
-            json!({ "Name": "site", "Labels": null, "Data": "aGk=", "Templating": ["golang"], "Other": 1 });
-        let config: ConfigSpec = parse(&body);
-        assert_eq!(config.annotations.name(), Ok("site"));
-        assert!(config.annotations.labels().is_empty());
-        assert_eq!(config.data.decode().expect("data is base64").as_slice(), b"hi");
-        assert_eq!(config.templating.name, "");
+    fn field_that_would_be_ignored_is_rejected_by_name() {
+        for (shape, body, field) in [
+            (SECRET, json!({ "Driver": { "Name": "vault" } }), "Driver.Name"),
+            (
+                SECRET,
+                json!({ "Templating": { "Name": "golang" } }),
+                "Templating.Name",
+            ),
+            (SECRET, json!({ "Data": ["canary"] }), "Data"),
+            (
+                CONFIG,
+                json!({ "Templating": { "name": "jinja" } }),
+                "Templating.Name",
+            ),
+            (CONFIG, json!({ "Templating": ["golang"] }), "Templating"),
+            (CONFIG, json!({ "Other": 1 }), "Other"),
+            (CONFIG, json!({ "Name": "a", "name": "b" }), "Name"),
+            (NETWORK, json!({ "Driver": "bridge" }), "Driver"),
+            (NETWORK, json!({ "Scope": "local" }), "Scope"),
+            (NETWORK, json!({ "Ingress": true }), "Ingress"),
+            (NETWORK, json!({ "IPAM": { "Config": [{}] } }), "IPAM.Config"),
+            (VOLUME, json!({ "DriverOpts": { "o": "" } }), "DriverOpts"),
+            (NODE, json!({ "Labels": { "a": 1 } }), "Labels"),
+            (NODE, json!({ "Availability": "off" }), "Availability"),
+        ] {
+            let error = shape.normalize("", &body).expect_err(field).to_string();
+            assert!(
+                error.starts_with(&format!("{field}: ")) && !error.contains("canary"),
+                "{error}"
+            );
+        }
     }
 
     #[test]
-    fn secret_or_config_with_a_driver_that_would_be_ignored_is_rejected() {
-        let with = |key: &str, name: &str| json!({ "Name": "site", "Data": "aGk=", key: { "Name": name } });
-        let is_valid_secret = |body: Value| parse::<SecretSpec>(&body).value().is_ok();
-        assert!(is_valid_secret(with("Driver", "")));
-        assert!(!is_valid_secret(with("Driver", "vault")));
-        assert!(!is_valid_secret(with("Templating", "golang")));
-        let is_template = |name: &str| parse::<ConfigSpec>(&with("Templating", name)).is_template().ok();
+    fn network_reads_back_as_written() {
+        let mut body = json!({
+            "Name": "shop_front", "Driver": "overlay", "Scope": "swarm", "Internal": false, "Attachable": true,
+            "EnableIPv6": false, "Options": { "encrypted": "" }, "Labels": { "a": "", STACK_LABEL: "shop" },
+        });
+        let reported = json!(view::network(&network(&body).expect("valid")));
+        for (key, value) in crate::shape::entries(&body) {
+            assert_eq!(&reported[key], value, "{key}");
+        }
+        body["Options"]["mtu"] = "1400".into();
         assert_eq!(
-            ["", "golang", "jinja"].map(is_template),
-            [Some(false), Some(true), None]
+            network(&body),
+            Err(ApiError::field("Options.mtu", "unknown field"))
         );
     }
 }

@@ -6,6 +6,9 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
+use serde_json::Value;
+
+use crate::object::DockerObject;
 
 /// A time in RFC 3339 format.
 pub type Timestamp = String;
@@ -98,10 +101,11 @@ pub struct SwarmInfo {
     pub cluster: ClusterInfo,
 }
 
-/// The identity of the cluster.
+/// The identity of the cluster, and the response to `GET /swarm`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ClusterInfo {
+    pub spec: NamedObject,
     #[serde(rename = "ID")]
     pub id: String,
 }
@@ -123,6 +127,8 @@ pub struct SwarmNode {
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct NodeSpec {
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub name: String,
     pub role: &'static str,
     pub availability: &'static str,
     pub labels: Labels,
@@ -172,19 +178,14 @@ pub struct ManagerStatus {
     pub addr: String,
 }
 
-/// The capacity of a node, or the limits or reservations of a task.
+/// The capacity of a node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ResourceAmounts {
     #[serde(rename = "NanoCPUs")]
     pub nano_cpus: u64,
     pub memory_bytes: u64,
-    /// The maximum number of processes. Absent when the structure describes a node's capacity.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub pids: Option<u32>,
-    /// User-defined resources, such as GPUs. Absent when the structure describes a task's limits.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub generic_resources: Option<Vec<GenericResource>>,
+    pub generic_resources: Vec<GenericResource>,
 }
 
 /// A user-defined resource, such as GPUs.
@@ -208,81 +209,37 @@ pub struct DiscreteResourceSpec {
 pub struct SwarmService {
     #[serde(flatten)]
     pub meta: SwarmObjectMetadata,
-    pub spec: ServiceSpec,
+    /// See [`crate::service`].
+    pub spec: Value,
+    /// The spec that a rollback would give the service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub previous_spec: Option<Value>,
+    #[serde(skip)]
+    pub labels: Labels,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub job_status: Option<JobStatus>,
     pub endpoint: ServiceEndpoint,
     /// A hash of the task template. Not part of Docker's API.
     pub spec_version: ObjectVersion,
-    pub service_status: ServiceStatus,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service_status: Option<ServiceStatus>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub update_status: Option<UpdateStatus>,
 }
 
-/// The settings of a service that Docker's API can express.
+/// The current run of a job.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct ServiceSpec {
-    pub name: String,
-    pub labels: Labels,
-    pub task_template: TaskSpec,
-    pub mode: ServiceMode,
-    pub update_config: UpdateConfig,
-    pub rollback_config: Option<UpdateConfig>,
-    pub endpoint_spec: EndpointSpec,
-}
-
-/// The scheduling mode of a service. Exactly one field is set.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct ServiceMode {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub replicated: Option<ReplicatedService>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub global: Option<EmptyJsonObject>,
-}
-
-/// The replica count of a replicated service.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct ReplicatedService {
-    pub replicas: u32,
-}
-
-/// The policy for a rolling update or a rollback.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct UpdateConfig {
-    pub parallelism: u32,
-    pub delay: u64,
-    pub monitor: u64,
-    pub failure_action: &'static str,
-    pub max_failure_ratio: f64,
-    pub order: &'static str,
-}
-
-/// The ports that a service publishes.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct EndpointSpec {
-    pub mode: &'static str,
-    pub ports: Vec<EndpointPortConfig>,
-}
-
-/// A published port.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct EndpointPortConfig {
-    pub protocol: &'static str,
-    pub target_port: u32,
-    pub published_port: u32,
-    pub publish_mode: &'static str,
+pub struct JobStatus {
+    pub job_iteration: ObjectVersion,
 }
 
 /// The published ports and virtual IPs of a service.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ServiceEndpoint {
-    pub spec: EndpointSpec,
-    pub ports: Vec<EndpointPortConfig>,
+    pub spec: Value,
+    pub ports: Vec<Value>,
     #[serde(rename = "VirtualIPs")]
     pub virtual_ips: Vec<EndpointVirtualIp>,
 }
@@ -314,188 +271,6 @@ pub struct UpdateStatus {
     pub message: String,
 }
 
-/// The template from which a service's tasks are created.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct TaskSpec {
-    pub container_spec: ContainerSpec,
-    pub resources: ResourceRequirements,
-    pub restart_policy: RestartPolicy,
-    pub placement: Placement,
-    pub networks: Vec<NetworkAttachmentConfig>,
-    pub force_update: u64,
-    pub runtime: &'static str,
-}
-
-/// The settings of a task's container.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct ContainerSpec {
-    pub image: String,
-    pub labels: Labels,
-    pub command: Vec<String>,
-    pub args: Vec<String>,
-    pub env: Vec<String>,
-    pub dir: String,
-    pub user: String,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub groups: Vec<String>,
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub hostname: String,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub hosts: Vec<String>,
-    #[serde(rename = "DNSConfig", skip_serializing_if = "Option::is_none")]
-    pub dns_config: Option<DnsConfig>,
-    pub init: bool,
-    pub stop_grace_period: u64,
-    pub mounts: Vec<Mount>,
-    pub secrets: Vec<SecretReference>,
-    pub configs: Vec<ConfigReference>,
-    pub ulimits: Vec<Ulimit>,
-    pub sysctls: BTreeMap<String, String>,
-    pub capability_add: Vec<String>,
-    pub capability_drop: Vec<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub healthcheck: Option<HealthConfig>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub read_only: Option<bool>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub stop_signal: Option<String>,
-}
-
-/// The resolver settings of a container.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct DnsConfig {
-    pub nameservers: Vec<String>,
-    pub search: Vec<String>,
-    pub options: Vec<String>,
-}
-
-/// A volume, tmpfs or bind mount.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Mount {
-    #[serde(rename = "Type")]
-    pub kind: &'static str,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub source: Option<String>,
-    pub target: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub read_only: Option<bool>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub tmpfs_options: Option<TmpfsOptions>,
-}
-
-/// The size of a tmpfs mount.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct TmpfsOptions {
-    pub size_bytes: u64,
-}
-
-/// A secret that is mounted into a container.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct SecretReference {
-    pub file: SecretOrConfigFile,
-    #[serde(rename = "SecretID")]
-    pub secret_id: String,
-    pub secret_name: String,
-}
-
-/// A config that is mounted into a container.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct ConfigReference {
-    pub file: SecretOrConfigFile,
-    #[serde(rename = "ConfigID")]
-    pub config_id: String,
-    pub config_name: String,
-}
-
-/// The path, owner and permissions of a mounted secret or config.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct SecretOrConfigFile {
-    pub name: String,
-    #[serde(rename = "UID")]
-    pub uid: String,
-    #[serde(rename = "GID")]
-    pub gid: String,
-    pub mode: u32,
-}
-
-/// A resource limit of a container's processes. -1 means unlimited.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Ulimit {
-    pub name: String,
-    pub soft: i64,
-    pub hard: i64,
-}
-
-/// The health check of a container.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct HealthConfig {
-    pub test: Vec<String>,
-    pub interval: u64,
-    pub timeout: u64,
-    pub start_period: u64,
-    pub start_interval: u64,
-    pub retries: u32,
-}
-
-/// The limits and reservations of a task.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct ResourceRequirements {
-    pub limits: ResourceAmounts,
-    pub reservations: ResourceAmounts,
-}
-
-/// The policy for restarting tasks that exit.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct RestartPolicy {
-    pub condition: &'static str,
-    pub delay: u64,
-    pub max_attempts: u32,
-    pub window: u64,
-}
-
-/// The rules that restrict the nodes on which tasks run.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct Placement {
-    pub constraints: Vec<String>,
-    pub preferences: Vec<PlacementPreference>,
-    pub max_replicas: u32,
-}
-
-/// A scheduling preference.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct PlacementPreference {
-    pub spread: SpreadPreference,
-}
-
-/// The node label across whose values tasks are spread, such as `node.labels.zone`.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct SpreadPreference {
-    pub spread_descriptor: String,
-}
-
-/// A network that a service joins, and the service's DNS aliases on it.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct NetworkAttachmentConfig {
-    pub target: String,
-    pub aliases: Vec<String>,
-}
-
 /// A task with its spec and status.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -503,11 +278,16 @@ pub struct SwarmTask {
     #[serde(flatten)]
     pub meta: SwarmObjectMetadata,
     pub labels: Labels,
-    pub spec: TaskSpec,
+    pub spec: Value,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub job_iteration: Option<ObjectVersion>,
     #[serde(rename = "ServiceID")]
     pub service_id: String,
-    /// The name of the task's service, which the `service` filter matches. Not part of Docker's API.
+    /// Not part of Docker's API.
     pub service_name: String,
+    /// `SERVICE.SLOT.ID`, which the `name` filter matches.
+    #[serde(skip)]
+    pub name: String,
     pub slot: u32,
     #[serde(rename = "NodeID")]
     pub node_id: String,
@@ -563,6 +343,8 @@ pub struct AttachedNetwork {
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct DockerNetwork {
+    #[serde(skip)]
+    pub is_used: bool,
     pub name: String,
     pub id: String,
     pub created: Option<Timestamp>,
@@ -576,7 +358,7 @@ pub struct DockerNetwork {
     pub attachable: bool,
     pub ingress: bool,
     pub containers: EmptyJsonObject,
-    pub options: BTreeMap<&'static str, &'static str>,
+    pub options: BTreeMap<&'static str, String>,
     pub labels: Labels,
 }
 
@@ -620,7 +402,7 @@ pub struct SwarmConfig {
 pub struct ConfigSpec {
     pub name: String,
     pub labels: Labels,
-    /// The config's content in base64. It is empty in list responses.
+    /// The config's content in base64.
     pub data: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub templating: Option<NamedObject>,
@@ -630,6 +412,8 @@ pub struct ConfigSpec {
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct DockerVolume {
+    #[serde(skip)]
+    pub is_used: bool,
     pub name: String,
     pub driver: &'static str,
     pub scope: &'static str,
@@ -643,7 +427,7 @@ pub struct DockerVolume {
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct VolumeListResponse {
-    pub volumes: Vec<DockerVolume>,
+    pub volumes: Vec<DockerObject>,
     pub warnings: Vec<String>,
 }
 
@@ -662,6 +446,19 @@ pub struct ImageSummary {
     pub containers: i64,
     pub parent_id: &'static str,
     pub labels: Labels,
+}
+
+/// The response to `GET /images/{name}/json`.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+pub struct ImageInspect {
+    pub id: String,
+    pub repo_tags: Vec<String>,
+    pub repo_digests: Vec<String>,
+    pub created: Option<Timestamp>,
+    pub size: u64,
+    pub architecture: String,
+    pub os: &'static str,
 }
 
 /// The response to `GET /distribution/{name}/json`.

@@ -2,7 +2,7 @@
 
 use std::convert::Infallible;
 
-use bulkhead_proto::object::{KINDS, plural};
+use bulkhead_proto::object::{KINDS, noun, plural};
 use bulkhead_proto::wire::Kind;
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
@@ -16,10 +16,11 @@ use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::error::ApiError;
+use crate::filter::list_filtered;
 use crate::object::{DockerObject, find_by_selector};
 use crate::query::{QueryParameters, url_decode};
-use crate::response::{ErrorResponse, SwarmTask, SystemInfo, VolumeListResponse};
-use crate::{API_VERSION, view};
+use crate::response::{ErrorResponse, SystemInfo, VolumeListResponse};
+use crate::{API_VERSION, service, view};
 
 /// The body of an HTTP response.
 pub type Body = UnsyncBoxBody<Bytes, Infallible>;
@@ -59,63 +60,88 @@ pub async fn handle_get(
 ) -> Result<Body, ApiError> {
     let kind_of = |segment| kind_for_segment(segment).ok_or_else(|| not_implemented(path));
     match path_segments(path)[..] {
-        ["version"] => Ok(json_body(&view::version())),
-        ["info"] => Ok(json_body(&cluster.info().await?)),
-        ["images", "json"] => Ok(json_body(&list_filtered(cluster, Kind::Image, query).await?)),
-        ["volumes"] => {
-            let volumes = list_filtered(cluster, Kind::Volume, query).await?;
-            Ok(json_body(&VolumeListResponse {
-                volumes: volumes
-                    .iter()
-                    .filter_map(DockerObject::as_volume)
-                    .cloned()
-                    .collect(),
-                warnings: Vec::new(),
-            }))
+        [endpoint @ ("version" | "info" | "swarm")] => {
+            query.allow(&[])?;
+            Ok(match endpoint {
+                "version" => json_body(&view::version()),
+                "info" => json_body(&cluster.info().await?),
+                _ => json_body(&cluster.info().await?.swarm.cluster),
+            })
         }
-        [kind] => Ok(json_body(&list_filtered(cluster, kind_of(kind)?, query).await?)),
-        [kind, selector] => {
-            let objects = cluster.list(kind_of(kind)?).await?;
-            find_by_selector(&objects, selector)
-                .map(json_body)
-                .ok_or_else(|| {
-                    ApiError::NotFound(format!(
-                        "no such {}: {}",
-                        kind.trim_end_matches('s'),
-                        url_decode(selector)
-                    ))
-                })
-        }
+        ["images", "json"] => list(cluster, Kind::Image, query).await,
+        [kind] => list(cluster, kind_of(kind)?, query).await,
+        [kind, selector] => show(cluster, kind_of(kind)?, selector, query).await,
         _ => Err(not_implemented(path)),
     }
 }
 
-async fn list_filtered(
+async fn list(
     cluster: &impl ClusterStateReader,
     kind: Kind,
     query: &QueryParameters,
-) -> Result<Vec<DockerObject>, ApiError> {
-    let mut objects = cluster.list(kind).await?;
-    if kind == Kind::Task && query.has_filter("_up-to-date") {
-        // The Docker CLI uses this filter to wait for tasks of the newest spec.
-        let services = cluster.list(Kind::Service).await?;
-        objects.retain(|object| {
-            object
-                .as_task()
-                .is_some_and(|task| is_up_to_date(task, &services))
-        });
-    }
-    objects.retain(|object| query.matches(object));
-    Ok(objects)
+) -> Result<Body, ApiError> {
+    query.allow(match kind {
+        Kind::Service => &["filters", "status"],
+        // There are no intermediate images, and digests are always listed.
+        Kind::Image => &["filters", "all", "digests", "only_ids"],
+        _ => &["filters"],
+    })?;
+    query.require_disabled("only_ids")?;
+    let mut objects = list_filtered(cluster, kind, query).await?;
+    objects.iter_mut().for_each(|object| apply_options(object, query));
+    Ok(match kind {
+        Kind::Volume => json_body(&VolumeListResponse {
+            volumes: objects,
+            warnings: Vec::new(),
+        }),
+        _ => json_body(&objects),
+    })
 }
 
-/// Returns whether a task was created from the current spec of its service.
-fn is_up_to_date(task: &SwarmTask, services: &[DockerObject]) -> bool {
-    services
-        .iter()
-        .filter_map(DockerObject::as_service)
-        .find(|service| service.meta.id == task.service_id)
-        .is_some_and(|service| service.spec_version == task.spec_version)
+async fn show(
+    cluster: &impl ClusterStateReader,
+    kind: Kind,
+    selector: &str,
+    query: &QueryParameters,
+) -> Result<Body, ApiError> {
+    query.allow(match kind {
+        Kind::Service => &["insertDefaults"],
+        Kind::Network => &["scope", "verbose"],
+        _ => &[],
+    })?;
+    query.require_disabled("verbose")?;
+    if !matches!(query.option("scope"), "" | "swarm") {
+        return Err(not_found(kind, selector));
+    }
+    let mut object = inspect(cluster, kind, selector).await?;
+    apply_options(&mut object, query);
+    Ok(json_body(&object))
+}
+
+fn apply_options(object: &mut DockerObject, query: &QueryParameters) {
+    let DockerObject::Service(listed) = object else {
+        return;
+    };
+    listed.service_status.take_if(|_| !query.is_enabled("status"));
+    if query.is_enabled("insertDefaults") {
+        service::insert_defaults(&mut listed.spec);
+    }
+}
+
+/// Returns the object that a URL-encoded path segment selects by its ID, its name or a unique prefix of its ID.
+pub async fn inspect(
+    cluster: &impl ClusterStateReader,
+    kind: Kind,
+    segment: &str,
+) -> Result<DockerObject, ApiError> {
+    let (objects, selector) = (cluster.list(kind).await?, url_decode(segment));
+    find_by_selector(&objects, &selector)
+        .cloned()
+        .ok_or_else(|| not_found(kind, &selector))
+}
+
+pub(crate) fn not_found(kind: Kind, selector: &str) -> ApiError {
+    ApiError::NotFound(format!("no such {}: {selector:.80}", noun(kind)))
 }
 
 fn not_implemented(path: &str) -> ApiError {

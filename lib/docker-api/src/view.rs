@@ -1,13 +1,11 @@
 //! Converts cluster objects to the [response types](crate::response) of the Docker Engine API.
 
-mod spec;
-
 use std::net::Ipv4Addr;
 
 use base64::Engine as _;
 use bulkhead_proto::ids::base32_lower;
-use bulkhead_proto::object::{StateObject, current_spec};
-use bulkhead_proto::spec::task_template;
+use bulkhead_proto::object::{StateObject, current_spec, rollback_target};
+use bulkhead_proto::spec::{task_template, with_task_template};
 use bulkhead_proto::wire::{
     self, Availability, ClusterStatus, DesiredState, Label, ListItem, MachineView, TaskState, UpdateState,
     object::Object as StoredObject,
@@ -18,14 +16,14 @@ use crate::object::DockerObject;
 use crate::response::{
     AttachedNetwork, ClusterInfo, ComponentVersion, ConfigSpec, ContainerStatus, DiscreteResourceSpec,
     DistributionInspect, DockerNetwork, DockerVolume, EmptyJsonObject, EndpointVirtualIp, EngineDescription,
-    GenericResource, ImageSummary, IpamConfig, Labels, ManagerStatus, NamedObject, NetworkAttachment,
-    NodeDescription, NodeSpec, NodeStatus, ObjectVersion, OciDescriptor, Platform, ResourceAmounts,
-    SecretSpec, ServiceEndpoint, ServiceStatus, SwarmConfig, SwarmInfo, SwarmNode, SwarmObjectMetadata,
-    SwarmSecret, SwarmService, SwarmTask, SystemInfo, SystemVersion, TaskStatus, Timestamp, UpdateStatus,
+    GenericResource, ImageInspect, ImageSummary, IpamConfig, JobStatus, Labels, ManagerStatus, NamedObject,
+    NetworkAttachment, NodeDescription, NodeSpec, NodeStatus, ObjectVersion, OciDescriptor, Platform,
+    ResourceAmounts, SecretSpec, ServiceEndpoint, ServiceStatus, SwarmConfig, SwarmInfo, SwarmNode,
+    SwarmObjectMetadata, SwarmSecret, SwarmService, SwarmTask, SystemInfo, SystemVersion, TaskStatus,
+    Timestamp, UpdateStatus,
 };
+use crate::service::{published_ports, report};
 use crate::{API_VERSION, STACK_LABEL, TEMPLATE_ENGINE};
-pub use spec::name_secrets;
-use spec::service_spec;
 
 const NANOS_PER_MILLI: u64 = 1_000_000;
 const NANO_CPUS_PER_CPU: u64 = 1_000_000_000;
@@ -52,21 +50,27 @@ impl WorkloadAddresses for NoReachableAddresses {
     }
 }
 
-/// Converts a cluster object to Docker's format, or returns `None` if Docker has no such kind of object.
-/// `status` is used only for nodes.
+/// Converts a cluster object to Docker's format, or returns `None` if Docker has no such kind of object, or if the
+/// object is being removed. `status` is used only for nodes.
 pub fn object(
     item: &ListItem,
     status: &ClusterStatus,
     addresses: &impl WorkloadAddresses,
 ) -> Option<DockerObject> {
+    let is_used = !item.services.is_empty();
     match item.object.as_ref()?.object.as_ref()? {
-        StoredObject::Service(_) => Some(DockerObject::Service(Box::new(service(item, addresses)))),
+        StoredObject::Service(stored) => {
+            (!stored.removing).then(|| DockerObject::Service(Box::new(service(item, addresses))))
+        }
         StoredObject::Task(_) => Some(DockerObject::Task(Box::new(task(item, addresses)))),
         // A machine with two roles has two records with the same name, and is listed once.
         StoredObject::Node(stored) => stored
             .holds_name()
             .then(|| DockerObject::Node(Box::new(node(stored, item.machine.as_ref(), status)))),
-        StoredObject::Network(stored) => Some(DockerObject::Network(network(stored))),
+        StoredObject::Network(stored) => Some(DockerObject::Network(DockerNetwork {
+            is_used,
+            ..network(stored)
+        })),
         // Clients identify secrets and configs by name, and a superseded version no longer owns its name.
         StoredObject::Secret(stored) => stored
             .successor
@@ -76,7 +80,12 @@ pub fn object(
             .successor
             .is_empty()
             .then(|| DockerObject::Config(config(stored))),
-        StoredObject::Volume(stored) => Some(DockerObject::Volume(volume(stored))),
+        StoredObject::Volume(stored) => (!stored.removing).then(|| {
+            DockerObject::Volume(DockerVolume {
+                is_used,
+                ..volume(stored)
+            })
+        }),
         StoredObject::Image(stored) => Some(DockerObject::Image(image(stored))),
         StoredObject::Cluster(_)
         | StoredObject::JoinToken(_)
@@ -130,6 +139,7 @@ pub fn info(status: &ClusterStatus, nodes: &[DockerObject]) -> SystemInfo {
             nodes: nodes().count(),
             managers: nodes().filter(|node| node.spec.role == "manager").count(),
             cluster: ClusterInfo {
+                spec: named("default"),
                 id: id(&status.cluster_id),
             },
         },
@@ -144,19 +154,7 @@ fn node(node: &wire::Node, machine: Option<&MachineView>, status: &ClusterStatus
         .find(|member| [&node.id, &node.companion_id].contains(&&member.node_id));
     SwarmNode {
         meta: meta(node),
-        spec: NodeSpec {
-            role: if node.machine_role().is_raft_member() {
-                "manager"
-            } else {
-                "worker"
-            },
-            availability: match node.availability() {
-                Availability::Pause => "pause",
-                Availability::Drain => "drain",
-                Availability::Active | Availability::Unspecified => "active",
-            },
-            labels: labels(&node.labels, ""),
-        },
+        spec: node_spec(node),
         description: NodeDescription {
             hostname: node.name.clone(),
             platform: Platform {
@@ -166,8 +164,7 @@ fn node(node: &wire::Node, machine: Option<&MachineView>, status: &ClusterStatus
             resources: ResourceAmounts {
                 nano_cpus: description.cpu_millis * NANOS_PER_MILLI,
                 memory_bytes: description.memory_bytes,
-                pids: None,
-                generic_resources: Some(generic_resources(&description.resources)),
+                generic_resources: generic_resources(&description.resources),
             },
             engine: EngineDescription {
                 engine_version: description.binary_version,
@@ -183,6 +180,23 @@ fn node(node: &wire::Node, machine: Option<&MachineView>, status: &ClusterStatus
             },
             addr: member.address.clone(),
         }),
+    }
+}
+
+pub(crate) fn node_spec(node: &wire::Node) -> NodeSpec {
+    NodeSpec {
+        name: node.docker_name.clone(),
+        role: if node.machine_role().is_raft_member() {
+            "manager"
+        } else {
+            "worker"
+        },
+        availability: match node.availability() {
+            Availability::Pause => "pause",
+            Availability::Drain => "drain",
+            Availability::Active | Availability::Unspecified => "active",
+        },
+        labels: labels(&node.labels, ""),
     }
 }
 
@@ -215,11 +229,11 @@ fn node_status(node: &wire::Node, machine: Option<&MachineView>) -> NodeStatus {
 }
 
 /// Converts a service, including the virtual IP at which the client can reach it.
-pub fn service(item: &ListItem, addresses: &impl WorkloadAddresses) -> SwarmService {
+fn service(item: &ListItem, addresses: &impl WorkloadAddresses) -> SwarmService {
     let service = item.of::<wire::Service>().cloned().unwrap_or_default();
     let spec = current_spec(&service).cloned().unwrap_or_default();
-    let docker_spec = service_spec(&spec);
-    let address = addresses.service(&spec.name);
+    let docker_spec = report(&spec);
+    let address = addresses.service(&spec.name).filter(|_| !spec.dns_round_robin);
     let virtual_ips = spec.networks.iter().filter_map(|network| {
         Some(EndpointVirtualIp {
             network_id: id(&network.network_id),
@@ -229,22 +243,43 @@ pub fn service(item: &ListItem, addresses: &impl WorkloadAddresses) -> SwarmServ
     SwarmService {
         meta: meta(&service),
         endpoint: ServiceEndpoint {
-            spec: docker_spec.endpoint_spec.clone(),
-            ports: docker_spec.endpoint_spec.ports.clone(),
+            spec: docker_spec["EndpointSpec"].clone(),
+            ports: published_ports(&spec),
             virtual_ips: virtual_ips.collect(),
         },
         spec: docker_spec,
         spec_version: spec_version(&spec),
-        service_status: ServiceStatus {
+        previous_spec: previous_spec(&service).as_ref().map(report),
+        labels: labels(&spec.labels, &spec.stack),
+        job_status: job_iteration(&spec).map(|job_iteration| JobStatus { job_iteration }),
+        service_status: Some(ServiceStatus {
             running_tasks: item.running,
-            desired_tasks: item.desired,
-            completed_tasks: 0,
-        },
+            desired_tasks: match spec.job {
+                None => item.desired,
+                Some(_) if spec.global => item.desired.saturating_sub(item.done),
+                Some(job) => job.max_concurrent,
+            },
+            completed_tasks: spec.job.map_or(0, |_| item.done),
+        }),
         update_status: service
             .update
             .as_ref()
+            .filter(|_| spec.job.is_none())
             .and_then(|update| update_status(update, item.outdated)),
     }
+}
+
+/// Returns the spec that a rollback gives a service: the previous task template, with its other settings as they are.
+pub fn previous_spec(service: &wire::Service) -> Option<wire::ServiceSpec> {
+    let previous = rollback_target(service)?.spec.as_ref()?;
+    Some(wire::ServiceSpec {
+        docker_notation: previous.docker_notation.clone(),
+        ..with_task_template(current_spec(service)?, previous)
+    })
+}
+
+fn job_iteration(spec: &wire::ServiceSpec) -> Option<ObjectVersion> {
+    spec.job.map(|job| ObjectVersion { index: job.iteration })
 }
 
 /// Converts the status of an update, which has left `outdated` tasks of a global service running. Docker has no state for
@@ -290,7 +325,17 @@ fn task(item: &ListItem, addresses: &impl WorkloadAddresses) -> SwarmTask {
     let task = item.of::<wire::Task>().cloned().unwrap_or_default();
     let status = task.status.clone().unwrap_or_default();
     let spec = item.spec.clone().unwrap_or_default();
-    let docker_spec = service_spec(&spec);
+    // Docker counts the slots of a job from 0.
+    let slot = if spec.global {
+        0
+    } else {
+        task.slot.saturating_sub(spec.job.is_some().into())
+    };
+    let position = if spec.global {
+        id(&task.node_id)
+    } else {
+        slot.to_string()
+    };
     let state = match status.state() {
         TaskState::Unspecified => "pending".to_owned(),
         TaskState::Lost => "orphaned".to_owned(),
@@ -316,11 +361,13 @@ fn task(item: &ListItem, addresses: &impl WorkloadAddresses) -> SwarmTask {
     });
     SwarmTask {
         meta: meta(&task),
-        labels: docker_spec.labels,
-        spec: docker_spec.task_template,
+        labels: labels(&spec.labels, &spec.stack),
+        spec: report(&spec)["TaskTemplate"].take(),
+        job_iteration: job_iteration(&spec),
         service_id: id(&task.service_id),
         service_name: item.service_name.clone(),
-        slot: if spec.global { 0 } else { task.slot },
+        name: format!("{}.{position}.{}", item.service_name, id(&task.id)),
+        slot,
         node_id: id(&task.node_id),
         status: TaskStatus {
             timestamp: time(status.at),
@@ -342,6 +389,7 @@ fn task(item: &ListItem, addresses: &impl WorkloadAddresses) -> SwarmTask {
             DesiredState::Remove => "remove",
             DesiredState::Shutdown => "shutdown",
             DesiredState::Ready => "ready",
+            DesiredState::Running if spec.job.is_some() => "complete",
             DesiredState::Running | DesiredState::Unspecified => "running",
         },
         networks_attachments: attachments.collect(),
@@ -349,23 +397,34 @@ fn task(item: &ListItem, addresses: &impl WorkloadAddresses) -> SwarmTask {
     }
 }
 
-fn network(network: &wire::Network) -> DockerNetwork {
+pub(crate) fn network(network: &wire::Network) -> DockerNetwork {
+    let flags = network.docker.clone().unwrap_or(wire::DockerNetworkFlags {
+        internal: true,
+        attachable: false,
+        ipv6: true,
+        encrypted: Some(String::new()),
+    });
     DockerNetwork {
+        is_used: false,
         name: network.name.clone(),
         id: id(&network.id),
         created: meta(network).created_at,
         scope: "swarm",
         driver: "overlay",
-        enable_ipv6: true,
+        enable_ipv6: flags.ipv6,
         ipam: IpamConfig {
             driver: "default",
             config: Vec::new(),
         },
-        internal: true,
-        attachable: false,
+        internal: flags.internal,
+        attachable: flags.attachable,
         ingress: false,
         containers: EmptyJsonObject {},
-        options: [("encrypted", "")].into(),
+        options: flags
+            .encrypted
+            .map(|value| ("encrypted", value))
+            .into_iter()
+            .collect(),
         labels: labels(&network.labels, &network.stack),
     }
 }
@@ -396,6 +455,7 @@ pub fn config(config: &wire::Config) -> SwarmConfig {
 /// Converts a volume to Docker's format.
 pub fn volume(volume: &wire::Volume) -> DockerVolume {
     DockerVolume {
+        is_used: false,
         name: volume.name.clone(),
         driver: "local",
         scope: "global",
@@ -407,7 +467,7 @@ pub fn volume(volume: &wire::Volume) -> DockerVolume {
 }
 
 fn image(image: &wire::Image) -> ImageSummary {
-    let digest = manifest_digest(image);
+    let digest = digest(&image.manifest_digest);
     let created_ms = image.meta.as_ref().map_or(0, |meta| meta.created_at);
     let repository = image.name.rsplit_once(':').map_or(&*image.name, |(name, _)| name);
     ImageSummary {
@@ -424,24 +484,34 @@ fn image(image: &wire::Image) -> ImageSummary {
     }
 }
 
+/// Returns the response to `GET /images/{name}/json`.
+pub fn image_details(stored: &wire::Image) -> ImageInspect {
+    let summary = image(stored);
+    ImageInspect {
+        id: summary.id,
+        repo_tags: summary.repo_tags,
+        repo_digests: summary.repo_digests,
+        created: meta(stored).created_at,
+        size: stored.size,
+        architecture: stored.architecture.clone(),
+        os: "linux",
+    }
+}
+
 /// Returns the response to `GET /distribution/{name}/json`. `media_type` is that of the image's manifest.
 pub fn distribution(image: &wire::Image, media_type: &'static str) -> DistributionInspect {
     DistributionInspect {
         descriptor: OciDescriptor {
             media_type,
-            digest: manifest_digest(image),
+            digest: digest(&image.manifest_digest),
             size: image.manifest_size,
         },
         platforms: Vec::new(),
     }
 }
 
-fn manifest_digest(image: &wire::Image) -> String {
-    let hex: String = image
-        .manifest_digest
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
+pub(crate) fn digest(bytes: &[u8]) -> String {
+    let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     format!("sha256:{hex}")
 }
 
@@ -467,7 +537,7 @@ fn meta(object: &impl StateObject) -> SwarmObjectMetadata {
 }
 
 /// Converts labels, and adds Docker's stack label unless `stack` is empty.
-fn labels(labels: &[Label], stack: &str) -> Labels {
+pub(crate) fn labels(labels: &[Label], stack: &str) -> Labels {
     let stack_label = (!stack.is_empty()).then(|| (STACK_LABEL.to_owned(), stack.to_owned()));
     labels
         .iter()
@@ -476,7 +546,7 @@ fn labels(labels: &[Label], stack: &str) -> Labels {
         .collect()
 }
 
-fn generic_resources(resources: &[wire::GenericResource]) -> Vec<GenericResource> {
+pub(crate) fn generic_resources(resources: &[wire::GenericResource]) -> Vec<GenericResource> {
     let convert = |wire::GenericResource { name, amount }: &wire::GenericResource| GenericResource {
         discrete_resource_spec: DiscreteResourceSpec {
             kind: name.clone(),

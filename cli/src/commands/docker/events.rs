@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use bulkhead_client::connection::{ApiConnection, Control};
-use bulkhead_docker_api::{Body, QueryParameters, events};
+use bulkhead_docker_api::{ApiError, Body, QueryParameters, events};
 use bulkhead_proto::wire::{WatchRequest, WatchResponse};
 use futures::StreamExt as _;
 
-use crate::error::CliError;
 use crate::output::text;
 
 /// Minimum time for which an event stream stays open. If the client's `until` time is in the past, the
@@ -16,15 +15,19 @@ const MIN_STREAM_DURATION: Duration = Duration::from_millis(500);
 
 /// Streams cluster events until the query's `until` time. If the query sets `since`, the stream starts with
 /// the past events that the manager still stores.
-pub(super) async fn stream(connection: &mut ApiConnection, query: QueryParameters) -> Result<Body, CliError> {
-    let since = query.time_ms("since");
-    let until = query.time_ms("until");
+pub(super) async fn stream(connection: &mut ApiConnection, query: QueryParameters) -> Result<Body, ApiError> {
+    events::check_query(&query)?;
+    let since = query.time_ms("since")?;
+    let until = query.time_ms("until")?;
     let request = WatchRequest {
         after: 0,
         kinds: events::KINDS.map(i32::from).to_vec(),
         oldest: since.is_some(),
     };
-    let responses = connection.query("events", request, Control::watch).await?;
+    let responses = connection
+        .query("events", request, Control::watch)
+        .await
+        .map_err(super::api_error)?;
     let remaining_ms = until.map(|until| u64::try_from(until - text::now_ms()).unwrap_or(0));
     let deadline = async move {
         match remaining_ms {
@@ -36,7 +39,7 @@ pub(super) async fn stream(connection: &mut ApiConnection, query: QueryParameter
         response
             .events
             .iter()
-            .filter(|event| event.at >= since.unwrap_or(0))
+            .filter(|event| (since.unwrap_or(0)..=until.unwrap_or(i64::MAX)).contains(&event.at))
             .flat_map(|event| events::encode(event, &query))
             .collect()
     };

@@ -5,13 +5,12 @@ use std::collections::BTreeMap;
 use bulkhead_client::connection::{ApiConnection, Control, RequestSideEffect, RequestTimeouts};
 use bulkhead_client::error::from_status;
 use bulkhead_docker_api::logs::{self, LogSource};
-use bulkhead_docker_api::{Body, DockerObject, QueryParameters};
-use bulkhead_proto::wire::{LogLine, LogsRequest, LogsResponse, Task};
+use bulkhead_docker_api::{ApiError, Body, DockerObject, QueryParameters};
+use bulkhead_proto::wire::{LogLine, LogsResponse, Task};
 use futures::StreamExt as _;
 use futures::stream::unfold;
 use tonic::{Status, Streaming};
 
-use crate::error::CliError;
 use crate::output::text;
 
 /// Streams the existing log lines of a service or task, and also new lines if the query sets `follow`.
@@ -19,13 +18,8 @@ pub(super) async fn stream(
     connection: &mut ApiConnection,
     object: &DockerObject,
     query: QueryParameters,
-) -> Result<Body, CliError> {
-    let mut request = LogsRequest {
-        follow: query.is_enabled("follow"),
-        tail: query.option("tail").parse().ok(),
-        since: query.time_ms("since").unwrap_or(0),
-        ..Default::default()
-    };
+) -> Result<Body, ApiError> {
+    let mut request = logs::request(&query)?;
     let service_id = match object.as_task() {
         Some(task) => {
             request.task = object.id().to_owned();
@@ -42,12 +36,14 @@ pub(super) async fn stream(
     };
     let (control, responses) = connection
         .call(RequestSideEffect::Read, RequestTimeouts::default(), "logs", open)
-        .await?;
+        .await
+        .map_err(super::api_error)?;
     let encoder = LogEncoder {
         control,
         responses,
         service_id,
         query,
+        has_terminal: object.has_terminal(),
         node_by_task: BTreeMap::new(),
     };
     let frames = unfold(Box::new(encoder), |mut encoder| async move {
@@ -63,6 +59,7 @@ struct LogEncoder {
     responses: Streaming<LogsResponse>,
     service_id: String,
     query: QueryParameters,
+    has_terminal: bool,
     node_by_task: BTreeMap<Vec<u8>, String>,
 }
 
@@ -84,6 +81,7 @@ impl LogEncoder {
         for line in lines {
             // A task that has been removed meanwhile has no node, and is not looked up again.
             let source = LogSource {
+                has_terminal: self.has_terminal,
                 service_id: &self.service_id,
                 node_id: self
                     .node_by_task

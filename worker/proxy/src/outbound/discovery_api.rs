@@ -126,7 +126,7 @@ async fn handle_request(
             permit: request_permit,
         },
         path,
-        &QueryParameters::parse(query),
+        &QueryParameters::parse(query)?,
     )
     .await?;
     Ok((StatusCode::OK, response))
