@@ -9,8 +9,8 @@ mod table;
 pub mod validate;
 
 pub use table::{
-    DockerSpec, InboundSpec, PublishedSpec, RoutingSpec, SandboxSpec, first_signed_difference,
-    with_task_template, with_unsigned_fields,
+    InboundSpec, PublishedSpec, RoutingSpec, SandboxSpec, first_signed_difference, with_task_template,
+    with_unsigned_fields,
 };
 
 use crate::wire::{NetworkMember, ServiceSpec};

@@ -43,5 +43,5 @@ pub use model::{
     BuildContext, BuildDefinition, BuildSecret, ComposeApplication, GitRepository, LocalDirectory,
     ResourceDefinition, ServiceDefinition,
 };
-pub use spec::{InvalidServiceError, StackServiceSpecs, build_specs, cluster_name, service_of};
+pub use spec::{StackServiceSpecs, build_specs, cluster_name};
 pub use syntax::variables::InterpolationVariables;

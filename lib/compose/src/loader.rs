@@ -13,7 +13,6 @@ use std::rc::Rc;
 use bulkhead_proto::wire::Dependency;
 
 use self::merger::ComposeFileMerger;
-use crate::file_access::LocalFileAccess;
 use crate::finding::{FindingSeverity, StackFileFindingKind, StackFileFindings};
 use crate::location::{SourceFile, SourceLocation};
 use crate::model::{ComposeApplication, ServiceDefinition};
@@ -136,8 +135,9 @@ pub fn load(options: &LoadOptions) -> (ComposeApplication, InterpolationVariable
 }
 
 /// Reads a stack file that was generated in memory, and so has no directory and no local files.
+#[cfg(test)]
 pub(crate) fn read_document(text: &str) -> ComposeApplication {
-    let no_access = LocalFileAccess::default();
+    let no_access = crate::file_access::LocalFileAccess::default();
     let reader = StackFileReader::new(StackFileFindings::default(), Path::new(""), &no_access);
     let texts = vec![(String::new(), text.to_owned())];
     read_application(reader, texts, &Rc::default(), &LoadOptions::default())

@@ -6,10 +6,7 @@ use bulkhead_proto::selector;
 use bulkhead_proto::wire::{
     DependencyState, RestartCondition, ServiceSpec, StackVolume, TmpfsMount, UploadMount,
 };
-use serde_json::Value;
 
-use crate::finding::StackFileFinding;
-use crate::loader::read_document;
 use crate::model::{ComposeApplication, ResourceDefinition, Resources, ServiceDefinition};
 use crate::value::mount::{SLOT, ServiceMount};
 use crate::value::quantity;
@@ -116,42 +113,6 @@ fn read_only_tmpfs(application: &ComposeApplication, service: &ServiceDefinition
         "the volume {} is a tmpfs, which is private to each task and cannot be read-only; remove ':ro', or the volume's driver_opts",
         mount.source
     ))
-}
-
-/// A generated stack file is invalid, or has a setting that Bulkhead never allows.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{}", .problems.join("; "))]
-pub struct InvalidServiceError {
-    /// Each problem, with its fix.
-    pub problems: Vec<String>,
-}
-
-/// Returns the spec of the only service in a generated stack file, with notes on settings that were not
-/// applied as requested.
-pub fn service_of(document: &Value) -> Result<(ServiceSpec, Vec<String>), InvalidServiceError> {
-    let mut application = read_document(&document.to_string().replace('$', "$$"));
-    // The document describes a Swarm service.
-    for service in &mut application.services {
-        service.has_deploy_section = true;
-    }
-    let describe = |finding: &StackFileFinding| format!("{} ({})", finding.what, finding.help);
-    let specs = build_specs("", &application);
-    let blocking = application.errors.iter().chain(application.ungrantable_denials());
-    let mut blocking: Vec<String> = blocking.map(describe).chain(specs.errors).collect();
-    blocking.extend(specs.volumes.iter().map(|volume| {
-        let name = &volume.name;
-        format!("a mount cannot set the size of volume {name} (use 'bulkhead volume create --size')")
-    }));
-    let notes = application
-        .warned
-        .iter()
-        .map(describe)
-        .chain(specs.notes)
-        .collect();
-    match specs.services.into_iter().next().filter(|_| blocking.is_empty()) {
-        Some(spec) => Ok((spec, notes)),
-        None => Err(InvalidServiceError { problems: blocking }),
-    }
 }
 
 fn spec(

@@ -56,12 +56,22 @@ fn custom_seccomp_and_apparmor_profiles_are_errors() {
     check(&text, "errors", &expected);
 }
 
+/// Returns the spec of the only service in `file`, unless the file has an error.
+fn service_of(file: &Value) -> Option<bulkhead_proto::wire::ServiceSpec> {
+    let application = crate::loader::read_document(&file.to_string());
+    let mut specs = crate::build_specs("shop", &application);
+    specs
+        .services
+        .pop()
+        .filter(|_| application.errors.is_empty() && specs.errors.is_empty())
+}
+
 #[test]
 fn nocopy_reaches_the_spec_in_both_syntaxes() {
     let long = json!({ "type": "volume", "source": "v", "target": "/b", "volume": { "nocopy": true } });
     let service = json!({ "image": "a:1", "volumes": ["v:/a:ro,nocopy", long, "v:/c"] });
     let file = json!({ "services": { "a": service }, "volumes": { "v": {} } });
-    let (spec, _) = crate::service_of(&file).expect("a valid service");
+    let spec = service_of(&file).expect("a valid service");
     assert_eq!(
         Vec::from_iter(spec.volumes.iter().map(|mount| mount.no_copy)),
         [true, true, false]
@@ -78,7 +88,7 @@ fn unset_variable_as_volume_source_is_an_error() {
 fn wildcard_address_of_a_port_is_kept_unless_both_families_are_listed() {
     let ports = ["0.0.0.0:81:80", "[::]:82:80", "0.0.0.0:83:80", "[::]:83:80"];
     let file = json!({ "services": { "web": { "image": "web:1", "ports": ports } } });
-    let (spec, _) = crate::service_of(&file).expect("a valid service");
+    let spec = service_of(&file).expect("a valid service");
     let ports = spec.ports.iter().map(|port| (port.host, port.listen_address()));
     assert_eq!(
         format!("{:?}", Vec::from_iter(ports)),
@@ -268,7 +278,7 @@ services:
 fn placement_constraint_or_preference_is_applied_or_rejected() {
     let load = |placement: Value| {
         let web = json!({ "image": "web:1", "deploy": { "placement": placement } });
-        crate::service_of(&json!({ "services": { "web": web } }))
+        service_of(&json!({ "services": { "web": web } }))
     };
     for (written, applied) in [
         ("node.role == manager", "node.role==manager"),
@@ -280,7 +290,7 @@ fn placement_constraint_or_preference_is_applied_or_rejected() {
         ),
         ("node.labels.zone in eu,us", "node.labels.zone in eu,us"),
     ] {
-        let (spec, _) = load(json!({ "constraints": [written] })).expect(written);
+        let spec = load(json!({ "constraints": [written] })).expect(written);
         let texts = spec.constraints.iter().map(bulkhead_proto::constraint::text);
         assert_eq!(Vec::from_iter(texts), [applied]);
     }
@@ -292,7 +302,7 @@ fn placement_constraint_or_preference_is_applied_or_rejected() {
         json!({ "preferences": [{}] }),
         json!({ "preferences": [{ "spread": "node.role" }] }),
     ] {
-        assert!(load(placement.clone()).is_err(), "{placement}");
+        assert!(load(placement.clone()).is_none(), "{placement}");
     }
 }
 

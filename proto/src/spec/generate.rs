@@ -34,14 +34,6 @@ macro_rules! view {
                 Self { $($field: &spec.$field,)* }
             }
 
-            /// Returns `base` with those of this view's fields that differ from `before`.
-            pub fn apply_changes(self, before: Self, mut base: ServiceSpec) -> ServiceSpec {
-                $(if self.$field != before.$field {
-                    base.$field.clone_from(self.$field);
-                })*
-                base
-            }
-
             /// Returns a spec in which only this view's fields are set.
             pub fn to_spec(self) -> ServiceSpec {
                 ServiceSpec { $($field: self.$field.to_owned(),)* ..ServiceSpec::default() }
@@ -59,7 +51,6 @@ macro_rules! spec_table {
             $(routing $($routing:lifetime)?)?
             $(inbound $($inbound:lifetime)?)?
             $(published $($published:lifetime)?)?
-            $(docker $($docker:lifetime)?)?
         ];
     )*) => {
         use super::generate::{ChangeEffect, SignatureCoverage, view};
@@ -108,10 +99,6 @@ macro_rules! spec_table {
         view! {
             /// The fields that the list of published ports depends on. Every worker receives that list.
             PublishedSpec { $($($($published)? $field: $type,)?)* }
-        }
-        view! {
-            /// The fields that a client of Docker's API can edit.
-            DockerSpec { $($($($docker)? $field: $type,)?)* }
         }
     };
 }

@@ -263,7 +263,7 @@ impl MountSpec {
             let what = "the mount option 'nocopy' has no effect";
             reader.add(StackFileFindingKind::Ignored, location, what, "remove it");
         }
-        // The Docker API shows an NFS volume in this form.
+        // An export has this form if Docker's options cannot express the source.
         if nfs::is_nfs(source) {
             match nfs::validate(source) {
                 Ok(()) => report_nfs_source(reader, location, source),
