@@ -4,7 +4,7 @@
 # for rootless clusters, `jq`, for the example provider, `openssl`, as an independent TLS client, and `busybox`, for an image.
 # `demo` adds the demo's dependencies. `guest` adds QEMU and the tools that tests/guest/kernel.sh needs.
 # `package` adds the tools for `make package`, and `lint` rustfmt and clippy.
-# `hosts`, `applications`, `monitoring`, `dashboard`, `interop`, `rotation`, `tuf`, `templates` and `fuzz` add the tools for those suites of `make test-full`,
+# `hosts`, `applications`, `monitoring`, `dashboard`, `interop`, `rotation`, `docker-api`, `tuf`, `templates` and `fuzz` add the tools for those suites of `make test-full`,
 # without starting Prometheus as a service. `applications` also updates the package index from which its images are built.
 # `deployments` and `wordpress` do the same for their suites.
 # `bench` adds the load generators and peers for `make bench`, without starting their services. Debian does not package Nomad.
@@ -102,6 +102,9 @@ if [ "${1:-}" = interop ]; then
 fi
 if [ "${1:-}" = rotation ]; then # a second implementation of a company's CA
     command -v cfssl >/dev/null || missing+=(golang-cfssl)
+fi
+if [ "${1:-}" = docker-api ]; then
+    python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
 fi
 if [ "${1:-}" = tuf ]; then
     command -v faketime >/dev/null || missing+=(faketime)

@@ -7,7 +7,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 # The suites with debug binaries come first, because the optimized build takes half an hour on two CPUs.
-SUITES=(test lint upgrade rotation commands volumes chaos scenarios explore groups interop tuf templates applications deployments wordpress monitoring dashboard kernels nfs mutants fuzz compose compose-v2 hosts os soak)
+SUITES=(test lint upgrade rotation commands volumes chaos scenarios explore groups interop docker-api tuf templates applications deployments wordpress monitoring dashboard kernels nfs mutants fuzz compose compose-v2 hosts os soak)
 # The exit code of a suite that cannot run, as in Automake.
 SKIPPED=77
 
@@ -116,6 +116,17 @@ suite_interop() {
     # Without a route, cosign cannot contact a transparency log.
     export -f ignored_tests
     unshare --net bash -euo pipefail -c 'ip link set lo up && ignored_tests e2e interop_cosign::'
+}
+
+suite_docker-api() {
+    [ -n "${DOCKER_PY:-}" ] || skip "DOCKER_PY, a checkout of docker/docker-py"
+    need_root
+    command -v docker >/dev/null || skip "the Docker CLI"
+    setup networks docker-api
+    build
+    python3 -m venv "$target/docker-api"
+    "$target/docker-api/bin/pip" install --quiet --no-compile -r tests/docker-api/requirements.txt
+    BULKHEAD_BIN=$debug PYTHON=$target/docker-api/bin/python bash tests/docker-api/run.sh
 }
 
 suite_tuf() {
