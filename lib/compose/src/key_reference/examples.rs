@@ -143,6 +143,7 @@ fn every_key_has_the_effect_or_the_rejection_that_the_reference_states() {
                 .find_map(|key| documented.get(key))
                 .expect(key)
                 .to_string(),
+            "ignored" => "ignored with a warning".to_owned(),
             kind => format!("{kind} (error)"),
         };
         let observed = observe(directory.path(), key, value, context);

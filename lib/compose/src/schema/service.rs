@@ -210,7 +210,8 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
     SchemaKey::unread("expose")
         .ignored_with_warning("services in the same network can reach all of each other's ports"),
     SchemaKey::custom("logging", logging)
-        .ignored_with_warning("use 'bulkhead service logs'; logs are limited in size; a driver other than json-file or local is an error"),
+        .note("the driver none discards the output; json-file, local and options are ignored with a warning; another driver is an error")
+        .export(|object| object.spec.discard_logs.then(|| json!({ "driver": "none" })).into()),
     SchemaKey::unread("develop").ignored_with_warning("it only applies to development machines"),
     SchemaKey::unread("mac_address").unsupported("a task has no network interface of its own"),
     SchemaKey::unread("oom_kill_disable")
@@ -369,16 +370,28 @@ fn external_links(reader: &mut StackFileReader<'_>, node: &YamlNode, _: &mut Ser
     }
 }
 
-/// Rejects a logging driver that would discard the logs or send them elsewhere.
-fn logging(reader: &mut StackFileReader<'_>, node: &YamlNode, _: &mut ServiceBuilder) {
-    let Some(driver) = node.get("driver") else { return };
-    if let Some(name) = reader
-        .text(driver)
-        .filter(|name| !matches!(&**name, "" | "json-file" | "local"))
-    {
-        let what = format!("the logging driver {name} is not supported");
-        let help = "remove the key; each node keeps the logs of its tasks, and can forward them";
-        reader.add(StackFileFindingKind::Unsupported, &driver.location, what, help);
+/// Reads `logging`. A driver that would send the logs elsewhere is an error.
+fn logging(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
+    let driver = node.get("driver").and_then(|driver| reader.text(driver));
+    match driver.as_deref().unwrap_or_default() {
+        "none" => {
+            to.spec.discard_logs = true;
+            reader.show("log_driver", "none");
+        }
+        "" | "json-file" | "local" => {
+            let help = "use 'bulkhead service logs'; logs are limited in size";
+            reader.add(
+                StackFileFindingKind::Ignored,
+                &node.location,
+                "logging has no effect",
+                help,
+            );
+        }
+        name => {
+            let what = format!("the logging driver {name} is not supported");
+            let help = "remove the key; each node keeps the logs of its tasks, and can forward them";
+            reader.add(StackFileFindingKind::Unsupported, &node.location, what, help);
+        }
     }
 }
 
