@@ -121,21 +121,33 @@ cached_layer() {
     echo "$layer"
 }
 
-# Builds the image NAME:1 from Debian packages and the files in `image_files NAME`, and loads it into the cluster. CONFIG is the
-# "config" object of the OCI image configuration. $TAG replaces the tag 1: load_image NAME CONFIG PACKAGE...
-load_image() {
-    local name=$1 config=$2 image=$work/image layer
-    layer=$(cached_layer "${@:3}")
+# Writes the image NAME:1 in the format of `docker save`, from uncompressed layers. CONFIG is the "config" object of the OCI
+# image configuration. $TAG replaces the tag 1: write_image FILE NAME CONFIG LAYER...
+write_image() {
+    local name=$2 config=$3 image=$work/image layer digests=()
     mkdir "$image"
-    ln -s "$layer" "$image/packages.tar"
-    tar -C "$(image_files "$name")" --numeric-owner -cf "$image/files.tar" .
+    for layer in "${@:4}"; do
+        digests+=("$(sha256sum <"$layer" | cut -c 1-64)")
+        ln -s "$layer" "$image/${digests[-1]}"
+    done
     jq -n --argjson config "$config" --arg architecture "$(dpkg --print-architecture)" \
-        --arg packages "$(sha256sum <"$layer" | cut -c 1-64)" --arg files "$(sha256sum <"$image/files.tar" | cut -c 1-64)" \
-        '{$architecture, os: "linux", $config, rootfs: {type: "layers", diff_ids: ["sha256:" + ($packages, $files)]}}' >"$image/config.json"
-    jq -n --arg tag "$name:${TAG:-1}" '[{Config: "config.json", RepoTags: [$tag], Layers: ["packages.tar", "files.tar"]}]' >"$image/manifest.json"
-    tar -C "$image" --dereference -cf "$image.tar" manifest.json config.json packages.tar files.tar
-    bulkhead image load "$image.tar" >"$work/load.log" 2>&1 || fail "the image $name was not loaded: $(cat "$work/load.log")"
-    rm -rf "$image" "$image.tar"
+        '{$architecture, os: "linux", $config, rootfs: {type: "layers", diff_ids: ["sha256:" + $ARGS.positional[]]}}' \
+        --args "${digests[@]}" >"$image/config.json"
+    jq -n --arg tag "$name:${TAG:-1}" '[{Config: "config.json", RepoTags: [$tag], Layers: $ARGS.positional}]' \
+        --args "${digests[@]}" >"$image/manifest.json"
+    tar -C "$image" --dereference -cf "$1" manifest.json config.json "${digests[@]}"
+    rm -r "$image"
+}
+
+# Builds an image from Debian packages and the files in `image_files NAME`, and loads it into the cluster:
+# load_image NAME CONFIG PACKAGE...
+load_image() {
+    local layer
+    layer=$(cached_layer "${@:3}")
+    tar -C "$(image_files "$1")" --numeric-owner -cf "$work/files.tar" .
+    write_image "$work/image.tar" "$1" "$2" "$layer" "$work/files.tar"
+    bulkhead image load "$work/image.tar" >"$work/load.log" 2>&1 || fail "the image $1 was not loaded: $(cat "$work/load.log")"
+    rm "$work"/{files,image}.tar
 }
 
 # Prints the tasks and the last log lines of all services to stderr.
