@@ -6,7 +6,7 @@
 # `package` adds the tools for `make package`, and `lint` rustfmt and clippy.
 # `hosts`, `applications`, `monitoring`, `dashboard`, `interop`, `rotation`, `docker-api`, `tuf`, `templates` and `fuzz` add the tools for those suites of `make test-full`,
 # without starting Prometheus as a service. `applications` also updates the package index from which its images are built.
-# `deployments` and `wordpress` do the same for their suites.
+# `deployments` and `wordpress` do the same for their suites. `programs` adds mmdebstrap, which builds the image of that suite.
 # `bench` adds the load generators and peers for `make bench`, without starting their services. Debian does not package Nomad.
 set -eu
 
@@ -75,6 +75,9 @@ if [ "${1:-}" = applications ]; then
     done
     [ -x /usr/sbin/dnsmasq ] || missing+=(dnsmasq-base)
     command -v busybox >/dev/null || missing+=(busybox-static)
+fi
+if [ "${1:-}" = programs ]; then
+    command -v mmdebstrap >/dev/null || missing+=(mmdebstrap)
 fi
 if [ "${1:-}" = deployments ]; then # Django, Gunicorn and PostgreSQL are only unpacked into images
     apt-get update -qq || fail "cannot update the package index"

@@ -7,7 +7,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 # The suites with debug binaries come first, because the optimized build takes half an hour on two CPUs.
-SUITES=(test lint upgrade rotation commands volumes chaos scenarios explore groups interop docker-api tuf templates applications deployments wordpress monitoring dashboard kernels nfs mutants fuzz compose compose-v2 hosts os soak)
+SUITES=(test lint upgrade rotation commands volumes chaos scenarios explore groups interop docker-api tuf templates applications programs deployments wordpress monitoring dashboard kernels nfs mutants fuzz compose compose-v2 hosts os soak)
 # The exit code of a suite that cannot run, as in Automake.
 SKIPPED=77
 
@@ -158,6 +158,16 @@ suite_applications() {
     for name in ${names//,/ }; do
         BULKHEAD_BIN=$debug APPLICATION_CACHE=$target/applications bash "tests/applications/$name.sh"
     done
+}
+
+suite_programs() {
+    need_root
+    command -v micromamba >/dev/null || skip "micromamba, which installs MongoDB from conda-forge"
+    setup networks programs
+    build
+    local names=${PROGRAMS:-}
+    # shellcheck disable=SC2086 # a list of names
+    BULKHEAD_BIN=$debug APPLICATION_CACHE=$target/applications bash tests/programs/programs.sh ${names//,/ }
 }
 
 suite_deployments() {

@@ -1,0 +1,5 @@
+services:
+  monitor:
+    image: programs:1
+    user: nobody
+    command: tini -- sleep infinity
