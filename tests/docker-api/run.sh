@@ -31,6 +31,10 @@ phase_cli() {
     docker service update -q --env-add V=2 3rd_Web
     eventually "both tasks have logged" prints $'v\nv2' docker service logs --raw 3rd_Web
     prints '3rd_Web 1/1' docker service ls --format '{{.Name}} {{.Replicas}}'
+    docker service rollback -q 3rd_Web
+    prints '[]' docker service inspect -f '{{.Spec.TaskTemplate.ContainerSpec.Env}}' 3rd_Web
+    docker service scale -d 3rd_Web=0
+    ! docker service rollback -d 3rd_Web || fail "a rollback after scaling has undone an earlier update"
     bulkhead service update --detach --stop-signal SIGINT 3rd_web
     prints 2 docker service inspect -f '{{.Spec.TaskTemplate.ContainerSpec.StopSignal}}' 3rd_Web
     docker service inspect --pretty 3rd_Web >/dev/null

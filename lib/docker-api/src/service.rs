@@ -10,6 +10,7 @@ mod container;
 mod endpoint;
 mod files;
 mod mounts;
+mod rollback;
 mod scheduling;
 
 use bulkhead_proto::spec::validate::validate_change;
@@ -20,6 +21,7 @@ use crate::error::ApiError;
 use crate::shape::{Shape, amount, normalize_object, text};
 pub(crate) use endpoint::published_ports;
 pub use files::{Catalog, name_secrets};
+pub use rollback::{note_update, previous_spec};
 pub(crate) use scheduling::insert_defaults;
 
 const NANOS_PER_MILLI: u64 = 1_000_000;

@@ -4,8 +4,8 @@ use std::net::Ipv4Addr;
 
 use base64::Engine as _;
 use bulkhead_proto::ids::base32_lower;
-use bulkhead_proto::object::{StateObject, current_spec, rollback_target};
-use bulkhead_proto::spec::{task_template, with_task_template};
+use bulkhead_proto::object::{StateObject, current_spec};
+use bulkhead_proto::spec::task_template;
 use bulkhead_proto::wire::{
     self, Availability, ClusterStatus, DesiredState, Label, ListItem, MachineView, TaskState, UpdateState,
     object::Object as StoredObject,
@@ -22,7 +22,7 @@ use crate::response::{
     SwarmObjectMetadata, SwarmSecret, SwarmService, SwarmTask, SystemInfo, SystemVersion, TaskStatus,
     Timestamp, UpdateStatus,
 };
-use crate::service::{published_ports, report};
+use crate::service::{previous_spec, published_ports, report};
 use crate::{API_VERSION, STACK_LABEL, TEMPLATE_ENGINE};
 
 const NANOS_PER_MILLI: u64 = 1_000_000;
@@ -269,15 +269,6 @@ fn service(item: &ListItem, addresses: &impl WorkloadAddresses) -> SwarmService 
     }
 }
 
-/// Returns the spec that a rollback gives a service: the previous task template, with its other settings as they are.
-pub fn previous_spec(service: &wire::Service) -> Option<wire::ServiceSpec> {
-    let previous = rollback_target(service)?.spec.as_ref()?;
-    Some(wire::ServiceSpec {
-        docker_notation: previous.docker_notation.clone(),
-        ..with_task_template(current_spec(service)?, previous)
-    })
-}
-
 fn job_iteration(spec: &wire::ServiceSpec) -> Option<ObjectVersion> {
     spec.job.map(|job| ObjectVersion { index: job.iteration })
 }
@@ -311,7 +302,7 @@ fn update_status(update: &wire::UpdateStatus, outdated: u32) -> Option<UpdateSta
 }
 
 /// Hashes the parts of a spec that affect its tasks. Specs with the same hash create the same tasks.
-fn spec_version(spec: &wire::ServiceSpec) -> ObjectVersion {
+pub(crate) fn spec_version(spec: &wire::ServiceSpec) -> ObjectVersion {
     // FNV-1a, truncated to the 53 bits that every JSON parser can represent.
     let bytes = task_template(spec).encode_to_vec();
     let hash = bytes.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {

@@ -4,8 +4,8 @@ use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_client::volume::anonymous;
 use bulkhead_compose::value::pull_policy::PullPolicy;
 use bulkhead_docker_api::response::{ServiceCreateResponse, ServiceUpdateResponse};
-use bulkhead_docker_api::service::{Catalog, ServiceRequest};
-use bulkhead_docker_api::{ApiError, QueryParameters, inspect, json_body, view};
+use bulkhead_docker_api::service::{Catalog, ServiceRequest, note_update, previous_spec};
+use bulkhead_docker_api::{ApiError, QueryParameters, inspect, json_body};
 use bulkhead_proto::object::{StateObject as _, current_spec};
 use bulkhead_proto::stack_name::stored_image_name;
 use bulkhead_proto::wire::{DeployStackRequest, Image, Kind, Service, ServiceSpec, UpdateServiceRequest};
@@ -75,8 +75,9 @@ pub(super) async fn update(
         .await?;
     let mut connection = session.connection.lock().await;
     let (spec, warnings) = if query.word("rollback", &["previous", "none"])? == "previous" {
-        let missing = || ApiError::parameter("rollback", "the service has no previous spec");
-        (view::previous_spec(&service).ok_or_else(missing)?, Vec::new())
+        let missing =
+            || ApiError::parameter("rollback", "only an update that has replaced tasks can be undone");
+        (previous_spec(&service).ok_or_else(missing)?, Vec::new())
     } else {
         Box::pin(translate(&mut connection, body, current_spec(&service))).await?
     };
@@ -119,6 +120,9 @@ async fn translate(
         .await
         .map_err(api_error)?;
     request.record_notation(&mut spec);
+    if let Some(current) = current {
+        note_update(&mut spec, current);
+    }
     let conflicts = |other: &ServiceSpec| {
         other.name == spec.name
             || other

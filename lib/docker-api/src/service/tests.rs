@@ -1,7 +1,9 @@
 use std::net::Ipv4Addr;
 
 use bulkhead_proto::spec::task_template;
-use bulkhead_proto::wire::{Config, HealthCheck, HttpCheck, Network, Secret, SecretReference, VolumeMount};
+use bulkhead_proto::wire::{
+    Config, HealthCheck, HttpCheck, Network, Secret, SecretReference, Service, ServiceVersion, VolumeMount,
+};
 
 use super::*;
 use crate::shape::{entries, items};
@@ -348,4 +350,32 @@ fn request_that_would_weaken_the_sandbox_or_mount_something_else_is_rejected() {
         let error = update(&example_spec(), &path, value.clone()).expect_err(key);
         assert!(error.to_string().starts_with(&path), "{error}");
     }
+}
+
+#[test]
+fn rollback_undoes_the_last_update_or_fails() {
+    let previous = |specs: [&ServiceSpec; 2]| {
+        let versions = specs.map(|spec| ServiceVersion {
+            spec: Some(spec.clone()),
+            ..Default::default()
+        });
+        previous_spec(&Service {
+            versions: versions.into(),
+            ..Default::default()
+        })
+    };
+    let first = example_spec();
+    let mut second = ServiceSpec {
+        image_name: "web:2".into(),
+        replicas: 5,
+        ..first.clone()
+    };
+    note_update(&mut second, &first);
+    assert_eq!(previous([&first, &second]).as_ref(), Some(&first));
+    let mut scaled = ServiceSpec {
+        replicas: 6,
+        ..second.clone()
+    };
+    note_update(&mut scaled, &second);
+    assert_eq!(previous([&first, &scaled]), None);
 }
