@@ -109,7 +109,6 @@ users=$(for worker in "${workers[@]}"; do task_users "$worker"; done | sort -u)
 ok "each task has its own UID on the host"
 
 say "A task uses a volume, and exec runs a command in the task"
-# With --init, PID 1 of the task is not dumpable, so exec needs SYS_PTRACE.
 bulkhead service create --name keeper --init --volume kept:/kept web:1
 bulkhead exec keeper -- /bin/bulkhead-probe keep /kept first
 bulkhead service update --force keeper

@@ -1,6 +1,7 @@
 //! Selects the role of a process from the name under which the launcher binary was executed.
 
 use crate::child_daemon::drop_privileges_and_exec;
+use crate::sandbox::init;
 use crate::storage::formatter;
 use crate::{exec, supervisor, unpack};
 use bulkhead_launcher_protocol::connection::{SeqpacketConnection, take_channel};
@@ -20,6 +21,8 @@ pub fn run_role(name: &OsStr) -> Option<io::Result<()>> {
         b"bulkhead-run-worker" => || drop_privileges_and_exec(CapabilitySet::empty()),
         // The proxy binds published ports.
         b"bulkhead-run-proxy" => || drop_privileges_and_exec(CapabilitySet::NET_BIND_SERVICE),
+        // Its signals must stay blocked.
+        other if other == init::NAME.to_bytes() => return Some(init::run()),
         _ => return None,
     };
     // The kernel names a process after its executable, which is /proc/self/fd/N here. It keeps the first 15 bytes.

@@ -12,6 +12,7 @@ pub(crate) mod child;
 pub(crate) mod confine;
 pub(crate) mod disk;
 mod exec_error;
+pub(crate) mod init;
 pub(crate) mod landlock;
 pub(crate) mod ledger;
 pub(crate) mod mounts;

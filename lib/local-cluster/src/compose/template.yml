@@ -38,7 +38,7 @@ x-worker: &worker
     - SETUID           # SETUID and SETGID: write a task's IDs, which differ from the container's, to its user namespace's
     - SETGID           # ID maps, create files with those IDs, and switch to the worker's user
     - DAC_OVERRIDE     # the launcher opens volume directories, which belong to the tasks' users
-    - SYS_PTRACE       # `exec` joins the namespaces of a task with --init, whose PID 1 is not dumpable
+    - SYS_PTRACE       # `exec` joins the namespaces of a task whose PID 1 is not dumpable
   security_opt:
     - "no-new-privileges:true"
     # Docker's seccomp profile denies pivot_root. Each task has its own, much stricter filter.

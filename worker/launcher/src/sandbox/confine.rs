@@ -158,7 +158,7 @@ impl SandboxedCommand<'_> {
         self.filters.load().step("load the seccomp filters")?;
 
         if spec.options.init && !is_exec {
-            sys::fork_under_init(self.report).step("start the init process")?;
+            super::init::start(&env).step("start the init process")?;
         }
 
         if let Some(copy) = self.copy {

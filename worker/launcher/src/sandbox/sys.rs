@@ -205,25 +205,20 @@ pub(crate) fn open_pty_peer(terminal: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(end) })
 }
 
-/// Forks this process, which must be PID 1 of its namespace, and returns only in the child. The parent acts
-/// as init: it forwards signals to the child, reaps zombies, and exits with the child's exit code, or 128
-/// plus the signal that killed it. The parent closes `report`, so that only the child holds it.
-pub(crate) fn fork_under_init(report: BorrowedFd<'_>) -> io::Result<()> {
-    // SAFETY: there is one thread; the signal sets are written before they are read; the child continues with
-    // a copy of all memory. The parent closes a descriptor that it does not use again, and never returns.
+/// Forks a process that [`fork`] has created, with a call that the task's seccomp filter allows. The parent gets the child's pid.
+pub(crate) fn fork_in_task() -> io::Result<Option<libc::pid_t>> {
+    // SAFETY: there is one thread, and the child continues with a copy of all memory.
+    let child = Errno::result(unsafe { libc::fork() })?;
+    Ok((child != 0).then_some(child))
+}
+
+/// Forwards all signals, which must be blocked, to `child`, and reaps zombies. Exits with the child's exit code, or 128 plus the
+/// signal that killed it.
+pub(crate) fn forward_signals_and_reap(child: libc::pid_t) -> ! {
+    // SAFETY: the signal set and the status are written before they are read.
     unsafe {
         let mut all: libc::sigset_t = std::mem::zeroed();
-        let mut before: libc::sigset_t = std::mem::zeroed();
         libc::sigfillset(&raw mut all);
-        libc::sigprocmask(libc::SIG_SETMASK, &raw const all, &raw mut before);
-        let child = libc::fork();
-        if child <= 0 {
-            let failed = io::Error::last_os_error();
-            libc::sigprocmask(libc::SIG_SETMASK, &raw const before, ptr::null_mut());
-            return if child == 0 { Ok(()) } else { Err(failed) };
-        }
-        libc::close(report.as_raw_fd());
-        libc::prctl(libc::PR_SET_NAME, c"init".as_ptr());
         loop {
             let signal = libc::sigwaitinfo(&raw const all, ptr::null_mut());
             if signal > 0 && signal != libc::SIGCHLD {

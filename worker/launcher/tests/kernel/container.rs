@@ -75,6 +75,22 @@ fn streams_work_as_under_docker() {
 }
 
 #[test]
+fn init_has_the_environment_of_the_task_and_lets_it_read_that() {
+    if !has_root() {
+        return;
+    }
+    let node = &mut TestLauncher::start();
+    for (sandbox, user) in [(SandboxMode::Baseline, "0"), (SandboxMode::Restricted, "1000")] {
+        let (output, _) = run(node, "cat /proc/1/cmdline /proc/1/environ", |spec| {
+            (spec.sandbox, spec.user) = (sandbox, user.into());
+            spec.options.init = true;
+        });
+        assert!(output.starts_with("task-init\0"), "{output}");
+        assert!(output.contains("\0HOSTNAME="), "{output}");
+    }
+}
+
+#[test]
 fn sysctl_or_ulimit_is_applied_or_reported() {
     if !has_root() {
         return;
