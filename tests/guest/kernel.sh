@@ -80,12 +80,7 @@ create_initramfs_tree "$work/initramfs" virtio_pci virtio_blk virtio_rng overlay
 install tests/guest/kernel-init "$work/initramfs/init"
 pack_initramfs "$work/initramfs" "$work/initrd"
 
-# no_timer_check: the kernel's timer test at boot can panic when the host is busy.
-timeout --foreground "$GUEST_TIMEOUT_SECONDS" qemu-system-x86_64 -nodefaults -display none -no-reboot -nic none \
-    -machine q35 -accel tcg -cpu qemu64,+aes,+pclmulqdq,+ssse3,+sse4.1,+sse4.2,+popcnt "${machine_size[@]}" \
-    -kernel "$vmlinuz" -initrd "$work/initrd" -serial "file:$log" -device virtio-rng-pci \
-    -drive "file=$work/disk,format=raw,if=virtio,cache=unsafe" \
-    -append "console=ttyS0 loglevel=3 panic=-1 no_timer_check nowatchdog mitigations=off cryptomgr.notests" </dev/null ||
+boot_guest "$work" "$log" "${machine_size[@]}" ||
     { cat "$log"; fail "QEMU failed, or the guest did not power off within $GUEST_TIMEOUT_SECONDS seconds"; }
 
 # Only the guest's last message counts as success, so a kernel panic or an early exit fails the run.

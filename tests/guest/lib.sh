@@ -76,6 +76,17 @@ pack_initramfs() {
     (cd "$1" && find . | LC_ALL=C sort | cpio --quiet -o -H newc -R 0:0) >"$2"
 }
 
+# Boots the fetched kernel with DIRECTORY/initrd, DIRECTORY/disk and no network device, and waits up to $GUEST_TIMEOUT_SECONDS
+# until it powers off: boot_guest DIRECTORY CONSOLE_LOG QEMU_FLAG...
+boot_guest() {
+    # no_timer_check: the kernel's timer test at boot can panic when the host is busy.
+    timeout --foreground "$GUEST_TIMEOUT_SECONDS" qemu-system-x86_64 -nodefaults -display none -no-reboot -nic none \
+        -machine q35 -accel tcg -cpu qemu64,+aes,+pclmulqdq,+ssse3,+sse4.1,+sse4.2,+popcnt "${@:3}" \
+        -kernel "$vmlinuz" -initrd "$1/initrd" -serial "file:$2" -device virtio-rng-pci \
+        -drive "file=$1/disk,format=raw,if=virtio,cache=unsafe" \
+        -append "console=ttyS0 loglevel=3 panic=-1 no_timer_check nowatchdog mitigations=off cryptomgr.notests" </dev/null
+}
+
 # Builds the launcher's integration tests, and adds them to a tree: add_launcher_tests DIRECTORY 'SUITE [FILTER...]'...
 # The guest runs them with the functions in /run-suites. The working directory must be the repository.
 add_launcher_tests() {

@@ -7,6 +7,7 @@
 # `hosts`, `applications`, `monitoring`, `dashboard`, `interop`, `rotation`, `docker-api`, `tuf`, `templates` and `fuzz` add the tools for those suites of `make test-full`,
 # without starting Prometheus as a service. `applications` also updates the package index from which its images are built.
 # `deployments` and `wordpress` do the same for their suites. `programs` adds mmdebstrap, which builds the image of that suite.
+# `differential` adds musl for its suite.
 # `bench` adds the load generators and peers for `make bench`, without starting their services. Debian does not package Nomad.
 set -eu
 
@@ -102,6 +103,10 @@ if [ "${1:-}" = interop ]; then
         ip:iproute2; do
         command -v "${entry%:*}" >/dev/null || missing+=("${entry#*:}")
     done
+fi
+if [ "${1:-}" = differential ]; then # a second C library for the probe
+    command -v musl-gcc >/dev/null || missing+=(musl-tools)
+    command -v python3 >/dev/null || missing+=(python3)
 fi
 if [ "${1:-}" = rotation ]; then # a second implementation of a company's CA
     command -v cfssl >/dev/null || missing+=(golang-cfssl)

@@ -7,7 +7,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 # The suites with debug binaries come first, because the optimized build takes half an hour on two CPUs.
-SUITES=(test lint upgrade rotation commands volumes chaos scenarios explore groups interop docker-api tuf templates applications programs deployments wordpress monitoring dashboard kernels nfs mutants fuzz compose compose-v2 hosts os soak)
+SUITES=(test lint upgrade rotation commands volumes chaos scenarios explore groups interop docker-api tuf templates applications programs deployments wordpress monitoring dashboard kernels differential nfs mutants fuzz compose compose-v2 hosts os soak)
 # The exit code of a suite that cannot run, as in Automake.
 SKIPPED=77
 
@@ -207,6 +207,18 @@ suite_kernels() {
     setup guest
     bash tests/guest/kernel.sh 6.1
     bash tests/guest/kernel.sh 6.12
+}
+
+suite_differential() {
+    need_root
+    need_amd64
+    need_docker
+    setup guest differential
+    build
+    local machines=${MACHINES:-host 6.1} machine
+    for machine in ${machines//,/ }; do
+        BULKHEAD_BIN=$debug REPORTS=$directory/differential bash tests/differential/test.sh "$machine"
+    done
 }
 
 suite_nfs() {
