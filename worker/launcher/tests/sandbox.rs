@@ -271,9 +271,10 @@ fn assert_system_calls_denied(node: &mut TestLauncher, spec: &TaskSpec) {
             "socket_alg" | "socket_alg_high" | "socket_packet" | "socket_vsock" => "EAFNOSUPPORT",
             "socket_audit" => "EPROTONOSUPPORT",
             "abi_x32" | "abi_i386" => "signal 31",
-            // `chroot` stays within the task's root, and setpriv needs `keep_capabilities` before it changes
-            // user.
-            "chroot" | "keep_capabilities" if spec.sandbox == SandboxMode::Baseline => "allowed",
+            // setpriv and ping need this call. It grants nothing, and a restricted task has no capability to keep.
+            "keep_capabilities" => "allowed",
+            // `chroot` stays within the task's root.
+            "chroot" if spec.sandbox == SandboxMode::Baseline => "allowed",
             _ => "EPERM",
         };
         assert_eq!(outcome, expected, "{name}");

@@ -30,13 +30,12 @@ pub(super) const BASELINE: CapabilitySet = CapabilitySet::CHOWN
 /// Securebits that permanently forbid raising ambient capabilities (CVE-2022-24769).
 const NO_AMBIENT_CAPS: CapabilitiesSecureBits =
     CapabilitiesSecureBits::NO_CAP_AMBIENT_RAISE.union(CapabilitiesSecureBits::NO_CAP_AMBIENT_RAISE_LOCKED);
-/// Securebits that permanently disable the kernel's special treatment of uid 0. They also prevent a process
-/// from keeping capabilities across `setuid`.
+/// Securebits that permanently disable the kernel's special treatment of uid 0. `KEEP_CAPS` then has no effect
+/// (capabilities(7)). It is not locked, because `ping` exits if it cannot set that bit.
 const NO_ROOT: CapabilitiesSecureBits = CapabilitiesSecureBits::NO_ROOT
     .union(CapabilitiesSecureBits::NO_ROOT_LOCKED)
     .union(CapabilitiesSecureBits::NO_SETUID_FIXUP)
-    .union(CapabilitiesSecureBits::NO_SETUID_FIXUP_LOCKED)
-    .union(CapabilitiesSecureBits::KEEP_CAPS_LOCKED);
+    .union(CapabilitiesSecureBits::NO_SETUID_FIXUP_LOCKED);
 
 /// Switches to a task's user. In the "baseline" sandbox, root keeps `root_capabilities` and other users keep
 /// none. In the "restricted" sandbox, where `root_capabilities` is `None`, not even root gains a capability
