@@ -9,7 +9,7 @@ use crate::sandbox::process::PidfdProcess;
 use crate::sandbox::seccomp::SeccompFilters;
 use crate::{supervisor, unpack};
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
-use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
+use rustix::fs::{MemfdFlags, Mode, SealFlags, fchmod, fcntl_add_seals, memfd_create};
 use serde::Serialize;
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -83,6 +83,8 @@ fn sealed_memfd(name: &str, content: &[u8]) -> io::Result<OwnedFd> {
     let file = memfd_create(name, MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
     let mut file = File::from(file);
     file.write_all(content)?;
+    // A task with `init` reaches the binary as /proc/1/exe. Seals do not cover extended attributes or times.
+    fchmod(&file, Mode::from_raw_mode(0o555))?;
     let seals = SealFlags::WRITE | SealFlags::GROW | SealFlags::SHRINK | SealFlags::SEAL;
     fcntl_add_seals(&file, seals)?;
     Ok(file.into())
@@ -95,4 +97,17 @@ pub(crate) fn start(command: &mut Command) -> io::Result<(SeqpacketConnection, P
     let child = command.stdin(OwnedFd::from(theirs)).spawn()?;
     // The child has not been reaped, so its pid cannot have been reused.
     Ok((ours, PidfdProcess::open(child.id())?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sealed_file_gives_no_user_the_permission_to_write() -> io::Result<()> {
+        let mut file = File::from(sealed_memfd("test", b"content")?);
+        assert!(file.metadata()?.permissions().readonly());
+        assert!(file.write_all(b"more").is_err());
+        Ok(())
+    }
 }
