@@ -4,6 +4,7 @@
 # Without phases, the script runs all of them and stops the guests. With phases, the guests keep running until the phase `stop`.
 # GUESTS=server1 boots only one guest, which is enough for the phases tarball, monitoring, deployments, task_limits, tpm and dev_up.
 # The phases slow_network and two_years each need only the phase boot, and end with guests that have no package.
+# With debug binaries or on a busy host, GUEST_QEMU_OPTIONS='-m 1536 -icount shift=0' slows the guests' clocks, so that no request times out.
 set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 . "$(dirname "$0")/debian.sh"
