@@ -47,6 +47,9 @@ pub(crate) const DISCOVERY_API_BYTES: usize = 1 << 20;
 /// write is blocked.
 pub(crate) const BLOCKED_WRITE_BYTES: usize = 256 << 10;
 
+/// The number of resolved addresses that the stacks of a node share. Each takes up to 600 bytes, on the heap and in its task's file.
+pub(crate) const RESOLVED_ADDRESSES: usize = 1 << 16;
+
 /// Maximum amount of data that the kernel queues for a socket before it can send it. The default is up to 4 MiB. Data
 /// in flight is not limited, so neither is the throughput.
 const MAX_UNSENT_BYTES: u32 = 128 << 10;

@@ -23,6 +23,7 @@ use crate::stats::TrafficCounters;
 use crate::threads::ForwardingThreads;
 use crate::tunnel::InboundTunnels;
 use bulkhead_launcher_client::{LauncherClient, launcher_task_id};
+use bulkhead_platform::fair_share::SharedBudget;
 use bulkhead_platform::net::limiter::{
     Client, ConnectionLimiter, ConnectionPermit, Resources, is_per_connection_error,
 };
@@ -54,6 +55,8 @@ pub(crate) struct ServiceMesh {
     pub(crate) listeners: HostListeningSockets,
     /// Limits the file descriptors and memory that all connections of the proxy use together.
     pub(crate) limiter: ConnectionLimiter,
+    /// The budget for the addresses that the proxy remembers for its tasks.
+    pub(crate) resolved_addresses: SharedBudget,
     pub(crate) threads: ForwardingThreads,
     pub(crate) sockets: SocketPool,
     pub(crate) identities: Arc<WorkloadIdentityStore>,
@@ -88,6 +91,7 @@ impl ServiceMesh {
             runtime,
             listeners: HostListeningSockets::default(),
             limiter,
+            resolved_addresses: SharedBudget::new(crate::budget::RESOLVED_ADDRESSES),
             threads,
             sockets: SocketPool::default(),
             identities: Arc::new(WorkloadIdentityStore::new(cluster, worker.clone())),

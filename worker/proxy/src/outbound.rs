@@ -29,8 +29,8 @@ use crate::udp::{self, FlowTable, SharedUdpSocketClient};
 use bulkhead_launcher_client::register;
 use bulkhead_platform::net::limiter::{ConnectionPermit, WatchedStream};
 use bulkhead_platform::sync::lock;
-use bulkhead_proto::TaskId;
 use bulkhead_proto::port::HostPort;
+use bulkhead_proto::{TaskId, stack_name};
 use cluster_host::{ClusterHostEgressRules, EgressRoute, dns_servers};
 use egress::{EgressResolver, EgressTarget};
 use name_server::DnsLimits;
@@ -88,7 +88,11 @@ impl LocalTask {
     pub(crate) async fn serve(self: &Arc<Self>, mut sockets: Vec<OwnedFd>) -> io::Result<()> {
         let api = sockets.pop_if(|socket| socket_domain(&*socket) == Ok(AddressFamily::UNIX));
         if let Some(file) = sockets.pop_if(|file| socket_domain(&*file).is_err()) {
-            let file = Arc::new(File::from(file));
+            let file = address_book::AddressFile {
+                file: Arc::new(File::from(file)),
+                budget: self.mesh.resolved_addresses.clone(),
+                owner: stack_name::owner(self.mesh.table().service_of(self.id)).into(),
+            };
             self.egress.restore(&file);
             *lock(&self.learned_replicas) = LearnedReplicas::load(&file);
         }

@@ -4,6 +4,8 @@
 //! read and write. The file has a section for each [`AddressBook`]. A section is an array of records: an address, the
 //! length of its value, and the value as text. The first empty record ends it. The format must stay compatible between releases.
 
+use bulkhead_platform::fair_share::{BudgetLease, SharedBudget};
+use rustix::fs::{FallocateFlags, fallocate};
 use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::net::Ipv4Addr;
@@ -13,11 +15,20 @@ use std::sync::Arc;
 
 /// Maximum number of entries in a book. The entry that was not inserted again for the longest time is evicted first.
 pub(super) const MAX_ENTRIES: usize = 4_096;
+/// The number of entries that a book may have whatever its stack uses. Their records fill one page.
+const GUARANTEED_ENTRIES: usize = 15;
 /// The size of a record, which has room for a DNS name.
 const RECORD_BYTES: usize = 4 + 1 + 255;
 
 /// The file of one task.
-pub(super) type AddressFile = Arc<File>;
+#[derive(Debug)]
+pub(super) struct AddressFile {
+    pub(super) file: Arc<File>,
+    /// The entries that the books of all tasks may have beyond [`GUARANTEED_ENTRIES`].
+    pub(super) budget: SharedBudget,
+    /// The task's stack, to which they are charged.
+    pub(super) owner: String,
+}
 
 /// The part of the file that a book uses.
 #[derive(Debug, Clone, Copy)]
@@ -40,7 +51,8 @@ pub(super) struct AddressBook<V> {
     entries: BTreeMap<Ipv4Addr, (usize, V)>,
     oldest_first: VecDeque<Ipv4Addr>,
     /// `None` for a task that release 0.1 has started.
-    storage: Option<(AddressFile, Section)>,
+    storage: Option<(Arc<File>, Section)>,
+    lease: Option<BudgetLease>,
 }
 
 impl<V> Default for AddressBook<V> {
@@ -49,13 +61,14 @@ impl<V> Default for AddressBook<V> {
             entries: BTreeMap::new(),
             oldest_first: VecDeque::new(),
             storage: None,
+            lease: None,
         }
     }
 }
 
 impl<V: FromStr + ToString + PartialEq> AddressBook<V> {
     /// Reads a book, which then writes its changes to the same place.
-    pub(super) fn load(file: &AddressFile, section: Section) -> Self {
+    pub(super) fn load(AddressFile { file, budget, owner }: &AddressFile, section: Section) -> Self {
         let read = |record: usize| -> Option<(Ipv4Addr, V)> {
             let mut bytes = [0_u8; RECORD_BYTES];
             file.read_exact_at(&mut bytes, section.offset(record)).ok()?;
@@ -65,8 +78,19 @@ impl<V: FromStr + ToString + PartialEq> AddressBook<V> {
                 .filter(|text| !text.is_empty())?;
             Some((Ipv4Addr::new(a, b, c, d), text.parse().ok()?))
         };
-        let mut book = Self::default();
+        let mut book = Self {
+            lease: Some(budget.empty_lease(owner)),
+            ..Self::default()
+        };
         for (at, value) in (0..MAX_ENTRIES).map_while(read) {
+            if !book.try_grow() {
+                let (start, end) = (section.offset(book.entries.len()), section.offset(MAX_ENTRIES));
+                let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+                if let Err(error) = fallocate(file, hole, start, end - start) {
+                    tracing::warn!(%error, "could not free the addresses that exceed the share of a task's stack");
+                }
+                break;
+            }
             book.insert(at, value);
         }
         book.storage = Some((file.clone(), section));
@@ -82,8 +106,8 @@ impl<V: FromStr + ToString + PartialEq> AddressBook<V> {
         let is_unchanged = self.get(at) == Some(&value);
         let replaced = match self.oldest_first.iter().rposition(|other| *other == at) {
             Some(position) => self.oldest_first.remove(position),
-            None if self.entries.len() == MAX_ENTRIES => self.oldest_first.pop_front(),
-            None => None,
+            None if self.try_grow() => None,
+            None => self.oldest_first.pop_front(),
         };
         let replaced = replaced.and_then(|replaced| self.entries.remove(&replaced));
         let record = replaced.map_or(self.entries.len(), |(record, _)| record);
@@ -92,6 +116,12 @@ impl<V: FromStr + ToString + PartialEq> AddressBook<V> {
         }
         self.entries.insert(at, (record, value));
         self.oldest_first.push_back(at);
+    }
+
+    /// Reserves room for one more entry, and returns whether there is any.
+    fn try_grow(&mut self) -> bool {
+        let charged = (self.entries.len() + 1).saturating_sub(GUARANTEED_ENTRIES);
+        self.entries.len() < MAX_ENTRIES && self.lease.as_mut().is_none_or(|lease| lease.try_grow_to(charged))
     }
 
     fn write(&self, record: usize, at: Ipv4Addr, text: &str) {
@@ -115,12 +145,43 @@ impl AddressBook<String> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
+
+    pub(in crate::outbound) fn empty_file() -> AddressFile {
+        AddressFile {
+            file: Arc::new(tempfile::tempfile().expect("a file")),
+            budget: SharedBudget::new(crate::budget::RESOLVED_ADDRESSES),
+            owner: "shop".into(),
+        }
+    }
+
+    #[test]
+    fn stack_with_many_tasks_stays_within_its_share_of_entries() {
+        let budget = SharedBudget::new(1_000);
+        let filled = |owner: &str| {
+            let file = AddressFile {
+                budget: budget.clone(),
+                owner: owner.into(),
+                ..empty_file()
+            };
+            let mut book = AddressBook::load(&file, Section::ReplicaClients);
+            (0..100).for_each(|bits| book.insert(Ipv4Addr::from_bits(bits), true));
+            assert!(book.get(Ipv4Addr::from_bits(99)).is_some());
+            book
+        };
+        let greedy = Vec::from_iter((0..20).map(|_| filled("greedy")));
+        let charged: usize = greedy
+            .iter()
+            .map(|book| book.entries.len() - GUARANTEED_ENTRIES)
+            .sum();
+        assert!(charged < 400, "{charged}");
+        assert_eq!(filled("other").entries.len(), 100);
+    }
 
     #[test]
     fn next_proxy_loads_the_same_entries_also_after_evictions() {
-        let file = Arc::new(tempfile::tempfile().expect("a file"));
+        let file = empty_file();
         let load = |section| AddressBook::<String>::load(&file, section);
         load(Section::SingleReplicas).insert(Ipv4Addr::BROADCAST, "other".into());
         let mut addresses = (0_u32..).map(Ipv4Addr::from_bits);

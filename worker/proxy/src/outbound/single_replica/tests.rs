@@ -6,7 +6,6 @@ use bulkhead_proto::wire::{
     TaskEndpoint, UpstreamServices,
 };
 use proptest::prelude::*;
-use std::sync::Arc;
 
 /// The offset of the address of `shop_db`. Those of its slots follow.
 const DB: u32 = 10;
@@ -135,7 +134,7 @@ proptest! {
     fn cached_address_keeps_the_meaning_of_its_name(
         steps in prop::collection::vec((1..4_u32, prop::sample::select(vec!["db", "db", "shared", "shop-db-1", "tasks.db"])), 1..8),
     ) {
-        let file = Arc::new(tempfile::tempfile().expect("a file"));
+        let file = crate::outbound::address_book::tests::empty_file();
         let (mut cached, mut has_named_replica) = (BTreeSet::new(), false);
         for (replicas, name) in steps {
             let table = table(vec![service("db", DB, replicas)]);
