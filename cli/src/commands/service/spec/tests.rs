@@ -134,7 +134,7 @@ fn docker_flags_that_behave_differently_in_bulkhead_print_a_note() {
 #[test]
 fn endpoint_mode_is_vip_or_dnsrr() {
     for (mode, expected) in [("vip", false), ("dnsrr", true)] {
-        let spec = created(&format!("--name web --endpoint-mode {mode}")).expect(mode);
+        let spec = created(&format!("--name web --endpoint-mode {mode} web:1")).expect(mode);
         assert_eq!(spec.dns_round_robin, expected);
     }
     assert!(parsed("--name web --endpoint-mode other web:1").is_err());
