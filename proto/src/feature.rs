@@ -86,6 +86,8 @@ pub enum GatedFeature {
     NfsVolumes,
     /// The field `VolumeMount.no_copy`.
     NoCopyMounts,
+    /// The fields `TmpfsMount.mode`, `uid`, `gid` and `exec`, and a tmpfs at `/dev/shm`.
+    TmpfsOptions,
     /// The fields `ServiceSpec.tty` and `open_stdin`.
     TaskTerminals,
     /// The field `VolumeMove.permit`.
@@ -188,6 +190,7 @@ impl GatedFeature {
             Self::KeptAnonymousVolumes => (2, "keeping the data of an anonymous volume"),
             Self::NfsVolumes => (2, "using an NFS volume"),
             Self::NoCopyMounts => (2, "the mount option nocopy"),
+            Self::TmpfsOptions => (2, "a tmpfs with mode, uid, gid or exec, or at /dev/shm"),
             Self::TaskTerminals => (2, "giving a service a terminal or an open stdin"),
             Self::VolumePermits => (2, "moving a volume with a signed permit"),
             Self::InterimTasks => (2, "running the old spec while an update waits"),

@@ -2,11 +2,14 @@
 
 use std::path::Path;
 
-use crate::wire::{BindMount, Image, ServiceSpec, Volume, VolumeMount, VolumeMove};
+use crate::wire::{BindMount, Image, ServiceSpec, TmpfsMount, Volume, VolumeMount, VolumeMove};
 use crate::{Digest, VolumeId};
 
 /// Mount points that the sandbox provides. Image volumes at or below these paths are ignored.
 const SANDBOX_PATHS: [&str; 5] = ["/proc", "/sys", "/dev", "/tmp", "/run/secrets"];
+
+/// The only path in `/dev` at which a service can mount a tmpfs.
+pub const SHM_PATH: &str = "/dev/shm";
 
 /// The placeholder for the slot number in a volume name, as in Docker.
 pub const SLOT_PLACEHOLDER: &str = "{{.Task.Slot}}";
@@ -167,6 +170,21 @@ impl Image {
         let platforms = self.platform_images().iter();
         let configs = platforms.filter_map(|image| image.config.as_ref());
         configs.flat_map(|config| config.volumes.clone()).collect()
+    }
+}
+
+impl TmpfsMount {
+    /// The highest valid mode.
+    pub const MAX_MODE: u32 = 0o7777;
+
+    /// Sets the mode. The default is not stored, so that it neither replaces tasks nor needs a feature version.
+    pub fn set_mode(&mut self, mode: u32) {
+        self.mode = (mode != 0o1777).then_some(mode);
+    }
+
+    /// Returns whether the mount has a mode, an owner or `exec`.
+    pub fn has_access_options(&self) -> bool {
+        self.mode.is_some() || self.uid != 0 || self.gid != 0 || self.exec
     }
 }
 

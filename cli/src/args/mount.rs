@@ -1,14 +1,14 @@
 //! Parses `--volume`, `--mount`, `--tmpfs` and `--device` in Docker's syntax.
 
 pub(crate) use bulkhead_compose::value::mount::{ServiceMount, device};
+use bulkhead_compose::value::tmpfs::{OPTIONS_HINT, apply_option};
 use bulkhead_proto::wire::{TmpfsMount, VolumeMount};
 
 use crate::args::field::{field_error, validate_mount_path};
-use crate::args::quantity::size;
 use crate::error::CliError;
 
 const VOLUME_HINT: &str = "use NAME:/path or NAME:/path:ro; a path alone is a volume for each replica";
-const MOUNT_HINT: &str = "write type=volume,source=NAME,target=/path[,readonly], type=tmpfs,target=/path[,tmpfs-size=64m] or type=bind,source=/path,target=/path[,readonly]";
+const MOUNT_HINT: &str = "write type=volume,source=NAME,target=/path[,readonly], type=tmpfs,target=/path[,tmpfs-size=64m][,tmpfs-mode=770] or type=bind,source=/path,target=/path[,readonly]";
 
 /// Validates a bind mount of a host path. To use such a mount, a service needs an administrator's permission (a grant).
 fn bind_mount(subject: &str, source: &str, path: &str, read_only: bool) -> Result<ServiceMount, CliError> {
@@ -66,30 +66,31 @@ pub(crate) fn volume(text: &str) -> Result<ServiceMount, CliError> {
     }))
 }
 
-/// Parses `/path` or `/path:size=64m`.
+/// Parses `/path`, optionally with options such as `:size=64m,exec`.
 pub(crate) fn tmpfs(text: &str) -> Result<ServiceMount, CliError> {
+    let (path, options) = text.split_once(':').unwrap_or((text, ""));
+    tmpfs_mount(path, options)
+}
+
+fn tmpfs_mount(path: &str, options: &str) -> Result<ServiceMount, CliError> {
     let help = "write an absolute path, like /cache or /cache:size=64m";
-    let (path, option) = text.split_once(':').unwrap_or((text, ""));
-    let path = validate_mount_path("tmpfs", path, help)?;
-    let size_bytes = match option.strip_prefix("size=") {
-        Some(text) => size(text)?,
-        None if option.is_empty() => 0,
-        None => {
-            return Err(field_error(
-                "tmpfs",
-                format!("'{option}' is not a valid tmpfs option"),
-                help,
-            ));
-        }
+    let mut mount = TmpfsMount {
+        path: validate_mount_path("tmpfs", path, help)?,
+        ..Default::default()
     };
-    Ok(ServiceMount::Tmpfs(TmpfsMount { path, size_bytes }))
+    for option in options.split(',') {
+        apply_option(&mut mount, option)
+            .map_err(|error| field_error("tmpfs", error.to_string(), OPTIONS_HINT))?;
+    }
+    Ok(ServiceMount::Tmpfs(mount))
 }
 
 /// Parses a `--mount` value such as `type=volume,source=NAME,target=/path,readonly`.
 pub(crate) fn mount(text: &str) -> Result<ServiceMount, CliError> {
     let subject = "mount";
     let invalid = |reason| field_error(subject, reason, MOUNT_HINT);
-    let (mut kind, mut source, mut target, mut read_only, mut size) = ("volume", "", "", false, None);
+    let (mut kind, mut source, mut target, mut read_only) = ("volume", "", "", false);
+    let mut tmpfs_options = Vec::new();
     let mut no_copy = false;
     for part in text.split(',') {
         match part.split_once('=').unwrap_or((part, "true")) {
@@ -100,12 +101,15 @@ pub(crate) fn mount(text: &str) -> Result<ServiceMount, CliError> {
             ("readonly" | "ro", "false" | "0") => read_only = false,
             ("volume-nocopy", "true" | "1") => no_copy = true,
             ("volume-nocopy", "false" | "0") => no_copy = false,
-            ("tmpfs-size", value) => size = Some(value),
+            ("tmpfs-size", value) => tmpfs_options.push(format!("size={value}")),
+            // As under Docker, 0 stands for the default.
+            ("tmpfs-mode", value) if value.parse() == Ok(0_u32) => {}
+            ("tmpfs-mode", value) => tmpfs_options.push(format!("mode={value}")),
             _ => return Err(invalid(format!("unknown option '{part}'"))),
         }
     }
     match kind {
-        "volume" if size.is_none() => {
+        "volume" if tmpfs_options.is_empty() => {
             let path = validate_mount_path(subject, target, MOUNT_HINT)?;
             if source.starts_with(['/', '.', '~']) {
                 let reason = format!("'{source}' is a path, not a volume name");
@@ -119,10 +123,9 @@ pub(crate) fn mount(text: &str) -> Result<ServiceMount, CliError> {
             }))
         }
         "tmpfs" if source.is_empty() && !read_only && !no_copy => {
-            let size = size.map_or_else(String::new, |size| format!(":size={size}"));
-            tmpfs(&format!("{target}{size}"))
+            tmpfs_mount(target, &tmpfs_options.join(","))
         }
-        "bind" if size.is_none() && !no_copy => bind_mount(subject, source, target, read_only),
+        "bind" if tmpfs_options.is_empty() && !no_copy => bind_mount(subject, source, target, read_only),
         "volume" | "tmpfs" | "bind" => Err(invalid(format!(
             "'{text}' combines options that belong to different mount types"
         ))),
@@ -192,6 +195,7 @@ mod tests {
         let want = TmpfsMount {
             path: "/cache".into(),
             size_bytes: 1 << 20,
+            ..Default::default()
         };
         assert_eq!(tmpfs("/cache:size=1m"), Ok(ServiceMount::Tmpfs(want)));
         assert!(matches!(tmpfs("/var/x"), Ok(ServiceMount::Tmpfs(mount)) if mount.size_bytes == 0));
@@ -202,7 +206,7 @@ mod tests {
             "/a/../b",
             "/a//b",
             "/a/",
-            "/a:mode=1",
+            "/a:mode=8",
             "/a:size=x",
         ] {
             assert!(tmpfs(bad).is_err(), "{bad}");
@@ -228,11 +232,13 @@ mod tests {
         assert_eq!(volume("/srv/media:/media:ro"), Ok(host("/srv/media", true)));
         assert_eq!(mount("type=bind,source=/,target=/media"), Ok(host("/", false)));
         let memory = TmpfsMount {
+            mode: Some(0o770),
             path: "/x".into(),
             size_bytes: 1 << 20,
+            ..Default::default()
         };
         assert_eq!(
-            mount("type=tmpfs,target=/x,tmpfs-size=1m"),
+            mount("type=tmpfs,target=/x,tmpfs-size=1m,tmpfs-mode=770"),
             Ok(ServiceMount::Tmpfs(memory))
         );
         for (text, part) in [

@@ -110,6 +110,10 @@ impl From<&ServiceSpec> for SpecJson {
                 .map(|mount| TmpfsJson {
                     path: mount.path.clone(),
                     size_bytes: mount.size_bytes,
+                    mode: mount.mode.map(|mode| format!("{mode:04o}")),
+                    uid: (mount.uid != 0).then_some(mount.uid),
+                    gid: (mount.gid != 0).then_some(mount.gid),
+                    exec: mount.exec,
                 })
                 .collect(),
             volumes: spec
@@ -227,6 +231,15 @@ pub fn spec_json(spec: &ServiceSpec) -> Value {
 struct TmpfsJson {
     path: String,
     size_bytes: u64,
+    /// In octal.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    mode: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    uid: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    gid: Option<u32>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    exec: bool,
 }
 
 /// A volume or a bind mount.

@@ -19,6 +19,7 @@ use crate::schema::policy;
 use crate::schema::service::SERVICE;
 use crate::value::mount::SLOT;
 use crate::value::quantity::nonzero;
+use crate::value::tmpfs::short_syntax;
 
 /// A map from the kinds and ids of secrets and configs to their names.
 pub type NamesById = BTreeMap<(Kind, Vec<u8>), String>;
@@ -46,6 +47,10 @@ fn unexportable_settings(spec: &ServiceSpec) -> impl Iterator<Item = &'static st
         || !spec.allow_from.iter().all(|client| client.starts_with(&prefix));
     let all = [
         (!spec.files_id.is_empty()).then_some("files that were uploaded with its stack file"),
+        spec.tmpfs
+            .iter()
+            .any(|mount| mount.has_access_options() && short_syntax(mount).is_none())
+            .then_some("the options of a tmpfs whose path has a colon"),
         has_calls.then_some("its upstreams and allowed clients (--upstream, --allow-from)"),
         (spec.policy.is_some() && policy::export(spec).is_none())
             .then_some("its policy ('bulkhead policy show')"),
@@ -104,6 +109,7 @@ impl StackExporter<'_> {
             .collect();
         service["x-policy"] = policy::export(spec).into();
         service["volumes"] = self.volumes(spec);
+        service["tmpfs"] = spec.tmpfs.iter().filter_map(short_syntax).collect();
         service["configs"] = spec.configs.iter().map(|config| self.config(config)).collect();
         service["secrets"] = self.secrets(spec);
         without_empty(service)
@@ -137,7 +143,7 @@ impl StackExporter<'_> {
                 "volume": mount.no_copy.then(|| json!({ "nocopy": true })),
             }));
         }
-        for mount in &spec.tmpfs {
+        for mount in spec.tmpfs.iter().filter(|mount| short_syntax(mount).is_none()) {
             let options = nonzero(mount.size_bytes).map(|size| json!({ "size": format!("{size}b") }));
             all.push(json!({ "type": "tmpfs", "target": mount.path, "tmpfs": options }));
         }
@@ -300,6 +306,7 @@ services:
     networks: {default: {aliases: [www]}, outer: , spine: }
     depends_on: {db: {condition: service_healthy}, job: {condition: service_completed_successfully}}
     volumes: ["data:/data:ro,nocopy", "/cache", {type: tmpfs, target: /t, tmpfs: {size: 1m}}, "/srv/media:/media:ro"]
+    tmpfs: ["/u:mode=770,uid=1,gid=2,exec"]
     secrets: [{source: key, target: other, uid: "5", mode: 0400}, key, {source: key, x-tls: 8080}]
     configs: [{source: conf, target: /etc/conf}]
     x-egress: ["api.example.com:443"]

@@ -9,7 +9,7 @@ use bulkhead_proto::wire::{
 
 use crate::model::{ComposeApplication, ResourceDefinition, Resources, ServiceDefinition};
 use crate::value::mount::{SLOT, ServiceMount};
-use crate::value::quantity;
+use crate::value::{quantity, tmpfs};
 
 /// The specs of a stack's services, with notes and errors.
 #[derive(Debug, Default)]
@@ -262,9 +262,15 @@ fn volumes(stack: &str, application: &ComposeApplication, spec: &mut ServiceSpec
         let known = application.volumes.get(&volume.source);
         if let Some(memory) = known.filter(|resource| resource.option("type") == "tmpfs") {
             let size = memory.size().and_then(|size| quantity::size(size).ok());
+            let mut options = TmpfsMount::default();
+            for option in memory.option("o").split(',') {
+                // The loader has reported the options that cannot be applied.
+                let _ = tmpfs::apply_option(&mut options, option);
+            }
             spec.tmpfs.push(TmpfsMount {
                 path: volume.path,
                 size_bytes: size.unwrap_or(0),
+                ..options
             });
             continue;
         }

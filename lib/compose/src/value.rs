@@ -7,6 +7,7 @@ pub mod port;
 pub mod pull_policy;
 pub mod quantity;
 pub mod service;
+pub mod tmpfs;
 
 use bulkhead_proto::egress::EgressError;
 
@@ -19,6 +20,9 @@ pub enum ValueError {
     /// A device is not in Docker's syntax.
     #[error("use /dev/NAME or /dev/NAME:/dev/OTHER; append :r for read-only access")]
     Device,
+    /// A mount option of a tmpfs is unknown, or its value is invalid.
+    #[error("'{0}' is not a valid tmpfs option")]
+    TmpfsOption(String),
     /// A spread preference names no label.
     #[error("write the key of a label that nodes have, like zone")]
     EmptySpread,

@@ -108,6 +108,11 @@ fn validate_mounts(spec: &TaskSpec) -> Result<(), LauncherError> {
             mount.size_bytes == 0 || (4_096..=1 << 36).contains(&mount.size_bytes),
             "a tmpfs needs a size from 4 KiB to 64 GiB",
         )?;
+        require(
+            mount.mode.is_none_or(|mode| mode <= 0o7777)
+                && mount.owner.is_none_or(|(uid, gid)| uid.max(gid) < IDS_PER_TASK),
+            "the owner or mode of a tmpfs is out of range",
+        )?;
     }
     require(
         spec.volumes.len() <= MAX_VOLUMES,
@@ -150,8 +155,9 @@ fn validate_mounts(spec: &TaskSpec) -> Result<(), LauncherError> {
             is_clean_path(path) && path != "/",
             "a tmpfs, volume, secret or config needs a normalized absolute path",
         )?;
+        let is_shm = path == "/dev/shm" && spec.tmpfs_at(path).is_some();
         require(
-            !RESERVED_PATHS.iter().any(|name| is_within(path, name)),
+            is_shm || !RESERVED_PATHS.iter().any(|name| is_within(path, name)),
             "nothing can be mounted in /proc, /sys, /dev, /run/secrets or /workload-api.sock",
         )?;
         require(targets.insert(path), "two mounts or files have the same path")?;
@@ -287,6 +293,7 @@ pub(crate) mod tests {
         spec.tmpfs = vec![Tmpfs {
             path: "/run".into(),
             size_bytes: 1 << 20,
+            ..Default::default()
         }];
         spec.secrets = vec![SecretFile {
             name: "db-password".into(),
@@ -297,11 +304,19 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn tmpfs_without_options_has_the_json_of_release_0_1() {
+        let text = r#"{"path":"/a","size_bytes":0}"#;
+        let mount: Tmpfs = serde_json::from_str(text).expect("valid");
+        assert_eq!(serde_json::to_string(&mount).expect("valid"), text);
+    }
+
+    #[test]
     fn invalid_and_malicious_task_specs_are_rejected() {
         let tmpfs = |path: &str| {
             vec![Tmpfs {
                 path: path.into(),
                 size_bytes: 1 << 20,
+                ..Default::default()
             }]
         };
         let secret = |name: &str| SecretFile {
@@ -345,7 +360,7 @@ pub(crate) mod tests {
         check("secret elsewhere", |s| s.secrets = vec![secret("a/b")]);
         check("secret twice", |s| s.secrets = vec![secret("a"), secret("a")]);
         check("config twice", |s| s.secrets = vec![config("/c"), config("/c")]);
-        for path in ["/", "etc", "/proc/1", "/run/secrets/a", "/a/../b"] {
+        for path in ["/", "etc", "/dev/shm", "/proc/1", "/run/secrets/a", "/a/../b"] {
             check(path, |s| s.secrets = vec![config(path)]);
         }
         check("too little memory", |s| s.limits.memory_bytes = 1);

@@ -104,6 +104,7 @@ fn task_that_fills_a_tmpfs_is_killed_instead_of_a_larger_task_with_a_reservation
     hog.tmpfs.push(Tmpfs {
         path: "/cache".into(),
         size_bytes: 1 << 30,
+        ..Default::default()
     });
     let (exit, ..) = node.run(&hog);
     assert!(

@@ -38,6 +38,7 @@ fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
         "main_process_of_a_task_can_create_threads",
         "container::sys_describes_the_cpus_and_the_tasks_interfaces_but_no_devices",
         "container::streams_work_as_under_docker",
+        "container::tmpfs_has_the_requested_mode_owner_and_exec",
         "startup_sandbox_check_passes_and_cleans_up_after_itself",
         "writable_root_file_system_allows_replacing_a_directory_of_the_image",
         "root_user_cannot_modify_system_directories_even_if_the_root_file_system_is_writable",

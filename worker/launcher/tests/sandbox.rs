@@ -174,6 +174,7 @@ fn only_declared_paths_are_writable() {
     spec.tmpfs = vec![Tmpfs {
         path: "/run".into(),
         size_bytes: 1 << 20,
+        ..Default::default()
     }];
     let report = node.inspect_inside(&spec);
     for path in ["/tmp", "/dev/shm", "/run", "/dev/null"] {

@@ -288,6 +288,7 @@ fn task_mounts_can_be_nested_inside_each_other() {
         spec.tmpfs = vec![Tmpfs {
             path: "/data/fast".into(),
             size_bytes: 1 << 20,
+            ..Default::default()
         }];
         spec.volumes = vec![
             at(Some("outer"), "/data"),
@@ -697,6 +698,7 @@ fn volume_and_tmpfs_follow_the_symlinks_of_the_image() {
             spec.tmpfs = vec![Tmpfs {
                 path: tmpfs.into(),
                 size_bytes: 1 << 20,
+                ..Default::default()
             }];
         });
         assert!(seen.ends_with("kept 1000:1001 644 x \n"), "{task}: {seen}");

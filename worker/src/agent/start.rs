@@ -334,6 +334,9 @@ fn tmpfs(mount: &wire::TmpfsMount) -> Tmpfs {
     Tmpfs {
         path: mount.path.clone(),
         size_bytes: mount.size_bytes,
+        mode: mount.mode,
+        owner: Some((mount.uid, mount.gid)).filter(|owner| *owner != (0, 0)),
+        exec: mount.exec,
     }
 }
 
@@ -367,6 +370,7 @@ fn volumes_in_memory(assignment: &TaskAssignment) -> impl Iterator<Item = Tmpfs>
         .map(|mount| Tmpfs {
             path: mount.path.clone(),
             size_bytes: 0,
+            ..Default::default()
         })
 }
 
@@ -650,6 +654,7 @@ mod tests {
             tmpfs: vec![wire::TmpfsMount {
                 path: "/data".into(),
                 size_bytes: 0,
+                ..Default::default()
             }],
             secrets: vec![wire::SecretReference {
                 secret_id: vec![5; 16],
@@ -668,7 +673,13 @@ mod tests {
         .expect("spec");
         assert_eq!(spec.limits.memory_bytes, 0);
         assert_eq!((spec.limits.pids, spec.limits.cpu_millis), (99, None));
-        assert_eq!(spec.tmpfs[0].size_bytes, 0);
+        assert_eq!(
+            spec.tmpfs,
+            [Tmpfs {
+                path: "/data".into(),
+                ..Default::default()
+            }]
+        );
         assert_eq!(
             spec.secrets,
             [SecretFile {
@@ -729,6 +740,7 @@ mod tests {
             tmpfs: vec![wire::TmpfsMount {
                 path: "/fast".into(),
                 size_bytes: 0,
+                ..Default::default()
             }],
             ..Default::default()
         };

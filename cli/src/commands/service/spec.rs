@@ -107,14 +107,14 @@ pub(crate) struct CreateServiceArgs {
     #[arg(short, long, value_name = "NAME:/PATH", value_parser = clap_parser(mount::volume))]
     volume: Vec<ServiceMount>,
     /// Add a mount in long syntax: type=volume,source=NAME,target=/path[,readonly][,volume-nocopy],
-    /// type=tmpfs,target=/path[,tmpfs-size=64m] or type=bind,source=/path,target=/path[,readonly]
+    /// type=tmpfs,target=/path[,tmpfs-size=64m][,tmpfs-mode=770] or type=bind,source=/path,target=/path[,readonly]
     #[arg(long, value_name = "type=…,target=…", value_parser = clap_parser(mount::mount))]
     mount: Vec<ServiceMount>,
     /// Add a host device, like /dev/ttyUSB0, or a directory of devices; ':PATH' sets another path in /dev,
     /// ':r' makes it read-only. Like a bind mount, it requires an allowlist entry and a grant
     #[arg(long, value_name = "DEVICE[:PATH][:r]", value_parser = mount::device)]
     device: Vec<ServiceMount>,
-    /// Mount a tmpfs: PATH or PATH:size=64m
+    /// Mount a tmpfs: PATH, or PATH:OPTIONS with any of size=64m,mode=770,uid=1000,gid=1000,exec
     #[arg(long, value_name = "PATH", value_parser = clap_parser(mount::tmpfs))]
     tmpfs: Vec<ServiceMount>,
     #[command(flatten)]

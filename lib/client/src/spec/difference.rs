@@ -98,6 +98,7 @@ mod tests {
             tmpfs: vec![TmpfsMount {
                 path: "/x".into(),
                 size_bytes: 1,
+                ..Default::default()
             }],
             ..old.clone()
         };

@@ -151,6 +151,7 @@ mod tests {
         spec.tmpfs.push(TmpfsMount {
             path: "/scratch".into(),
             size_bytes: 0,
+            ..Default::default()
         });
         let declared = ["/cache", "/data/", "/scratch"].map(String::from);
         assert!(assign_names(&mut spec, &declared).expect("replicated"));

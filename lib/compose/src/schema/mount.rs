@@ -20,10 +20,10 @@ use crate::schema::reader::StackFileReader;
 use crate::syntax::yaml::YamlNode;
 use crate::value::file::{SECRETS_DIR, file_mode, secret_reference, user_id};
 use crate::value::mount::ServiceMount;
+use crate::value::tmpfs::{OPTIONS_HINT, apply_option, yaml_mode};
 
 const VOLUME_HINT: &str = "write NAME:/path for a volume, or ./file:/path for a file next to the stack file";
 const NO_PROPAGATION: &str = "mounts do not propagate between a task and its node";
-const TMPFS_NOTE: &str = "a tmpfs is private to its task, and all of the task's users can write to it";
 pub(crate) const LIST_HINT: &str = "write each mount on a line that begins with '- '";
 
 /// A mount as the file specifies it.
@@ -39,7 +39,8 @@ pub(crate) struct MountSpec {
     /// The options of the short syntax that have no effect, each with the reason.
     ignored: Vec<(String, &'static str)>,
     persist: Option<bool>,
-    size: Option<u64>,
+    /// The options of a tmpfs, without its path.
+    tmpfs: Option<TmpfsMount>,
 }
 
 pub(crate) const LONG_SYNTAX: &[SchemaKey<MountSpec>] = &[
@@ -82,9 +83,28 @@ pub(crate) const VOLUME_OPTIONS: &[SchemaKey<MountSpec>] = &[
 ];
 
 pub(crate) const TMPFS_OPTIONS: &[SchemaKey<MountSpec>] = &[
-    SchemaKey::field("size", Size(|object| object.size.get_or_insert_default())),
-    SchemaKey::unread("mode").ignored_with_warning(TMPFS_NOTE),
+    SchemaKey::field(
+        "size",
+        Size(|object| &mut object.tmpfs.get_or_insert_default().size_bytes),
+    ),
+    SchemaKey::<MountSpec>::custom("mode", tmpfs_mode)
+        .note("a number: 0770 and 0o770 are octal, but 770 is decimal"),
 ];
+
+fn tmpfs_mode(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut MountSpec) {
+    let mount = to.tmpfs.get_or_insert_default();
+    // As under Docker, 0 stands for the default.
+    let Some(mode @ 1..) = reader.parse(node, "a mode up to 07777, like 0770", yaml_mode) else {
+        return;
+    };
+    mount.set_mode(mode);
+    // A decimal mode that restricts even the owner was probably meant to be octal.
+    if mode & 0o700 != 0o700 && node.text().is_some_and(|text| !text.starts_with('0')) {
+        reader.note(format!(
+            "the tmpfs mode {mode} is decimal, and means 0{mode:o}; an octal mode begins with 0"
+        ));
+    }
+}
 
 /// Reads a service's `volumes`.
 pub(crate) fn volumes(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
@@ -203,8 +223,8 @@ impl MountSpec {
             Some("tmpfs") if self.no_copy => Some(("nocopy applies only to a volume", "remove it")),
             Some("tmpfs") => None,
             Some("bind") if self.source.is_none() => Some(("the bind mount has no source", VOLUME_HINT)),
-            _ if self.size.is_some() => Some((
-                "tmpfs.size applies only to a mount of type tmpfs",
+            _ if self.tmpfs.is_some() => Some((
+                "tmpfs.size and tmpfs.mode apply only to a mount of type tmpfs",
                 "limit a volume in its definition, with driver_opts: {size: 1g}",
             )),
             _ => None,
@@ -214,11 +234,21 @@ impl MountSpec {
     // Each of the next three methods adds one kind of mount to the spec, and returns its `stack config` output.
 
     fn add_tmpfs(&self, target: &str, spec: &mut ServiceSpec) -> Json {
-        spec.tmpfs.push(TmpfsMount {
+        let mount = TmpfsMount {
             path: target.to_owned(),
-            size_bytes: self.size.unwrap_or(0),
+            ..self.tmpfs.clone().unwrap_or_default()
+        };
+        let shown = json!({
+            "kind": "tmpfs",
+            "target": target,
+            "size": (mount.size_bytes != 0).then_some(mount.size_bytes),
+            "mode": mount.mode.map(|mode| format!("{mode:04o}")),
+            "uid": (mount.uid != 0).then(|| mount.uid.to_string()),
+            "gid": (mount.gid != 0).then(|| mount.gid.to_string()),
+            "exec": mount.exec.then_some(true),
         });
-        without_empty(json!({ "kind": "tmpfs", "target": target, "size": self.size }))
+        spec.tmpfs.push(mount);
+        without_empty(shown)
     }
 
     fn volume(
@@ -392,46 +422,42 @@ fn normalize(path: &str) -> String {
 pub(crate) fn tmpfs(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {
     for (location, text) in reader.texts(node) {
         let (target, options) = text.split_once(':').unwrap_or((&text, ""));
-        report_tmpfs_options(reader, &location, options);
-        let size = options.split(',').find_map(|option| option.strip_prefix("size="));
-        match size.map(crate::value::quantity::size).transpose() {
-            Ok(size) if target.starts_with('/') => {
-                let wanted = MountSpec {
-                    kind: Some("tmpfs"),
-                    target: target.to_owned(),
-                    size,
-                    ..MountSpec::default()
-                };
-                wanted.mount(reader, &location, to);
-            }
-            _ => {
-                let what = format!("'{text}' is not a valid tmpfs mount");
-                reader.bad_value(&location, what, "write /path, or /path:size=64m");
-            }
+        let wanted = MountSpec {
+            kind: Some("tmpfs"),
+            target: target.to_owned(),
+            tmpfs: Some(read_tmpfs_options(reader, &location, options)),
+            ..MountSpec::default()
+        };
+        if target.starts_with('/') {
+            wanted.mount(reader, &location, to);
+        } else {
+            let what = format!("'{text}' is not a valid tmpfs mount");
+            reader.bad_value(&location, what, "write /path, or /path:size=64m");
         }
     }
 }
 
-/// Reports the comma-separated mount options of a tmpfs that differ from how every tmpfs is mounted.
-pub(super) fn report_tmpfs_options(
+/// Reads the comma-separated mount options of a tmpfs. The result has no path.
+pub(super) fn read_tmpfs_options(
     reader: &mut StackFileReader<'_>,
     location: &SourceLocation,
     options: &str,
-) {
+) -> TmpfsMount {
+    let mut mount = TmpfsMount::default();
     for option in options.split(',') {
-        match option.split_once('=').map_or(option, |(name, _)| name) {
-            "" | "size" | "rw" | "nosuid" | "nodev" | "noexec" => {}
-            "mode" | "uid" | "gid" | "noatime" | "relatime" | "defaults" => {
-                let what = format!("the tmpfs option '{option}' has no effect");
-                reader.add(StackFileFindingKind::Ignored, location, what, TMPFS_NOTE);
-            }
-            _ => {
-                let what = format!("the tmpfs option '{option}' is not supported");
-                let help = "remove the option, or mount a volume instead";
-                reader.add(StackFileFindingKind::Unsupported, location, what, help);
-            }
+        if option == "noatime" {
+            let what = "the tmpfs option 'noatime' has no effect";
+            reader.add(StackFileFindingKind::Ignored, location, what, "remove it");
+        } else if let Err(error) = apply_option(&mut mount, option) {
+            reader.add(
+                StackFileFindingKind::Unsupported,
+                location,
+                error.to_string(),
+                OPTIONS_HINT,
+            );
         }
     }
+    mount
 }
 
 /// A config or secret mounted as a file.

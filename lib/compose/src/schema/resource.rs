@@ -6,7 +6,7 @@ use crate::model::{ComposeApplication, ResourceDefinition, Resources};
 use crate::schema::field::ComposeSchemaField::{Bool, Text};
 use crate::schema::host_access::report_host_network;
 use crate::schema::key::SchemaKey;
-use crate::schema::mount::{report_nfs_source, report_tmpfs_options};
+use crate::schema::mount::{read_tmpfs_options, report_nfs_source};
 use crate::schema::reader::StackFileReader;
 use crate::syntax::merge::keyed;
 use crate::syntax::yaml::YamlNode;
@@ -141,7 +141,9 @@ fn volume_options(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut Re
         match &*name {
             "type" | "size" => {}
             "device" if is_tmpfs || to.option("device").is_empty() => {}
-            "o" if is_tmpfs => report_tmpfs_options(reader, &location, to.option("o")),
+            "o" if is_tmpfs => {
+                read_tmpfs_options(reader, &location, to.option("o"));
+            }
             "o" => {
                 let mut options = to.option("o").split(',');
                 if let Some(option) =
@@ -153,7 +155,7 @@ fn volume_options(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut Re
             _ => report_option(reader, &location, &name, HELP),
         }
     }
-    if is_tmpfs && let Some(Err(error)) = to.size().map(quantity::size) {
+    if is_tmpfs && let Some(Err(error)) = to.driver_opts.get("size").map(String::as_str).map(quantity::size) {
         reader.bad_value(&node.location, error.to_string(), error.hint());
     }
 }

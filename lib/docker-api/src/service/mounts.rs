@@ -1,6 +1,6 @@
 //! The field `Mounts`: volumes, NFS exports, tmpfs mounts and host paths.
 
-use bulkhead_proto::mount::{normalize_path, was_anonymous};
+use bulkhead_proto::mount::{SHM_PATH, normalize_path, was_anonymous};
 use bulkhead_proto::nfs::{self, DockerNfsOptions};
 use bulkhead_proto::wire::{BindMount, ServiceSpec, TmpfsMount, VolumeMount};
 use serde_json::{Value, json};
@@ -11,8 +11,6 @@ use crate::shape::Shape::{self, Amount, Choice, Count, Flag, List, Object, Pairs
 use crate::shape::{amount, count, entries, flag, items, nonzero, sparse, text};
 
 const MOUNTS: &str = "TaskTemplate.ContainerSpec.Mounts";
-/// In Swarm, a tmpfs at this path is the only way to set the size of the shared memory.
-const SHM_PATH: &str = "/dev/shm";
 
 pub(super) const FIELDS: &[Field] = &[Field::new(
     MOUNTS,
@@ -87,14 +85,15 @@ fn read(spec: &ServiceSpec) -> Value {
                 "VolumeOptions": sparse(json!({ "NoCopy": mount.no_copy })),
             })
         });
-    let shm = (spec.shm_bytes > 0).then_some((SHM_PATH, spec.shm_bytes));
+    let shm = (spec.shm_bytes > 0).then_some((SHM_PATH, spec.shm_bytes, None));
     let tmpfs = spec
         .tmpfs
         .iter()
-        .map(|mount| (mount.path.as_str(), mount.size_bytes))
+        .map(|mount| (mount.path.as_str(), mount.size_bytes, mount.mode))
         .chain(shm);
-    let tmpfs = tmpfs.map(|(path, size)| {
-        json!({ "Type": "tmpfs", "Target": path, "TmpfsOptions": sparse(json!({ "SizeBytes": size })) })
+    let tmpfs = tmpfs.map(|(path, size, mode)| {
+        let options = sparse(json!({ "SizeBytes": size, "Mode": mode }));
+        json!({ "Type": "tmpfs", "Target": path, "TmpfsOptions": options })
     });
     let mut mounts: Vec<Value> = volumes
         .chain(tmpfs)
@@ -133,13 +132,14 @@ pub(super) fn remove_anonymous(reported: &Value, requested: &Value, spec: &mut S
 fn write(value: &Value, spec: &mut ServiceSpec) -> Written {
     let mut implicit = std::mem::take(&mut spec.volumes);
     implicit.retain(|mount| is_implicit(&spec.name, mount));
-    (spec.tmpfs, spec.bind_mounts, spec.shm_bytes) = (Vec::new(), Vec::new(), 0);
+    let old_tmpfs = std::mem::take(&mut spec.tmpfs);
+    (spec.bind_mounts, spec.shm_bytes) = (Vec::new(), 0);
     let mut targets = std::collections::BTreeSet::new();
     for (index, mount) in items(value).enumerate() {
         if !targets.insert(clean(text(&mount["Target"]))) {
             return Err(format!("entry {index}: an earlier entry has the same Target"));
         }
-        add(mount, spec).map_err(|problem| format!("entry {index}: {problem}"))?;
+        add(mount, &old_tmpfs, spec).map_err(|problem| format!("entry {index}: {problem}"))?;
     }
     for kept in implicit {
         let is_same =
@@ -153,7 +153,7 @@ fn write(value: &Value, spec: &mut ServiceSpec) -> Written {
     Ok(())
 }
 
-fn add(mount: &Value, spec: &mut ServiceSpec) -> Written {
+fn add(mount: &Value, old_tmpfs: &[TmpfsMount], spec: &mut ServiceSpec) -> Written {
     let kind = text(&mount["Type"]);
     for (options, owner) in [
         ("BindOptions", "bind"),
@@ -167,7 +167,7 @@ fn add(mount: &Value, spec: &mut ServiceSpec) -> Written {
     let path = clean(text(&mount["Target"]));
     match kind {
         "volume" => add_volume(mount, path, spec),
-        "tmpfs" => add_tmpfs(mount, path, spec),
+        "tmpfs" => add_tmpfs(mount, path, old_tmpfs, spec),
         _ => {
             spec.bind_mounts.push(BindMount {
                 source: clean(text(&mount["Source"])),
@@ -225,16 +225,26 @@ fn add_volume(mount: &Value, path: String, spec: &mut ServiceSpec) -> Written {
     Ok(())
 }
 
-fn add_tmpfs(mount: &Value, path: String, spec: &mut ServiceSpec) -> Written {
+fn add_tmpfs(mount: &Value, path: String, old_tmpfs: &[TmpfsMount], spec: &mut ServiceSpec) -> Written {
     if mount["Source"].is_string() || flag(&mount["ReadOnly"]) {
         return Err("a tmpfs has no Source, and cannot be ReadOnly".to_owned());
     }
-    if !matches!(count(&mount["TmpfsOptions"]["Mode"]), 0 | 0o1777) {
-        return Err("TmpfsOptions.Mode must be 1777 in octal".to_owned());
+    // An update keeps what the API cannot express: the owner, `exec`, and the mode 0.
+    let old = old_tmpfs.iter().find(|old| old.path == path);
+    let mut new = TmpfsMount {
+        path,
+        size_bytes: amount(&mount["TmpfsOptions"]["SizeBytes"]),
+        ..old.cloned().unwrap_or_default()
+    };
+    match count(&mount["TmpfsOptions"]["Mode"]) {
+        0 => new.mode = new.mode.filter(|mode| *mode == 0),
+        mode => new.set_mode(mode),
     }
-    match (path.as_str(), amount(&mount["TmpfsOptions"]["SizeBytes"])) {
-        (SHM_PATH, size_bytes) => spec.shm_bytes = size_bytes,
-        (_, size_bytes) => spec.tmpfs.push(TmpfsMount { path, size_bytes }),
+    // In Swarm, a tmpfs at this path is the only way to set the size of the shared memory.
+    if new.path == SHM_PATH && old.is_none() && !new.has_access_options() {
+        spec.shm_bytes = new.size_bytes;
+    } else {
+        spec.tmpfs.push(new);
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use crate::shape::{entries, items};
 use crate::view::id;
 
 /// The values that only read back: they are annotations in Docker too, or true of every task.
-const WITHOUT_EFFECT: [&str; 11] = [
+const WITHOUT_EFFECT: [&str; 10] = [
     "/Mounts/3/VolumeOptions/NoCopy",
     "/Privileges/",
     "/Isolation",
@@ -21,7 +21,6 @@ const WITHOUT_EFFECT: [&str; 11] = [
     "/Ports/0/Name",
     "/DriverConfig/Name",
     "/Mounts/3/Source",
-    "/TmpfsOptions/Mode",
 ];
 
 fn parse(body: &Value) -> Result<ServiceRequest, ApiError> {
@@ -162,6 +161,17 @@ fn unknown_field_is_rejected_at_every_level() {
             Err(ApiError::field(path, "unknown field"))
         );
     }
+}
+
+#[test]
+fn update_of_a_tmpfs_keeps_the_options_that_the_api_lacks() {
+    let mounts = |mode: u32| json!([{ "Type": "tmpfs", "Target": "/a", "TmpfsOptions": { "Mode": mode } }]);
+    let path = "TaskTemplate.ContainerSpec.Mounts";
+    let mut spec = update(&example_spec(), path, mounts(0o1777)).expect("valid");
+    assert_eq!(spec.tmpfs[0].mode, None);
+    (spec.tmpfs[0].uid, spec.tmpfs[0].exec) = (5, true);
+    let mount = &update(&spec, path, mounts(0o700)).expect("valid").tmpfs[0];
+    assert_eq!((mount.mode, mount.uid, mount.exec), (Some(0o700), 5, true));
 }
 
 #[test]

@@ -7,7 +7,7 @@ use super::{
     quoted,
 };
 use crate::grant::{is_device, is_valid_device_target};
-use crate::mount::SLOT_PLACEHOLDER;
+use crate::mount::{SHM_PATH, SLOT_PLACEHOLDER};
 use crate::wire::{self, ServiceSpec};
 use crate::{limits, nfs, selector};
 
@@ -20,11 +20,7 @@ impl FieldValidator {
     pub(super) fn check_mounts<'a>(&mut self, spec: &'a ServiceSpec) -> BTreeSet<&'a String> {
         let mut paths = BTreeSet::new();
         for (field, mount) in self.checked_entries("tmpfs", &spec.tmpfs, MAX_TMPFS_MOUNTS) {
-            self.check_mount_point(&field, &mount.path);
-            if mount.size_bytes != 0 && !TMPFS_BYTES.contains(&mount.size_bytes) {
-                let problem = format!("size of {} bytes is out of range", mount.size_bytes);
-                self.add(&field, problem, "use 4 KiB to 64 GiB");
-            }
+            self.check_tmpfs(&field, mount, spec);
             self.check_unique(paths.insert(&mount.path), &field, &mount.path);
         }
         let mut mounted_once = |check: &mut Self, field: &str, path: &'a String| {
@@ -77,6 +73,30 @@ impl FieldValidator {
             mounted_once(self, &field, &mount.path);
         }
         paths
+    }
+
+    fn check_tmpfs(&mut self, field: &str, mount: &wire::TmpfsMount, spec: &ServiceSpec) {
+        if mount.path != SHM_PATH {
+            self.check_mount_point(field, &mount.path);
+        } else if spec.shm_bytes != 0 {
+            let problem = format!("a tmpfs at {SHM_PATH} conflicts with shm_size");
+            self.add(field, problem, "remove shm_size, and give the tmpfs a size");
+        }
+        if mount.size_bytes != 0 && !TMPFS_BYTES.contains(&mount.size_bytes) {
+            let problem = format!("size of {} bytes is out of range", mount.size_bytes);
+            self.add(field, problem, "use 4 KiB to 64 GiB");
+        }
+        if let Some(mode) = mount.mode.filter(|mode| *mode > wire::TmpfsMount::MAX_MODE) {
+            self.add(
+                field,
+                format!("mode {mode:o} is out of range"),
+                "use a mode up to 7777 in octal",
+            );
+        }
+        if mount.uid.max(mount.gid) > limits::MAX_USER_ID {
+            let problem = format!("uid {} or gid {} is out of range", mount.uid, mount.gid);
+            self.add(field, problem, "use ids from 0 to 65534");
+        }
     }
 
     /// Checks configs and secrets. `paths` holds the mount points that are already in use.

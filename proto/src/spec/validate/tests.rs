@@ -99,6 +99,7 @@ fn tmpfs(path: &str, size_bytes: u64) -> TmpfsMount {
     TmpfsMount {
         path: path.into(),
         size_bytes,
+        ..Default::default()
     }
 }
 
@@ -135,7 +136,11 @@ fn fully_populated_service_spec_passes_validation() {
             spec.arguments = words(&["", "-v"]);
             spec.environment = words(&["A=", "B=1=2", "_c.d-e=x"]);
             spec.user = "1000:app".into();
-            spec.tmpfs = vec![tmpfs("/cache", 0), tmpfs("/run/app", 1 << 20)];
+            spec.tmpfs = vec![
+                tmpfs("/cache", 0),
+                tmpfs("/dev/shm", 0),
+                tmpfs("/run/app", 1 << 20),
+            ];
             spec.secrets = vec![secret("db-password"), secret("tls.key")];
             spec.ports = vec![port(8080, 80), port(8081, 80)];
             spec.constraints = vec![constraint("node.labels.zone", "eu")];
@@ -285,11 +290,32 @@ fn service_spec_validation_errors_never_contain_environment_variable_values() {
 }
 
 #[test]
+fn tmpfs_options_are_validated() {
+    for (mode, uid, gid, shm_bytes) in [
+        (Some(0o10000), 0, 0, 0),
+        (None, 65_535, 0, 0),
+        (None, 0, 65_535, 0),
+        (None, 0, 0, 1 << 20),
+    ] {
+        let change = |spec: &mut ServiceSpec| {
+            spec.shm_bytes = shm_bytes;
+            spec.tmpfs = vec![TmpfsMount {
+                mode,
+                uid,
+                gid,
+                ..tmpfs("/dev/shm", 0)
+            }];
+        };
+        check(change, &["tmpfs[0]"]);
+    }
+}
+
+#[test]
 fn mount_points_and_secret_names_are_validated() {
     for path in ["", "/", "cache", "/a/../b", "/a//b", "/a/", "/a\n", "/./a"] {
         check(|spec| spec.tmpfs = vec![tmpfs(path, 0)], &["tmpfs[0]"]);
     }
-    for path in ["/proc", "/dev/shm", "/run/secrets", "/run/secrets/x"] {
+    for path in ["/proc", "/dev/shm/x", "/run/secrets", "/run/secrets/x"] {
         check(|spec| spec.tmpfs = vec![tmpfs(path, 0)], &["tmpfs[0]"]);
     }
     check(|spec| spec.tmpfs = vec![tmpfs("/devices", 1)], &["tmpfs[0]"]);

@@ -243,11 +243,9 @@ impl StagedMounts {
             attach(layer, &target).step("mount an image layer")?;
         }
         for tmpfs_spec in &in_memory {
-            // As under Docker, programs can load the libraries that they unpack to /tmp, unless it is a declared tmpfs.
-            let is_default_tmp = tmpfs_spec.path == "/tmp" && !spec.mount_points().any(|path| path == "/tmp");
-            let attributes = if is_default_tmp { NOSUID_NODEV } else { DATA_ONLY };
-            let tmpfs_mount =
-                tmpfs(base, tmpfs_spec.size_bytes, "1777", attributes).step("create a tmpfs")?;
+            let attributes = if tmpfs_spec.exec { NOSUID_NODEV } else { DATA_ONLY };
+            let mode = format!("{:o}", tmpfs_spec.mode.unwrap_or(0o1777));
+            let tmpfs_mount = tmpfs(base, tmpfs_spec.size_bytes, &mode, attributes).step("create a tmpfs")?;
             placed.push(PendingMount::new(
                 &tmpfs_spec.path,
                 tmpfs_mount,
@@ -361,12 +359,17 @@ impl StagedMounts {
         change_root(&root).step("pivot into the task's root file system")
     }
 
-    /// Sets the owners of the task's secrets and configs, and of each new volume whose path does not exist in
+    /// Sets the owners of the task's tmpfs mounts, secrets and configs, and of each new volume whose path is not in
     /// the image. Then makes the secrets, the configs and the read-only volumes read-only.
     pub(crate) fn apply_ownership(&self, spec: &TaskSpec, user: &ResolvedUser) -> Result<(), LauncherError> {
         for PendingMount { path, mount, kind } in &self.mounts {
             match kind {
-                MountKind::Internal | MountKind::Host { .. } | MountKind::Image => {}
+                MountKind::Host { .. } | MountKind::Image => {}
+                MountKind::Internal => {
+                    if let Some((uid, gid)) = spec.tmpfs_at(path).and_then(|declared| declared.owner) {
+                        change_owner(mount, "", uid, gid).step("change the owner of a tmpfs")?;
+                    }
+                }
                 MountKind::Secrets => secrets::apply_ownership(mount, spec, user)?,
                 MountKind::File(owner) => {
                     if let Some(owner) = owner {
@@ -460,19 +463,24 @@ fn tmpfs_mounts(spec: &TaskSpec) -> Vec<Tmpfs> {
     if !spec.mount_points().any(|path| path == "/tmp") {
         all.push(Tmpfs {
             path: "/tmp".to_owned(),
-            size_bytes: 0,
+            // As under Docker, programs can load the libraries that they unpack there.
+            exec: true,
+            ..Default::default()
         });
     }
     for mount in all.iter_mut().filter(|mount| mount.size_bytes == 0) {
         mount.size_bytes = MIN_DEFAULT_TMPFS_BYTES.max(spec.limits.memory_bytes / 2);
     }
-    all.push(Tmpfs {
-        path: "/dev/shm".to_owned(),
-        size_bytes: match spec.options.shm_bytes {
-            0 => SHM_BYTES,
-            bytes => bytes,
-        },
-    });
+    if spec.tmpfs_at("/dev/shm").is_none() {
+        all.push(Tmpfs {
+            path: "/dev/shm".to_owned(),
+            size_bytes: match spec.options.shm_bytes {
+                0 => SHM_BYTES,
+                bytes => bytes,
+            },
+            ..Default::default()
+        });
+    }
     all
 }
 

@@ -59,7 +59,8 @@ const SYMPTOMS: [SandboxDenialPattern; 8] = [
         texts: &["failed to map segment", "noexec"],
         hint: |_| {
             Some(
-                "files in /dev/shm and in a 'tmpfs' cannot be executed: use 'volumes' (--volume) for the directory",
+                "files in /dev/shm and in a 'tmpfs' cannot be executed: add the option 'exec', as in \
+                  'tmpfs: /tmp:exec' (--tmpfs)",
             )
         },
     },
@@ -317,7 +318,7 @@ mod tests {
             ),
             (
                 "/tmp/libnetty.so: failed to map segment from shared object",
-                "'volumes'",
+                "'exec'",
             ),
             ("write /tmp/x: no space left on device", "'volumes'"),
             ("wget: bad address 'example.com'", "'x-egress'"),

@@ -40,9 +40,34 @@ fn tmp_is_executable_unless_it_is_a_declared_tmpfs() {
         spec.tmpfs.push(Tmpfs {
             path: "/tmp".into(),
             size_bytes: 0,
+            ..Default::default()
         })
     };
     assert_eq!(run(node, "run-copy /tmp/a", declare).0, "runs=false\n");
+}
+
+#[test]
+fn tmpfs_has_the_requested_mode_owner_and_exec() {
+    if !has_root() {
+        return;
+    }
+    let node = &mut TestLauncher::start();
+    for (path, exec) in [("/cache", false), ("/tmp", true), ("/dev/shm", true)] {
+        let declare = |spec: &mut TaskSpec| {
+            spec.user = "1000:1001".into();
+            spec.tmpfs = vec![Tmpfs {
+                path: path.into(),
+                size_bytes: 0,
+                mode: Some(0o750),
+                owner: Some((1000, 1002)),
+                exec,
+            }];
+        };
+        let (listing, _) = run(node, &format!("keep {path} word"), declare);
+        assert!(listing.starts_with("1000:1002 750\n"), "{path}: {listing}");
+        let (output, _) = run(node, &format!("run-copy {path}/a"), declare);
+        assert_eq!(output, format!("runs={exec}\n"), "{path}");
+    }
 }
 
 #[test]

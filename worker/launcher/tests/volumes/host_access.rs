@@ -264,6 +264,7 @@ fn mount_inside_bind_mount_does_not_propagate_to_host() {
     spec.tmpfs = vec![Tmpfs {
         path: "/srv/host/inner".into(),
         size_bytes: 4_096,
+        ..Default::default()
     }];
     let started = node.start_task(&spec);
     let seen = fs::read_to_string("/proc/self/mountinfo").unwrap();

@@ -328,7 +328,12 @@ fn stack_file_and_flags_allow_the_same_values_with_the_same_meaning() {
             "/run/docker.sock:/a /srv:/proc /{{.Task.Slot}}:/a",
         ),
         ("--device=@", "devices: [@]", "/dev/dri /dev/a:/dev/b:r", "/srv"),
-        ("--tmpfs=@", "tmpfs: [@]", "/a /a:size=1m", "/proc /a:ro"),
+        (
+            "--tmpfs=@",
+            "tmpfs: [@]",
+            "/a /a:size=1m /dev/shm:mode=770,uid=1,gid=2,exec",
+            "/proc /a:ro /a:uid=x",
+        ),
         (
             "--env=@",
             "environment: [@]",

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use bulkhead_proto::cron::CronSchedule;
 use bulkhead_proto::feature::GatedFeature;
+use bulkhead_proto::mount::SHM_PATH;
 use bulkhead_proto::nfs::is_nfs;
 use bulkhead_proto::port::find_port_conflict;
 use bulkhead_proto::port::format_url_host;
@@ -239,6 +240,14 @@ pub(crate) fn resolve(
     }
     if requested.volumes.iter().any(|mount| mount.no_copy) {
         let enabled = GatedFeature::NoCopyMounts.require(feature_version);
+        with.collect(enabled.map_err(Status::from))?;
+    }
+    if requested
+        .tmpfs
+        .iter()
+        .any(|mount| mount.has_access_options() || mount.path == SHM_PATH)
+    {
+        let enabled = GatedFeature::TmpfsOptions.require(feature_version);
         with.collect(enabled.map_err(Status::from))?;
     }
     if requested.tty || requested.open_stdin {

@@ -36,7 +36,7 @@ pub struct TaskSpec {
     pub workdir: String,
     /// The task's host name.
     pub hostname: String,
-    /// The tmpfs mounts, in addition to `/tmp` (unless it is listed here) and `/dev/shm`.
+    /// The tmpfs mounts, in addition to `/tmp` and `/dev/shm` unless they are listed here.
     pub tmpfs: Vec<Tmpfs>,
     /// The volume mounts.
     pub volumes: Vec<TaskVolumeMount>,
@@ -142,13 +142,22 @@ pub enum SandboxMode {
 }
 
 /// A tmpfs mount.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Tmpfs {
     /// Absolute path inside the task.
     pub path: String,
     /// The size of the tmpfs, or 0 for half of the task's memory limit. Its content counts toward that limit.
     pub size_bytes: u64,
+    /// The mode of the top directory, if it is not 1777.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mode: Option<u32>,
+    /// The uid and gid of the top directory inside the task, if they are not root's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub owner: Option<(u32, u32)>,
+    /// Whether the files can be executed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub exec: bool,
 }
 
 impl TaskSpec {
@@ -165,6 +174,11 @@ impl TaskSpec {
         let of_host = self.bind_mounts().map(|mount| mount.path.as_str());
         let of_image = self.image_mounts.iter().map(|mount| mount.path.as_str());
         in_memory.chain(on_disk).chain(of_host).chain(of_image)
+    }
+
+    /// Returns the entry of `tmpfs` with this path.
+    pub fn tmpfs_at(&self, path: &str) -> Option<&Tmpfs> {
+        self.tmpfs.iter().find(|mount| mount.path == path)
     }
 
     /// Returns whether the task can write to a directory or file of the host.

@@ -80,6 +80,29 @@ fn port_for_one_address_family_is_rejected_until_every_node_can_keep_it_closed_f
 }
 
 #[test]
+fn tmpfs_needs_feature_version_2_unless_it_has_the_defaults() {
+    let old = crate::testing::objects::state_at_version(1, [image(1, "web:1"), secret(2, "db")]);
+    let error = |path: &str, mode| {
+        let mut spec = spec();
+        spec.tmpfs = vec![bulkhead_proto::wire::TmpfsMount {
+            path: path.into(),
+            ..Default::default()
+        }];
+        spec.tmpfs[0].set_mode(mode);
+        create(&old, &creation(spec), 7).err()
+    };
+    assert!(error("/run", 0o1777).is_none());
+    for (path, mode) in [("/run", 0o700), ("/dev/shm", 0o1777)] {
+        assert_error(
+            &error(path, mode).expect(path),
+            Code::Unsupported,
+            "tmpfs",
+            "--feature-version 2",
+        );
+    }
+}
+
+#[test]
 fn nocopy_needs_feature_version_2() {
     let mut spec = spec();
     spec.volumes.push(bulkhead_proto::wire::VolumeMount {
