@@ -15,7 +15,6 @@ use std::collections::BTreeMap;
 use bulkhead_client::connection::{ApiConnection, removal};
 use bulkhead_client::spec::{SpecJson, spec_json};
 use bulkhead_proto::feature::GatedFeature;
-use bulkhead_proto::spec::with_task_template;
 use bulkhead_proto::wire::{
     Config, Kind, ListItem, ListRequest, RemoveRequest, Secret, Service, ServiceSpec, ServiceVersion,
     UpdateState,
@@ -35,7 +34,7 @@ use crate::view::{differences, ports};
 pub(crate) use crate::client::wait::WaitOptions;
 use bulkhead_client::service::{KnownChange, WaitTarget, newest_number, wait_until_removed};
 pub(crate) use bulkhead_client::service::{
-    apply, newest, rollback_spec, send_create, send_update, signing, spec_of,
+    apply, newest, send_create, send_rollback, send_update, signing, spec_of,
 };
 use bulkhead_client::volume::anonymous;
 
@@ -311,13 +310,8 @@ async fn roll_back(
     to: Option<u64>,
     waiting: WaitOptions,
 ) -> Result<Exit, CliError> {
-    let older = rollback_spec(service, to)?;
-    let change = |spec: &mut ServiceSpec| {
-        *spec = with_task_template(spec, &older);
-        Ok(())
-    };
     let mut connection = app.connect()?;
-    let updated = Box::pin(send_update(&mut connection, &text::id(&service.id), change)).await?;
+    let updated = Box::pin(send_rollback(&mut connection, service, to)).await?;
     app.show_name(&ObjectName::new(&service.id, &updated.spec.name))?;
     wait_for(app, &mut connection, &[updated.wait_target()], waiting).await
 }

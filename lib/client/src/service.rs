@@ -5,12 +5,14 @@ mod crash_loop;
 pub mod signing;
 
 use bulkhead_proto::object::{self, rollback_target};
+use bulkhead_proto::spec::with_task_template;
 use bulkhead_proto::wire::{
     ChangeResponse, CreateServiceRequest, ListItem, Service, ServiceSpec, UpdateServiceRequest, UpdateState,
 };
 
 use crate::connection::{ApiConnection, Control};
 use crate::error::{ClientError, Code};
+use crate::stack::check_service_rollback;
 use crate::text;
 pub use convergence::{KnownChange, WaitTarget, wait, wait_until_removed};
 pub(crate) use convergence::{StackWait, wait_for_stack};
@@ -116,8 +118,24 @@ pub async fn send_update(
     }
 }
 
+/// Gives a service the task template of its spec with the number `to`, or else of its previous spec. Changes nothing if
+/// [`check_service_rollback`] fails.
+pub async fn send_rollback(
+    connection: &mut ApiConnection,
+    service: &Service,
+    to: Option<u64>,
+) -> Result<UpdatedService, ClientError> {
+    let older = rollback_spec(service, to)?;
+    Box::pin(check_service_rollback(connection, service, &older)).await?;
+    let change = |spec: &mut ServiceSpec| {
+        *spec = with_task_template(spec, &older);
+        Ok(())
+    };
+    Box::pin(send_update(connection, &text::id(&service.id), change)).await
+}
+
 /// Returns the spec to roll back to: the one with number `to`, or the previous one.
-pub fn rollback_spec(service: &Service, to: Option<u64>) -> Result<ServiceSpec, ClientError> {
+fn rollback_spec(service: &Service, to: Option<u64>) -> Result<ServiceSpec, ClientError> {
     let subject = format!("service {}", newest(service).name);
     let state = service.update.as_ref().map(|update| update.state());
     if to.is_none() && state == Some(UpdateState::RolledBack) {

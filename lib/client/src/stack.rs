@@ -34,6 +34,7 @@ use tempfile::SpooledTempFile;
 use crate::connection::{ApiConnection, Control};
 use crate::{ClientError, Code, image, text};
 pub use change::{ObjectAction, ObjectChange, Placement, ServiceAction, ServiceChange};
+pub use conflicts::check_service_rollback;
 pub use deploy::Deployment;
 pub use pins::PinnedImages;
 pub use plan::{ImageAction, InvalidPlanId, Plan, PlanId, PlanMode, PlanOptions, PlannedImage};

@@ -208,8 +208,10 @@ services:
     write("data/more/kept", "seed\n");
     cluster.ok("stack deploy -c shop.yml shop");
     assert!(in_task("keep /data/more row").contains("seed row"));
-    let conflict = cluster.run("stack rollback -y shop").assert_contains("more/kept");
-    conflict.assert_error(invalid.exit() as i32, invalid.as_str());
+    for rollback in ["stack rollback -y shop", "service rollback shop_db"] {
+        let conflict = cluster.run(rollback).assert_contains("more/kept");
+        conflict.assert_error(invalid.exit() as i32, invalid.as_str());
+    }
 
     cluster.ok("stack rm shop");
     let deployment = cluster.ok("stack deploy -c shop.yml shop");

@@ -1,6 +1,7 @@
 //! Handlers for the requests that create and update services.
 
 use bulkhead_client::connection::{ApiConnection, Control};
+use bulkhead_client::stack::check_service_rollback;
 use bulkhead_client::volume::anonymous;
 use bulkhead_compose::value::pull_policy::PullPolicy;
 use bulkhead_docker_api::response::{ServiceCreateResponse, ServiceUpdateResponse};
@@ -77,7 +78,11 @@ pub(super) async fn update(
     let (spec, warnings) = if query.word("rollback", &["previous", "none"])? == "previous" {
         let missing =
             || ApiError::parameter("rollback", "only an update that has replaced tasks can be undone");
-        (previous_spec(&service).ok_or_else(missing)?, Vec::new())
+        let restored = previous_spec(&service).ok_or_else(missing)?;
+        Box::pin(check_service_rollback(&mut connection, &service, &restored))
+            .await
+            .map_err(api_error)?;
+        (restored, Vec::new())
     } else {
         Box::pin(translate(&mut connection, body, current_spec(&service))).await?
     };

@@ -1,8 +1,7 @@
 //! Connects the dashboard to the cluster, and performs its actions with the code of the corresponding commands.
 
 use bulkhead_client::connection::ApiConnection;
-use bulkhead_proto::spec::with_task_template;
-use bulkhead_proto::wire::{Availability, NodeChange, ServiceSpec};
+use bulkhead_proto::wire::{Availability, NodeChange, Service, ServiceSpec};
 use bulkhead_web::{Action, Cluster, Problem};
 
 use crate::commands::{node, service};
@@ -37,14 +36,10 @@ impl DashboardCluster {
             }
             Action::Restart { service } => update(connection, service, |spec| spec.force_update += 1).await,
             Action::RollBack { service, to } => {
-                let older = Box::new(service::rollback_spec(
-                    &connection.get(service).await?,
-                    Some(*to),
-                )?);
-                update(connection, service, |spec| {
-                    *spec = with_task_template(spec, &older)
-                })
-                .await
+                let found: Service = connection.get(service).await?;
+                Box::pin(service::send_rollback(connection, &found, Some(*to)))
+                    .await
+                    .map(drop)
             }
             Action::Drain { node } => node::send_update(connection, node, drain).await.map(drop),
             Action::Activate { node } => node::send_update(connection, node, activate).await.map(drop),

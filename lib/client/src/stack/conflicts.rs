@@ -222,19 +222,14 @@ pub(super) async fn check_rollback(
             is_edited: edited.contains(volume),
             failed_revision: failed_revision(services, volume),
             alternative: "use 'bulkhead stack deploy' with the files of that revision".to_owned(),
-            resolution: format!(
-                "save the tasks' version with 'bulkhead volume export {volume}', delete it with 'bulkhead exec', and try again"
-            ),
+            resolution: rollback_resolution(volume),
         };
         let mut candidates = Vec::new();
         for spec in &restored {
             if !followed_volumes(spec).contains(&volume) {
                 continue;
             }
-            let id = text::id(&spec.files_id);
-            let layers = Box::pin(connection.get::<Image>(&id)).await?.layers;
-            let diff_id = layers.last().map_or(&[][..], |layer| &layer.diff_id[..]);
-            let candidate = Candidate::Earlier(text::hex(diff_id));
+            let candidate = earlier_files(connection, spec).await?;
             // A rollback leaves jobs as they are.
             let is_kept = changes.iter().any(|change| {
                 change.orphaned && change.before.as_ref().is_some_and(|kept| kept.name == spec.name)
@@ -251,6 +246,50 @@ pub(super) async fn check_rollback(
         Box::pin(check_volume(connection, &subject, candidates)).await?;
     }
     Ok(())
+}
+
+/// Checks that `service` can return to the local files of its earlier spec `restored`.
+///
+/// # Errors
+/// [`Code::Invalid`] if they would displace what a task has written. It also fails if a volume's node cannot tell.
+pub async fn check_service_rollback(
+    connection: &mut ApiConnection,
+    service: &Service,
+    restored: &ServiceSpec,
+) -> Result<(), ClientError> {
+    for volume in followed_volumes(restored) {
+        if current_spec(service).is_some_and(|current| applies_same_files(current, restored, volume)) {
+            continue;
+        }
+        let subject = Subject {
+            volume,
+            files: "the local files of the earlier spec",
+            is_edited: true,
+            failed_revision: None,
+            alternative: "use 'bulkhead stack deploy' with the earlier files".to_owned(),
+            resolution: rollback_resolution(volume),
+        };
+        let candidates = vec![(
+            earlier_files(connection, restored).await?,
+            NextStart::of(restored),
+        )];
+        Box::pin(check_volume(connection, &subject, candidates)).await?;
+    }
+    Ok(())
+}
+
+fn rollback_resolution(volume: &str) -> String {
+    format!(
+        "save the tasks' version with 'bulkhead volume export {volume}', delete it with 'bulkhead exec', and try again"
+    )
+}
+
+/// Returns the files that were uploaded with `spec`.
+async fn earlier_files(connection: &mut ApiConnection, spec: &ServiceSpec) -> Result<Candidate, ClientError> {
+    let id = text::id(&spec.files_id);
+    let layers = Box::pin(connection.get::<Image>(&id)).await?.layers;
+    let diff_id = layers.last().map_or(&[][..], |layer| &layer.diff_id[..]);
+    Ok(Candidate::Earlier(text::hex(diff_id)))
 }
 
 /// Compares a volume with the files of each service that mounts it, and judges the result.
@@ -318,10 +357,13 @@ fn edits(change: &ServiceChange, volume: &str) -> bool {
     let Some(after) = &change.after else {
         return false;
     };
-    let has_same_files = |before: &ServiceSpec| {
-        before.files_id == after.files_id && followed_volumes(before).contains(&volume)
-    };
+    let has_same_files = |before: &ServiceSpec| applies_same_files(before, after, volume);
     followed_volumes(after).contains(&volume) && !change.before.as_ref().is_some_and(has_same_files)
+}
+
+/// Returns whether `before` already applies the files of `after` to `volume`.
+fn applies_same_files(before: &ServiceSpec, after: &ServiceSpec, volume: &str) -> bool {
+    before.files_id == after.files_id && followed_volumes(before).contains(&volume)
 }
 
 async fn compare(
