@@ -1,6 +1,9 @@
 //! The storage of a stack: finds where its data lives, and copies local directories to their new volumes.
 
+use std::path::Path;
+
 use bulkhead_compose::cluster_name;
+use bulkhead_compose::value::mount::mount_points;
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::mount::{anonymous_mounts, follows_local_files};
 use bulkhead_proto::object::StateObject as _;
@@ -94,8 +97,60 @@ pub(super) fn confirm_changes(
                 frontend.confirm(&question)?;
             }
         }
+        for question in questions_about_nesting(old, new, volumes) {
+            frontend.confirm(&question)?;
+        }
     }
     Ok(())
+}
+
+/// Returns the targets of all kinds of mounts in `spec`.
+fn targets(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
+    mount_points(spec)
+        .chain(spec.uploads.iter().map(|upload| upload.path.as_str()))
+        .chain(spec.secrets.iter().map(|secret| secret.path.as_str()))
+        .chain(spec.configs.iter().map(|config| config.path.as_str()))
+}
+
+/// Returns the volume that stores `path` in a task of `spec`, unless `path` is itself the target of a mount.
+fn enclosing_volume<'a>(spec: &'a ServiceSpec, path: &str) -> Option<&'a str> {
+    let enclosing = targets(spec).filter(|target| Path::new(path).starts_with(target));
+    let innermost = enclosing.max_by_key(|target| target.len())?;
+    let mount = spec.volumes.iter().find(|mount| mount.path == innermost)?;
+    (innermost != path).then_some(mount.source.as_str())
+}
+
+/// Returns a question for each mount that `new` adds inside a volume, and for each volume that it removes from inside another.
+fn questions_about_nesting(old: &ServiceSpec, new: &ServiceSpec, volumes: &[LocalVolume]) -> Vec<String> {
+    let service = &new.name;
+    let may_have_data = |name: &str| {
+        !name.is_empty()
+            && volumes
+                .iter()
+                .all(|local| local.name != name || local.node.is_some())
+    };
+    let mut questions = Vec::new();
+    for path in targets(new) {
+        if let Some(volume) = enclosing_volume(old, path)
+            && may_have_data(volume)
+        {
+            questions.push(format!(
+                "The new mount at {path} hides any files that {service} has there in the volume {volume}. To carry them over, \
+                 first copy them from 'bulkhead volume export {volume}' to the mount's source. Add the mount?"
+            ));
+        }
+    }
+    for VolumeMount { source, path, .. } in &old.volumes {
+        if let Some(outer) = enclosing_volume(new, path)
+            && may_have_data(source)
+        {
+            questions.push(format!(
+                "{service} keeps the data of {path} in the volume {source}, and would use {outer} instead. To carry the files \
+                 over, copy them from 'bulkhead volume export {source}'. Remove the mount?"
+            ));
+        }
+    }
+    questions
 }
 
 /// Returns what the user must confirm before the spec `new`, which has `mount`, replaces `old`.
@@ -119,7 +174,8 @@ fn question_about(
     let starts_to_follow = follows_local_files(new, mount) && !follows_local_files(old, previous);
     (starts_to_follow && local.node.is_some()).then(|| {
         format!(
-            "The volume {volume} already has data; x-persist: true on the mount leaves it as it is. Add the files in {path} to it?"
+            "The volume {volume} already has data; x-persist: true on the mount leaves it as it is. Copy the files in \
+             {path} to it, and delete those from earlier deployments that {path} no longer has?"
         )
     })
 }
@@ -287,7 +343,7 @@ pub(super) fn anonymous_paths(spec: &ServiceSpec, image: &Image) -> Vec<String> 
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{ImageConfig, Placement, UploadMount};
+    use bulkhead_proto::wire::{ImageConfig, Placement, TmpfsMount, UploadMount};
 
     use super::*;
 
@@ -348,6 +404,32 @@ mod tests {
                 question_about(&new.volumes[0], old, new, &volumes).is_some(),
                 asks
             );
+        }
+        let question = question_about(&following.volumes[0], &plain, &following, &volumes);
+        assert!(question.is_some_and(|text| text.contains("delete those from earlier deployments")));
+    }
+
+    #[test]
+    fn mount_that_moves_a_part_of_a_volume_needs_confirmation() {
+        let outer = mounting("outer", "/data");
+        let asked = |old: &ServiceSpec, new: &ServiceSpec| questions_about_nesting(old, new, &[]).len();
+        for (path, expected) in [("/data/sub", 1), ("/data/a/b", 1), ("/database", 0)] {
+            let (mut volume, mut tmpfs, mut upload) = (outer.clone(), outer.clone(), outer.clone());
+            volume.volumes.extend(mounting("inner", path).volumes);
+            tmpfs.tmpfs.push(TmpfsMount {
+                path: path.into(),
+                ..Default::default()
+            });
+            upload.uploads.push(UploadMount {
+                path: path.into(),
+                read_only: true,
+            });
+            for nested in [&volume, &tmpfs, &upload] {
+                assert_eq!(asked(&outer, nested), expected, "{path}");
+                assert_eq!(asked(nested, nested), 0, "{path}");
+            }
+            assert_eq!(asked(&volume, &outer), expected, "{path}");
+            assert_eq!(asked(&tmpfs, &outer), 0, "{path}");
         }
     }
 
