@@ -247,6 +247,9 @@ impl Frontend for CliInvocation<'_> {
             Event::Unplaceable { explanation } => {
                 self.progress().note(format_node_table(&explanation).trim_end())
             }
+            Event::Warning { message } if self.global.progress == ProgressKind::Json => {
+                self.progress().note(&message)
+            }
             Event::Warning { message } | Event::Problem { message, .. } => self.print_stderr(&message),
             Event::SigningReview { lines } => self.print_stderr(&lines.join("\n")),
         }

@@ -167,7 +167,7 @@ pub struct CopyWarnings(pub Vec<String>);
 impl CopyWarnings {
     /// Reports each warning.
     pub fn report(self, frontend: &mut dyn Frontend) {
-        self.0.iter().for_each(|line| frontend.info(line));
+        self.0.iter().for_each(|line| frontend.warn(line));
     }
 }
 

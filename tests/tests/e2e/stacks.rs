@@ -213,6 +213,14 @@ services:
         conflict.assert_error(invalid.exit() as i32, invalid.as_str());
     }
 
+    write(
+        "file.yml",
+        "services: {db: {image: 'web:1', volumes: ['./conf/db.conf:/db.conf']}}",
+    );
+    cluster
+        .run("stack plan --progress none -c file.yml other")
+        .assert_contains("is mounted read-only");
+
     cluster.ok("stack rm shop");
     let deployment = cluster.ok("stack deploy -c shop.yml shop");
     assert!(deployment.contains("./data on worker-2"), "{deployment}");

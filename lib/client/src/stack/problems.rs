@@ -116,7 +116,7 @@ impl LoadedStack {
     fn local_problems(&self, frontend: &mut dyn Frontend) -> Vec<DeploymentProblem> {
         if self.application.errors.is_empty() {
             for line in render_warnings(&self.application.warned, &self.file) {
-                frontend.info(&line);
+                frontend.warn(&line);
             }
         }
         let mut problems = self.finding_problems();
@@ -168,7 +168,7 @@ impl LoadedStack {
             let help = "fix each problem as shown above; nothing was changed";
             return Err(ClientError::new(code, &self.file, reason, help));
         }
-        self.specs.notes.iter().for_each(|note| frontend.info(note));
+        self.specs.notes.iter().for_each(|note| frontend.warn(note));
         let files = self
             .application
             .files
