@@ -219,6 +219,7 @@ impl ControlApiClient {
             spec: Some(spec),
             version,
             raise_version: false,
+            is_rollback: false,
         };
         let send = |mut control: Control, request| async move { control.update_service(request).await };
         self.send_with_retry(RPC_TIMEOUT, request, send).await

@@ -118,6 +118,8 @@ pub enum GatedFeature {
     StackLocks,
     /// The fields `Service.revisions`, `Service.stored_specs` and `DeployStackRequest.rollback_to`.
     StackRevisions,
+    /// The fields `UpdateStatus.is_requested_rollback` and `started_at`.
+    UpdateOrigins,
     /// The field `AuditRecord.origin`, and the archive of the audit log.
     AuditArchive,
     /// The fields `User.expiry_set_at`, `Grant.expired`, `Cluster.clock_recorded_at` and `Cluster.clock_steady_since`, and
@@ -208,6 +210,7 @@ impl GatedFeature {
             Self::OneOffTasks => (2, "running a one-off task"),
             Self::PortForwarding => (2, "forwarding a port"),
             Self::StackLocks => (2, "locking a stack without rewriting its limits"),
+            Self::UpdateOrigins => (2, "storing when and why an update has started"),
             Self::StackRevisions => (2, "keeping the revisions of a stack"),
             Self::AuditArchive => (2, "archiving audit records"),
             Self::ClockSteps => (2, "recovering from a wrong clock"),

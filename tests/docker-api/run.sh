@@ -32,6 +32,7 @@ phase_cli() {
     eventually "both tasks have logged" prints $'v\nv2' docker service logs --raw 3rd_Web
     prints '3rd_Web 1/1' docker service ls --format '{{.Name}} {{.Replicas}}'
     docker service rollback -q 3rd_Web
+    eventually "the rollback has completed" prints rollback_completed docker service inspect -f '{{.UpdateStatus.State}}' 3rd_Web
     prints '[]' docker service inspect -f '{{.Spec.TaskTemplate.ContainerSpec.Env}}' 3rd_Web
     docker service scale -d 3rd_Web=0
     ! docker service rollback -d 3rd_Web || fail "a rollback after scaling has undone an earlier update"

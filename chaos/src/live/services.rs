@@ -193,6 +193,7 @@ pub(super) async fn redeploy(managers: Vec<Control>, stack: &str, name: &str) ->
             spec: Some(spec),
             version: service.meta.as_ref().map_or(0, |meta| meta.version),
             raise_version: false,
+            is_rollback: false,
         };
         let response = within(REQUEST_TIMEOUT, control.update_service(request)).await;
         let Err(status) = response else {

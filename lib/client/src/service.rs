@@ -89,6 +89,15 @@ pub async fn send_update(
     selector: &str,
     change: impl Fn(&mut ServiceSpec) -> Result<(), ClientError>,
 ) -> Result<UpdatedService, ClientError> {
+    send_change(connection, selector, change, false).await
+}
+
+async fn send_change(
+    connection: &mut ApiConnection,
+    selector: &str,
+    change: impl Fn(&mut ServiceSpec) -> Result<(), ClientError>,
+    is_rollback: bool,
+) -> Result<UpdatedService, ClientError> {
     let subject = format!("service {selector}");
     let mut tries = 1;
     loop {
@@ -101,6 +110,7 @@ pub async fn send_update(
             spec: Some(spec.clone()),
             version: service.meta.as_ref().map_or(0, |m| m.version),
             raise_version: false,
+            is_rollback,
         };
         match connection
             .change(&subject, request, Control::update_service)
@@ -131,7 +141,7 @@ pub async fn send_rollback(
         *spec = with_task_template(spec, &older);
         Ok(())
     };
-    Box::pin(send_update(connection, &text::id(&service.id), change)).await
+    Box::pin(send_change(connection, &text::id(&service.id), change, true)).await
 }
 
 /// Returns the spec to roll back to: the one with number `to`, or the previous one.

@@ -268,6 +268,8 @@ pub struct ServiceStatus {
 pub struct UpdateStatus {
     pub state: &'static str,
     pub started_at: Option<Timestamp>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub completed_at: Option<Timestamp>,
     pub message: String,
 }
 

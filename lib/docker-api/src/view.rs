@@ -285,18 +285,25 @@ fn update_status(update: &wire::UpdateStatus, outdated: u32) -> Option<UpdateSta
     } else {
         (update.state(), update.message.clone())
     };
+    let is_rollback = update.is_rollback || update.is_requested_rollback;
     let state = match state {
         UpdateState::Unspecified => return None,
-        UpdateState::Updating if update.is_rollback => "rollback_started",
+        UpdateState::Updating if is_rollback => "rollback_started",
         UpdateState::Updating => "updating",
-        UpdateState::Paused if update.is_rollback => "rollback_paused",
+        UpdateState::Paused if is_rollback => "rollback_paused",
         UpdateState::Paused => "paused",
+        UpdateState::Completed if is_rollback => "rollback_completed",
         UpdateState::Completed => "completed",
         UpdateState::RolledBack => "rollback_completed",
     };
     Some(UpdateStatus {
         state,
-        started_at: time(update.since),
+        started_at: time(if update.started_at == 0 {
+            update.since
+        } else {
+            update.started_at
+        }),
+        completed_at: time(update.since).filter(|_| has_ended && outdated == 0),
         message,
     })
 }
@@ -574,6 +581,29 @@ mod tests {
                 update_status(&update, outdated).map(|status| status.state),
                 Some(expected)
             );
+        }
+    }
+
+    #[test]
+    fn requested_rollback_has_the_states_and_times_of_a_rollback() {
+        for (state, started_at, expected) in [
+            (UpdateState::Updating, 0, ("rollback_started", time(9), None)),
+            (UpdateState::Paused, 5, ("rollback_paused", time(5), None)),
+            (
+                UpdateState::Completed,
+                5,
+                ("rollback_completed", time(5), time(9)),
+            ),
+        ] {
+            let update = wire::UpdateStatus {
+                state: state.into(),
+                since: 9,
+                is_requested_rollback: true,
+                started_at,
+                ..Default::default()
+            };
+            let status = update_status(&update, 0).expect("a status");
+            assert_eq!((status.state, status.started_at, status.completed_at), expected);
         }
     }
 

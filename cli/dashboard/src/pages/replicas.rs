@@ -40,7 +40,7 @@ pub(super) fn rollout_title(health: &ServiceHealth<'_>) -> String {
         .service
         .update
         .as_ref()
-        .is_some_and(|update| update.is_rollback);
+        .is_some_and(|update| update.is_rollback || update.is_requested_rollback);
     let version = health.service.versions.last().map_or(0, |version| version.number);
     format!(
         "{} to version {version}",

@@ -75,7 +75,8 @@ pub(super) async fn update(
         .get(inspect(session, Kind::Service, selector).await?.id())
         .await?;
     let mut connection = session.connection.lock().await;
-    let (spec, warnings) = if query.word("rollback", &["previous", "none"])? == "previous" {
+    let is_rollback = query.word("rollback", &["previous", "none"])? == "previous";
+    let (spec, warnings) = if is_rollback {
         let missing =
             || ApiError::parameter("rollback", "only an update that has replaced tasks can be undone");
         let restored = previous_spec(&service).ok_or_else(missing)?;
@@ -93,6 +94,7 @@ pub(super) async fn update(
         spec: Some(spec),
         version,
         raise_version: true,
+        is_rollback,
     };
     connection
         .change(&subject, request, Control::update_service)

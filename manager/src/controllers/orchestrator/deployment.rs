@@ -467,6 +467,7 @@ fn restore(
         message: message.to_owned(),
         since: now_ms,
         is_rollback: true,
+        ..UpdateStatus::default()
     });
     Ok(new)
 }

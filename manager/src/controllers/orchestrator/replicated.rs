@@ -462,6 +462,7 @@ impl<'a> ReconcilePass<'a> {
         if let Some((spec, replicas)) = newest.zip(replicas) {
             spec.replicas = replicas;
         }
+        let status = status.map(|next| update::with_origin(self.state, self.service, next));
         service.update = status.or(service.update);
         let rollback = rollback.map(|spec| revision::version(self.latest_version + 1, spec, self.now_ms));
         service.versions.extend(rollback);

@@ -11,8 +11,10 @@ mod progress;
 use std::collections::BTreeSet;
 
 use bulkhead_platform::environment::millis;
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{self, FailureAction, RestartCondition, TaskState, UpdatePolicy, UpdateState};
+use bulkhead_raft::state::State;
 
 use self::progress::SlotPhase;
 pub(crate) use self::progress::UpdateProgress;
@@ -30,7 +32,10 @@ pub(crate) fn policy(service: &wire::Service, spec: &wire::ServiceSpec) -> Updat
             ..UpdatePolicy::default()
         };
     }
-    let is_rollback = service.update.as_ref().is_some_and(|status| status.is_rollback);
+    let is_rollback = service
+        .update
+        .as_ref()
+        .is_some_and(|status| status.is_rollback || status.is_requested_rollback);
     let rollback_policy = spec.rollback.filter(|_| is_rollback);
     rollback_policy.or(spec.update).unwrap_or_default()
 }
@@ -46,6 +51,22 @@ pub(super) fn rollback_failed(failed: wire::UpdateStatus, reason: &str) -> wire:
         message: format!("{}; cannot roll back: {reason}", failed.message),
         ..status(UpdateState::Paused, String::new(), failed.since)
     }
+}
+
+/// Adds to the `next` status of a service's update when and why that update has started.
+pub(super) fn with_origin(
+    state: &State,
+    service: &wire::Service,
+    mut next: wire::UpdateStatus,
+) -> wire::UpdateStatus {
+    if let Some(before) = &service.update
+        && next.state() != UpdateState::Updating
+        && GatedFeature::UpdateOrigins.is_enabled(crate::queries::feature_version(state))
+    {
+        next.is_requested_rollback = before.is_requested_rollback;
+        next.started_at = before.since;
+    }
+    next
 }
 
 /// The actions of a service's rolling update in one reconciliation pass.
@@ -113,9 +134,9 @@ pub(super) fn plan(
     // Number of tolerated failures, in thousandths of a replica. The update does not wait for those replicas.
     let tolerated = u64::from(policy.max_failure_permille) * u64::from(replicas);
     let continues = continues_on_failure(policy) || failures.len() as u64 * 1_000 <= tolerated;
-    let is_rollback = service.update.as_ref().is_some_and(|status| status.is_rollback);
+    let before = service.update.clone().unwrap_or_default();
     if let Some(reason) = failures.first().filter(|_| !continues) {
-        return after_failure((*reason).clone(), policy, is_rollback, now_ms);
+        return after_failure((*reason).clone(), policy, &before, now_ms);
     }
     let mut outdated = stopped
         .into_iter()
@@ -124,8 +145,7 @@ pub(super) fn plan(
         .peekable();
     let has_outdated = outdated.peek().is_some();
     if in_progress == 0 && !has_outdated {
-        let before = service.update.clone().unwrap_or_default();
-        update.status = Some(match is_rollback {
+        update.status = Some(match before.is_rollback {
             true => wire::UpdateStatus {
                 is_rollback: true,
                 ..status(UpdateState::RolledBack, before.message, now_ms)
@@ -143,7 +163,13 @@ pub(super) fn plan(
 }
 
 /// Rolls the update back or pauses it. A rollback that fails too is paused for a user to investigate.
-fn after_failure(message: String, policy: &UpdatePolicy, is_rollback: bool, now_ms: i64) -> UpdateDecision {
+fn after_failure(
+    message: String,
+    policy: &UpdatePolicy,
+    before: &wire::UpdateStatus,
+    now_ms: i64,
+) -> UpdateDecision {
+    let is_rollback = before.is_rollback || before.is_requested_rollback;
     let rolls_back = policy.failure_action() == FailureAction::Rollback && !is_rollback;
     let state = if rolls_back {
         UpdateState::Updating
@@ -151,7 +177,7 @@ fn after_failure(message: String, policy: &UpdatePolicy, is_rollback: bool, now_
         UpdateState::Paused
     };
     let mut status = status(state, message, now_ms);
-    status.is_rollback = rolls_back || is_rollback;
+    status.is_rollback = rolls_back || before.is_rollback;
     UpdateDecision {
         status: Some(status),
         roll_back: rolls_back,
@@ -236,7 +262,7 @@ fn status(state: UpdateState, message: String, now_ms: i64) -> wire::UpdateStatu
         state: state.into(),
         message,
         since: now_ms,
-        is_rollback: false,
+        ..Default::default()
     }
 }
 
@@ -287,6 +313,36 @@ mod tests {
                 ..Default::default()
             };
             assert_eq!(describe(&task), expected);
+        }
+    }
+
+    #[test]
+    fn requested_rollback_follows_the_rollback_policy_and_pauses_if_it_fails() {
+        let rollback = UpdatePolicy {
+            delay_ms: 40_000,
+            failure_action: FailureAction::Rollback.into(),
+            ..Default::default()
+        };
+        let spec = wire::ServiceSpec {
+            rollback: Some(rollback),
+            ..Default::default()
+        };
+        let before = wire::UpdateStatus {
+            is_requested_rollback: true,
+            ..status(UpdateState::Updating, String::new(), 5)
+        };
+        let failed = after_failure(String::new(), &rollback, &before, 9);
+        assert!(!failed.roll_back);
+        let service = wire::Service {
+            update: Some(before),
+            ..Default::default()
+        };
+        assert_eq!(policy(&service, &spec), rollback);
+        for (version, origin) in [(1, (false, 0)), (2, (true, 5))] {
+            let state = crate::testing::objects::state_at_version(version, []);
+            let next = with_origin(&state, &service, failed.status.clone().expect("a status"));
+            assert_eq!((next.state(), next.is_rollback), (UpdateState::Paused, false));
+            assert_eq!((next.is_requested_rollback, next.started_at), origin);
         }
     }
 

@@ -122,6 +122,7 @@ fn service_from_before_the_rule_keeps_its_reserved_port_but_gets_no_other() {
             version: service.version(),
             spec: Some(spec),
             raise_version: false,
+            is_rollback: false,
         };
         let updated = commit(&mut state, &admin(), |view| services::update(view, &request, 2));
         assert_eq!(code(updated), expected, "{ports:?}");

@@ -62,6 +62,9 @@ pub(crate) fn update(
         let hint = format!("`bulkhead service ps {name}` shows its tasks");
         failed_precondition(Code::Invalid, error.to_string(), hint)
     })?;
+    if request.is_rollback {
+        mark_rollback(state, service, &mut new);
+    }
     if new.versions != service.versions {
         super::stacks::leave_deployment(state, service, &mut new)?;
     }
@@ -71,6 +74,17 @@ pub(crate) fn update(
             .replace(new));
     }
     Ok(PlannedTransaction::change(service, new))
+}
+
+/// Marks the update from `old` to `new`, if there is one, as a rollback that a user has requested.
+pub(super) fn mark_rollback(state: &State, old: &Service, new: &mut Service) {
+    let newest = |service: &Service| service.versions.last().map(|version| version.number);
+    if newest(old) != newest(new)
+        && let Some(update) = &mut new.update
+    {
+        update.is_requested_rollback =
+            GatedFeature::UpdateOrigins.is_enabled(crate::queries::feature_version(state));
+    }
 }
 
 /// Returns a copy of the service with `spec` as its newest spec version. If the service is at its limit of

@@ -37,6 +37,7 @@ fn update_of(state: &State, spec: ServiceSpec, request: u8) -> UpdateServiceRequ
         spec: Some(spec),
         version: find::<Service>(state, "shop").expect("there").version(),
         raise_version: false,
+        is_rollback: false,
     }
 }
 
@@ -99,6 +100,22 @@ fn tmpfs_needs_feature_version_2_unless_it_has_the_defaults() {
             "tmpfs",
             "--feature-version 2",
         );
+    }
+}
+
+#[test]
+fn rollback_is_marked_only_if_it_starts_an_update_at_feature_version_2() {
+    let forced = |force_update| ServiceSpec {
+        force_update,
+        ..spec()
+    };
+    for (feature_version, to, expected) in [(2, 0, true), (2, 1, false), (1, 0, false)] {
+        let state = crate::testing::objects::state_at_version(feature_version, []);
+        let first = revision::create(ServiceId::from_bytes([9; 16]), spec(), 0);
+        let old = revised(&state, &first, forced(1), 1).expect("revised");
+        let mut new = revised(&state, &old, forced(to), 2).expect("revised");
+        mark_rollback(&state, &old, &mut new);
+        assert_eq!(new.update.expect("an update").is_requested_rollback, expected);
     }
 }
 

@@ -16,6 +16,7 @@ use tonic::Status;
 use super::{DeployContext, WrittenService, services_of};
 use crate::api::control::check;
 use crate::api::control::object::current_spec;
+use crate::api::control::workloads::services::mark_rollback;
 use crate::controllers::orchestrator::can_overlap_when_moved;
 use crate::controllers::orchestrator::deployment::with_deferred_settings;
 use crate::controllers::orchestrator::restart::{RestartDecision, decide};
@@ -135,6 +136,9 @@ pub(super) fn open<'a>(
     let member_count = u32::try_from(written.len() - pruned).unwrap_or(u32::MAX);
     for (old, new) in written.iter_mut() {
         let old: Option<&Service> = *old;
+        if let Some(old) = old.filter(|_| request.rollback_to != 0) {
+            mark_rollback(state, old, new);
+        }
         let is_pruned = std::mem::take(&mut new.removing);
         let Some(spec) = current_spec(new) else {
             continue;

@@ -196,6 +196,8 @@ fn rollback_supersedes_a_stuck_deployment_and_leaves_its_job_alone() {
     };
     assert!(deploy(&state, &rollback(2)).is_err());
     commit(&mut state, &rollback(1));
+    let status = service(&state, "shop_app").update.as_ref().expect("an update");
+    assert!(status.is_requested_rollback && !status.is_rollback);
     let images = ["shop_app", "shop_migrate"]
         .map(|name| current_spec(service(&state, name)).expect("a spec").image_id[0]);
     assert_eq!(images, [1, 2]);
@@ -262,6 +264,7 @@ fn update(
         spec: Some(spec),
         version: stored.meta.as_ref().expect("stored").version,
         raise_version: false,
+        is_rollback: false,
     };
     services::update(state, &request, 8)
 }
