@@ -17,6 +17,11 @@ pub const NAMES: [&str; 7] = [
     "{{.Task.Slot}}",
 ];
 
+/// Returns the number of a slot as Docker has it, which counts the slots of a replicated job from 0.
+pub fn docker_slot(spec: &crate::wire::ServiceSpec, slot: u32) -> u32 {
+    slot.saturating_sub((spec.job.is_some() && !spec.global).into())
+}
+
 /// The values of the placeholders for one task. A placeholder whose value is `None` is left unchanged.
 #[derive(Debug, Clone, Default)]
 pub struct TemplateValues<'a> {
@@ -146,6 +151,19 @@ fn parse_placeholder(written: &str) -> Option<TemplatePlaceholder<'_>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::{Job, ServiceSpec};
+
+    #[test]
+    fn only_a_replicated_job_counts_its_slots_from_0() {
+        for (is_job, global, first) in [(true, false, 0), (true, true, 1), (false, false, 1)] {
+            let spec = ServiceSpec {
+                job: is_job.then(Job::default),
+                global,
+                ..Default::default()
+            };
+            assert_eq!(docker_slot(&spec, 1), first);
+        }
+    }
 
     #[test]
     fn config_template_expands_only_known_placeholders() {

@@ -6,6 +6,7 @@ use base64::Engine as _;
 use bulkhead_proto::ids::base32_lower;
 use bulkhead_proto::object::{StateObject, current_spec};
 use bulkhead_proto::spec::task_template;
+use bulkhead_proto::template::docker_slot;
 use bulkhead_proto::wire::{
     self, Availability, ClusterStatus, DesiredState, Label, ListItem, MachineView, TaskState, UpdateState,
     object::Object as StoredObject,
@@ -323,11 +324,10 @@ fn task(item: &ListItem, addresses: &impl WorkloadAddresses) -> SwarmTask {
     let task = item.of::<wire::Task>().cloned().unwrap_or_default();
     let status = task.status.clone().unwrap_or_default();
     let spec = item.spec.clone().unwrap_or_default();
-    // Docker counts the slots of a job from 0.
     let slot = if spec.global {
         0
     } else {
-        task.slot.saturating_sub(spec.job.is_some().into())
+        docker_slot(&spec, task.slot)
     };
     let position = if spec.global {
         id(&task.node_id)

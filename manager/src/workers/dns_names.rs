@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::egress::EgressHost;
 use bulkhead_proto::slot::ReplicaSlotKey;
-use bulkhead_proto::template::TemplateValues;
+use bulkhead_proto::template::{TemplateValues, docker_slot};
 use bulkhead_proto::wire::{AddressLease, NetworkMember, Node, Service, ServiceSpec, SlotNames, Task};
 use bulkhead_proto::{NodeId, TaskId, dns, limits, stack_name};
 use bulkhead_raft::state::{State, current_spec};
@@ -332,7 +332,7 @@ fn numbered_hostnames(spec: &ServiceSpec) -> Vec<String> {
     let environment = hostname_environment(spec);
     let of_slot = |slot: u32| {
         let values = TemplateValues {
-            slot,
+            slot: docker_slot(spec, slot),
             ..service_values(spec, &environment)
         };
         hostnames(spec, &values)
@@ -360,7 +360,7 @@ pub(super) fn slots(state: &State, service: &Service, spec: &ServiceSpec, tasks:
             .or_insert_with(|| hostname_environment(spec));
         let node = task.and_then(|task| state.by_id::<Node>(&task.node_id));
         let values = TemplateValues {
-            slot,
+            slot: docker_slot(spec, slot),
             service_id: service.id[..].try_into().ok(),
             task_id: task.and_then(|task| task.id[..].try_into().ok()),
             node_id: node.and_then(|node| node.id[..].try_into().ok()),

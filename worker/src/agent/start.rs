@@ -11,7 +11,7 @@ use bulkhead_proto::mount::{
     SLOT_PLACEHOLDER, anonymous_mounts, anonymous_volume_id, normalize_path, unmounted_image_volumes,
 };
 use bulkhead_proto::spec::SandboxSpec;
-use bulkhead_proto::template::TemplateValues;
+use bulkhead_proto::template::{TemplateValues, docker_slot};
 use bulkhead_proto::{VolumeId, limits, wire};
 use bulkhead_proxy::{DISCOVERY_API, DNS_SERVER, Services, TaskRoutes, task_address};
 use zeroize::Zeroizing;
@@ -276,7 +276,7 @@ pub(super) fn expand_template(text: &str, assignment: &TaskAssignment) -> String
     let values = TemplateValues {
         service_id: Some(assignment.service),
         service_name: &assignment.service_name,
-        slot: assignment.slot,
+        slot: docker_slot(&assignment.spec, assignment.slot),
         task_id: Some(assignment.task),
         node_id: assignment.node,
         node_hostname: Some(&node_hostname),
