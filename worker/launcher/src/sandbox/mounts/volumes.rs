@@ -17,6 +17,8 @@ use std::time::Duration;
 pub(crate) const UNINITIALIZED_MODE: u32 = 0o1000;
 /// The mode of a volume that a task with `nocopy` has initialized.
 const UNCOPIED_MODE: u32 = 0o1755;
+/// The mode of such a volume while it gets an image's files. Linux ignores the setuid bit of a directory.
+const COPYING_MODE: u32 = 0o5755;
 /// Maximum time a task waits for another task that is initializing the same volume.
 const INIT_LOCK_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -74,11 +76,8 @@ pub(super) fn attach(
             ImageCopy::IfNew | ImageCopy::IfUncopied => populate(directory, image),
         }
     })?;
-    if image_copy == ImageCopy::IfUncopied && mode(&fstat(&directory)?) == UNCOPIED_MODE {
-        let _lock = lock(&directory)?;
-        if tree::is_empty(directory.as_fd())? {
-            populate(&directory, image)?;
-        }
+    if image_copy == ImageCopy::IfUncopied {
+        populate_uncopied(&directory, image)?;
     }
     if let Some(((service, files), ledger)) = sources.local_files.zip(ledger) {
         let upload = Upload::new(
@@ -181,4 +180,51 @@ fn populate(directory: &OwnedFd, target: &OwnedFd) -> io::Result<()> {
         rustix::fs::syncfs(directory)?;
     }
     mark_initialized(directory, stat.st_uid, stat.st_gid, mode(&stat))
+}
+
+/// Fills a volume that a task with `nocopy` has left empty. An interrupted copy cannot start over, because that task may have
+/// written to the volume since.
+fn populate_uncopied(directory: &OwnedFd, image: &OwnedFd) -> io::Result<()> {
+    if ![UNCOPIED_MODE, COPYING_MODE].contains(&mode(&fstat(directory)?))
+        || mode(&fstat(image)?) == UNINITIALIZED_MODE
+    {
+        return Ok(());
+    }
+    let _lock = lock(directory)?;
+    if tree::is_empty(directory.as_fd())? {
+        fchmod(directory, Mode::from_raw_mode(COPYING_MODE))?;
+        rustix::fs::fsync(directory)?;
+        return populate(directory, image);
+    }
+    if mode(&fstat(directory)?) == COPYING_MODE {
+        return Err(io::Error::other(
+            "the copy of the image's files was interrupted; empty the volume, or mount it with nocopy",
+        ));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn interrupted_copy_into_an_uncopied_volume_fails_until_the_volume_is_empty() -> io::Result<()> {
+        let (volume, image) = (tempfile::tempdir()?, tempfile::tempdir()?);
+        fs::write(image.path().join("file"), "whole")?;
+        let (to, from) = (
+            open_directory(CWD, volume.path())?,
+            open_directory(CWD, image.path())?,
+        );
+        fchmod(&to, Mode::from_raw_mode(UNCOPIED_MODE))?;
+        let unreadable = OwnedFd::from(File::open(image.path().join("file"))?);
+        populate_uncopied(&to, &unreadable).expect_err("the source is not a directory");
+        let copied = volume.path().join("file");
+        fs::write(&copied, "wh")?;
+        populate_uncopied(&to, &from).expect_err("the copy is partial");
+        fs::remove_file(&copied)?;
+        populate_uncopied(&to, &from)?;
+        assert_eq!(fs::read_to_string(&copied)?, "whole");
+        populate_uncopied(&to, &from)
+    }
 }
