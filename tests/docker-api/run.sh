@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs docker-py's integration tests, Ansible's modules and the Docker CLI against `bulkhead api docker`, without a route out.
 # DOCKER_PY is a checkout of docker/docker-py, and PYTHON an interpreter that has the packages of requirements.txt.
-# PHASES selects some of cli, ansible and docker_py.
+# PHASES selects some of cli, races, ansible and docker_py.
 # shellcheck source=../isolated.sh
 . "$(dirname "$0")/../isolated.sh"
 here=$(realpath "$(dirname "$0")")
@@ -57,6 +57,8 @@ phase_cli() {
     prints '' docker network ls -q
 }
 
+phase_races() { "$PYTHON" "$here/races.py"; }
+
 phase_ansible() {
     local release changed
     for release in 1 2; do
@@ -86,7 +88,7 @@ bulkhead dev up --managers 1 --workers 1 >"$work/up.log" 2>&1 || fail "the clust
 load_images
 bulkhead api docker --listen "$work/api.sock" --allow-changes &
 eventually "the API answers" docker node ls
-for phase in ${PHASES:-cli ansible docker_py}; do
+for phase in ${PHASES:-cli races ansible docker_py}; do
     step "$phase"
     "phase_$phase"
 done

@@ -276,6 +276,7 @@ fn create_request((name, labels): (&str, &[Label]), value: &[u8], replace: bool)
         replace,
         stack: String::new(),
         keep_value: false,
+        version: None,
     }
 }
 

@@ -100,7 +100,8 @@ async fn create(session: &DockerClientSession, kind: &str, body: &Value) -> Hand
     }
 }
 
-/// Returns the object that a request updates, if it still has the version that the client has read.
+/// Returns the object that a request updates, if it still has the version that the client has read. The
+/// manager checks that version again when it commits the update.
 async fn current<T: StateObject + Default>(
     session: &DockerClientSession,
     selector: &str,
@@ -144,6 +145,7 @@ async fn store_secret(
         labels: body.labels,
         stack: body.stack,
         replace: old.is_some(),
+        version: old.as_ref().map(StateObject::version),
         keep_value: body.data.is_none(),
         value: body.data.map(|data| data.to_vec()).unwrap_or_default(),
     };
@@ -171,6 +173,7 @@ async fn store_config(
         value,
         template,
         replace: old.is_some(),
+        version: old.as_ref().map(StateObject::version),
         ..Default::default()
     };
     let id = config::store(&mut *session.connection.lock().await, request)
@@ -229,6 +232,7 @@ async fn create_volume(session: &DockerClientSession, body: &Value) -> HandlerRe
 async fn update_node(session: &DockerClientSession, node: &Node, body: &Value) -> HandlerResult {
     let mut request = request::node_update(body, node)?;
     request.request_id = text::new_id().to_vec();
+    request.version = Some(node.version());
     let mut connection = session.connection.lock().await;
     let subject = format!("node {}", node.name);
     connection

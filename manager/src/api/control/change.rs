@@ -180,6 +180,23 @@ pub(crate) fn rejected(state: &State, rejection: &Rejection) -> Status {
     }
 }
 
+/// Checks that `stored` still has the version `expected`, if the client has given one. The retry of a committed request passes.
+///
+/// A plan that replaces `stored` fails if it changes meanwhile, so at most one change is based on each version.
+pub(crate) fn check_version<T: StateObject>(
+    stored: Option<&T>,
+    expected: Option<u64>,
+    request_id: &[u8],
+) -> Result<(), Status> {
+    let is_current =
+        |stored: &T| Some(stored.version()) == expected || stored.was_last_changed_by(request_id);
+    if expected.is_none() || stored.is_some_and(is_current) {
+        Ok(())
+    } else {
+        Err(conflict_error(&format!("the {}", T::ABOUT.noun)))
+    }
+}
+
 /// Returns the error for an object that changed between reading and writing it.
 pub(crate) fn conflict_error(what: &str) -> Status {
     Code::Conflict.to_status(

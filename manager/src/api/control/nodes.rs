@@ -21,7 +21,7 @@ use bulkhead_raft::state::State;
 use tonic::Status;
 
 use super::access::users::{IssuingUser, LastingAccess};
-use super::change::{PlannedTransaction, cluster};
+use super::change::{PlannedTransaction, check_version, cluster};
 use super::check;
 use super::object::{StateObject, companion, find, label};
 use crate::auth::authz::Principal;
@@ -65,6 +65,7 @@ pub(super) fn update(state: &State, request: &UpdateNodeRequest) -> Result<Plann
     if node.was_last_changed_by(&request.request_id) {
         return Ok(PlannedTransaction::done(node));
     }
+    check_version(Some(node), request.version, &request.request_id)?;
     let availability = Availability::try_from(request.availability)
         .map_err(|_| check::invalid("availability", "must be active, pause or drain"))?;
     if availability != Availability::Unspecified && node.role().is_raft_member() {

@@ -7,7 +7,7 @@ use bulkhead_raft::state::State;
 use tonic::Status;
 
 use super::values;
-use crate::api::control::change::PlannedTransaction;
+use crate::api::control::change::{PlannedTransaction, check_version};
 use crate::api::control::check;
 
 /// Computes the state changes that create a config or give an existing config a new value.
@@ -27,6 +27,7 @@ pub(crate) fn create(state: &State, request: &CreateConfigRequest) -> Result<Pla
         }
     }
     let old = state.named::<Config>(&request.name).filter(|_| request.replace);
+    check_version(old, request.version, &request.request_id)?;
     let old_owner = old.map(|old| old.stack.as_str());
     let new = Config {
         stack: values::owner(state, Kind::Config, &request.name, &request.stack, old_owner)?,
@@ -94,6 +95,28 @@ mod tests {
         assert_eq!((&found.id[..], &found.value[..]), (&[2; 16][..], &b"b"[..]));
         let old = state.by_id::<Config>(&[1; 16]).expect("still there");
         assert_eq!((&old.successor[..], old.name()), (&[2; 16][..], None));
+    }
+
+    #[test]
+    fn only_one_update_is_based_on_each_version() {
+        let mut state = state([]);
+        let update = |id, value, version| CreateConfigRequest {
+            replace: true,
+            version: Some(version),
+            ..request(id, value)
+        };
+        let removed = create(&state, &update(1, "a", 1)).expect_err("there is no such config");
+        assert_error(&removed, Code::Conflict, "modified concurrently", "");
+        let planned = plan(create(&state, &request(1, "a")).expect("good"));
+        apply_plan(&mut state, &[1; 16], planned);
+        let version = find::<Config>(&state, "site.conf").expect("created").version();
+
+        let planned = plan(create(&state, &update(2, "b", version)).expect("the version is current"));
+        apply_plan(&mut state, &[2; 16], planned);
+        let retried = create(&state, &update(2, "b", version)).expect("a retry succeeds");
+        assert!(retried.changes.is_empty());
+        let second = create(&state, &update(3, "c", version)).expect_err("the version is outdated");
+        assert_error(&second, Code::Conflict, "modified concurrently", "");
     }
 
     #[test]

@@ -7,7 +7,7 @@ use subtle::ConstantTimeEq as _;
 use tonic::Status;
 
 use super::values;
-use crate::api::control::change::{PlannedTransaction, cluster, new_id};
+use crate::api::control::change::{PlannedTransaction, check_version, cluster, new_id};
 use crate::api::control::check;
 use crate::api::control::object::StateObject;
 use crate::keys::key_ring::KeyRing;
@@ -27,6 +27,7 @@ pub(crate) fn create(
     check::file_name(&request.name)?;
     check::labels(&request.labels)?;
     let old = state.named::<Secret>(&request.name).filter(|_| request.replace);
+    check_version(old, request.version, &request.request_id)?;
     if !request.keep_value || old.is_none() {
         values::check_size("secret", value.len(), limits::MAX_SECRET_BYTES)?;
     }
