@@ -17,8 +17,8 @@ pub const FEATURE_VERSION: u32 = 2;
 pub enum GatedFeature {
     /// The field `ServiceSpec.pull_policy`.
     StoredPullPolicy,
-    /// `ServiceSpec.job`, `container_labels`, `discard_logs` and `docker_notation`, `Network.docker`, `Node.docker_name`, and less
-    /// than 0.01 CPUs.
+    /// `ServiceSpec.job`, `container_labels`, `discard_logs` and `docker_notation`, `Network.docker`, `Node.docker_name`, named
+    /// generic resources, and less than 0.01 CPUs.
     DockerSettings,
     /// The names of services and networks that only Docker allowed before. Release 0.1 takes each prefix for a stack.
     DockerNames,

@@ -15,6 +15,7 @@ mod docker_syntax;
 pub mod egress;
 pub mod fault;
 pub mod feature;
+pub mod generic_resource;
 pub mod grant;
 pub mod ids;
 pub mod label;

@@ -322,7 +322,7 @@ services:
     devices: ["/dev/ttyUSB0:/dev/stick:r", /dev/dri]
     deploy:
       replicas: 3
-      resources: {limits: {cpus: "0.5", memory: 64m, pids: 9}, reservations: {memory: 32m, generic_resources: [{discrete_resource_spec: {kind: gpu, value: 2}}]}}
+      resources: {limits: {cpus: "0.5", memory: 64m, pids: 9}, reservations: {memory: 32m, generic_resources: [{discrete_resource_spec: {kind: gpu, value: 2}}, {named_resource_spec: {kind: gpu, value: left}}]}}
       placement:
         constraints: [node.labels.zone==eu, "node.labels.cores>=8"]
         preferences: [{spread: node.labels.rack}]

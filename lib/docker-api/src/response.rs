@@ -189,18 +189,13 @@ pub struct ResourceAmounts {
 }
 
 /// A user-defined resource, such as GPUs.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct GenericResource {
-    pub discrete_resource_spec: DiscreteResourceSpec,
-}
-
-/// The name and amount of a countable resource.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct DiscreteResourceSpec {
-    pub kind: String,
-    pub value: u64,
+#[derive(Debug, Clone, PartialEq, Serialize)]
+#[serde(rename_all_fields = "PascalCase")]
+pub enum GenericResource {
+    /// A number of units of a kind.
+    DiscreteResourceSpec { kind: String, value: u64 },
+    /// One unit, by its name.
+    NamedResourceSpec { kind: String, value: String },
 }
 
 /// A service with its current spec and status.

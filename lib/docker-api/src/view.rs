@@ -15,13 +15,12 @@ use prost::Message as _;
 
 use crate::object::DockerObject;
 use crate::response::{
-    AttachedNetwork, ClusterInfo, ComponentVersion, ConfigSpec, ContainerStatus, DiscreteResourceSpec,
-    DistributionInspect, DockerNetwork, DockerVolume, EmptyJsonObject, EndpointVirtualIp, EngineDescription,
-    GenericResource, ImageInspect, ImageSummary, IpamConfig, JobStatus, Labels, ManagerStatus, NamedObject,
-    NetworkAttachment, NodeDescription, NodeSpec, NodeStatus, ObjectVersion, OciDescriptor, Platform,
-    ResourceAmounts, SecretSpec, ServiceEndpoint, ServiceStatus, SwarmConfig, SwarmInfo, SwarmNode,
-    SwarmObjectMetadata, SwarmSecret, SwarmService, SwarmTask, SystemInfo, SystemVersion, TaskStatus,
-    Timestamp, UpdateStatus,
+    AttachedNetwork, ClusterInfo, ComponentVersion, ConfigSpec, ContainerStatus, DistributionInspect,
+    DockerNetwork, DockerVolume, EmptyJsonObject, EndpointVirtualIp, EngineDescription, GenericResource,
+    ImageInspect, ImageSummary, IpamConfig, JobStatus, Labels, ManagerStatus, NamedObject, NetworkAttachment,
+    NodeDescription, NodeSpec, NodeStatus, ObjectVersion, OciDescriptor, Platform, ResourceAmounts,
+    SecretSpec, ServiceEndpoint, ServiceStatus, SwarmConfig, SwarmInfo, SwarmNode, SwarmObjectMetadata,
+    SwarmSecret, SwarmService, SwarmTask, SystemInfo, SystemVersion, TaskStatus, Timestamp, UpdateStatus,
 };
 use crate::service::{previous_spec, published_ports, report};
 use crate::{API_VERSION, STACK_LABEL, TEMPLATE_ENGINE};
@@ -545,10 +544,14 @@ pub(crate) fn labels(labels: &[Label], stack: &str) -> Labels {
 }
 
 pub(crate) fn generic_resources(resources: &[wire::GenericResource]) -> Vec<GenericResource> {
-    let convert = |wire::GenericResource { name, amount }: &wire::GenericResource| GenericResource {
-        discrete_resource_spec: DiscreteResourceSpec {
-            kind: name.clone(),
-            value: *amount,
+    let convert = |resource: &wire::GenericResource| match resource.as_named() {
+        Some((kind, unit)) => GenericResource::NamedResourceSpec {
+            kind: kind.to_owned(),
+            value: unit.to_owned(),
+        },
+        None => GenericResource::DiscreteResourceSpec {
+            kind: resource.name.clone(),
+            value: resource.amount,
         },
     };
     resources.iter().map(convert).collect()

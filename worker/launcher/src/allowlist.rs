@@ -181,13 +181,16 @@ fn parse(text: &str) -> Result<HostAllowlist, AllowlistParseError> {
     Ok(allowlist)
 }
 
-/// Parses a generic resource such as `gpu=2`.
+/// Parses a generic resource: a count such as `gpu=2`, or a named unit such as `gpu=left`, whose name is the whole line.
 fn parse_resource(line: &str) -> Option<GenericHostResource> {
-    let (name, amount) = line.split_once('=')?;
-    let amount = amount
-        .parse()
-        .ok()
-        .filter(|count| *count > 0 && is_name(name, 63))?;
+    let (kind, value) = line
+        .split_once('=')
+        .filter(|(kind, value)| is_name(kind, 63) && is_name(value, 63))?;
+    let (name, amount) = if value.starts_with(char::is_alphabetic) {
+        (line, 1)
+    } else {
+        (kind, value.parse().ok().filter(|count| *count > 0)?)
+    };
     let name = name.to_owned();
     Some(GenericHostResource { name, amount })
 }
@@ -237,6 +240,8 @@ mod tests {
             amount: 2,
         };
         assert_eq!((parsed.network, &parsed.resources[..]), (true, &[gpus][..]));
+        let unit = parse_resource("gpu=GPU-45cb").expect("a named unit");
+        assert_eq!((unit.name.as_str(), unit.amount), ("gpu=GPU-45cb", 1));
         let expected = [
             allowed_path("/srv/media", true),
             allowed_path("/srv/my data", false),
@@ -252,7 +257,8 @@ mod tests {
             "read-only",
             "/a//b read-only",
             "gpu=0",
-            "gpu=x",
+            "gpu=2x",
+            "gpu=left\ngpu=left",
             "gpu=1\ngpu=2",
             "networks",
             "nfs://nas",

@@ -246,7 +246,7 @@ struct ResourceFlags {
     /// Limit the number of processes per task; 0 removes the limit
     #[arg(long, value_name = "COUNT")]
     limit_pids: Option<u32>,
-    /// A generic resource that each task needs, like gpu=1 or license=1; a count of 0 removes it. A node's administrator declares how many it has
+    /// A generic resource that each task needs, like gpu=1, or gpu=left for a named unit; a count of 0 removes it. A node's administrator declares how many it has
     #[arg(long, value_name = "NAME=COUNT", value_parser = value::resource, visible_alias = "generic-resource", alias = "generic-resource-add")]
     resource: Vec<GenericResource>,
     /// Priority, from -1000 to 1000 [default: 0]. If no node has capacity, tasks of services with a lower

@@ -77,6 +77,9 @@ pub(super) fn health_command(text: &str) -> Result<Command, String> {
 
 pub(super) fn resource(text: &str) -> Result<GenericResource, &'static str> {
     let (name, amount) = text.split_once('=').unwrap_or((text, "1"));
+    if amount.starts_with(char::is_alphabetic) {
+        return Ok(GenericResource::named(name, amount));
+    }
     let (name, amount) = (name.to_owned(), amount.parse().ok().filter(|_| !name.is_empty()));
     let amount = amount.ok_or("expected NAME=COUNT, like gpu=1")?;
     Ok(GenericResource { name, amount })

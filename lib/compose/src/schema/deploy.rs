@@ -146,7 +146,7 @@ pub(crate) const AMOUNTS: &[SchemaKey<ResourceAmounts>] = &[
     .denied(GPU_HINT),
     SchemaKey::<ResourceAmounts>::custom("generic_resources", |reader, node, to| {
         for item in reader.items(node, "write - discrete_resource_spec: {kind: gpu, value: 1}") {
-            to.1.push(reader.item(item, GENERIC, GenericResource::default()));
+            reader.fields(item, GENERIC, &mut to.1);
         }
         let shown = to.1.iter().map(|resource| (&*resource.name, resource.amount));
         reader.show("generic", shown.collect::<Value>());
@@ -155,11 +155,19 @@ pub(crate) const AMOUNTS: &[SchemaKey<ResourceAmounts>] = &[
     .export(|object| object.1.iter().map(generic_json).collect()),
 ];
 
-const GENERIC: &[SchemaKey<GenericResource>] = &[
+const GENERIC: &[SchemaKey<Vec<GenericResource>>] = &[
     SchemaKey::custom("discrete_resource_spec", |reader, node, to| {
-        reader.fields(node, DISCRETE_RESOURCE, to)
+        to.push(reader.item(node, DISCRETE_RESOURCE, GenericResource::default()));
     }),
-    SchemaKey::unread("named_resource_spec").unsupported("use discrete_resource_spec instead"),
+    SchemaKey::custom("named_resource_spec", |reader, node, to| {
+        let (kind, unit) = reader.item(node, NAMED_RESOURCE, Default::default());
+        to.push(GenericResource::named(&kind, &unit));
+    }),
+];
+
+const NAMED_RESOURCE: &[SchemaKey<(String, String)>] = &[
+    SchemaKey::field("kind", Text(|object| &mut object.0)),
+    SchemaKey::field("value", Text(|object| &mut object.1)),
 ];
 
 const DISCRETE_RESOURCE: &[SchemaKey<GenericResource>] = &[
@@ -221,7 +229,10 @@ pub(crate) const UPDATE: &[SchemaKey<UpdatePolicy>] = &[
 ];
 
 fn generic_json(resource: &GenericResource) -> Value {
-    json!({ "discrete_resource_spec": { "kind": resource.name, "value": resource.amount } })
+    match resource.as_named() {
+        Some((kind, unit)) => json!({ "named_resource_spec": { "kind": kind, "value": unit } }),
+        None => json!({ "discrete_resource_spec": { "kind": resource.name, "value": resource.amount } }),
+    }
 }
 
 fn resources(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ServiceBuilder) {

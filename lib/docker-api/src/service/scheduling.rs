@@ -11,9 +11,7 @@ use bulkhead_proto::{limits, platform};
 use serde_json::{Value, json};
 
 use super::{Field, Written, at, at_mut, millis, nanos, set};
-use crate::shape::Shape::{
-    self, Amount, Choice, Count, Limit, List, Object, Pairs, Ratio, Text, Unsupported,
-};
+use crate::shape::Shape::{self, Amount, Choice, Count, Limit, List, Object, Pairs, Ratio, Text};
 use crate::shape::{amount, count, entries, items, labels, nonzero, sparse, text};
 use crate::{STACK_LABEL, view};
 
@@ -145,10 +143,7 @@ const GENERIC: Shape = Object(&[
         "DiscreteResourceSpec",
         Object(&[("Kind", Text), ("Value", Amount)]),
     ),
-    (
-        "NamedResourceSpec",
-        Unsupported("nodes only count their resources, so use DiscreteResourceSpec"),
-    ),
+    ("NamedResourceSpec", Object(&[("Kind", Text), ("Value", Text)])),
 ]);
 
 fn write_labels(value: &Value, spec: &mut ServiceSpec) -> Written {
@@ -343,10 +338,13 @@ fn resources(value: &Value) -> Option<Resources> {
 }
 
 fn write_reservations(value: &Value, spec: &mut ServiceSpec) -> Written {
-    let generic = items(&value["GenericResources"]).map(|resource| &resource["DiscreteResourceSpec"]);
-    let generic = generic.map(|resource| GenericResource {
-        name: text(&resource["Kind"]).to_owned(),
-        amount: amount(&resource["Value"]),
+    let generic = items(&value["GenericResources"]).flat_map(entries);
+    let generic = generic.map(|(form, resource)| match form.as_str() {
+        "NamedResourceSpec" => GenericResource::named(text(&resource["Kind"]), text(&resource["Value"])),
+        _ => GenericResource {
+            name: text(&resource["Kind"]).to_owned(),
+            amount: amount(&resource["Value"]),
+        },
     });
     spec.resources = generic.collect();
     set(&mut spec.reservation, resources(value))

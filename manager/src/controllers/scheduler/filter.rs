@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bulkhead_proto::constraint::{NodeAttribute, PlacementConstraint, TaskSecretAccess};
+use bulkhead_proto::generic_resource;
 use bulkhead_proto::object::noun;
 use bulkhead_proto::stack_name::share_command;
 use bulkhead_proto::{platform, policy, wire};
@@ -211,11 +212,12 @@ pub(super) fn dynamic_reasons<'r>(
     let wanted = reserved.memory_bytes;
     let free = info.free_memory_bytes();
     let memory = (wanted > free).then_some(NodeRejectionReason::Memory { wanted, free });
-    let generic_resources = spec.resources.iter().filter_map(|resource| {
-        let free = info.free(&resource.name);
-        (resource.amount > free).then(|| NodeRejectionReason::Resource {
-            name: resource.name.clone(),
-            wanted: resource.amount,
+    let reserved_amounts = generic_resource::amounts(&spec.resources);
+    let generic_resources = reserved_amounts.into_iter().filter_map(|(name, wanted)| {
+        let free = info.free(name);
+        (wanted > free).then(|| NodeRejectionReason::Resource {
+            name: name.to_owned(),
+            wanted,
             free,
         })
     });

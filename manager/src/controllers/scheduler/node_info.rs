@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bulkhead_platform::fair_share::may_take_another;
+use bulkhead_proto::generic_resource;
 use bulkhead_proto::limits;
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::port::HostPort;
@@ -129,9 +130,9 @@ impl NodeInfo {
         for port in &spec.ports {
             change(&mut self.ports, (port.on_host(), service), |now| sum(now, 1));
         }
-        for resource in &spec.resources {
-            change(&mut self.generic_resources, resource.name.clone(), |now| {
-                sum(now, resource.amount)
+        for (name, amount) in generic_resource::amounts(&spec.resources) {
+            change(&mut self.generic_resources, name.to_owned(), |now| {
+                sum(now, amount)
             });
         }
     }
@@ -171,15 +172,10 @@ impl NodeInfo {
 
     /// Returns the unreserved amount of a generic resource.
     pub(super) fn free(&self, resource: &str) -> u64 {
-        let reported = self
-            .node()
-            .description
-            .iter()
-            .flat_map(|description| &description.resources);
-        let amounts = reported
-            .filter(|entry| entry.name == resource)
-            .map(|entry| entry.amount);
-        let total = amounts.fold(0, u64::saturating_add);
+        let description = self.node().description.as_ref();
+        let declared =
+            generic_resource::amounts(description.map_or(&[], |description| &description.resources));
+        let total = declared.get(resource).copied().unwrap_or(0);
         total.saturating_sub(self.generic_resources.get(resource).copied().unwrap_or(0))
     }
 

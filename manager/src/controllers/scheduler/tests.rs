@@ -591,6 +591,33 @@ fn generic_resources_are_not_overcommitted() {
 }
 
 #[test]
+fn named_resource_is_exclusive_and_counts_toward_its_kind() {
+    let named = |unit| wire::GenericResource::named("gpu", unit);
+    let any = |amount| wire::GenericResource {
+        name: "gpu".into(),
+        amount,
+    };
+    for (reserved, expected) in [
+        (vec![named("left")], [Some(1), None]),
+        (vec![named("other")], [None, None]),
+        (vec![any(1)], [Some(1), Some(1)]),
+        (vec![any(1), named("left")], [Some(1), None]),
+        (vec![any(2), named("left")], [None, None]),
+    ] {
+        let mut host = node(1, 400);
+        host.description.as_mut().expect("a description").resources = vec![named("left"), named("right")];
+        let mut wanted = service(9, 1, &[]);
+        wanted.versions[0].spec.as_mut().expect("a spec").resources = reserved;
+        let cluster = ClusterFixture {
+            nodes: vec![host, node(2, 400)],
+            services: vec![wanted],
+            tasks: vec![pending(9, 1), pending(9, 2)],
+        };
+        check(cluster, &expected);
+    }
+}
+
+#[test]
 fn bin_packed_service_fills_one_node_before_the_next() {
     let mut packed = service(9, 100, &[]);
     packed.versions[0].spec.as_mut().expect("a spec").pack = true;

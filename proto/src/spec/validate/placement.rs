@@ -64,10 +64,21 @@ impl FieldValidator {
     pub(super) fn check_placement(&mut self, spec: &ServiceSpec) {
         let mut names = BTreeSet::new();
         for (field, resource) in self.checked_entries("resources", &spec.resources, MAX_LIST_ENTRIES) {
-            if !is_word(&resource.name, limits::MAX_NAME_CHARS) || !names.insert(&resource.name) {
+            let is_name = |name: &str| is_word(name, limits::MAX_NAME_CHARS);
+            let is_valid = match resource.as_named() {
+                Some((kind, unit)) => {
+                    is_name(kind)
+                        && is_name(unit)
+                        && unit.starts_with(char::is_alphabetic)
+                        && resource.amount == 1
+                }
+                None => is_name(&resource.name),
+            };
+            if !is_valid || !names.insert(&resource.name) {
                 let name = quoted(&resource.name);
                 let problem = format!("{name} is not a valid generic resource name, or is listed twice");
-                let hint = "use letters, digits, '.', '_' and '-', as declared on the nodes: gpu=1";
+                let hint =
+                    "use letters, digits, '.', '_' and '-', as declared on the nodes: gpu=1, or gpu=left";
                 self.add(&field, problem, hint);
             }
             if resource.amount == 0 {

@@ -326,6 +326,12 @@ fn gate_docker_settings(spec: &mut ServiceSpec, feature_version: u32) -> Result<
         (!spec.container_labels.is_empty(), "container labels"),
         (spec.discard_logs, "the log driver none"),
         (
+            spec.resources
+                .iter()
+                .any(|resource| resource.as_named().is_some()),
+            "a named generic resource",
+        ),
+        (
             amounts.any(|amount| (1..10).contains(&amount.cpu_millis)),
             "less than 0.01 CPUs",
         ),
