@@ -42,6 +42,10 @@ pub const SSH_PORT: u16 = 22;
 pub const MANAGER_PORT: u16 = 7443;
 /// Default port on which a worker accepts traffic from tasks on other nodes.
 pub const MESH_PORT: u16 = 7444;
+/// The port that replaces port 80 for the sites of a local cluster that runs without root.
+pub const ROOTLESS_HTTP_PORT: u16 = 8880;
+/// The port that replaces port 443 for the sites of a local cluster that runs without root.
+pub const ROOTLESS_HTTPS_PORT: u16 = 8443;
 /// Maximum number of other nodes that a worker reports as unreachable.
 pub const MAX_UNREACHABLE_PEERS: usize = 8;
 /// Maximum number of volumes that a worker lists when it opens a session.
