@@ -58,7 +58,7 @@ pub enum SpiffeIdPath {
         service: String,
     },
     /// The identity that a worker uses to forward external traffic from a published port:
-    /// `spiffe://<cluster>/ingress/<node>`. It is only used as a TLS client identity.
+    /// `spiffe://<cluster>/ingress/<node>`. As a server identity, it accepts the traffic of sites.
     Ingress(NodeId),
 }
 
@@ -147,12 +147,39 @@ impl WorkloadIdentity {
         }
     }
 
-    /// Returns the task id, if this is a task's identity.
-    fn task(&self) -> Option<TaskId> {
+    /// Returns the server that this identity can authenticate.
+    fn server(&self) -> Option<MeshServer> {
         match &self.path {
-            SpiffeIdPath::Task { task, .. } => Some(*task),
-            SpiffeIdPath::Application { .. } | SpiffeIdPath::Ingress(_) => None,
+            SpiffeIdPath::Task { task, .. } => Some(MeshServer::Task(*task)),
+            SpiffeIdPath::Ingress(node) => Some(MeshServer::Ingress(*node)),
+            SpiffeIdPath::Application { .. } => None,
         }
+    }
+}
+
+/// The server of an mTLS connection in the mesh.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum MeshServer {
+    /// A task, for the connections to its ports.
+    Task(TaskId),
+    /// A worker, for the traffic of the sites that it runs.
+    Ingress(NodeId),
+}
+
+impl MeshServer {
+    /// Returns the server that an SNI name from [`server_name`] selects.
+    pub fn named(name: &str) -> Option<Self> {
+        match name.split_once('.')? {
+            (task, "task") => task.parse().ok().map(Self::Task),
+            (node, "ingress") => node.parse().ok().map(Self::Ingress),
+            _ => None,
+        }
+    }
+}
+
+impl From<TaskId> for MeshServer {
+    fn from(task: TaskId) -> Self {
+        Self::Task(task)
     }
 }
 
@@ -241,27 +268,32 @@ impl TrustedWorkloadIssuers {
     }
 }
 
-/// Returns the TLS configuration with which `client` connects to the task `upstream`, and accepts no other
+/// Returns the TLS configuration with which `client` connects to `upstream`, and accepts no other
 /// server.
 pub fn client_config(
     client: &SpiffeCredentials,
     issuers: &TrustedWorkloadIssuers,
-    upstream: TaskId,
+    upstream: impl Into<MeshServer>,
 ) -> Arc<ClientConfig> {
+    let upstream: MeshServer = upstream.into();
     let issuers = issuers.clone();
     let cluster = client.workload.cluster;
     let builder = verifying_servers(Box::new(move |leaf, intermediates, now| {
         match issuers.verify(leaf, intermediates, now) {
-            Ok(found) if (found.cluster, found.task()) == (cluster, Some(upstream)) => Ok(()),
+            Ok(found) if (found.cluster, found.server()) == (cluster, Some(upstream)) => Ok(()),
             _ => Err(CertificateError::ApplicationVerificationFailure.into()),
         }
     }));
     Arc::new(finish_client(builder, Some(client.certified()), ALPN))
 }
 
-/// Returns the SNI name that selects a task.
-pub fn server_name(task: TaskId) -> ServerName<'static> {
-    ServerName::try_from(format!("{task}.task")).expect("26 letters and digits are a DNS label")
+/// Returns the SNI name that selects a server.
+pub fn server_name(server: impl Into<MeshServer>) -> ServerName<'static> {
+    let name = match server.into() {
+        MeshServer::Task(task) => format!("{task}.task"),
+        MeshServer::Ingress(node) => format!("{node}.ingress"),
+    };
+    ServerName::try_from(name).expect("26 letters and digits are a DNS label")
 }
 
 /// Returns the TLS server configuration for a node's tasks. Clients must have a certificate from the same
@@ -270,24 +302,24 @@ pub fn server_config(tasks: &TaskCertResolver, issuers: &TrustedWorkloadIssuers)
     Arc::new(finish_server(issuers.0.clone(), Arc::new(tasks.clone()), &[ALPN]))
 }
 
-/// A resolver that holds the TLS server certificates of the tasks on this node. Clones share the
+/// A resolver that holds the TLS server certificates of this node and its tasks. Clones share the
 /// certificates.
 #[derive(Debug, Clone, Default)]
-pub struct TaskCertResolver(Arc<RwLock<BTreeMap<TaskId, Arc<CertifiedKey>>>>);
+pub struct TaskCertResolver(Arc<RwLock<BTreeMap<MeshServer, Arc<CertifiedKey>>>>);
 
 impl TaskCertResolver {
     /// Replaces the task certificates that this resolver presents in TLS handshakes.
     pub fn set<'a>(&self, svids: impl Iterator<Item = &'a SpiffeCredentials>) {
-        let tasks = svids.filter_map(|svid| Some((svid.workload.task()?, svid.certified())));
+        let tasks = svids.filter_map(|svid| Some((svid.workload.server()?, svid.certified())));
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = tasks.collect();
     }
 }
 
 impl ResolvesServerCert for TaskCertResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let task = hello.server_name()?.strip_suffix(".task")?.parse().ok()?;
+        let server = MeshServer::named(hello.server_name()?)?;
         let tasks = self.0.read().unwrap_or_else(PoisonError::into_inner);
-        tasks.get(&task).cloned()
+        tasks.get(&server).cloned()
     }
 }
 
