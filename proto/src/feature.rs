@@ -90,6 +90,8 @@ pub enum GatedFeature {
     TmpfsOptions,
     /// The fields `ServiceSpec.tty` and `open_stdin`.
     TaskTerminals,
+    /// The field `ServiceSpec.exact_ulimits`.
+    ExactUlimits,
     /// The field `VolumeMove.permit`.
     VolumePermits,
     /// A task of the old spec next to an update's waiting replacement. A leader of release 0.1 could start both.
@@ -194,6 +196,7 @@ impl GatedFeature {
             Self::NoCopyMounts => (2, "the mount option nocopy"),
             Self::TmpfsOptions => (2, "a tmpfs with mode, uid, gid or exec, or at /dev/shm"),
             Self::TaskTerminals => (2, "giving a service a terminal or an open stdin"),
+            Self::ExactUlimits => (2, "placing tasks by their ulimits"),
             Self::VolumePermits => (2, "moving a volume with a signed permit"),
             Self::InterimTasks => (2, "running the old spec while an update waits"),
             Self::SharedSignerHealth => (2, "asking all managers about an external signer"),

@@ -47,6 +47,7 @@ pub mod template;
 pub mod text;
 pub mod timeouts;
 mod traffic;
+pub mod ulimit;
 pub mod usage;
 pub mod wire;
 

@@ -102,5 +102,6 @@ spec_table! {
     image_id: Vec<u8>                       = ReplacesTasks, Unsigned, [];
     files_id: Vec<u8>                       = ReplacesTasks, Unsigned, [];
     default_limit: Option<Resources>        = ReplacesTasks, Unsigned, [sandbox];
+    exact_ulimits: bool                     = ReplacesTasks, Unsigned, [sandbox];
     definition: Vec<u8>                     = ReplacesTasks, Unsigned, [];
 }

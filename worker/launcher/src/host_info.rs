@@ -6,7 +6,7 @@ use crate::own_cgroups::inherited_limit;
 use crate::rootless::IdMapMode;
 use crate::sandbox::cgroup::{CgroupHierarchy, CgroupSet, LIMIT_CONTROLLERS, SharedCgroupResource};
 use crate::sandbox::disk;
-use crate::sandbox::{mounts, network, sys};
+use crate::sandbox::{mounts, network, options, sys};
 use bulkhead_launcher_protocol::message::HostInfo;
 use rustix::process::{Resource, getrlimit};
 use std::fs;
@@ -48,6 +48,7 @@ pub(crate) fn probe(
         },
         volume_sizes: is_root && disk::supported(),
         supports_mesh: is_root && network::supported(),
+        max_ulimits: options::max_limits(),
         allowed_paths: if is_root { allowlist.paths } else { Vec::new() },
         // Host services listen on abstract sockets in the host's network namespace, and do not check whether
         // root is only root of a namespace.

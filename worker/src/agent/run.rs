@@ -147,6 +147,8 @@ pub struct WorkerAgent<F, N> {
     world: AgentState,
     /// Whether this node has the mesh. Set it before the agent runs.
     pub(crate) mesh: MeshSupport,
+    /// Whether the launcher is from release 0.1, and would disconnect a worker that asks for exact ulimits.
+    pub(crate) launcher_lowers_ulimits: bool,
     /// The copy of the assignments on disk. Set it before the agent runs.
     pub(crate) store: Option<stored::AssignmentStore>,
     reporter: TaskStatusReporter,
@@ -202,6 +204,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             port_errors,
             now_ms,
             mesh: MeshSupport::Available,
+            launcher_lowers_ulimits: false,
             store: None,
             reporter: TaskStatusReporter::default(),
             operations: JoinSet::new(),
@@ -582,6 +585,9 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         for (secret, port) in &assignment.tls_secrets {
             IngressCertificate::from_pem(value(*secret)?)
                 .map_err(|error| format!("invalid TLS secret for port {port}: {}", error_chain(&error)))?;
+        }
+        if assignment.spec.exact_ulimits && self.launcher_lowers_ulimits {
+            return Err("the node's launcher is too old to guarantee ulimits; restart it".into());
         }
         let mut spec = task_spec(assignment, &image, &self.world.assignments.services)?;
         let keys = assignment.volume_keys().map(|id| value(id).map(<[u8]>::to_vec));

@@ -64,6 +64,7 @@ pub(super) fn task_spec(
         tty: _,
         open_stdin: _,
         ulimits: _,
+        exact_ulimits: _,
         sysctls: _,
         groups: _,
         shm_bytes: _,
@@ -319,6 +320,7 @@ fn options(assignment: &TaskAssignment, image: &AssignedImage, services: &Servic
         open_stdin: spec.open_stdin,
         builtin: assignment.is_one_off.then_some(BuiltinCommand::Idle),
         ulimits: spec.ulimits.iter().map(ulimit).collect(),
+        exact_ulimits: spec.exact_ulimits,
         sysctls: sysctls
             .map(|sysctl| (sysctl.name.clone(), sysctl.value.clone()))
             .collect(),

@@ -268,6 +268,7 @@ async fn spawn_components(
         now_ms,
     )
     .map_err(AgentError::Disk)?;
+    agent.launcher_lowers_ulimits = !super::node_description::has_max_ulimits(&node.description);
     if node.description.no_mesh {
         agent.mesh = MeshSupport::Unavailable;
     }

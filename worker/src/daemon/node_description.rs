@@ -30,6 +30,12 @@ pub(crate) fn describe_node(facts: &HostInfo) -> wire::NodeDescription {
     }
 }
 
+/// Returns whether the launcher has reported its highest ulimits. The number of open files always has one.
+pub(crate) fn has_max_ulimits(description: &wire::NodeDescription) -> bool {
+    let name = wire::Feature::max_ulimit("nofile", 0).name;
+    description.features.iter().any(|feature| feature.name == name)
+}
+
 fn allowlist_entry(entry: &AllowedPath) -> wire::AllowedPath {
     wire::AllowedPath {
         path: entry.path.clone(),
@@ -60,6 +66,8 @@ fn features(facts: &HostInfo) -> Vec<wire::Feature> {
         feature("landlock", landlock),
         feature("tmpfs-noswap", present(facts.tmpfs_noswap)),
     ];
+    let max_ulimits = facts.max_ulimits.iter();
+    all.extend(max_ulimits.map(|(name, max)| wire::Feature::max_ulimit(name, *max)));
     let fallbacks = facts.fallbacks.iter().cloned();
     all.extend(fallbacks.map(|text| feature("fallback", text)));
     all

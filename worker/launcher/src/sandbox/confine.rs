@@ -72,7 +72,7 @@ pub(crate) fn run_task(
     // 3. Resolve the task's user and give it its files.
     let user = resolve_user(spec)?;
     stage.apply_ownership(spec, &user)?;
-    let capped = options::describe_capped_limits(&spec.options);
+    let capped = options::check_limits(&spec.options)?;
     rustix::io::write(streams.log(), capped.as_bytes()).step("write to the task's log")?;
     // They are closed later, with all other descriptors.
     let standard = ManuallyDrop::new(streams.open_in_task().step("open the standard streams")?);

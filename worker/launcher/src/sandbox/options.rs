@@ -42,7 +42,7 @@ const DEFAULT_LIMITS: [(Resource, u64); 3] = [
 
 /// The limits that a task may raise above the launcher's own, because its cgroup is charged for what they allow. Others,
 /// such as `rtprio`, would let it take from other tasks.
-const RAISABLE_LIMITS: [Resource; 2] = [Resource::Memlock, Resource::Nofile];
+const RAISABLE_LIMITS: [Resource; 3] = [Resource::Memlock, Resource::Nofile, Resource::Nproc];
 
 const MAX_SYSCTLS: usize = 64;
 const MAX_VALUE_BYTES: usize = 256;
@@ -123,29 +123,58 @@ fn lower_hard_limit(resource: Resource, requested: &Ulimit) -> Option<u64> {
     getrlimit(resource).maximum.filter(|hard| *hard < requested.hard)
 }
 
-/// Raises this process's hard limits to those of [`RAISABLE_LIMITS`] that the task requests, which is impossible inside the
-/// task's user namespace.
+/// Returns the highest value that a task can get for each limit that cannot be unlimited.
+pub(crate) fn max_limits() -> Vec<(String, u64)> {
+    let limits = RESOURCES.into_iter().filter_map(|(name, resource)| {
+        if resource == Resource::Core && has_core_handler() {
+            return Some((name.to_owned(), 0));
+        }
+        let own = getrlimit(resource);
+        raise_hard_limit(resource);
+        let max = getrlimit(resource).maximum;
+        let _ = setrlimit(resource, own); // lowering needs no privilege
+        Some((name.to_owned(), max?))
+    });
+    limits.collect()
+}
+
+/// Raises this process's hard limits where the task requests more, which is impossible inside the task's user namespace.
 pub(crate) fn raise_hard_limits(options: &ProcessOptions) {
     for (resource, requested) in requested_limits(options) {
-        if RAISABLE_LIMITS.contains(&resource) && lower_hard_limit(resource, requested).is_some() {
-            let maximum = (requested.hard < u64::MAX).then_some(requested.hard);
-            // It fails without CAP_SYS_RESOURCE, which `describe_capped_limits` then reports.
-            let _ = setrlimit(
-                resource,
-                Rlimit {
-                    maximum,
-                    ..getrlimit(resource)
-                },
-            );
+        if lower_hard_limit(resource, requested).is_some() {
+            raise_hard_limit(resource);
         }
     }
 }
 
-/// Returns a line for the task's log about each requested limit that [`set_limits`] will cap.
-pub(super) fn describe_capped_limits(options: &ProcessOptions) -> String {
-    let lines = requested_limits(options).filter_map(|(resource, requested)| {
-        let (name, hard) = (&requested.name, lower_hard_limit(resource, requested)?);
-        Some(format!(
+/// Raises a hard limit of this process to the kernel's maximum, if it is one of [`RAISABLE_LIMITS`].
+fn raise_hard_limit(resource: Resource) {
+    if !RAISABLE_LIMITS.contains(&resource) {
+        return;
+    }
+    let mut limit = getrlimit(resource);
+    limit.maximum = if resource == Resource::Nofile {
+        let setting = std::fs::read_to_string("/proc/sys/fs/nr_open").unwrap_or_default();
+        setting.trim().parse().ok()
+    } else {
+        None
+    };
+    // It fails without CAP_SYS_RESOURCE, which `check_limits` then reports.
+    let _ = setrlimit(resource, limit);
+}
+
+/// Returns a line for the task's log about each requested limit that [`set_limits`] will cap. Fails instead if the task
+/// needs its exact limits.
+pub(super) fn check_limits(options: &ProcessOptions) -> Result<String, LauncherError> {
+    let capped = requested_limits(options)
+        .filter_map(|(resource, requested)| Some((&requested.name, lower_hard_limit(resource, requested)?)));
+    let lines = capped.map(|(name, hard)| {
+        if options.exact_ulimits {
+            return Err(LauncherError::invalid(format!(
+                "this node allows at most {hard} for the ulimit {name}: lower it in 'ulimits' (--ulimit)"
+            )));
+        }
+        Ok(format!(
             "bulkhead: the ulimit {name} is {hard}, because this node allows no more\n"
         ))
     });
@@ -165,12 +194,15 @@ pub(super) fn set_limits(options: &ProcessOptions) -> io::Result<()> {
 /// Sets the limit for core dumps of this process and its descendants to 0 if the host passes them to a handler. The handler
 /// would store them on the host's disk, outside the limits of the task and its stack.
 pub(crate) fn limit_core_dumps() -> io::Result<()> {
-    // A kernel without core dumps has no such file.
-    let pattern = std::fs::read("/proc/sys/kernel/core_pattern").unwrap_or_default();
-    if is_core_file_pattern(&pattern) {
-        return Ok(());
+    if has_core_handler() {
+        set_limit(Resource::Core, 0, 0)?;
     }
-    set_limit(Resource::Core, 0, 0)
+    Ok(())
+}
+
+fn has_core_handler() -> bool {
+    // A kernel without core dumps has no such file.
+    !is_core_file_pattern(&std::fs::read("/proc/sys/kernel/core_pattern").unwrap_or_default())
 }
 
 /// Returns whether `kernel.core_pattern` names a file in the task's own tree, rather than a program or a socket.

@@ -165,10 +165,12 @@ impl LauncherServer {
         // Without the pids controller, an rlimit contains a fork bomb. The kernel counts it per user namespace.
         let controller = SharedCgroupResource::Pids.controller();
         if !self.host_info.controllers.iter().any(|name| name == controller) {
+            let own = rustix::process::getrlimit(rustix::process::Resource::Nproc).maximum;
+            let max = own.unwrap_or(u64::MAX).min(spec.limits.pids.into());
             let limit = Ulimit {
                 name: "nproc".to_owned(),
-                soft: spec.limits.pids.into(),
-                hard: spec.limits.pids.into(),
+                soft: max,
+                hard: max,
             };
             spec.options.ulimits.insert(0, limit); // a later entry takes precedence
         }

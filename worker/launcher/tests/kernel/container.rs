@@ -140,6 +140,24 @@ fn sysctl_or_ulimit_is_applied_or_reported() {
     assert_eq!(output, "77\n77\n77\n");
     assert!(error.contains("the ulimit nofile is "), "{error}");
 
+    let maxima = node.host_info().max_ulimits;
+    let (_, max) = maxima.into_iter().find(|(name, _)| name == "nofile").unwrap();
+    let require = |spec: &mut TaskSpec, hard: u64| {
+        spec.options.exact_ulimits = true;
+        spec.options.ulimits.push(Ulimit {
+            name: "nofile".into(),
+            soft: 64,
+            hard,
+        });
+    };
+    let mut spec = node.spec("highest", vec![LayerArchiveBuilder::scratch()], &["exit"]);
+    require(&mut spec, max);
+    node.start_task(&spec).unwrap();
+    let mut spec = node.spec("higher", vec![LayerArchiveBuilder::scratch()], &["exit"]);
+    require(&mut spec, max + 1);
+    let error = node.start_task(&spec).unwrap_err();
+    assert!(error.message.contains(&format!("at most {max} ")), "{error}");
+
     // This one belongs to the host.
     let mut spec = node.spec("global", vec![LayerArchiveBuilder::scratch()], &["exit"]);
     spec.options

@@ -52,6 +52,9 @@ pub struct HostInfo {
     /// Whether tasks on this host can connect to other services, which requires a
     /// [`super::TaskNetworkConfig`].
     pub supports_mesh: bool,
+    /// The highest value that a task can get for each ulimit that cannot be unlimited.
+    #[serde(default)]
+    pub max_ulimits: Vec<(String, u64)>,
     /// The host paths that tasks may mount.
     pub allowed_paths: Vec<AllowedPath>,
     /// Whether tasks may use the host network.

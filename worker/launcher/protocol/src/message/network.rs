@@ -25,7 +25,7 @@ pub struct TaskNetworkConfig {
     /// The destinations, in the cluster or external, to which the task may send UDP datagrams from the start.
     pub open: Vec<NetworkDestination>,
     /// Whether the task needs the service mesh to start, for example because it connects to other services.
-    /// The mesh needs a kernel with BPF. Without BPF, a task that does not need the mesh starts in an isolated
+    /// On a node without the mesh, a task that does not need it starts in an isolated
     /// network. That task sees loopback addresses instead of its clients' addresses. A launcher that has the mesh
     /// sets this field before it passes the spec to a supervisor.
     pub required: bool,

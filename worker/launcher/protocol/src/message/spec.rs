@@ -85,6 +85,9 @@ pub struct ProcessOptions {
     pub open_stdin: bool,
     /// Resource limits that override the defaults.
     pub ulimits: Vec<Ulimit>,
+    /// Whether the start fails if one of `ulimits` is above the host's maximum. Otherwise it is lowered, as in release 0.1.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub exact_ulimits: bool,
     /// Namespaced sysctls, such as `net.core.somaxconn`, and their values.
     pub sysctls: Vec<(String, String)>,
     /// Supplementary groups in addition to those of the user, as ids or as names in the image.
