@@ -98,6 +98,12 @@ impl ConnectionPermit {
             return;
         };
         let mut sockets = lock(&self.shared.sockets);
+        if sockets.len() == sockets.capacity() {
+            // A connection can use any number of sockets over time. The spare capacity keeps these checks rare.
+            sockets.retain(|socket| socket.is_open());
+            let open = sockets.len();
+            sockets.reserve(open);
+        }
         if !sockets.contains(&socket) {
             sockets.push(socket);
         }

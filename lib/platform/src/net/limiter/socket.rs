@@ -25,8 +25,12 @@ impl WatchedSocket {
     pub(super) fn buffer_bytes(self) -> usize {
         let (receive_bytes, send_bytes) = queue_bytes(self.descriptor);
         let bytes = receive_bytes + send_bytes;
-        let is_own = || read_option::<2>(self.descriptor, libc::SO_COOKIE) == Some(self.cookie);
-        if bytes > 0 && is_own() { bytes } else { 0 }
+        if bytes > 0 && self.is_open() { bytes } else { 0 }
+    }
+
+    /// Returns whether the descriptor still refers to this socket.
+    pub(super) fn is_open(self) -> bool {
+        read_option::<2>(self.descriptor, libc::SO_COOKIE) == Some(self.cookie)
     }
 }
 
