@@ -56,6 +56,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .skip_debug([
             "bulkhead.v1.AssignedSecret",
             "bulkhead.v1.PortCertificate",
+            "bulkhead.v1.SiteCertificate",
             "bulkhead.v1.CreateSecretRequest",
             "bulkhead.v1.SetRegistryRequest",
             "bulkhead.v1.EnrollRequest",

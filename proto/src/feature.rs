@@ -102,6 +102,8 @@ pub enum GatedFeature {
     SingleFamilyPorts,
     /// The fields `PublishedPort.assigned` and `host_range`.
     AssignedPorts,
+    /// The fields `ServiceSpec.ingress`, `StackLimits.hosts` and `Node.site_ports_closed_since`.
+    IngressRoutes,
     /// The field `NetworkMember.create`.
     NamedNetworks,
     /// The query `NodeQuery.fault`, and the audit action `FAULT`.
@@ -205,6 +207,7 @@ impl GatedFeature {
                 "limiting a published port to IPv4 or IPv6 with the address 0.0.0.0 or [::]",
             ),
             Self::AssignedPorts => (2, "assigning a host port"),
+            Self::IngressRoutes => (2, "routing a host name to a service"),
             Self::NamedNetworks => (2, "storing which named networks a stack creates"),
             Self::ServiceFaults => (2, "injecting a fault into a service"),
             Self::ManagerPorts => (2, "storing the ports of a manager"),

@@ -18,6 +18,7 @@ pub mod feature;
 pub mod generic_resource;
 pub mod grant;
 pub mod ids;
+pub mod ingress;
 pub mod label;
 pub mod limits;
 mod log_cursor;

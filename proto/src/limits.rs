@@ -361,6 +361,8 @@ pub const STOP_GRACE: Duration = Duration::from_secs(10);
 /// Delay between removing a stopping task from load balancing and signaling it. An application that exits
 /// immediately would otherwise lose the requests that it has not read yet.
 pub const TRAFFIC_DRAIN_DELAY: Duration = Duration::from_millis(250);
+/// Like [`TRAFFIC_DRAIN_DELAY`], for a task with a route. All workers must first learn where its requests go instead.
+pub const ROUTE_DRAIN_DELAY: Duration = Duration::from_millis(1_500);
 /// Time that a service replica must stay up before a rolling update continues.
 pub const UPDATE_MONITOR: Duration = Duration::from_secs(5);
 /// Maximum time that an evicted task keeps running while it waits for its replacement on another node.

@@ -617,7 +617,13 @@ fn service_references(service: &wire::Service) -> Vec<ObjectReference<'_>> {
             .configs
             .iter()
             .map(|config| strong_reference(Kind::Config, &config.config_id));
-        images.into_iter().chain(secrets).chain(configs)
+        let certificates = spec.certificate_ids().into_iter();
+        let certificates = certificates.map(|id| strong_reference(Kind::Secret, id));
+        images
+            .into_iter()
+            .chain(secrets)
+            .chain(configs)
+            .chain(certificates)
     });
     let networks = current_spec(service).into_iter().flat_map(|spec| &spec.networks);
     let networks = networks.map(|network| strong_reference(Kind::Network, &network.network_id));

@@ -19,13 +19,9 @@ use crate::wire::{NetworkMember, ServiceSpec};
 pub fn task_template(spec: &ServiceSpec) -> ServiceSpec {
     // Only whether the task has a network namespace matters; network membership can change while it runs.
     let network = spec.networks.first().map(|_| NetworkMember::default());
-    let nothing = ServiceSpec {
-        networks: network.into_iter().collect(),
-        ..Default::default()
-    };
     ServiceSpec {
-        definition: Vec::new(), // it only describes the other fields
-        ..with_task_template(&nothing, spec)
+        networks: network.into_iter().collect(),
+        ..table::replacing_fields(spec)
     }
 }
 

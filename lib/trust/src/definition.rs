@@ -148,6 +148,9 @@ impl ServiceDefinition {
         for (config, unsigned) in spec.configs.iter_mut().zip(&unsigned.configs) {
             config.config_id.clone_from(&unsigned.config_id);
         }
+        for (route, unsigned) in spec.ingress.iter_mut().zip(&unsigned.ingress) {
+            route.certificate_id.clone_from(&unsigned.certificate_id);
+        }
         for (port, unsigned) in spec.ports.iter_mut().zip(&unsigned.ports) {
             if port.host == 0 && port.assignable_range().contains(unsigned.host) {
                 (port.host, port.assigned) = (unsigned.host, true);
@@ -231,6 +234,9 @@ fn signed_fields(spec: &ServiceSpec) -> ServiceSpec {
     {
         secret_id.clear();
         source.clear();
+    }
+    for route in &mut signed.ingress {
+        route.certificate_id.clear();
     }
     for ConfigReference { config_id, .. } in &mut signed.configs {
         config_id.clear();

@@ -7,6 +7,9 @@ pub(super) enum ChangeEffect {
     ReplacesTasks,
     /// The field changes in place, and a rollback leaves it as it is.
     KeepsTasks,
+    /// The field changes in place, but belongs to one task template: the tasks of an older template keep its value, and a
+    /// rollback restores it.
+    PerTemplate,
 }
 
 /// Whether a signed service definition covers a field.
@@ -55,12 +58,22 @@ macro_rules! spec_table {
     )*) => {
         use super::generate::{ChangeEffect, SignatureCoverage, view};
 
-        /// Returns a spec that combines two versions. Fields that can change without replacing tasks, such as the
+        /// Returns a spec that combines two versions. Fields that apply to all tasks of a service, such as the
         /// replica count, come from `newest`. All others come from `older`.
         pub fn with_task_template(newest: &ServiceSpec, older: &ServiceSpec) -> ServiceSpec {
             let source = |effect| match effect {
-                ChangeEffect::ReplacesTasks => older,
+                ChangeEffect::ReplacesTasks | ChangeEffect::PerTemplate => older,
                 ChangeEffect::KeepsTasks => newest,
+            };
+            ServiceSpec { $($field: source(ChangeEffect::$effect).$field.to_owned(),)* }
+        }
+
+        /// Returns a spec in which only the fields that replace tasks are set.
+        pub(super) fn replacing_fields(spec: &ServiceSpec) -> ServiceSpec {
+            let empty = ServiceSpec::default();
+            let source = |effect| match effect {
+                ChangeEffect::ReplacesTasks => spec,
+                ChangeEffect::KeepsTasks | ChangeEffect::PerTemplate => &empty,
             };
             ServiceSpec { $($field: source(ChangeEffect::$effect).$field.to_owned(),)* }
         }

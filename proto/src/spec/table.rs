@@ -9,9 +9,9 @@
 use super::generate::spec_table;
 use crate::wire::{
     AccessPolicy, BindMount, ConfigReference, Constraint, Dependency, DockerNotation, Egress, ExtraHost,
-    GenericResource, HealthCheck, Job, Label, NetworkMember, PublishedPort, Resources, RestartPolicy,
-    Schedule, SecretReference, ServiceSpec, Sysctl, TmpfsMount, Ulimit, UpdatePolicy, UploadMount, Upstream,
-    VolumeMount,
+    GenericResource, HealthCheck, IngressRoute, Job, Label, NetworkMember, PublishedPort, Resources,
+    RestartPolicy, Schedule, SecretReference, ServiceSpec, Sysctl, TmpfsMount, Ulimit, UpdatePolicy,
+    UploadMount, Upstream, VolumeMount,
 };
 
 spec_table! {
@@ -60,6 +60,7 @@ spec_table! {
     dns_search: Vec<String>                 = ReplacesTasks, Signed,   [routing];
     dns_options: Vec<String>                = ReplacesTasks, Signed,   [];
     ports: Vec<PublishedPort>               = ReplacesTasks, Signed,   [routing published];
+    ingress: Vec<IngressRoute>              = PerTemplate,   Signed,   [published];
     upstreams: Vec<Upstream>                = ReplacesTasks, Signed,   [routing];
     egress: Vec<Egress>                     = ReplacesTasks, Signed,   [routing published];
     host_network: bool                      = ReplacesTasks, Signed,   [sandbox];
@@ -103,5 +104,5 @@ spec_table! {
     files_id: Vec<u8>                       = ReplacesTasks, Unsigned, [];
     default_limit: Option<Resources>        = ReplacesTasks, Unsigned, [sandbox];
     exact_ulimits: bool                     = ReplacesTasks, Unsigned, [sandbox];
-    definition: Vec<u8>                     = ReplacesTasks, Unsigned, [];
+    definition: Vec<u8>                     = PerTemplate,   Unsigned, [];
 }

@@ -13,8 +13,10 @@ mod names;
 mod network;
 mod placement;
 mod process;
+mod routes;
 
 pub use process::{NAMESPACED_SYSCTLS, ULIMIT_NAMES};
+pub use routes::validate_route_neighbors;
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -111,6 +113,7 @@ pub fn validate_change(spec: &ServiceSpec, current: Option<&ServiceSpec>) -> Res
     check.check_host_network(spec);
     check.check_files(spec, mounted);
     check.check_ports(&spec.ports);
+    check.check_routes(spec);
     check.check_upstreams(spec);
     check.check_networks(spec);
     check.check_names(spec);
@@ -157,6 +160,9 @@ pub fn validate_stack(services: &[ServiceSpec]) -> Vec<(&str, FieldError)> {
                 problem,
                 "publish another port, or use mode=host in both services",
             );
+        }
+        if check.0.is_empty() {
+            check.0 = validate_route_neighbors(spec, None, &services[..position]);
         }
         errors.extend(check.0.into_iter().map(|error| (spec.name.as_str(), error)));
     }

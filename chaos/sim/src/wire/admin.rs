@@ -215,7 +215,7 @@ async fn bootstrap_cluster(context: &SimAdminContext) -> anyhow::Result<(UserCre
     .await;
     context.record.note("all managers are voters");
     context.first_root.replace(status(&mut control).await?.issuer);
-    create_workload(&mut control, context).await?;
+    Box::pin(create_workload(&mut control, context)).await?;
     let (services, replicas) = ([SERVICE, PINNED].map(str::to_owned), context.workers().count());
     wait_until(async || {
         let tasks = tasks_of(&mut control, &services).await.unwrap_or_default();

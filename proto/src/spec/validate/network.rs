@@ -12,6 +12,7 @@ use crate::{limits, policy};
 impl FieldValidator {
     pub(super) fn check_host_network(&mut self, spec: &ServiceSpec) {
         let uses_cluster_network = !spec.ports.is_empty()
+            || !spec.ingress.is_empty()
             || !spec.upstreams.is_empty()
             || !spec.allow_from.is_empty()
             || !spec.networks.is_empty()
@@ -21,7 +22,7 @@ impl FieldValidator {
             || spec.cluster_api;
         if spec.host_network && uses_cluster_network {
             let problem = "a service on the host network cannot use the cluster network";
-            let hint = "remove ports, networks, upstreams, egress and certificates: its tasks listen and connect \
+            let hint = "remove ports, routes, networks, upstreams, egress and certificates: its tasks listen and connect \
              like host processes";
             self.add("host_network", problem, hint);
         }

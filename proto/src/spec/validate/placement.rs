@@ -18,6 +18,10 @@ impl FieldValidator {
                     let problem = "a node reports its own hostname, so a hostname constraint cannot place a service with secrets";
                     self.add(&field, problem, "use node.id or node.labels.<key>");
                 }
+                Ok(parsed) if parsed.attribute == NodeAttribute::Hostname && !spec.ingress.is_empty() => {
+                    let problem = "a node reports its own hostname, so a hostname constraint cannot place the key of a site";
+                    self.add(&field, problem, "use node.id or node.labels.<key>");
+                }
                 Ok(_) => {}
                 Err(error) => self.add(&field, error.to_string(), "use KEY==VALUE or KEY!=VALUE"),
             }

@@ -46,6 +46,7 @@ pub(super) fn routine_fields(object: &Any) -> impl Iterator<Item = FieldNames> {
             "trust_root_outdated_since",
             "disk_low_since",
             "health_port_closed_since",
+            "site_ports_closed_since",
             "stacks_over_share",
             "unreachable_peers",
             "unknown_volumes",
