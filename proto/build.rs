@@ -59,6 +59,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             "bulkhead.v1.SiteCertificate",
             "bulkhead.v1.CreateSecretRequest",
             "bulkhead.v1.SetRegistryRequest",
+            "bulkhead.v1.WebhookChange",
             "bulkhead.v1.EnrollRequest",
             "bulkhead.v1.CreateJoinTokenResponse",
             "bulkhead.v1.LoginRequest",

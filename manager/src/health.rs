@@ -1,4 +1,4 @@
-//! Decides what is healthy. `bulkhead status`, the dashboard and Prometheus only show the result.
+//! Decides what is healthy. `bulkhead status`, the dashboard, Prometheus and the webhook only show the result.
 //!
 //! The rules are pure functions of the replicated state, this manager's view of its peers, and the time. They need no
 //! quorum, and visit each node and each task a constant number of times. They apply their own grace periods, so that a
@@ -16,6 +16,7 @@ pub(crate) mod replica;
 mod security;
 mod services;
 mod stacks;
+mod survey;
 #[cfg(test)]
 mod tests;
 mod volumes;
@@ -32,6 +33,7 @@ use bulkhead_proto::wire::{
 use bulkhead_raft::state::{State, StateObject};
 
 use self::code::{Audience, ConditionCode};
+pub(crate) use self::survey::survey_managers;
 use crate::auth::visibility;
 use crate::context::ManagerContext;
 use crate::replication::quorum::QuorumStatus;
@@ -92,20 +94,37 @@ impl Observation {
 /// Returns the conditions that a user with `access` may see. Call it on a thread that may block.
 pub(crate) fn evaluate(observed: &Observation, access: &UserAccess) -> ClusterHealth {
     let view = visibility::metrics_view(observed.state.clone(), access);
-    let mut conditions = cluster::conditions(observed);
-    conditions.extend(nodes::conditions(observed));
-    conditions.extend(paths::conditions(observed));
-    conditions.extend(security::conditions(observed, access));
-    conditions.extend(services::conditions(observed, &view));
-    conditions.extend(ports::conditions(observed, &view));
-    conditions.extend(stacks::conditions(&view));
-    conditions.extend(volumes::conditions(&view));
+    let conditions = apply_rules(observed, &view, access);
     ClusterHealth {
         index: observed.state.index(),
         stale: !observed.has_quorum,
         conditions: select(conditions, access),
         partial: !visibility::shows_all_stacks(&view),
     }
+}
+
+/// Returns every condition of the cluster, without a limit. Call it on a thread that may block.
+pub(crate) fn evaluate_all(observed: &Observation) -> Vec<wire::Condition> {
+    let conditions = apply_rules(observed, &observed.state, &UserAccess::admin(""));
+    conditions.into_iter().map(Condition::into_wire).collect()
+}
+
+/// Returns whether `condition` says that a node is out of reach, so that its other conditions are unknown.
+pub(crate) fn is_node_outage(condition: &wire::Condition) -> bool {
+    let codes = [ConditionCode::NodeDown, ConditionCode::ManagerUnreachable];
+    codes.iter().any(|code| code.name() == condition.code)
+}
+
+fn apply_rules(observed: &Observation, view: &State, access: &UserAccess) -> Vec<Condition> {
+    let mut conditions = cluster::conditions(observed);
+    conditions.extend(nodes::conditions(observed));
+    conditions.extend(paths::conditions(observed));
+    conditions.extend(security::conditions(observed, access));
+    conditions.extend(services::conditions(observed, view));
+    conditions.extend(ports::conditions(observed, view));
+    conditions.extend(stacks::conditions(view));
+    conditions.extend(volumes::conditions(view));
+    conditions
 }
 
 /// A fact about one object that an administrator should know or act on. See [`wire::Condition`] for the fields.

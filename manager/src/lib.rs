@@ -32,6 +32,7 @@ mod trust;
 pub mod versions;
 mod volumes;
 mod wall_clock;
+mod webhook;
 pub mod workers;
 
 pub use context::ManagerContext;

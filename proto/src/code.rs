@@ -306,6 +306,8 @@ codes! {
     NoOsImage = "BH-E0413", Failed, "node does not run the OS image";
     /// The leader could not move a volume, which is unchanged.
     VolumeNotMoved = "BH-E0450", Failed, "volume not moved";
+    /// The receiver of a new webhook or heartbeat URL has not accepted the test request.
+    WebhookFailed = "BH-E0510", Failed, "webhook failed";
     /// A bug in this binary or in the cluster.
     Internal = "BH-E0150", Failed, "internal error";
 }

@@ -133,6 +133,8 @@ pub enum GatedFeature {
     UserAuditQuota,
     /// The method `Peer.GetAuditForwarding`.
     SharedForwardingHealth,
+    /// The object kind `Webhook`.
+    Webhooks,
     /// The field `Cluster.backup_authentication_key`.
     AuthenticatedBackups,
     /// The field `Cluster.last_backup_root`.
@@ -222,6 +224,7 @@ impl GatedFeature {
             Self::ClockSteps => (2, "recovering from a wrong clock"),
             Self::UserAuditQuota => (2, "changing a user's audit quota"),
             Self::SharedForwardingHealth => (2, "asking all managers about audit log forwarding"),
+            Self::Webhooks => (2, "a webhook or a heartbeat URL"),
             Self::AuthenticatedBackups => (2, "authenticating backups"),
             Self::BackupRoots => (2, "storing the root CA of the latest backup"),
             Self::ForgottenManagers => (2, "denying the certificates of a forgotten manager"),

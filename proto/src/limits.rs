@@ -256,6 +256,10 @@ pub const SIGNER_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent requests from a manager to external signers. Time spent queued counts toward
 /// the timeout.
 pub const MAX_CONCURRENT_SIGNER_REQUESTS: usize = 16;
+/// Maximum size of a webhook's URL.
+pub const MAX_WEBHOOK_URL_BYTES: usize = 2 << 10;
+/// Time limit for a request to a webhook, from the DNS query to the response's headers.
+pub const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which each manager requests a throwaway certificate from an external signer, so that users
 /// learn of a failure before nodes need the signer.
 pub const SIGNER_CHECK_INTERVAL: Duration = Duration::from_secs(300);

@@ -410,6 +410,11 @@ objects! {
         refers: |_| Vec::new(),
         hides: |_| {}
     }
+    Webhook "webhook" {
+        name: |webhook| Some(&webhook.name),
+        refers: |webhook| vec![strong_reference(Kind::Secret, &webhook.secret_id)],
+        hides: |_| {}
+    }
 }
 
 const LAST: Kind = STORED_KINDS[STORED_KINDS.len() - 1].kind;

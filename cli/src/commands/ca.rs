@@ -19,6 +19,7 @@ use bulkhead_proto::wire::{
 use clap::{Args, Subcommand};
 use serde::Serialize;
 
+use super::cluster::webhook::WebhookFlags;
 use super::cluster::{TimeoutFlags, lock};
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::field::clap_parser;
@@ -103,6 +104,7 @@ pub(crate) struct RotateCaArgs {
 #[command(group = clap::ArgGroup::new("settings").required(true).multiple(true)
     .args(["cert_expiry", "autolock", "key_rotation", "task_cert_expiry", "pulled_image_retention",
         "loaded_image_retention", "election_timeout", "node_timeout", "lost_after", "default_limit_memory",
+        "webhook_file", "webhook_rm", "heartbeat_file", "heartbeat_rm",
         "default_limit_pids", "feature_version", "ca_rotation"]))]
 pub(crate) struct ClusterUpdateArgs {
     /// Validity period of node certificates, from their next renewal: 5m to 365d
@@ -132,6 +134,8 @@ pub(crate) struct ClusterUpdateArgs {
     loaded_image_retention: Option<u64>,
     #[command(flatten)]
     timeouts: TimeoutFlags,
+    #[command(flatten)]
+    webhooks: WebhookFlags,
     /// Time for which a worker must be down before its tasks are replaced, unless their service sets its own [initially 0s]
     #[arg(long, value_name = "DURATION|never", value_parser = clap_parser(millis_or_never))]
     lost_after: Option<u64>,
@@ -176,6 +180,8 @@ pub(super) async fn update(update: ClusterUpdateArgs, app: &mut CliInvocation<'_
         node_certificate_validity_ms: update.cert_expiry.map_or(0, in_millis),
         root_rotation_ms: update.ca_rotation,
         autolock: update.autolock,
+        webhook: update.webhooks.read_webhook()?,
+        heartbeat: update.webhooks.read_heartbeat()?,
         key_rotation_ms: update.key_rotation.map_or(0, in_millis),
         task_certificate_validity_ms: update.task_cert_expiry.map_or(0, in_millis),
         pulled_image_retention_ms: update.pulled_image_retention.unwrap_or(0),
@@ -193,7 +199,15 @@ pub(super) async fn update(update: ClusterUpdateArgs, app: &mut CliInvocation<'_
         let enabled = connection.require_feature(GatedFeature::RootRotationSchedule, "cluster update");
         Box::pin(enabled).await?;
     }
-    let updated = connection.change("cluster", request, Control::update_cluster);
+    if request.webhook.is_some() || request.heartbeat.is_some() {
+        Box::pin(connection.require_feature(GatedFeature::Webhooks, "cluster update")).await?;
+    }
+    let updated = connection.change_within(
+        RequestTimeouts::SETTINGS,
+        "cluster",
+        request,
+        Control::update_cluster,
+    );
     let updated = updated.await?;
     // A manager of release 0.1 ignores the field.
     if let Some(version) = update.feature_version
@@ -277,7 +291,10 @@ fn signer(url: &Url, ca: &Path) -> Result<ExternalSigner, CliError> {
 }
 
 /// Reads a PEM file and parses it with `parse`.
-fn read_pem<T>(path: &Path, parse: impl FnOnce(&[u8]) -> Result<T, PemError>) -> Result<T, CliError> {
+pub(super) fn read_pem<T>(
+    path: &Path,
+    parse: impl FnOnce(&[u8]) -> Result<T, PemError>,
+) -> Result<T, CliError> {
     let limit = limits::MAX_PEM_BYTES;
     let FileOrStdinContent {
         source: subject,

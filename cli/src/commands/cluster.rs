@@ -7,6 +7,7 @@ mod key_ring;
 pub(super) mod lock;
 mod restart;
 mod up;
+pub(super) mod webhook;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

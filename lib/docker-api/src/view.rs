@@ -95,6 +95,7 @@ pub fn object(
         | StoredObject::Grant(_)
         | StoredObject::Group(_)
         | StoredObject::Instance(_)
+        | StoredObject::Webhook(_)
         | StoredObject::AddressLease(_)
         | StoredObject::StackLock(_)
         | StoredObject::TrustFile(_)

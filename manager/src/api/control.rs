@@ -220,7 +220,7 @@ impl Service for ControlService {
         }
         let update =
             |state: &_, old: &_, request: &_| cluster::update(state, old, request, || self.renewed_lock(old));
-        self.change_cluster(request, update).await
+        self.change_cluster_and_webhooks(request, update).await
     }
 
     async fn get_unlock_key(

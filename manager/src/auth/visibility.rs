@@ -85,7 +85,9 @@ impl ObjectFilter for UserVisibilityFilter {
         let is_shared = || shared_with(object).iter().any(|stack| self.reads(stack));
         match object {
             Any::Cluster(_) | Any::Node(_) => true,
-            Any::JoinToken(_) | Any::User(_) | Any::AddressLease(_) | Any::StackLock(_) => false,
+            Any::JoinToken(_) | Any::User(_) | Any::AddressLease(_) | Any::Webhook(_) | Any::StackLock(_) => {
+                false
+            }
             Any::Service(_) | Any::Task(_) => is_own(),
             Any::Image(image) => image.stack.is_empty() || is_own() || is_shared(),
             Any::Secret(_) | Any::Config(_) | Any::Volume(_) | Any::Network(_) | Any::Registry(_) => {
@@ -139,7 +141,7 @@ impl ObjectFilter for UserVisibilityFilter {
             Any::Network(network) => network.shared_with.retain(is_readable),
             Any::Image(image) => image.shared_with.retain(is_readable),
             Any::Registry(registry) => registry.shared_with.retain(is_readable),
-            Any::Service(_) | Any::Task(_) | Any::Stack(_) | Any::Grant(_) => {}
+            Any::Service(_) | Any::Task(_) | Any::Stack(_) | Any::Grant(_) | Any::Webhook(_) => {}
             Any::Group(_) | Any::Instance(_) | Any::AddressLease(_) | Any::StackLock(_) => {}
             Any::JoinToken(_) | Any::User(_) | Any::TrustFile(_) | Any::PendingTrustChange(_) => {}
         }

@@ -29,6 +29,7 @@ use crate::replication::freshness::FreshnessMonitor;
 use crate::replication::peers::PeerManagers;
 use crate::replication::proposer::RaftProposer;
 use crate::replication::quorum;
+use crate::webhook;
 use crate::workers::{self, StatusReportCommitter, WorkerHeartbeats, WorkerSessionTable};
 
 /// The shared components of a running manager.
@@ -206,6 +207,9 @@ impl ManagerComponents {
         tasks.spawn("future times", future_times::run(context(), stop()));
         let signers = external_signer::watch(self.replica.clone(), self.ca.clone(), stop());
         tasks.spawn("external signers", signers);
+        let alerts = webhook::send_alerts(context(), self.ca.clone(), self.peers.clone(), stop());
+        tasks.spawn("the webhook", alerts);
+        tasks.spawn("the heartbeat URL", webhook::send_heartbeats(context(), stop()));
         let mover = volume_mover::run(context(), self.peers.clone(), stop());
         tasks.spawn("the volume mover", mover);
         let collection = images::collect_garbage(self.registry.clone(), context(), stop());

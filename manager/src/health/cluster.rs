@@ -5,15 +5,18 @@ use std::collections::BTreeSet;
 use bulkhead_proto::describe::relative_time;
 use bulkhead_proto::feature::{self, FEATURE_VERSION};
 use bulkhead_proto::wire::Severity::{Advice, Critical, Notice, Warning};
-use bulkhead_proto::wire::{Availability, MemberStatus, Node, NodeStatus};
+use bulkhead_proto::wire::{Availability, MemberStatus, Node, NodeStatus, Webhook};
 
 use super::{Condition, ConditionCode as Code, MINUTE_MS, Observation};
 use crate::queries;
 use crate::versions::{self, MinorRelease};
+use crate::webhook::WebhookPurpose;
 use crate::workers::manager_rollback;
 
 /// Time for which a cluster may tolerate no failure, for example while a manager restarts or a third one joins.
 const NO_TOLERANCE_GRACE_MS: i64 = 10 * MINUTE_MS;
+/// Time for which a webhook's receiver may fail, for example while it restarts.
+const WEBHOOK_GRACE_MS: i64 = MINUTE_MS;
 
 pub(super) fn conditions(observed: &Observation) -> Vec<Condition> {
     let mut conditions = quorum(observed);
@@ -25,6 +28,8 @@ pub(super) fn conditions(observed: &Observation) -> Vec<Condition> {
     conditions.extend(version_skew(descriptions.map(|about| &*about.binary_version)));
     conditions.extend(feature_version(observed));
     conditions.extend(reenrollment(observed));
+    conditions.extend(failing_webhook(observed, WebhookPurpose::Alerts));
+    conditions.extend(failing_webhook(observed, WebhookPurpose::Heartbeat));
     conditions
 }
 
@@ -170,5 +175,20 @@ fn reenrollment(observed: &Observation) -> Option<Condition> {
             "workers can re-enroll with a key that is newer than the restored state; this window closes {}",
             relative_time(cluster.reenroll_until, observed.now_ms)
         ))
+    })
+}
+
+fn failing_webhook(observed: &Observation, purpose: WebhookPurpose) -> Option<Condition> {
+    let webhook = observed.state.named::<Webhook>(purpose.name())?;
+    let (code, summary) = match purpose {
+        WebhookPurpose::Alerts => (Code::WebhookFailing, "the leader cannot deliver to the webhook"),
+        WebhookPurpose::Heartbeat => (Code::HeartbeatFailing, "the leader cannot call the heartbeat URL"),
+    };
+    (webhook.failing_since != 0).then(|| {
+        let is_overdue = observed.has_lasted(webhook.failing_since, WEBHOOK_GRACE_MS);
+        Condition::new(code, if is_overdue { Warning } else { Notice }, summary)
+            .since(webhook.failing_since)
+            .because(&webhook.failure)
+            .suggest("help cluster update")
     })
 }

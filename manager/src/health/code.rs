@@ -97,6 +97,8 @@ conditions! {
     BackupOutdated: Cluster, Operators;
     BackupNotAuthenticated: Cluster, Operators;
     AuditForwardingFailing: Node, Operators;
+    WebhookFailing: Cluster, Operators;
+    HeartbeatFailing: Cluster, Operators;
     TrustMetadataExpiring: TrustFile, Anyone;
     TrustKeyExposed: Cluster, Operators;
     TrustRootOutdated: Node, Operators;

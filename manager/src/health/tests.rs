@@ -524,6 +524,14 @@ fn troubled_clusters() -> [Observation; 2] {
     cluster.describe("w2", |about| about.feature_version = 1);
     add_troubled_services(&mut cluster);
     cluster.failed_move(VolumeMove::NEVER);
+    for name in ["webhook", "heartbeat"] {
+        cluster.add(wire::Webhook {
+            id: id(name),
+            name: name.into(),
+            failing_since: START_MS,
+            ..Default::default()
+        });
+    }
     for name in ["1.root", "2.root"] {
         cluster.add(TrustFile {
             id: id(name),

@@ -67,9 +67,12 @@ impl Kind {
                 (READ, ADMIN)
             }
             Kind::Group | Kind::Instance => (RequiredPermission::InCluster(Permission::Read), ADMIN),
-            Kind::JoinToken | Kind::User | Kind::AddressLease | Kind::StackLock | Kind::Unspecified => {
-                (ADMIN, ADMIN)
-            }
+            Kind::JoinToken
+            | Kind::User
+            | Kind::AddressLease
+            | Kind::StackLock
+            | Kind::Webhook
+            | Kind::Unspecified => (ADMIN, ADMIN),
         }
     }
 }

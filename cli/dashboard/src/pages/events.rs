@@ -206,6 +206,7 @@ fn page_of(object: &Any) -> Option<Link> {
         | Any::Image(_)
         | Any::Volume(_)
         | Any::Registry(_)
+        | Any::Webhook(_)
         | Any::Network(_)
         | Any::AddressLease(_)
         | Any::StackLock(_)

@@ -58,6 +58,12 @@ impl RequestTimeouts {
         total: TOTAL_TIMEOUT.saturating_add(limits::SIGNER_REQUEST_TIMEOUT.saturating_mul(2)),
     };
 
+    /// Timeouts for a change of the cluster's settings, in which a manager may test the webhook and the heartbeat URL.
+    pub const SETTINGS: Self = Self {
+        attempt: ATTEMPT_TIMEOUT.saturating_add(limits::WEBHOOK_TIMEOUT.saturating_mul(2)),
+        total: TOTAL_TIMEOUT.saturating_add(limits::WEBHOOK_TIMEOUT.saturating_mul(2)),
+    };
+
     /// Timeouts for blob transfers, in which a single attempt may take long.
     pub const BLOBS: Self = Self {
         attempt: Duration::from_secs(600),

@@ -3,6 +3,7 @@
 pub(crate) mod backup;
 mod intermediate;
 pub(crate) mod root_rotation;
+mod webhooks;
 
 use std::time::Duration;
 

@@ -13,13 +13,12 @@ use bulkhead_proto::text::printable_lines;
 use bulkhead_proto::wire::node_query::Query;
 use bulkhead_proto::wire::node_report::Report;
 use bulkhead_proto::wire::{
-    AuditAction, AuditForwardingStatus, ClusterHealth, DaemonLog, DaemonLogsQuery, GetAuditForwardingRequest,
-    GetDaemonLogsRequest, GetDaemonLogsResponse, GetMetricsRequest, GetMetricsResponse,
-    ListMetricsTargetsResponse, MetricsQuery, MetricsTarget, Node, NodeQuery,
+    AuditAction, ClusterHealth, DaemonLog, DaemonLogsQuery, GetDaemonLogsRequest, GetDaemonLogsResponse,
+    GetMetricsRequest, GetMetricsResponse, ListMetricsTargetsResponse, MetricsQuery, MetricsTarget, Node,
+    NodeQuery,
 };
 use bulkhead_proto::{Code, Method, NodeId, limits};
 use bulkhead_raft::state::State;
-use futures::future::{join, join_all};
 use tokio::time::timeout;
 use tonic::Status;
 
@@ -29,12 +28,10 @@ use crate::auth::authz::Principal;
 use crate::auth::users;
 use crate::ca::external_signer::SignerClient;
 use crate::context::ManagerContext;
-use crate::health::Observation;
+use crate::health::{self, Observation};
 use crate::metrics::scrape_member;
 use crate::queries;
-use crate::replication::quorum::{PEER_VIEW_TIMEOUT, QuorumStatus};
 use crate::status_error::failed_precondition;
-use crate::{ca, health};
 
 /// Time for which a request for daemon logs waits for its audit record to be committed.
 const AUDIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -50,32 +47,11 @@ const MAX_REASON_CHARS: usize = 200;
 impl ControlService {
     /// Returns the conditions that the caller may see.
     pub(crate) async fn read_health(&self, caller: &Principal) -> Result<ClusterHealth, Status> {
-        let signers = ca::external_signer::survey(&self.context, self.ca.signers(), &self.peers);
-        let (signers, forwarding) = join(signers, self.survey_audit_forwarding()).await;
+        let (signers, forwarding) = health::survey_managers(&self.context, &self.ca, &self.peers).await;
         let scan = self.cpu.acquire(&caller.access).await;
         let access = self.authorize_again(caller, Method::ControlGetHealth)?;
         let observed = Observation::read(&self.context, signers).with_audit_forwarding(forwarding);
         scan.run(move || Ok(health::evaluate(&observed, &access))).await
-    }
-
-    /// Asks the other reachable managers whether they fail to forward the audit log, and returns the responses by name.
-    async fn survey_audit_forwarding(&self) -> Vec<(String, AuditForwardingStatus)> {
-        let peers = {
-            let state = self.state();
-            if !GatedFeature::SharedForwardingHealth.is_enabled(queries::feature_version(&state)) {
-                return Vec::new();
-            }
-            QuorumStatus::read(&self.context, &state).reachable_peers(&state, &self.peers)
-        };
-        let mut requests = Vec::new();
-        for (manager, mut peer) in peers {
-            requests.push(async move {
-                let response = peer.get_audit_forwarding(GetAuditForwardingRequest {});
-                let response = timeout(PEER_VIEW_TIMEOUT, response).await;
-                Some((manager, response.ok()?.ok()?.into_inner()))
-            });
-        }
-        join_all(requests).await.into_iter().flatten().collect()
     }
 
     /// Returns the metrics of the daemon that the request selects.

@@ -12,7 +12,7 @@ use bulkhead_proto::port::find_port_conflict;
 use bulkhead_proto::port::format_url_host;
 use bulkhead_proto::wire::{
     Availability, Config, CreateServiceRequest, Image, ListItem, Network, Node, PublishedPort, Registry,
-    Secret, Service, ServiceSpec, Task, UpdateServiceRequest,
+    Secret, Service, ServiceSpec, Task, UpdateServiceRequest, Webhook,
 };
 use bulkhead_proto::{Code, ServiceId, limits, status_error};
 use bulkhead_raft::state::State;
@@ -377,6 +377,15 @@ fn resolve_references(
                     secret.name
                 ),
                 "if the application needs the password, store it in a separate secret",
+            ));
+        }
+        if state.unrestricted().users_of::<Webhook>(&found).next().is_some() {
+            return Err(Code::Denied.to_status(
+                format!(
+                    "secret {} is the URL of a webhook, which tasks cannot use",
+                    secret.name
+                ),
+                "if the application needs the URL, store it in a separate secret",
             ));
         }
         if secret.secret_id.is_empty() && !is_renamed {

@@ -3,7 +3,7 @@
 //! A replacement is a new object. The old object is kept for the tasks that started with it, and the leader
 //! deletes it when none remain ([`crate::controllers::orchestrator`]).
 
-use bulkhead_proto::wire::{Kind, Registry, Secret, Volume};
+use bulkhead_proto::wire::{Kind, Registry, Secret, Volume, Webhook};
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::State;
 use tonic::Status;
@@ -31,6 +31,12 @@ pub(crate) fn store<T: StateObject>(
 
 /// Checks that a user may give the secret `old` a new value.
 pub(crate) fn check_replaceable(state: &State, old: &Secret) -> Result<(), Status> {
+    if state.unrestricted().users_of::<Webhook>(old).next().is_some() {
+        return Err(Code::InUse.to_status(
+            "cannot replace a secret that is the URL of a webhook",
+            "use 'bulkhead cluster update' with --webhook-file or --heartbeat-file",
+        ));
+    }
     let of_registry = state.unrestricted().users_of::<Registry>(old).next().is_some();
     if of_registry || state.unrestricted().users_of::<Volume>(old).next().is_some() {
         return Err(Code::InUse.to_status(

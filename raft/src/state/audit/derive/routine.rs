@@ -63,6 +63,8 @@ pub(super) fn routine_fields(object: &Any) -> impl Iterator<Item = FieldNames> {
         Any::Volume(_) => &["node_id", "has_data", "is_lost"],
         // The progress of an update, and the backoff after a failure.
         Any::Group(_) => &["update", "failures", "retry_at", "last_error", "waiting_for"],
+        // The progress of deliveries.
+        Any::Webhook(_) => &["alerts", "failing_since", "failure"],
         Any::Image(_) => &["unused_since"],
         Any::Cluster(_) => &["clock_recorded_at", "clock_steady_since"],
         // Renewals, and the pruning of the entries of removed images.

@@ -31,6 +31,8 @@ pub(crate) enum LastingAccess {
     TrustRoot,
     /// Choosing how managers authenticate a registry.
     RegistryCa,
+    /// Changing the webhook or the heartbeat URL.
+    Webhook,
 }
 
 impl LastingAccess {
@@ -44,6 +46,7 @@ impl LastingAccess {
             Self::UnlockKey => "the unlock key decrypts the disks of the managers",
             Self::TrustRoot => "whoever holds the top-level signing keys decides what may run",
             Self::RegistryCa => "the CA or plain HTTP would let it pose as the registry",
+            Self::Webhook => "the webhook decides who keeps hearing of the cluster's problems",
         }
     }
 }
