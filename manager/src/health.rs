@@ -15,6 +15,7 @@ mod ports;
 pub(crate) mod replica;
 mod security;
 mod services;
+mod settings;
 mod stacks;
 mod survey;
 #[cfg(test)]
@@ -121,6 +122,7 @@ fn apply_rules(observed: &Observation, view: &State, access: &UserAccess) -> Vec
     conditions.extend(paths::conditions(observed));
     conditions.extend(security::conditions(observed, access));
     conditions.extend(services::conditions(observed, view));
+    conditions.extend(settings::conditions(observed, view));
     conditions.extend(ports::conditions(observed, view));
     conditions.extend(stacks::conditions(view));
     conditions.extend(volumes::conditions(view));

@@ -227,6 +227,7 @@ pub(crate) fn add_required_settings(state: &State, spec: &mut ServiceSpec, curre
     let is_scaled_down = current.is_some_and(|current| {
         let comparable = ServiceSpec {
             default_limit: current.default_limit,
+            exact_ulimits: current.exact_ulimits,
             ..spec.clone()
         };
         spec.replicas < current.replicas && task_template(&comparable) == task_template(current)

@@ -72,6 +72,7 @@ conditions! {
     ServiceBelowReplicas: Service, Anyone;
     ServiceUpdatePaused: Service, Anyone;
     ServicePortNotAllowed: Service, Anyone;
+    ServiceSettingNotApplied: Service, Anyone;
     ServiceOnOneNode: Service, Anyone;
     JobFailed: Service, Anyone;
     JobOverrunning: Service, Anyone;

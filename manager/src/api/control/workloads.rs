@@ -10,6 +10,7 @@ pub(crate) mod faults;
 pub(crate) mod log_merge;
 pub(crate) mod logs;
 pub(crate) mod networks;
+mod node_requirements;
 mod one_off;
 pub(crate) mod progress;
 pub(crate) mod rebalance;

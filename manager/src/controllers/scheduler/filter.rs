@@ -35,8 +35,8 @@ pub(crate) struct PlacementRequest<'a> {
     /// The rejection reason that applies to every node if the task uses an object that another stack has not
     /// shared with its stack.
     missing_consent: Option<NodeRejectionReason>,
-    /// Whether the service's replicas are alone in their network, and some worker could connect them. A cluster without
-    /// such a worker has no traffic between tasks at all, and still runs the service.
+    /// Whether some worker could connect the replicas of a service from release 0.1, whose network is optional. Without
+    /// such a worker, they still run.
     can_connect_replicas: bool,
 }
 
@@ -282,7 +282,7 @@ fn platform_reasons(
     other_platform.into_iter().chain(no_image)
 }
 
-/// Returns the features that the service needs and that a rootless worker lacks. A default resource limit
+/// Returns the features that the service needs and that the worker lacks. A default resource limit
 /// does not count as needed: the worker runs the task without it.
 fn missing_features<'r>(
     node: &'r wire::Node,
@@ -310,8 +310,11 @@ fn missing_features<'r>(
             .iter()
             .map(|published| published.host)
             .filter(move |port| *port < first);
+        let ulimits: &[wire::Ulimit] = if spec.exact_ulimits { &spec.ulimits } else { &[] };
+        let exceeded = description.exceeded_ulimits(ulimits);
         low.map(move |port| NodeRejectionReason::LowPort { port, first })
             .chain(limits.map(|(resource_name, _)| NodeRejectionReason::NoLimit { resource_name }))
+            .chain(exceeded.map(|limit| NodeRejectionReason::Ulimit { limit }))
             .chain((description.no_mesh && needs_proxy).then_some(NodeRejectionReason::NoMesh))
     })
 }

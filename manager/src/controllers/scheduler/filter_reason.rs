@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bulkhead_proto::constraint::{ConstraintOperator, NodeAttribute, PlacementConstraint};
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::text::is_alphanumeric_or;
+use bulkhead_proto::ulimit::ExceededUlimit;
 
 /// The text that tells the user why the scheduler rejected a node for a task.
 pub(super) struct NodeRejectionMessage {
@@ -134,11 +135,20 @@ filter_reasons! {
         advice: format!("--limit-{resource_name} 0, or start the launcher on {node} as root"),
         fix: change_spec(format!("the {resource_name} limit is removed")),
     }
-    // The service uses the mesh, but the node lacks the kernel support or the privileges for it.
+    Ulimit { limit: ExceededUlimit } in "ulimit" {
+        reason: limit.to_string(),
+        advice: match (limit.name.as_str(), limit.max) {
+            ("core", 0) => format!("remove the ulimit, or let kernel.core_pattern on {node} name a file and restart its launcher"),
+            (name, max) => format!("--ulimit {name}={max} or less, or raise the hard limit of the launcher on {node}"),
+        },
+        fix: change_spec(format!("the ulimit {} is at most {}", limit.name, limit.max)),
+    }
+    // The service uses the mesh, but the node lacks the kernel support for it.
     NoMesh in "mesh" {
-        reason: "traffic between services requires root and BPF on the node",
-        advice: format!("start the launcher on {node} as root, on a kernel with BPF"),
-        fix: node_action(9, format!("the launcher on {node} is started as root")),
+        reason: "the node supports no traffic between tasks",
+        advice: format!("'bulkhead node inspect {node}' shows why; a service that needs only its published ports can set \
+         'network_mode: none'"),
+        fix: node_action(9, format!("{node} supports that traffic ('bulkhead node inspect {node}' shows what it lacks)")),
     }
     VolumeElsewhere { volume: String, volume_node_name: String } in "volume" {
         reason: format!("volume {volume} is on {volume_node_name}"),
@@ -213,7 +223,7 @@ impl NodeRejectionReason {
             Self::Constraint { .. } | Self::SelfReported { .. } | Self::ReplicaLimit { .. } => false,
             Self::HostPort { .. } | Self::LowPort { .. } | Self::NoLimit { .. } | Self::NoMesh => false,
             Self::VolumeElsewhere { .. } | Self::NoVolumeSize { .. } | Self::VolumeLost { .. } => false,
-            Self::VolumeUnknown { .. } => false,
+            Self::VolumeUnknown { .. } | Self::Ulimit { .. } => false,
             Self::NotGranted { .. } | Self::NotAllowlisted { .. } | Self::NotShared { .. } => false,
             Self::Platform { .. } | Self::ImagePlatform { .. } => false,
         }

@@ -62,6 +62,29 @@ fn replica_that_never_passes_a_slow_health_check_is_in_a_crash_loop() {
 }
 
 #[test]
+fn service_of_release_0_1_is_a_warning_while_a_node_lowers_its_ulimit() {
+    let mut cluster = Observation::healthy();
+    cluster.service("web", 1, |spec| {
+        spec.ulimits.push(wire::Ulimit {
+            name: "nofile".into(),
+            soft: 1,
+            hard: 100,
+        });
+    });
+    let allow = |max| {
+        move |host: &mut NodeDescription| host.features = vec![wire::Feature::max_ulimit("nofile", max)]
+    };
+    cluster
+        .task("web", 1, Running)
+        .describe("w2", allow(99))
+        .expect(&[]);
+    cluster
+        .describe("w1", allow(99))
+        .expect(&[("ServiceSettingNotApplied", Warning)]);
+    cluster.describe("w1", allow(100)).expect(&[]);
+}
+
+#[test]
 fn global_service_that_runs_on_no_node_is_critical() {
     let mut cluster = Observation::healthy();
     cluster

@@ -285,6 +285,7 @@ pub(crate) fn resolve(
         schedule.since = known.map_or(0, |old| old.since); // a changed schedule starts from now
     }
     crate::stack_limits::add_required_settings(state, &mut spec, current);
+    with.collect(super::node_requirements::apply(state, &mut spec, current))?;
     let settings = state.cluster().and_then(|cluster| cluster.settings);
     default_limits::apply(&mut spec, current, &settings.unwrap_or_default());
     with.collect(crate::api::control::images::definitions::keep_valid(

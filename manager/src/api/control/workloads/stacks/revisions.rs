@@ -16,6 +16,7 @@ use tonic::Status;
 use super::{DeployContext, WrittenService, services_of};
 use crate::api::control::check;
 use crate::api::control::object::current_spec;
+use crate::api::control::workloads::node_requirements::with_replicas;
 use crate::api::control::workloads::services::mark_rollback;
 use crate::controllers::orchestrator::can_overlap_when_moved;
 use crate::controllers::orchestrator::deployment::with_deferred_settings;
@@ -218,10 +219,7 @@ pub(crate) fn leave_deployment(state: &State, old: &Service, service: &mut Servi
         let others = services_of(state, stack).filter(|other| other.id != old.id);
         let mut parts = others.filter_map(|other| other.revisions.last());
         if part.is_held || part.is_pruned || parts.any(|other| other.number >= part.number) {
-            let scaled = ServiceSpec {
-                replicas: current_spec(service).map_or(0, |new| new.replicas),
-                ..spec.clone()
-            };
+            let scaled = with_replicas(spec, current_spec(service).map_or(0, |new| new.replicas));
             if scaled != *spec && current_spec(service) == Some(&scaled) {
                 keep_replica_count(service, &scaled);
                 return Ok(());
@@ -254,9 +252,15 @@ fn keep_replica_count(service: &mut Service, scaled: &ServiceSpec) {
         return;
     };
     if let Some(previous) = part.previous.as_mut().filter(|previous| !previous.global) {
-        previous.replicas = scaled.replicas;
+        *previous = with_replicas(previous, scaled.replicas);
     }
     if let Some(deferred) = &mut part.deferred {
+        let waiting = ServiceSpec {
+            replicas: deferred.replicas,
+            networks: std::mem::take(&mut deferred.networks),
+            ..Default::default()
+        };
+        deferred.networks = with_replicas(&waiting, scaled.replicas).networks;
         deferred.replicas = scaled.replicas;
     }
     if scaled.replicas == 0 && !part.is_pruned {
