@@ -101,8 +101,8 @@ END
 load_path=/relay/api:80/health
 has_mesh=true
 if bulkhead node inspect worker-1 | grep 'tasks cannot connect to services' >/dev/null; then
-    echo "(Traffic between services needs root, so this run has only one service.)"
-    sed -i -e '/^  api:/d; /^  db:/d; /^networks:/d' -e 's/ networks: \[front\],//' docker-compose.yml
+    echo "(Traffic between services needs kernel features that this host lacks, so this run has only one service.)"
+    sed -i -e '/^  api:/d; /^  db:/d; /^networks:/d' -e 's/networks: \[front\]/network_mode: none/' docker-compose.yml
     load_path=/health
     has_mesh=false
     printf 'correct horse battery staple' | run bulkhead secret create db-password -

@@ -57,11 +57,44 @@ fn rootless_cluster_runs_tasks_and_reports_which_features_are_unavailable() {
             "a rootless node can only publish ports 1024 and above",
         ),
         ("--limit-memory 64m", "the node cannot enforce a memory limit"),
+        (
+            "--ulimit nofile=-1",
+            "ulimit nofile: unlimited requested, at most ",
+        ),
     ] {
         let rejected = cluster.run(&format!("service create --name asks {flags} web:1"));
         rejected.assert_error(7, "BH-E0102").assert_contains(why);
         cluster.ok("service rm asks");
     }
+    replicas_reach_each_other_and_no_other_service(&cluster);
+}
+
+fn replicas_reach_each_other_and_no_other_service(cluster: &TestCluster) {
+    let stack = "services: {peer: {image: 'web:1', hostname: 'peer{{.Task.Slot}}', deploy: {replicas: 2, \
+                 placement: {max_replicas_per_node: 1}}}}";
+    std::fs::write(cluster.directory().join("compose.yaml"), stack).expect("write the stack file");
+    cluster.ok("stack deploy -c compose.yaml ring");
+    let call = |from: &str, target: &str| {
+        let output = cluster.run(&format!("exec {from} -- /bin/bulkhead-probe call {target}"));
+        output.out.trim_start_matches(target).to_owned()
+    };
+    for (from, target, expected) in [
+        ("ring_peer.1", "peer2:80", "hello from peer2"),
+        ("ring_peer.2", "peer1:80", "hello from peer1"),
+        ("ring_peer.1", "udp:peer2:80", " from 10."),
+        ("ring_peer.1", "peer2:81", "connection refused"),
+        ("ring_peer.1", "127.0.0.1:80", "hello from peer1"),
+    ] {
+        eventually(target, || {
+            let response = call(from, target);
+            response.contains(expected).then_some(()).ok_or(response)
+        });
+    }
+    let address = call("ring_peer.1", "resolve:peer2");
+    assert_eq!(
+        call("web", &format!("{}:80", address.trim())).trim(),
+        "connection refused"
+    );
 }
 
 #[test]

@@ -47,7 +47,7 @@ pub(crate) fn probe(
             }
         },
         volume_sizes: is_root && disk::supported(),
-        supports_mesh: is_root && network::supported(),
+        supports_mesh: network::supported(id_map_mode),
         max_ulimits: options::max_limits(),
         allowed_paths: if is_root { allowlist.paths } else { Vec::new() },
         // Host services listen on abstract sockets in the host's network namespace, and do not check whether
@@ -129,9 +129,11 @@ fn note_fallbacks(host_info: &mut HostInfo, is_root: bool, wants_network: bool) 
         note("not root, or no ext4, loop devices or mke2fs: volumes cannot have a size limit");
     }
     if !host_info.supports_mesh {
-        note(
-            "not root, or no BPF for sockets: tasks cannot connect to services or accept connections from them",
-        );
+        note(if is_root {
+            "no BPF for sockets: tasks cannot connect to services or accept connections from them"
+        } else {
+            "no kernel modules nft_tproxy and nft_reject_inet: tasks cannot connect to services or accept connections from them"
+        });
     }
     if wants_network && !host_info.allows_host_network {
         note(

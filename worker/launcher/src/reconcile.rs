@@ -10,6 +10,9 @@ use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{ExitRecord, TaskState};
 use std::io;
 
+const ISOLATED_TASKS: &str = "the node had tasks from before it supported traffic between tasks: to enable that traffic, \
+    drain the node and restart its launcher";
+
 /// Returns whether a task that an earlier launcher started is still running. The task must have no exit
 /// record and must have started in the current boot, and the process that listens on its supervisor's socket
 /// must be the recorded one.
@@ -30,6 +33,11 @@ pub(crate) fn reconcile(server: &mut LauncherServer, records: Vec<TaskRecord>) -
         if is_still_running(&record, &server.boot_id, recorded_exit.is_some(), peer) {
             tracing::info!(task.id = %id, "took over a running task from the previous launcher process");
             record.supervisor = peer;
+            // A running task cannot join the mesh, and the managers must not take it for a member.
+            let is_rootless = server.ids.is_none();
+            if is_rootless && !record.node_had_mesh && std::mem::take(&mut server.host_info.supports_mesh) {
+                server.host_info.fallbacks.push(ISOLATED_TASKS.to_owned());
+            }
             // The previous launcher may have exited while the task was paused. A supervisor that is still starting its task,
             // or is from an earlier release, may not resume it.
             if let Some(Err(error)) = record.groups.freezer().map(|freezer| freezer.thaw()) {
@@ -98,6 +106,7 @@ mod tests {
             volumes: Vec::new(),
             read_only_volumes: Vec::new(),
             writes_to_host: false,
+            node_had_mesh: true,
             range: IMAGE_RANGE,
             groups: CgroupSet::default(),
             requested_limits: TaskResourceLimits::default(),

@@ -216,7 +216,8 @@ fn start(
             .as_ref()
             .map(|config| TaskInterface::create(config, &spec.options))
             .transpose()?;
-        let mesh = network::mesh_config(spec).map(|config| TaskNetwork::prepare(config, workload_api));
+        let mesh =
+            network::mesh_config(spec).map(|config| TaskNetwork::prepare(config, record.range, workload_api));
         Ok((interface, mesh.transpose()?))
     };
     namespaces::become_namespace_owner(record.range).step("become the owner of the task's user namespace")?;

@@ -40,6 +40,9 @@ pub(crate) struct TaskRecord {
     /// Whether the task has a writable bind mount.
     #[serde(default)]
     pub writes_to_host: bool,
+    /// Whether the node supported the mesh when the task started. Release 0.1 did not record it.
+    #[serde(default)]
+    pub node_had_mesh: bool,
     /// The range of host uids and gids that is mapped into the task.
     pub range: IdRange,
     /// The task's cgroups.
@@ -306,6 +309,7 @@ mod tests {
             volumes: Vec::new(),
             read_only_volumes: Vec::new(),
             writes_to_host: false,
+            node_had_mesh: true,
             range: IMAGE_RANGE,
             groups: CgroupSet::default(),
             requested_limits: TaskResourceLimits::default(),

@@ -19,7 +19,7 @@ use zeroize::Zeroizing;
 /// Default time between SIGTERM and SIGKILL.
 const STOP_GRACE_MS: u64 = limits::STOP_GRACE.as_secs() * 1_000;
 
-/// Whether a node can redirect its tasks' traffic to the proxy, which needs root and a kernel with BPF.
+/// Whether a node can redirect its tasks' traffic to the proxy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MeshSupport {
     Available,

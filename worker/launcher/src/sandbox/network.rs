@@ -2,24 +2,27 @@
 //!
 //! In the mesh, every address is local, so all of the task's traffic stays inside the namespace. A BPF `sk_lookup`
 //! program steers outbound traffic to a listener and a UDP socket, which are handed to the proxy. Socket filters let
-//! the proxy decide whether a TCP handshake completes. There is no packet filter, and `eth0` leads nowhere. The
-//! setup is complete before the task's command runs.
+//! the proxy decide whether a TCP handshake completes. A rootless node uses nftables rules instead of the program.
+//! `eth0` leads nowhere. The setup is complete before the task's command runs.
 
 mod bpf;
 mod interface;
 mod netlink;
+mod nftables;
 mod syn_filter;
 
 pub(crate) use interface::{TaskInterface, bring_up_loopback};
 
+use super::child;
 use super::sys::{self, MappedBpfArray};
 use crate::error::LauncherErrorContext;
-use crate::id_range::IDS_PER_TASK;
+use crate::id_range::{IDS_PER_TASK, IMAGE_RANGE, IdRange};
+use crate::rootless::IdMapMode;
 use bulkhead_launcher_protocol::message::{
     DeniedTraffic, LauncherError, NetworkDestination, TaskNetworkConfig, TaskSpec,
 };
 use nix::sys::socket::setsockopt;
-use nix::sys::socket::sockopt::{Ipv4OrigDstAddr, Ipv6OrigDstAddr};
+use nix::sys::socket::sockopt::{IpTransparent, Ipv4OrigDstAddr, Ipv6OrigDstAddr};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, ipproto, listen, socket_with, sockopt};
 use socket2::SockRef;
@@ -41,11 +44,10 @@ const RAW_BUFFER_BYTES: usize = 1 << 20;
 pub(crate) struct TaskNetwork {
     /// The descriptors for the proxy, as `Request::MeshSockets` describes them.
     sockets: Vec<OwnedFd>,
-    allowed: MappedBpfArray,
+    /// The policy map of the BPF program, and the link that keeps it attached. `None` on a rootless node.
+    program: Option<(MappedBpfArray, OwnedFd)>,
     /// The address of the DNS server, which is always allowed.
     dns_server: NetworkDestination,
-    /// Keeps the BPF program attached.
-    _link: OwnedFd,
 }
 
 impl TaskNetwork {
@@ -53,6 +55,7 @@ impl TaskNetwork {
     /// Workload API listener in the task's file system; this function only stores it.
     pub(crate) fn prepare(
         config: &TaskNetworkConfig,
+        range: IdRange,
         workload_api: Option<OwnedFd>,
     ) -> Result<TaskNetwork, LauncherError> {
         let families = match interface::add_ipv6(config.address) {
@@ -63,8 +66,13 @@ impl TaskNetwork {
             }
         };
         let mut sockets = open_sockets(config, &families).step("open the task's mesh sockets")?;
-        let (allowed, link) =
-            attach_bpf_program(config, &sockets[..2]).step("attach the task's BPF program")?;
+        // Only the tasks of a rootless launcher have this range.
+        let program = if range == IMAGE_RANGE {
+            add_nftables_rules(config, &sockets[..2]).step("add the task's nftables rules")?;
+            None
+        } else {
+            Some(attach_bpf_program(config, &sockets[..2]).step("attach the task's BPF program")?)
+        };
         let resolved = memfd_create("resolved-addresses", MemfdFlags::CLOEXEC);
         sockets.push(resolved.step("create the file for the task's resolved addresses")?);
         sockets.extend(workload_api);
@@ -74,9 +82,8 @@ impl TaskNetwork {
         };
         let task_network = TaskNetwork {
             sockets,
-            allowed,
+            program,
             dns_server,
-            _link: link,
         };
         task_network.set_allowed(&config.open);
         Ok(task_network)
@@ -84,13 +91,16 @@ impl TaskNetwork {
 
     /// Replaces the set of allowed UDP destinations.
     pub(crate) fn set_allowed(&self, destinations: &[NetworkDestination]) {
-        self.allowed
-            .set(&bpf::build_bitmap(destinations.iter().chain([&self.dns_server])));
+        if let Some((policy, _)) = &self.program {
+            policy.set(&bpf::build_bitmap(destinations.iter().chain([&self.dns_server])));
+        }
     }
 
     /// Returns the task's traffic that the BPF program has denied.
     pub(crate) fn denied_traffic(&self) -> Vec<DeniedTraffic> {
-        bpf::parse_denied_table(&self.allowed.read(bpf::DENIED_TABLE_OFFSET))
+        self.program.as_ref().map_or_else(Vec::new, |(policy, _)| {
+            bpf::parse_denied_table(&policy.read(bpf::DENIED_TABLE_OFFSET))
+        })
     }
 
     /// Returns duplicates of the sockets for the proxy.
@@ -124,9 +134,30 @@ pub(super) fn sysctls(spec: &TaskSpec) -> Vec<(&'static str, String)> {
     settings
 }
 
-/// Returns whether this process can create the BPF maps and load the BPF program that redirect a task's
-/// traffic to the proxy.
-pub(crate) fn supported() -> bool {
+/// Returns whether this process can redirect a task's traffic to the proxy.
+pub(crate) fn supported(id_map_mode: IdMapMode) -> bool {
+    match id_map_mode {
+        IdMapMode::Root => can_load_bpf_program(),
+        IdMapMode::Rootless => can_add_nftables_rules(),
+    }
+}
+
+fn can_add_nftables_rules() -> bool {
+    let added = child::start(
+        libc::CLONE_NEWNET,
+        None,
+        |_| Ok(()),
+        |_| {
+            nftables::install(Ipv4Addr::LOCALHOST, Ipv4Addr::LOCALHOST).step("add nftables rules")?;
+            sys::exit_now(0)
+        },
+    );
+    let added =
+        added.inspect_err(|error| tracing::debug!(%error, "could not add the rules for mesh traffic"));
+    added.is_ok_and(|(process, ())| process.reap().is_ok())
+}
+
+fn can_load_bpf_program() -> bool {
     let loaded = || {
         let (socket_map, policy_map) = (bpf::create_socket_map()?, bpf::create_policy_map()?);
         let program = bpf::assemble_program(
@@ -211,6 +242,14 @@ fn open_raw_socket(config: &TaskNetworkConfig, family: AddressFamily) -> io::Res
     sockopt::set_socket_recv_buffer_size_force(&socket, RAW_BUFFER_BYTES)
         .or_else(|_| sockopt::set_socket_recv_buffer_size(&socket, RAW_BUFFER_BYTES))?;
     Ok(socket)
+}
+
+/// Redirects a task's traffic to the proxy's TCP and UDP sockets without BPF.
+fn add_nftables_rules(config: &TaskNetworkConfig, sockets: &[OwnedFd]) -> io::Result<()> {
+    for socket in sockets {
+        setsockopt(socket, IpTransparent, &true)?;
+    }
+    nftables::install(config.address, config.dns_server)
 }
 
 /// Attaches the BPF program that redirects a task's traffic to the proxy. TCP traffic goes to the first of

@@ -27,8 +27,8 @@ impl LauncherServer {
             network.required |= self.host_info.supports_mesh;
         }
         if network::mesh_config(&spec).is_some() && !self.host_info.supports_mesh {
-            let message = "tasks on this node cannot connect to other services: that requires a launcher running as \
-                 root and a kernel with BPF";
+            let message =
+                "tasks on this node cannot connect to other services; 'bulkhead node inspect' shows why";
             return Err(LauncherError::new(LauncherErrorCode::Unsupported, message));
         }
         if spec.host_network && !self.host_info.allows_host_network {
@@ -138,6 +138,7 @@ impl LauncherServer {
             volumes: volumes::names(&start.spec),
             read_only_volumes: volumes::read_only_names(&start.spec),
             writes_to_host: start.spec.writes_to_host(),
+            node_had_mesh: self.host_info.supports_mesh,
             range,
             groups: self.cgroups.for_task(id.as_str()),
             requested_limits: start.spec.limits.clone(),

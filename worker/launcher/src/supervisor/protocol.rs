@@ -51,6 +51,7 @@ impl SupervisorStartMessage {
             volumes: Vec::new(),
             read_only_volumes: Vec::new(),
             writes_to_host: false,
+            node_had_mesh: true,
             range,
             groups,
             requested_limits: TaskResourceLimits::default(),

@@ -6,16 +6,21 @@ use libc::{
     RT_TABLE_LOCAL, RT_TABLE_MAIN, RTA_DST, RTA_GATEWAY, RTA_OIF, RTA_PREFSRC, RTM_NEWADDR, RTM_NEWLINK,
     RTM_NEWROUTE, RTN_LOCAL, RTN_UNICAST, RTN_UNREACHABLE, RTPROT_BOOT,
 };
-use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with};
+use rustix::net::{
+    AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socket_with,
+};
 use std::ffi::CStr;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsRawFd as _, BorrowedFd};
 
+/// The size of `struct nlmsghdr`: length, type, flags, sequence number and port id.
+const HEADER_BYTES: usize = 16;
+
 // `libc` declares these flags with wider types than their fields have.
 const NLM_F_REQUEST: u16 = 0x1;
-const NLM_F_ACK: u16 = 0x4;
-const NLM_F_CREATE: u16 = 0x400;
+pub(super) const NLM_F_ACK: u16 = 0x4;
+pub(super) const NLM_F_CREATE: u16 = 0x400;
 /// Skips duplicate address detection, which is useless in a namespace without neighbors.
 const IFA_F_NODAD: u8 = 0x2;
 
@@ -151,7 +156,7 @@ fn link_header(index: u32, flags: libc::c_int) -> Vec<u8> {
 }
 
 /// Returns a `struct rtattr` with its value and its padding.
-fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
+pub(super) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     let length = u16::try_from(4 + value.len()).expect("a short value");
     let mut bytes = [&length.to_ne_bytes()[..], &kind.to_ne_bytes()[..], value].concat();
     bytes.resize(bytes.len().next_multiple_of(4), 0);
@@ -160,20 +165,28 @@ fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
 
 /// Sends one netlink request and waits for its acknowledgment.
 fn request(kind: u16, flags: u16, parts: &[Vec<u8>]) -> io::Result<()> {
-    /// The size of `struct nlmsghdr`: length, type, flags, sequence number and port id.
-    const HEADER_BYTES: usize = 16;
+    exchange(None, &message(kind, NLM_F_ACK | flags, parts))
+}
+
+/// Returns a request with its header.
+pub(super) fn message(kind: u16, flags: u16, parts: &[Vec<u8>]) -> Vec<u8> {
     let content = parts.concat();
     let length = u32::try_from(HEADER_BYTES + content.len()).expect("a short message");
     let mut message = length.to_ne_bytes().to_vec();
     message.extend(kind.to_ne_bytes());
-    message.extend((NLM_F_REQUEST | NLM_F_ACK | flags).to_ne_bytes());
+    message.extend((NLM_F_REQUEST | flags).to_ne_bytes());
     message.extend([0; 8]);
     message.extend(content);
+    message
+}
+
+/// Sends messages, and returns the result in the first response. The protocol `None` is rtnetlink.
+pub(super) fn exchange(protocol: Option<Protocol>, messages: &[u8]) -> io::Result<()> {
     let flags = SocketFlags::CLOEXEC;
-    let route = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, None)?;
-    send(&route, &message, SendFlags::empty())?;
+    let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, protocol)?;
+    send(&socket, messages, SendFlags::empty())?;
     let mut response = [0_u8; 1_024];
-    let (_, read) = recv(&route, &mut response, RecvFlags::empty())?;
+    let (_, read) = recv(&socket, &mut response, RecvFlags::empty())?;
     // struct nlmsgerr after the header: zero, or a negative error number.
     let code = response
         .get(HEADER_BYTES..HEADER_BYTES + 4)
