@@ -15,6 +15,7 @@ pub(crate) mod liveness;
 mod log_memory;
 mod lost_access;
 pub(crate) mod manager_rollback;
+pub(crate) mod node_query;
 pub mod node_tasks;
 pub(crate) mod ownership;
 pub(crate) mod paths;
@@ -26,6 +27,7 @@ pub(crate) mod routing;
 pub(crate) mod secrets;
 pub(crate) mod session_fencing;
 mod sessions;
+pub(crate) mod site_reports;
 mod stack_shares;
 pub(crate) mod trust_metadata;
 

@@ -35,6 +35,7 @@ pub mod port;
 pub mod restart;
 pub mod revocation;
 mod role;
+pub mod route_stats;
 pub mod selector;
 pub mod signal;
 pub mod slot;

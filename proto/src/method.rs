@@ -128,6 +128,7 @@ impl Method {
                 | Method::ControlGetTrustMetadata
                 | Method::ControlExplain
                 | Method::ControlGetTrafficStats
+                | Method::ControlGetRouteStats
                 | Method::ControlGetUsage
                 | Method::ControlLogs
                 | Method::ControlExec

@@ -7,7 +7,8 @@ use bulkhead_proto::usage::{HISTORY_INTERVAL_MS, history_time};
 use bulkhead_proto::wire::node_query::Query;
 use bulkhead_proto::wire::node_report::Report;
 use bulkhead_proto::wire::{
-    DaemonLog, FaultReport, GetDaemonLogsResponse, NodeUsage, TaskUsage, Usage, UsageQuery, UsageReport,
+    DaemonLog, FaultReport, GetDaemonLogsResponse, NodeUsage, SiteReport, TaskUsage, Usage, UsageQuery,
+    UsageReport,
 };
 
 use super::RESOURCES;
@@ -22,6 +23,7 @@ const DISK_BYTES: u64 = 100 << 30;
 pub(crate) fn respond(query: &Query, name: &str, now_ms: i64) -> Report {
     match query {
         Query::Usage(query) => Report::Usage(usage_report(query, name, now_ms)),
+        Query::Sites(_) => Report::Sites(SiteReport::default()),
         Query::Fault(_) => Report::Fault(FaultReport::default()),
         Query::Metrics(_) => {
             let mut scrape = Scrape::default();

@@ -591,6 +591,15 @@ impl Service for ControlService {
         listed.map(Response::new)
     }
 
+    async fn get_route_stats(
+        &self,
+        request: Request<wire::GetRouteStatsRequest>,
+    ) -> ControlResult<wire::GetRouteStatsResponse> {
+        let (caller, request) = split(request)?;
+        let state = visibility::metrics_view(self.state(), &caller.access);
+        self.read_route_stats(&state, &request).await.map(Response::new)
+    }
+
     async fn get_usage(
         &self,
         request: Request<wire::GetUsageRequest>,

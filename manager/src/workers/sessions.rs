@@ -242,6 +242,11 @@ impl WorkerSessionTable {
         debug_assert!(first.is_ok(), "the peers are set only once");
     }
 
+    /// Returns the other managers, once they have been set.
+    pub(super) fn peers(&self) -> Option<&PeerManagers> {
+        self.0.peers.get()
+    }
+
     /// Returns whether the worker is still sending messages on a session with this manager. A worker that has
     /// switched to another manager has closed its session here or stopped sending on it.
     ///

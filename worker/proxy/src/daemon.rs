@@ -393,8 +393,11 @@ fn report(mesh: &ServiceMesh, query: &Query) -> Option<Report> {
             let mut scrape = Scrape::default();
             scrape.process(DaemonKind::Proxy);
             mesh.stats.metrics.collect(&mut scrape);
+            let other_bytes = scrape.encode().len();
+            mesh.site_metrics.collect(&mut scrape, other_bytes);
             Some(Report::Metrics(scrape.encode()))
         }
+        Query::Sites(query) => Some(Report::Sites(mesh.site_metrics.report(query))),
         Query::DaemonLogs(_) => {
             let logs = vec![DaemonLog {
                 daemon: DaemonKind::Proxy.to_string(),

@@ -32,6 +32,7 @@ mod peer_trust;
 mod queued_chunk;
 mod raw_socket;
 mod routing_table;
+mod site;
 mod stats;
 mod threads;
 mod tunnel;

@@ -19,6 +19,7 @@ use crate::ingress::BindAddress;
 use crate::ipc::WorkerClient;
 use crate::paths::PathMonitor;
 use crate::routing_table::{ReplicaSelection, RoutingTable, VirtualIpDestination};
+use crate::site::metrics::SiteMetrics;
 use crate::stats::TrafficCounters;
 use crate::threads::ForwardingThreads;
 use crate::tunnel::InboundTunnels;
@@ -73,6 +74,7 @@ pub(crate) struct ServiceMesh {
     pub(crate) paths: PathMonitor,
     pub(crate) inbound_tunnels: InboundTunnels,
     pub(crate) stats: TrafficCounters,
+    pub(crate) site_metrics: SiteMetrics,
     pub(crate) forward_proxy: ForwardProxy,
     pub(crate) faults: Arc<TrafficFaults>,
 }
@@ -104,6 +106,7 @@ impl ServiceMesh {
             paths: PathMonitor::default(),
             inbound_tunnels: InboundTunnels::default(),
             stats: TrafficCounters::default(),
+            site_metrics: SiteMetrics::default(),
             forward_proxy,
             faults: Arc::default(),
         })
@@ -117,6 +120,7 @@ impl ServiceMesh {
         let local_services = now.local_tasks.values().map(|routes| &routes.service);
         let services = now.services.keys().chain(local_services);
         self.stats.metrics.set_services(services.cloned().collect());
+        self.site_metrics.update(config);
         send_if_changed(&self.table, now.clone());
         now.changed_policies(&before)
             .for_each(|service| self.stats.reset_audit_counts(service));

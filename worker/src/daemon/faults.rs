@@ -121,7 +121,7 @@ async fn send_to_proxy(
     match proxy_client::query(member, Query::Fault(order)).await {
         Some(Report::Fault(report)) => Ok(report),
         None if !needs_proxy => Ok(FaultReport::default()),
-        Some(Report::Usage(_) | Report::Metrics(_) | Report::DaemonLogs(_)) | None => {
+        Some(Report::Usage(_) | Report::Metrics(_) | Report::DaemonLogs(_) | Report::Sites(_)) | None => {
             Err("the proxy did not respond".to_owned())
         }
     }

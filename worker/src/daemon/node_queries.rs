@@ -69,6 +69,9 @@ impl NodeReporter {
                 )),
             },
             Query::DaemonLogs(_) => Ok(Report::DaemonLogs(self.daemon_logs().await)),
+            query @ Query::Sites(_) => proxy_client::query(&self.member, query)
+                .await
+                .ok_or_else(|| "its proxy did not respond".to_owned()),
             Query::Fault(order) => faults::inject(&self.member, &self.trust, order, self.needs_proxy())
                 .await
                 .map(Report::Fault),
@@ -91,7 +94,9 @@ impl NodeReporter {
         }
         let proxy_text = match proxy {
             Some(Report::Metrics(text)) => Some(text),
-            Some(Report::Usage(_) | Report::DaemonLogs(_) | Report::Fault(_)) | None => None,
+            Some(Report::Usage(_) | Report::DaemonLogs(_) | Report::Sites(_) | Report::Fault(_)) | None => {
+                None
+            }
         };
         let health = DaemonHealth {
             has_session: self.member.connected.borrow().is_some(),

@@ -3,7 +3,6 @@
 pub(crate) mod groups;
 pub(crate) mod join_tokens;
 pub(crate) mod node_operations;
-pub(crate) mod node_query;
 pub(crate) mod pending_joins;
 pub(crate) mod providers;
 mod reboot;

@@ -3,6 +3,7 @@
 pub(crate) mod audit;
 pub(crate) mod health;
 pub(crate) mod monitoring;
+mod route_stats;
 pub(crate) mod status;
 pub(crate) mod traffic;
 pub(crate) mod usage;

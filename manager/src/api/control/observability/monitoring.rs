@@ -186,7 +186,7 @@ impl ControlService {
         validate: fn(Report) -> Result<T, String>,
     ) -> Result<T, Status> {
         let (id, name) = find_worker(&self.state(), selector)?;
-        let report = self.query_worker(id, query).await.and_then(validate);
+        let report = self.context.query_worker(id, query).await.and_then(validate);
         report.map_err(|reason| {
             let reason: String = reason.chars().take(MAX_REASON_CHARS).collect();
             failed_precondition(
@@ -213,7 +213,7 @@ pub(crate) fn own_report(
             }],
             ..Default::default()
         })),
-        Some(Query::Usage(_) | Query::Fault(_)) | None => Err(check::invalid(
+        Some(Query::Usage(_) | Query::Sites(_) | Query::Fault(_)) | None => Err(check::invalid(
             "query",
             "a manager reports only its metrics and its logs",
         )),
@@ -252,7 +252,7 @@ fn validate_metrics(report: Report) -> Result<String, String> {
             "its metrics exceed {} bytes",
             limits::MAX_NODE_METRICS_BYTES
         )),
-        Report::Usage(_) | Report::DaemonLogs(_) | Report::Fault(_) => {
+        Report::Usage(_) | Report::DaemonLogs(_) | Report::Sites(_) | Report::Fault(_) => {
             Err("it sent a different report".to_owned())
         }
     }

@@ -15,12 +15,12 @@ use prost::Message as _;
 use tonic::Status;
 
 use crate::api::control::ControlService;
-use crate::api::control::nodes::node_query::MAX_CONCURRENT_QUERIES;
 use crate::api::control::object::{StateObject, find_if_named};
 use crate::api::control::workloads::egress;
 use crate::api::control::workloads::logs::LogQuery;
 use crate::auth::visibility::shows_all_stacks;
 use crate::queries;
+use crate::workers::node_query::MAX_CONCURRENT_QUERIES;
 use crate::workers::published::is_published;
 
 /// Maximum size of the entries of a response. A task chooses the length of its destinations and requests.
@@ -72,7 +72,7 @@ fn is_ready_worker(node: &Node) -> bool {
 
 /// Returns a node's counters, or the reason why they are unavailable.
 async fn query_node(query: LogQuery, workers: &ControlService) -> Result<Vec<TrafficStats>, String> {
-    let response = workers.first_response(query.node, &query.request).await;
+    let response = workers.context.first_response(query.node, &query.request).await;
     let response = response.map(|part| part.stats);
     response.map_err(|why| format!("node {}: {why}", query.node_name))
 }

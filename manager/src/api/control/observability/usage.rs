@@ -20,11 +20,11 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use self::totals::UsageTotals;
-use crate::api::control::nodes::node_query::MAX_CONCURRENT_QUERIES;
 use crate::api::control::object::{find, find_if_named};
 use crate::api::control::{ControlService, check};
 use crate::auth::visibility::shows_all_stacks;
 use crate::queries;
+use crate::workers::node_query::MAX_CONCURRENT_QUERIES;
 
 /// Time limit for the reports of all workers together.
 const COLLECTION_TIMEOUT: Duration = Duration::from_secs(4);
@@ -83,10 +83,10 @@ async fn query(
         task_ids: worker.tasks.keys().map(|id| id.to_vec()).collect(),
         history: worker.has_history(request),
     });
-    let report = timeout_at(deadline, service.query_worker(node, query)).await;
+    let report = timeout_at(deadline, service.context.query_worker(node, query)).await;
     match report.map_err(|_| "the worker did not respond in time")?? {
         Report::Usage(report) => Ok(report),
-        Report::Metrics(_) | Report::DaemonLogs(_) | Report::Fault(_) => {
+        Report::Metrics(_) | Report::DaemonLogs(_) | Report::Sites(_) | Report::Fault(_) => {
             Err("the worker sent another kind of report".into())
         }
     }

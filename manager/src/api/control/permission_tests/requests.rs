@@ -43,6 +43,7 @@ pub(super) async fn about_stack(
         Method::ControlExplain => call!(ExplainRequest { service: existing }),
         Method::ControlGetExposure => call!(GetExposureRequest { secret: existing }),
         Method::ControlGetTrafficStats => call!(GetTrafficStatsRequest { service: existing }),
+        Method::ControlGetRouteStats => call!(GetRouteStatsRequest { service: existing }),
         Method::ControlGetUsage => call!(GetUsageRequest { service: existing }),
         Method::ControlLogs => call!(LogsRequest { service: existing }),
         Method::ControlExec => exec(existing, String::new()),

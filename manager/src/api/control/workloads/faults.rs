@@ -19,11 +19,11 @@ use futures::{FutureExt as _, StreamExt as _, stream};
 use tonic::Status;
 
 use crate::api::control::change::cluster;
-use crate::api::control::nodes::node_query::MAX_CONCURRENT_QUERIES;
 use crate::api::control::object::{StateObject as _, find};
 use crate::api::control::{ControlService, check};
 use crate::auth::authz::Principal;
 use crate::status_error::failed_precondition;
+use crate::workers::node_query::MAX_CONCURRENT_QUERIES;
 
 /// Maximum length of a worker's error in a response.
 const MAX_ERROR_CHARS: usize = 300;
@@ -64,9 +64,9 @@ impl ControlService {
             return Err("the node is down".into());
         }
         let id = NodeId::try_from(&node.id[..]).map_err(|error| error.to_string())?;
-        match self.query_worker(id, Query::Fault(order)).await? {
+        match self.context.query_worker(id, Query::Fault(order)).await? {
             Report::Fault(report) => Ok(report),
-            Report::Usage(_) | Report::Metrics(_) | Report::DaemonLogs(_) => {
+            Report::Usage(_) | Report::Metrics(_) | Report::DaemonLogs(_) | Report::Sites(_) => {
                 Err("the worker sent another kind of report".into())
             }
         }

@@ -13,12 +13,12 @@ use bulkhead_platform::sync::lock;
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::wire::{
-    LogCursor, LogLine, LogRequest, LogUp, LogsRequest, LogsResponse, Node, ObjectRef, RelayLogsRequest,
-    Service, Task, TaskState,
+    LogCursor, LogLine, LogRequest, LogUp, LogsRequest, LogsResponse, Node, ObjectRef, Service, Task,
+    TaskState,
 };
 use bulkhead_proto::{Method, NodeId};
 use bulkhead_raft::state::State;
-use futures::stream::{BoxStream, FuturesUnordered, empty, iter, once, unfold};
+use futures::stream::{BoxStream, empty, iter, once, unfold};
 use futures::{StreamExt as _, TryStreamExt as _};
 use tokio::time::{sleep, timeout};
 use tonic::Status;
@@ -28,23 +28,18 @@ use crate::api::control::object::{StateObject as _, current_spec, find, find_if_
 use crate::api::control::{ControlService, check};
 use crate::auth::authz::Principal;
 use crate::auth::visibility;
-use crate::images::PeerManagerChannels as _;
 use crate::queries;
-use crate::replication::peers;
 use crate::workers::assignments::may_still_run;
 use crate::workers::execs::with_guard;
+use crate::workers::node_query::WORKER_UNREACHABLE;
 
 /// Minimum time between two searches for the new tasks of a followed service or stack.
 const NEW_TASK_INTERVAL: Duration = Duration::from_millis(250);
-/// Time limit for another manager to report whether it has the worker's session.
-const RELAY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Idle time after which a worker's stream is abandoned, unless the worker has responded and the log is being followed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before a followed log is requested again after its stream broke.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 
-/// The reason shown to a client when a task's log is unavailable because its worker cannot be reached.
-pub(crate) const WORKER_UNREACHABLE: &str = "the worker is not connected to any reachable manager";
 /// The reason shown to a client when a task's log has broken off.
 const CONNECTION_LOST: &str = "the connection to the worker was lost";
 
@@ -69,36 +64,12 @@ impl WorkerLogClient for ControlService {
         if let Some(parts) = local {
             return Some(parts.map(Ok).boxed());
         }
-        // Queries and traffic statistics are read at once.
-        let leases = if request.query.is_none() && !request.traffic_stats {
-            Some(
-                self.context
-                    .sessions
-                    .admit_relayed_log(&self.state(), &request.task_id)?,
-            )
-        } else {
-            None
-        };
-        // The managers are asked concurrently, so that one that does not respond delays nothing.
-        let relay = |(_, channel)| {
-            let request = RelayLogsRequest {
-                request: Some(request.clone()),
-                node_id: node.to_wire(),
-            };
-            async move { timeout(RELAY_TIMEOUT, peers::client(channel).relay_logs(request)).await }
-        };
-        let mut relays: FuturesUnordered<_> =
-            self.peers.for_relays().others().into_iter().map(relay).collect();
-        while let Some(response) = relays.next().await {
-            if let Ok(Ok(parts)) = response {
-                let Some((permit, memory)) = leases else {
-                    return Some(parts.into_inner().boxed());
-                };
-                let parts = parts.into_inner().map_ok(move |part| memory.admit(part));
-                return Some(with_guard(parts, permit));
-            }
-        }
-        None
+        let (permit, memory) = self
+            .context
+            .sessions
+            .admit_relayed_log(&self.state(), &request.task_id)?;
+        let parts = self.context.relay_request(node, request).await?;
+        Some(with_guard(parts.map_ok(move |part| memory.admit(part)), permit))
     }
 
     fn may_write(&self, task: &[u8]) -> bool {

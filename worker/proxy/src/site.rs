@@ -1,0 +1,3 @@
+//! The HTTPS ingress.
+
+pub(crate) mod metrics;
