@@ -8,6 +8,7 @@ pub(crate) mod key_ring_renewal;
 pub mod leader;
 pub mod orchestrator;
 pub(crate) mod raft_membership;
+pub(crate) mod response_monitor;
 pub(crate) mod root_validity;
 pub(crate) mod scheduler;
 pub(crate) mod volume_mover;

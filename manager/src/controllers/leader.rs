@@ -20,6 +20,7 @@ use bulkhead_proto::{NodeId, limits};
 use bulkhead_raft::state::State;
 use futures::StreamExt as _;
 use futures::stream::FuturesOrdered;
+use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
@@ -29,6 +30,7 @@ pub(crate) use maintenance::run_maintenance;
 pub use work_queue::WorkQueue;
 
 use crate::context::ManagerContext;
+use crate::controllers::response_monitor::{self, ResponseChecks};
 use crate::plan::{AtomicChangeSet, ControllerPlan};
 use crate::queries;
 use crate::replication::proposer::ProposeError;
@@ -68,12 +70,14 @@ pub async fn run(context: Arc<ManagerContext>, stop: CancellationToken) {
             );
             let context = &*context;
             let leader = LeaderLoop { context, term };
+            let checks = watch::Sender::default();
             // Liveness checks run concurrently with planning, so that a large pass does not delay them. This
             // returns only if the replica stops.
             tokio::select! {
                 biased; // keeps simulations deterministic
                 () = leader.run_liveness_loop() => {}
-                () = leader.run_planning_loop() => {}
+                () = leader.run_planning_loop(checks.subscribe()) => {}
+                () = response_monitor::run(context, &checks) => {}
             }
         };
         tokio::select! {
@@ -141,7 +145,7 @@ impl LeaderLoop<'_> {
         }
     }
 
-    async fn run_planning_loop(&self) {
+    async fn run_planning_loop(&self, mut checks: watch::Receiver<ResponseChecks>) {
         let mut applied = self.context.replica.applied();
         // The first pass scans the whole state, and must not block the new leader's heartbeats.
         let state = self.context.replica.state();
@@ -152,6 +156,9 @@ impl LeaderLoop<'_> {
         loop {
             let started = self.context.clock.monotonic();
             let span = reconcile_span("orchestration", Some(self.term));
+            if checks.borrow_and_update().has_changed() {
+                queue.set_response_checks(checks.borrow().clone());
+            }
             let passed = self.pass(&mut queue).instrument(span).await;
             let duration = self.context.clock.monotonic().saturating_sub(started);
             self.context.metrics.record_pass(duration);
@@ -170,6 +177,7 @@ impl LeaderLoop<'_> {
                 tokio::select! {
                     biased;
                     changed = applied.changed() => if changed.is_err() { return },
+                    Ok(()) = checks.changed() => checks.mark_changed(),
                     () = sleep(Duration::from_millis(wait).min(MAX_SLEEP)) => {}
                 }
             }

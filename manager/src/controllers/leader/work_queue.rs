@@ -17,6 +17,7 @@ use bulkhead_raft::state::{ChangedObject, ObjectKey, State, StateObject as _, cu
 
 use crate::controllers::orchestrator::update::{UpdateProgress, policy};
 use crate::controllers::orchestrator::{self, ReplicaSlotsToReconcile, addresses, deployment};
+use crate::controllers::response_monitor::ResponseChecks;
 use crate::controllers::scheduler::{self, SchedulerCache, is_equivalent_for_scheduling, needs_node};
 use crate::ownership::shared_with;
 use crate::plan::ControllerPlan;
@@ -48,6 +49,7 @@ pub struct WorkQueue {
     wake_times: BTreeMap<ObjectKey, i64>,
     /// The progress of the rolling updates, as of each service's last plan.
     updates: BTreeMap<ObjectKey, UpdateProgress>,
+    response_checks: ResponseChecks,
     next_sweep_ms: i64,
     /// The time at which to examine the deployments of stacks again, if one is in progress.
     next_deployment_ms: Option<i64>,
@@ -105,6 +107,12 @@ impl WorkQueue {
         }
     }
 
+    /// Replaces the checks of the updates' responses, and queues their services as if a deadline had passed.
+    pub(crate) fn set_response_checks(&mut self, checks: ResponseChecks) {
+        self.wake_times.extend(checks.keys().map(|service| (*service, 0)));
+        self.response_checks = checks;
+    }
+
     /// Reconciles the services that are marked as changed (dirty), and returns the changes to commit.
     pub fn plan(&mut self, now_ms: i64) -> ControllerPlan {
         for (service, _) in self.wake_times.extract_if(.., |_, at| *at <= now_ms) {
@@ -153,7 +161,9 @@ impl WorkQueue {
                 continue; // the service was deleted
             };
             are_addresses_due = are_addresses_due || addresses::is_waiting(&self.cache, service);
-            let mut service_plan = orchestrator::plan(&self.cache, service, &mut dirty, &mut progress, time);
+            let check = self.response_checks.get(&key);
+            let mut service_plan =
+                orchestrator::plan(&self.cache, service, &mut dirty, &mut progress, check, time);
             service_plan.append(orchestrator::one_off::plan(&self.cache, service, now_ms));
             service_plan.append(volumes::anonymous::plan_records(state, service));
             self.updates.extend(progress.map(|progress| (key, progress)));

@@ -20,7 +20,7 @@ use super::availability::{StopRule, closed_node, postponing_node};
 use super::cron::DueCronRuns;
 use super::desired_slots::DesiredReplicaSlots;
 use super::enforcer::PlacementRules;
-use super::update::{UpdateDecision, UpdateProgress};
+use super::update::{MonitorStatus, ResponseCheck, UpdateDecision, UpdateProgress};
 use super::{drain, one_off, outage, revision, service_removal, task, update};
 use crate::api::control::images::admission::check_restored_image;
 use crate::api::control::images::definitions::check_signed;
@@ -91,12 +91,13 @@ fn has_task_to_move(state: &State, slots: &Slots<'_>) -> bool {
 /// return, `dirty` holds the slots that did not fit in this plan.
 ///
 /// `progress` carries a rolling update from one pass to the next. Without it, the pass reads all slots of a
-/// service that is being updated.
+/// service that is being updated. `check` is the latest comparison of that update's responses.
 pub(crate) fn plan(
     cache: &SchedulerCache,
     service: &wire::Service,
     dirty: &mut ReplicaSlotsToReconcile,
     progress: &mut Option<UpdateProgress>,
+    check: Option<&ResponseCheck>,
     time: ObservedTime,
 ) -> ControllerPlan {
     let known = progress.take().filter(|_| dirty.from().is_none());
@@ -111,7 +112,7 @@ pub(crate) fn plan(
     if !plan.steps.is_empty() {
         return plan; // the slots stay dirty, and the next pass sees them with these changes
     }
-    let Some(pass) = ReconcilePass::new(cache, service, time.now_ms) else {
+    let Some(pass) = ReconcilePass::new(cache, service, check, time.now_ms) else {
         *dirty = ReplicaSlotsToReconcile::default(); // the service has no spec
         return plan;
     };
@@ -154,6 +155,7 @@ struct ReconcilePass<'a> {
     spec: &'a wire::ServiceSpec,
     /// The effective update policy.
     policy: wire::UpdatePolicy,
+    monitor: MonitorStatus<'a>,
     rules: PlacementRules<'a>,
     /// The spec versions that have the latest task template, once they were needed.
     up_to_date: OnceCell<BTreeSet<u64>>,
@@ -163,7 +165,12 @@ struct ReconcilePass<'a> {
 }
 
 impl<'a> ReconcilePass<'a> {
-    fn new(cache: &'a SchedulerCache, service: &'a wire::Service, now_ms: i64) -> Option<Self> {
+    fn new(
+        cache: &'a SchedulerCache,
+        service: &'a wire::Service,
+        check: Option<&'a ResponseCheck>,
+        now_ms: i64,
+    ) -> Option<Self> {
         let state = cache.state();
         let newest = service.versions.last()?;
         let settings = state.cluster().and_then(|cluster| cluster.settings.as_ref());
@@ -176,6 +183,7 @@ impl<'a> ReconcilePass<'a> {
             latest_version: newest.number,
             spec,
             policy: update::policy(service, spec),
+            monitor: MonitorStatus::of(service, check, now_ms),
             rules: PlacementRules::of(state, service),
             up_to_date: OnceCell::new(),
             now_ms,
@@ -319,9 +327,16 @@ impl<'a> ReconcilePass<'a> {
                 Some(NodeStatus::Suspect) => &[][..], // counts as in progress until the node is ready or down
                 Some(_) => continue,
             };
-            progress.observe(slot, tasks, self.spec, &self.policy, self.now_ms);
+            progress.observe(slot, tasks, self.spec, &self.policy, self.monitor.passed_until);
         }
-        let update = update::plan(self.service, &self.policy, desired.count(), progress, self.now_ms);
+        let update = update::plan(
+            self.service,
+            &self.policy,
+            desired.count(),
+            progress,
+            self.monitor,
+            self.now_ms,
+        );
         for &slot in &update.renew {
             if let Entry::Vacant(unread) = slots.entry(slot) {
                 unread.insert(self.cache.tasks_of(self.service, slot..=slot).collect());

@@ -7,4 +7,5 @@ mod converge;
 mod crowding;
 mod outages;
 mod planned_moves;
+mod responses;
 mod updates;

@@ -5,6 +5,9 @@
 //! until its new task has run unchanged for the monitor period. That period is measured from the task
 //! record's last write, which uses a manager's clock and never a worker's. While an update is paused, the
 //! other slots keep their current spec, also when they restart.
+//!
+//! The update of a service with routes also fails if its new tasks respond with more server errors. The module
+//! `response_monitor` checks that.
 
 mod progress;
 
@@ -14,7 +17,7 @@ use bulkhead_platform::environment::millis;
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{self, FailureAction, RestartCondition, TaskState, UpdatePolicy, UpdateState};
-use bulkhead_raft::state::State;
+use bulkhead_raft::state::{State, current_spec};
 
 use self::progress::SlotPhase;
 pub(crate) use self::progress::UpdateProgress;
@@ -43,6 +46,53 @@ pub(crate) fn policy(service: &wire::Service, spec: &wire::ServiceSpec) -> Updat
 /// Returns whether an update continues after failures.
 pub(super) fn continues_on_failure(policy: &UpdatePolicy) -> bool {
     policy.failure_action() == FailureAction::Continue
+}
+
+/// Returns whether the service has an unfinished update that depends on a [`ResponseCheck`]. A rollback does not, because there is
+/// no better version to return to.
+pub(crate) fn monitors_responses(service: &wire::Service) -> bool {
+    let is_forward = |status: &wire::UpdateStatus| !status.is_rollback && !status.is_requested_rollback;
+    crate::queries::is_update_in_progress(service)
+        && service.update.as_ref().is_some_and(is_forward)
+        && current_spec(service)
+            .is_some_and(|spec| !spec.ingress.is_empty() && !continues_on_failure(&policy(service, spec)))
+}
+
+/// The result of comparing the responses of an update's new tasks with those of its old ones.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct ResponseCheck {
+    /// The version that the update leads to.
+    pub(crate) spec_version: u64,
+    /// The check covers the responses up to this time, in Unix milliseconds.
+    pub(crate) started_at: i64,
+    /// Why the update must fail.
+    pub(crate) failure: Option<String>,
+}
+
+/// How far the new tasks of a service have been monitored.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct MonitorStatus<'a> {
+    /// The monitor periods that end by this time, in Unix milliseconds, are over.
+    pub(super) passed_until: i64,
+    failure: Option<&'a str>,
+}
+
+impl<'a> MonitorStatus<'a> {
+    pub(super) fn of(service: &wire::Service, check: Option<&'a ResponseCheck>, now_ms: i64) -> Self {
+        if !monitors_responses(service) {
+            return Self {
+                passed_until: now_ms,
+                failure: None,
+            };
+        }
+        let latest_version = service.versions.last().map(|version| version.number);
+        let check = check.filter(|check| Some(check.spec_version) == latest_version);
+        let passed = check.filter(|check| check.failure.is_none());
+        Self {
+            passed_until: passed.map_or(i64::MIN, |check| check.started_at.min(now_ms)),
+            failure: check.and_then(|check| check.failure.as_deref()),
+        }
+    }
 }
 
 /// Returns the status of an update that failed and cannot be rolled back.
@@ -108,6 +158,7 @@ pub(super) fn plan(
     policy: &UpdatePolicy,
     replicas: u32,
     progress: &UpdateProgress,
+    monitor: MonitorStatus<'_>,
     now_ms: i64,
 ) -> UpdateDecision {
     let mut update = UpdateDecision::default();
@@ -121,8 +172,8 @@ pub(super) fn plan(
             SlotPhase::Stopped => stopped.push(slot),
             SlotPhase::Moving => moving.push(slot),
             SlotPhase::Replacing => in_progress += 1,
-            SlotPhase::Monitored { settled_at, .. } if *settled_at > now_ms => {
-                wakes.push(*settled_at);
+            SlotPhase::Monitored { settled_at, .. } if *settled_at > monitor.passed_until => {
+                wakes.extend(Some(*settled_at).filter(|at| *at > now_ms)); // or else the next check ends the wait
                 in_progress += 1;
             }
             SlotPhase::Monitored { next_at, .. } => {
@@ -135,8 +186,12 @@ pub(super) fn plan(
     let tolerated = u64::from(policy.max_failure_permille) * u64::from(replicas);
     let continues = continues_on_failure(policy) || failures.len() as u64 * 1_000 <= tolerated;
     let before = service.update.clone().unwrap_or_default();
-    if let Some(reason) = failures.first().filter(|_| !continues) {
-        return after_failure((*reason).clone(), policy, &before, now_ms);
+    let failed_replica = failures
+        .first()
+        .filter(|_| !continues)
+        .map(|reason| reason.as_str());
+    if let Some(reason) = failed_replica.or(monitor.failure) {
+        return after_failure(reason.to_owned(), policy, &before, now_ms);
     }
     let mut outdated = stopped
         .into_iter()
@@ -186,7 +241,7 @@ fn after_failure(
 }
 
 /// Returns the time at which a running task will have stayed up for the update policy's monitor period.
-pub(super) fn monitor_deadline(running: &wire::Task, policy: &UpdatePolicy) -> i64 {
+pub(crate) fn monitor_deadline(running: &wire::Task, policy: &UpdatePolicy) -> i64 {
     let since = running.meta.as_ref().map_or(0, |meta| meta.updated_at);
     since.saturating_add(match policy.monitor_ms {
         0 => millis(limits::UPDATE_MONITOR),

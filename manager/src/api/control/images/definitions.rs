@@ -306,6 +306,7 @@ mod tests {
                 state.by_id::<Service>(&id).expect("stored"),
                 &mut ReplicaSlotsToReconcile::all(),
                 &mut None,
+                None,
                 ObservedTime::steady(NOW),
             );
             let mut services = plan

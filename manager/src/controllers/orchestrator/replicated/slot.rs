@@ -122,7 +122,11 @@ impl ReconcilePass<'_> {
             };
             return Some(task::reinstate(self.state, &staying, latest_task, self.now_ms));
         }
-        let is_needless = old.spec_version == latest_task.spec_version || self.is_up_to_date(old);
+        // Next to the old task, the replacement would keep answering half of the requests with errors.
+        let is_rejected =
+            self.is_paused() && latest_task.is_serving() && update::monitors_responses(self.service);
+        let is_needless =
+            is_rejected || old.spec_version == latest_task.spec_version || self.is_up_to_date(old);
         if !is_needless || self.eviction(old) != EvictionDecision::No {
             return None;
         }
@@ -296,6 +300,12 @@ impl ReconcilePass<'_> {
             };
             if cause.is_some_and(|cause| self.stop(latest_task, tasks, cause, step)) {
                 successors.clear();
+            }
+            let is_unchecked = self
+                .is_ready_at(latest_task)
+                .is_some_and(|at| at > self.monitor.passed_until && at <= self.now_ms);
+            if is_update && is_unchecked && !self.is_paused() {
+                successors.retain(|task| task.id != latest_task.id);
             }
         } else if failed && (predecessor_runs || self.is_paused()) {
             // The predecessor keeps serving, unless a start-first update continues on failure.

@@ -13,6 +13,7 @@ use prost::Message as _;
 use super::super::{outage, plan, revision, task};
 use crate::controllers::leader::{WorkQueue, pack};
 use crate::controllers::orchestrator::ReplicaSlotsToReconcile;
+use crate::controllers::orchestrator::update::ResponseCheck;
 use crate::controllers::scheduler::SchedulerCache;
 use crate::plan::{AtomicChangeSet, written};
 use crate::queries::spec_of;
@@ -37,6 +38,7 @@ pub(super) struct TestCluster {
     pub(super) reachable: BTreeSet<u8>,
     /// Whether every serving task must have a successor when it is stopped, because the test causes no exception.
     pub(super) requires_successors: bool,
+    check: Option<ResponseCheck>,
     created: BTreeSet<Vec<u8>>,
     /// The tasks that were ever allowed to start. Pending replacement tasks are excluded, because their ids
     /// may be reused.
@@ -54,6 +56,7 @@ impl TestCluster {
             queue: WorkQueue::default(),
             reachable: (1..=nodes).collect(),
             requires_successors: false,
+            check: None,
             created: BTreeSet::new(),
             released: BTreeSet::new(),
             spread: BTreeSet::new(),
@@ -159,6 +162,7 @@ impl TestCluster {
                 service,
                 &mut ReplicaSlotsToReconcile::all(),
                 &mut None,
+                self.check.as_ref(),
                 ObservedTime::steady(self.now_ms),
             )
         });
@@ -244,6 +248,18 @@ impl TestCluster {
         if let Ok(revised) = revision::revise(&service, spec, self.now_ms) {
             self.commit(|step| step.replace(revised));
         }
+    }
+
+    /// Gives the leader the result of a check of the service's responses.
+    pub(super) fn check_responses(&mut self, spec_version: u64, failure: Option<&str>) {
+        let check = ResponseCheck {
+            spec_version,
+            started_at: self.now_ms,
+            failure: failure.map(str::to_owned),
+        };
+        self.check = Some(check.clone());
+        self.queue
+            .set_response_checks([(ObjectKey::new(wire::Kind::Service, SERVICE), check)].into());
     }
 
     pub(super) fn change_node(&mut self, node: u8, change: impl FnOnce(&mut wire::Node)) {

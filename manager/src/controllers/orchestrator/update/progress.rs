@@ -5,11 +5,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bulkhead_proto::object::rollback_target;
 use bulkhead_proto::wire::{DesiredState, Service, ServiceSpec, Task, TaskState, UpdatePolicy};
 
 use super::super::restart::{self, RestartDecision};
 use super::super::{revision, task};
-use super::{delay_deadline, describe, has_failed, monitor_deadline};
+use super::{delay_deadline, describe, has_failed, monitor_deadline, monitors_responses};
 
 /// The phase of a slot (replica position) in its service's rolling update.
 #[derive(Debug, PartialEq)]
@@ -38,6 +39,8 @@ pub(crate) struct UpdateProgress {
     latest_version: u64,
     /// The spec versions that have the same task template as the latest one.
     up_to_date: BTreeSet<u64>,
+    /// If the update monitors responses: the version that it replaces, and when it began.
+    origin: Option<(u64, i64)>,
     queued: BTreeSet<u32>,
     /// The slots that are not queued, and that affect the update or may have a deadline.
     open: BTreeMap<u32, SlotPhase>,
@@ -46,26 +49,31 @@ pub(crate) struct UpdateProgress {
 impl UpdateProgress {
     /// Creates the progress of a service whose slots have not been observed yet.
     pub(crate) fn new(service: &Service) -> Self {
+        let replaced = rollback_target(service).filter(|_| monitors_responses(service));
         Self {
             latest_version: service.versions.last().map_or(0, |version| version.number),
             up_to_date: revision::up_to_date_versions(service),
+            origin: replaced
+                .zip(service.update.as_ref())
+                .map(|(version, update)| (version.number, update.since)),
             queued: BTreeSet::new(),
             open: BTreeMap::new(),
         }
     }
 
-    /// Records the phase of a slot with these tasks, which are ordered oldest first.
+    /// Records the phase of a slot with these tasks, which are ordered oldest first. The monitor periods that end
+    /// by `passed_until` are over.
     pub(crate) fn observe(
         &mut self,
         slot: u32,
         tasks: &[&Task],
         spec: &ServiceSpec,
         policy: &UpdatePolicy,
-        now_ms: i64,
+        passed_until: i64,
     ) {
         self.queued.remove(&slot);
         self.open.remove(&slot);
-        match self.phase_of(tasks, spec, policy, now_ms) {
+        match self.phase_of(tasks, spec, policy, passed_until) {
             SlotPhase::Queued => drop(self.queued.insert(slot)),
             SlotPhase::Done if !has_predecessor(tasks) => {}
             phase => drop(self.open.insert(slot, phase)),
@@ -85,7 +93,24 @@ impl UpdateProgress {
         self.queued.iter().copied()
     }
 
-    fn phase_of(&self, tasks: &[&Task], spec: &ServiceSpec, policy: &UpdatePolicy, now_ms: i64) -> SlotPhase {
+    /// Returns for how long a task of a failed attempt had run when the update was retried. Its monitor period begins again
+    /// then, because the same errors would otherwise pass the second time.
+    fn uptime_before_retry_ms(&self, task: &Task) -> i64 {
+        let retry = self
+            .origin
+            .filter(|(replaced, _)| (replaced + 1..self.latest_version).contains(&task.spec_version));
+        retry.zip(task.meta.as_ref()).map_or(0, |((_, since), meta)| {
+            since.saturating_sub(meta.updated_at).max(0)
+        })
+    }
+
+    fn phase_of(
+        &self,
+        tasks: &[&Task],
+        spec: &ServiceSpec,
+        policy: &UpdatePolicy,
+        passed_until: i64,
+    ) -> SlotPhase {
         let Some(latest_task) = tasks.last() else {
             return SlotPhase::Replacing;
         };
@@ -101,11 +126,12 @@ impl UpdateProgress {
         let is_running = !is_stopping && latest_task.state() == TaskState::Running;
         // After a rollback, tasks that were never replaced are up to date again.
         if is_running && self.up_to_date.contains(&latest_task.spec_version) {
+            let shift_ms = self.uptime_before_retry_ms(latest_task);
             let (settled_at, next_at) = (
-                monitor_deadline(latest_task, policy),
-                delay_deadline(latest_task, policy),
+                monitor_deadline(latest_task, policy).saturating_add(shift_ms),
+                delay_deadline(latest_task, policy).saturating_add(shift_ms),
             );
-            return if next_at > now_ms {
+            return if next_at > passed_until {
                 SlotPhase::Monitored { settled_at, next_at }
             } else {
                 SlotPhase::Done
