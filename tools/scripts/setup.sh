@@ -8,7 +8,7 @@
 # without starting Prometheus as a service. `applications` also updates the package index from which its images are built.
 # `deployments` and `wordpress` do the same for their suites. `programs` adds mmdebstrap, which builds the image of that suite.
 # `differential` adds musl for its suite.
-# `bench` adds the load generators and peers for `make bench`, without starting their services. Debian does not package Nomad.
+# `bench` adds the load generators and peers for `make bench`, without starting their services. Debian does not package Nomad and Traefik.
 set -eu
 
 fail() { printf 'setup: %s\n' "$1" >&2; exit 1; }
@@ -131,17 +131,18 @@ if [ "${1:-}" = dashboard ]; then
 fi
 if [ "${1:-}" = bench ] && [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; then # the benchmarks skip a missing tool
     PATH=$PATH:/usr/sbin:/sbin
-    for tool in iperf3:iperf3 wrk:wrk crun:crun ip:iproute2; do
+    for tool in iperf3:iperf3 wrk:wrk h2load:nghttp2-client crun:crun ip:iproute2; do
         command -v "${tool%:*}" >/dev/null || missing+=("${tool#*:}")
     done
-    if ! command -v haproxy >/dev/null; then
-        missing+=(haproxy)
+    for server in haproxy caddy; do
+        command -v "$server" >/dev/null && continue
+        missing+=("$server")
         # The package would start its service. That of iperf3 is disabled by default.
         if [ -d /run/systemd/system ]; then
-            systemctl mask haproxy.service
-            echo "setup: masked haproxy.service; to use it, run: systemctl unmask haproxy.service" >&2
+            systemctl mask "$server.service"
+            echo "setup: masked $server.service; to use it, run: systemctl unmask $server.service" >&2
         fi
-    fi
+    done
 fi
 [ ${#missing[@]} -eq 0 ] && exit 0
 

@@ -57,7 +57,7 @@ struct BenchArgs {
     /// Directory on the disk to measure [default: the temporary directory]
     #[arg(long = "dir", value_name = "DIR")]
     directory: Option<PathBuf>,
-    /// First three octets of the nodes' loopback addresses; etcd uses the next subnet
+    /// First three octets of the nodes' loopback addresses; etcd and a second cluster use the next subnet
     #[arg(long, value_name = "A.B.C", default_value = "127.83.0")]
     subnet: String,
     /// Compare the results with a run that --out saved, and fail if one is more than 1.25 times as bad

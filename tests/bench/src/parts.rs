@@ -12,6 +12,7 @@ mod failover;
 mod hand_over;
 mod idle;
 mod image;
+mod ingress;
 mod log_store;
 mod probe_task;
 mod proxy;
@@ -57,6 +58,8 @@ pub(crate) enum BenchmarkKind {
     Calls,
     /// Traffic between nodes and through a published port, compared with HAProxy
     Proxy,
+    /// HTTPS requests to a site, compared with Caddy, Traefik and HAProxy
+    Ingress,
     /// Loading a 200 MiB image, compared with Docker
     Image,
     /// Recovery from the loss of a worker
@@ -169,6 +172,7 @@ impl BenchmarkRun {
             BenchmarkKind::Tasks => Box::pin(tasks::measure(self)).await,
             BenchmarkKind::Calls => Box::pin(calls::measure(self)).await,
             BenchmarkKind::Proxy => Box::pin(proxy::measure(self)).await,
+            BenchmarkKind::Ingress => Box::pin(ingress::measure(self)).await,
             BenchmarkKind::Image => Box::pin(image::measure(self)).await,
             BenchmarkKind::Worker => Box::pin(worker::measure(self)).await,
             BenchmarkKind::Kill => Box::pin(failover::measure(self, LeaderFault::Kill)).await,

@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 pub(crate) enum Peer {
     #[serde(rename = "haproxy")]
     HaProxy,
+    Caddy,
+    Traefik,
     /// etcd with mutual TLS, for both clients and members.
     EtcdMtls,
     /// etcd without TLS.
@@ -25,6 +27,8 @@ impl Peer {
     pub(crate) fn executable(self) -> &'static str {
         match self {
             Self::HaProxy => "haproxy",
+            Self::Caddy => "caddy",
+            Self::Traefik => "traefik",
             Self::EtcdMtls | Self::Etcd => "etcd",
             Self::Crun => "crun",
             Self::Nomad => "nomad",
@@ -42,6 +46,8 @@ impl fmt::Display for Peer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::HaProxy => "HAProxy",
+            Self::Caddy => "Caddy",
+            Self::Traefik => "Traefik",
             Self::EtcdMtls => "etcd with mTLS",
             Self::Etcd => "etcd without TLS",
             Self::Crun => "crun",

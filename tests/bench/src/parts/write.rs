@@ -231,7 +231,7 @@ async fn start_etcd_clusters(bench: &BenchmarkRun) -> anyhow::Result<Vec<(Peer, 
 }
 
 /// Returns the subnet after `subnet`.
-fn next_subnet(subnet: &str) -> anyhow::Result<String> {
+pub(super) fn next_subnet(subnet: &str) -> anyhow::Result<String> {
     let (start, last) = subnet
         .rsplit_once('.')
         .context("--subnet must be the first three octets of an IPv4 address, such as 127.77.0")?;
