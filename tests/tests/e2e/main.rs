@@ -72,3 +72,4 @@ mod users;
 mod volume_export;
 mod volume_moves;
 mod volumes;
+mod webhook;
