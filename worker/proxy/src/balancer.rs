@@ -16,6 +16,15 @@ pub(crate) struct Backend {
     pub node_address: Option<SocketAddr>,
 }
 
+impl Backend {
+    /// Takes (is avoided, backend) pairs, and returns the backends that are not avoided, or all if there are none.
+    pub(crate) fn preferred(all: Vec<(bool, Self)>) -> Vec<Self> {
+        let all_avoided = all.iter().all(|(avoided, _)| *avoided);
+        let chosen = all.into_iter().filter(|(avoided, _)| all_avoided || !avoided);
+        chosen.map(|(_, backend)| backend).collect()
+    }
+}
+
 #[derive(Debug)]
 struct BackendReplica {
     backend: Backend,

@@ -18,6 +18,7 @@ use std::convert::Infallible;
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::AsFd;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -133,6 +134,25 @@ pub(crate) fn external_client(table: &RoutingTable, port: HostPort, address: IpA
     Client::new(&accounts).replaceable().at(address)
 }
 
+/// Returns the key under which the connection limiter accounts a client of port 80, or a client of port 443 until it has
+/// named a site. These connections together get the share of one stack.
+pub(crate) fn unrouted_client(port: HostPort, address: IpAddr) -> Client {
+    let accounts = [Account::Traffic("site handshakes"), Account::Port(port)];
+    Client::new(&accounts).replaceable().at(address)
+}
+
+/// Returns the key under which the connection limiter accounts an external client of a site of `owner`.
+pub(crate) fn site_client(owner: &Arc<str>, address: IpAddr) -> Client {
+    let accounts = [Account::Stack(owner.clone()), Account::Traffic("sites")];
+    Client::new(&accounts).replaceable().at(address)
+}
+
+/// Like [`stream_client`], for a stream in a site tunnel to the stack of the service `destination`.
+pub(crate) fn site_stream_client(source: &SpiffeIdPath, destination: &str, address: IpAddr) -> Client {
+    let peer = peer_client(source, destination);
+    peer.with(Account::Traffic("sites")).replaceable().at(address)
+}
+
 /// Returns the key under which the connection limiter accounts one kind of a local task's traffic.
 pub(crate) fn task_client(table: &RoutingTable, task: TaskId, traffic: &'static str) -> Client {
     let stack = stack_account(table.service_of(task));
@@ -220,7 +240,6 @@ pub(crate) fn limit_local_buffers(socket: &impl AsFd) -> io::Result<()> {
 pub(crate) mod testing {
     use super::*;
     use bulkhead_platform::net::limiter::ConnectionPermit;
-    use std::sync::Arc;
 
     /// Returns resource limits that are too large for any test to reach.
     pub(crate) fn large_budget() -> ProxyBudget {

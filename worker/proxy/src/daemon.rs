@@ -4,7 +4,7 @@
 //! The proxy holds the keys of this node's tasks, which it generates itself, and the keys for ingress TLS
 //! termination. It has no node key, no other secrets and no session with a manager.
 
-mod mesh_loop;
+pub(crate) mod mesh_loop;
 
 use crate::budget::ProxyBudget;
 use crate::forward_proxy::ForwardProxy;
@@ -14,6 +14,8 @@ use crate::ingress::{BindAddress, IngressProxy, backends_by_port};
 use crate::ipc::PortErrors;
 use crate::ipc::{IpcChannel, PendingRequest, WorkerClient};
 use crate::mesh::ServiceMesh;
+use crate::site::ports::{Scheme, SitePorts};
+use crate::site::table::SiteTable;
 use crate::threads::ForwardingThreads;
 use bulkhead_launcher_client::{LauncherClient, LauncherConnection, RuntimeError};
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
@@ -35,6 +37,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -117,6 +120,8 @@ async fn run_proxy(
         threads,
     );
     mesh.key_ring.send_replace(member.key_ring);
+    let sites = SiteTable::of_node(node, SitePorts::at(mesh_address.ip()));
+    mesh.sites.send_replace(Arc::new(sites));
     let (configured, started) = (CancellationToken::new(), CancellationToken::new());
     let mut state = ProxyState {
         configured: configured.clone(),
@@ -332,6 +337,7 @@ impl ProxyState {
     fn retest_ports(&mut self) -> bool {
         self.health
             .listen(self.member.health_address.parse().ok(), &self.ports.mesh);
+        self.ports.share_localhost();
         self.ports.close_broken_ports()
             || !self.port_errors.is_empty()
             || self.health.has_failed != self.is_health_port_closed
@@ -339,21 +345,9 @@ impl ProxyState {
 
     /// Opens and closes ports as configured, and returns those that could not be opened.
     fn update_ports(&mut self) -> PortErrors {
-        let mut wanted = backends_by_port(&self.config);
         let reserved = reserved_addresses(&self.member, &self.config);
-        let mut port_errors = take_reserved(&mut wanted, &reserved, self.ports.address);
-        port_errors.extend(self.ports.publish(&wanted));
-        let states = wanted.iter().map(|(bind, backends)| {
-            let state = if port_errors.contains_key(&bind.port) {
-                PortState::Closed
-            } else if backends.iter().any(|backend| backend.node_address.is_none()) {
-                PortState::LocalReplica
-            } else {
-                PortState::RemoteReplicas
-            };
-            (bind.port, state)
-        });
-        self.health.update(&self.config, states.collect());
+        let (port_errors, states) = open_ports(&mut self.ports, &self.config, &reserved);
+        self.health.update(&self.config, states);
         self.health
             .listen(self.member.health_address.parse().ok(), &self.ports.mesh);
         port_errors
@@ -384,6 +378,59 @@ impl ProxyState {
         };
         notify_worker(worker, From::FailedPorts(report)).await
     }
+}
+
+/// Opens the ports of the services and the sites, and closes all others. Returns the errors, and the states for the health
+/// check. The sites appear in both under their standard ports.
+pub(crate) fn open_ports(
+    ports: &mut IngressProxy,
+    config: &ProxyConfig,
+    reserved: &[SocketAddr],
+) -> (PortErrors, BTreeMap<HostPort, PortState>) {
+    let sites = ports.mesh.sites.borrow().clone();
+    let mut wanted = backends_by_port(config);
+    wanted.extend(
+        sites
+            .open_ports()
+            .map(|(_, port)| (BindAddress { port, ip: None }, Vec::new())),
+    );
+    let mut errors = take_reserved(&mut wanted, reserved, ports.address);
+    errors.extend(ports.publish(&wanted));
+    ports.share_localhost();
+    let state = |is_closed: bool, is_local: bool| match (is_closed, is_local) {
+        (true, _) => PortState::Closed,
+        (false, true) => PortState::LocalReplica,
+        (false, false) => PortState::RemoteReplicas,
+    };
+    let mut states = BTreeMap::new();
+    for (bind, backends) in wanted
+        .iter()
+        .filter(|(bind, _)| sites.scheme_of(bind.port).is_none())
+    {
+        let is_local = backends.iter().any(|backend| backend.node_address.is_none());
+        states.insert(bind.port, state(errors.contains_key(&bind.port), is_local));
+    }
+    // Port 80 only redirects, so it must not make a node healthy on its own.
+    let lacks_https = errors.contains_key(&sites.ports.port(Scheme::Https));
+    for (scheme, port) in sites.open_ports() {
+        let (standard, error) = (SitePorts::default().port(scheme), errors.remove(&port));
+        states.insert(
+            standard,
+            state(lacks_https || error.is_some(), sites.has_local_service()),
+        );
+        errors.extend(error.map(|reason| (standard, reason)));
+    }
+    // The managers prevent a lasting conflict only on the standard ports.
+    for scheme in Scheme::ALL {
+        let (port, standard) = (sites.ports.port(scheme), SitePorts::default().port(scheme));
+        if port != standard && !sites.is_empty() && sites.scheme_of(port).is_none() {
+            errors.insert(
+                standard,
+                format!("the sites need host port {port}, which a service publishes"),
+            );
+        }
+    }
+    (errors, states)
 }
 
 /// Answers a query about this proxy, or injects a fault. Returns `None` for a query that only the worker can answer.

@@ -3,6 +3,9 @@
 //!
 //! A host port belongs to one service on this node. The socket that connects to a replica is created in that
 //! task's network namespace, so the proxy never enters one.
+//!
+//! Ports 80 and 443 belong to the sites while there are any. That is decided for each connection, so a port passes between a
+//! service and the sites without closing.
 
 use crate::balancer::{Backend, LoadBalancer};
 use crate::budget;
@@ -13,6 +16,7 @@ use crate::inbound::connect::ExternalClient;
 use crate::ipc::PortErrors;
 use crate::mesh::{ServiceMesh, accept_loop};
 use crate::routing_table;
+use crate::site::{self, Payer};
 use crate::threads;
 use crate::tunnel::ConnectionOrigin;
 use crate::udp::{FlowTable, SharedUdpSocketClient, read_datagram};
@@ -24,7 +28,7 @@ use bulkhead_proto::wire::{ProxyConfig, PublishedPort};
 use rustix::net::sockopt;
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use tokio::io::Interest;
 use tokio::net::{TcpListener, UdpSocket};
@@ -76,6 +80,8 @@ pub(crate) struct IngressProxy {
     pub(crate) address: IpAddr,
     pub(crate) mesh: Arc<ServiceMesh>,
     ports: BTreeMap<BindAddress, PublishedPortListener>,
+    /// See [`Self::share_localhost`].
+    localhost_ports: BTreeMap<HostPort, PublishedPortListener>,
 }
 
 #[derive(Debug)]
@@ -94,6 +100,7 @@ impl IngressProxy {
             address,
             mesh,
             ports: BTreeMap::new(),
+            localhost_ports: BTreeMap::new(),
         }
     }
 
@@ -109,7 +116,7 @@ impl IngressProxy {
                     lock(&open.balancer).set(backends);
                     Ok(open)
                 }
-                None => self.open(bind, backends),
+                None => self.open(bind, self.address, backends),
             };
             match open {
                 Ok(open) => drop(self.ports.insert(bind, open)),
@@ -127,6 +134,24 @@ impl IngressProxy {
         failed
     }
 
+    /// Serves the sites on 127.0.0.1 too, while a single-machine cluster has a `.localhost` site. Clients resolve such a
+    /// name to that address, which no node has. The first node gets it, and the others keep trying in case that one stops.
+    pub(crate) fn share_localhost(&mut self) {
+        let sites = self.mesh.sites.borrow().clone();
+        if !self.address.is_loopback() || !sites.has_localhost_site() {
+            return self.localhost_ports.clear();
+        }
+        for (_, port) in sites.open_ports() {
+            if !self.localhost_ports.contains_key(&port) {
+                let Ok(open) = self.open(BindAddress { port, ip: None }, Ipv4Addr::LOCALHOST.into(), &[])
+                else {
+                    return;
+                };
+                self.localhost_ports.insert(port, open);
+            }
+        }
+    }
+
     /// Closes the TCP ports whose sockets no longer listen, so that the next call of [`Self::publish`] opens them again.
     /// Returns whether there were any.
     pub(crate) fn close_broken_ports(&mut self) -> bool {
@@ -137,8 +162,13 @@ impl IngressProxy {
         self.ports.len() < before
     }
 
-    fn open(&self, bind: BindAddress, backends: &[Backend]) -> io::Result<PublishedPortListener> {
-        let addresses = bind.socket_addresses(self.address);
+    fn open(
+        &self,
+        bind: BindAddress,
+        publish_address: IpAddr,
+        backends: &[Backend],
+    ) -> io::Result<PublishedPortListener> {
+        let addresses = bind.socket_addresses(publish_address);
         if addresses.is_empty() {
             return Err(io::ErrorKind::AddrNotAvailable.into());
         }
@@ -219,12 +249,9 @@ pub(crate) fn backends_by_port(config: &ProxyConfig) -> BTreeMap<BindAddress, Ve
             }
         }
     }
-    let chosen = |all: Vec<(bool, Backend)>| {
-        let all_avoided = all.iter().all(|(avoided, _)| *avoided);
-        let chosen = all.into_iter().filter(|(avoided, _)| all_avoided || !avoided);
-        chosen.map(|(_, backend)| backend).collect::<Vec<_>>()
-    };
-    let ports = ports.into_iter().map(|(port, (_, all))| (port, chosen(all)));
+    let ports = ports
+        .into_iter()
+        .map(|(port, (_, all))| (port, Backend::preferred(all)));
     ports.filter(|(_, backends)| !backends.is_empty()).collect()
 }
 
@@ -260,6 +287,7 @@ async fn serve(
     mesh: Arc<ServiceMesh>,
     closed: CancellationToken,
 ) {
+    let port = HostPort::new(at.port(), false);
     let mut connections = JoinSet::new();
     let serve = |client, from: SocketAddr, permit: Arc<ConnectionPermit>| {
         let (balancer, mesh) = (balancer.clone(), mesh.clone());
@@ -268,23 +296,29 @@ async fn serve(
                 return;
             };
             permit.watch_socket(&client); // the client can send data while it waits for a replica
-            let from = ConnectionOrigin::External(ExternalClient::new(from.ip(), at));
+            let (client, from) = (
+                WaitingClientConnection::Accepted(client),
+                ExternalClient::new(from.ip(), at),
+            );
+            let scheme = mesh.sites.borrow().scheme_of(port);
+            if let Some(scheme) = scheme {
+                if let Some(client) = client.accept(&permit).await {
+                    site::serve(client, scheme, from, Payer::Site, mesh, permit).await;
+                }
+                return;
+            }
             let _ = mesh
-                .proxy_tcp(
-                    WaitingClientConnection::Accepted(client),
-                    from,
-                    &balancer,
-                    &permit,
-                )
+                .proxy_tcp(client, ConnectionOrigin::External(from), &balancer, &permit)
                 .await; // on failure the client's connection was reset
         })
     };
-    let port = HostPort::new(at.port(), false);
     let account = |from: &SocketAddr| {
-        (
-            budget::external_client(&mesh.table(), port, from.ip()),
-            budget::CONNECTION,
-        )
+        let scheme = mesh.sites.borrow().scheme_of(port);
+        let client = match scheme {
+            Some(_) => budget::unrouted_client(port, from.ip()),
+            None => budget::external_client(&mesh.table(), port, from.ip()),
+        };
+        (client, budget::CONNECTION)
     };
     // Dropping the listener closes the port.
     let what = "a connection to a published port";
@@ -348,4 +382,4 @@ async fn serve_udp_port(
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -1,10 +1,12 @@
 //! The IPC channel between the worker and the proxy: length-prefixed protobuf messages on a Unix socket.
+//!
+//! A message can contain keys, so its buffer is not reused. Both processes zeroize the memory that they free.
 
 use bulkhead_launcher_client::into_async_stream;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::from_proxy::Message as FromProxy;
 use bulkhead_proto::wire::to_proxy::Message as ToProxy;
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use futures::{SinkExt as _, StreamExt as _};
 use prost::Message;
 use std::collections::BTreeMap;
@@ -37,12 +39,16 @@ impl<S: Message, R: Message + Default> IpcChannel<S, R> {
 
     /// Sends a message.
     pub async fn send(&mut self, message: &S) -> io::Result<()> {
-        self.0.send(Bytes::from(message.encode_to_vec())).await
+        self.0.send(Bytes::from(message.encode_to_vec())).await?;
+        *self.0.write_buffer_mut() = BytesMut::new();
+        Ok(())
     }
 
     /// Receives the next message, or fails if the peer has closed the channel. Cancel-safe.
     pub async fn recv(&mut self) -> io::Result<R> {
         let message = self.0.next().await.ok_or(io::ErrorKind::UnexpectedEof)??;
+        let unread = BytesMut::from(&self.0.read_buffer()[..]);
+        *self.0.read_buffer_mut() = unread;
         R::decode(message.freeze()).map_err(io::Error::other)
     }
 }

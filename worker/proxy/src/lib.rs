@@ -5,6 +5,7 @@
 //!
 //! A connection enters through `outbound` (from a local task) or `ingress` (from a published port). If its
 //! destination is on another node, it crosses a `tunnel`. It then reaches the destination task through `inbound`.
+//! `site` serves the HTTPS ingress.
 //! `mesh` holds the state that these modules share, and `daemon` applies the worker's configuration to it.
 //! Every connection counts against the `budget`, and is served by one of the forwarding `threads`.
 
@@ -49,3 +50,4 @@ pub use ipc::{IpcChannel, PortErrors};
 #[cfg(feature = "testing")]
 pub use outbound::testing::{ProbedDestination, RoutingProbe};
 pub use routing_table::{DISCOVERY_API, ServiceRoutes, Services, TaskRoutes, parse_services};
+pub use site::hello::client_hello_server_name;

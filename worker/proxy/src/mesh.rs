@@ -8,7 +8,7 @@
 
 pub(crate) mod discovery_cache;
 mod socket_pool;
-mod tunnel_pool;
+pub(crate) mod tunnel_pool;
 
 use crate::balancer::LoadBalancer;
 use crate::faults::TrafficFaults;
@@ -17,9 +17,11 @@ use crate::handover::HostListeningSockets;
 use crate::identity::WorkloadIdentityStore;
 use crate::ingress::BindAddress;
 use crate::ipc::WorkerClient;
-use crate::paths::PathMonitor;
+use crate::paths::{PathMonitor, PeerListener};
 use crate::routing_table::{ReplicaSelection, RoutingTable, VirtualIpDestination};
+use crate::site::key::erase_stack_copies;
 use crate::site::metrics::SiteMetrics;
+use crate::site::table::SiteTable;
 use crate::stats::TrafficCounters;
 use crate::threads::ForwardingThreads;
 use crate::tunnel::InboundTunnels;
@@ -30,8 +32,8 @@ use bulkhead_platform::net::limiter::{
 };
 use bulkhead_platform::sync::lock;
 use bulkhead_platform::sync::send_if_changed;
-use bulkhead_proto::ClusterId;
 use bulkhead_proto::wire::{ProxyConfig, TrafficStats};
+use bulkhead_proto::{ClusterId, NodeId};
 use discovery_cache::DiscoveryCache;
 use futures::future::join_all;
 use socket_pool::SocketPool;
@@ -40,8 +42,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::net::Listener;
+use tokio_util::sync::CancellationToken;
 use tunnel_pool::TunnelPool;
 
 /// Maximum time to wait for the launcher to report how much of each task's traffic the kernel has denied.
@@ -63,6 +66,10 @@ pub(crate) struct ServiceMesh {
     pub(crate) identities: Arc<WorkloadIdentityStore>,
     /// The current routing table.
     pub(crate) table: watch::Sender<Arc<RoutingTable>>,
+    /// The current site table.
+    pub(crate) sites: watch::Sender<Arc<SiteTable>>,
+    /// For each other node, the token that drains the connections to sites that it has forwarded to this one.
+    pub(crate) forwarder_drains: Mutex<BTreeMap<NodeId, CancellationToken>>,
     pub(crate) discovery: DiscoveryCache,
     /// The generation number of the managers' set of cluster keys. It changes when the managers get a new
     /// issuing CA for task certificates.
@@ -71,7 +78,7 @@ pub(crate) struct ServiceMesh {
     /// The load balancers of the published ports that are open on this node.
     pub(crate) published: Mutex<BTreeMap<BindAddress, Arc<Mutex<LoadBalancer>>>>,
     pub(crate) pool: TunnelPool,
-    pub(crate) paths: PathMonitor,
+    pub(crate) paths: Arc<PathMonitor>,
     pub(crate) inbound_tunnels: InboundTunnels,
     pub(crate) stats: TrafficCounters,
     pub(crate) site_metrics: SiteMetrics,
@@ -98,12 +105,14 @@ impl ServiceMesh {
             sockets: SocketPool::default(),
             identities: Arc::new(WorkloadIdentityStore::new(cluster, worker.clone())),
             table: watch::Sender::default(),
+            sites: watch::Sender::default(),
+            forwarder_drains: Mutex::default(),
             discovery: DiscoveryCache::new(worker),
             key_ring: watch::Sender::default(),
             balancers: Mutex::default(),
             published: Mutex::default(),
             pool: TunnelPool::default(),
-            paths: PathMonitor::default(),
+            paths: Arc::default(),
             inbound_tunnels: InboundTunnels::default(),
             stats: TrafficCounters::default(),
             site_metrics: SiteMetrics::default(),
@@ -116,12 +125,23 @@ impl ServiceMesh {
     pub(crate) fn update(&self, config: &ProxyConfig) {
         self.identities.set_restartable(&config.restartable_task_ids);
         let before = self.table();
-        let now = Arc::new(before.updated(config));
+        let sites = Arc::new(self.sites.borrow().updated(config, Instant::now()));
+        let mut now = before.updated(config);
+        now.has_sites = !sites.is_empty();
+        now.runs_sites = sites.has_local_service();
+        now.peers
+            .extend(sites.peers().map(|at| (at, PeerListener::Required)));
+        let site_ports = sites.open_ports().map(|(_, port)| port);
+        now.ingress_ports.extend(site_ports);
+        let now = Arc::new(now);
         let local_services = now.local_tasks.values().map(|routes| &routes.service);
         let services = now.services.keys().chain(local_services);
         self.stats.metrics.set_services(services.cloned().collect());
         self.site_metrics.update(config);
         send_if_changed(&self.table, now.clone());
+        if sites.has_dropped_key(&self.sites.send_replace(sites.clone())) {
+            erase_stack_copies(&self.threads);
+        }
         now.changed_policies(&before)
             .for_each(|service| self.stats.reset_audit_counts(service));
     }

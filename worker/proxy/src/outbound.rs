@@ -23,6 +23,8 @@ use crate::inbound::connect::{self, ExternalClient};
 use crate::mesh::ServiceMesh;
 use crate::raw_socket::RawSockets;
 use crate::routing_table::RoutingTable;
+use crate::site::ports::Scheme;
+use crate::site::{self, Payer};
 use crate::stats::{ConnectError, ServiceGraphEdge};
 use crate::tunnel::ConnectionOrigin;
 use crate::udp::{self, FlowTable, SharedUdpSocketClient};
@@ -53,6 +55,8 @@ const DNS: SocketAddrV4 = SocketAddrV4::new(DNS_SERVER, bulkhead_proto::dns::POR
 enum OutboundRoute {
     /// The traffic goes to a replica of a service, through the service's virtual address or a published port.
     Replicas(ConnectionOrigin, Arc<Mutex<LoadBalancer>>),
+    /// The connection goes to the sites of the cluster.
+    Sites(Scheme, ExternalClient),
     /// The traffic goes to an external destination, with this node's own address as its source.
     Egress(EgressTarget),
 }
@@ -157,6 +161,20 @@ impl LocalTask {
             Ok(OutboundRoute::Replicas(from, replicas)) => {
                 let proxied = mesh.proxy_tcp(client, from, &replicas, permit).await;
                 proxied.map_err(ConnectError::of_replica)
+            }
+            Ok(OutboundRoute::Sites(scheme, from)) => {
+                if let Some(client) = client.accept(permit).await {
+                    Box::pin(site::serve(
+                        client,
+                        scheme,
+                        from,
+                        Payer::Task,
+                        self.mesh.clone(),
+                        permit.clone(),
+                    ))
+                    .await;
+                }
+                Ok(())
             }
             Ok(OutboundRoute::Egress(target)) => {
                 Box::pin(self.proxy_egress(client, target, &edge, permit)).await
@@ -274,6 +292,14 @@ impl LocalTask {
         let EgressRoute::Published(bind) = target.route else {
             return Ok(OutboundRoute::Egress(target));
         };
+        if let Some(scheme) = self.mesh.sites.borrow().scheme_of(bind.port) {
+            // The address appears in forwarding headers, where an application might trust localhost.
+            let client = ExternalClient {
+                address: connect::ANONYMOUS_SOURCE.into(),
+                port: port.port(),
+            };
+            return Ok(OutboundRoute::Sites(scheme, client));
+        }
         let replicas = lock(&self.mesh.published).get(&bind).cloned();
         let replicas = replicas.ok_or(io::Error::from(io::ErrorKind::ConnectionRefused))?;
         // The task is an external client to that service. Like every client on this host, it has no visible address.
@@ -356,6 +382,7 @@ impl LocalTask {
         let (edge, route) = self.route(mesh.table(), to, true).await?;
         let edge = edge.with_request("UDP".into());
         let error = match route {
+            Ok(OutboundRoute::Sites(..)) => ConnectError::NOT_ALLOWED, // sites have only TCP ports
             Ok(OutboundRoute::Replicas(from, replicas)) => {
                 match mesh.proxy_udp(client, from, &replicas, &permit).await {
                     Ok(()) => return Ok(()),

@@ -373,6 +373,10 @@ pub(crate) struct RoutingTable {
     pub(crate) ingress_tasks: BTreeSet<TaskId>,
     /// The other nodes to which this node's tasks and published ports route.
     pub(crate) peers: Peers,
+    /// Whether the cluster has a site.
+    pub(crate) has_sites: bool,
+    /// Whether a task of a site is assigned to this node.
+    pub(crate) runs_sites: bool,
 }
 
 impl RoutingTable {
@@ -390,6 +394,7 @@ impl RoutingTable {
             // Only the health check uses these.
             availability: _,
             host_shutting_down: _,
+            site_certificates: _, // only the site table uses these
         } = config;
         let mut services = upstreams.as_ref().map(parse_services).unwrap_or_default();
         if is_injected(Bug::KeepsStaleEndpoints) {
@@ -406,6 +411,7 @@ impl RoutingTable {
                 // Only the listeners of published ports use these.
                 ready: _,
                 stopping: _,
+                route_ports: _, // only the site table uses these
             } = local;
             let task = TaskId::try_from(&task_id[..]).ok()?;
             let before = self.local_tasks.get(&task);
@@ -452,6 +458,9 @@ impl RoutingTable {
                 .filter(|task| !routes_by_task.contains_key(task))
                 .collect(),
             peers,
+            // The mesh derives these from the site table.
+            has_sites: false,
+            runs_sites: false,
             local_tasks: routes_by_task,
         }
     }
@@ -468,9 +477,9 @@ impl RoutingTable {
             .map_or("", |routes| routes.service.as_str())
     }
 
-    /// Returns whether a published port of this node routes to tasks on other nodes.
+    /// Returns whether external clients can pass between this node and others, for a published port or a site.
     pub(crate) fn has_remote_ingress(&self) -> bool {
-        !self.ingress_tasks.is_empty()
+        self.has_sites || !self.ingress_tasks.is_empty()
     }
 
     /// Returns whether a task is an endpoint of an upstream service or of a published port.

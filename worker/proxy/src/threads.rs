@@ -53,6 +53,10 @@ impl ForwardingThreads {
         }
     }
 
+    pub(crate) fn runtimes(&self) -> &[Handle] {
+        &self.runtimes
+    }
+
     /// Returns the runtimes in round-robin order.
     pub(crate) fn next_runtime(&self) -> &Handle {
         &self.runtimes[self.next.fetch_add(1, Ordering::Relaxed) % self.runtimes.len()]

@@ -3,11 +3,12 @@
 //!
 //! A handshake costs over a thousand times as much as a stream. Both ends authenticate as tasks, so a tunnel
 //! is never shared between pairs. Ingress traffic from published ports has a separate tunnel to each task and
-//! carries the client's address in a header.
+//! carries the client's address in a header. The traffic of `sites` has tunnels between the nodes themselves.
 
 mod peer;
 mod read_ahead;
 mod receiver;
+mod sites;
 mod stream;
 
 use crate::address;
@@ -16,17 +17,18 @@ use crate::inbound::application::ApplicationConnection;
 use crate::inbound::authorize::{InboundConnection, wait_for_table};
 use crate::inbound::connect::{ClientKind, ExternalClient};
 use crate::inbound::datagrams::ApplicationDatagrams;
+use crate::mesh::tunnel_pool::TunnelTarget;
 use crate::mesh::{ServiceMesh, accept_loop};
 use crate::routing_table::RoutingTable;
 use crate::threads;
-use bulkhead_identity::x509::workload::{self, SpiffeIdPath, WorkloadIdentity};
+use bulkhead_identity::x509::workload::{self, MeshServer, SpiffeIdPath, WorkloadIdentity};
 use bulkhead_platform::net::limiter::{Client, ConnectionPermit, RemotelyClosableStream, WatchedStream};
 use bulkhead_proto::limits::HANDSHAKE_TIMEOUT;
 use bulkhead_proto::mutants::{Bug, is_injected};
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::{TaskId, stack_name};
 use bytes::Bytes;
-use futures::future::Either;
+use futures::future::{BoxFuture, Either};
 use futures::{FutureExt as _, TryFutureExt as _};
 use h2::RecvStream;
 use h2::client::SendRequest;
@@ -36,6 +38,8 @@ use http::{HeaderMap, Method, Request, Response, StatusCode};
 use peer::{OutboundTunnel, TunnelPeer};
 use read_ahead::ReadAheadStream;
 use receiver::{StreamReceiver, buffer_during};
+use sites::InboundSiteTunnel;
+use std::future::pending;
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4};
 use std::pin::pin;
@@ -72,6 +76,9 @@ const MAX_SMALL_FRAME_BYTES: usize = 32 << 20;
 const MAX_HEADER_BYTES: u32 = 4 << 10;
 /// Maximum number of concurrent streams per pair of tasks.
 const MAX_STREAMS: u32 = 10_000;
+/// The number of recently reset streams that a site tunnel tolerates. Clients that leave, and offers that another node has
+/// won, reset many streams at once. With its defaults, h2 would close the tunnel of all other clients.
+const MAX_SITE_RESETS: usize = MAX_STREAMS as usize;
 /// A tunnel and its streams fail if the peer node does not respond for this long. Linux retransmits on a plain
 /// TCP connection for about as long.
 const PEER_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -160,14 +167,15 @@ impl ServiceMesh {
             ConnectionOrigin::Task { .. } => None,
         };
         let (status, stream) = self
-            .send_tunnel_request(from.source_task(), published_port, destination, at, request)
+            .send_tunnel_request(
+                from.source_task(),
+                published_port,
+                destination.into(),
+                at,
+                request,
+            )
             .await?;
-        match status {
-            StatusCode::OK => Ok(stream),
-            StatusCode::FORBIDDEN => Err(io::ErrorKind::PermissionDenied.into()),
-            StatusCode::SERVICE_UNAVAILABLE => Err(LAUNCHER_RESTARTING.into()),
-            _ => Err(io::ErrorKind::ConnectionRefused.into()),
-        }
+        stream_of(status, stream)
     }
 
     /// Returns whether a task on another node runs, and the local task `source` has a working tunnel to it. The request
@@ -179,21 +187,27 @@ impl ServiceMesh {
         at: SocketAddr,
     ) -> bool {
         let response = self
-            .send_tunnel_request(Some(source), None, destination, at, Request::connect("task"))
+            .send_tunnel_request(
+                Some(source),
+                None,
+                destination.into(),
+                at,
+                Request::connect("task"),
+            )
             .await;
         response.is_ok_and(|(status, _)| status == StatusCode::BAD_REQUEST)
     }
 
-    /// Sends a request for a local task or a published port, and opens its tunnel first if necessary.
+    /// Sends a request for a local task, a published port or a site, and opens its tunnel first if necessary.
     async fn send_tunnel_request(
         &self,
         source: Option<TaskId>,
         published_port: Option<HostPort>,
-        destination: TaskId,
+        destination: TunnelTarget,
         at: SocketAddr,
         request: http::request::Builder,
     ) -> io::Result<(StatusCode, TunnelStream)> {
-        let slot = self.pool.slot_for(source, destination);
+        let slot = self.pool.slot_for(source, destination.clone());
         let source_svid = self.identities.svid(source).ok_or(io::ErrorKind::NotConnected)?;
         let mut slot = slot.lock().await;
         let ready = match slot.take() {
@@ -205,10 +219,16 @@ impl ServiceMesh {
             Some(connection) => connection,
             None => {
                 let table = self.table();
-                let publisher = published_port.map_or("", |port| table.publisher(port));
+                let (server, publisher) = match &destination {
+                    TunnelTarget::Task(task) => (
+                        MeshServer::Task(*task),
+                        published_port.map_or("", |port| table.publisher(port)),
+                    ),
+                    TunnelTarget::Sites(node, owner) => (MeshServer::Ingress(*node), owner.as_str()),
+                };
                 let client = budget::tunnel_client(&source_svid.workload.path, publisher);
                 drop(table);
-                connect(self, &source_svid, client, destination, at).await?
+                connect(self, &source_svid, client, server, at).await?
             }
         };
         let request = request.body(()).map_err(io::Error::other)?;
@@ -224,11 +244,31 @@ impl ServiceMesh {
     }
 }
 
+/// Returns the status with which a node reports that it could not open a connection.
+fn status_of(error: io::ErrorKind) -> StatusCode {
+    match error {
+        io::ErrorKind::InvalidInput => StatusCode::BAD_REQUEST,
+        io::ErrorKind::PermissionDenied => StatusCode::FORBIDDEN,
+        LAUNCHER_RESTARTING => StatusCode::SERVICE_UNAVAILABLE,
+        _ => StatusCode::BAD_GATEWAY,
+    }
+}
+
+/// Returns the stream if the other node has accepted it, or else that node's error.
+fn stream_of(status: StatusCode, stream: TunnelStream) -> io::Result<TunnelStream> {
+    match status {
+        StatusCode::OK => Ok(stream),
+        StatusCode::FORBIDDEN => Err(io::ErrorKind::PermissionDenied.into()),
+        StatusCode::SERVICE_UNAVAILABLE => Err(LAUNCHER_RESTARTING.into()),
+        _ => Err(io::ErrorKind::ConnectionRefused.into()),
+    }
+}
+
 async fn connect(
     mesh: &ServiceMesh,
     source_svid: &workload::SpiffeCredentials,
     client: Client,
-    task: TaskId,
+    server: MeshServer,
     at: SocketAddr,
 ) -> io::Result<TunnelStreamOpener> {
     let permit = mesh
@@ -241,14 +281,18 @@ async fn connect(
         ReadAheadStream::new(WatchedStream::new(stream, &permit), &permit)
     };
     let (mut stream, tunnel) =
-        OutboundTunnel::dial(&mesh.identities, source_svid, task, at, read_ahead).await?;
+        OutboundTunnel::dial(&mesh.identities, source_svid, server, at, read_ahead).await?;
     stream.get_mut().1.set_buffer_limit(Some(TLS_SEND_BUFFER_BYTES));
     let stream = RemotelyClosableStream {
         stream: Box::new(stream),
         permit: permit.clone(),
     };
     let (window, windows) = window_sizes(&source_svid.workload.path);
-    let (send, mut connection) = h2::client::Builder::new()
+    let mut builder = h2::client::Builder::new();
+    if let MeshServer::Ingress(_) = server {
+        builder.max_concurrent_reset_streams(MAX_SITE_RESETS);
+    }
+    let (send, mut connection) = builder
         .initial_window_size(window)
         .initial_connection_window_size(windows)
         .max_frame_size(MAX_FRAME_SIZE)
@@ -262,7 +306,12 @@ async fn connect(
     // The tunnel closes when the peer closes it, or with its last stream after it has left the pool.
     let ended = |error| tracing::debug!(%error, "outbound tunnel closed");
     let pings = connection.ping_pong().expect("the connection is new");
-    let lost = wait_until_lost(mesh.table.subscribe(), task, pings);
+    let lost = match server {
+        MeshServer::Task(task) => wait_until_lost(mesh.table.subscribe(), task, pings).boxed(),
+        MeshServer::Ingress(_) => {
+            sites::ping_until_silent(permit.clone(), pings, mesh.paths.clone(), at).boxed()
+        }
+    };
     // The connection has its own async task, so that its traffic does not poll the other futures.
     let driver = AbortOnDropHandle::new(tokio::spawn(connection.unwrap_or_else(ended)));
     tokio::spawn(async move {
@@ -270,7 +319,7 @@ async fn connect(
             _ = driver => {}
             () = tunnel.peer.revoked() => {}
             never = tunnel.keep_renewing() => match never {},
-            () = lost => tracing::debug!(task.id = %task, "closed the tunnel to a removed task on an unreachable node"),
+            () = lost => tracing::debug!(?server, "closed a tunnel to an unreachable node"),
         }
     });
     let permit = Arc::downgrade(&permit);
@@ -326,7 +375,7 @@ pub(crate) async fn serve(listener: TcpListener, mesh: Arc<ServiceMesh>) {
     accept_loop(&mesh, listener, what, account, &mut JoinSet::new(), serve).await;
 }
 
-/// Serves one inbound tunnel, which connects one source to one task on this node.
+/// Serves one inbound tunnel, which connects one source to this node or to one of its tasks.
 async fn serve_tunnel(
     stream: TcpStream,
     mesh: Arc<ServiceMesh>,
@@ -348,26 +397,40 @@ async fn serve_tunnel(
     tls.set_buffer_limit(Some(TLS_SEND_BUFFER_BYTES));
     let peer = TunnelPeer::authenticate(tls, &mesh.identities)?;
     let mut caller = peer.identity();
-    let name = tls.server_name().and_then(|name| name.strip_suffix(".task"));
-    let destination: TaskId = name
-        .and_then(|id| id.parse().ok())
-        .ok_or(io::ErrorKind::InvalidData)?;
-    if let SpiffeIdPath::Application { service } = &caller.path {
+    let server = tls.server_name().and_then(MeshServer::named);
+    let server = server.ok_or(io::ErrorKind::InvalidData)?;
+    if let (SpiffeIdPath::Application { service }, MeshServer::Task(task)) = (&caller.path, server) {
         if !is_injected(Bug::AcceptsWorkloadCertificateAsTask) {
             let stack = stack_name::prefix(service);
             tracing::warn!(target: "audit", stack, %caller, "connection denied: Workload API certificates are not accepted by the mesh");
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         let service = service.clone();
-        let task = destination;
         caller.path = SpiffeIdPath::Task { service, task };
     }
+    let mut builder = h2::server::Builder::new();
     // If the limiter rejects the tunnel, the client tries another replica.
-    let client = budget::tunnel_client(&caller.path, mesh.table().service_of(destination));
-    permit.transfer(&mesh.limiter, client);
+    let (mut destination, gone, silent) = match server {
+        MeshServer::Task(task) => {
+            let client = budget::tunnel_client(&caller.path, mesh.table().service_of(task));
+            permit.transfer(&mesh.limiter, client);
+            let gone = wait_for_table(mesh.table.subscribe(), move |table| {
+                !table.local_tasks.contains_key(&task)
+            });
+            (Either::Left(task), gone.boxed(), pending().boxed())
+        }
+        MeshServer::Ingress(_) => {
+            builder
+                .max_concurrent_reset_streams(MAX_SITE_RESETS)
+                .max_pending_accept_reset_streams(MAX_SITE_RESETS);
+            let tunnel = InboundSiteTunnel::accept(&mesh, &caller.path, &permit)?;
+            let silent = sites::wait_until_silent(permit.clone(), || ());
+            (Either::Right(tunnel), pending().boxed(), silent.boxed())
+        }
+    };
     let caller = Arc::new(caller);
     let (window, windows) = window_sizes(&caller.path);
-    let handshake = h2::server::Builder::new()
+    let handshake = builder
         .initial_window_size(window)
         .initial_connection_window_size(windows)
         .max_frame_size(MAX_FRAME_SIZE)
@@ -379,20 +442,22 @@ async fn serve_tunnel(
     let mut connection = timeout(HANDSHAKE_TIMEOUT, handshake)
         .await?
         .map_err(io::Error::other)?;
-    let tunnel = mesh.inbound_tunnels.register(destination, peer);
+    let tunnel = mesh.inbound_tunnels.register(server, peer);
     // The two rare events have their own async tasks, so that the tunnel's traffic does not poll them.
     let peer = tunnel.peer.clone();
-    let mut revoked = AbortOnDropHandle::new(tokio::spawn(async move { peer.revoked().await }));
+    let mut lost = AbortOnDropHandle::new(tokio::spawn(async move {
+        tokio::select! {
+            () = peer.revoked() => {}
+            () = silent => {}
+        }
+    }));
     let mut streams = JoinSet::new();
-    let gone = wait_for_table(mesh.table.subscribe(), move |table| {
-        !table.local_tasks.contains_key(&destination)
-    });
     let over = mesh.listeners.draining.clone().run_until_cancelled_owned(gone);
     let mut over = AbortOnDropHandle::new(tokio::spawn(over)).fuse();
     let end = loop {
         tokio::select! {
             biased;
-            _ = &mut revoked => {
+            _ = &mut lost => {
                 drop(connection); // fails all of its streams
                 let _ = timeout(RESET_TIMEOUT, async { while streams.join_next().await.is_some() {} }).await;
                 return Ok(());
@@ -405,14 +470,13 @@ async fn serve_tunnel(
                 Some(Ok((request, mut respond))) => match tunnel.serve_renewal(&request) {
                     Some(response) => drop(respond.send_response(response, true)),
                     None => {
-                        let client = budget::stream_client(&mesh.table(), &caller.path, destination, header(request.headers(), CLIENT_HEADER));
-                        let Some(stream) = mesh.limiter.admit(client, budget::TUNNEL_STREAM) else {
-                            respond.send_reset(h2::Reason::REFUSED_STREAM);
-                            continue;
+                        let serving = match &mut destination {
+                            Either::Left(task) => admit_stream(request, respond, &caller, *task, &mesh, &permit),
+                            Either::Right(sites) => sites.serve(request, respond),
                         };
-                        let permits = TunnelStreamPermits { stream: stream.clone(), tunnel: permit.clone() };
-                        let serving = serve_stream(request, respond, caller.clone(), destination, mesh.clone(), permits);
-                        streams.spawn(stream.run_until_closed(serving));
+                        if let Some(serving) = serving {
+                            streams.spawn(serving);
+                        }
                     }
                 },
             },
@@ -435,6 +499,36 @@ struct TunnelStreamPermits {
     tunnel: Arc<ConnectionPermit>,
 }
 
+/// Returns the future that serves a stream to a task on this node, unless the limiter refuses the stream.
+fn admit_stream(
+    request: Request<RecvStream>,
+    mut respond: SendResponse<Bytes>,
+    caller: &Arc<WorkloadIdentity>,
+    destination: TaskId,
+    mesh: &Arc<ServiceMesh>,
+    tunnel: &Arc<ConnectionPermit>,
+) -> Option<BoxFuture<'static, ()>> {
+    let external = header(request.headers(), CLIENT_HEADER);
+    let client = budget::stream_client(&mesh.table(), &caller.path, destination, external);
+    let Some(stream) = mesh.limiter.admit(client, budget::TUNNEL_STREAM) else {
+        respond.send_reset(h2::Reason::REFUSED_STREAM);
+        return None;
+    };
+    let permits = TunnelStreamPermits {
+        stream: stream.clone(),
+        tunnel: tunnel.clone(),
+    };
+    let serving = serve_stream(
+        request,
+        respond,
+        caller.clone(),
+        destination,
+        mesh.clone(),
+        permits,
+    );
+    Some(stream.run_until_closed(serving).boxed())
+}
+
 /// Serves one CONNECT stream to a task on this node.
 async fn serve_stream(
     request: Request<RecvStream>,
@@ -454,7 +548,6 @@ async fn serve_stream(
     let mut response = Response::new(());
     *response.status_mut() = match inbound.as_ref().err().map(io::Error::kind) {
         None => StatusCode::OK,
-        Some(io::ErrorKind::InvalidInput) => StatusCode::BAD_REQUEST,
         Some(io::ErrorKind::PermissionDenied) => {
             let port = request.uri.port_u16();
             let table = mesh.table();
@@ -466,8 +559,7 @@ async fn serve_stream(
             tracing::warn!(target: "audit", stack, caller = %caller, task.id = %destination, port, "connection denied by the destination service's policy");
             StatusCode::FORBIDDEN
         }
-        Some(LAUNCHER_RESTARTING) => StatusCode::SERVICE_UNAVAILABLE,
-        Some(_) => StatusCode::BAD_GATEWAY,
+        Some(error) => status_of(error),
     };
     let (Ok(send), Ok(inbound)) = (respond.send_response(response, inbound.is_err()), inbound) else {
         return; // the connection failed, or the client is gone
@@ -526,6 +618,19 @@ async fn open_inbound(
             mesh.open_inbound(service, client, destination, port).await?,
         ));
     }
+    open_unless_restarting(mesh, service, client, destination, port)
+        .await
+        .map(Either::Left)
+}
+
+/// Connects to a local task for another node. Fails with [`LAUNCHER_RESTARTING`] instead of waiting for the launcher.
+async fn open_unless_restarting(
+    mesh: &ServiceMesh,
+    service: Option<&str>,
+    client: ClientKind,
+    destination: TaskId,
+    port: u16,
+) -> io::Result<InboundConnection<ApplicationConnection>> {
     // After this timeout the client has moved on to another replica.
     let inbound = timeout(
         CONNECT_TIMEOUT,
@@ -535,12 +640,12 @@ async fn open_inbound(
     let restarting = async {
         sleep(CONNECT_TIMEOUT / 4).await;
         if !mesh.runtime.is_disconnected() {
-            std::future::pending().await
+            pending().await
         }
     };
     tokio::select! {
         biased;
-        inbound = inbound => inbound?.map(Either::Left),
+        inbound = inbound => inbound?,
         () = restarting => Err(LAUNCHER_RESTARTING.into()),
     }
 }

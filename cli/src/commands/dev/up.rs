@@ -16,6 +16,8 @@ use bulkhead_local_cluster::layout::{
 use bulkhead_local_cluster::loopback::group::cgroup2_mount_point;
 use bulkhead_local_cluster::loopback::unit;
 use bulkhead_local_cluster::netns::DevNetwork;
+use bulkhead_proto::ingress::HTTP_PORT;
+use bulkhead_proto::limits::{ROOTLESS_HTTP_PORT, ROOTLESS_HTTPS_PORT};
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::{JoinProgress, JoinRequest, Role, StepState};
 use clap::Args;
@@ -185,6 +187,12 @@ pub(super) async fn run(
         app.info("without root, workers have these limitations:");
         for fallback in node::fallbacks(app, &worker.name).await? {
             app.info(&format!("  {fallback}"));
+        }
+        let bound = TcpListener::bind((worker.address, HTTP_PORT)).map(drop);
+        if bound.is_err_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied) {
+            app.info(&format!(
+                "  sites use the ports {ROOTLESS_HTTPS_PORT} and {ROOTLESS_HTTP_PORT} instead of 443 and 80"
+            ));
         }
     }
     nodes::status(directory, &crate::output::FilterArgs::default(), app).await

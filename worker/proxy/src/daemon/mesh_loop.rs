@@ -4,6 +4,7 @@
 use crate::host_socket::bind_addresses;
 use crate::identity::{SourceTask, VALIDITY_CHECK_INTERVAL};
 use crate::mesh::ServiceMesh;
+use crate::mesh::tunnel_pool::TunnelTarget;
 use crate::outbound::LocalTask;
 use crate::paths;
 use crate::routing_table::RoutingTable;
@@ -67,7 +68,9 @@ pub(super) async fn run(mesh: Arc<ServiceMesh>, node: NodeId, listen_address: So
                 retry = true;
             }
         }
-        if !unbound.is_empty() && now.local_tasks.values().any(|routes| now.accepts_inbound(routes)) {
+        let accepts_tunnels =
+            now.runs_sites || now.local_tasks.values().any(|routes| now.accepts_inbound(routes));
+        if !unbound.is_empty() && accepts_tunnels {
             unbound.retain(|&address| match mesh.listeners.bind_tcp(address) {
                 Ok((listener, registration)) => {
                     tokio::spawn(tunnel::serve(listener, mesh.clone()));
@@ -108,7 +111,7 @@ pub(super) async fn run(mesh: Arc<ServiceMesh>, node: NodeId, listen_address: So
 }
 
 /// Returns the identities that need an mTLS certificate. Each task that opens or accepts mesh connections
-/// needs one. The node itself needs one if it forwards traffic from its published ports to other nodes.
+/// needs one. The node itself needs one if it forwards traffic from its published ports to other nodes, or a site exists.
 fn required_identities(table: &RoutingTable, node: NodeId) -> BTreeMap<SourceTask, workload::SpiffeIdPath> {
     let local_tasks = table.local_tasks.iter();
     let mesh_tasks =
@@ -143,15 +146,16 @@ async fn apply_table(
     outbound.retain(|task, caller| table.local_tasks.contains_key(task) && !caller.serving.is_finished());
     mesh.sockets.retain(|task| table.local_tasks.contains_key(&task));
     let services = &table.services;
-    mesh.pool.retain(|caller, destination| match caller {
-        Some(caller) => {
-            table.local_tasks.contains_key(&caller)
-                && services
-                    .values()
-                    .any(|service| service.tasks.contains_key(&destination))
-        }
-        None => table.has_remote_ingress(),
-    });
+    mesh.pool
+        .retain(|caller, destination| match (caller, destination) {
+            (Some(caller), TunnelTarget::Task(destination)) => {
+                table.local_tasks.contains_key(&caller)
+                    && services
+                        .values()
+                        .any(|service| service.tasks.contains_key(destination))
+            }
+            (None, _) | (_, TunnelTarget::Sites(..)) => table.has_remote_ingress(),
+        });
     lock(&mesh.balancers).retain(|name, _| services.contains_key(name));
     for (name, destination) in services {
         let tasks = destination
@@ -204,7 +208,7 @@ async fn apply_table(
 }
 
 /// Requests the certificates of this node's tasks, and retries until a manager responds.
-pub(super) async fn obtain_certificates(mesh: &ServiceMesh, node: NodeId) {
+pub(crate) async fn obtain_certificates(mesh: &ServiceMesh, node: NodeId) {
     loop {
         let wanted = required_identities(&mesh.table(), node);
         match mesh.identities.reconcile(wanted).await {

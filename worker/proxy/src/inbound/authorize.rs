@@ -229,7 +229,10 @@ impl ServiceMesh {
         }
         let site = match client {
             ClientKind::External { port, .. } if !S::UDP => table.ingress_cert(destination_task, port)?,
-            ClientKind::External { .. } | ClientKind::HealthCheck | ClientKind::Task(_) => None,
+            ClientKind::External { .. }
+            | ClientKind::Site(_)
+            | ClientKind::HealthCheck
+            | ClientKind::Task(_) => None,
         };
         drop(table); // the application decides how long it takes to accept the connection
         let server = S::open(self, destination_task, port, client, access).await;

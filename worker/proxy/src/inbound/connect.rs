@@ -30,7 +30,7 @@ const MAX_READ_BYTES: usize = 128 << 10;
 
 /// Source address for a client whose address must be hidden. It is never assigned to a task. The task's own
 /// address is unsuitable, because applications may trust it.
-const ANONYMOUS_SOURCE: Ipv4Addr = Ipv4Addr::new(10, 71, 255, 254);
+pub(crate) const ANONYMOUS_SOURCE: Ipv4Addr = Ipv4Addr::new(10, 71, 255, 254);
 /// The source address for a client whose address must be hidden, used instead of [`ANONYMOUS_SOURCE`] if the task is
 /// outside the mesh.
 const ANONYMOUS_LOOPBACK_SOURCE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 2);
@@ -48,6 +48,8 @@ pub enum ClientKind {
         /// The published port.
         port: u16,
     },
+    /// An external client of a site, with the source address that the application sees. Its TLS has already ended.
+    Site(Option<IpAddr>),
     /// Another task, with its virtual address.
     Task(Ipv4Addr),
 }
@@ -108,7 +110,8 @@ fn candidate_addresses(task_address: Ipv4Addr, client: ClientKind) -> Vec<Addres
         ClientKind::External {
             source_address: visible_address,
             ..
-        } => {
+        }
+        | ClientKind::Site(visible_address) => {
             let v4 = visible_address
                 .filter(IpAddr::is_ipv4)
                 .unwrap_or(ANONYMOUS_SOURCE.into());
@@ -192,7 +195,9 @@ pub async fn connect<F: Future<Output = io::Result<OwnedFd>>>(
             // A port that listens only on localhost is not meant for other tasks.
             ClientKind::Task(_) => !pair.1.is_loopback() || !task_address_refused,
             // Outside the mesh, a reply would have no route back.
-            ClientKind::External { .. } => pair.1 != IpAddr::V6(Ipv6Addr::LOCALHOST) || has_ipv6_routes,
+            ClientKind::External { .. } | ClientKind::Site(_) => {
+                pair.1 != IpAddr::V6(Ipv6Addr::LOCALHOST) || has_ipv6_routes
+            }
         };
         if !is_open {
             continue;

@@ -63,7 +63,7 @@ impl TaskSocket for ApplicationDatagrams {
         };
         let from: Option<IpAddr> = match client {
             ClientKind::HealthCheck => Some(address::of_task(task).into()),
-            ClientKind::External { source_address, .. } => source_address,
+            ClientKind::External { source_address, .. } | ClientKind::Site(source_address) => source_address,
             ClientKind::Task(address) => Some(address.into()),
         };
         let mut over_ipv4 = from.filter(IpAddr::is_ipv6).map(|_| connect(None));

@@ -7,7 +7,6 @@ use bulkhead_launcher_protocol::message::{LauncherReply, Request};
 use bulkhead_proto::ClusterId;
 use bulkhead_proto::wire::{ProxyTask, Published, PublishedService, ServiceSpec, TaskEndpoint};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
-use std::net::Ipv4Addr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::net::UdpSocket;
@@ -20,7 +19,8 @@ fn proxy() -> IngressProxy {
     proxy_with_budget(budget::testing::large_budget())
 }
 
-fn proxy_with_budget(budget: budget::ProxyBudget) -> IngressProxy {
+/// Returns a launcher whose tasks are in this host's network namespace.
+pub(crate) fn host_launcher() -> bulkhead_launcher_client::LauncherClient {
     let launcher = LauncherConnection::in_process(|mut calls, _events| async move {
         while let Some(call) = calls.recv().await {
             let Request::Sockets { count, datagrams, .. } = call.request else {
@@ -40,6 +40,10 @@ fn proxy_with_budget(budget: budget::ProxyBudget) -> IngressProxy {
         Ok(())
     });
     tokio::spawn(launcher.driver);
+    launcher.runtime
+}
+
+fn proxy_with_budget(budget: budget::ProxyBudget) -> IngressProxy {
     let task_routes = TaskRoutes::new("web", &ServiceSpec::default(), &Default::default());
     let table = Arc::new(RoutingTable {
         local_tasks: [(task(1), task_routes.clone()), (task(2), task_routes)].into(),
@@ -47,7 +51,7 @@ fn proxy_with_budget(budget: budget::ProxyBudget) -> IngressProxy {
     });
     let cluster = ClusterId::from_bytes([5; 16]);
     let calls = ServiceMesh::new(
-        launcher.runtime,
+        host_launcher(),
         cluster,
         WorkerClient::new().0,
         ForwardProxy::default(),

@@ -79,7 +79,8 @@ impl LocalTask {
                 }
                 result => result.is_ok(),
             },
-            Ok(OutboundRoute::Replicas(ConnectionOrigin::External(_), _)) | Err(ConnectError::Denied(_)) => {
+            Ok(OutboundRoute::Replicas(ConnectionOrigin::External(_), _) | OutboundRoute::Sites(..))
+            | Err(ConnectError::Denied(_)) => {
                 return Err(Unreachable::Prohibited);
             }
             Err(ConnectError::Failed(_)) => false,

@@ -42,7 +42,7 @@ fn is_certificate_rejection(error: &io::Error) -> bool {
 }
 
 /// An established connection to a replica.
-enum BackendConnection<S> {
+pub(crate) enum BackendConnection<S> {
     /// The replica runs on this node.
     Local(InboundConnection<S>),
     /// The replica runs on another node.

@@ -9,10 +9,11 @@ use crate::identity::{SourceTask, WorkloadIdentityStore};
 use crate::peer_trust::{MeshCertificate, TrustedMeshPeers};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use bulkhead_identity::x509::workload::{self, SpiffeCredentials, SpiffeIdPath, WorkloadIdentity};
+use bulkhead_identity::x509::workload::{
+    self, MeshServer, SpiffeCredentials, SpiffeIdPath, WorkloadIdentity,
+};
 use bulkhead_platform::net::DuplexIo;
 use bulkhead_platform::sync::lock;
-use bulkhead_proto::TaskId;
 use bulkhead_proto::limits::HANDSHAKE_TIMEOUT;
 use http::{Request, Response, StatusCode};
 use std::collections::BTreeMap;
@@ -112,17 +113,17 @@ pub(super) struct OutboundTunnel {
     /// The certificate that this end most recently presented to the server.
     own: MeshCertificate,
     identities: Arc<WorkloadIdentityStore>,
-    destination: TaskId,
+    destination: MeshServer,
     at: SocketAddr,
 }
 
 impl OutboundTunnel {
-    /// Opens an mTLS connection to the task `destination`, whose node listens at `at`. `wrap` adapts the TCP
+    /// Opens an mTLS connection to `destination`, whose node listens at `at`. `wrap` adapts the TCP
     /// connection below TLS.
     pub(super) async fn dial<S: DuplexIo>(
         identities: &Arc<WorkloadIdentityStore>,
         source: &SpiffeCredentials,
-        destination: TaskId,
+        destination: MeshServer,
         at: SocketAddr,
         wrap: impl FnOnce(TcpStream) -> S,
     ) -> io::Result<(TlsStream<S>, Self)> {
@@ -163,7 +164,7 @@ impl OutboundTunnel {
             match renewed.unwrap_or_else(|elapsed| Err(elapsed.into())) {
                 Ok(renewed) => own = renewed,
                 Err(error) => {
-                    tracing::debug!(task.id = %self.destination, %error, "could not renew a tunnel")
+                    tracing::debug!(server = ?self.destination, %error, "could not renew a tunnel")
                 }
             }
             sleep(RENEW_RETRY_DELAY).await;
@@ -197,15 +198,15 @@ impl OutboundTunnel {
     }
 }
 
-/// The authenticated clients of this node's inbound tunnels, by destination task and by the tunnel's shared
+/// The authenticated clients of this node's inbound tunnels, by destination and by the tunnel's shared
 /// secret.
 #[derive(Default)]
-pub(crate) struct InboundTunnels(Mutex<BTreeMap<(TaskId, String), Arc<TunnelPeer>>>);
+pub(crate) struct InboundTunnels(Mutex<BTreeMap<(MeshServer, String), Arc<TunnelPeer>>>);
 
 impl InboundTunnels {
     /// Registers an inbound tunnel, so that its client can later present a new certificate for it. The
     /// registration ends when the returned value is dropped.
-    pub(super) fn register(&self, destination: TaskId, peer: TunnelPeer) -> InboundTunnel<'_> {
+    pub(super) fn register(&self, destination: MeshServer, peer: TunnelPeer) -> InboundTunnel<'_> {
         let peer = Arc::new(peer);
         lock(&self.0).insert((destination, peer.secret.clone()), peer.clone());
         InboundTunnel {
@@ -219,7 +220,7 @@ impl InboundTunnels {
 /// The server's end of a tunnel.
 pub(super) struct InboundTunnel<'a> {
     pub(super) peer: Arc<TunnelPeer>,
-    destination: TaskId,
+    destination: MeshServer,
     tunnels: &'a InboundTunnels,
 }
 

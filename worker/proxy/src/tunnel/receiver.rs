@@ -52,6 +52,8 @@ pub(super) struct StreamReceiver {
     is_reader_waiting: bool,
     /// Whether a read has found no data since the last call of [`Self::drain_frames`].
     was_just_empty: bool,
+    /// Whether this end has closed the other half of the stream in good order.
+    pub(super) is_send_closed: bool,
 }
 
 impl StreamReceiver {
@@ -64,6 +66,7 @@ impl StreamReceiver {
             end: None,
             is_reader_waiting: false,
             was_just_empty: false,
+            is_send_closed: false,
         }))
     }
 

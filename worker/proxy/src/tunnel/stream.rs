@@ -10,12 +10,17 @@ use bulkhead_platform::sync::lock;
 use bytes::{Bytes, BytesMut};
 use futures::{SinkExt, StreamExt};
 use h2::SendStream;
+use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
+
+/// Maximum time for which a finished stream waits for its peer to close it too.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A bidirectional byte stream over an HTTP/2 stream.
 #[derive(Debug)]
@@ -57,6 +62,27 @@ impl TunnelStream {
         let receiver = self.receiver.clone();
         // A TCP relay reserves the first part itself, for its blocked write.
         buffer_during(&receiver, permit, BLOCKED_WRITE_BYTES, pin!(serve(self))).await
+    }
+
+    /// Like [`Self::serve`], for a server that closes the stream without reading to its end. That would reset the stream,
+    /// and the peer would discard the part of the last response that it has not delivered (RFC 9112, section 9.6).
+    pub(crate) async fn serve_and_linger<F: Future<Output = ()>>(
+        self,
+        permit: &Arc<ConnectionPermit>,
+        serve: impl FnOnce(Self) -> F,
+    ) {
+        let receiver = self.receiver.clone();
+        self.serve(permit, serve).await;
+        let discarding = poll_fn(|cx| {
+            let mut receiver = lock(&receiver);
+            while receiver.is_send_closed
+                && let Ok(Some(chunk)) = ready!(receiver.poll_chunk(cx))
+            {
+                let _ = receiver.release(chunk.len()); // the next read reports a failed stream
+            }
+            Poll::Ready(())
+        });
+        let _ = tokio::time::timeout(LINGER_TIMEOUT, discarding).await;
     }
 
     /// Like [`Self::serve`], for a stream of length-prefixed datagrams.
@@ -144,6 +170,7 @@ impl AsyncWrite for TunnelStream {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         let _ = self.send.send_data(Bytes::new(), true); // fails only if the stream is already closed
+        lock(&self.receiver).is_send_closed = true;
         Poll::Ready(Ok(()))
     }
 }
@@ -195,7 +222,6 @@ impl DatagramEndpoint for DatagramTunnel {
 mod tests {
     use super::*;
     use crate::budget::testing::{large_budget, permit};
-    use std::time::Duration;
     use tokio::io::AsyncReadExt as _;
     use tokio::time::sleep;
 

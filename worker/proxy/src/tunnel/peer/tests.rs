@@ -13,6 +13,7 @@ use crate::tunnel::{self, ConnectionOrigin};
 use crate::udp::DatagramEndpoint;
 use bulkhead_launcher_client::LauncherConnection;
 use bulkhead_platform::net::limiter::ConnectionPermit;
+use bulkhead_proto::TaskId;
 use bulkhead_proto::policy::InboundPolicy;
 use bulkhead_proto::wire::from_proxy::Message as FromProxy;
 use bulkhead_proto::wire::to_proxy::Message as ToProxy;
@@ -115,7 +116,7 @@ impl TwoNodeTestMesh {
     async fn open_unchecked(&self) -> io::Result<(SendRequest<Bytes>, OutboundTunnel)> {
         let (identities, svid) = (&self.client.identities, self.svid());
         let (stream, tunnel) =
-            OutboundTunnel::dial(identities, &svid, id(SERVER), self.at, |stream| stream).await?;
+            OutboundTunnel::dial(identities, &svid, id(SERVER).into(), self.at, |stream| stream).await?;
         let (sender, connection) = h2::client::handshake(stream).await.map_err(io::Error::other)?;
         tokio::spawn(connection);
         Ok((sender, tunnel))
@@ -281,7 +282,7 @@ async fn client_closes_the_tunnel_to_a_revoked_server_and_opens_no_new_one() {
             &nodes.client,
             &svid,
             Default::default(),
-            id(SERVER),
+            id(SERVER).into(),
             nodes.at,
         ))
     };
@@ -429,7 +430,7 @@ async fn bytes_counted_for_hostile_replica(
         requests,
         permit: Arc::downgrade(&tunnel_permit),
     };
-    *mesh.pool.slot_for(None, id(SERVER)).lock().await = Some((svid, opener));
+    *mesh.pool.slot_for(None, id(SERVER).into()).lock().await = Some((svid, opener));
     let unused_address = SocketAddr::from(([127, 0, 0, 1], 1));
     let mut balancer = LoadBalancer::default();
     balancer.set(&[Backend {

@@ -1,0 +1,76 @@
+use super::*;
+use crate::site::testing::{certificate, config, service, site};
+use proptest::prelude::*;
+
+fn node(number: u8) -> NodeId {
+    NodeId::from_bytes([number; 16])
+}
+
+fn at(number: u8) -> (u8, SocketAddr) {
+    (number, ([127, 0, 0, number], 7_444).into())
+}
+
+#[test]
+fn exact_name_comes_before_a_wildcard_of_one_label() {
+    let sites = ["*.a.test", "www.a.test"].map(|host| site(host, &["shop_web"]));
+    let table = SiteTable::default().updated(&config(sites.into(), Vec::new()), Instant::now());
+    let found = ["www.a.test", "x.a.test", "x.y.a.test", "a.test"]
+        .map(|name| table.find(name).map(|site| &*site.host));
+    assert_eq!(found, [Some("www.a.test"), Some("*.a.test"), None, None]);
+}
+
+#[test]
+fn key_is_parsed_once_and_kept_only_while_it_is_listed_for_the_same_stack() {
+    let pem = certificate("a.test").0.pem.clone();
+    let next = |table: &SiteTable, service: &str, pem: Option<&[u8]>| {
+        let mut config = config(vec![site("a.test", &[service])], Vec::new());
+        config
+            .site_certificates
+            .extend(pem.map(|pem| wire::SiteCertificate {
+                host: "a.test".into(),
+                pem: pem.to_vec(),
+            }));
+        table.updated(&config, Instant::now())
+    };
+    let first = next(&SiteTable::default(), "shop_web", Some(&pem));
+    for (service, pem, is_kept) in [
+        ("shop_web", Some(&pem[..]), true),
+        ("shop_web", Some(&b""[..]), true),
+        ("shop_web", Some(&b"garbage"[..]), true),
+        ("shop_web", None, false),
+        ("other_web", Some(&b""[..]), false),
+    ] {
+        let table = next(&first, service, pem);
+        assert_eq!(
+            (table.keys.is_empty(), table.has_dropped_key(&first)),
+            (!is_kept, !is_kept)
+        );
+    }
+}
+
+#[test]
+fn session_ticket_is_useless_at_another_site_with_the_same_certificate() {
+    let (certificate, _) = certificate("*.a.test");
+    let [one, other] = [(); 2].map(|()| SiteKey::from_pem(&certificate.pem).expect("a key").config);
+    let ticket = one.ticketer.encrypt(b"session").expect("a ticket");
+    assert!(one.ticketer.decrypt(&ticket).is_some() && other.ticketer.decrypt(&ticket).is_none());
+}
+
+proptest! {
+    #[test]
+    fn node_reaches_a_port_only_if_it_shares_a_site_with_it_or_just_did(pairs in prop::collection::vec((0..4_u8, 0..4_u8), 0..4)) {
+        let name = |number: u8| format!("shop_{number}");
+        let sites = pairs.iter().map(|(a, b)| site(&format!("s{a}{b}.test"), &[&name(*a), &name(*b)]));
+        let config = config(sites.collect(), (0..4).map(|n| service(&name(n), &[at(n)])).collect());
+        let now = Instant::now();
+        let table = SiteTable::default().updated(&config, now);
+        let removed = table.updated(&ProxyConfig::default(), now).updated(&ProxyConfig::default(), now + GRANT_GRACE / 2);
+        for caller in 1..4 {
+            let allows = |table: &SiteTable, port, time| table.grant(node(caller), "shop_0", port).is_some_and(|grant| grant.is_valid(time));
+            let shares_site = pairs.contains(&(0, caller)) || pairs.contains(&(caller, 0));
+            prop_assert_eq!(allows(&table, 80, now + GRANT_GRACE), shares_site);
+            prop_assert_eq!(allows(&removed, 80, now + GRANT_GRACE / 2), shares_site);
+            prop_assert!(!allows(&table, 81, now) && !allows(&removed, 80, now + GRANT_GRACE));
+        }
+    }
+}
