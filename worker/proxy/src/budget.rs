@@ -7,7 +7,7 @@
 use crate::routing_table::{RoutingTable, Services};
 use bulkhead_identity::x509::workload::SpiffeIdPath;
 use bulkhead_platform::fair_share::fair_limit;
-use bulkhead_platform::net::limiter::{Account, Client, ConnectionLimiter, Resources};
+use bulkhead_platform::net::limiter::{Account, Client, ConnectionLimiter, ConnectionPermit, Resources};
 use bulkhead_proto::limits::MAX_NODE_POLICY_BYTES;
 use bulkhead_proto::policy::InboundPolicy;
 use bulkhead_proto::port::HostPort;
@@ -69,6 +69,27 @@ const MIN_MEASUREMENT_INTERVAL: Duration = Duration::from_millis(5);
 
 const fn cost(descriptors: usize, bytes: usize) -> Resources {
     Resources { descriptors, bytes }
+}
+
+/// Resources that count against a connection until this value is dropped.
+pub(crate) struct AddedCost(Arc<ConnectionPermit>, Resources);
+
+impl AddedCost {
+    pub(crate) fn new(permit: &Arc<ConnectionPermit>, added: Resources) -> Self {
+        permit.change_cost(|total| {
+            *total = cost(total.descriptors + added.descriptors, total.bytes + added.bytes)
+        });
+        Self(permit.clone(), added)
+    }
+}
+
+impl Drop for AddedCost {
+    fn drop(&mut self) {
+        let Self(permit, added) = self;
+        permit.change_cost(|total| {
+            *total = cost(total.descriptors - added.descriptors, total.bytes - added.bytes)
+        });
+    }
 }
 
 /// The file descriptors and memory that are available to all connections of the proxy.

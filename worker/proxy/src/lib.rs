@@ -20,6 +20,7 @@ mod handshake;
 mod health;
 mod heap;
 mod host_socket;
+mod http_proxy;
 mod icmp;
 mod identity;
 mod inbound;

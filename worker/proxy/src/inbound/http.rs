@@ -1,38 +1,34 @@
 //! Proxies HTTP request by request, for services whose policy specifies methods and paths.
 //!
 //! Each client connection gets its own connection to the application, with the same HTTP version and
-//! lifetime, so a request can never end up in another client's connection. A request is authorized as the
-//! application will interpret it, and ambiguous requests are rejected.
+//! lifetime. A request is authorized as the application will interpret it, and ambiguous requests are rejected.
 
-mod meter;
-
-use crate::budget;
+use crate::http_proxy::message::{check_framing, filter_upgrade, has_unexpected_body, is_web_socket};
+use crate::http_proxy::meter::{
+    self, ConnectionMemoryMeter, MeteredBody, MeteredStream, ProxiedDataSource, StreamDeadlines,
+};
+use crate::http_proxy::server::{HttpServer, ProxyRequest, RequestHandler};
+use crate::http_proxy::upstream::{UpstreamConnection, UpstreamOptions, is_unprocessed};
+use crate::http_proxy::{HeaderCase, HttpVersion};
 use crate::inbound::application::ApplicationConnection;
 use crate::inbound::authorize::InboundAuthorizer;
 use crate::metrics::PairMetrics;
 use crate::stats::{self, ServiceGraphEdge};
 use bulkhead_platform::environment::{SystemEntropy, random};
 use bulkhead_platform::net::DuplexIo;
-use bulkhead_platform::net::limiter::{ConnectionPermit, HeapAccount, WatchedStream};
+use bulkhead_platform::net::limiter::{ConnectionPermit, WatchedStream};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::policy::{self, PortAccess};
 use bulkhead_proto::{stack_name, text};
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, FusedFuture as _, Shared};
-use http::header::{CONNECTION, CONTENT_LENGTH, HOST, TRANSFER_ENCODING, UPGRADE};
-use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
+use http::{Request, Response, StatusCode, Version};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
-use hyper::client::conn::{http1, http2};
-use hyper::service::service_fn;
-use hyper::upgrade::{OnUpgrade, Upgraded};
-use hyper_util::rt::{TokioExecutor, TokioIo};
-use hyper_util::server::conn::auto;
-use meter::{ConnectionMemoryMeter, MeteredBody, MeteredStream, ProxiedDataSource, StreamDeadlines};
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
@@ -40,24 +36,13 @@ use tokio::io::{AsyncReadExt as _, copy_bidirectional};
 use tokio::net::TcpStream;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
-use tokio_util::sync::{CancellationToken, DropGuard};
-use tokio_util::task::AbortOnDropHandle;
+use tokio_util::sync::CancellationToken;
 
-/// Maximum size of a request's headers in bytes, and maximum number of concurrent requests per HTTP/2
-/// connection.
-const MAX_HEADER_BYTES: u32 = 64 << 10;
-const MAX_STREAMS: u32 = 256;
-/// The HTTP/2 flow control window of each response. It is a fraction of the connection's window, so that a few responses
-/// that the client does not read cannot block the others.
-const RESPONSE_WINDOW: u32 = meter::RESPONSE_CONNECTION_WINDOW / 4;
-/// Maximum size of the buffers of an HTTP/1 connection to the application.
-const APPLICATION_BUFFER_BYTES: usize = 256 << 10;
 /// Number of bytes that are read to detect the protocol.
 const DETECT_BYTES: usize = 24;
 /// Start of the HTTP/2 preface, which no HTTP/1 request shares (RFC 9113, section 3.4).
 const HTTP2_PREFIX: &[u8] = b"PRI";
 
-type ProxyRequest = Request<MeteredBody<Incoming>>;
 type AllowedRequestBody = AuthorizedHttpBody<MeteredBody<Incoming>>;
 type ProxyResponse = Response<UnsyncBoxBody<Bytes, io::Error>>;
 
@@ -162,75 +147,65 @@ async fn serve(
     authorizer: InboundAuthorizer,
     permit: Arc<ConnectionPermit>,
 ) {
-    let is_http2 = prefix.starts_with(HTTP2_PREFIX);
-    let (bytes, deadlines) = if is_http2 {
-        (budget::HTTP2_BYTES, StreamDeadlines::Write)
+    let version = if prefix.starts_with(HTTP2_PREFIX) {
+        HttpVersion::Http2
     } else {
-        (budget::HTTP1_BYTES, StreamDeadlines::WriteAndRequestHead)
+        HttpVersion::Http1
     };
-    permit.change_cost(|cost| cost.bytes += bytes);
-    let meter = ConnectionMemoryMeter::new(permit);
-    let client = MeteredStream::new(client, ProxiedDataSource::Client, meter.clone(), deadlines);
+    let http = HttpServer::new(version, permit);
     let (is_open, unused_permit) = (server.stream().is_some(), server.take_unused_permit());
-    let closed = CancellationToken::new();
-    let upstream = UpstreamConnection::open(server, meter.clone(), is_http2, closed.clone());
+    let options = UpstreamOptions {
+        version,
+        header_case: HttpProxy::HEADER_CASE,
+        meter: http.meter.clone(),
+        abort: CancellationToken::new(),
+    };
+    let _upstream_tasks = options.abort.clone().drop_guard();
+    let (closed, upgrading) = (CancellationToken::new(), Arc::<AtomicBool>::default());
+    let upstream = open_upstream(server, options, closed.clone(), upgrading.clone());
     let upstream = upstream.boxed().shared();
     if is_open && upstream.clone().await.is_none() {
         return;
     }
     let proxy = Arc::new(HttpProxy {
+        http,
         metrics: authorizer.metrics(),
         authorizer: Arc::new(authorizer),
         upstream,
         unused_permit: Mutex::new(unused_permit),
-        upgraded: Mutex::default(),
+        upgrading,
     });
-    let serving = proxy.clone();
-    let service = service_fn(move |request: Request<Incoming>| {
-        let (proxy, meter) = (serving.clone(), meter.clone());
-        let open = meter.begin_request(&request);
-        let request = request.map(|body| MeteredBody::new(body, ProxiedDataSource::Client, open.clone()));
-        async move {
-            let response = proxy.forward(request).await?;
-            meter.permit.establish();
-            if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-                meter.record_upgrade();
-            }
-            Ok::<_, ForwardError>(
-                response.map(|body| MeteredBody::new(body, ProxiedDataSource::Application, open)),
-            )
-        }
-    });
-    let mut builder = auto::Builder::new(TokioExecutor::new());
-    builder
-        .http1()
-        .auto_date_header(false)
-        .preserve_header_case(true) // some legacy applications are case-sensitive
-        .max_buf_size(MAX_HEADER_BYTES as usize);
-    builder
-        .http2()
-        .auto_date_header(false)
-        .max_header_list_size(MAX_HEADER_BYTES)
-        .initial_connection_window_size(meter::REQUEST_CONNECTION_WINDOW)
-        .max_concurrent_streams(MAX_STREAMS);
-    let connection = builder.serve_connection_with_upgrades(TokioIo::new(client), service);
-    let mut connection = pin!(connection);
-    let result = tokio::select! {
-        result = &mut connection => result,
-        // The application closed an idle connection, so close the client's too.
-        () = closed.cancelled() => {
-            lock(&proxy.unused_permit).take();
-            connection.as_mut().graceful_shutdown();
-            connection.await
+    // If the application closes an idle connection, close the client's too.
+    let shutdown = async {
+        closed.cancelled().await;
+        lock(&proxy.unused_permit).take();
+    };
+    proxy.http.serve(client, proxy.clone(), shutdown).boxed().await;
+}
+
+/// Connects to the application, or returns `None`. Cancels `closed` if that fails, or when the connection ends while it is
+/// not `upgrading`.
+async fn open_upstream(
+    server: ApplicationConnection,
+    options: UpstreamOptions,
+    closed: CancellationToken,
+    upgrading: Arc<AtomicBool>,
+) -> Option<Arc<UpstreamConnection<AllowedRequestBody>>> {
+    let close = closed.drop_guard();
+    let on_end = move || {
+        if upgrading.load(Ordering::Relaxed) {
+            close.disarm();
         }
     };
-    if let Err(error) = result {
-        tracing::debug!(%error, "inspected HTTP connection closed with an error");
-    }
-    let upgraded = lock(&proxy.upgraded).take();
-    if let Some(web_socket) = upgraded {
-        web_socket.await;
-    }
+    let opening = async {
+        let stream = WatchedStream::new(server.into_stream().await?, &options.meter.permit);
+        UpstreamConnection::handshake(stream, options, on_end)
+            .await
+            .map_err(io::Error::other)
+    };
+    let log =
+        |error: &io::Error| tracing::debug!(%error, "could not open an HTTP connection to the application");
+    opening.await.inspect_err(log).ok().map(Arc::new)
 }
 
 /// Proxies a connection in audit mode: denies nothing, and counts requests if the protocol is HTTP.
@@ -288,18 +263,23 @@ fn is_http(prefix: &[u8]) -> bool {
 
 /// The state of one client connection, including its connection to the application.
 struct HttpProxy {
+    http: HttpServer,
     authorizer: Arc<InboundAuthorizer>,
     metrics: Arc<PairMetrics>,
     /// Completes the connection to the application when it is first awaited. The result is `None` if that fails.
-    upstream: Shared<BoxFuture<'static, Option<Arc<UpstreamConnection>>>>,
+    upstream: Shared<BoxFuture<'static, Option<Arc<UpstreamConnection<AllowedRequestBody>>>>>,
     /// Counts the connection to the application as unused, until the first allowed request.
     unused_permit: Mutex<Option<OwnedSemaphorePermit>>,
-    /// The future that proxies the connection after a protocol upgrade, once one has happened.
-    upgraded: Mutex<Option<BoxFuture<'static, ()>>>,
+    /// Set while a request asks for an upgrade, in which case the connection stays open after the HTTP exchange.
+    upgrading: Arc<AtomicBool>,
 }
 
-impl HttpProxy {
-    async fn forward(&self, mut request: ProxyRequest) -> Result<ProxyResponse, ForwardError> {
+impl RequestHandler for HttpProxy {
+    type Body = UnsyncBoxBody<Bytes, io::Error>;
+    type Error = ForwardError;
+    const HEADER_CASE: HeaderCase = HeaderCase::Original;
+
+    async fn handle(self: Arc<Self>, mut request: ProxyRequest) -> Result<ProxyResponse, ForwardError> {
         let method = request.method().clone();
         let wants_upgrade = filter_upgrade(request.headers_mut());
         let (resource, ambiguity) = match unambiguous_resource(&request) {
@@ -352,12 +332,14 @@ impl HttpProxy {
                 return Err(io::Error::from(io::ErrorKind::InvalidData).into()); // the client did not request this upgrade
             }
             let ends = [from_client, hyper::upgrade::on(&mut response)];
-            *lock(&self.upgraded) = Some(Box::pin(proxy_upgraded(ends, forbidden)));
+            self.http.upgrade(ends, forbidden);
             return Ok(response.map(|body| body.map_err(io::Error::other).boxed_unsync()));
         }
         Ok(response.map(|body| AuthorizedHttpBody { body, forbidden }.boxed_unsync()))
     }
+}
 
+impl HttpProxy {
     /// Sends an allowed request to the application.
     async fn send(
         &self,
@@ -369,10 +351,20 @@ impl HttpProxy {
             Some(opened) => opened.clone(),
             None => self.upstream.clone().await,
         };
-        match upstream {
-            Some(upstream) => upstream.send(request, wants_upgrade).await,
-            None => Err(ForwardError::RefusedStream(h2::Reason::REFUSED_STREAM.into())),
+        let refused = || ForwardError::RefusedStream(h2::Reason::REFUSED_STREAM.into());
+        let upstream = upstream.ok_or_else(refused)?;
+        self.upgrading.store(wants_upgrade, Ordering::Relaxed);
+        let response = upstream.send(request).await.map_err(|error| {
+            if is_unprocessed(&error) {
+                refused()
+            } else {
+                io::Error::other(error).into()
+            }
+        })?;
+        if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            self.upgrading.store(false, Ordering::Relaxed);
         }
+        Ok(response)
     }
 
     /// Logs a denial and returns a 403 response, with a reference that a user can find in the audit log.
@@ -407,17 +399,12 @@ fn error_response(status: StatusCode, reason: &str) -> ProxyResponse {
 /// differently.
 fn unambiguous_resource<B: Body>(request: &Request<B>) -> Result<Vec<u8>, String> {
     let (uri, headers) = (request.uri(), request.headers());
-    if request.method() == Method::CONNECT {
-        return Err("a CONNECT request would open a tunnel that cannot be inspected".into());
-    }
-    if request.version() != Version::HTTP_2 {
-        check_framing(request)?;
+    check_framing(request)?;
+    if request.version() != Version::HTTP_2 && has_unexpected_body(request) {
+        return Err("a GET, HEAD, OPTIONS, TRACE or upgrade request must not have a body; use POST".into());
     }
     if request.version() != Version::HTTP_2 && uri.authority().is_some() {
         return Err("the request target is an absolute URL; send only the path".into());
-    }
-    if headers.get_all(HOST).iter().nth(1).is_some() {
-        return Err("the request has more than one 'host' header".into());
     }
     if let Some(name) = headers
         .keys()
@@ -433,197 +420,6 @@ fn unambiguous_resource<B: Body>(request: &Request<B>) -> Result<Vec<u8>, String
         );
     }
     policy::resource(uri.path()).map_err(|error| format!("the request path cannot be authorized: {error}"))
-}
-
-/// Rejects an HTTP/1 request whose body an application could read as another request (RFC 9112, section 11.2).
-fn check_framing<B: Body>(request: &Request<B>) -> Result<(), String> {
-    let headers = request.headers();
-    let encodings: Vec<_> = headers.get_all(TRANSFER_ENCODING).iter().collect();
-    let has_one_length = match encodings[..] {
-        [] => true,
-        [only] => only.as_bytes().eq_ignore_ascii_case(b"chunked") && !headers.contains_key(CONTENT_LENGTH),
-        _ => false,
-    };
-    // Some servers treat `_` as `-`.
-    if !has_one_length || headers.contains_key("transfer_encoding") || headers.contains_key("content_length")
-    {
-        return Err("the request needs either 'content-length' or 'transfer-encoding: chunked'".into());
-    }
-    // Many servers do not read the body of these requests.
-    let takes_no_body =
-        [Method::GET, Method::HEAD, Method::OPTIONS, Method::TRACE].contains(request.method());
-    if (takes_no_body || headers.contains_key(UPGRADE)) && !request.body().is_end_stream() {
-        return Err("a GET, HEAD, OPTIONS, TRACE or upgrade request must not have a body; use POST".into());
-    }
-    Ok(())
-}
-
-/// Removes the `Upgrade` header of a request unless it asks for WebSocket. Returns whether the request still
-/// asks for an upgrade. Other upgrades are removed because requests after an upgrade to HTTP/2 would bypass
-/// inspection. RFC 9110, section 7.8, allows a server to ignore an upgrade request.
-fn filter_upgrade(headers: &mut HeaderMap) -> bool {
-    if !headers.contains_key(UPGRADE) {
-        return false;
-    }
-    if is_web_socket(headers) {
-        return true;
-    }
-    headers.remove(UPGRADE);
-    headers.remove("http2-settings");
-    let values = headers.get_all(CONNECTION).into_iter();
-    let mut words = values.flat_map(|value| value.to_str().unwrap_or_default().split(','));
-    let closes = words.any(|word| word.trim().eq_ignore_ascii_case("close"));
-    headers.remove(CONNECTION);
-    if closes {
-        headers.insert(CONNECTION, HeaderValue::from_static("close"));
-    }
-    false
-}
-
-/// Returns whether WebSocket is the only protocol in the `Upgrade` header.
-fn is_web_socket(headers: &HeaderMap) -> bool {
-    let mut named = headers.get_all(UPGRADE).into_iter();
-    let only = named.next().filter(|_| named.next().is_none());
-    only.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"websocket"))
-}
-
-/// The connection to the application, which uses the same HTTP version as the client.
-struct UpstreamConnection {
-    sender: UpstreamRequestSender,
-    _driver: AbortOnDropHandle<()>,
-    /// Stops the async tasks of an HTTP/2 connection, which would otherwise wait for an application that does not read.
-    _http2_tasks: DropGuard,
-    /// Set while a request asks for an upgrade, in which case the connection stays open after the HTTP exchange.
-    upgrading: Arc<AtomicBool>,
-}
-
-/// An executor for hyper whose async tasks stop when a cancellation token is canceled, and whose buffers count against
-/// the client's connection.
-#[derive(Clone)]
-struct CancellableExecutor(CancellationToken, HeapAccount);
-
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for CancellableExecutor {
-    fn execute(&self, future: F) {
-        let future = self.1.clone().track(future);
-        tokio::spawn(self.0.clone().run_until_cancelled_owned(future));
-    }
-}
-
-enum UpstreamRequestSender {
-    /// Sends requests one at a time, in order.
-    Http1(tokio::sync::Mutex<http1::SendRequest<AllowedRequestBody>>),
-    Http2(http2::SendRequest<AllowedRequestBody>),
-}
-
-impl UpstreamConnection {
-    /// Connects to the application, or returns `None`. Cancels `closed` if that fails, or when the connection closes.
-    async fn open(
-        server: ApplicationConnection,
-        meter: Arc<ConnectionMemoryMeter>,
-        is_http2: bool,
-        closed: CancellationToken,
-    ) -> Option<Arc<Self>> {
-        let opening = async {
-            let stream = WatchedStream::new(server.into_stream().await?, &meter.permit);
-            let heap = meter.permit.heap_account();
-            let stream = MeteredStream::new(
-                stream,
-                ProxiedDataSource::Application,
-                meter,
-                StreamDeadlines::None,
-            );
-            let connection = Self::handshake(stream, heap, is_http2, closed.clone()).await;
-            connection.map_err(io::Error::other)
-        };
-        match opening.await {
-            Ok(connection) => Some(Arc::new(connection)),
-            Err(error) => {
-                tracing::debug!(%error, "could not open an HTTP connection to the application");
-                closed.cancel();
-                None
-            }
-        }
-    }
-
-    async fn handshake(
-        stream: MeteredStream<WatchedStream>,
-        heap: HeapAccount,
-        is_http2: bool,
-        closed: CancellationToken,
-    ) -> hyper::Result<Self> {
-        let stream = TokioIo::new(stream);
-        let switches = Arc::<AtomicBool>::default();
-        let switched = switches.clone();
-        let end = move |ended: hyper::Result<()>| {
-            if let Err(error) = ended {
-                tracing::debug!(%error, "HTTP connection to the application failed");
-            }
-            if !switched.load(Ordering::Relaxed) {
-                closed.cancel();
-            }
-        };
-        let executor = CancellableExecutor(CancellationToken::new(), heap.clone());
-        // The spawned task drives the connection until this value is dropped.
-        let (sender, driver) = if is_http2 {
-            let (sender, connection) = http2::Builder::new(executor.clone())
-                .initial_stream_window_size(RESPONSE_WINDOW)
-                .initial_connection_window_size(meter::RESPONSE_CONNECTION_WINDOW)
-                .handshake(stream)
-                .await?;
-            let driver = tokio::spawn(heap.track(async move { end(connection.await) }));
-            (UpstreamRequestSender::Http2(sender), driver)
-        } else {
-            let mut builder = http1::Builder::new();
-            builder
-                .preserve_header_case(true)
-                .max_buf_size(APPLICATION_BUFFER_BYTES);
-            let (sender, connection) = builder.handshake(stream).await?;
-            let driver = tokio::spawn(heap.track(async move { end(connection.with_upgrades().await) }));
-            (UpstreamRequestSender::Http1(sender.into()), driver)
-        };
-        Ok(Self {
-            sender,
-            _driver: AbortOnDropHandle::new(driver),
-            _http2_tasks: executor.0.drop_guard(),
-            upgrading: switches,
-        })
-    }
-
-    async fn send(
-        &self,
-        mut request: Request<AllowedRequestBody>,
-        wants_upgrade: bool,
-    ) -> Result<Response<Incoming>, ForwardError> {
-        match &self.sender {
-            UpstreamRequestSender::Http1(sender) => {
-                let mut sender = sender.lock().await;
-                self.upgrading.store(wants_upgrade, Ordering::Relaxed);
-                sender.ready().await.map_err(io::Error::other)?;
-                let response = sender.send_request(request).await.map_err(io::Error::other)?;
-                if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-                    self.upgrading.store(false, Ordering::Relaxed);
-                }
-                Ok(response)
-            }
-            UpstreamRequestSender::Http2(sender) => {
-                let mut sender = sender.clone();
-                if request.uri().authority().is_none() {
-                    *request.version_mut() = Version::HTTP_11; // makes hyper accept a request with only a `host` header
-                }
-                let response = match sender.ready().await {
-                    Ok(()) => sender.send_request(request).await,
-                    Err(error) => Err(error),
-                };
-                response.map_err(|error| {
-                    if error.is_canceled() || error.is_closed() {
-                        ForwardError::RefusedStream(h2::Reason::REFUSED_STREAM.into())
-                    } else {
-                        io::Error::other(error).into()
-                    }
-                })
-            }
-        }
-    }
 }
 
 /// A future that completes when the policy no longer allows an HTTP request. The request counts as open while a
@@ -653,19 +449,6 @@ impl<B: Body<Data = Bytes, Error = hyper::Error> + Unpin> Body for AuthorizedHtt
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
-    }
-}
-
-/// Proxies a connection that was upgraded to WebSocket.
-async fn proxy_upgraded([client, server]: [OnUpgrade; 2], forbidden: Revocation) {
-    let (Ok(client), Ok(server)) = tokio::join!(client, server) else {
-        return;
-    };
-    let [mut client, mut server] = [client, server].map(TokioIo::<Upgraded>::new);
-    tokio::select! {
-        biased;
-        () = forbidden => {}
-        _ = copy_bidirectional(&mut client, &mut server) => {} // both sides close afterwards
     }
 }
 

@@ -10,7 +10,7 @@ use bulkhead_platform::net::limiter::{ConnectionPermit, MemoryReservation};
 use bulkhead_platform::sync::lock;
 use bytes::Bytes;
 use futures::task::AtomicWaker;
-use http::Request;
+use http::{Request, Response};
 use hyper::body::{Body, Frame, SizeHint};
 use std::io;
 use std::pin::Pin;
@@ -22,14 +22,13 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
 /// Time within which a client must send its first bytes, and complete the head of an HTTP/1 request once it has begun.
-/// A connection may be idle between requests for any length of time.
-pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time for which a client may accept none of the data that the proxy writes.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The HTTP/2 flow control window for the requests on a client's connection. It limits the unread data.
-pub(super) const REQUEST_CONNECTION_WINDOW: u32 = 1 << 20;
+pub(crate) const REQUEST_CONNECTION_WINDOW: u32 = 1 << 20;
 /// The HTTP/2 flow control window for the responses on the connection to the application.
-pub(super) const RESPONSE_CONNECTION_WINDOW: u32 = 2 << 20;
+pub(crate) const RESPONSE_CONNECTION_WINDOW: u32 = 2 << 20;
 /// The amount of queued data in one direction from which each body may queue only one chunk. Without this limit, every
 /// HTTP/2 stream would fill its own send buffer.
 const MAX_QUEUED_BYTES: usize = 512 << 10;
@@ -44,19 +43,34 @@ const HEADER_BYTES: usize = 128;
 /// open while they wait for a busy application.
 const MAX_OPEN_REQUESTS: usize = 4 * super::MAX_STREAMS as usize;
 
-/// The memory accounting of one client connection and its connection to the application.
+/// The memory accounting of one client connection and its connections to applications.
 #[derive(Debug)]
-pub(super) struct ConnectionMemoryMeter {
-    pub(super) permit: Arc<ConnectionPermit>,
+pub(crate) struct ConnectionMemoryMeter {
+    pub(crate) permit: Arc<ConnectionPermit>,
     /// The memory accounting for each direction: from the client, and from the application.
     directions: [DirectionMemoryMeter; 2],
     begun_requests: AtomicUsize,
     open_requests: AtomicUsize,
+    /// The number of requests that have ended, and of chunks that were written.
+    progress: AtomicUsize,
+}
+
+/// What a client's connection is doing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ConnectionActivity {
+    /// The client has not sent a request yet.
+    Unused,
+    /// No request is in progress.
+    Idle { progress: usize },
+    /// Data of a response waits for the client.
+    Writing { progress: usize },
+    /// A request is in progress, or the connection was upgraded.
+    Serving,
 }
 
 /// The sender of the data that the proxy forwards: the client or the application.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum ProxiedDataSource {
+pub(crate) enum ProxiedDataSource {
     Client,
     Application,
 }
@@ -79,7 +93,7 @@ struct UnreadByteCount {
 }
 
 impl ConnectionMemoryMeter {
-    pub(super) fn new(permit: Arc<ConnectionPermit>) -> Arc<Self> {
+    pub(crate) fn new(permit: Arc<ConnectionPermit>) -> Arc<Self> {
         let direction = |window: u32| DirectionMemoryMeter {
             unread: Mutex::new(UnreadByteCount {
                 bytes: 0,
@@ -94,12 +108,13 @@ impl ConnectionMemoryMeter {
             permit,
             begun_requests: AtomicUsize::new(0),
             open_requests: AtomicUsize::new(0),
+            progress: AtomicUsize::new(0),
         })
     }
 
     /// Counts an HTTP request as in progress until the returned guard and the bodies that share it are
     /// dropped.
-    pub(super) fn begin_request<B>(self: &Arc<Self>, request: &Request<B>) -> Arc<InFlightHttpRequest> {
+    pub(crate) fn begin_request<B>(self: &Arc<Self>, request: &Request<B>) -> Arc<InFlightHttpRequest> {
         self.begun_requests.fetch_add(1, Ordering::Relaxed);
         if self.open_requests.fetch_add(1, Ordering::Relaxed) >= MAX_OPEN_REQUESTS {
             tracing::warn!("closed an HTTP/2 connection whose client resets too many requests");
@@ -121,8 +136,23 @@ impl ConnectionMemoryMeter {
 
     /// Records that the connection was upgraded, for example to WebSocket. Later data from the client is then
     /// not treated as the start of an HTTP request.
-    pub(super) fn record_upgrade(&self) {
+    pub(crate) fn record_upgrade(&self) {
         self.open_requests.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns what the connection is doing. If two calls return the same value, it has made no progress between them.
+    pub(crate) fn activity(&self) -> ConnectionActivity {
+        let progress = self.progress.load(Ordering::Relaxed);
+        let responses = &self.directions[ProxiedDataSource::Application as usize];
+        if self.begun_requests.load(Ordering::Relaxed) == 0 {
+            ConnectionActivity::Unused
+        } else if self.open_requests.load(Ordering::Relaxed) == 0 {
+            ConnectionActivity::Idle { progress }
+        } else if responses.queued_bytes.load(Ordering::Relaxed) > 0 {
+            ConnectionActivity::Writing { progress }
+        } else {
+            ConnectionActivity::Serving
+        }
     }
 
     fn update_unread(&self, side: ProxiedDataSource, update: impl FnOnce(&mut UnreadByteCount)) {
@@ -139,7 +169,7 @@ impl ConnectionMemoryMeter {
 
 /// A guard that counts an HTTP request as in progress until its request and response bodies are complete.
 #[derive(Debug)]
-pub(super) struct InFlightHttpRequest {
+pub(crate) struct InFlightHttpRequest {
     meter: Arc<ConnectionMemoryMeter>,
     /// The queued data of the request's body and of the response's body.
     queues: [QueuedBodyData; 2],
@@ -147,6 +177,12 @@ pub(super) struct InFlightHttpRequest {
 }
 
 impl InFlightHttpRequest {
+    /// Meters the body of the request's response, and marks the connection as established.
+    pub(crate) fn begin_response<B>(self: Arc<Self>, response: Response<B>) -> Response<MeteredBody<B>> {
+        self.meter.permit.establish();
+        response.map(|body| MeteredBody::new(body, ProxiedDataSource::Application, self))
+    }
+
     /// Waits until the body from `side` may queue another chunk. A body without queued data never waits, so that
     /// streams that are not being read cannot block the others.
     fn poll_queue_capacity(&self, cx: &Context<'_>, side: ProxiedDataSource) -> Poll<()> {
@@ -164,6 +200,7 @@ impl InFlightHttpRequest {
 
 impl Drop for InFlightHttpRequest {
     fn drop(&mut self) {
+        self.meter.progress.fetch_add(1, Ordering::Relaxed);
         self.meter.open_requests.fetch_sub(1, Ordering::Relaxed);
     }
 }
@@ -197,6 +234,7 @@ impl QueuedChunkGuard {
 impl Drop for QueuedChunkGuard {
     fn drop(&mut self) {
         let direction = &self.request.meter.directions[self.side as usize];
+        self.request.meter.progress.fetch_add(1, Ordering::Relaxed);
         direction.queued_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
         let body = &self.request.queues[self.side as usize];
         if body.bytes.fetch_sub(self.bytes, Ordering::Release) == self.bytes {
@@ -208,7 +246,7 @@ impl Drop for QueuedChunkGuard {
 /// An HTTP body that applies backpressure: it yields no data while the connection has too much data queued
 /// for writing.
 #[derive(Debug)]
-pub(super) struct MeteredBody<B> {
+pub(crate) struct MeteredBody<B> {
     body: B,
     side: ProxiedDataSource,
     request: Arc<InFlightHttpRequest>,
@@ -218,7 +256,7 @@ pub(super) struct MeteredBody<B> {
 
 impl<B> MeteredBody<B> {
     /// Wraps an HTTP body that `side` sends, so that its buffered data is counted.
-    pub(super) fn new(body: B, side: ProxiedDataSource, request: Arc<InFlightHttpRequest>) -> Self {
+    pub(crate) fn new(body: B, side: ProxiedDataSource, request: Arc<InFlightHttpRequest>) -> Self {
         let mut metered = Self {
             body,
             side,
@@ -286,7 +324,7 @@ impl<B: Body<Data = Bytes> + Unpin> Body for MeteredBody<B> {
 
 /// The deadlines that a [`MeteredStream`] enforces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum StreamDeadlines {
+pub(crate) enum StreamDeadlines {
     None,
     Write,
     /// The write deadline, and the read deadline for the head of each HTTP/1 request.
@@ -295,17 +333,17 @@ pub(super) enum StreamDeadlines {
 
 /// A timer that starts when it is first polled, so that an operation that never waits creates none.
 #[derive(Debug, Default)]
-struct LazyTimer(Option<Pin<Box<Sleep>>>);
+pub(crate) struct LazyTimer(Option<Pin<Box<Sleep>>>);
 
 impl LazyTimer {
     /// Restarts the timer. Postponing a timer is much cheaper than creating one.
-    fn restart(&mut self, timeout: Duration) {
+    pub(crate) fn restart(&mut self, timeout: Duration) {
         if let Some(timer) = &mut self.0 {
             timer.as_mut().reset(Instant::now() + timeout);
         }
     }
 
-    fn poll_timeout<T>(&mut self, cx: &mut Context<'_>, timeout: Duration) -> Poll<io::Result<T>> {
+    pub(crate) fn poll_timeout<T>(&mut self, cx: &mut Context<'_>, timeout: Duration) -> Poll<io::Result<T>> {
         let timer = self.0.get_or_insert_with(|| Box::pin(sleep(timeout)));
         ready!(timer.as_mut().poll(cx));
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
@@ -315,7 +353,7 @@ impl LazyTimer {
 /// A connection to the client or to the application that counts the bytes that it transfers and enforces
 /// timeouts.
 #[derive(Debug)]
-pub(super) struct MeteredStream<S> {
+pub(crate) struct MeteredStream<S> {
     stream: S,
     side: ProxiedDataSource,
     meter: Arc<ConnectionMemoryMeter>,
@@ -327,11 +365,12 @@ pub(super) struct MeteredStream<S> {
     read_buffer: MemoryReservation,
     blocked_write: Option<MemoryReservation>,
     write_timer: LazyTimer,
+    discards_refused_writes: bool,
 }
 
 impl<S> MeteredStream<S> {
     /// Wraps the connection to `side`, so that its bytes are counted and its timeouts are enforced.
-    pub(super) fn new(
+    pub(crate) fn new(
         stream: S,
         side: ProxiedDataSource,
         meter: Arc<ConnectionMemoryMeter>,
@@ -346,7 +385,19 @@ impl<S> MeteredStream<S> {
             request_head: None,
             blocked_write: None,
             write_timer: LazyTimer::default(),
+            discards_refused_writes: false,
         }
+    }
+
+    /// Discards the data that is written after the peer has closed the connection, so that only reads report its end. An
+    /// application may respond to an upload and close, and a failed write would hide the response (RFC 9112, section 9.6).
+    pub(crate) fn discarding_refused_writes(mut self) -> Self {
+        self.discards_refused_writes = true;
+        self
+    }
+
+    fn is_discarded(&self, result: &Poll<io::Result<usize>>) -> bool {
+        self.discards_refused_writes && matches!(result, Poll::Ready(Err(_)))
     }
 
     fn check_write<T>(&mut self, cx: &mut Context<'_>, result: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
@@ -397,6 +448,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredStream<S> {
 impl<S: AsyncWrite + Unpin> AsyncWrite for MeteredStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write(cx, bytes);
+        if self.is_discarded(&result) {
+            return Poll::Ready(Ok(bytes.len()));
+        }
         self.check_write(cx, result)
     }
 
@@ -406,6 +460,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for MeteredStream<S> {
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
+        if self.is_discarded(&result) {
+            return Poll::Ready(Ok(parts.iter().map(|part| part.len()).sum()));
+        }
         self.check_write(cx, result)
     }
 
