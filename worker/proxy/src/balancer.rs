@@ -1,8 +1,11 @@
 //! Least-connections load balancing. Ties go to replicas on this node, and then round-robin.
 
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::TaskId;
+use std::borrow::Borrow;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::sync::Mutex;
 
 /// A port of a task, as a load balancing target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -123,6 +126,26 @@ impl LoadBalancer {
         self.replicas
             .iter_mut()
             .find(|replica| replica.backend == backend)
+    }
+}
+
+/// A guard that counts one connection or request toward a replica's load until it is dropped.
+pub(crate) struct BackendLoadGuard<B: Borrow<Mutex<LoadBalancer>>> {
+    balancer: B,
+    pub(crate) backend: Backend,
+}
+
+impl<B: Borrow<Mutex<LoadBalancer>>> BackendLoadGuard<B> {
+    /// Picks a replica like [`LoadBalancer::acquire`].
+    pub(crate) fn acquire(balancer: B, tried: &[Backend], avoided: &BTreeSet<SocketAddr>) -> Option<Self> {
+        let backend = lock(balancer.borrow()).acquire(tried, avoided)?;
+        Some(Self { balancer, backend })
+    }
+}
+
+impl<B: Borrow<Mutex<LoadBalancer>>> Drop for BackendLoadGuard<B> {
+    fn drop(&mut self) {
+        lock(self.balancer.borrow()).release(self.backend);
     }
 }
 

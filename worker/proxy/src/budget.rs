@@ -29,6 +29,10 @@ pub(crate) const CONNECTION: Resources = cost(2, 32 << 10);
 pub(crate) const TUNNEL_STREAM: Resources = cost(1, 32 << 10);
 /// The estimated cost of an mTLS tunnel between nodes, including one that is still in its TLS handshake.
 pub(crate) const TUNNEL: Resources = cost(1, 128 << 10);
+/// The estimated cost of an HTTP connection from a site to a local task.
+pub(crate) const LOCAL_BACKEND: Resources = cost(1, 32 << 10);
+/// The same for a task on another node, including the stream's flow control window.
+pub(crate) const REMOTE_BACKEND: Resources = cost(0, 96 << 10);
 pub(crate) const UDP_FLOW: Resources = cost(1, 32 << 10);
 /// The estimated cost of an echo request that waits for its destination. It may need a DNS query.
 pub(crate) const PING: Resources = cost(4, 96 << 10);
@@ -260,7 +264,6 @@ pub(crate) fn limit_local_buffers(socket: &impl AsFd) -> io::Result<()> {
 #[cfg(test)]
 pub(crate) mod testing {
     use super::*;
-    use bulkhead_platform::net::limiter::ConnectionPermit;
 
     /// Returns resource limits that are too large for any test to reach.
     pub(crate) fn large_budget() -> ProxyBudget {

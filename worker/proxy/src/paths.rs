@@ -112,6 +112,12 @@ impl PathMonitor {
         lock(&self.paths).entry(address).or_default().is_doubtful = true;
     }
 
+    /// Makes the load balancers avoid a node at once, until a connection to it succeeds.
+    pub(crate) fn avoid(&self, address: SocketAddr) {
+        self.record(address, ProbeOutcome::Failed, Instant::now());
+        self.avoided.send_if_modified(|avoided| avoided.insert(address));
+    }
+
     /// Records that a node has accepted a new TCP connection.
     pub(crate) fn confirm(&self, address: SocketAddr) {
         self.record(address, ProbeOutcome::Connected, Instant::now());

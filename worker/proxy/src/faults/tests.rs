@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::budget::testing::{large_budget, permit};
-use crate::inbound::connect::{ProxiedStreamEndpoint, relay};
+use crate::inbound::connect::relay;
 use crate::udp::DatagramEndpoint;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -11,10 +11,6 @@ use tokio::sync::mpsc;
 
 const DURATION: Duration = Duration::from_secs(10);
 const DELAY: Duration = Duration::from_secs(1);
-
-impl ProxiedStreamEndpoint for DuplexStream {
-    fn reset(&mut self) {}
-}
 
 fn edge() -> ServiceGraphEdge {
     ServiceGraphEdge::new("web", "db", 80)

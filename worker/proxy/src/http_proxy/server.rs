@@ -69,8 +69,8 @@ impl HttpServer {
         }
     }
 
-    /// Serves `client` until the connection ends, and returns it unless it was upgraded. It is read only in the caller's
-    /// async task.
+    /// Serves `client` until the connection ends, and returns it unless it was upgraded or a response was cut short. It
+    /// is read only in the caller's async task.
     ///
     /// When `shutdown` completes, the requests in progress finish. An HTTP/2 client gets GOAWAY, and an idle HTTP/1
     /// connection closes at once.
@@ -101,7 +101,7 @@ impl HttpServer {
                     .max_buf_size(MAX_HEADER_BYTES as usize)
                     .serve_connection(client, service);
                 let mut connection = connection.with_upgrades();
-                drive(Pin::new(&mut connection), shutdown, |connection| {
+                let result = drive(Pin::new(&mut connection), shutdown, |connection| {
                     connection.graceful_shutdown()
                 })
                 .await;
@@ -110,7 +110,7 @@ impl HttpServer {
                 if let Some(web_socket) = upgraded {
                     web_socket.await;
                 }
-                client
+                client.filter(|_| !result.is_err_and(|error| error.is_user()))
             }
             HttpVersion::Http2 => {
                 let mut client = metered(StreamDeadlines::Write);
@@ -121,7 +121,7 @@ impl HttpServer {
                     .initial_connection_window_size(meter::REQUEST_CONNECTION_WINDOW)
                     .max_concurrent_streams(MAX_STREAMS)
                     .serve_connection(TokioIo::new(&mut client), service);
-                drive(pin!(connection), shutdown, |connection| {
+                let _ = drive(pin!(connection), shutdown, |connection| {
                     connection.graceful_shutdown()
                 })
                 .await;
@@ -142,7 +142,7 @@ async fn drive<C: Future<Output = hyper::Result<()>>>(
     mut connection: Pin<&mut C>,
     shutdown: impl Future<Output = ()>,
     shut_down: fn(Pin<&mut C>),
-) {
+) -> hyper::Result<()> {
     let result = tokio::select! {
         biased;
         result = &mut connection => result,
@@ -151,9 +151,7 @@ async fn drive<C: Future<Output = hyper::Result<()>>>(
             connection.await
         }
     };
-    if let Err(error) = result {
-        tracing::debug!(%error, "HTTP connection from a client closed with an error");
-    }
+    result.inspect_err(|error| tracing::debug!(%error, "HTTP connection from a client closed with an error"))
 }
 
 /// Proxies a connection that was upgraded to WebSocket.

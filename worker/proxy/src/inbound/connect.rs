@@ -18,7 +18,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use tokio::io::ReadBuf;
+use tokio::io::{DuplexStream, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio_rustls::server::TlsStream;
 use tokio_util::io::poll_read_buf;
@@ -315,6 +315,11 @@ impl ProxiedStreamEndpoint for WatchedStream {
     fn poll_ready(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.get_ref().poll_read_ready(cx)
     }
+}
+
+/// A pipe within the proxy, which has no way to signal a reset.
+impl ProxiedStreamEndpoint for DuplexStream {
+    fn reset(&mut self) {}
 }
 
 /// A client connection whose TLS is terminated here.

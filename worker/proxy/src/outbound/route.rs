@@ -1,7 +1,7 @@
 //! Routes a connection to the least loaded replica that accepts it, on this node or another.
 
 use crate::address;
-use crate::balancer::{Backend, LoadBalancer};
+use crate::balancer::{Backend, BackendLoadGuard, LoadBalancer};
 use crate::faults::{FaultableDatagrams, FaultableStream};
 use crate::handshake::WaitingClientConnection;
 use crate::inbound::application::ApplicationConnection;
@@ -188,20 +188,18 @@ impl ServiceMesh {
         &self,
         from: ConnectionOrigin,
         balancer: &'a Mutex<LoadBalancer>,
-    ) -> Result<(BackendConnectionGuard<'a>, BackendConnection<S>), io::ErrorKind> {
+    ) -> Result<(BackendLoadGuard<&'a Mutex<LoadBalancer>>, BackendConnection<S>), io::ErrorKind> {
         let replicas = lock(balancer).len();
-        let (mut tried, mut last) = (Vec::new(), io::ErrorKind::HostUnreachable);
-        let restart_deadline = Instant::now() + LAUNCHER_RESTART_TIMEOUT;
-        let issuer_deadline = Instant::now() + NEW_ISSUER_TIMEOUT;
-        let mut attempts_left = replicas.clamp(*ATTEMPTS.start(), *ATTEMPTS.end());
-        let mut connect_timeout = CONNECT_TIMEOUT;
-        while attempts_left > 0 {
-            let Some(backend) = lock(balancer).acquire(&tried, &self.paths.avoided.borrow()) else {
-                break;
-            };
-            let lease = BackendConnectionGuard { balancer, backend };
+        let (mut attempts, mut last) = (
+            ConnectAttempts::new(Instant::now()),
+            io::ErrorKind::HostUnreachable,
+        );
+        let acquire =
+            |tried: &[Backend]| BackendLoadGuard::acquire(balancer, tried, &self.paths.avoided.borrow());
+        while let Some(lease) = acquire(&attempts.tried) {
+            let backend = lease.backend;
             let started = Instant::now();
-            let error = match timeout(connect_timeout, self.connect_replica(from, backend)).await {
+            let error = match timeout(attempts.timeout, self.connect_replica(from, backend)).await {
                 Ok(Ok(connection)) => return Ok((lease, connection)),
                 Ok(Err(error)) => error,
                 Err(_elapsed) => {
@@ -210,38 +208,18 @@ impl ServiceMesh {
                     if let Some(at) = backend.node_address {
                         self.paths.doubt(at);
                     }
-                    connect_timeout = MAX_CONNECT_TIMEOUT.min(connect_timeout + CONNECT_TIMEOUT);
                     io::ErrorKind::TimedOut.into()
                 }
             };
             tracing::debug!(task.id = %backend.task, %error, "could not connect to a replica of the destination service");
-            // A connection needs a socket from the replica's launcher. An attempt that waited for a restarting launcher does not count.
-            let awaits_launcher = match backend.node_address {
-                None => self.runtime.is_disconnected() && error.kind() == io::ErrorKind::TimedOut,
-                Some(_) => error.kind() == LAUNCHER_RESTARTING,
-            };
-            let awaits_issuer = backend.node_address.is_some() && is_certificate_rejection(&error);
-            let now = Instant::now();
-            let is_waiting =
-                (awaits_launcher && now < restart_deadline) || (awaits_issuer && now < issuer_deadline);
-            if !is_waiting {
-                attempts_left -= 1;
-            }
             lock(balancer).record_failure(backend);
-            tried.push(backend);
             last = error.kind();
-            match last {
-                io::ErrorKind::ConnectionRefused | io::ErrorKind::HostUnreachable
-                    if tried.len() >= replicas =>
-                {
-                    break;
-                }
-                io::ErrorKind::ConnectionRefused | io::ErrorKind::HostUnreachable => {}
-                // The replica's node may not have received the policy or the task's certificate yet.
-                _ => sleep(RETRY_DELAY).await,
+            let has_untried = attempts.tried.len() + 1 < replicas;
+            if !attempts.wait_for_retry(self, backend, last, has_untried).await {
+                break;
             }
         }
-        if let (ConnectionOrigin::External(client), Some(backend)) = (from, tried.last()) {
+        if let (ConnectionOrigin::External(client), Some(backend)) = (from, attempts.tried.last()) {
             self.record_unreached_node(HostPort::new(client.port, S::UDP), *backend);
         }
         Err(last)
@@ -258,14 +236,57 @@ impl ServiceMesh {
     }
 }
 
-/// A guard that counts one connection toward a replica's load until it is dropped.
-struct BackendConnectionGuard<'a> {
-    balancer: &'a Mutex<LoadBalancer>,
-    backend: Backend,
+/// The failed attempts to reach a replica, for one connection or request.
+pub(crate) struct ConnectAttempts {
+    pub(crate) tried: Vec<Backend>,
+    /// The timeout of the next attempt.
+    pub(crate) timeout: Duration,
+    started: Instant,
+    /// The number of failures that count toward [`ATTEMPTS`].
+    failures: usize,
 }
 
-impl Drop for BackendConnectionGuard<'_> {
-    fn drop(&mut self) {
-        lock(self.balancer).release(self.backend);
+impl ConnectAttempts {
+    pub(crate) fn new(started: Instant) -> Self {
+        Self {
+            tried: Vec::new(),
+            timeout: CONNECT_TIMEOUT,
+            started,
+            failures: 0,
+        }
+    }
+
+    /// Records a failure to connect to `backend`, and waits until the next attempt is due. Returns `false` if there is none.
+    /// `has_untried` says whether another replica has not been tried yet.
+    pub(crate) async fn wait_for_retry(
+        &mut self,
+        mesh: &ServiceMesh,
+        backend: Backend,
+        error: io::ErrorKind,
+        has_untried: bool,
+    ) -> bool {
+        // A connection needs a socket from the replica's launcher. An attempt that waited for a restarting launcher does not count.
+        let awaits_launcher = match backend.node_address {
+            None => mesh.runtime.is_disconnected() && error == io::ErrorKind::TimedOut,
+            Some(_) => error == LAUNCHER_RESTARTING,
+        };
+        let awaits_issuer = backend.node_address.is_some() && is_certificate_rejection(&error.into());
+        let elapsed = self.started.elapsed();
+        let is_waiting = (awaits_launcher && elapsed < LAUNCHER_RESTART_TIMEOUT)
+            || (awaits_issuer && elapsed < NEW_ISSUER_TIMEOUT);
+        self.failures += usize::from(!is_waiting);
+        self.tried.push(backend);
+        if error == io::ErrorKind::TimedOut {
+            self.timeout = MAX_CONNECT_TIMEOUT.min(self.timeout + CONNECT_TIMEOUT);
+        }
+        match error {
+            io::ErrorKind::ConnectionRefused | io::ErrorKind::HostUnreachable if !has_untried => {
+                return false;
+            }
+            io::ErrorKind::ConnectionRefused | io::ErrorKind::HostUnreachable => {}
+            // The replica's node may not have received the policy or the task's certificate yet.
+            _ => sleep(RETRY_DELAY).await,
+        }
+        is_waiting || self.failures < *ATTEMPTS.start() || (has_untried && self.failures < *ATTEMPTS.end())
     }
 }

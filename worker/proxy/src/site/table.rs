@@ -10,6 +10,7 @@ use bulkhead_proto::ingress::wildcard_of;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::{self, BackendProtocol, ProxyConfig, ProxyTask};
 use bulkhead_proto::{NodeId, TaskId, stack_name};
+use ipnet::IpNet;
 use rustls::ServerConfig;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -115,7 +116,7 @@ pub(crate) struct SiteTable {
     /// The thumbprint of the ACME account's key, or an empty string.
     pub(crate) acme_thumbprint: String,
     /// The networks of the clients whose forwarding headers are kept.
-    pub(crate) trusted_proxies: Vec<String>,
+    pub(crate) trusted_proxies: Vec<IpNet>,
 }
 
 impl SiteTable {
@@ -150,7 +151,10 @@ impl SiteTable {
             published_ports: backends_by_port(config).keys().map(|bind| bind.port).collect(),
             signed_ports: config.tasks.iter().flat_map(signed_ports).collect(),
             acme_thumbprint: acme_thumbprint.clone(),
-            trusted_proxies: trusted_proxies.clone(),
+            trusted_proxies: trusted_proxies
+                .iter()
+                .filter_map(|network| network.parse().ok())
+                .collect(),
             ..Self::default()
         };
         let services: HashMap<_, _> = services.iter().map(|service| (&service.name, service)).collect();

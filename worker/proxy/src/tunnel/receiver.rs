@@ -13,7 +13,7 @@ use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 /// The size of the smallest frame that is kept without copying it.
 const MIN_UNCOPIED_BYTES: usize = 16 << 10;
@@ -40,7 +40,17 @@ pub(super) async fn buffer_during<F: Future>(
     .await
 }
 
-/// The received data of one stream. All methods must be called from the same async task.
+/// Returns a future that takes all frames out of h2's queue until the stream ends, for a reader in another async task.
+pub(super) fn receive_separately(receiver: Arc<Mutex<StreamReceiver>>) -> impl Future<Output = ()> {
+    lock(&receiver).separate_reader = Some(Waker::noop().clone());
+    poll_fn(move |cx| {
+        let mut receiver = lock(&receiver);
+        receiver.drain_frames(cx);
+        receiver.end.as_ref().map_or(Poll::Pending, |_| Poll::Ready(()))
+    })
+}
+
+/// The received data of one stream. Without [`receive_separately`], all methods must be called from the same async task.
 #[derive(Debug)]
 pub(super) struct StreamReceiver {
     stream: RecvStream,
@@ -52,6 +62,8 @@ pub(super) struct StreamReceiver {
     is_reader_waiting: bool,
     /// Whether a read has found no data since the last call of [`Self::drain_frames`].
     was_just_empty: bool,
+    /// Wakes the reader, while [`receive_separately`] reads from h2 in its place.
+    separate_reader: Option<Waker>,
     /// Whether this end has closed the other half of the stream in good order.
     pub(super) is_send_closed: bool,
 }
@@ -66,6 +78,7 @@ impl StreamReceiver {
             end: None,
             is_reader_waiting: false,
             was_just_empty: false,
+            separate_reader: None,
             is_send_closed: false,
         }))
     }
@@ -76,7 +89,13 @@ impl StreamReceiver {
             return Poll::Ready(Ok(Some(chunk)));
         }
         if let Some(end) = self.end.take() {
+            self.separate_reader = None;
             return Poll::Ready(end.map(|()| None));
+        }
+        if let Some(reader) = &mut self.separate_reader {
+            reader.clone_from(cx.waker());
+            self.is_reader_waiting = true;
+            return Poll::Pending;
         }
         let received = self.stream.poll_data(cx);
         self.is_reader_waiting = received.is_pending();
@@ -93,7 +112,7 @@ impl StreamReceiver {
             && let Poll::Ready(received) = self.stream.poll_data(cx)
         {
             if std::mem::take(&mut self.is_reader_waiting) {
-                cx.waker().wake_by_ref();
+                self.separate_reader.as_ref().unwrap_or(cx.waker()).wake_by_ref();
             }
             match received {
                 None => self.end = Some(Ok(())),

@@ -1,6 +1,6 @@
 //! A TCP connection or UDP flow inside a tunnel.
 
-use super::receiver::{StreamReceiver, buffer_during};
+use super::receiver::{StreamReceiver, buffer_during, receive_separately};
 use crate::budget::BLOCKED_WRITE_BYTES;
 use crate::inbound::connect::ProxiedStreamEndpoint;
 use crate::queued_chunk;
@@ -96,6 +96,12 @@ impl TunnelStream {
             .length_field_type::<u16>()
             .new_framed(self);
         buffer_during(&receiver, permit, 0, pin!(serve(datagrams))).await
+    }
+
+    /// Replaces [`Self::serve`] if the stream moves between async tasks. Data arrives only while the returned future runs.
+    /// The caller accounts for the stream's flow control window.
+    pub(crate) fn receive_separately(&self) -> impl Future<Output = ()> + use<> {
+        receive_separately(self.receiver.clone())
     }
 
     /// Runs `work` before the stream is served. The data that arrives meanwhile counts against `permit`.
