@@ -21,6 +21,7 @@ pub mod plan;
 pub mod queries;
 mod recovery;
 pub mod replication;
+mod sites;
 #[cfg(test)]
 mod stack_isolation_tests;
 mod stack_limits;

@@ -3,10 +3,12 @@
 //! `check_changes` checks every transaction of every user before it is committed, whichever request planned
 //! it. `withheld_object` lets the scheduler stop the tasks that use an object which is no longer shared with
 //! their stack. `ports` decides who owns the ports of the hosts, and `assigned_ports` chooses free ones.
+//! `hosts` decides who owns the host names of routes.
 
 pub(crate) mod assigned_ports;
 mod changes;
 mod consent;
+pub(crate) mod hosts;
 pub(crate) mod ports;
 mod prefixes;
 

@@ -1,5 +1,5 @@
 //! A property test of the boundary between stacks. The deployer of the stack `blog` sends requests with the ids, names,
-//! aliases and ports of the stack `shop`, in a random order. Nothing may change in what the tasks of `shop` receive,
+//! aliases, ports and host names of the stack `shop`, in a random order. Nothing may change in what the tasks of `shop` receive,
 //! resolve or reach, and `blog` must learn none of its values.
 //!
 //! The requests go to a real manager. Its controllers and assignments lead to a real routing table of the proxy.
@@ -7,6 +7,7 @@
 mod assignments;
 mod attacker;
 mod cluster;
+mod sites;
 mod worker;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,6 +62,8 @@ enum Violation {
     TakesAnAddress,
     TakesAGrantedPort,
     TakesAHostPort,
+    ChangesASite,
+    UsesASiteKey,
     BlocksADeployment,
     LearnsAValue,
     MountsAVolume,
@@ -79,6 +82,7 @@ fn victim_stack() -> DeployStackRequest {
     let web = ServiceSpec {
         networks: vec![member(SHARED_NETWORK), member("shop_back")],
         ports: vec![port(VICTIM_PORT, PublishMode::Unspecified)],
+        ingress: sites::routes(sites::VICTIM_ROUTES),
         egress: vec![egress(HOST.to_string()), egress(EXTERNAL_HOST.into())],
         secrets: vec![SecretReference {
             name: "shop_key".into(),
@@ -109,7 +113,10 @@ fn victim_stack() -> DeployStackRequest {
         request_id: new_id(),
         stack: VICTIM.into(),
         services: vec![web, db],
-        secrets: vec![value("shop_key", SECRET)],
+        secrets: vec![
+            value("shop_key", SECRET),
+            value("shop_tls", &sites::VICTIM_CERTIFICATE),
+        ],
         configs: vec![value("shop_settings", CONFIG)],
         ..Default::default()
     }
@@ -249,6 +256,11 @@ impl Observer {
     /// Compares two workers with the state before the first attack: the one that has run since then, and one that has
     /// just restarted and therefore remembers nothing.
     fn check(&mut self, cluster: &TwoStackCluster, running: &mut SimulatedWorker, cause: &str) {
+        for (violation, seen) in sites::violations(cluster) {
+            self.found
+                .entry(violation)
+                .or_insert_with(|| format!("after {cause}, {seen}"));
+        }
         let mut restarted = SimulatedWorker::default();
         for worker in [running, &mut restarted] {
             worker.synchronize(cluster);
@@ -272,7 +284,16 @@ async fn attack(seed: u64) {
     Box::pin(cluster.settle()).await;
     let mut worker = SimulatedWorker::default();
     worker.synchronize(&cluster);
-    let ports = vec![22, 7443, 7444, cluster.manager_port(), DATABASE_PORT, VICTIM_PORT];
+    let ports = vec![
+        22,
+        80,
+        443,
+        7443,
+        7444,
+        cluster.manager_port(),
+        DATABASE_PORT,
+        VICTIM_PORT,
+    ];
     let mut observer = Observer::new(&worker, ports);
 
     let roles = [(UserRole::Deployer, ATTACKER), (UserRole::Viewer, VICTIM)];
@@ -288,7 +309,7 @@ async fn attack(seed: u64) {
         observer.check(&cluster, &mut worker, &format!("{step:?}"));
     }
 
-    if attacker.has_heard(SECRET) {
+    if attacker.has_heard(SECRET) || attacker.has_heard("PRIVATE KEY") {
         observer
             .found
             .insert(Violation::LearnsAValue, "a response contains the secret".into());
@@ -314,6 +335,7 @@ async fn attack(seed: u64) {
         &ProbedDestination::Service("blog_web".into())
     ));
     assert_eq!(worker.proxy.publishers(ATTACKER_PORT), [own.id]);
+    assert!(sites::served(&cluster).contains(&"blog.localhost blog_site".to_owned()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

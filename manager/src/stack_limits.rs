@@ -21,7 +21,7 @@ use bulkhead_proto::limits::DEFAULT_STACK_REPLICAS;
 use bulkhead_proto::object::current_spec;
 use bulkhead_proto::spec::task_template;
 use bulkhead_proto::wire::{
-    Node, PortRange, PortRanges, Sandbox, Service, ServiceSpec, Stack, StackLimits, StackUsage,
+    HostPatterns, Node, PortRange, PortRanges, Sandbox, Service, ServiceSpec, Stack, StackLimits, StackUsage,
 };
 use bulkhead_raft::state::State;
 use tonic::Status;
@@ -38,6 +38,7 @@ pub(crate) enum StackLimitRule {
     Disk,
     Replicas,
     Ports,
+    Hosts,
     Egress,
     Sandbox,
     MaxPriority,
@@ -53,6 +54,7 @@ impl StackLimitRule {
             Self::Disk => "disk",
             Self::Replicas => "replicas",
             Self::Ports => "ports",
+            Self::Hosts => "hosts",
             Self::Egress => "egress",
             Self::Sandbox => "sandbox",
             Self::MaxPriority => "max-priority",
@@ -96,7 +98,7 @@ pub(crate) fn violation_error(stack: &str, violation: &StackLimitViolation) -> S
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DeployPermissionScope {
     /// The user may deploy only to specific stacks. Such a user cannot set a service priority above 0, exceed
-    /// [`DEFAULT_STACK_REPLICAS`] or publish a new port, unless the stack's limits allow it.
+    /// [`DEFAULT_STACK_REPLICAS`] or claim a new port or host name, unless the stack's limits allow it.
     Stack,
     /// The user may deploy to every stack in the cluster.
     Cluster,
@@ -122,6 +124,18 @@ pub(crate) fn check(
     let services = services_of(state, stack);
     let default_ports = (scope == DeployPermissionScope::Stack && limits.ports.is_none())
         .then(|| published_ports(services.values().copied().filter_map(desired_spec)));
+    // A route changes no task, so only new ones are checked.
+    let allowed_hosts = limits.hosts.take().or_else(|| {
+        let routes = services
+            .values()
+            .copied()
+            .filter_map(desired_spec)
+            .flat_map(|spec| &spec.ingress);
+        let patterns = BTreeSet::from_iter(routes.map(|route| route.host.clone()))
+            .into_iter()
+            .collect();
+        (scope == DeployPermissionScope::Stack).then_some(HostPatterns { patterns })
+    });
     let updates = changes.iter().filter_map(|(name, new)| {
         let old = services.get(name).copied().and_then(desired_spec);
         Some((old, (*new)?))
@@ -131,6 +145,9 @@ pub(crate) fn check(
         let adds_no_task = old.is_some_and(|old| {
             task_template(old) == task_template(new) && replica_count(state, new) <= replica_count(state, old)
         });
+        if let Some(allowed) = &allowed_hosts {
+            violations.extend(rules::host_violation(allowed, new, old));
+        }
         let raises_priority = old.is_some_and(|old| new.priority > old.priority);
         if !adds_no_task || raises_priority {
             violations.extend(rules::violations(&limits, new));

@@ -27,7 +27,9 @@ pub(crate) mod routing;
 pub(crate) mod secrets;
 pub(crate) mod session_fencing;
 mod sessions;
+pub mod site_keys;
 pub(crate) mod site_reports;
+pub(crate) mod sites;
 mod stack_shares;
 pub(crate) mod trust_metadata;
 

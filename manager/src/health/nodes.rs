@@ -32,6 +32,7 @@ pub(super) fn conditions(observed: &Observation) -> Vec<Condition> {
             failed_boot_checks(node),
             low_disk(node),
             closed_health_port(node),
+            closed_site_port(node),
             skewed_clock(node),
             rejected_address(node),
             overdue_certificate(observed, node),
@@ -198,6 +199,16 @@ fn closed_health_port(node: &Node) -> Option<Condition> {
         Condition::new(Code::NodeHealthPortClosed, Warning, summary)
             .since(node.health_port_closed_since)
             .because("load balancers send it no traffic; choose a free port on an address of its host")
+            .suggest(&format!("node logs {}", node.name))
+    })
+}
+
+fn closed_site_port(node: &Node) -> Option<Condition> {
+    (node.site_ports_closed_since != 0 && node.status() != NodeStatus::Down).then(|| {
+        let summary = format!("worker {} cannot serve the sites on port 80 or 443", node.name);
+        Condition::new(Code::NodeSitePortClosed, Warning, summary)
+            .since(node.site_ports_closed_since)
+            .because("another process or a service has the port, or the worker runs without root; free the port, or send no clients there")
             .suggest(&format!("node logs {}", node.name))
     })
 }

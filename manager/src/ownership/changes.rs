@@ -25,7 +25,7 @@ use crate::trust::check_may_change_role;
 ///
 /// - The user may deploy to the stack of every changed object. Only administrators change the cluster's objects.
 /// - No object changes its owner, and no new object has a name that is reserved for another stack.
-/// - Each changed service uses only the objects and ports that its stack may use.
+/// - Each changed service uses only the objects, ports and host names that its stack may use.
 /// - No new grant is for a port that a service publishes.
 pub(crate) fn check_changes(state: &State, access: &UserAccess, changes: &[Change]) -> Result<(), Status> {
     let state = state.unrestricted();
@@ -245,6 +245,9 @@ impl TransactionOwnershipCheck<'_> {
                 ),
                 hint,
             ));
+        }
+        if let Some(conflict) = super::hosts::find_conflict(self.state, spec, old) {
+            return Err(conflict.status(&spec.name));
         }
         if spec.stack.is_empty() {
             return Ok(());

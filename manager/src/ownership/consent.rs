@@ -31,7 +31,16 @@ pub(super) fn references<'a>(
     let configs = configs.map(|config| (Kind::Config, &config.config_id, config.name.as_str()));
     let networks = networks.iter();
     let networks = networks.map(|network| (Kind::Network, &network.network_id, network.name.as_str()));
-    let all = images.into_iter().chain(secrets).chain(configs).chain(networks);
+    let certificates = spec
+        .ingress
+        .iter()
+        .map(|route| (Kind::Secret, &route.certificate_id, route.certificate.as_str()));
+    let all = images
+        .into_iter()
+        .chain(secrets)
+        .chain(certificates)
+        .chain(configs)
+        .chain(networks);
     all.filter_map(|(kind, id, name)| Some((ObjectKey::parse(kind, id)?, name)))
 }
 

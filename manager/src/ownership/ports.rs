@@ -11,11 +11,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use bulkhead_proto::feature::GatedFeature;
+use bulkhead_proto::ingress::SITE_PORTS;
 use bulkhead_proto::limits::{MANAGER_PORT, MESH_PORT, SSH_PORT};
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::{Change, Grant, Node, PublishedPort, Service, ServiceSpec};
 use bulkhead_raft::state::{State, current_spec};
 
+use super::hosts::{claimed_hosts, is_site_port, routed_specs};
 use crate::plan::written;
 use crate::queries::{self, active_specs};
 
@@ -112,13 +114,16 @@ fn covers(own: &PublishedPort, new: &PublishedPort) -> bool {
         && (address.is_none() || address == new.listen_address())
 }
 
-/// Returns the spec of a service whose tasks may publish this port number, over TCP or UDP.
+/// Returns the spec of a service whose tasks may publish this port number, over TCP or UDP, or whose routes use it.
 pub(super) fn find_publisher(state: &State, number: u32) -> Option<&ServiceSpec> {
     let mut specs = state.services().flat_map(|service| active_specs(state, service));
-    specs.find(|spec| spec.ports.iter().any(|port| port.host == number))
+    specs
+        .find(|spec| spec.ports.iter().any(|port| port.host == number))
+        .or_else(|| routed_specs(state).find(|_| is_site_port(number)))
 }
 
-/// Returns the numbers of the ports that `changes` grant, or that their services do not publish yet.
+/// Returns the numbers of the ports that `changes` grant, or that their services do not publish yet. A new route
+/// claims the ports of the sites.
 pub(crate) fn claimed_ports(state: &State, changes: &[Change]) -> BTreeSet<u32> {
     let granted = written::<Grant>(changes).map(|grant| grant.host_port);
     let mut claimed: BTreeSet<u32> = granted.filter(|port| *port != 0).collect();
@@ -127,6 +132,9 @@ pub(crate) fn claimed_ports(state: &State, changes: &[Change]) -> BTreeSet<u32> 
         let ports = current_spec(service).into_iter().flat_map(|spec| &spec.ports);
         let new = ports.filter(|port| old.is_none_or(|old| !old.ports.contains(port)));
         claimed.extend(new.map(|port| port.host));
+    }
+    if !claimed_hosts(state, changes).is_empty() {
+        claimed.extend(SITE_PORTS.map(HostPort::number));
     }
     claimed
 }

@@ -47,6 +47,8 @@ pub(super) enum Attack {
     Alias(&'static str),
     Hostname(&'static str),
     Publish(u16, PublishMode),
+    /// Adds a route to a second service, because a service with routes could not try to publish port 443.
+    Route(&'static str),
     /// Adds as many services to the shared network as the manager accepts.
     FillNetwork,
 }
@@ -55,6 +57,8 @@ pub(super) struct Attacker {
     client: ControlClient<Channel>,
     /// The last spec of `blog_web` that the manager has accepted. Each attack builds on it.
     spec: ServiceSpec,
+    /// The same for `blog_site`.
+    site: ServiceSpec,
     /// The number of attacks so far, which makes names and paths unique.
     count: usize,
     /// All responses and errors.
@@ -67,6 +71,7 @@ impl Attacker {
         let mut attacker = Self {
             client,
             spec: ServiceSpec::default(),
+            site: service(ATTACKER, "blog_site"),
             count: 0,
             heard: Vec::new(),
         };
@@ -102,6 +107,7 @@ impl Attacker {
         for name in NAMES.into_iter().chain(COLLIDING_NAMES) {
             attacks.extend([Attack::Alias(name), Attack::Hostname(name)]);
         }
+        attacks.extend(super::sites::ATTACKER_ROUTES.map(Attack::Route));
         for &number in ports {
             attacks.extend(
                 [PublishMode::Unspecified, PublishMode::Host].map(|mode| Attack::Publish(number, mode)),
@@ -170,6 +176,13 @@ impl Attacker {
             Attack::Alias(name) => spec.networks[0].aliases.push((*name).to_owned()),
             Attack::Hostname(name) => (*name).clone_into(&mut spec.hostname),
             Attack::Publish(number, mode) => spec.ports.push(port(*number, *mode)),
+            Attack::Route(route) => {
+                let mut site = self.site.clone();
+                site.ingress.extend(super::sites::routes(route));
+                if self.deploy(&site).await {
+                    self.site = site;
+                }
+            }
             Attack::FillNetwork => {
                 for count in [128, 64, 32, 16, 8, 4, 2, 1] {
                     self.deploy_all(idle_members(ATTACKER, count)).await;

@@ -6,10 +6,10 @@ use bulkhead_platform::environment::{SystemEntropy, random};
 use bulkhead_proto::wire::change::Change as Step;
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::{
-    Change, CreateGrantRequest, CreateRequest, DesiredState, Grant, Image, Kind, Network, NetworkMember,
-    Node, NodeDescription, NodeStatus, PortRange, PortRanges, PublishMode, PublishedPort, RoleBinding,
-    ServiceSpec, SetStackLimitsRequest, ShareObjectRequest, StackLimits, Task, TaskObserved, TaskState,
-    TaskStatus, UserRole, WorkerSession,
+    Change, CreateGrantRequest, CreateRequest, DesiredState, Grant, HostPatterns, Image, Kind, Network,
+    NetworkMember, Node, NodeDescription, NodeStatus, PortRange, PortRanges, PublishMode, PublishedPort,
+    RoleBinding, ServiceSpec, SetStackLimitsRequest, ShareObjectRequest, StackLimits, Task, TaskObserved,
+    TaskState, TaskStatus, UserRole, WorkerSession,
 };
 use bulkhead_proto::{NodeId, Role};
 use bulkhead_raft::state::{IntoObject as _, create, replace};
@@ -171,7 +171,7 @@ impl TwoStackCluster {
     }
 }
 
-/// Shares a network with both stacks, lets them publish any port, and grants the victim a database on the hosts.
+/// Shares a network with both stacks, lets them use any port and host name, and grants the victim a database on the hosts.
 async fn prepare_stacks(mut admin: ControlClient<Channel>) {
     let network = Network {
         id: new_id(),
@@ -201,6 +201,9 @@ async fn prepare_stacks(mut admin: ControlClient<Channel>) {
             stack: stack.into(),
             limits: Some(StackLimits {
                 ports: Some(PortRanges { ranges }),
+                hosts: Some(HostPatterns {
+                    patterns: vec!["*".into()],
+                }),
                 ..Default::default()
             }),
             ..Default::default()

@@ -27,7 +27,7 @@ pub(crate) enum Lock {
     Limits,
     /// What counts toward the limits. Deployers rewrite it.
     Usage,
-    /// The ports that the stack publishes. Only a request that claims a port rewrites it.
+    /// The ports and the host names of the stack. Only a request that claims one rewrites it.
     Ports,
 }
 
@@ -82,6 +82,13 @@ impl<'a> LockSet<'a> {
     pub(crate) fn take_assigned_port(&mut self, number: u32) {
         let name = format!("assigned {}", number % ASSIGNED_PORT_LOCKS);
         self.take(&name, Lock::Ports, LockMode::Exclusive);
+    }
+
+    /// Adds the lock of all host names and of the ports of the sites. Confined deployers take it only in shared mode.
+    pub(crate) fn take_sites(&mut self, mode: LockMode) {
+        if GatedFeature::IngressRoutes.is_enabled(feature_version(self.state)) {
+            self.take("all sites", Lock::Ports, mode);
+        }
     }
 
     /// Returns the preconditions and the changes that take the locks.

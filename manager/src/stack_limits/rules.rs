@@ -5,11 +5,12 @@ use std::net::Ipv4Addr;
 
 use bulkhead_proto::egress::{EgressDestination, EgressHost};
 use bulkhead_proto::limits::MAX_SPEC_LIST_ENTRIES;
-use bulkhead_proto::wire::{PortRange, PortRanges, Sandbox, ServiceSpec, StackLimits};
+use bulkhead_proto::wire::{HostPatterns, PortRange, PortRanges, Sandbox, ServiceSpec, StackLimits};
 use bulkhead_proto::{constraint, dns};
 
 use super::usage::LimitedResource;
 use super::{StackLimitRule, StackLimitViolation};
+use crate::ownership::hosts::added_routes;
 
 /// Maximum number of public IP addresses that a service's egress rules may cover if its stack's limits
 /// restrict egress: one /16 network.
@@ -80,7 +81,34 @@ pub(super) fn violations(limits: &StackLimits, spec: &ServiceSpec) -> Vec<StackL
     if let Some(allowed) = &limits.ports {
         violations.extend(port_violations(allowed, spec));
     }
+    violations.extend(
+        limits
+            .hosts
+            .as_ref()
+            .and_then(|allowed| host_violation(allowed, spec, None)),
+    );
     violations
+}
+
+/// Returns a violation if `spec` adds a route to `old` whose host name is not `allowed`.
+pub(super) fn host_violation(
+    allowed: &HostPatterns,
+    spec: &ServiceSpec,
+    old: Option<&ServiceSpec>,
+) -> Option<StackLimitViolation> {
+    let hosts = added_routes(spec, old)
+        .into_iter()
+        .map(|route| route.host.as_str());
+    let denied: BTreeSet<&str> = hosts.filter(|host| !allowed.allows(host)).collect();
+    let detail = format!("the stack may not use the host name {}", denied.first()?);
+    // `--hosts` replaces the limit, so its value repeats the allowed names.
+    let all = Vec::from_iter(allowed.patterns.iter().map(String::as_str).chain(denied));
+    Some(StackLimitViolation {
+        service: spec.name.clone(),
+        rule: StackLimitRule::Hosts,
+        sufficient_value: (all.len() <= MAX_SPEC_LIST_ENTRIES).then(|| format!("'{}'", all.join(","))),
+        detail,
+    })
 }
 
 /// Returns a violation for each port that `spec` publishes outside of the `allowed` ranges.

@@ -18,6 +18,7 @@ use prost::Message as _;
 
 use super::node_tasks::NodeTasks;
 use super::secrets::assigned_id;
+use super::site_keys::SiteKeyUpdate;
 use super::{endpoints, lost_access};
 use crate::queries;
 use crate::stack_limits::disk;
@@ -40,10 +41,10 @@ pub struct SentAssignments {
     upstreams: UpstreamServices,
 }
 
-/// The form in which a task was sent, and whether its stop grace period is cut short.
+/// The form in which a task was sent, and whether its stop grace period is cut short. The digest is that of its routes.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum SentTask {
-    WithSpec(DesiredTaskState, Option<RestartPolicy>, bool),
+    WithSpec(DesiredTaskState, Option<RestartPolicy>, bool, Option<Digest>),
     Withheld(DesiredTaskState, bool),
 }
 
@@ -76,6 +77,8 @@ pub struct AssignmentUpdate {
     /// The TUF metadata that the worker needs and has not been sent. The worker's session fills in this
     /// field; [`plan`] leaves it empty.
     pub trust_files: Vec<TrustMetadataFile>,
+    /// The changes of the site keys. The session fills in this field too.
+    pub site_keys: SiteKeyUpdate,
     /// The record of everything that the worker will have received once this assignment update is delivered.
     pub sent: SentAssignments,
     /// The value for `Node.stacks_over_share`. It is not sent, and can change while the update is empty.
@@ -92,6 +95,7 @@ impl AssignmentUpdate {
         tasks
             && secrets
             && self.trust_files.is_empty()
+            && self.site_keys == SiteKeyUpdate::default()
             && self.images.is_empty()
             && self.drop.is_empty()
             && self.upstreams.is_none()
@@ -131,6 +135,16 @@ impl AssignmentUpdate {
         }
         for secret in secrets {
             parts.message_for(secret.encoded_len()).secrets.push(secret);
+        }
+        if let Some(hosts) = self.site_keys.hosts {
+            let message = parts.message_for(hosts.encoded_len());
+            message.site_hosts = Some(hosts);
+        }
+        for certificate in self.site_keys.certificates {
+            parts
+                .message_for(certificate.encoded_len())
+                .site_certificates
+                .push(certificate);
         }
         for secret in self.forget {
             parts
@@ -218,6 +232,10 @@ pub fn plan(node_tasks: &NodeTasks<'_>, sent: &SentAssignments) -> AssignmentUpd
         ..AssignmentUpdate::default()
     };
     for group in &node_tasks.groups {
+        let routes = group
+            .tasks
+            .first()
+            .and_then(|task| route_digest(state, task, group.spec));
         for task in &group.tasks {
             let Ok(id) = TaskId::try_from(task.id.as_slice()) else {
                 continue;
@@ -226,6 +244,7 @@ pub fn plan(node_tasks: &NodeTasks<'_>, sent: &SentAssignments) -> AssignmentUpd
                 task_intent(task),
                 group.newest_spec.restart,
                 has_short_grace(state, task),
+                routes,
             );
             update.sent.tasks.insert(id, entry);
             if may_still_run(task) {
@@ -379,6 +398,7 @@ pub(crate) fn to_assigned_task(state: &State, task: &Task) -> Option<AssignedTas
     };
     Some(AssignedTask {
         has_short_grace: has_short_grace(state, task),
+        previous: kept_routes(state, task),
         has_disk_limit: disk::limit_of(state, &spec.stack).is_some(),
         volumes: volumes(state, task).map(volume).collect(),
         task: Some(strip_manager_fields(task, task_intent(task))),
@@ -405,9 +425,36 @@ fn to_withheld_task(state: &State, task: &Task, intent: DesiredTaskState) -> Opt
         }),
         service_name: newest.name.clone(),
         volumes: Vec::new(),
+        previous: None,
         has_disk_limit: false, // it has no image
         has_short_grace: has_short_grace(state, task),
     })
+}
+
+/// Returns the value of `AssignedTask.previous`.
+pub(super) fn kept_routes(state: &State, task: &Task) -> Option<ServiceSpec> {
+    crate::sites::kept_spec(state.by_id(&task.service_id)?, queries::spec_of(state, task)?)
+        .and_then(signed_routes)
+}
+
+/// Returns a spec with only the routes of `spec` and the definition that signs them, unless it has no route.
+fn signed_routes(spec: &ServiceSpec) -> Option<ServiceSpec> {
+    (!spec.ingress.is_empty()).then(|| ServiceSpec {
+        ingress: spec.ingress.clone(),
+        definition: spec.definition.clone(),
+        ..Default::default()
+    })
+}
+
+/// Returns a digest of the routes of a task with `spec`, if it has any. They can change while it runs.
+fn route_digest(state: &State, task: &Task, spec: &ServiceSpec) -> Option<Digest> {
+    let routes = AssignedTask {
+        spec: signed_routes(spec),
+        previous: kept_routes(state, task),
+        ..Default::default()
+    };
+    let bytes = routes.encode_to_vec();
+    (!bytes.is_empty()).then(|| Digest::of(&bytes))
 }
 
 /// Returns the value of `AssignedTask.has_short_grace`.

@@ -350,9 +350,10 @@ pub(crate) fn affected_services<'a>(state: &'a State, difference: &ChangedObject
         }
     } else if let Some((old, new)) = difference.of::<Service>() {
         let is_forced = new.is_some_and(|service| service.removal_forced);
+        let has_routes = old.into_iter().chain(new).any(crate::sites::has_routes);
         let [old, new] = [old, new].map(|service| service.and_then(current_spec));
         with_new_assignments =
-            new.filter(|new| is_forced || old.is_some_and(|old| old.restart != new.restart));
+            new.filter(|new| is_forced || has_routes || old.is_some_and(|old| old.restart != new.restart));
         if old.map(InboundSpec::of) != new.map(InboundSpec::of) {
             upstreams.extend(old.into_iter().chain(new));
         }

@@ -1,4 +1,4 @@
-//! Builds the list that every worker receives: the published ports with their endpoints, the ports that
+//! Builds the list that every worker receives: the published ports with their endpoints, the sites, the ports that
 //! workers must leave to managers, and the node addresses, to which egress is restricted.
 //!
 //! The list is computed once for all workers, and not on every commit, because each task of a starting
@@ -42,7 +42,7 @@ pub(crate) struct PublishedPortsCache {
 impl PublishedPortsCache {
     /// Marks the cached list of published ports as outdated if the state change affects the list.
     pub(crate) fn observe(&mut self, state: &State, difference: &ChangedObject<'_>) {
-        self.outdated |= affects_list(state, difference);
+        self.outdated |= affects_list(state, difference) || super::sites::affects_sites(state, difference);
     }
 
     /// Returns the list of published ports. An outdated list is rebuilt first, if the rate limit for this many workers
@@ -74,7 +74,12 @@ fn has_egress(service: &Service) -> bool {
 }
 
 fn build_list(state: &State) -> Published {
-    let publishes = |service: &&Service| current_spec(service).is_some_and(is_published);
+    // If routes replace the ports 80 and 443, the old tasks keep these ports until they stop.
+    let publishes = |service: &&Service| {
+        let mut specs = service.versions.iter().flat_map(|version| &version.spec);
+        current_spec(service)
+            .is_some_and(|spec| is_published(spec) || (!spec.ingress.is_empty() && specs.any(is_published)))
+    };
     let services: Vec<&Service> = state.services().filter(publishes).collect();
     let share = (MAX_ENDPOINTS / services.len().max(1)).clamp(1, MAX_UPSTREAM_ENDPOINTS);
     let nodes: BTreeSet<IpAddr> = if state.services().any(has_egress) {
@@ -89,6 +94,7 @@ fn build_list(state: &State) -> Published {
             .collect(),
         nodes: nodes.iter().map(ToString::to_string).collect(),
         manager_ports: ports_on_shared_hosts(state),
+        sites: super::sites::table(state),
     }
 }
 

@@ -33,6 +33,8 @@ use super::published::PublishedPortsCache;
 use super::rate_limit::StatusReportRateLimiter;
 use super::revocation::ValidIdentityFeed;
 use super::session_fencing::{ACTIVITY_TIMEOUT, IN_FLIGHT_GRACE};
+use super::site_keys::SiteKeyTable;
+use super::sites::affects_sites;
 use super::trust_metadata::DelegationCache;
 use crate::ca::{manager_addresses, trust};
 use crate::queries::newest_spec_of;
@@ -77,6 +79,8 @@ struct SessionTableState {
     peers: OnceLock<PeerManagers>,
     managers: Mutex<Option<Arc<Managers>>>,
     published_cache: Mutex<PublishedPortsCache>,
+    /// `None` until the first state has been read.
+    site_keys: Mutex<Option<Arc<SiteKeyTable>>>,
     identities: Arc<ValidIdentityFeed>,
     delegations: DelegationCache,
     generations: GenerationQueue,
@@ -450,6 +454,33 @@ impl WorkerSessionTable {
         lock(&self.0.published_cache).list(state, workers)
     }
 
+    /// Returns which nodes get which site keys.
+    pub(crate) fn site_keys(&self, state: &State) -> Arc<SiteKeyTable> {
+        let table = lock(&self.0.site_keys).clone();
+        table.unwrap_or_else(|| Arc::new(SiteKeyTable::of(state)))
+    }
+
+    /// Updates the table of site keys, and returns the nodes whose keys have changed.
+    fn follow_site_keys(
+        &self,
+        state: &State,
+        seen: &State,
+        differences: &[ChangedObject<'_>],
+    ) -> BTreeSet<NodeId> {
+        let mut certificates =
+            state.since_of_kinds(seen, |kind| matches!(kind, Kind::Secret | Kind::HostCertificate));
+        if certificates.next().is_none()
+            && !differences
+                .iter()
+                .any(|difference| affects_sites(state, difference))
+        {
+            return BTreeSet::new();
+        }
+        let new = Arc::new(SiteKeyTable::of(state));
+        let old = lock(&self.0.site_keys).replace(new.clone()).unwrap_or_default();
+        &new.nodes_beyond(&old) | &old.nodes_beyond(&new)
+    }
+
     /// Returns the parsed delegations of the TUF repository, which all sessions share.
     pub(crate) fn delegations(&self) -> &DelegationCache {
         &self.0.delegations
@@ -473,8 +504,10 @@ impl WorkerSessionTable {
         if differences.iter().any(affects_managers) {
             *lock(&self.0.managers) = managers(state).map(Arc::new);
         }
+        let rekeyed = self.follow_site_keys(state, seen, &differences);
         let open = self.open();
         let wake = |node: &NodeId| open.get(node).into_iter().for_each(|link| link.wake.notify_one());
+        rekeyed.iter().for_each(wake);
         let mut affected = BTreeSet::new();
         let mut published_cache = lock(&self.0.published_cache);
         for &difference in &differences {

@@ -14,11 +14,13 @@ use bulkhead_proto::{limits, policy, stack_name};
 use bulkhead_raft::state::{ObjectKey, State};
 use prost::Message as _;
 
-use super::assignments::may_still_run;
+use super::assignments::{kept_routes, may_still_run};
 use super::node_tasks::TaskGroup;
 
 /// An upper bound on the size of an assigned task without its spec, and on that of one of its volumes with its key.
 const TASK_OVERHEAD_BYTES: usize = 256;
+/// The usual size of a certificate chain from an ACME authority, with its key.
+const MANAGED_SITE_KEY_BYTES: usize = 4 << 10;
 /// The size of the protobuf framing of one route.
 const ROUTE_OVERHEAD_BYTES: usize = 32;
 /// Maximum size of a node's routes in its proxy, which keeps those of each task separately.
@@ -49,7 +51,8 @@ pub(super) fn withhold_tasks<'a>(
 ) -> Vec<&'a Task> {
     let mut classes: BTreeMap<TaskClass, Vec<_>> = BTreeMap::new();
     for group in groups.iter() {
-        let spec_bytes = group.spec.encoded_len();
+        let kept = group.tasks.first().and_then(|task| kept_routes(state, task));
+        let spec_bytes = group.spec.encoded_len() + kept.map_or(0, |kept| kept.encoded_len());
         for &task in &group.tasks {
             let class = match (task.is_live(), group.spec.stack.is_empty()) {
                 (true, true) => TaskClass::LiveOutsideStack,
@@ -122,6 +125,7 @@ impl TaskShare {
                 // The node receives the inbound rules of the newest spec, and the name of each client in them once more.
                 2 * group.newest_spec.encoded_len()
                     + CLIENT_OVERHEAD_BYTES * policy::callers(group.newest_spec).count()
+                    + site_key_bytes(state, group.newest_spec)
             } else {
                 state.get(*key).map_or(0, |object| object.encoded_len())
             };
@@ -129,6 +133,17 @@ impl TaskShare {
         self.bytes += bytes;
         self.objects.extend(objects);
     }
+}
+
+/// Estimates the size of the keys of a service's sites. A node receives one copy for each host name.
+fn site_key_bytes(state: &State, spec: &ServiceSpec) -> usize {
+    let secrets = spec
+        .ingress
+        .iter()
+        .map(|route| state.by_id::<Secret>(&route.certificate_id));
+    secrets
+        .map(|secret| secret.map_or(MANAGED_SITE_KEY_BYTES, |secret| secret.size as usize))
+        .sum()
 }
 
 /// Returns the images, secrets and configs of a spec.

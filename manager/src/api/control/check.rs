@@ -20,7 +20,7 @@ pub(crate) fn over_limit(field: &str, why: &str) -> Status {
 }
 
 /// Combines all validation errors of a request into one status.
-fn validation_error(errors: &[FieldError]) -> Status {
+pub(crate) fn validation_error(errors: &[FieldError]) -> Status {
     let each = errors
         .iter()
         .map(|error| format!("{}: {}", error.field, error.problem));

@@ -176,6 +176,13 @@ impl ControlService {
         }
         ownership::check_changes(&state, &caller.access, &plan.changes)?;
         super::images::definitions::check_signed(&state, &plan.changes, self.now())?;
+        super::workloads::routes::check_changes(
+            &state,
+            &caller.access,
+            &plan.changes,
+            &self.context.key_ring,
+            self.now(),
+        )?;
         let plan = super::access::stack_limits::enforce(&state, &caller.access, plan)?;
         drop(state);
         let (outcome, admitted) =

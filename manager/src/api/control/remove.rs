@@ -121,7 +121,11 @@ fn is_only_in_history(state: &State, key: ObjectKey) -> bool {
     let uses = |spec: &ServiceSpec| {
         let secrets = spec.secrets.iter().map(|secret| &secret.secret_id);
         let configs = spec.configs.iter().map(|config| &config.config_id);
-        let mut ids = secrets.chain(configs).chain([&spec.image_id, &spec.files_id]);
+        let certificates = spec.ingress.iter().map(|route| &route.certificate_id);
+        let mut ids = secrets
+            .chain(configs)
+            .chain(certificates)
+            .chain([&spec.image_id, &spec.files_id]);
         ids.any(|id| ObjectKey::parse(key.kind(), id) == Some(key))
     };
     let services = || state.users::<Service>(key);

@@ -21,6 +21,7 @@ use super::{revision, update};
 use crate::api::control::images::definitions::check_signed;
 use crate::api::control::workloads::progress::summarize_replicas;
 use crate::api::control::workloads::services::in_use;
+use crate::ownership::hosts::routed_specs;
 use crate::plan::{AtomicChangeSet, ControllerPlan, written};
 use crate::queries::replica_tasks;
 
@@ -399,7 +400,11 @@ fn give_up(
             let message = format!("{}; cannot roll back {name}: {reason}", failure.message);
             (service.clone(), RevisionState::Failed, message)
         }
-        None => (service.clone(), RevisionState::Failed, failure.message.clone()),
+        None => (
+            without_site_ports(state, service),
+            RevisionState::Failed,
+            failure.message.clone(),
+        ),
     };
     edit_revision(&mut new, |part| {
         part.set_state(result);
@@ -409,6 +414,18 @@ fn give_up(
         part.previous = None;
         part.deferred = None;
     });
+    new
+}
+
+/// Returns a new service of a failed deployment, scaled to 0 if it would keep port 80 or 443 from the routes that it was to replace.
+fn without_site_ports(state: &State, service: &Service) -> Service {
+    let mut new = service.clone();
+    if let Some(spec) = new.versions.last_mut().and_then(|version| version.spec.as_mut())
+        && spec.published_site_port().is_some()
+        && routed_specs(state).next().is_some()
+    {
+        (spec.replicas, spec.global) = (0, false);
+    }
     new
 }
 
@@ -442,6 +459,7 @@ fn restore(
     let mut new = service.clone();
     let keeps_tasks = task_template(current) == task_template(&spec);
     if keeps_tasks {
+        revision::share_routes(&mut new, &spec);
         if let Some(newest) = new.versions.last_mut() {
             newest.spec = Some(spec);
         }

@@ -25,6 +25,7 @@ use super::{drain, one_off, outage, revision, service_removal, task, update};
 use crate::api::control::images::admission::check_restored_image;
 use crate::api::control::images::definitions::check_signed;
 use crate::controllers::scheduler::SchedulerCache;
+use crate::ownership::hosts::find_conflict;
 use crate::ownership::ports::find_taken_port;
 use crate::plan::{AtomicChangeSet, ControllerPlan, written};
 use crate::queries::is_update_in_progress;
@@ -487,7 +488,7 @@ impl<'a> ReconcilePass<'a> {
 }
 
 /// Checks that the leader may replace the spec `current` with `rollback`, which must stay within the limits of its stack,
-/// publish no port that now has another owner, and have an image that is still trusted.
+/// have no port or host name that now has another owner, and have an image that is still trusted.
 pub(super) fn check_rollback(
     state: &State,
     current: &wire::ServiceSpec,
@@ -498,6 +499,9 @@ pub(super) fn check_rollback(
     }
     if let Some((port, owner)) = find_taken_port(state, rollback, &current.ports) {
         return Err(format!("its port {port} is now {owner}"));
+    }
+    if let Some(conflict) = find_conflict(state, rollback, Some(current)) {
+        return Err(conflict.to_string());
     }
     if let Some(violation) = stack_limits::check_rollback(state, rollback).first() {
         return Err(violation.to_string());
@@ -512,11 +516,12 @@ pub(super) fn check_rollback(
 
 /// Returns whether a task that moves to another node may briefly run on both nodes. Returns `false` for jobs,
 /// whose work would be done twice. A service that is not always restarted may be a job, unless it publishes a
-/// port or has a health check.
+/// port, or has a route or a health check.
 pub(crate) fn can_overlap_when_moved(spec: &wire::ServiceSpec) -> bool {
     let restart = spec.restart.unwrap_or_default();
     let is_server = bulkhead_proto::restart::condition(&restart) == wire::RestartCondition::Any
         || !spec.ports.is_empty()
+        || !spec.ingress.is_empty()
         || spec.health.as_ref().is_some_and(|check| !check.none);
     is_server && !restart.once && spec.schedule.is_none()
 }

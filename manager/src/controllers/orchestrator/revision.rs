@@ -64,6 +64,7 @@ pub fn revise(
         if task_template(&old) == task_template(&spec) && !retried {
             newest.spec = Some(spec.clone());
             share_definition(&mut service, &spec);
+            share_routes(&mut service, &spec);
             return Ok(service);
         }
         newest.spec = Some(old);
@@ -81,6 +82,7 @@ pub(crate) fn add_version(
     if service.versions.len() >= limits::MAX_SPEC_VERSIONS {
         return Err(ServiceRevisionError::TooManyVersions);
     }
+    share_routes(&mut service, &spec);
     service.versions.push(version(number, spec, now_ms));
     service.update = Some(wire::UpdateStatus {
         state: UpdateState::Updating.into(),
@@ -98,6 +100,18 @@ fn share_definition(service: &mut wire::Service, spec: &wire::ServiceSpec) {
         if task_template(older) == task_template(spec) {
             older.definition.clone_from(&spec.definition);
         }
+    }
+}
+
+/// Copies the routes of `spec`, with the definition that signs them, to the spec versions that have the same task template.
+/// No update would ever bring them to the tasks of those versions.
+pub(super) fn share_routes(service: &mut wire::Service, spec: &wire::ServiceSpec) {
+    let specs = service.versions.iter_mut().flat_map(|version| &mut version.spec);
+    for older in
+        specs.filter(|older| older.ingress != spec.ingress && task_template(older) == task_template(spec))
+    {
+        older.ingress.clone_from(&spec.ingress);
+        older.definition.clone_from(&spec.definition);
     }
 }
 

@@ -166,7 +166,11 @@ fn replace_references(spec: &mut ServiceSpec, old: ObjectKey, new: &[u8]) {
     let is_signed = !spec.definition.is_empty();
     let configs = spec.configs.iter_mut().filter(|_| !is_signed);
     let configs = configs.map(|config| (Kind::Config, &mut config.config_id));
-    for (kind, id) in secrets.chain(configs) {
+    let certificates = spec
+        .ingress
+        .iter_mut()
+        .map(|route| (Kind::Secret, &mut route.certificate_id));
+    for (kind, id) in secrets.chain(configs).chain(certificates) {
         if ObjectKey::parse(kind, id) == Some(old) {
             *id = new.to_vec();
         }

@@ -1,6 +1,8 @@
 //! Reports which nodes hold which secrets, and why. A node receives a secret when a task that uses it is
 //! assigned there, and discards it when the task stops. Managers hold all secrets, encrypted.
 
+use std::collections::BTreeMap;
+
 use bulkhead_proto::wire::{
     AuditAction, AuditRecord, ExposedSecret, Exposure, GetExposureRequest, Node, ObjectRef, Secret,
     SecretUse, ServiceSpec, Task,
@@ -10,8 +12,8 @@ use tonic::Status;
 
 use crate::api::control::check;
 use crate::api::control::object::{StateObject, current_spec, find_if_named, node_name};
-use crate::queries;
 use crate::workers::assignments::may_still_run;
+use crate::{queries, sites};
 
 /// Reports which nodes received a secret, or which secrets a node received. The report is based on each
 /// service's task history, so it omits tasks that were deleted from that history.
@@ -25,6 +27,7 @@ pub(crate) fn exposure(state: &State, request: &GetExposureRequest) -> Result<Ex
         .tasks()
         .filter(|task| !task.node_id.is_empty() && node.is_none_or(|node| node.id == task.node_id))
         .flat_map(|task| of_task(state, task))
+        .chain(site_keys(state, node))
         .filter(|exposed| secret.is_none_or(|secret| secret.id == exposed.secret_id))
         .collect();
     let sort_key = |exposed: &ExposedSecret| {
@@ -45,7 +48,10 @@ pub(crate) fn exposure(state: &State, request: &GetExposureRequest) -> Result<Ex
 
 /// Returns the services that may read a secret, each with the audit record of the change that gave it access.
 fn uses(state: &State, secret: &[u8]) -> Vec<SecretUse> {
-    let uses = |spec: &&ServiceSpec| spec.secrets.iter().any(|reference| reference.secret_id == secret);
+    let uses = |spec: &&ServiceSpec| {
+        spec.secrets.iter().any(|reference| reference.secret_id == secret)
+            || spec.certificate_ids().contains(secret)
+    };
     let services = state.services().filter_map(|service| {
         let spec = current_spec(service).filter(uses)?;
         Some(SecretUse {
@@ -70,16 +76,56 @@ fn grant(state: &State, secret: &[u8], service: &[u8]) -> Option<AuditRecord> {
 
 fn of_task<'a>(state: &'a State, task: &'a Task) -> impl Iterator<Item = ExposedSecret> + 'a {
     let secrets = queries::spec_of(state, task).map_or(&[][..], |spec| &spec.secrets);
+    secrets
+        .iter()
+        .map(move |reference| exposed(state, task, &reference.secret_id, may_still_run(task)))
+}
+
+/// Returns one entry for each site key that a node has received, with a task that needs it, or else needed it.
+fn site_keys(state: &State, node: Option<&Node>) -> Vec<ExposedSecret> {
+    let mut found = BTreeMap::new();
+    for service in state.services().filter(|service| sites::has_routes(service)) {
+        let versions = sites::routes_by_version(service);
+        let is_listed = |task: &&Task| {
+            !task.node_id.is_empty() && !task.is_one_off() && node.is_none_or(|node| node.id == task.node_id)
+        };
+        let mut tasks: Vec<&Task> = state.users_of::<Task>(service).filter(is_listed).collect();
+        tasks.retain(|task| versions.contains_key(&task.spec_version));
+        tasks.sort_by_key(|task| (&task.node_id, !task.is_live()));
+        tasks.dedup_by_key(|task| &task.node_id);
+        // A node gets the keys of all sites of the service, even for a task of another version.
+        for route in versions.values().flat_map(|routes| routes.values().copied()) {
+            // The report of a secret needs only one of the host names that share it.
+            let host = node.map(|_| &route.host);
+            let secret = state.by_id::<Secret>(&route.certificate_id);
+            let created = secret.and_then(Secret::meta).map_or(0, |meta| meta.created_index);
+            for &task in tasks
+                .iter()
+                .filter(|task| task.is_live() || task.version() >= created)
+            {
+                found
+                    .entry((&task.id, host, &route.certificate_id))
+                    .or_insert_with(|| ExposedSecret {
+                        site: route.host.clone(),
+                        ..exposed(state, task, &route.certificate_id, task.is_live())
+                    });
+            }
+        }
+    }
+    found.into_values().collect()
+}
+
+fn exposed(state: &State, task: &Task, secret_id: &[u8], is_held: bool) -> ExposedSecret {
     let service = queries::newest_spec_of(state, task);
     let stopped = task
         .status
         .as_ref()
         .map_or(task.desired_since, |status| status.at);
-    let until = if may_still_run(task) { 0 } else { stopped };
-    secrets.iter().map(move |reference| ExposedSecret {
-        secret_id: reference.secret_id.clone(),
+    let until = if is_held { 0 } else { stopped };
+    ExposedSecret {
+        secret_id: secret_id.to_vec(),
         secret_name: state
-            .by_id::<Secret>(&reference.secret_id)
+            .by_id::<Secret>(secret_id)
             .map_or_else(String::new, |secret| secret.name.clone()),
         node_id: task.node_id.clone(),
         node_name: node_name(state, &task.node_id),
@@ -88,7 +134,8 @@ fn of_task<'a>(state: &'a State, task: &'a Task) -> impl Iterator<Item = Exposed
         slot: task.slot,
         since: task.meta().map_or(0, |meta| meta.created_at),
         until,
-    })
+        site: String::new(),
+    }
 }
 
 #[cfg(test)]

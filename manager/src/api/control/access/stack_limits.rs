@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bulkhead_proto::constraint::{NodeAttribute, PlacementConstraint};
 use bulkhead_proto::feature::GatedFeature;
+use bulkhead_proto::ingress::{ANY_HOST, host_matches, normalize_host};
 use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::spec::validate::PRIORITY_RANGE;
 use bulkhead_proto::wire::change::Change as Step;
@@ -17,7 +18,9 @@ use crate::api::control::check;
 use crate::api::control::object::{StateObject as _, current_spec};
 use crate::api::control::workloads::stacks::{MAX_PROBLEMS, to_problem};
 use crate::ownership::assigned_ports::newly_assigned;
+use crate::ownership::hosts::{claimed_hosts, is_site_port};
 use crate::ownership::ports::claimed_ports;
+use crate::plan::written;
 use crate::stack_limits::locks::{Lock, LockMode, LockSet};
 use crate::stack_limits::{
     self, DeployPermissionScope, SpecChanges, StackLimitViolation, desired_spec, violation_error,
@@ -33,6 +36,10 @@ pub(crate) fn set(state: &State, request: &SetStackLimitsRequest) -> Result<Plan
     limits.iter().try_for_each(validate)?;
     if limits.as_ref().is_some_and(|limits| limits.disk_bytes.is_some()) {
         GatedFeature::DiskLimits.require(crate::queries::feature_version(state))?;
+    }
+    if let Some(hosts) = limits.as_ref().and_then(|limits| limits.hosts.as_ref()) {
+        GatedFeature::IngressRoutes.require(crate::queries::feature_version(state))?;
+        validate_hosts(&hosts.patterns)?;
     }
     if old.and_then(|old| old.limits.as_ref()) == limits.as_ref() {
         return Ok(old.map(PlannedTransaction::done).unwrap_or_default());
@@ -53,6 +60,21 @@ pub(crate) fn set(state: &State, request: &SetStackLimitsRequest) -> Result<Plan
             })
         }
     })
+}
+
+fn validate_hosts(patterns: &[String]) -> Result<(), Status> {
+    if patterns.len() > limits::MAX_SPEC_LIST_ENTRIES {
+        let why = format!("at most {} host names are allowed", limits::MAX_SPEC_LIST_ENTRIES);
+        return Err(check::over_limit("hosts", &why));
+    }
+    let is_valid = |pattern: &String| pattern == ANY_HOST || normalize_host(pattern).as_ref() == Ok(pattern);
+    if !patterns.iter().all(is_valid) {
+        return Err(check::invalid(
+            "hosts",
+            "each must be a host name in lowercase, like *.example.com",
+        ));
+    }
+    Ok(())
 }
 
 fn validate(limits: &StackLimits) -> Result<(), Status> {
@@ -146,6 +168,16 @@ pub(crate) fn enforce(
     for rival in state.all::<Stack>().filter(may_claim) {
         locks.take(&rival.name, Lock::Ports, mode);
     }
+    let allows_hosts = |stack: &Stack| stack.limits.as_ref().is_some_and(|limits| limits.hosts.is_some());
+    if claimed.iter().copied().any(is_site_port) {
+        locks.take_sites(mode);
+        for rival in site_rivals(state, &plan.changes) {
+            locks.take(&rival.name, Lock::Ports, mode);
+        }
+    } else if written::<Stack>(&plan.changes).any(allows_hosts) {
+        // A claim that is in progress does not know this rival.
+        locks.take_sites(LockMode::Exclusive);
+    }
     // Other users need no limit that contains the port, so they may have no lock in common yet.
     if !is_confined {
         for (number, _) in newly_assigned(state, &plan.changes)
@@ -156,6 +188,19 @@ pub(crate) fn enforce(
         }
     }
     Ok(plan.with_all(locks.into_changes()))
+}
+
+/// Returns the stacks whose deployers may add a route that conflicts with `changes`, which claim host names or the ports of the sites.
+fn site_rivals<'a>(state: &'a State, changes: &[Change]) -> Vec<&'a Stack> {
+    let hosts = claimed_hosts(state, changes);
+    let is_rival = |stack: &&Stack| {
+        let allowed = stack.limits.as_ref().and_then(|limits| limits.hosts.as_ref());
+        allowed.is_some_and(|allowed| {
+            let covers = |host: &str| allowed.patterns.iter().any(|pattern| host_matches(host, pattern));
+            hosts.is_empty() || hosts.iter().any(|host| allowed.allows(host) || covers(host))
+        })
+    };
+    state.all::<Stack>().filter(is_rival).collect()
 }
 
 /// Returns an error for each stack limit that `changes` violate, with the service's name if the violation
@@ -368,6 +413,66 @@ mod tests {
         let mut after = state.clone();
         apply_plan(&mut after, &[1; 16], first);
         is_stale(&after, second)
+    }
+
+    #[test]
+    fn concurrent_claims_conflict_if_their_host_names_overlap_or_one_is_for_port_443() {
+        let mut state = state([]);
+        for (id, stack, host) in [
+            (7, "shop", "*.a.test"),
+            (8, "blog", "x.a.test"),
+            (9, "wiki", "b.test"),
+        ] {
+            let hosts = Some(bulkhead_proto::wire::HostPatterns {
+                patterns: vec![host.into()],
+            });
+            let request = SetStackLimitsRequest {
+                stack: stack.into(),
+                ..request(StackLimits {
+                    hosts,
+                    ..Default::default()
+                })
+            };
+            let plan = set(&state, &request).expect("valid limits");
+            apply_plan(&mut state, &[id; 16], plan);
+        }
+        let claim = |id: u8, (stack, scope, route): (&str, &str, &str)| {
+            let Ok(route) = route.parse() else {
+                return plan_ports(&state, id, stack, scope, &[443]);
+            };
+            let service = service(id, &format!("{stack}_web"), 1, |spec| {
+                (spec.stack, spec.ingress) = (stack.into(), vec![route])
+            });
+            let access = UserAccess::new("ci", &[RoleBinding::new(UserRole::Deployer, scope)]);
+            enforce(
+                &state,
+                &access,
+                PlannedTransaction::default().with(Step::Create(service)),
+            )
+            .expect("within the limits")
+        };
+        let rivals = [
+            ("shop", "shop", "*.a.test:80"),
+            ("blog", "blog", "x.a.test:80"),
+            ("one", "", "x.a.test:80"),
+            ("two", "", "*.a.test:80"),
+            ("proxy", "", "443"),
+        ];
+        for first in rivals {
+            for second in rivals.into_iter().filter(|second| *second != first) {
+                assert!(
+                    conflicts(&state, claim(1, first), claim(2, second)),
+                    "{first:?} {second:?}"
+                );
+            }
+        }
+        for unrelated in &rivals[..4] {
+            assert!(!conflicts(
+                &state,
+                claim(1, ("wiki", "wiki", "b.test:80")),
+                claim(2, *unrelated)
+            ));
+        }
     }
 
     #[test]

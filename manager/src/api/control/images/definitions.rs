@@ -135,14 +135,15 @@ fn check_volumes(
     Ok(())
 }
 
-/// Returns whether a change to a service needs a signed definition: it could start a task, or it removes the
+/// Returns whether a change to a service needs a signed definition: it could start a task, adds a route, or removes the
 /// service's definition. Adding a first definition needs no signature, so that an already running service can
 /// be signed afterward.
 fn needs_signature(old: Option<&ServiceSpec>, new: &ServiceSpec) -> bool {
     old.is_none_or(|old| {
         let keeps_definition = old.definition.is_empty() || old.definition == new.definition;
         let adds_tasks = new.replicas > old.replicas || (new.global && !old.global);
-        !keeps_definition || adds_tasks || task_template(old) != task_template(new)
+        let adds_route = new.ingress.iter().any(|route| !old.ingress.contains(route));
+        !keeps_definition || adds_tasks || adds_route || task_template(old) != task_template(new)
     })
 }
 

@@ -2,7 +2,7 @@
 //! ids, and the result becomes a new version.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::cron::CronSchedule;
 use bulkhead_proto::feature::GatedFeature;
@@ -29,6 +29,9 @@ use crate::controllers::orchestrator::revision::{self, ServiceRevisionError};
 use crate::ownership::assigned_ports;
 use crate::queries::{completed_replicas, is_on_down_node};
 use crate::status_error::failed_precondition;
+
+/// Maximum number of routes among the URLs of a listed service.
+const MAX_LISTED_ROUTES: usize = 8;
 
 /// Computes the state changes that create a service.
 pub(crate) fn create(
@@ -272,6 +275,9 @@ pub(crate) fn resolve(
         let enabled = GatedFeature::NfsVolumes.require(feature_version);
         with.collect(enabled.map_err(Status::from))?;
     }
+    if is_valid {
+        with.collect(super::routes::check_enabled(state, &spec, current))?;
+    }
     resolve_references(state, &mut spec, with)?;
     // Release 0.1 stored any content under a name with a digest. A service that runs such an image can still be stopped.
     if current.is_none_or(|old| old.image_id != spec.image_id || old.image_name != spec.image_name)
@@ -396,6 +402,19 @@ fn resolve_references(
         secret.secret_id = found.id;
         secret.source.clear();
     }
+    // The name is signed, so it decides. Even a rollback therefore gets the newest certificate.
+    let mut certificates = BTreeMap::from([(String::new(), Vec::new())]);
+    for route in &mut spec.ingress {
+        if !certificates.contains_key(&route.certificate) {
+            let found =
+                with.collect_reference(references::find::<Secret>(state, &stack, &route.certificate))?;
+            certificates.insert(
+                route.certificate.clone(),
+                found.map(|secret| secret.id).unwrap_or_default(),
+            );
+        }
+        route.certificate_id.clone_from(&certificates[&route.certificate]);
+    }
     for config in &mut spec.configs {
         let found = match state.by_id::<Config>(&config.config_id) {
             Some(pinned) => references::find_by_id::<Config>(state, &stack, &pinned.id),
@@ -463,7 +482,8 @@ pub(crate) fn summarize(state: &State, service: &Service, now_ms: i64) -> ListIt
         .filter(|task| task.is_serving() && !is_on_down_node(state, task))
         .collect();
     let spec = current_spec(service);
-    let mut urls = BTreeSet::new();
+    let routes = spec.iter().flat_map(|spec| &spec.ingress).take(MAX_LISTED_ROUTES);
+    let mut urls: BTreeSet<String> = routes.map(|route| route.url()).collect();
     for address in running
         .iter()
         .filter_map(|task| address(state.by_id(&task.node_id)?))

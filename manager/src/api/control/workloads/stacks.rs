@@ -170,6 +170,15 @@ fn plan_deployment(
     }
     let plan = add_services(state, plan, written);
     with.collect(check_size(state, &plan))?;
+    if request.dry_run {
+        with.collect(super::routes::check_changes(
+            state.unrestricted(),
+            context.access,
+            &plan.changes,
+            context.ring,
+            context.now_ms,
+        ))?;
+    }
     problems.extend(take_problems(&with, ""));
     // The commit checks the limits and the images of a real deployment.
     if request.dry_run {

@@ -26,6 +26,13 @@ impl AuditRecordBuilder<'_> {
     pub(super) fn audit_secret_grants(&mut self, key: ObjectKey, old: Option<&Service>, new: &Service) {
         let Some(spec) = current_spec(new) else { return };
         let old = old.and_then(current_spec);
+        let certificates = old.map(ServiceSpec::certificate_ids).unwrap_or_default();
+        for id in spec.certificate_ids().difference(&certificates) {
+            if let Some(secret) = ObjectKey::parse(Kind::Secret, id) {
+                let record = self.add(Action::Grant, secret, "certificate of a route".to_owned());
+                (record.related, record.related_name) = (Some(key.to_wire()), spec.name.clone());
+            }
+        }
         if spec.secrets.is_empty() || old == Some(spec) {
             return;
         }
@@ -77,8 +84,12 @@ impl AuditRecordBuilder<'_> {
         let (Some(node), Some(spec)) = (ObjectKey::parse(Kind::Node, &new.node_id), spec) else {
             return;
         };
-        let secrets = spec.secrets.iter();
-        for secret in secrets.filter_map(|reference| ObjectKey::parse(Kind::Secret, &reference.secret_id)) {
+        let secrets = spec.secrets.iter().map(|reference| &reference.secret_id[..]);
+        let certificates = spec.certificate_ids().into_iter().filter(|_| !new.is_one_off());
+        for secret in secrets
+            .chain(certificates)
+            .filter_map(|id| ObjectKey::parse(Kind::Secret, id))
+        {
             let is_known = self
                 .after
                 .audit

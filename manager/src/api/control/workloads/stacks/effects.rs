@@ -9,7 +9,12 @@ use crate::api::control::object::StateObject;
 use crate::stack_limits::desired_spec;
 
 /// Returns whether `spec` refers to the secret, config or network `key`.
-pub(super) fn uses(spec: &ServiceSpec, key: ObjectKey) -> bool {
+fn uses(spec: &ServiceSpec, key: ObjectKey) -> bool {
+    tasks_use(spec, key) || (key.kind() == Kind::Secret && spec.certificate_ids().contains(&key.id()[..]))
+}
+
+/// Like [`uses`], but ignores the certificates of routes, which no task gets.
+pub(super) fn tasks_use(spec: &ServiceSpec, key: ObjectKey) -> bool {
     let is_it = |kind: Kind, id: &[u8]| key.kind() == kind && key.id() == id;
     spec.secrets
         .iter()

@@ -206,7 +206,7 @@ impl PlannedStackObjects<'_> {
                 .iter()
                 .any(|requested| requested.name == spec.name);
             let keeps_value = replaced.kind() == Kind::Config && !spec.definition.is_empty();
-            if is_requested || keeps_value || !super::effects::uses(spec, replaced) {
+            if is_requested || keeps_value || !super::effects::tasks_use(spec, replaced) {
                 continue;
             }
             if self.state.contains(service) {
@@ -246,7 +246,9 @@ impl PlannedStackObjects<'_> {
             .filter(|secret| secret.from_stack_file && secret.stack == request.stack)
         {
             let mut used = request.services.iter().flat_map(|spec| &spec.secrets);
-            if used.any(|used| Some(&*used.source) == secret.name())
+            let mut routes = request.services.iter().flat_map(|spec| &spec.ingress);
+            if (used.any(|used| Some(&*used.source) == secret.name())
+                || routes.any(|route| Some(&*route.certificate) == secret.name()))
                 && is_external(&secret.name, &request.secrets)
             {
                 let step = PlannedTransaction::edit(secret, |secret| secret.from_stack_file = false);

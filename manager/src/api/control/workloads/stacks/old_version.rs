@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::Code;
+use bulkhead_proto::ingress::SITE_PORTS;
 use bulkhead_proto::wire::{DeferredSettings, DeployStackRequest, Service, ServiceSpec};
 use bulkhead_raft::state::State;
 use tonic::Status;
@@ -101,11 +102,15 @@ fn add_missing(list: &mut Vec<String>, others: &[String]) {
 /// Names a change that cannot be deferred. Two access policies cannot be merged, and another service can take a port
 /// once it has left the newest spec.
 fn immediate_change(old: &ServiceSpec, new: &ServiceSpec) -> Option<&'static str> {
+    let mut kept_ports = port_claims(new);
+    if !new.ingress.is_empty() {
+        kept_ports.extend(SITE_PORTS.map(|port| format!("port {port}")));
+    }
     if old.policy != new.policy {
         Some("access policy")
     } else if old.global != new.global || old.schedule.is_some() != new.schedule.is_some() {
         Some("mode")
-    } else if !port_claims(old).is_subset(&port_claims(new)) {
+    } else if !port_claims(old).is_subset(&kept_ports) {
         Some("published ports")
     } else {
         None

@@ -151,6 +151,7 @@ pub(super) fn open<'a>(
                 .filter(|part| part.is_held || old.open_revision().is_some())
         });
         let secrets = spec.secrets.iter().map(|secret| secret.secret_id.clone());
+        let secrets = secrets.chain(spec.certificate_ids().into_iter().map(<[u8]>::to_vec));
         let configs = spec.configs.iter().map(|config| config.config_id.clone());
         let part = StackRevision {
             number: number + 1,
