@@ -13,6 +13,7 @@ pub mod reporter;
 mod restart;
 pub mod run;
 pub(crate) mod secrets;
+mod sites;
 mod start;
 pub(crate) mod task_state;
 pub mod trust;

@@ -53,6 +53,8 @@ pub struct TaskAssignment {
     /// The rest of the user's spec, which is read once to build the launcher's task spec. If it matches the definition
     /// that it carries, its signed fields were decoded from that definition.
     pub spec: wire::ServiceSpec,
+    /// The routes that the task keeps until a deployment has ended, with the definition that signs them.
+    pub previous: Option<Box<wire::ServiceSpec>>,
 }
 
 /// A secret or config that is mounted into a task as a file.
@@ -250,6 +252,7 @@ impl TryFrom<wire::AssignedTask> for TaskAssignment {
             volumes: assigned_volumes,
             has_disk_limit,
             has_short_grace,
+            previous,
         } = assigned;
         let task = task.ok_or_else(|| malformed("no task"))?;
         let spec = spec.ok_or_else(|| malformed("no spec"))?;
@@ -322,6 +325,7 @@ impl TryFrom<wire::AssignedTask> for TaskAssignment {
             return Err(MalformedAssignmentError(format!("invalid port {number}")));
         }
         Ok(TaskAssignment {
+            previous: previous.map(Box::new),
             task: id(&task.id)?,
             service: id(&task.service_id)?,
             service_name,

@@ -74,6 +74,10 @@ pub struct NodeAssignments {
     pub(super) trust_files: Vec<wire::TrustMetadataFile>,
     /// The secrets of the assigned tasks.
     pub(super) secrets: TaskSecretStore,
+    /// The sites whose keys this node may hold.
+    pub(super) site_hosts: BTreeSet<String>,
+    /// The site keys in the manager's latest update, until the agent has processed them.
+    pub(super) site_certificates: Vec<wire::SiteCertificate>,
     /// Volumes of this node that are to be deleted with their content.
     pub(super) dropped: BTreeSet<VolumeId>,
     /// The services that local tasks connect to or belong to.
@@ -162,6 +166,7 @@ impl NodeAssignments {
             self.tasks.clear();
             self.images.clear();
             self.dropped.clear();
+            self.site_hosts.clear();
             (self.services, self.wire_services) = Default::default();
         }
         if let Some(upstream_services) = update.upstreams {
@@ -181,6 +186,10 @@ impl NodeAssignments {
             self.secrets.put(id, value);
         }
         self.trust_files = update.trust_files;
+        if let Some(list) = update.site_hosts {
+            self.site_hosts = list.hosts.into_iter().collect();
+        }
+        self.site_certificates = update.site_certificates;
         self.drop_unused();
         self.use_derived_content();
         self.sequence = Some(update.sequence);
@@ -228,6 +237,9 @@ impl NodeAssignments {
             put: self.wire_tasks.values().cloned().collect(),
             images: self.wire_images.values().cloned().collect(),
             upstreams: Some(self.wire_services.clone()),
+            site_hosts: (!self.site_hosts.is_empty()).then(|| wire::SiteHosts {
+                hosts: self.site_hosts.iter().cloned().collect(),
+            }),
             secrets,
             ..Default::default()
         }
@@ -359,6 +371,8 @@ fn merge_parts(mut first: wire::Assignments, next: wire::Assignments) -> wire::A
         drop,
         upstreams,
         trust_files,
+        site_hosts,
+        site_certificates,
         sequence,
         index,
         more,
@@ -372,6 +386,8 @@ fn merge_parts(mut first: wire::Assignments, next: wire::Assignments) -> wire::A
     first.images.extend(images);
     first.drop.extend(drop);
     first.trust_files.extend(trust_files);
+    first.site_hosts = site_hosts.or(first.site_hosts);
+    first.site_certificates.extend(site_certificates);
     if let Some(wire::UpstreamServices { services, host_ports }) = upstreams {
         let all = first.upstreams.get_or_insert_default();
         for service in services {
@@ -436,6 +452,7 @@ pub(crate) mod tests {
             volumes: Vec::new(),
             has_disk_limit: false,
             has_short_grace: false,
+            previous: None,
         }
     }
 

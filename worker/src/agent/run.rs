@@ -16,6 +16,7 @@ use super::assignments::{AssignmentError, EpochAndCommitIndex, NodeAssignments};
 use super::health::probe::run_probe;
 use super::plan::{AgentAction, AgentState, plan};
 use super::reporter::TaskStatusReporter;
+use super::sites::LocalSites;
 use super::start::{MeshSupport, file_contents, task_spec};
 use super::trust::{TrustDenial, WorkerTrustStore};
 use super::{AssignedImageLayer, TaskAssignment, TaskInventory};
@@ -140,6 +141,7 @@ pub struct WorkerAgent<F, N> {
     /// The running tasks for which a manager has sent a spec that differs from the signed one. They fail
     /// their health checks and get no connections.
     altered: BTreeSet<TaskId>,
+    sites: LocalSites,
     manager_switch: ManagerSwitchBackoff,
     fetch: Arc<F>,
     port_errors: watch::Receiver<PortErrors>,
@@ -199,6 +201,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             records,
             trust,
             altered: BTreeSet::new(),
+            sites: LocalSites::default(),
             manager_switch: ManagerSwitchBackoff::default(),
             fetch: Arc::new(fetch),
             port_errors,
@@ -348,6 +351,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                 let epoch = self.world.assignments.seen.epoch;
                 self.trust.update_at(files, epoch, (self.now_ms)());
                 self.find_altered_tasks();
+                self.update_sites();
                 self.mark_store_outdated();
                 (result, Some(Ok(Up::Applied(Applied { sequence }))))
             }
@@ -373,6 +377,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         let _span = reconcile_span("agent", None).entered();
         self.world.blobs = self.blobs.list()?.into_keys().collect();
         self.prune_state()?;
+        let handover_end_ms = self.sites.expire((self.now_ms)());
         self.publish_proxy_config();
         self.publish_log_sources();
         self.publish_inventory();
@@ -399,6 +404,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             .wake_at_ms
             .into_iter()
             .chain(self.manager_switch.due_at_ms())
+            .chain(handover_end_ms)
             .min();
         let due = wake_at_ms.map_or(i64::MAX, |at| at.saturating_sub(now_ms));
         Ok(Duration::from_millis(u64::try_from(due).unwrap_or(0)).min(RESYNC_INTERVAL))
@@ -518,7 +524,9 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                 let id = task.as_str().parse::<TaskId>().ok();
                 let log_text = id.and_then(|id| self.world.health_of(id).log_text());
                 let stop = stop_task(runtime, task, log_text);
-                if receives_traffic {
+                if id.is_some_and(|id| !self.sites.ports(id).is_empty()) {
+                    sleep(limits::ROUTE_DRAIN_DELAY).then(|()| stop).boxed()
+                } else if receives_traffic {
                     // The task gets no new connections. Let the in-flight ones finish first.
                     sleep(limits::TRAFFIC_DRAIN_DELAY).then(|()| stop).boxed()
                 } else {
@@ -547,6 +555,10 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             AgentAction::Start(task) => match self.start_request(task) {
                 Ok((spec, values)) => {
                     self.altered.remove(&task);
+                    if self.trust.requires_definitions() && !self.sites.ports(task).is_empty() {
+                        self.sites.forget(task);
+                        self.update_sites();
+                    }
                     self.observe(task, &TaskLifecycleEvent::Starting)?;
                     start_task(runtime, spec, values).boxed()
                 }
@@ -751,14 +763,18 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
     }
 
     /// Reports each published port that the proxy could not bind. The error appears in the status of every
-    /// task that publishes the port.
+    /// task that publishes the port, or needs it for a route.
     fn report_port_errors(&mut self) -> io::Result<()> {
         let port_errors = self.port_errors.borrow_and_update().clone();
         let mut updates = Vec::new();
         for assignment in self.world.assignments.tasks() {
             let task_ports = assignment.spec.ports.iter();
             let task_ports = task_ports.filter_map(|port| port_errors.get(&port.on_host()));
-            let message = task_ports.cloned().collect::<Vec<_>>().join("; ");
+            let message = task_ports
+                .cloned()
+                .chain(self.route_errors(assignment, &port_errors))
+                .collect::<Vec<_>>()
+                .join("; ");
             let seen = self.world.observed.get(&assignment.task);
             let outdated =
                 seen.filter(|status| status.state() == State::Running && status.message != message);

@@ -143,7 +143,8 @@ pub(super) fn needs_proxy(assignment: &TaskAssignment, services: &Services, node
 /// Returns whether a task may open or receive any connection through the proxy.
 pub(super) fn has_allowed_traffic(assignment: &TaskAssignment, services: &Services) -> bool {
     let spec = &assignment.spec;
-    !spec.ports.is_empty() || !spec.networks.is_empty() || requires_mesh(assignment, services)
+    let has_routes = !spec.ingress.is_empty() || assignment.previous.is_some();
+    has_routes || !spec.ports.is_empty() || !spec.networks.is_empty() || requires_mesh(assignment, services)
 }
 
 fn requires_mesh(assignment: &TaskAssignment, services: &Services) -> bool {

@@ -10,6 +10,7 @@ use crate::daemon::proxy_watchdog::PING_INTERVAL;
 use crate::daemon::reserved_addresses;
 use crate::session::{ManagerConnection, StatsReply};
 use bulkhead_launcher_protocol::message::Request;
+use bulkhead_proto::ingress::SITE_PORTS;
 use bulkhead_proto::limits;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::revocation::ValidIdentities;
@@ -77,6 +78,7 @@ pub(crate) async fn run(
     }
     while configs.has_changed().is_ok() {
         if !configs.borrow_and_update().as_deref().is_some_and(is_needed) {
+            member.is_site_port_closed.send_replace(false);
             tokio::select! {
                 biased;
                 _ = configs.changed() => {} // an error ends the loop
@@ -120,12 +122,12 @@ pub(crate) async fn run(
     }
 }
 
-/// Returns whether the node has a health check, a local task or a published port.
+/// Returns whether the node has a health check, a local task, a published port or a site.
 pub(super) fn needs_proxy(worker: &WorkerConfig, config: &ProxyConfig) -> bool {
     let published = config.published.as_ref();
     worker.health_address.is_some()
         || !config.tasks.is_empty()
-        || published.is_some_and(|published| !published.services.is_empty())
+        || published.is_some_and(|published| !published.services.is_empty() || published.sites.is_some())
 }
 
 /// Serves one proxy connection until it closes.
@@ -151,6 +153,15 @@ async fn serve_proxy(
     let mut faults = member.traffic_faults.remaining(Instant::now());
     let mut ping_at = Instant::now() + PING_INTERVAL;
     loop {
+        let has_sites = carried
+            .borrow()
+            .iter()
+            .flat_map(|config| &config.published)
+            .any(|list| list.sites.is_some());
+        let has_failed = SITE_PORTS
+            .iter()
+            .any(|port| port_errors.borrow().contains_key(port));
+        member.is_site_port_closed.send_replace(has_sites && has_failed);
         let (number, message) = tokio::select! {
             biased;
             Ok(()) = managers.changed() => (0, To::Member(membership(member))),

@@ -105,6 +105,7 @@ pub(crate) fn assignments(image: &wire::Image, port: u16, desired: wire::Desired
             volumes: Vec::new(),
             has_disk_limit: false,
             has_short_grace: false,
+            previous: None,
         }],
         secrets: vec![wire::AssignedSecret {
             id: PASSWORD.into(),

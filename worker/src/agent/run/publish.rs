@@ -9,9 +9,12 @@ use crate::agent::task_state::State;
 use crate::logs::forward::LogSource;
 use bulkhead_launcher_protocol::message::{TaskId as LaunchId, TaskState};
 use bulkhead_platform::sync::send_if_changed;
+use bulkhead_proto::ingress::SITE_PORTS;
 use bulkhead_proto::spec::RoutingSpec;
 use bulkhead_proto::wire::DesiredState;
 use bulkhead_proto::{SecretId, TaskId, wire};
+use bulkhead_proxy::PortErrors;
+use std::borrow::Cow;
 use std::sync::Arc;
 
 impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
@@ -49,6 +52,14 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         else {
             return; // the proxy keeps its previous configuration
         };
+        let mut published = Cow::Borrowed(published);
+        if published.sites.is_some() && self.trust.requires_definitions() {
+            published
+                .to_mut()
+                .sites
+                .iter_mut()
+                .for_each(|table| self.sites.restrict(table));
+        }
         let services = &self.world.assignments.services;
         let secrets = &self.world.assignments.secrets;
         let certificate = |&(secret, port): &(SecretId, u32)| wire::PortCertificate {
@@ -67,6 +78,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             task_id: assignment.task.to_wire(),
             service: assignment.service_name.clone(),
             spec: Some(routing_spec(assignment)),
+            route_ports: self.sites.ports(assignment.task).into_iter().collect(),
             own_names: own_names(assignment, services),
             ready: self.world.state_of(assignment.task) == State::Running && !assignment.is_one_off,
             stopping: assignment.desired >= DesiredState::Shutdown,
@@ -95,18 +107,47 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                 && (current.availability(), current.host_shutting_down) == (availability, host_shutting_down)
                 && current.restartable_task_ids == restartable_task_ids
                 && current.upstreams.as_ref() == Some(upstream_services)
-                && current.published.as_ref() == Some(published)
+                && current.published.as_ref() == Some(&*published)
+                && current.site_certificates.iter().eq(self.sites.certificates())
         });
         if !is_unchanged {
             self.proxy_config.send_replace(Some(Arc::new(wire::ProxyConfig {
                 tasks,
                 upstreams: Some(upstream_services.clone()),
-                published: Some(published.clone()),
+                published: Some(published.into_owned()),
+                site_certificates: self.sites.certificates().cloned().collect(),
                 restartable_task_ids,
                 availability: availability.into(),
                 host_shutting_down,
             })));
         }
+    }
+
+    /// Takes the routes and the site keys from the assignments.
+    pub(super) fn update_sites(&mut self) {
+        let (trust, now_ms) = (&self.trust, (self.now_ms)());
+        self.sites.update(
+            &mut self.world.assignments,
+            |task, routes| trust.check_routes(task, routes, now_ms),
+            now_ms,
+        );
+    }
+
+    /// Returns the reasons why clients cannot reach the routes of a task through this node.
+    pub(super) fn route_errors(&self, task: &TaskAssignment, port_errors: &PortErrors) -> Vec<String> {
+        if task.spec.ingress.is_empty() || task.is_one_off {
+            return Vec::new();
+        }
+        let denial = self
+            .sites
+            .denial(task.task)
+            .map(|denial| format!("a route is {}", denial.message()));
+        SITE_PORTS
+            .iter()
+            .filter_map(|port| port_errors.get(port))
+            .cloned()
+            .chain(denial)
+            .collect()
     }
 
     /// Returns the assignments of the launched tasks whose state matches the predicate.

@@ -227,6 +227,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         restored.map_err(io::Error::other)?;
         self.published_ports = self.published_ports.take().or(stored.published);
         self.find_altered_tasks();
+        self.update_sites();
         Ok(())
     }
 

@@ -14,7 +14,9 @@ use bulkhead_proto::mount::may_use;
 use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::exec_input::Message as Input;
 use bulkhead_proto::{Digest, SecretId, TaskId, VolumeId, wire};
-use bulkhead_trust::{ContentDigests, DefinitionError, ServiceDefinition, TargetHasher, TrustLevel};
+use bulkhead_trust::{
+    ContentDigests, DefinitionError, ServiceDefinition, SignedContent, TargetHasher, TrustLevel,
+};
 use std::collections::BTreeSet;
 
 /// The recorded name of a volume from the start of a signed import until its archive is verified. It is not a valid
@@ -74,6 +76,22 @@ impl WorkerTrustStore {
             definition.check_content(&content)?;
         }
         self.check_service(&definition, &task.volume_names(), now_ms)
+    }
+
+    /// Checks that a signed definition gives the routes in `source` to a task with exactly the spec of `task`.
+    pub(crate) fn check_routes(
+        &self,
+        task: &TaskAssignment,
+        source: &wire::ServiceSpec,
+        now_ms: i64,
+    ) -> Result<(), TrustDenial> {
+        if !self.requires_definitions() {
+            return Ok(());
+        }
+        let mut routed = task.clone();
+        routed.spec.ingress.clone_from(&source.ingress);
+        routed.spec.definition.clone_from(&source.definition);
+        self.check(&SignedContent::of_definition(&definition_of(&routed)?), now_ms)
     }
 
     /// Records the spec and the volume names with which a task starts. This happens even if signed specs are
@@ -257,7 +275,7 @@ impl WorkerTrustStore {
         })?
     }
 
-    fn requires_definitions(&self) -> bool {
+    pub(crate) fn requires_definitions(&self) -> bool {
         self.level() == Some(TrustLevel::Services)
     }
 
@@ -302,7 +320,12 @@ fn content_of(task: &TaskAssignment, assignments: &NodeAssignments) -> Option<Co
 
 /// Returns the digest of a task's service name, of the signed fields of its spec, and of whether it is a one-off task.
 fn fingerprint(task: &TaskAssignment) -> Digest {
-    let fields = ServiceDefinition::new(&task.spec, ContentDigests::default(), *task.task.as_bytes());
+    // Routes change while the task runs. `check_routes` verifies them.
+    let spec = wire::ServiceSpec {
+        ingress: Vec::new(),
+        ..task.spec.clone()
+    };
+    let fields = ServiceDefinition::new(&spec, ContentDigests::default(), *task.task.as_bytes());
     let name = Digest::of(task.service_name.as_bytes());
     let kind = if task.is_one_off { "one-off" } else { "" };
     Digest::of(&[kind.as_bytes(), &name.as_bytes()[..], fields.as_bytes()].concat())

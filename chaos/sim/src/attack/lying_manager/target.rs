@@ -144,6 +144,7 @@ impl TargetWorker {
             volumes: vec![AssignedVolume::default(); volume_count],
             has_disk_limit: false,
             has_short_grace: false,
+            previous: None,
         };
         self.assignments.put.push(task.clone());
         self.manager.replace_session(self.session(None));

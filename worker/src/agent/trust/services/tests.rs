@@ -141,6 +141,41 @@ fn task_is_denied_if_its_spec_or_config_differs_from_what_was_signed() {
 }
 
 #[test]
+fn running_task_gets_a_route_only_from_a_signed_definition_of_its_own_spec() {
+    let (_directory, trust) = node(TrustLevel::Services);
+    let add_route = |spec: &mut wire::ServiceSpec| spec.ingress.push("a.test:80".parse().expect("a route"));
+    let forged = parsed(edited(database(), add_route));
+    assert_eq!(trust.check_unaltered(&forged), Ok(()));
+    assert_eq!(
+        trust.check_routes(&forged, &forged.spec, NOW),
+        Err(DefinitionError::Differs { field: "ingress" }.into())
+    );
+
+    let content = ContentDigests {
+        files: None,
+        configs: vec![Digest::of(CONFIG)],
+    };
+    let definition = ServiceDefinition::new(&forged.spec, content, [1; 16]);
+    let routes = wire::ServiceSpec {
+        definition: definition.as_bytes().to_vec(),
+        ..forged.spec
+    };
+    let unsigned = trust.check_routes(&parsed(database()), &routes, NOW);
+    assert!(matches!(unsigned, Err(TrustDenial::Admission(_))), "{unsigned:?}");
+
+    let directory = tempdir().expect("a directory");
+    let (trust, mut repository) = (
+        WorkerTrustStore::open(directory.path(), None),
+        TestRepository::new(0),
+    );
+    repository.set_policy(TrustLevel::Services, &[]);
+    repository.change(|editor| editor.add_target(role::CLUSTER, &definition.path(), definition.target()));
+    trust.update(repository.wire(), 1);
+    assert_eq!(trust.check_routes(&parsed(database()), &routes, NOW), Ok(()));
+    assert!(trust.check_routes(&parsed(shell()), &routes, NOW).is_err());
+}
+
+#[test]
 fn one_off_task_needs_allow_exec_and_a_replica_cannot_become_one() {
     let (_directory, trust) = node(TrustLevel::Services);
     let one_off = |mut task: wire::AssignedTask| {
