@@ -439,6 +439,8 @@ async fn quarantine(
         send_node_change(&mut connection, &id, NodeChange::Quarantine, (force, false)).await?;
         app.show_item_name(&ObjectName::of(node))?;
         let held = held_secrets(&mut connection, &selector).await?;
+        let (managed, held): (Vec<_>, Vec<_>) =
+            held.into_iter().partition(|exposed| exposed.secret_id.is_empty());
         let names: BTreeSet<String> = held.into_iter().map(|exposed| exposed.secret_name).collect();
         app.info(&match Vec::from_iter(names).join(", ").as_str() {
             "" => format!("node {selector} is quarantined; it held no secret, as far as the cluster knows"),
@@ -447,6 +449,15 @@ async fn quarantine(
                  update it here: 'bulkhead secret rotate NAME FILE' also replaces the tasks that use it"
             ),
         });
+        let sites = Vec::from_iter(BTreeSet::from_iter(
+            managed.into_iter().map(|exposed| exposed.site),
+        ));
+        if !sites.is_empty() {
+            app.info(&format!(
+                "the managers replace the site keys that it held: {}",
+                sites.join(", ")
+            ));
+        }
         if machine.companion.is_some() && machine.manager().role().is_raft_member() {
             report_manager_exposure(connection.all().await?, app);
         }

@@ -107,7 +107,11 @@ fn use_json(usage: &SecretUse) -> SecretUseJson {
 fn rule(exposed: &ExposedSecret) -> String {
     let service = &exposed.service_name;
     let slot = exposed.slot;
-    format!("service {service} uses the secret, and task {service}.{slot} was assigned to the node")
+    let reason = match exposed.site.as_str() {
+        "" => "uses the secret".to_owned(),
+        host => format!("has a route for {host}"),
+    };
+    format!("service {service} {reason}, and task {service}.{slot} was assigned to the node")
 }
 
 /// The period in which one node held one secret, and the reason.
@@ -115,6 +119,9 @@ fn rule(exposed: &ExposedSecret) -> String {
 pub(crate) struct ExposureJson {
     secret: String,
     secret_id: String,
+    /// The host name, for the key of a site. A key that the managers have created has no secret.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    site: String,
     node: String,
     node_id: String,
     service: String,
@@ -130,6 +137,7 @@ pub(crate) fn exposed_json(exposed: &ExposedSecret) -> ExposureJson {
     ExposureJson {
         secret: exposed.secret_name.clone(),
         secret_id: text::id(&exposed.secret_id),
+        site: exposed.site.clone(),
         node: exposed.node_name.clone(),
         node_id: text::id(&exposed.node_id),
         service: exposed.service_name.clone(),

@@ -216,7 +216,7 @@ async fn create(create: spec::CreateServiceArgs, app: &mut CliInvocation<'_>) ->
     image::report_admitted(app, &created.admitted_images);
     // Print the id first, so that a user who interrupts the wait still has it.
     app.show_id(&ObjectName::new(&created.id, &spec.name))?;
-    Box::pin(report_assigned_ports(app, &mut connection, &spec)).await;
+    Box::pin(report_addresses(app, &mut connection, &spec)).await;
     let target = WaitTarget {
         name: spec.name,
         change: KnownChange::NoUpdate,
@@ -224,12 +224,13 @@ async fn create(create: spec::CreateServiceArgs, app: &mut CliInvocation<'_>) ->
     wait_for(app, &mut connection, &[target], waiting).await
 }
 
-/// Prints the host ports that `requested` has left to the managers. The change is committed, so this does not fail.
-async fn report_assigned_ports(
+/// Prints the URLs of `requested`, and the host ports that it has left to the managers. The change is committed, so this does not fail.
+async fn report_addresses(
     app: &mut CliInvocation<'_>,
     connection: &mut ApiConnection,
     requested: &ServiceSpec,
 ) {
+    ports::routes(requested).for_each(|line| app.info(&line));
     if requested.ports.iter().all(|port| port.host != 0) {
         return;
     }
@@ -292,7 +293,7 @@ async fn update(update: UpdateServiceArgs, app: &mut CliInvocation<'_>) -> Resul
             app.info(&message);
         }
     }
-    Box::pin(report_assigned_ports(app, &mut connection, &updated.spec)).await;
+    Box::pin(report_addresses(app, &mut connection, &updated.spec)).await;
     for caller in update.changes.still_permitted(&updated.spec) {
         let command = format!("bulkhead policy show {}", updated.spec.name);
         app.info(&format!(
@@ -400,7 +401,7 @@ fn uses_value(spec: &ServiceSpec, kind: Kind, id: &[u8]) -> bool {
     if kind == Kind::Config {
         spec.configs.iter().any(|config| config.config_id == id)
     } else {
-        spec.secrets.iter().any(|secret| secret.secret_id == id)
+        spec.secrets.iter().any(|secret| secret.secret_id == id) || spec.certificate_ids().contains(id)
     }
 }
 

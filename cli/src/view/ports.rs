@@ -1,4 +1,4 @@
-//! Tells the user which host ports the managers have assigned.
+//! Tells the user which host ports the managers have assigned, and the URLs of routes.
 
 use bulkhead_proto::wire::ServiceSpec;
 
@@ -12,4 +12,13 @@ pub(crate) fn assigned(spec: &ServiceSpec) -> impl Iterator<Item = String> {
             port.on_host()
         )
     })
+}
+
+/// Returns a line with the URL of each route of a spec, up to a limit.
+pub(crate) fn routes(spec: &ServiceSpec) -> impl Iterator<Item = String> {
+    const MAX_LISTED: usize = 10;
+    let listed = spec.ingress.iter().take(MAX_LISTED);
+    let further = spec.ingress.len().saturating_sub(MAX_LISTED);
+    let lines = listed.map(|route| format!("{} is routed to port {}", route.url(), route.port));
+    lines.chain((further > 0).then(|| format!("and {further} more; 'bulkhead ingress ls' lists all routes")))
 }

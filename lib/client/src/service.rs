@@ -4,6 +4,7 @@ mod convergence;
 mod crash_loop;
 pub mod signing;
 
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::object::{self, rollback_target};
 use bulkhead_proto::spec::with_task_template;
 use bulkhead_proto::wire::{
@@ -57,6 +58,18 @@ pub fn spec_of(summary: &ListItem) -> ServiceSpec {
     summary.of().map(newest).unwrap_or_default()
 }
 
+/// Fails if one of `specs` has a route that the cluster cannot store. A manager of release 0.1 would drop it silently.
+pub(crate) async fn require_routes(
+    connection: &mut ApiConnection,
+    specs: &[ServiceSpec],
+    subject: &str,
+) -> Result<(), ClientError> {
+    if specs.iter().all(|spec| spec.ingress.is_empty()) {
+        return Ok(());
+    }
+    Box::pin(connection.require_feature(GatedFeature::IngressRoutes, subject)).await
+}
+
 /// Creates a service.
 pub async fn send_create(
     connection: &mut ApiConnection,
@@ -68,6 +81,7 @@ pub async fn send_create(
         spec: Some(spec.clone()),
     };
     let subject = format!("service {}", spec.name);
+    require_routes(connection, std::slice::from_ref(spec), &subject).await?;
     connection
         .change(&subject, request, Control::create_service)
         .await
@@ -104,6 +118,7 @@ async fn send_change(
         let service: Service = connection.get(selector).await?;
         let mut spec = newest(&service);
         change(&mut spec)?;
+        require_routes(connection, std::slice::from_ref(&spec), &subject).await?;
         let request = UpdateServiceRequest {
             request_id: text::new_id().to_vec(),
             selector: text::id(&service.id),
@@ -112,10 +127,7 @@ async fn send_change(
             raise_version: false,
             is_rollback,
         };
-        match connection
-            .change(&subject, request, Control::update_service)
-            .await
-        {
+        match Box::pin(connection.change(&subject, request, Control::update_service)).await {
             Err(error) if error.code() == Code::Conflict && tries < MAX_UPDATE_ATTEMPTS => tries += 1,
             response => {
                 return Ok(UpdatedService {

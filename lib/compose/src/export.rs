@@ -112,6 +112,7 @@ impl StackExporter<'_> {
         service["tmpfs"] = spec.tmpfs.iter().filter_map(short_syntax).collect();
         service["configs"] = spec.configs.iter().map(|config| self.config(config)).collect();
         service["secrets"] = self.secrets(spec);
+        service["x-ingress"] = self.routes(spec);
         without_empty(service)
     }
 
@@ -175,6 +176,14 @@ impl StackExporter<'_> {
             .get(&(Kind::Config, config.config_id.clone()))
             .unwrap_or(&config.name);
         file(&self.resource("configs", name, false), &config.path, config.owner)
+    }
+
+    fn routes(&mut self, spec: &ServiceSpec) -> Value {
+        let mut routes = spec.ingress.clone();
+        for route in routes.iter_mut().filter(|route| !route.certificate.is_empty()) {
+            route.certificate = self.resource("secrets", &route.certificate, false);
+        }
+        routes.iter().map(crate::schema::route::exported).collect()
     }
 
     fn secrets(&mut self, spec: &ServiceSpec) -> Value {
@@ -309,6 +318,7 @@ services:
     tmpfs: ["/u:mode=770,uid=1,gid=2,exec"]
     secrets: [{source: key, target: other, uid: "5", mode: 0400}, key, {source: key, x-tls: 8080}]
     configs: [{source: conf, target: /etc/conf}]
+    x-ingress: ["A.test./api/:80", {host: "*.b.test", path: /rpc, port: 81, protocol: h2c, certificate: key}]
     x-egress: ["api.example.com:443"]
     x-allow-from: ["db:80", job]
     x-policy: [{method: GET, resource: /metrics, port: 81, allow: [db, "@outside"]}]

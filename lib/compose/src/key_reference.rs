@@ -6,7 +6,7 @@ mod examples;
 
 use crate::loader;
 use crate::schema::key::{ComposeKeySupportLevel, SchemaKey};
-use crate::schema::{build, deploy, mount, port, resource, service};
+use crate::schema::{build, deploy, mount, port, resource, route, service};
 
 /// Returns the table of all stack file keys in Markdown.
 pub fn key_reference() -> String {
@@ -17,6 +17,7 @@ pub fn key_reference() -> String {
         rows("services.NAME.build.", build::BUILD),
         rows("services.NAME.build.secrets[].", build::SECRET),
         rows("services.NAME.ports[].", port::PORT),
+        rows("services.NAME.x-ingress[].", route::ROUTE),
         rows("services.NAME.volumes[].", mount::LONG_SYNTAX),
         rows("services.NAME.volumes[].bind.", mount::BIND_OPTIONS),
         rows("services.NAME.volumes[].volume.", mount::VOLUME_OPTIONS),

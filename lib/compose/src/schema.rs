@@ -8,6 +8,7 @@ pub(crate) mod mount;
 mod names;
 pub(crate) mod policy;
 pub(crate) mod port;
+pub(crate) mod route;
 
 pub(crate) mod build;
 pub(crate) mod builder;

@@ -169,6 +169,13 @@ fn spec(
     for secret in &mut spec.secrets {
         secret.source = cluster_name(stack, &secret.source, &application.secrets);
     }
+    for route in spec
+        .ingress
+        .iter_mut()
+        .filter(|route| !route.certificate.is_empty())
+    {
+        route.certificate = cluster_name(stack, &route.certificate, &application.secrets);
+    }
     if let Some(condition) = implied_restart_condition(application, service) {
         spec.restart.get_or_insert_default().condition = condition.into();
         if condition == RestartCondition::None && spec.replicas > 1 && !is_awaited(application, service) {

@@ -96,8 +96,7 @@ pub(super) async fn update(
         raise_version: true,
         is_rollback,
     };
-    connection
-        .change(&subject, request, Control::update_service)
+    Box::pin(connection.change(&subject, request, Control::update_service))
         .await
         .map_err(api_error)?;
     Ok((StatusCode::OK, json_body(&ServiceUpdateResponse { warnings })))

@@ -8,7 +8,7 @@ use bulkhead_client::spec::{format_service_port, upstream_text};
 use bulkhead_compose::value::service::defaults;
 use bulkhead_proto::port::HostPort;
 use bulkhead_proto::wire::{
-    ConfigReference, Constraint, Egress, Label, NetworkMember, PublishedPort, RestartCondition,
+    ConfigReference, Constraint, Egress, IngressRoute, Label, NetworkMember, PublishedPort, RestartCondition,
     SecretReference, ServiceSpec, Upstream,
 };
 use bulkhead_proto::{constraint, limits, policy};
@@ -62,6 +62,10 @@ pub(crate) struct CreateServiceArgs {
     /// to that replica
     #[arg(short, long, value_name = "PORT:TASK_PORT", value_parser = clap_parser(field::published_ports))]
     publish: Vec<value::Ports>,
+    /// Serve a host name over HTTPS on every worker, with a certificate that the cluster obtains: shop.example.com:8080 or
+    /// shop.example.com/api:3000. Append ',protocol=h2c' for gRPC, or ',certificate=SECRET' to use your own certificate
+    #[arg(long, value_name = "HOST[/PATH]:TASK_PORT", value_parser = value::route)]
+    ingress: Vec<IngressRoute>,
     /// Allow connections to another service: 'api' (any port), 'db:5432' (one port) or 'database=db:5432'
     /// (with a DNS alias). That service must list this one in --allow-from
     #[arg(long = "upstream", value_name = "[ALIAS=]SERVICE[:PORT]", value_delimiter = ',', value_parser = value::upstream)]
@@ -216,6 +220,12 @@ pub(crate) struct ServiceSpecUpdateFlags {
     /// Stop publishing a host port, like 80 or 53/udp. If the service has no such host port, this is a task port
     #[arg(long, value_name = "PORT", value_parser = field::host_port)]
     publish_rm: Vec<HostPort>,
+    /// Add or change a route, without restarting the tasks; see --ingress of 'service create'
+    #[arg(long, value_name = "HOST[/PATH]:TASK_PORT", value_parser = value::route)]
+    ingress_add: Vec<IngressRoute>,
+    /// Remove a route, without restarting the tasks
+    #[arg(long, value_name = "HOST[/PATH]", value_parser = value::route_location)]
+    ingress_rm: Vec<(String, String)>,
     /// Allow connections to a service; see --upstream of 'service create'
     #[arg(long, value_name = "[ALIAS=]SERVICE[:PORT]", value_delimiter = ',', value_parser = value::upstream)]
     upstream_add: Vec<Upstream>,
@@ -303,6 +313,7 @@ impl CreateServiceArgs {
             constraints: self.constraint,
             networks: self.network,
             ports: self.publish.concat(),
+            ingress: self.ingress.clone(),
             upstreams: self.upstreams,
             allow_from: self.allow_from,
             egress: self.egress,
@@ -407,6 +418,12 @@ impl ServiceSpecUpdateFlags {
             spec.ports.retain(|existing| !existing.overlaps(&port));
             spec.ports.push(port);
         }
+        let location = |route: &IngressRoute| (route.host.clone(), route.path.clone());
+        remove(&mut spec.ingress, &self.ingress_rm, |route, removed| {
+            location(route) == *removed
+        })
+        .map_err(|(host, path)| missing("--ingress-rm", format!("has no route for {host}{path}")))?;
+        replace(&mut spec.ingress, &self.ingress_add, location);
         remove(&mut spec.upstreams, &self.upstream_rm, matches_upstream)
             .map_err(|name| missing("--upstream-rm", format!("has no upstream '{name}'")))?;
         let destination = |upstream: &Upstream| (upstream.service.clone(), upstream.port);

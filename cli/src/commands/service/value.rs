@@ -4,7 +4,10 @@ use std::num::{NonZeroU16, ParseIntError};
 
 use bulkhead_compose::value::service::{capability_name, explicit_entrypoint, shell_command};
 pub(super) use bulkhead_compose::value::service::{egress, egress_text, health_http, ratio, spread};
-use bulkhead_proto::wire::{GenericResource, NetworkMember, PublishedPort, Sysctl, Ulimit, Upstream};
+use bulkhead_proto::ingress::{RouteError, parse_location};
+use bulkhead_proto::wire::{
+    GenericResource, IngressRoute, NetworkMember, PublishedPort, Sysctl, Ulimit, Upstream,
+};
 use bulkhead_proto::{limits, signal};
 
 use crate::args::field::{clap_parser, member_name};
@@ -145,6 +148,20 @@ pub(super) fn allowed_client(text: &str) -> Result<String, String> {
         parsed.map_err(|why| format!("{why}; expected SERVICE or SERVICE:PORT, like web:5432"))?;
     member_name(service)?;
     Ok(text.to_owned())
+}
+
+/// Parses `HOST[/PATH]:PORT[,OPTION=VALUE]`.
+pub(super) fn route(text: &str) -> Result<IngressRoute, String> {
+    text.parse()
+        .map_err(|error: RouteError| format!("{error}; {}", error.hint()))
+}
+
+/// Parses `HOST[/PATH]`, or a whole route, into its host name and its path.
+pub(super) fn route_location(text: &str) -> Result<(String, String), String> {
+    if text.contains(':') {
+        return route(text).map(|route| (route.host, route.path));
+    }
+    parse_location(text).map_err(|error| format!("{error}; {}", error.hint()))
 }
 
 #[cfg(test)]

@@ -162,7 +162,7 @@ fn format_deployment(deployment: &Deployment) -> String {
             change
                 .after
                 .iter()
-                .flat_map(ports::assigned)
+                .flat_map(|spec| ports::assigned(spec).chain(ports::routes(spec)))
                 .map(|line| format!("    {line}")),
         );
     }

@@ -5,11 +5,13 @@ use bulkhead_client::error::from_status;
 use bulkhead_compose::value::keyword::SANDBOX;
 use bulkhead_compose::value::service::constraint;
 use bulkhead_proto::feature::GatedFeature;
+use bulkhead_proto::ingress::{ANY_HOST, normalize_host};
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::permission::Permission;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{
-    Constraint, ListItem, PortRange, PortRanges, Sandbox, SetStackLimitsRequest, Stack, StackLimits,
+    Constraint, HostPatterns, ListItem, PortRange, PortRanges, Sandbox, SetStackLimitsRequest, Stack,
+    StackLimits,
 };
 use clap::{Args, ValueEnum};
 use serde::Serialize;
@@ -54,6 +56,10 @@ struct StackLimitFlags {
     /// the stack's deployers, and any for other users
     #[arg(long, value_name = "RANGES", value_parser = port_limit)]
     ports: Option<Limit<PortRanges>>,
+    /// Host names that routes may have, such as 'shop.example.com,*.shop.example.com'; or 'none' or 'unlimited'; or 'default': no
+    /// new name for the stack's deployers, and any for other users
+    #[arg(long, value_name = "NAMES", value_parser = host_limit)]
+    hosts: Option<Limit<HostPatterns>>,
     /// Whether egress rules must name specific hosts and networks
     #[arg(long, value_enum, value_name = "MODE")]
     egress: Option<EgressMode>,
@@ -90,6 +96,7 @@ impl StackLimitFlags {
         if let Some(ports) = self.ports {
             limits.ports = ports;
         }
+        limits.hosts = self.hosts.unwrap_or(limits.hosts);
         if let Some(mode) = self.egress {
             limits.deny_unrestricted_egress = mode == EgressMode::Restricted;
         }
@@ -112,6 +119,9 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, args: StackLimitArgs) -> Re
     }
     if changes.disk.flatten().is_some() {
         Box::pin(connection.require_feature(GatedFeature::DiskLimits, &subject)).await?;
+    }
+    if matches!(changes.hosts, Some(Some(_))) {
+        Box::pin(connection.require_feature(GatedFeature::IngressRoutes, &subject)).await?;
     }
     let mut item = find(&mut connection, &stack).await?;
     if has_changes {
@@ -186,6 +196,14 @@ fn describe(limits: &StackLimits, item: &ListItem) -> String {
                 Some(ranges) => list(ranges),
             },
         ),
+        (
+            "hosts",
+            match &limits.hosts {
+                None => "default (no new host name for the stack's deployers)".to_owned(),
+                Some(hosts) if hosts.patterns == [ANY_HOST] => UNLIMITED.to_owned(),
+                Some(hosts) => list(hosts.patterns.clone()),
+            },
+        ),
         ("egress", egress_word(limits).to_owned()),
         ("sandbox", sandbox_word(limits).to_owned()),
         (
@@ -208,6 +226,7 @@ struct StackLimitsJson {
     disk_bytes: Option<u64>,
     replicas: Option<u64>,
     ports: Option<Vec<String>>,
+    hosts: Option<Vec<String>>,
     egress: &'static str,
     sandbox: &'static str,
     max_priority: Option<i32>,
@@ -238,6 +257,7 @@ fn to_json(stack: &str, limits: &StackLimits, item: &ListItem) -> StackLimitsJso
         disk_bytes: limits.disk_bytes,
         replicas: limits.replicas,
         ports: port_texts(limits),
+        hosts: limits.hosts.clone().map(|hosts| hosts.patterns),
         egress: egress_word(limits),
         sandbox: sandbox_word(limits),
         max_priority: limits.max_priority,
@@ -257,6 +277,19 @@ fn to_json(stack: &str, limits: &StackLimits, item: &ListItem) -> StackLimitsJso
             })
             .collect(),
     }
+}
+
+fn host_limit(text: &str) -> Result<Limit<HostPatterns>, String> {
+    let patterns = match text {
+        "default" => return Ok(None),
+        "none" => Vec::new(),
+        UNLIMITED => vec![ANY_HOST.to_owned()],
+        list => {
+            let hosts: Result<_, _> = list.split(',').map(normalize_host).collect();
+            hosts.map_err(|error| format!("{error}; {}", error.hint()))?
+        }
+    };
+    Ok(Some(HostPatterns { patterns }))
 }
 
 fn port_texts(limits: &StackLimits) -> Option<Vec<String>> {

@@ -147,6 +147,23 @@ fn new_access(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
     {
         lines.push(format!("may read the secret {} from now on", secret.name));
     }
+    let had_routes: std::collections::BTreeSet<String> =
+        old.ingress.iter().map(ToString::to_string).collect();
+    for route in new
+        .ingress
+        .iter()
+        .filter(|route| !had_routes.contains(&route.to_string()))
+    {
+        let key = match route.certificate.as_str() {
+            "" => "the site's key".to_owned(),
+            secret => format!("the secret {secret}"),
+        };
+        lines.push(format!(
+            "receives the requests for {} on port {}, and its nodes get {key}",
+            route.url(),
+            route.port
+        ));
+    }
     if new.allow_exec && !old.allow_exec {
         lines.push("allows exec, with which a manager can run unsigned code in it".to_owned());
     }

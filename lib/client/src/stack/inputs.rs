@@ -53,6 +53,11 @@ impl SecretAndConfigValues {
         let mounted: BTreeSet<&String> = specs()
             .flat_map(|spec| &spec.secrets)
             .map(|used| &used.source)
+            .chain(
+                specs()
+                    .flat_map(|spec| &spec.ingress)
+                    .map(|route| &route.certificate),
+            )
             .collect();
         let builds = application.services.iter().flat_map(|service| &service.build);
         let for_builds: BTreeSet<&String> = builds

@@ -238,6 +238,10 @@ impl LoadedStack {
         let secrets = specs()
             .flat_map(|spec| &spec.secrets)
             .map(|secret| &secret.source);
+        let certificates = specs()
+            .flat_map(|spec| &spec.ingress)
+            .map(|route| &route.certificate);
+        let secrets = secrets.chain(certificates.filter(|name| !name.is_empty()));
         problems.extend(
             missing_external::<Secret>(connection, &self.name, secrets, &self.application.secrets).await?,
         );

@@ -21,7 +21,7 @@ use crate::schema::field::cpus_json;
 use crate::schema::host_access::{DEVICE_NOTE, GPU_HINT, GRANT_DEVICE, report_host_network};
 use crate::schema::key::{SchemaKey, exported};
 use crate::schema::reader::StackFileReader;
-use crate::schema::{environment, mount, names, port};
+use crate::schema::{environment, mount, names, port, route};
 use crate::syntax::yaml::YamlNode;
 use crate::value::keyword::{OVERLAP, RESTART_CONDITION, SANDBOX};
 use crate::value::mount::ServiceMount;
@@ -61,6 +61,7 @@ pub(crate) const SERVICE: &[SchemaKey<ServiceBuilder>] = &[
     SchemaKey::custom("ports", port::read)
         .note("published on every node unless mode is host; the managers assign a host port that is omitted or a range")
         .export(|object| object.spec.ports.iter().map(port::exported).collect()),
+    SchemaKey::custom("x-ingress", route::read).note("HTTPS routes, as `HOST[/PATH]:PORT`; changing them replaces no task"),
     SchemaKey::custom("volumes", mount::volumes)
         .note("volumes, and files next to the stack file; bind mounts need a grant"),
     SchemaKey::custom("tmpfs", mount::tmpfs),

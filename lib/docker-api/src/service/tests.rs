@@ -253,6 +253,9 @@ fn update_keeps_what_docker_cannot_express() {
         ..Default::default()
     });
     current.allow_from.push("proxy".into());
+    current
+        .ingress
+        .push("shop.localhost:80".parse().expect("a route"));
     current.restart.get_or_insert_default().lost_after_ms = Some(1);
     current.ports[0] = current.ports[0]
         .clone()
@@ -269,6 +272,7 @@ fn update_keeps_what_docker_cannot_express() {
             probe,
             lost_after,
             spec.allow_from.clone(),
+            spec.ingress.clone(),
             spec.ports[0].listen_address(),
             spec.secrets.last().cloned(),
         )

@@ -35,7 +35,7 @@ fn check(edit: SpecEdit) -> Result<(), DefinitionError> {
 }
 
 /// Returns modifications of the service spec fields that a signature covers, each with the name of its field.
-fn signed_field_edits() -> [(&'static str, SpecEdit); 13] {
+fn signed_field_edits() -> [(&'static str, SpecEdit); 14] {
     [
         ("name", |spec| spec.name = "shop_db".into()),
         ("image_digest", |spec| spec.image_digest = vec![3; 32]),
@@ -51,6 +51,7 @@ fn signed_field_edits() -> [(&'static str, SpecEdit); 13] {
         ("volumes", |spec| spec.volumes.push(VolumeMount::default())),
         ("bind_mounts", |spec| spec.bind_mounts.push(BindMount::default())),
         ("sandbox", |spec| spec.set_sandbox(Sandbox::Baseline)),
+        ("ingress", |spec| spec.ingress.push(wire::IngressRoute::default())),
         ("allow_exec", |spec| spec.allow_exec = true),
     ]
 }

@@ -185,6 +185,7 @@ fn secret_table(secrets: &HeldSecrets<'_>) -> Markup {
                     @match used.purpose {
                         Purpose::File => " reads it from a file",
                         Purpose::Tls(port) => { " terminates TLS with it on port " (port) }
+                        Purpose::Site(host) => { " has a route for " (ui::text(host)) ", whose TLS key this is" }
                         Purpose::VolumeKey(volume) => { " needs it to decrypt the volume " (ui::text(volume)) }
                     }
                 }

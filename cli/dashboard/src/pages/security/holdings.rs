@@ -21,6 +21,8 @@ pub(super) enum Purpose<'a> {
     File,
     /// The certificate and key of this published port.
     Tls(u32),
+    /// The certificate and key of the site with this host name.
+    Site(&'a str),
     /// The encryption key of the volume with this name.
     VolumeKey(&'a str),
 }
@@ -59,7 +61,14 @@ pub(super) fn held_secrets<'a>(
         });
         let volumes = task.volumes.iter().filter_map(|id| cluster.by_id::<Volume>(id));
         let keys = volumes.map(|volume| (&volume.secret_id, &*volume.name, Purpose::VolumeKey(&volume.name)));
-        for (id, fallback_name, purpose) in referenced.chain(keys).filter(|(id, ..)| !id.is_empty()) {
+        // A key that the managers have created is no secret object, and is listed under its host name.
+        let routes = spec.ingress.iter().filter(|_| !task.is_one_off());
+        let sites = routes.map(|route| (&route.certificate_id, &*route.host, Purpose::Site(&route.host)));
+        for (id, fallback_name, purpose) in referenced
+            .chain(keys)
+            .filter(|(id, ..)| !id.is_empty())
+            .chain(sites)
+        {
             let name = cluster
                 .by_id::<Secret>(id)
                 .map_or(fallback_name, |secret| &secret.name);
