@@ -1,6 +1,8 @@
 //! Waits until a service matches its spec, or is gone. A loop long-polls a manager's summary of the service's
 //! replicas, and a pure function evaluates it.
 
+mod routes;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -126,6 +128,8 @@ struct ServiceWatcher {
     explained_at: Option<Instant>,
     /// The error for the nodes that the service's wait has ended without.
     incomplete: Option<ClientError>,
+    /// When the replicas were first seen to have converged.
+    converged_at: Option<Instant>,
     /// What the service waits for, according to the latest summary.
     delay: Option<String>,
 }
@@ -511,7 +515,10 @@ impl ServiceWatcher {
             frontend.progress(name, &describe_counts(&summary.counts, summary.settled));
         }
         match current.verdict {
-            ConvergenceState::Converged => return Ok(true),
+            ConvergenceState::Converged => {
+                let waited = now - *self.converged_at.get_or_insert(now);
+                return routes::are_served(&summary, waited);
+            }
             ConvergenceState::Postponed => {
                 self.incomplete = Some(incomplete_update(name, &summary));
                 return Ok(true);
