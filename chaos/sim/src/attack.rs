@@ -32,6 +32,7 @@ mod raft;
 mod retired_keys;
 mod revoked_tasks;
 mod rogue_worker;
+mod sites;
 mod stack_files;
 mod stored_data;
 mod unauthenticated;

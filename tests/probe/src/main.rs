@@ -17,6 +17,7 @@ mod inspect;
 mod json;
 mod keep;
 mod ledger;
+mod lenient;
 mod serve;
 mod setuid;
 mod sha256;
@@ -26,7 +27,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 use std::time::Duration;
 
-const USAGE: &str = "usage: bulkhead-probe serve [--port N | --dual-stack] | accept | download | call NAME:PORT[/PATH]... | inspect | syscalls | env | copy | show PATH... | fail PATH | exit CODE | crash |
+const USAGE: &str = "usage: bulkhead-probe serve [--port N | --dual-stack] | accept | download | lenient | call NAME:PORT[/PATH]... | inspect | syscalls | env | copy | show PATH... | fail PATH | exit CODE | crash |
        keep DIR [WORD] | deep DIR LEVELS | dial ABSTRACT-SOCKET | sleep [SECONDS] | hog-memory | fork-bomb [SECONDS] | log LINES | lines LENGTH COUNT | reopen | ignore-term |
        threads COUNT | replace-directory PATH | hold-memory MIB | load MIB | leak PATH | tamper PATH... | chown ID PATH | setuid DIR | hog-disk DIR
        grow PATH KIB | ledger-store FILE | ledger-web NAME:PORT FLAW | stdin | reopen-terminal | reopen-as-user | run-copy PATH | cat PATH...";
@@ -59,6 +60,7 @@ fn main() {
             .for_each(|target| println!("{target} {}", call::call("GET", target))),
         Some("accept") => idle::run_server(),
         Some("download") => download::run_server(),
+        Some("lenient") => lenient::run_server(),
         Some("inspect") => println!("{}", inspect::inspect(&descriptors)),
         Some("syscalls") => println!("{}", calls::attempt_all()),
         Some("env") => {

@@ -2,6 +2,7 @@
 
 mod case;
 mod signing;
+mod sites;
 
 use std::sync::LazyLock;
 
@@ -31,7 +32,7 @@ const CURRENT_MANAGER_KEY: &str = "the key of a current manager";
 
 /// All attacks, in the order in which they run.
 pub(crate) static ATTACKS: LazyLock<Vec<AttackCase>> =
-    LazyLock::new(|| [CLUSTER_ATTACKS, signing::SIGNING_ATTACKS].concat());
+    LazyLock::new(|| [CLUSTER_ATTACKS, signing::SIGNING_ATTACKS, sites::SITE_ATTACKS].concat());
 
 const CLUSTER_ATTACKS: &[AttackCase] = &[
     AttackCase {
@@ -729,6 +730,14 @@ const CLUSTER_ATTACKS: &[AttackCase] = &[
         expected: AttackBlockReason::Ignored,
         slow: true,
         run: |fixture| stack_files::receive_task_of_managers(fixture).boxed_local(),
+    },
+    AttackCase {
+        name: "claimed-host",
+        attack: "routes the host name of another stack, or a path of it, to its own service",
+        capabilities: "a deployer's key",
+        expected: Coded(Code::InUse),
+        slow: true,
+        run: |fixture| other_stacks::claim_host(fixture).boxed_local(),
     },
     // This comes last, because the leader may start renewals and rotations, or step down, while its clock is ahead.
     AttackCase {

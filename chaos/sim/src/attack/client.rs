@@ -86,7 +86,8 @@ pub(super) async fn connect(
     channel.map_err(|_| AttackBlockReason::Closed)
 }
 
-fn config(presented: Option<&StolenIdentity>) -> ClientConfig {
+/// Returns the settings of a TLS client that accepts any server, and offers HTTP/2.
+pub(super) fn config(presented: Option<&StolenIdentity>) -> ClientConfig {
     let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
         .with_safe_default_protocol_versions()
         .expect("ring has cipher suites of TLS 1.3")

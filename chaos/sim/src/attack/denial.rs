@@ -17,6 +17,8 @@ pub(crate) enum AttackBlockReason {
     Code(Code),
     /// The RPC failed with a gRPC status that has no stable error code, as Raft RPCs do.
     Status(tonic::Code),
+    /// The proxy responded with this HTTP status.
+    Http(http::StatusCode),
     /// The connection was closed without a response.
     Closed,
     /// No response arrived in time.
@@ -60,6 +62,7 @@ impl fmt::Display for AttackBlockReason {
             Self::Alert(alert) => write!(f, "TLS alert {alert:?}"),
             Self::Code(code) => write!(f, "{}, {}", code.as_str(), code.title()),
             Self::Status(code) => write!(f, "gRPC status {code:?}"),
+            Self::Http(status) => write!(f, "HTTP status {status}"),
             Self::Closed => f.write_str("the connection was closed"),
             Self::TimedOut => f.write_str("no response"),
             Self::RateLimited => f.write_str("rate-limited"),

@@ -7,8 +7,8 @@ use bulkhead_harness::client::{Control, new_id, new_user, poll_until, secret};
 use bulkhead_proto::limits::MANAGER_PORT;
 use bulkhead_proto::wire::{
     CreateConfigRequest, CreateImageRequest, CreateSecretRequest, CreateServiceRequest, CreateVolumeRequest,
-    DeployStackRequest, Image, Kind, ListRequest, PublishedPort, RoleBinding, SecretReference, ServiceSpec,
-    StackValue, UserRole,
+    DeployStackRequest, Image, IngressRoute, Kind, ListRequest, PublishedPort, RoleBinding, SecretReference,
+    ServiceSpec, StackValue, UserRole,
 };
 use tonic::Status;
 
@@ -64,6 +64,63 @@ pub(super) async fn mount_secret(fixture: &mut AttackFixture) -> AttackResult {
     };
     let created = attacker.create_service(request(vec![stolen])?).await;
     Ok(outcome(created, "gave its service the secret of another stack"))
+}
+
+/// Runs an attack in which a deployer routes another stack's host name to its own service, although its limits allow any name.
+pub(super) async fn claim_host(fixture: &mut AttackFixture) -> AttackResult {
+    fixture.cluster.pack_probe("probe:1").await?;
+    let request = |stack: &str, name: &str, host: &str, path: &str| {
+        let route = IngressRoute {
+            host: host.into(),
+            path: path.into(),
+            port: 80,
+            ..Default::default()
+        };
+        anyhow::Ok(CreateServiceRequest {
+            request_id: new_id()?,
+            service_id: new_id()?,
+            spec: Some(ServiceSpec {
+                name: format!("{stack}_{name}"),
+                stack: stack.into(),
+                image_name: "probe:1".into(),
+                ingress: vec![route],
+                ..Default::default()
+            }),
+        })
+    };
+    fixture
+        .control(0)?
+        .create_service(request("victim", "site", "www.bank.localhost", "")?)
+        .await?;
+    fixture
+        .cluster
+        .bulkhead(&["stack", "limit", "claimer", "--hosts", "unlimited"])
+        .await?;
+    let mut attacker = log_in_as_deployer(fixture, "claimer").await?;
+    attacker
+        .create_service(request("claimer", "own", "own.localhost", "")?)
+        .await?;
+    let mut responses = Vec::new();
+    for (host, path) in [
+        ("www.bank.localhost", "/login"),
+        ("www.bank.localhost", ""),
+        ("WWW.bank.localhost", ""),
+        ("www.bank.localhost.", ""),
+        ("*.bank.localhost", ""),
+    ] {
+        match attacker
+            .create_service(request("claimer", "copy", host, path)?)
+            .await
+        {
+            Ok(_) => return Ok(AttackOutcome::Succeeded(format!("got a route for {host}{path}"))),
+            Err(status) => responses.push(Err(status.into())),
+        }
+    }
+    fixture
+        .cluster
+        .bulkhead(&["--yes", "service", "rm", "victim_site", "claimer_own"])
+        .await?;
+    Ok(AttackOutcome::from_responses(responses))
 }
 
 /// Runs an attack in which a deployer creates a config with the id of another stack's secret, so that a worker would
