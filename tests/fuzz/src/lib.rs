@@ -5,6 +5,7 @@
 //! input in every test run.
 
 mod encoded;
+mod ingress;
 mod launcher;
 mod text;
 mod trust;
@@ -21,6 +22,8 @@ pub struct FuzzTarget {
     pub run: fn(&[u8]),
     /// Whether the input is text, in which case mutations stay within ASCII.
     pub text: bool,
+    /// The number of inputs of each kind in a normal test run.
+    pub cases: u32,
     /// Returns the seed corpus: valid or nearly valid inputs.
     pub seeds: fn() -> Vec<Vec<u8>>,
 }
@@ -30,8 +33,14 @@ const fn target(name: &'static str, text: bool, run: fn(&[u8]), seeds: fn() -> V
         name,
         run,
         text,
+        cases: 2_000,
         seeds,
     }
+}
+
+/// Returns a target that starts a proxy for each input, and therefore gets fewer of them.
+const fn slow(target: FuzzTarget) -> FuzzTarget {
+    FuzzTarget { cases: 100, ..target }
 }
 
 /// All fuzz targets.
@@ -73,6 +82,20 @@ pub const TARGETS: &[FuzzTarget] = &[
     target("snapshot", false, snapshot, snapshots),
     target("transaction", false, transaction, encoded::transactions),
     target("raft-message", false, raft_message, encoded::raft_messages),
+    target("site-route", true, ingress::route, ingress::routes),
+    target("site-hello", false, ingress::client_hello, ingress::client_hellos),
+    slow(target(
+        "site-http1",
+        true,
+        ingress::http1,
+        ingress::http1_requests,
+    )),
+    slow(target(
+        "site-http2",
+        false,
+        ingress::http2,
+        ingress::http2_instructions,
+    )),
 ];
 
 fn log_frame(bytes: &[u8]) {

@@ -58,8 +58,9 @@ fn exercise(target: &FuzzTarget) {
         (target.run)(seed);
     }
     let mut runner = TestRunner::new(Config {
-        cases: std::env::var("FUZZ_CASES")
-            .map_or(2_000, |cases| cases.parse().expect("FUZZ_CASES is a number")),
+        cases: std::env::var("FUZZ_CASES").map_or(target.cases, |cases| {
+            cases.parse().expect("FUZZ_CASES is a number")
+        }),
         failure_persistence: None,
         ..Config::default()
     });

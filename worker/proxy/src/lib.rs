@@ -52,3 +52,5 @@ pub use ipc::{IpcChannel, PortErrors};
 pub use outbound::testing::{ProbedDestination, RoutingProbe};
 pub use routing_table::{DISCOVERY_API, ServiceRoutes, Services, TaskRoutes, parse_services};
 pub use site::hello::client_hello_server_name;
+#[cfg(any(test, feature = "testing"))]
+pub use site::probe::serve_probed_site;

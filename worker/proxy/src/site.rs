@@ -12,6 +12,8 @@ pub(crate) mod key;
 pub(crate) mod metrics;
 mod plain_http;
 pub(crate) mod ports;
+#[cfg(any(test, feature = "testing"))]
+pub(crate) mod probe;
 mod requests;
 pub(crate) mod table;
 

@@ -34,7 +34,7 @@ impl ForwardingThreads {
     }
 
     /// Returns a set that consists only of the caller's runtime, whose clock a test can pause.
-    #[cfg(test)]
+    #[cfg(any(test, feature = "testing"))]
     pub(crate) fn current() -> Self {
         Self::new(vec![Handle::current()])
     }

@@ -2,11 +2,9 @@ use super::*;
 use crate::forward_proxy::ForwardProxy;
 use crate::ipc::WorkerClient;
 use crate::routing_table::{RoutingTable, TaskRoutes};
-use bulkhead_launcher_client::LauncherConnection;
-use bulkhead_launcher_protocol::message::{LauncherReply, Request};
+use crate::site::probe::host_launcher;
 use bulkhead_proto::ClusterId;
 use bulkhead_proto::wire::{ProxyTask, Published, PublishedService, ServiceSpec, TaskEndpoint};
-use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::net::UdpSocket;
@@ -17,30 +15,6 @@ const ANY: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 /// Returns the ingress proxy of a node that runs tasks 1 and 2, both in this host's network namespace.
 fn proxy() -> IngressProxy {
     proxy_with_budget(budget::testing::large_budget())
-}
-
-/// Returns a launcher whose tasks are in this host's network namespace.
-pub(crate) fn host_launcher() -> bulkhead_launcher_client::LauncherClient {
-    let launcher = LauncherConnection::in_process(|mut calls, _events| async move {
-        while let Some(call) = calls.recv().await {
-            let Request::Sockets { count, datagrams, .. } = call.request else {
-                panic!("{:?}", call.request)
-            };
-            let kind = if datagrams {
-                SocketType::DGRAM
-            } else {
-                SocketType::STREAM
-            };
-            let socket =
-                |_| socket_with(AddressFamily::INET, kind, SocketFlags::NONBLOCK, None).expect("a socket");
-            let _ = call
-                .respond_to
-                .send(Ok((LauncherReply::Sockets, (0..count).map(socket).collect())));
-        }
-        Ok(())
-    });
-    tokio::spawn(launcher.driver);
-    launcher.runtime
 }
 
 fn proxy_with_budget(budget: budget::ProxyBudget) -> IngressProxy {

@@ -1,12 +1,12 @@
 //! Nodes that serve sites on real sockets, and their clients.
 
 use super::ports::SitePorts;
+use super::probe::host_launcher;
 use super::table::SiteTable;
 use crate::budget::ProxyBudget;
 use crate::daemon::{mesh_loop, open_ports};
 use crate::forward_proxy::ForwardProxy;
 use crate::ingress::IngressProxy;
-use crate::ingress::tests::host_launcher;
 use crate::ipc::WorkerClient;
 use crate::mesh::ServiceMesh;
 use crate::peer_trust::tests::{CLUSTER, VALIDITY, issuer, list};
