@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use prost::Message as _;
 use prost_types::field_descriptor_proto::{Label, Type};
 
-const FILES: [&str; 18] = [
+const FILES: [&str; 19] = [
     "object",
     "fault",
     "health",
@@ -19,6 +19,7 @@ const FILES: [&str; 18] = [
     "enrollment",
     "authentication",
     "dispatcher",
+    "ingress",
     "control",
     "discovery",
     "local",

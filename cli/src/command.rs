@@ -24,8 +24,8 @@ use crate::commands::debug::{object, support_bundle};
 use crate::commands::user::auth;
 use crate::commands::{
     audit, backup, ca, chaos, cluster, config, contexts, copy, debug, dev, docker, events, exec, explain,
-    grant, group, health, host, image, login, metrics, network, node, os, policy, port_forward, registry,
-    secret, service, stack, stats, status, task, traffic, trust, ui, user, volume,
+    grant, group, health, host, image, ingress, login, metrics, network, node, os, policy, port_forward,
+    registry, secret, service, stack, stats, status, task, traffic, trust, ui, user, volume,
 };
 use crate::error::{CliError, Code, Exit};
 
@@ -119,6 +119,9 @@ enum RootCommand {
     /// Manage networks, which connect services by DNS name over mTLS
     #[command(subcommand)]
     Network(network::NetworkCommand),
+    /// Show the HTTPS sites and their certificates
+    #[command(subcommand)]
+    Ingress(ingress::IngressCommand),
     /// Build, verify and store images
     #[command(subcommand)]
     Image(image::ImageCommand),
@@ -271,6 +274,7 @@ async fn dispatch(subcommand: RootCommand, app: &mut CliInvocation<'_>) -> Resul
         RootCommand::Group(subcommand) => return Box::pin(group::run(subcommand, app)).await,
         RootCommand::Service(subcommand) => return Box::pin(service::run(subcommand, app)).await,
         RootCommand::Stack(subcommand) => return stack::run(subcommand, app).await,
+        RootCommand::Ingress(subcommand) => Box::pin(ingress::run(subcommand, app)).await?,
         RootCommand::Network(subcommand) => network::run(subcommand, app).await?,
         RootCommand::Policy(subcommand) => return policy::run(subcommand, app).await,
         RootCommand::Traffic(options) => return traffic::run(options, app).await,

@@ -19,6 +19,7 @@ pub(crate) mod group;
 pub(crate) mod health;
 pub(crate) mod host;
 pub(crate) mod image;
+pub(crate) mod ingress;
 pub(crate) mod login;
 pub(crate) mod metrics;
 pub(crate) mod network;

@@ -203,9 +203,14 @@ impl Dispatcher for DispatcherService {
                     "a manager leaves with `bulkhead cluster leave` on its own machine",
                 ));
             }
+            let mut changes = removal::remove_node(state, subject.node, context.now_ms());
+            // A compromised worker could otherwise escape its quarantine by leaving.
+            if node.availability() != bulkhead_proto::wire::Availability::Drain {
+                changes.extend(crate::ingress::exposure::distrust(state, node));
+            }
             Ok(Some(AtomicChangeSet {
                 preconditions: vec![unchanged(node)],
-                changes: removal::remove_node(state, subject.node, context.now_ms()),
+                changes,
             }))
         };
         let index = self.commit(&caller, decide).await?;

@@ -6,6 +6,7 @@
 //!
 //! To add a condition, give it a row in [`code`], raise it in a rule, and describe it in `docs/reference/conditions.md`.
 
+mod certificates;
 mod cluster;
 mod code;
 mod jobs;
@@ -124,6 +125,7 @@ fn apply_rules(observed: &Observation, view: &State, access: &UserAccess) -> Vec
     conditions.extend(services::conditions(observed, view));
     conditions.extend(settings::conditions(observed, view));
     conditions.extend(ports::conditions(observed, view));
+    conditions.extend(certificates::conditions(observed, view));
     conditions.extend(stacks::conditions(view));
     conditions.extend(volumes::conditions(view));
     conditions

@@ -14,6 +14,7 @@ pub mod dispatcher;
 mod enrollment;
 mod health;
 pub mod images;
+mod ingress;
 pub mod keys;
 mod metrics;
 pub mod ownership;

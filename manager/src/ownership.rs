@@ -49,6 +49,7 @@ fn recorded_owner(object: &Any) -> Option<&str> {
         Any::Volume(volume) => Some(&volume.stack),
         Any::Network(network) => Some(&network.stack),
         Any::Image(image) => Some(&image.stack),
+        Any::HostCertificate(certificate) => Some(&certificate.stack),
         _ => None,
     }
 }

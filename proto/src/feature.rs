@@ -120,6 +120,8 @@ pub enum GatedFeature {
     PortForwarding,
     /// The object kind `StackLock`.
     StackLocks,
+    /// The field `Cluster.ingress`, and the object kinds `HostCertificate` and `DistrustedNode`.
+    SiteCertificates,
     /// The fields `Service.revisions`, `Service.stored_specs` and `DeployStackRequest.rollback_to`.
     StackRevisions,
     /// The fields `UpdateStatus.is_requested_rollback` and `started_at`.
@@ -218,6 +220,7 @@ impl GatedFeature {
             Self::OneOffTasks => (2, "running a one-off task"),
             Self::PortForwarding => (2, "forwarding a port"),
             Self::StackLocks => (2, "locking a stack without rewriting its limits"),
+            Self::SiteCertificates => (2, "configuring the ingress"),
             Self::UpdateOrigins => (2, "storing when and why an update has started"),
             Self::StackRevisions => (2, "keeping the revisions of a stack"),
             Self::AuditArchive => (2, "archiving audit records"),

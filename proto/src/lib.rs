@@ -38,6 +38,7 @@ mod role;
 pub mod route_stats;
 pub mod selector;
 pub mod signal;
+mod site_keys;
 pub mod slot;
 pub mod spec;
 pub mod spiffe;

@@ -125,6 +125,7 @@ impl Method {
                 | Method::ControlListObjects
                 | Method::ControlGetServiceProgress
                 | Method::ControlGetExposure
+                | Method::ControlListSites
                 | Method::ControlGetTrustMetadata
                 | Method::ControlExplain
                 | Method::ControlGetTrafficStats

@@ -415,6 +415,16 @@ objects! {
         refers: |webhook| vec![strong_reference(Kind::Secret, &webhook.secret_id)],
         hides: |_| {}
     }
+    HostCertificate "site" {
+        name: |_| None, // each stack that has had the host name has its own
+        refers: |_| Vec::new(),
+        hides: |certificate| certificate.sealed_keys_mut().for_each(|key| *key = None)
+    }
+    DistrustedNode "distrusted node" {
+        name: |_| None,
+        refers: |_| Vec::new(),
+        hides: |_| {}
+    }
 }
 
 const LAST: Kind = STORED_KINDS[STORED_KINDS.len() - 1].kind;
@@ -583,6 +593,7 @@ pub fn rollback_target(service: &wire::Service) -> Option<&wire::ServiceVersion>
 
 fn hide_keys(cluster: &mut wire::Cluster) {
     cluster.root_key = None;
+    cluster.ingress_keys_mut().for_each(|key| *key = None);
     cluster.pending_root_key = None;
     cluster.key_ring.clear();
     cluster.trust_keys.clear();
@@ -712,7 +723,33 @@ mod tests {
                 ..Default::default()
             })
         };
+        let key = || {
+            Some(wire::IngressKey {
+                pkcs8: sealed(),
+                created_epoch: 1,
+            })
+        };
+        let mut certificate = wire::HostCertificate::default();
+        certificate.current.get_or_insert_default().key = key();
+        certificate
+            .issuance
+            .get_or_insert_default()
+            .order
+            .get_or_insert_default()
+            .key = key();
+        let ingress = wire::IngressSettings {
+            accounts: vec![wire::AcmeAccount {
+                key: key(),
+                ..Default::default()
+            }],
+            local_ca: Some(wire::LocalCa {
+                key: key(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
         let cluster = Cluster {
+            ingress: Some(ingress),
             root_key: sealed(),
             pending_root_key: sealed(),
             backup_authentication_key: sealed(),
@@ -753,6 +790,7 @@ mod tests {
         for any in [
             cluster.into_any(),
             secret.into_any(),
+            certificate.into_any(),
             join_token.into_any(),
             user.into_any(),
         ] {

@@ -21,6 +21,7 @@ use serde::Serialize;
 
 use super::cluster::webhook::WebhookFlags;
 use super::cluster::{TimeoutFlags, lock};
+use super::ingress::IngressFlags;
 use crate::app::{CliInvocation, ObjectName};
 use crate::args::field::clap_parser;
 use crate::args::parsers::duration_in;
@@ -104,7 +105,7 @@ pub(crate) struct RotateCaArgs {
 #[command(group = clap::ArgGroup::new("settings").required(true).multiple(true)
     .args(["cert_expiry", "autolock", "key_rotation", "task_cert_expiry", "pulled_image_retention",
         "loaded_image_retention", "election_timeout", "node_timeout", "lost_after", "default_limit_memory",
-        "webhook_file", "webhook_rm", "heartbeat_file", "heartbeat_rm",
+        "webhook_file", "webhook_rm", "heartbeat_file", "heartbeat_rm", "acme", "trusted_proxies",
         "default_limit_pids", "feature_version", "ca_rotation"]))]
 pub(crate) struct ClusterUpdateArgs {
     /// Validity period of node certificates, from their next renewal: 5m to 365d
@@ -136,6 +137,8 @@ pub(crate) struct ClusterUpdateArgs {
     timeouts: TimeoutFlags,
     #[command(flatten)]
     webhooks: WebhookFlags,
+    #[command(flatten)]
+    ingress: IngressFlags,
     /// Time for which a worker must be down before its tasks are replaced, unless their service sets its own [initially 0s]
     #[arg(long, value_name = "DURATION|never", value_parser = clap_parser(millis_or_never))]
     lost_after: Option<u64>,
@@ -179,6 +182,8 @@ pub(super) async fn update(update: ClusterUpdateArgs, app: &mut CliInvocation<'_
         request_id: text::new_id().to_vec(),
         node_certificate_validity_ms: update.cert_expiry.map_or(0, in_millis),
         root_rotation_ms: update.ca_rotation,
+        acme: update.ingress.read_authority()?,
+        trusted_proxies: update.ingress.trusted_proxies(),
         autolock: update.autolock,
         webhook: update.webhooks.read_webhook()?,
         heartbeat: update.webhooks.read_heartbeat()?,
@@ -198,6 +203,9 @@ pub(super) async fn update(update: ClusterUpdateArgs, app: &mut CliInvocation<'_
     if update.ca_rotation.is_some() {
         let enabled = connection.require_feature(GatedFeature::RootRotationSchedule, "cluster update");
         Box::pin(enabled).await?;
+    }
+    if request.acme.is_some() || request.trusted_proxies.is_some() {
+        Box::pin(connection.require_feature(GatedFeature::SiteCertificates, "cluster update")).await?;
     }
     if request.webhook.is_some() || request.heartbeat.is_some() {
         Box::pin(connection.require_feature(GatedFeature::Webhooks, "cluster update")).await?;
@@ -231,10 +239,10 @@ pub(super) async fn update(update: ClusterUpdateArgs, app: &mut CliInvocation<'_
     }
 }
 
-/// The result of `ca csr`, or one result of `ca roots`.
+/// The result of `ca csr` or `ingress ca`, or one result of `ca roots`.
 #[derive(Serialize)]
-struct PemJson {
-    pem: String,
+pub(super) struct PemJson {
+    pub(super) pem: String,
 }
 
 pub(crate) async fn run(command: CaCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {

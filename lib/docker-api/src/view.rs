@@ -98,6 +98,8 @@ pub fn object(
         | StoredObject::Webhook(_)
         | StoredObject::AddressLease(_)
         | StoredObject::StackLock(_)
+        | StoredObject::HostCertificate(_)
+        | StoredObject::DistrustedNode(_)
         | StoredObject::TrustFile(_)
         | StoredObject::PendingTrustChange(_) => None,
     }

@@ -14,6 +14,7 @@ mod commit;
 mod create;
 mod ids;
 pub(crate) mod images;
+mod ingress;
 mod list;
 pub(crate) mod nodes;
 mod object;
@@ -218,8 +219,11 @@ impl Service for ControlService {
         if request.get_ref().autolock.is_some() {
             self.require_permanent(&Principal::of(&request)?, LastingAccess::UnlockKey)?;
         }
-        let update =
-            |state: &_, old: &_, request: &_| cluster::update(state, old, request, || self.renewed_lock(old));
+        let account = Box::pin(self.register_acme_account(request.get_ref())).await?;
+        let update = |state: &_, old: &_, request: &_| {
+            let new = cluster::update(state, old, request, || self.renewed_lock(old))?;
+            ingress::update_settings(new, request, account.as_ref(), &self.context.key_ring)
+        };
         self.change_cluster_and_webhooks(request, update).await
     }
 
@@ -484,6 +488,24 @@ impl Service for ControlService {
     ) -> ControlResult<wire::Exposure> {
         let (caller, request) = split(request)?;
         exposure::exposure(&self.view(&caller), &request).map(Response::new)
+    }
+
+    async fn list_sites(
+        &self,
+        request: Request<wire::ListSitesRequest>,
+    ) -> ControlResult<wire::ListSitesResponse> {
+        let (caller, request) = split(request)?;
+        let list = || ingress::list(&self.view(&caller), &request, self.now());
+        self.cpu.plan(&caller.access, list).await.map(Response::new)
+    }
+
+    async fn retry_certificate(
+        &self,
+        request: Request<wire::RetryCertificateRequest>,
+    ) -> ControlResult<ChangeResponse> {
+        let caller = Principal::of(&request)?;
+        let retry = |state: &_, request: &_| ingress::retry(state, &caller.access, request, self.now());
+        self.change(request, Kind::HostCertificate, retry).await
     }
 
     async fn create_service(

@@ -88,7 +88,8 @@ impl ObjectFilter for UserVisibilityFilter {
             Any::JoinToken(_) | Any::User(_) | Any::AddressLease(_) | Any::Webhook(_) | Any::StackLock(_) => {
                 false
             }
-            Any::Service(_) | Any::Task(_) => is_own(),
+            Any::Service(_) | Any::Task(_) | Any::HostCertificate(_) => is_own(),
+            Any::DistrustedNode(_) => false,
             Any::Image(image) => image.stack.is_empty() || is_own() || is_shared(),
             Any::Secret(_) | Any::Config(_) | Any::Volume(_) | Any::Network(_) | Any::Registry(_) => {
                 is_own() || is_shared()
@@ -143,6 +144,7 @@ impl ObjectFilter for UserVisibilityFilter {
             Any::Registry(registry) => registry.shared_with.retain(is_readable),
             Any::Service(_) | Any::Task(_) | Any::Stack(_) | Any::Grant(_) | Any::Webhook(_) => {}
             Any::Group(_) | Any::Instance(_) | Any::AddressLease(_) | Any::StackLock(_) => {}
+            Any::HostCertificate(_) | Any::DistrustedNode(_) => {}
             Any::JoinToken(_) | Any::User(_) | Any::TrustFile(_) | Any::PendingTrustChange(_) => {}
         }
         if let Some(meta) = object.meta().cloned() {

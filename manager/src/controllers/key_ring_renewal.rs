@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use bulkhead_proto::feature::GatedFeature;
-use bulkhead_proto::wire::{Cluster, Kind, Node, Sealed, Secret};
+use bulkhead_proto::wire::{Cluster, HostCertificate, Kind, Node, Sealed, Secret};
 use bulkhead_proto::{NodeId, limits};
 use bulkhead_raft::state::{ObjectKey, State, StateObject as _};
 use prost::Message as _;
@@ -133,6 +133,7 @@ pub(crate) fn next_step(
                 && GatedFeature::ForgottenManagers.is_enabled(cluster.feature_version);
             new.root_exposed |= exposed;
             if exposed {
+                crate::ingress::exposure::note_former_manager(&mut new, ring.newest(cluster)?);
                 new.pending_root_key = None;
             }
             if exposed && !new.trust_keys.is_empty() {
@@ -173,11 +174,18 @@ fn issuers_to_keep(ring: &KeyRing, cluster: &Cluster, now_ms: i64) -> Result<Vec
 }
 
 /// Re-encrypts one batch of values with the newest encryption key: first those in the cluster object, then as
-/// many secrets as fit.
+/// many secrets and keys of sites as fit.
 fn reseal_batch(ring: &KeyRing, state: &State, cluster: &Cluster) -> Result<AtomicChangeSet, KeyRingError> {
     let newest = ring.newest(cluster)?;
     let mut new = cluster.clone();
     for sealed in old_in_cluster(&mut new, newest) {
+        *sealed = ring.reseal(cluster, cluster_object_key(cluster)?, sealed)?;
+    }
+    for sealed in new
+        .ingress_keys_mut()
+        .flatten()
+        .filter(|sealed| sealed.epoch < newest)
+    {
         *sealed = ring.reseal(cluster, cluster_object_key(cluster)?, sealed)?;
     }
     if new != *cluster {
@@ -199,6 +207,17 @@ fn reseal_batch(ring: &KeyRing, state: &State, cluster: &Cluster) -> Result<Atom
                 ..secret.clone()
             });
         }
+    }
+    for old in old_site_keys(state, newest) {
+        let Some(object) = old.key().filter(|_| bytes <= RESEAL_BATCH_BYTES) else {
+            break;
+        };
+        bytes += old.encoded_len();
+        let mut new = old.clone();
+        for sealed in new.sealed_keys_mut().flatten() {
+            *sealed = ring.reseal(cluster, object, sealed)?;
+        }
+        step.append(AtomicChangeSet::replacing(old, new));
     }
     Ok(step)
 }
@@ -231,7 +250,14 @@ pub(crate) fn count_stale_values(state: &State) -> usize {
         return 0;
     };
     let newest = cluster.key_ring.last().map_or(0, |last| last.epoch);
-    old_in_cluster(&mut cluster.clone(), newest).count() + old_secrets(state, newest).count()
+    old_in_cluster(&mut cluster.clone(), newest).count()
+        + old_secrets(state, newest).count()
+        + cluster
+            .ingress_keys()
+            .flatten()
+            .filter(|sealed| sealed.epoch < newest)
+            .count()
+        + old_site_keys(state, newest).count()
 }
 
 /// Returns the values in the cluster object that are encrypted with a key version (epoch) older than
@@ -247,6 +273,13 @@ fn old_in_cluster(cluster: &mut Cluster, newest: u32) -> impl Iterator<Item = &m
         .chain(&mut cluster.trust_keys)
         .chain(&mut cluster.backup_authentication_key);
     all.filter(move |sealed| sealed.epoch < newest)
+}
+
+/// Returns the certificates of sites that have a key which is encrypted with a key version older than `newest`.
+fn old_site_keys(state: &State, newest: u32) -> impl Iterator<Item = &HostCertificate> {
+    state
+        .all::<HostCertificate>()
+        .filter(move |record| record.sealed_keys().flatten().any(|sealed| sealed.epoch < newest))
 }
 
 /// Returns the secrets that are encrypted with a key version older than `newest`.

@@ -23,6 +23,7 @@ use crate::dispatcher::{self, DispatcherService};
 use crate::enrollment::EnrollmentService;
 use crate::enrollment::authentication::AuthenticationService;
 use crate::images::{self, ImageRegistry};
+use crate::ingress::{self, acme::SystemNetwork};
 use crate::keys::key_ring::KeyRing;
 use crate::metrics::ManagerMetrics;
 use crate::replication::freshness::FreshnessMonitor;
@@ -210,6 +211,8 @@ impl ManagerComponents {
         let alerts = webhook::send_alerts(context(), self.ca.clone(), self.peers.clone(), stop());
         tasks.spawn("the webhook", alerts);
         tasks.spawn("the heartbeat URL", webhook::send_heartbeats(context(), stop()));
+        let certificates = ingress::controller::run(context(), Arc::new(SystemNetwork), stop());
+        tasks.spawn("site certificates", certificates);
         let mover = volume_mover::run(context(), self.peers.clone(), stop());
         tasks.spawn("the volume mover", mover);
         let collection = images::collect_garbage(self.registry.clone(), context(), stop());

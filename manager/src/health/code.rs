@@ -81,6 +81,16 @@ conditions! {
 
     StackOverShare: Stack, Anyone;
 
+    SiteNameUnresolved: HostCertificate, Anyone;
+    SiteValidationFailed: HostCertificate, Anyone;
+    SiteCertificateMissing: HostCertificate, Anyone;
+    SiteRenewalOverdue: HostCertificate, Anyone;
+    SiteCertificateExpiring: HostCertificate, Anyone;
+    SiteCertificateExpired: HostCertificate, Anyone;
+    SiteKeyExposed: HostCertificate, Anyone;
+    AcmeAccountFailing: Cluster, Operators;
+    LocalCaReplaced: Cluster, Operators;
+
     VolumeLost: Volume, Anyone;
     VolumeMoveFailed: Volume, Anyone;
     VolumeUnknown: Volume, Operators;

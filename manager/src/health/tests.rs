@@ -1,5 +1,6 @@
 mod autolock_tests;
 mod backup_tests;
+mod certificate_tests;
 mod clock_tests;
 mod clone_tests;
 mod path_tests;
@@ -677,6 +678,7 @@ fn every_code_is_raised_and_reaches_prometheus_without_the_names_of_users() {
     let others = [
         upgraded_cluster(),
         clock_tests::skewed(HOUR_MS),
+        certificate_tests::with_troubled_sites(),
         clone_tests::rolled_back(),
         path_tests::blocked_cluster(2),
         volume_tests::with_unknown_volume(false),

@@ -9,10 +9,12 @@ use bulkhead_proto::wire::{NodeStatus, User};
 use bulkhead_raft::state::State;
 
 use super::to_seconds;
-use crate::{ca, queries, trust};
+use crate::{ca, ingress, queries, trust};
 
 /// Maximum number of TUF roles that have their own series. Those that expire first are reported.
 const MAX_REPORTED_TRUST_ROLES: usize = 1_000;
+/// The same for sites.
+const MAX_REPORTED_SITES: usize = 1_000;
 
 pub(super) fn collect(scrape: &mut Scrape, state: &State, now_ms: i64) {
     collect_expiries(scrape, state, now_ms);
@@ -64,6 +66,15 @@ fn collect_expiries(scrape: &mut Scrape, state: &State, now_ms: i64) {
         "bulkhead_user_expiry_timestamp_seconds",
         "Time at which the next user expires. Absent if no user will",
         user_expiries.filter(|at| *at > now_ms).min().map(to_seconds),
+    );
+    let mut sites = ingress::status::expiries(state);
+    sites.sort_by_key(|(_, at)| *at);
+    sites.truncate(MAX_REPORTED_SITES);
+    scrape.gauges(
+        "bulkhead_site_certificate_expiry_timestamp_seconds",
+        "Expiry time of the certificate that a site presents",
+        ["host"],
+        sites.into_iter().map(|(host, at)| ([host], to_seconds(at))),
     );
     let mut roles = Vec::from_iter(trust::role_expiries(state));
     roles.sort_by_key(|(_, at)| *at);

@@ -21,6 +21,7 @@ use prost::Message as _;
 
 use crate::ca::bootstrap::BootstrapError;
 use crate::controllers::orchestrator::removal;
+use crate::ingress::exposure;
 use crate::queries;
 
 /// Options for starting a new cluster epoch, in which a cluster continues after a restore or a recovery from quorum
@@ -120,6 +121,8 @@ pub(crate) fn start_new_epoch<T: IntoObject>(
             forgotten.push(node);
         }
     }
+    let distrusted = from.nodes().filter(|node| forgotten.contains(node));
+    changes.extend(distrusted.filter_map(|node| exposure::distrust(from, node)));
     changes.extend(reset_worker_statuses(from, &forgotten, options.now_ms));
     // A record's member id never changes, so the surviving manager gets a new record too.
     changes.extend(queries::managers(from).map(delete));
@@ -157,6 +160,8 @@ pub(crate) fn start_new_epoch<T: IntoObject>(
     // A manager that must stay out may have the root CA's key, with which it could certify itself as any worker.
     let denies_unlisted_keys = forgotten.iter().any(|node| node.role().is_raft_member())
         && GatedFeature::ForgottenManagers.is_enabled(options.cluster.feature_version);
+    let mut cluster = options.cluster.clone();
+    exposure::note_restore(&mut cluster, denies_unlisted_keys);
     let mut changes: Vec<Change> = vec![replace(Cluster {
         epoch,
         desired_voters: vec![index],
@@ -164,7 +169,7 @@ pub(crate) fn start_new_epoch<T: IntoObject>(
         reenroll_until,
         denies_unlisted_keys,
         manager_history: None,
-        ..options.cluster.clone()
+        ..cluster
     })];
     changes.extend(initial_members(&state)?.into_iter().map(create));
     apply(&mut state, index, &transaction(changes))?;

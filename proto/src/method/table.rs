@@ -72,6 +72,8 @@ impl Kind {
             | Kind::AddressLease
             | Kind::StackLock
             | Kind::Webhook
+            | Kind::HostCertificate
+            | Kind::DistrustedNode
             | Kind::Unspecified => (ADMIN, ADMIN),
         }
     }
@@ -155,6 +157,8 @@ impl Method {
                 key_check: CallerKeyCheck::ListedMaybeStale,
                 ..users(ADMIN, B::SCAN)
             },
+            M::ControlListSites => users(READ, B::SCAN),
+            M::ControlRetryCertificate => users(DEPLOY, B::SCAN),
             M::ControlGetRotation => users(InCluster(Permission::Read), B::READ),
             M::ControlLogs => users(InStack(Permission::Logs), B::STREAM),
             M::ControlExec => users(InStack(Permission::Exec), B::STREAM),

@@ -210,6 +210,8 @@ fn page_of(object: &Any) -> Option<Link> {
         | Any::Network(_)
         | Any::AddressLease(_)
         | Any::StackLock(_)
+        | Any::HostCertificate(_)
+        | Any::DistrustedNode(_)
         | Any::Config(_) => {
             return None;
         }

@@ -38,7 +38,7 @@ macro_rules! writes {
 
 writes! {
     RemoveRequest, UpdateNodeRequest, CreateServiceRequest, UpdateServiceRequest,
-    CreateSecretRequest, CreateConfigRequest, CreateVolumeRequest, CreateGrantRequest,
+    CreateSecretRequest, CreateConfigRequest, CreateVolumeRequest, CreateGrantRequest, RetryCertificateRequest,
     UpdateClusterRequest, RotateUnlockKeyRequest, ConfirmUnlockKeyRequest, RotateKeyRingRequest,
     CaCsrRequest, CancelRotationRequest, SetRecoveryKeyRequest, ResetTrustRequest, ReplaceVolumeRequest, MoveVolumeRequest, ShareObjectRequest, SetStackLimitsRequest
 }

@@ -343,7 +343,11 @@ fn remove_record(
     if !request.force {
         unknown::check_removal_loses_nothing(state, node)?;
     }
-    let plan = plan_removal(state, node, now_ms)?;
+    let mut plan = plan_removal(state, node, now_ms)?;
+    if request.force && !request.clean {
+        plan.changes
+            .extend(crate::ingress::exposure::distrust(state, node));
+    }
     let is_clean = request.clean && node.role().is_raft_member();
     let Some(cluster) = state.cluster().filter(|_| is_clean) else {
         return Ok(plan);

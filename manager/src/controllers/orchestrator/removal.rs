@@ -28,6 +28,7 @@ pub(crate) fn quarantine(state: &State, id: NodeId, node: &wire::Node, now_ms: i
     };
     lost_tasks(state, id, now_ms)
         .chain([replace(quarantined)])
+        .chain(crate::ingress::exposure::distrust(state, node))
         .collect()
 }
 

@@ -153,6 +153,11 @@ fn shared_objects() -> Vec<Change> {
     ]
 }
 
+/// Returns the host name of a service's route.
+pub(super) fn site_host(service: &str) -> String {
+    format!("{}.localhost", service.replace('_', "-").to_lowercase())
+}
+
 /// Returns a service with a running task, and one object of each kind that a stack can own.
 fn group(id: Vec<u8>, stack: &str, name: &str, port: u32, node: &[u8]) -> Vec<Change> {
     let private = if stack == OWN_STACK { "own" } else { CANARY };
@@ -201,6 +206,12 @@ fn group(id: Vec<u8>, stack: &str, name: &str, port: u32, node: &[u8]) -> Vec<Ch
     }
     let spec = ServiceSpec {
         environment: vec![format!("PASSWORD={private}")],
+        ingress: vec![bulkhead_proto::wire::IngressRoute {
+            host: site_host(name),
+            path: format!("/{private}"),
+            port: 80,
+            ..Default::default()
+        }],
         labels,
         ..spec_with_shared_objects(stack, name, port)
     };

@@ -9,7 +9,7 @@ use tonic::transport::Channel;
 
 use super::super::object::id_text;
 use super::super::tests::try_push_image;
-use super::fixture::{PUBLIC_IMAGE, TestRpcRequest, TwoStackTestCluster, new_id};
+use super::fixture::{PUBLIC_IMAGE, TestRpcRequest, TwoStackTestCluster, new_id, site_host};
 
 /// Returns a valid request for a method that acts on one stack, so that a "denied" or "not found" error can
 /// only come from a missing permission. Returns `None` for any other method.
@@ -42,6 +42,13 @@ pub(super) async fn about_stack(
         Method::ControlGetServiceProgress => call!(GetServiceProgressRequest { service: existing }),
         Method::ControlExplain => call!(ExplainRequest { service: existing }),
         Method::ControlGetExposure => call!(GetExposureRequest { secret: existing }),
+        Method::ControlListSites => call!(ListSitesRequest {
+            host: site_host(&existing)
+        }),
+        Method::ControlRetryCertificate => call!(RetryCertificateRequest {
+            request_id: new_id(),
+            host: site_host(&existing)
+        }),
         Method::ControlGetTrafficStats => call!(GetTrafficStatsRequest { service: existing }),
         Method::ControlGetRouteStats => call!(GetRouteStatsRequest { service: existing }),
         Method::ControlGetUsage => call!(GetUsageRequest { service: existing }),

@@ -42,6 +42,7 @@ impl AuditRecordBuilder<'_> {
             Any::Volume(volume) => Some(of_stack(&volume.stack)),
             Any::Network(network) => Some(of_stack(&network.stack)),
             Any::Image(image) => Some(of_stack(&image.stack)),
+            Any::HostCertificate(certificate) => Some(of_stack(&certificate.stack)),
             Any::Instance(instance) => of_instance(instance),
             Any::JoinToken(token) => self.origin_of_instance(&token.instance_id),
             // The join token of an instance has the instance's id.

@@ -65,6 +65,8 @@ pub(super) fn routine_fields(object: &Any) -> impl Iterator<Item = FieldNames> {
         Any::Group(_) => &["update", "failures", "retry_at", "last_error", "waiting_for"],
         // The progress of deliveries.
         Any::Webhook(_) => &["alerts", "failing_since", "failure"],
+        // The progress of orders, the backoff, and the placement of tasks.
+        Any::HostCertificate(_) => &["issuance", "holders"],
         Any::Image(_) => &["unused_since"],
         Any::Cluster(_) => &["clock_recorded_at", "clock_steady_since"],
         // Renewals, and the pruning of the entries of removed images.

@@ -1,0 +1,115 @@
+//! Tracks who has known a key, and marks the certificates whose keys a distrusted worker or a former manager knows.
+
+use bulkhead_proto::wire::{
+    Change, Cluster, DistrustedNode, HostCertificate, IngressKey, IssuedCertificate, KeyHolders, Node,
+    Service, Task,
+};
+use bulkhead_raft::state::{State, StateObject as _, create};
+
+/// Returns the change that makes the leader replace every site key that `node` has had. Commit it with the node's quarantine
+/// or removal. The keys may be too many for that transaction.
+pub(crate) fn distrust(state: &State, node: &Node) -> Option<Change> {
+    let state = state.unrestricted();
+    let is_needed = node.role().runs_tasks()
+        && state.all::<HostCertificate>().next().is_some()
+        && state.by_id::<DistrustedNode>(&node.id).is_none();
+    is_needed.then(|| {
+        create(DistrustedNode {
+            meta: None,
+            id: node.id.clone(),
+        })
+    })
+}
+
+/// Notes that a former manager can decrypt the key ring up to `epoch`.
+///
+/// The managers that a restore has dropped do not count. They may still be the production cluster, whose certificates a
+/// test of its backup must not revoke.
+pub(crate) fn note_former_manager(cluster: &mut Cluster, epoch: u32) {
+    if let Some(ingress) = cluster
+        .ingress
+        .as_mut()
+        .filter(|ingress| ingress.restored_epoch != epoch)
+    {
+        ingress.exposed_epoch = epoch;
+    }
+}
+
+/// Notes a restore or recovery, which may have excluded a manager as untrusted.
+pub(crate) fn note_restore(cluster: &mut Cluster, excludes_manager: bool) {
+    let epoch = cluster.key_ring.last().map_or(0, |newest| newest.epoch);
+    if let Some(ingress) = &mut cluster.ingress {
+        ingress.restored_epoch = if excludes_manager { 0 } else { epoch };
+    }
+}
+
+pub(super) fn is_known_to_former_manager(cluster: &Cluster, key: Option<&IngressKey>) -> bool {
+    key.zip(cluster.ingress.as_ref())
+        .is_some_and(|(key, ingress)| key.created_epoch <= ingress.exposed_epoch)
+}
+
+/// Adds the workers that may have received the key of `served` for their tasks of `services`. A task that has ended since the
+/// certificate was issued counts too, because it may have come and gone between two passes.
+pub(super) fn add_holders(
+    holders: &mut Vec<KeyHolders>,
+    served: &IssuedCertificate,
+    state: &State,
+    services: &[&Service],
+) {
+    let position = holders
+        .iter()
+        .position(|entry| entry.key_id == served.key_id)
+        .unwrap_or_else(|| {
+            holders.push(KeyHolders {
+                key_id: served.key_id.clone(),
+                node_ids: Vec::new(),
+            });
+            holders.len() - 1
+        });
+    let node_ids = &mut holders[position].node_ids;
+    for task in services
+        .iter()
+        .flat_map(|service| state.users_of::<Task>(*service))
+    {
+        if (task.is_live() || task.version() > served.issued_index)
+            && let Err(position) = node_ids.binary_search(&task.node_id)
+            && is_remembered(state, &task.node_id)
+        {
+            node_ids.insert(position, task.node_id.clone());
+        }
+    }
+}
+
+/// Sets `exposed_at` in the certificates of `record`, and drops the holders that can no longer cause that.
+pub(super) fn mark_exposed(record: &mut HostCertificate, state: &State, cluster: &Cluster, now_ms: i64) {
+    let mut tracked = Vec::new();
+    for issued in record
+        .current
+        .iter_mut()
+        .chain(&mut record.retired)
+        .chain(&mut record.supplied)
+    {
+        let holders = record
+            .holders
+            .iter()
+            .filter(|entry| entry.key_id == issued.key_id);
+        let has_distrusted_holder = holders
+            .flat_map(|entry| &entry.node_ids)
+            .filter_map(|id| state.by_id::<DistrustedNode>(id))
+            .any(|distrusted| distrusted.version() > issued.issued_index);
+        if issued.exposed_at == 0
+            && (has_distrusted_holder || is_known_to_former_manager(cluster, issued.key.as_ref()))
+        {
+            issued.exposed_at = now_ms;
+        }
+        tracked.push(issued.key_id.clone());
+    }
+    record.holders.retain(|entry| tracked.contains(&entry.key_id));
+    for entry in &mut record.holders {
+        entry.node_ids.retain(|id| is_remembered(state, id));
+    }
+}
+
+fn is_remembered(state: &State, node_id: &[u8]) -> bool {
+    state.by_id::<Node>(node_id).is_some() || state.by_id::<DistrustedNode>(node_id).is_some()
+}
