@@ -14,7 +14,7 @@ from harness import BIN, SUBNET, Browser, Cluster, Dashboard, suspended, until
 
 SECRET = "correct-horse-battery-staple"
 PAGES = ["", "topology", "nodes", "nodes/worker-1", "stacks", "services", "services/web", "services/web?view=versions",
-         "services/web?view=logs", "tasks", "traffic", "security", "security?view=secrets", "security?view=access",
+         "services/web?view=logs", "tasks", "traffic", "ingress", "security", "security?view=secrets", "security?view=access",
          "security?view=certificates", "security?view=signatures", "security/nodes/worker-1", "security/nodes/manager-1",
          "machines", "events"]
 

@@ -8,8 +8,9 @@ use std::cell::RefCell;
 use std::collections::{HashMap, VecDeque};
 
 use bulkhead_proto::wire::{
-    AuditRecord, ExplainRequest, ExplainResponse, GetTrafficStatsRequest, GetUsageRequest, GetUsageResponse,
-    ListItem, ListRequest, LogsRequest, RotationStatus,
+    AuditRecord, ExplainRequest, ExplainResponse, GetRouteStatsRequest, GetRouteStatsResponse,
+    GetTrafficStatsRequest, GetUsageRequest, GetUsageResponse, ListItem, ListRequest, LogsRequest,
+    RotationStatus, SiteStatus,
 };
 
 use crate::Descriptions;
@@ -67,6 +68,14 @@ impl<'a> PageContext<'a> {
     fetch! {
         /// Returns the traffic counters.
         traffic: Traffic(request: GetTrafficStatsRequest) -> Traffic
+    }
+    fetch! {
+        /// Returns the sites with their routes and certificates, ordered by host name.
+        sites: Sites -> Vec<SiteStatus>
+    }
+    fetch! {
+        /// Returns the counters of routes. A manager asks every node that runs one of their sites.
+        route_stats: RouteStats(request: GetRouteStatsRequest) -> Traffic<GetRouteStatsResponse>
     }
     fetch! {
         /// Returns the scheduler's verdict on each node.

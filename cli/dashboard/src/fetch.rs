@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_proto::Code;
-use bulkhead_proto::wire::{AuditRecord, GetRotationRequest, ListAuditRequest};
+use bulkhead_proto::wire::{AuditRecord, GetRotationRequest, ListAuditRequest, ListSitesRequest, SiteStatus};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Response, Status};
 
 use self::pace::TICK;
 use crate::Control;
 use crate::problem::Problem;
-use crate::query::{Answer, Query, Traffic, TrafficSample};
+use crate::query::{Answer, Query, Traffic};
 use crate::store::Store;
 
 /// Timeout of one request. It exceeds the time for which a manager waits for a worker.
@@ -70,15 +70,13 @@ async fn request(store: &Store, mut control: Control, query: &Query) -> Result<A
         }
         Query::Traffic(request) => {
             let response = with_deadline(control.get_traffic_stats(request)).await?;
-            let latest = TrafficSample {
-                at: store.now(),
-                response,
-            };
-            Answer::Traffic(Traffic {
-                latest,
-                previous: None,
-            })
+            Answer::Traffic(Traffic::new(response, store.now()))
         }
+        Query::RouteStats(request) => {
+            let response = with_deadline(control.get_route_stats(request)).await?;
+            Answer::RouteStats(Traffic::new(response, store.now()))
+        }
+        Query::Sites => Answer::Sites(list_sites(control).await?),
         Query::Audit => Answer::Audit(new_audit_records(store, control).await?),
         Query::Logs(_) => unreachable!("logs are streamed, not polled"),
     })
@@ -87,6 +85,22 @@ async fn request(store: &Store, mut control: Control, query: &Query) -> Result<A
 /// Fails if the user's roles cannot allow the query. Otherwise an open page would fill the audit log with denials.
 fn check_permission(store: &Store, query: &Query) -> Result<(), Problem> {
     Ok(query.method().permission().check(&store.data().snapshot.access)?)
+}
+
+async fn list_sites(mut control: Control) -> Result<Vec<SiteStatus>, Problem> {
+    let mut sites: Vec<SiteStatus> = Vec::new();
+    loop {
+        let after = sites.last().map(|site| site.host.clone()).unwrap_or_default();
+        let page = with_deadline(control.list_sites(ListSitesRequest {
+            host: String::new(),
+            after,
+        }))
+        .await?;
+        sites.extend(page.sites);
+        if !page.has_more {
+            return Ok(sites);
+        }
+    }
 }
 
 /// Returns the audit records that are newer than the stored answer.
@@ -127,10 +141,10 @@ async fn new_audit_records(store: &Store, mut control: Control) -> Result<VecDeq
 /// Combines a response with the previous answer, for the queries whose answers span several responses.
 fn merge(previous: Option<Answer>, answer: Answer) -> Answer {
     match (previous, answer) {
-        (Some(Answer::Traffic(previous)), Answer::Traffic(new)) => Answer::Traffic(Traffic {
-            latest: new.latest,
-            previous: Some(previous.latest),
-        }),
+        (Some(Answer::Traffic(previous)), Answer::Traffic(new)) => Answer::Traffic(previous.followed_by(new)),
+        (Some(Answer::RouteStats(previous)), Answer::RouteStats(new)) => {
+            Answer::RouteStats(previous.followed_by(new))
+        }
         (Some(Answer::Audit(mut records)), Answer::Audit(new)) => {
             records.extend(new);
             records.drain(..records.len().saturating_sub(MAX_AUDIT_RECORDS));

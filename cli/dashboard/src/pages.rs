@@ -2,6 +2,7 @@
 
 pub(crate) mod confirm;
 mod events;
+mod ingress;
 mod links;
 mod logs;
 mod machines;
@@ -76,6 +77,7 @@ pub(crate) fn render(cx: &PageContext<'_>, form: &confirm::Form<'_>) -> Page {
         Route::Tasks => tasks::render(cx),
         Route::Task(id) => task::render(cx, id),
         Route::Traffic => traffic::render(cx),
+        Route::Ingress => ingress::render(cx),
         Route::Security => security::render(cx),
         Route::Exposure(name) => security::render_exposure(cx, name),
         Route::Machines => machines::render(cx),

@@ -4,8 +4,9 @@ use std::collections::VecDeque;
 
 use bulkhead_proto::Method;
 use bulkhead_proto::wire::{
-    AuditRecord, ExplainRequest, ExplainResponse, GetTrafficStatsRequest, GetTrafficStatsResponse,
-    GetUsageRequest, GetUsageResponse, ListItem, ListRequest, LogLine, LogsRequest, RotationStatus,
+    AuditRecord, ExplainRequest, ExplainResponse, GetRouteStatsRequest, GetRouteStatsResponse,
+    GetTrafficStatsRequest, GetTrafficStatsResponse, GetUsageRequest, GetUsageResponse, ListItem,
+    ListRequest, LogLine, LogsRequest, RotationStatus, SiteStatus,
 };
 
 use crate::problem::Problem;
@@ -15,6 +16,8 @@ use crate::problem::Problem;
 pub(crate) enum Query {
     Usage(GetUsageRequest),
     Traffic(GetTrafficStatsRequest),
+    Sites,
+    RouteStats(GetRouteStatsRequest),
     Explain(ExplainRequest),
     List(ListRequest),
     Logs(LogsRequest),
@@ -28,6 +31,8 @@ impl Query {
         match self {
             Self::Usage(_) => Method::ControlGetUsage,
             Self::Traffic(_) => Method::ControlGetTrafficStats,
+            Self::Sites => Method::ControlListSites,
+            Self::RouteStats(_) => Method::ControlGetRouteStats,
             Self::Explain(_) => Method::ControlExplain,
             Self::List(_) => Method::ControlListObjects,
             Self::Logs(_) => Method::ControlLogs,
@@ -42,6 +47,8 @@ impl Query {
 pub(crate) enum Answer {
     Usage(GetUsageResponse),
     Traffic(Traffic),
+    Sites(Vec<SiteStatus>),
+    RouteStats(Traffic<GetRouteStatsResponse>),
     Explain(Box<ExplainResponse>),
     List(Vec<ListItem>),
     Logs(Logs),
@@ -70,17 +77,35 @@ impl<'a, T> Fetched<'a, T> {
 
 /// The two latest samples of the traffic counters, from which a page computes rates.
 #[derive(Debug)]
-pub(crate) struct Traffic {
-    pub(crate) latest: TrafficSample,
-    pub(crate) previous: Option<TrafficSample>,
+pub(crate) struct Traffic<R = GetTrafficStatsResponse> {
+    pub(crate) latest: TrafficSample<R>,
+    pub(crate) previous: Option<TrafficSample<R>>,
+}
+
+impl<R> Traffic<R> {
+    /// Returns the counters of a single response, which has arrived at the time `at`.
+    pub(crate) fn new(response: R, at: i64) -> Self {
+        Self {
+            latest: TrafficSample { at, response },
+            previous: None,
+        }
+    }
+
+    /// Returns the latest samples of `self` and of the `next` response.
+    pub(crate) fn followed_by(self, next: Self) -> Self {
+        Self {
+            latest: next.latest,
+            previous: Some(self.latest),
+        }
+    }
 }
 
 /// The traffic counters at one time.
 #[derive(Debug)]
-pub(crate) struct TrafficSample {
+pub(crate) struct TrafficSample<R = GetTrafficStatsResponse> {
     /// When the response arrived, in milliseconds since the Unix epoch.
     pub(crate) at: i64,
-    pub(crate) response: GetTrafficStatsResponse,
+    pub(crate) response: R,
 }
 
 /// The latest lines of a log.

@@ -28,6 +28,7 @@ pub(crate) enum Route {
     /// A task, by the text form of its ID.
     Task(String),
     Traffic,
+    Ingress,
     Security,
     /// What an attacker with root on the named node would get.
     Exposure(String),
@@ -104,6 +105,7 @@ impl Route {
             ["tasks"] => Self::Tasks,
             ["tasks", id] => Self::Task(decode(id)),
             ["traffic"] => Self::Traffic,
+            ["ingress"] => Self::Ingress,
             ["security"] => Self::Security,
             ["security", "nodes", name] => Self::Exposure(decode(name)),
             ["machines"] => Self::Machines,
@@ -133,6 +135,7 @@ impl Display for Route {
             Self::Tasks => f.write_str("tasks"),
             Self::Task(id) => write!(f, "tasks/{}", encode(id)),
             Self::Traffic => f.write_str("traffic"),
+            Self::Ingress => f.write_str("ingress"),
             Self::Security => f.write_str("security"),
             Self::Exposure(name) => write!(f, "security/nodes/{}", encode(name)),
             Self::Machines => f.write_str("machines"),

@@ -65,8 +65,8 @@ pub(super) fn of(query: &Query, result: &Result<Answer, Problem>, cluster: &Snap
             Pace::every(SAMPLE_INTERVAL)
         }
         (Query::Usage(request), _) => sampling(workers_asked(request, cluster)),
-        (Query::Traffic(_), _) => sampling(cluster.count(Kind::Node)),
-        (Query::Explain(_), _) => Pace::on_change(CHANGE_INTERVAL + scan),
+        (Query::Traffic(_) | Query::RouteStats(_), _) => sampling(cluster.count(Kind::Node)),
+        (Query::Explain(_) | Query::Sites, _) => Pace::on_change(CHANGE_INTERVAL + scan),
         (Query::List(_) | Query::Rotation | Query::Audit | Query::Logs(_), _) => {
             Pace::on_change(CHANGE_INTERVAL)
         }

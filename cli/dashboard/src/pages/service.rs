@@ -52,6 +52,7 @@ pub(super) fn render(cx: &PageContext<'_>, name: &str) -> Page {
         ("Logs", link("logs")),
         ("Versions", link("versions")),
         ("Placement", link("placement")),
+        ("Ingress", Route::Ingress.with("service", name)),
         ("Traffic", Route::Traffic.with("service", name)),
     ];
     let mut parents = vec![("Services", Route::Services)];

@@ -5,8 +5,9 @@ use std::cell::RefCell;
 use bulkhead_proto::describe;
 use bulkhead_proto::permission::UserAccess;
 use bulkhead_proto::wire::{
-    Condition, GetTrafficStatsResponse, GetUsageResponse, Label, LogLine, Node, NodeStatus, RoleBinding,
-    Service, Severity, Task, TaskState, TrafficStats, Usage, UserRole,
+    CertificateFailure, Condition, GetRouteStatsResponse, GetTrafficStatsResponse, GetUsageResponse, Label,
+    LogLine, Node, NodeStatus, RoleBinding, Service, Severity, SiteRoute, SiteStatus, Task, TaskState,
+    TrafficStats, Usage, UserRole,
 };
 
 use super::*;
@@ -128,6 +129,29 @@ fn answer(query: &Query) -> Option<Answer> {
                 previous: None,
             })
         }
+        Query::Sites => {
+            let site = SiteStatus {
+                host: HOSTILE.into(),
+                routes: vec![SiteRoute {
+                    path: HOSTILE.into(),
+                    ..Default::default()
+                }],
+                failure: Some(CertificateFailure {
+                    message: HOSTILE.into(),
+                    ..Default::default()
+                }),
+                hint: HOSTILE.into(),
+                ..Default::default()
+            };
+            Answer::Sites(vec![site; 1_000])
+        }
+        Query::RouteStats(_) => Answer::RouteStats(Traffic::new(
+            GetRouteStatsResponse {
+                missing,
+                ..Default::default()
+            },
+            NOW,
+        )),
         Query::Logs(_) => {
             let line = LogLine {
                 text: HOSTILE.into(),
@@ -192,6 +216,7 @@ fn pages_of_a_large_cluster_are_bounded_escape_hostile_text_and_show_no_variable
         Route::Tasks,
         Route::Task(describe::id(&failed.id)),
         Route::Traffic,
+        Route::Ingress,
         Route::Security,
         Route::Exposure("w0".into()),
         Route::Machines,

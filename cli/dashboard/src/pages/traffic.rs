@@ -9,7 +9,8 @@ use bulkhead_proto::object::current_spec;
 use bulkhead_proto::wire::{GetTrafficStatsRequest, Service, TrafficStats};
 use maud::{Markup, html};
 
-use self::flow::{Flow, format_rate};
+use self::flow::Flow;
+pub(super) use self::flow::format_rate;
 use super::{Page, links};
 use crate::context::PageContext;
 use crate::query::Traffic;

@@ -9,18 +9,19 @@ use crate::route::{Link, Route};
 /// The page, the label and the icon of an entry of the navigation.
 type MenuEntry = (Route, &'static str, &'static str);
 
-static MENU: [(Option<&str>, [MenuEntry; 3]); 3] = [
+static MENU: [(Option<&str>, &[MenuEntry]); 3] = [
     (
         None,
-        [
+        &[
             (Route::Overview, "Overview", icon::PULSE),
             (Route::Topology, "Topology", icon::GRID),
             (Route::Traffic, "Traffic", icon::ARROWS),
+            (Route::Ingress, "Ingress", icon::LOCK),
         ],
     ),
     (
         Some("Workloads"),
-        [
+        &[
             (Route::Stacks, "Stacks", icon::LAYERS),
             (Route::Services, "Services", icon::CUBE),
             (Route::Tasks, "Tasks", icon::LIST),
@@ -28,7 +29,7 @@ static MENU: [(Option<&str>, [MenuEntry; 3]); 3] = [
     ),
     (
         Some("Cluster"),
-        [
+        &[
             (Route::Security, "Security", icon::SHIELD),
             (Route::Machines, "Machines", icon::SERVER),
             (Route::Events, "Events", icon::CLOCK),
@@ -42,6 +43,7 @@ fn section_of(route: &Route) -> Option<Route> {
         Route::Overview => Route::Overview,
         Route::Topology | Route::Nodes | Route::Node(_) => Route::Topology,
         Route::Traffic => Route::Traffic,
+        Route::Ingress => Route::Ingress,
         Route::Stacks | Route::Stack(_) => Route::Stacks,
         Route::Services | Route::Service(_) => Route::Services,
         Route::Tasks | Route::Task(_) => Route::Tasks,
@@ -79,7 +81,7 @@ pub(crate) fn frame(frame: &Frame<'_>, content: &Markup) -> Markup {
                 nav #menu popover aria-label="Main" {
                     @for (heading, entries) in &MENU {
                         @if let Some(heading) = heading { p { (heading) } }
-                        @for (route, label, symbol) in entries {
+                        @for (route, label, symbol) in *entries {
                             a href=(route) aria-current=[(section.as_ref() == Some(route)).then_some("page")] {
                                 (icon(symbol)) (label)
                             }

@@ -54,7 +54,7 @@ impl<'a> Flow<'a> {
 }
 
 /// Formats a rate: `0.4/s`, `12/s`.
-pub(super) fn format_rate(per_second: f64) -> String {
+pub(crate) fn format_rate(per_second: f64) -> String {
     let decimals = usize::from(per_second > 0.0 && per_second < 10.0);
     format!("{per_second:.decimals$}/s")
 }
