@@ -158,6 +158,16 @@ groups:
           summary: More than 5% of the HTTP requests to {{ $labels.destination }} on worker {{ $labels.node }} fail.
           runbook_url: "{{ $externalURL }}/user/runbooks.html#bulkheadserviceerrors"
 
+      - alert: BulkheadRouteErrors
+        expr: |
+          sum by (job, node, route, service) (rate(bulkhead_route_requests_total{role="worker", code=~"5.."}[5m]))
+          / sum by (job, node, route, service) (rate(bulkhead_route_requests_total{role="worker"}[5m])) > 0.05
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: More than 5% of the requests to {{ $labels.route }} on worker {{ $labels.node }} fail.
+          runbook_url: "{{ $externalURL }}/user/runbooks.html#bulkheadrouteerrors"
+
       - alert: BulkheadApiErrors
         expr: |
           sum by (job, node) (rate(bulkhead_api_requests_total{role="manager", method!~"Raft/.*", code=~"Internal|Unknown|DataLoss|Unavailable"}[5m]))

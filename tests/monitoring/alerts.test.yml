@@ -327,7 +327,22 @@ tests:
         values: 0+9000x20
       - series: 'bulkhead_api_requests_total{job="bulkhead", instance="m2", node="m2", role="manager", method="Control/Watch", code="NotFound"}'
         values: 0+10x20
+      - series: 'bulkhead_route_requests_total{job="bulkhead", instance="w1", node="w1", role="worker", route="a.test", service="web", code="200"}'
+        values: 0+90x20
+      - series: 'bulkhead_route_requests_total{job="bulkhead", instance="w1", node="w1", role="worker", route="a.test", service="web", code="502"}'
+        values: 0+10x20
+      - series: 'bulkhead_route_requests_total{job="bulkhead", instance="w1", node="w1", role="worker", route="b.test", service="web", code="404"}'
+        values: 0+99x20
+      - series: 'bulkhead_route_requests_total{job="bulkhead", instance="w1", node="w1", role="worker", route="b.test", service="web", code="500"}'
+        values: 0+1x20
     alert_rule_test:
+      - alertname: BulkheadRouteErrors
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {job: bulkhead, node: w1, route: a.test, service: web, severity: warning}
+            exp_annotations:
+              summary: More than 5% of the requests to a.test on worker w1 fail.
+              runbook_url: http://prometheus/user/runbooks.html#bulkheadrouteerrors
       - alertname: BulkheadServiceErrors
         eval_time: 20m
         exp_alerts:
