@@ -57,6 +57,7 @@ mod readiness;
 mod removed_manager;
 mod roles;
 mod rootless;
+mod route_errors;
 mod secret_exposure;
 mod signed_os_images;
 mod signed_services;
