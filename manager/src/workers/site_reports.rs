@@ -7,38 +7,33 @@ use bulkhead_proto::route_stats::MAX_RESPONSE_SAMPLES;
 use bulkhead_proto::wire::node_query::Query;
 use bulkhead_proto::wire::node_report::Report;
 use bulkhead_proto::wire::{Node, SiteQuery, SiteReport, Task};
-use bulkhead_raft::state::{State, current_spec};
+use bulkhead_raft::state::State;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, StreamExt as _};
 
 use super::node_query::MAX_CONCURRENT_QUERIES;
 use crate::context::ManagerContext;
-use crate::queries::replica_tasks;
+use crate::sites;
 
 /// The nodes of each host name.
 pub(crate) type SiteNodes<'a> = BTreeMap<&'a str, BTreeSet<NodeId>>;
 
 /// Returns the nodes that end TLS for each site, except for those that are suspect or down.
 pub(crate) fn reporting_nodes(state: &State) -> SiteNodes<'_> {
-    let mut sites = SiteNodes::new();
-    for service in state.services() {
-        let Some(spec) = current_spec(service).filter(|spec| !spec.ingress.is_empty()) else {
-            continue;
-        };
-        let live = replica_tasks(state, service).filter(|task| task.is_live());
-        let nodes = BTreeSet::from_iter(live.filter_map(|task| reporting_node(state, task)));
-        for route in &spec.ingress {
-            sites.entry(&route.host).or_default().extend(&nodes);
-        }
-    }
-    sites
+    let sites = sites::effective(state).into_iter().map(|(host, site)| {
+        let nodes = site
+            .key_holders(state)
+            .filter_map(|task| reporting_node(state, task));
+        (host, BTreeSet::from_iter(nodes))
+    });
+    sites.collect()
 }
 
-/// Returns the node of a task, unless it is suspect or down.
+/// Returns the node of a task, unless it is suspect, down or quarantined.
 pub(crate) fn reporting_node(state: &State, task: &Task) -> Option<NodeId> {
     let node = state
         .by_id::<Node>(&task.node_id)
-        .filter(|node| !node.is_silent())?;
+        .filter(|node| !node.is_silent() && node.quarantined_at == 0)?;
     NodeId::try_from(&node.id[..]).ok()
 }
 

@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use bulkhead_proto::NodeId;
 use bulkhead_proto::route_stats::MAX_HOSTS_PER_REQUEST;
 use bulkhead_proto::wire::{GetRouteStatsRequest, GetRouteStatsResponse, RouteStats, Service, SiteQuery};
-use bulkhead_raft::state::{State, current_spec};
+use bulkhead_raft::state::State;
 use futures::StreamExt as _;
 use tonic::Status;
 
 use crate::api::control::object::find_if_named;
 use crate::api::control::{ControlService, check};
 use crate::queries::node_name;
+use crate::sites;
 use crate::workers::site_reports;
 
 /// The counters of routes, by host name and path.
@@ -62,24 +63,19 @@ fn select_routes(view: &State, request: &GetRouteStatsRequest) -> Result<RouteTo
         ));
     }
     let only = find_if_named::<Service>(view, &request.service)?;
-    let services = view
-        .services()
-        .filter(|service| only.is_none_or(|only| only.id == service.id));
-    let routes = services.filter_map(current_spec).flat_map(|spec| &spec.ingress);
-    let totals = routes
-        .filter(|route| request.hosts.contains(&route.host))
-        .map(|route| {
-            let (host, path) = (route.host.clone(), route.path.clone());
-            (
-                (host.clone(), path.clone()),
-                RouteStats {
-                    host,
-                    path,
-                    ..Default::default()
-                },
-            )
-        });
-    Ok(totals.collect())
+    let sites = sites::effective(view);
+    let routes = request
+        .hosts
+        .iter()
+        .filter_map(|host| sites.get(host.as_str()))
+        .flat_map(|site| &site.routes);
+    let mut totals = RouteTotals::new();
+    for selected in routes.filter(|route| only.is_none_or(|only| only.id == route.service.id)) {
+        let (host, path) = (selected.route.host.clone(), selected.route.path.clone());
+        let total = totals.entry((host.clone(), path.clone())).or_default();
+        (total.host, total.path) = (host, path);
+    }
+    Ok(totals)
 }
 
 fn plan_queries(view: &State, hosts: &[String]) -> Vec<(NodeId, SiteQuery)> {
