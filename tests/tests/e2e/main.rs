@@ -61,6 +61,7 @@ mod route_errors;
 mod secret_exposure;
 mod signed_os_images;
 mod signed_services;
+mod sites;
 mod slow_link;
 mod stack_build;
 mod stack_chaos;
