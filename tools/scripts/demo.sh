@@ -13,7 +13,8 @@ chmod 711 "$work" # every node's user must be able to traverse it
 cd "$work"
 export PATH="$bin:$PATH" XDG_CONFIG_HOME="$work/config" BULKHEAD_DEV_DIR="$work/dev"
 unset BULKHEAD_CONTEXT BULKHEAD_SOCKET BULKHEAD_CREDENTIAL BULKHEAD_SIGNING_KEY BULKHEAD_DEV_FAST_FAILOVER
-site=http://$subnet.4:8080
+site=https://shop.localhost
+[ "$(id -u)" = 0 ] || [ "$(cat /proc/sys/net/ipv4/ip_unprivileged_port_start)" -le 443 ] || site=$site:8443
 
 say() { printf '\n== %s\n' "$*"; }
 # Runs a command, and hides its progress unless it fails.
@@ -21,11 +22,13 @@ quietly() { "$@" 2>"$work/stderr" || { cat "$work/stderr" >&2; fail "failed: $*"
 # Prints a command, and runs it. `run` hides its result, and `show` prints it.
 show() { printf '$ %s\n' "${*/#"$bin/"/}"; quietly "$@"; }
 run() { printf '$ %s\n' "${*/#"$bin/"/}"; quietly "$@" >/dev/null; }
+# Sends a request to the site through a worker, and verifies the certificate: request WORKER_NUMBER PATH [CURL FLAG...]
+request() { curl -s --max-time 10 --noproxy '*' --cacert ca.pem --connect-to "::$subnet.$((3 + $1)):" "$site$2" "${@:3}"; }
 # Prints a request to the site and its response, which must match a pattern: expect PATH PATTERN COMMENT
 expect() {
     local response
     printf '$ curl %-50s # %s\n' "$site$1" "$3"
-    response=$(curl -s --max-time 10 "$site$1") || fail "the request failed"
+    response=$(request 1 "$1") || fail "the request failed"
     echo "$response"
     # shellcheck disable=SC2053 # a pattern
     [[ $response == $2 ]] || fail "the response does not match: $2"
@@ -43,7 +46,7 @@ await() {
 send_requests() {
     local count=0
     while [ ! -e stop ]; do
-        if curl -sf --max-time 10 "http://$subnet.$((4 + count++ % 2)):8080$load_path" >/dev/null; then echo ok; else echo failed; fi
+        if request $((1 + count++ % 2)) "$load_path" --fail >/dev/null; then echo ok; else echo failed; fi
         sleep 0.02
     done >>requests
 }
@@ -64,6 +67,7 @@ cleanup() {
         printf '\nThe cluster is still running. To use it:\n'
         printf '  export PATH=%q:$PATH XDG_CONFIG_HOME=%q BULKHEAD_DEV_DIR=%q\n' "$bin" "$XDG_CONFIG_HOME" "$BULKHEAD_DEV_DIR"
         printf '  bulkhead %s\n' 'status' 'stack ps shop' 'service logs shop_web'
+        printf '  curl --cacert %q %s/\n' "$work/ca.pem" "$site"
         # In its own session, so that it outlives this script and does not read from the terminal.
         setsid bulkhead ui --no-open </dev/null >"$work/dashboard-link" 2>"$work/dashboard.log" &
         printf 'To stop it and its dashboard: kill %d; bulkhead dev down; rm -r %q\n' $! "$work"
@@ -89,10 +93,10 @@ say "A cluster forms: every node gets a certificate, and the managers replicate 
 run bulkhead dev up --managers 3 --workers 3 --subnet "$subnet"
 show bulkhead node ls
 
-say "A Compose application runs, and each service receives only its own secret"
+say "A Compose application serves HTTPS, and each service receives only its own secret"
 cat >docker-compose.yml <<'END'
 services:
-  web: {image: "app:1", restart: always, deploy: {replicas: 3}, networks: [front], secrets: [motto], ports: ["8080:80"]}
+  web: {image: "app:1", restart: always, deploy: {replicas: 3}, networks: [front], secrets: [motto], x-ingress: ["shop.localhost:80"]}
   api: {image: "app:1", restart: always, deploy: {replicas: 3}, networks: [front, back]}
   db: {image: "app:1", restart: always, networks: [back], secrets: [db-password]}
 networks: {front: {}, back: {}}
@@ -111,7 +115,8 @@ show cat docker-compose.yml
 run bulkhead image pack "$bin/bulkhead-probe" -t app:1 --entrypoint /bin/bulkhead-probe --entrypoint serve
 MOTTO='least privilege' DB_PASSWORD='correct horse battery staple' run bulkhead stack deploy -c docker-compose.yml shop
 show bulkhead stack services shop
-await curl -sf --max-time 2 "$site$load_path"
+quietly bulkhead ingress ca >ca.pem
+for worker in 1 2; do await request $worker "$load_path" --fail; done
 expect /secret/motto 'least privilege' "web reads its secret"
 ! $has_mesh || expect /call/api:80/health ok "web calls api over mTLS"
 
