@@ -1,29 +1,24 @@
-# Two HTTPS sites behind Caddy, which obtains and renews their certificates with ACME.
+# An HTTPS site with a rewrite and a password. Bulkhead obtains the certificate and ends TLS, and Caddy applies the rules.
+# A site without such rules needs only `x-ingress`: see docs/how-to/serve-an-https-site.md.
 #
-# Point the DNS records of both sites at the workers, and deploy with:
-#   SHOP_HOST=shop.example.com BLOG_HOST=blog.example.com bulkhead stack deploy https
+#   PASSWORD_HASH=$(caddy hash-password) SITE_HOST=shop.example.com bulkhead stack deploy https
 
 services:
+  # Caddy has no state, so its replicas can run on any workers.
   caddy:
     image: ${CADDY_IMAGE:-caddy:2}
-    # Every worker accepts these ports. The certificate authority validates the sites through them.
-    ports: ["80:80", "443:443"]
+    x-ingress: ["${SITE_HOST:-shop.localhost}:80"]
     restart: always
-    environment:
-      SHOP_HOST: ${SHOP_HOST:?set it to the DNS name of the shop}
-      BLOG_HOST: ${BLOG_HOST:?set it to the DNS name of the blog}
-      ACME_DIRECTORY: https://${ACME_SERVER:-acme-v02.api.letsencrypt.org:443}${ACME_PATH:-/directory}
-    # Egress is blocked by default. Caddy needs only the certificate authority.
-    x-egress: ["${ACME_SERVER:-acme-v02.api.letsencrypt.org:443}"]
     configs:
       - source: caddyfile
         target: /etc/caddy/Caddyfile
-    # The volume keeps the keys and certificates, so a restart does not count against the authority's rate limits.
-    volumes:
-      - certificates:/data
-    networks: [shop, blog]
+    secrets: [password-hash]
+    command: [sh, -c, 'PASSWORD_HASH=$$(cat /run/secrets/password-hash) exec caddy run --config /etc/caddy/Caddyfile']
+    networks: [shop, admin]
+    deploy:
+      replicas: 2
 
-  # Each site has its own network, so the sites cannot connect to each other.
+  # Each application has its own network, so the shop cannot bypass the password.
   shop:
     image: web:1
     restart: always
@@ -31,18 +26,19 @@ services:
     deploy:
       replicas: 2
 
-  blog:
+  admin:
     image: web:1
     restart: always
-    networks: [blog]
+    networks: [admin]
 
 configs:
   caddyfile:
     file: Caddyfile
 
-volumes:
-  certificates:
+secrets:
+  password-hash:
+    environment: PASSWORD_HASH
 
 networks:
   shop:
-  blog:
+  admin:
