@@ -2,7 +2,8 @@
 # Simulates hosts for a script that has sourced isolated.sh. Each runs one node, and has its own processes, mounts, cgroups,
 # network, /run and boot ID. Only its data directory survives `power_off`. The hosts share the kernel and its page cache.
 declare -A host_address host_init
-ip link add lan type bridge
+# Without an address of its own, the bridge would take that of a host's link, and change it when that host loses power.
+ip link add lan address 02:00:00:00:00:01 type bridge
 ip address add 192.0.2.1/24 dev lan
 ip link set lan up
 
@@ -49,6 +50,9 @@ host_socket() {
     *) echo "$work/hosts/$1/worker/worker.sock" ;;
     esac
 }
+
+# Runs a command on a host. It ends when the host loses power: on_host NAME COMMAND...
+on_host() { nsenter --target "${host_init[$1]}" --mount --net --pid --uts "${@:2}"; }
 
 # boot_manager NAME NUMBER
 boot_manager() {

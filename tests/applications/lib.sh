@@ -28,7 +28,7 @@ eventually() {
     local deadline=$((SECONDS + ${WAIT_TIMEOUT:-300})) output
     until output=$("${@:2}" 2>&1); do
         [ "$SECONDS" -lt "$deadline" ] || fail "timed out waiting until $1: $output"
-        sleep 1
+        sleep "${POLL_SECONDS:-1}"
     done
 }
 
@@ -36,6 +36,15 @@ eventually() {
 prints() {
     local output
     output=$("${@:2}" 2>&1) && [ "$output" = "$1" ] || { echo "expected '$1', got '$output'"; return 1; }
+}
+
+# Runs a command, and prints its output only if it fails.
+quietly() { "$@" >"$work/command.log" 2>&1 || fail "$*: $(cat "$work/command.log")"; }
+
+# Runs a command that must fail with an error that matches a pattern: fails_with PATTERN COMMAND...
+fails_with() {
+    ! "${@:2}" >"$work/command.log" 2>&1 || fail "${*:2} has succeeded"
+    sed -n '/^error/,$p' "$work/command.log" | grep "$1" >/dev/null || fail "the error lacks '$1': $(cat "$work/command.log")"
 }
 
 # Sets BULKHEAD_DEV_SUBNET and PORT to a network and a port that no other script has claimed. The claim ends with the script.

@@ -133,12 +133,6 @@ rm -r "$packages"
 
 readonly SITE=http://localhost:8080
 http() { curl -fsS --max-time 120 --connect-to "::${host_address[$entry]}:" -b "$work/cookies" -c "$work/cookies" "$@"; }
-quietly() { "$@" >"$work/command.log" 2>&1 || fail "$*: $(cat "$work/command.log")"; }
-# Runs a command that must fail with an error that matches a pattern: fails_with PATTERN COMMAND...
-fails_with() {
-    ! "${@:2}" >"$work/command.log" 2>&1 || fail "${*:2} has succeeded"
-    sed -n '/^error/,$p' "$work/command.log" | grep "$1" >/dev/null || fail "the error lacks '$1': $(cat "$work/command.log")"
-}
 deploy() { quietly bulkhead stack deploy blog --wait-timeout 10m; }
 sql() { bulkhead exec blog_db -- mariadb -N -u wordpress -pexample wordpress -e "$1"; }
 running() { bulkhead service ps "$1" --format json | jq -r ".[] | select(.state == \"running\") | .$2"; }

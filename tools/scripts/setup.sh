@@ -6,7 +6,7 @@
 # `package` adds the tools for `make package`, and `lint` rustfmt and clippy.
 # `hosts`, `applications`, `monitoring`, `dashboard`, `interop`, `rotation`, `docker-api`, `tuf`, `templates` and `fuzz` add the tools for those suites of `make test-full`,
 # without starting Prometheus as a service. `applications` also updates the package index from which its images are built.
-# `deployments` and `wordpress` do the same for their suites. `programs` adds mmdebstrap, which builds the image of that suite.
+# `deployments`, `wordpress` and `ingress` do the same for their suites. `programs` adds mmdebstrap, which builds the image of that suite.
 # `differential` adds musl for its suite.
 # `bench` adds the load generators and peers for `make bench`, without starting their services. Debian does not package Nomad and Traefik.
 set -eu
@@ -89,6 +89,18 @@ fi
 if [ "${1:-}" = wordpress ]; then # the servers are only unpacked into images
     apt-get update -qq || fail "cannot update the package index"
     command -v pgrep >/dev/null || missing+=(procps)
+fi
+if [ "${1:-}" = ingress ]; then
+    PATH=$PATH:/usr/sbin:/sbin
+    apt-get update -qq || fail "cannot update the package index"
+    for entry in pebble:pebble testssl:testssl.sh certutil:libnss3-tools pgrep:procps haproxy:haproxy keepalived:keepalived; do
+        command -v "${entry%:*}" >/dev/null || missing+=("${entry#*:}")
+    done
+    for entry in grpc:python3-grpcio cryptography:python3-cryptography; do
+        /usr/bin/python3 -c "import ${entry%:*}" 2>/dev/null || missing+=("${entry#*:}")
+    done
+    # The package would start its service. That of keepalived does not start without a configuration.
+    command -v haproxy >/dev/null || [ ! -d /run/systemd/system ] || systemctl mask haproxy.service
 fi
 if [ "${1:-}" = monitoring ]; then
     command -v strip >/dev/null || missing+=(binutils)

@@ -7,7 +7,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 # The suites with debug binaries come first, because the optimized build takes half an hour on two CPUs.
-SUITES=(test lint upgrade rotation commands volumes chaos scenarios explore groups interop docker-api tuf templates applications programs deployments wordpress monitoring dashboard kernels differential nfs mutants fuzz compose compose-v2 hosts os soak)
+SUITES=(test lint upgrade rotation commands volumes chaos scenarios explore groups interop docker-api tuf templates applications programs deployments wordpress ingress monitoring dashboard kernels differential nfs mutants fuzz compose compose-v2 hosts os soak)
 # The exit code of a suite that cannot run, as in Automake.
 SKIPPED=77
 
@@ -182,6 +182,15 @@ suite_wordpress() {
     setup networks wordpress
     build
     BULKHEAD_BIN=$debug APPLICATION_CACHE=$target/applications bash tests/applications/wordpress.sh
+}
+
+suite_ingress() {
+    need_root
+    setup networks dashboard ingress
+    build
+    local phases=${PHASES:-}
+    # shellcheck disable=SC2086 # a list of phases
+    BULKHEAD_BIN=$debug APPLICATION_CACHE=$target/applications bash tests/ingress/run.sh ${phases//,/ }
 }
 
 suite_monitoring() {
