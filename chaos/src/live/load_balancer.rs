@@ -15,6 +15,7 @@ use std::time::Duration;
 use bulkhead_harness::client::Control;
 use bulkhead_platform::net::dial::with_timeout;
 use bulkhead_platform::unix_socket;
+use bulkhead_proto::ingress::{HTTP_PORT, HTTPS_PORT};
 use bulkhead_proto::object::current_spec;
 use bulkhead_proto::wire::{Kind, ListItem, Node, PublishedPort, Role, Service, ServiceSpec};
 use futures::StreamExt as _;
@@ -165,7 +166,7 @@ pub(crate) async fn serve(socket: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the addresses of the workers and the published ports.
+/// Returns the addresses of the workers, and the ports of the services and the sites.
 async fn read_routes(control: &mut Control) -> anyhow::Result<(Vec<Ipv4Addr>, BTreeSet<u16>)> {
     let nodes = list_all(control, Kind::Node).await?;
     let services = list_all(control, Kind::Service).await?;
@@ -176,7 +177,13 @@ async fn read_routes(control: &mut Control) -> anyhow::Result<(Vec<Ipv4Addr>, BT
     let specs = services
         .iter()
         .filter_map(|item| current_spec(item.of::<Service>()?));
-    Ok((addresses.collect(), published_ports(specs)))
+    let specs = Vec::from_iter(specs);
+    let has_sites = specs.iter().any(|spec| !spec.ingress.is_empty());
+    let mut ports = published_ports(specs);
+    if has_sites {
+        ports.extend([HTTP_PORT, HTTPS_PORT]);
+    }
+    Ok((addresses.collect(), ports))
 }
 
 /// Opens and closes listeners so that they match `ports`. A port that cannot be opened is stored as `None`,
