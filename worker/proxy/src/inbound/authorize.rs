@@ -21,12 +21,15 @@ use futures::FutureExt as _;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_rustls::LazyConfigAcceptor;
 
 /// Maximum work for matching a request on a thread that forwards the traffic of other stacks. It takes about a millisecond.
 const MAX_INLINE_MATCHING_STEPS: usize = 128 << 10;
+/// Time in which a slow client can read the response that an exited task has left in the buffers of its socket.
+const LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Authorizes traffic from one source to one port of a local task, against the service's current policy.
 #[derive(Debug, Clone)]
@@ -40,6 +43,8 @@ pub(crate) struct InboundAuthorizer {
     pub(crate) port_resource: String,
     /// The source and destination under which this traffic is counted in the statistics.
     pub(crate) edge: ServiceGraphEdge,
+    /// Whether the connection carries the requests of a site.
+    pub(crate) is_routed: bool,
 }
 
 impl InboundAuthorizer {
@@ -104,6 +109,15 @@ impl InboundAuthorizer {
         let is_revoked =
             |table: &RoutingTable| matches!(self.access_in(table), PortAccess::Denied | PortAccess::Requests);
         wait_for_table(self.table.clone(), is_revoked).await;
+        self.wait_for_last_response().await;
+    }
+
+    /// Delays the end of a site's connection to a task that has exited.
+    async fn wait_for_last_response(&self) {
+        let has_exited = !self.table.borrow().local_tasks.contains_key(&self.destination);
+        if self.is_routed && has_exited {
+            sleep(LAST_RESPONSE_TIMEOUT).await;
+        }
     }
 
     /// Evaluates the destination's current inbound policy for an HTTP request.
@@ -130,7 +144,7 @@ impl InboundAuthorizer {
                 PortAccess::Denied => false,
             };
             if !is_allowed {
-                return;
+                return self.wait_for_last_response().await;
             }
         }
         std::future::pending().await
@@ -209,6 +223,7 @@ impl ServiceMesh {
             stats: self.stats.clone(),
             table: self.table.subscribe(),
             destination: destination_task,
+            is_routed: matches!(client, ClientKind::Site(_)),
             edge: if S::UDP {
                 edge.with_request("UDP".into())
             } else {

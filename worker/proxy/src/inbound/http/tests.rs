@@ -68,6 +68,7 @@ impl HttpProxyFixture {
             source: "web".into(),
             destination: DESTINATION,
             port_resource: "tcp/80".into(),
+            is_routed: false,
             edge: ServiceGraphEdge::new("web", "api", 80),
         };
         let budget = large_budget();
@@ -472,6 +473,7 @@ async fn traffic_that_the_policy_fully_allows_is_not_inspected_as_http() {
         source: EXTERNAL_CLIENT.into(),
         destination: DESTINATION,
         port_resource: "tcp/80".into(),
+        is_routed: false,
         edge: ServiceGraphEdge::new("", "web", 80),
     };
     let inbound = InboundConnection {

@@ -388,6 +388,19 @@ async fn bodies_are_streamed_and_a_truncated_response_stays_truncated() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn response_that_an_exited_task_has_written_is_delivered() {
+    let (mut fixture, mut client) = Fixture::with_client(1).await;
+    client.send(GET).await;
+    let mut application = fixture.accept(0).await;
+    application.read_until("\n\n").await;
+    fixture.config.tasks.clear();
+    fixture.change_sites(|sites| sites.services.clear());
+    advance(Duration::from_secs(5)).await;
+    application.send(OK).await;
+    assert_eq!(client.read_until("done").await, OK);
+}
+
+#[tokio::test(start_paused = true)]
 async fn malformed_or_stalled_body_does_not_count_against_the_task() {
     for status in ["400", "408"] {
         let (fixture, mut client) = Fixture::with_client(1).await;

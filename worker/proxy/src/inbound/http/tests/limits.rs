@@ -169,6 +169,7 @@ async fn slow_matching_of_a_path_delays_only_the_slow_requests_of_its_stack() {
         source: "web".into(),
         destination: DESTINATION,
         port_resource: "tcp/80".into(),
+        is_routed: false,
         edge: ServiceGraphEdge::new("web", service, 80),
     };
     let (busy, idle) = (authorizer("busy_api"), authorizer("idle_api"));
