@@ -365,7 +365,6 @@ pub(crate) struct MeteredStream<S> {
     read_buffer: MemoryReservation,
     blocked_write: Option<MemoryReservation>,
     write_timer: LazyTimer,
-    discards_refused_writes: bool,
 }
 
 impl<S> MeteredStream<S> {
@@ -385,19 +384,7 @@ impl<S> MeteredStream<S> {
             request_head: None,
             blocked_write: None,
             write_timer: LazyTimer::default(),
-            discards_refused_writes: false,
         }
-    }
-
-    /// Discards the data that is written after the peer has closed the connection, so that only reads report its end. An
-    /// application may respond to an upload and close, and a failed write would hide the response (RFC 9112, section 9.6).
-    pub(crate) fn discarding_refused_writes(mut self) -> Self {
-        self.discards_refused_writes = true;
-        self
-    }
-
-    fn is_discarded(&self, result: &Poll<io::Result<usize>>) -> bool {
-        self.discards_refused_writes && matches!(result, Poll::Ready(Err(_)))
     }
 
     fn check_write<T>(&mut self, cx: &mut Context<'_>, result: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
@@ -448,9 +435,6 @@ impl<S: AsyncRead + Unpin> AsyncRead for MeteredStream<S> {
 impl<S: AsyncWrite + Unpin> AsyncWrite for MeteredStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        if self.is_discarded(&result) {
-            return Poll::Ready(Ok(bytes.len()));
-        }
         self.check_write(cx, result)
     }
 
@@ -460,9 +444,6 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for MeteredStream<S> {
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
-        if self.is_discarded(&result) {
-            return Poll::Ready(Ok(parts.iter().map(|part| part.len()).sum()));
-        }
         self.check_write(cx, result)
     }
 

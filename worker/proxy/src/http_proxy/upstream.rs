@@ -1,5 +1,6 @@
 //! An HTTP connection to an application.
 
+use super::early_response::EarlyResponseStream;
 use super::meter::{self, ConnectionMemoryMeter, MeteredStream, ProxiedDataSource, StreamDeadlines};
 use super::{HeaderCase, HttpVersion, MAX_HEADER_BYTES};
 use bulkhead_platform::net::DuplexIo;
@@ -67,7 +68,7 @@ impl<B: Body<Data = Bytes, Error = io::Error> + Send + Unpin + 'static> Upstream
                     .preserve_header_case(options.header_case == HeaderCase::Original)
                     .title_case_headers(options.header_case == HeaderCase::Title)
                     .max_buf_size(APPLICATION_BUFFER_BYTES)
-                    .handshake(TokioIo::new(stream.discarding_refused_writes()))
+                    .handshake(TokioIo::new(EarlyResponseStream(stream)))
                     .await?;
                 executor.execute(connection.with_upgrades().map(end));
                 Ok(Self::Http1(Mutex::new(sender)))

@@ -1,6 +1,7 @@
 //! Opens connections to tasks on this node, and enforces the inbound policy of the task's service.
 
 use crate::budget;
+use crate::http_proxy::early_response::EarlyResponseStream;
 use crate::inbound::application::ApplicationConnection;
 use crate::inbound::connect::{self, ClientKind, ProxiedStreamEndpoint};
 use crate::inbound::datagrams::ApplicationDatagrams;
@@ -323,7 +324,12 @@ impl InboundConnection<ApplicationConnection> {
                 };
                 let mut server = WatchedStream::new(server, permit);
                 let _open = authorizer.stats.record_allowed(authorizer.edge.clone(), true);
-                connect::relay(&mut client, &mut server, permit, authorizer.connection_revoked()).await;
+                let revoked = authorizer.connection_revoked();
+                if authorizer.is_routed {
+                    connect::relay(&mut client, &mut EarlyResponseStream(server), permit, revoked).await;
+                } else {
+                    connect::relay(&mut client, &mut server, permit, revoked).await;
+                }
             }
             PortAccess::Audited => {
                 let Ok(server) = server.into_stream().await else {

@@ -432,6 +432,7 @@ pub(crate) async fn relay(
     // A reset does not cross a cut, but a revocation never waits.
     if result.is_err_and(|error| error.kind() != io::ErrorKind::PermissionDenied) {
         poll_fn(|cx| ends.client.poll_reachable(cx)).await;
+        tokio::task::yield_now().await; // a tunnel sends its queued data, which the reset would discard
     }
 }
 
