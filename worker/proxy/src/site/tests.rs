@@ -433,3 +433,35 @@ async fn port_is_retried_passes_from_a_service_to_the_sites_and_closes_with_them
     let closed = async { while TcpStream::connect(node.https).await.is_ok() {} };
     timeout(DEADLINE, closed).await.expect("a closed port");
 }
+
+#[tokio::test]
+async fn busy_backend_connection_through_another_node_ends_within_its_drain_timeout() {
+    let mut cluster = TestCluster::start(&[], large_budget).await;
+    let application = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    cluster.port = application.local_addr().expect("an address").port();
+    cluster.place(&[1, 2]).await;
+    let mut config = cluster.config(1, &[1, 2]);
+    config.tasks[0].ready = false;
+    cluster.nodes[1].configure(&config).await;
+    let first_connection = async {
+        let (mut stream, _) = application.accept().await.expect("a connection");
+        while let Ok(1..) = stream.read(&mut [0; 1_024]).await {
+            let _ = stream
+                .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n")
+                .await;
+        }
+    };
+    let load = async {
+        let mut open = cluster.connect(1).await;
+        for _ in 0..60 {
+            get(&mut open).await;
+            tokio::time::pause();
+            tokio::time::advance(Duration::from_millis(400)).await;
+            tokio::time::resume();
+        }
+    };
+    tokio::select! {
+        () = first_connection => {}
+        () = load => panic!("the connection would last until its proxy is killed"),
+    }
+}

@@ -32,6 +32,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 /// Time for which an idle connection is reused. A server that closes it first could lose a request. The shortest common
 /// keep-alive timeout is Gunicorn's, with 2 seconds.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which a connection through another node takes new requests. That node's proxy cannot close it between two
+/// requests, and is killed 30 s after it has been replaced.
+const REMOTE_REUSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of idle HTTP/1 connections. Each stream of an HTTP/2 client can need one.
 const MAX_IDLE_CONNECTIONS: usize = MAX_STREAMS as usize;
 /// Time in which a connection that is no longer needed can close without a reset.
@@ -47,6 +50,7 @@ pub(super) struct BackendLink {
     /// Canceled when the connection must end at once, because the backend's policy no longer allows it.
     pub(super) aborted: CancellationToken,
     is_retired: AtomicBool,
+    retires_at: Option<Instant>,
     _release: DropGuard,
 }
 
@@ -65,7 +69,9 @@ impl BackendLink {
     }
 
     fn is_usable(&self) -> bool {
-        !self.is_retired.load(Ordering::Relaxed) && self.http.is_ready()
+        !self.is_retired.load(Ordering::Relaxed)
+            && self.retires_at.is_none_or(|at| Instant::now() < at)
+            && self.http.is_ready()
     }
 }
 
@@ -208,6 +214,10 @@ impl BackendPool {
     ) -> io::Result<Arc<BackendLink>> {
         let permit = self.meter.permit.clone();
         let (aborted, released) = (CancellationToken::new(), CancellationToken::new());
+        let retires_at = match &connection {
+            BackendConnection::Remote(_) => Some(Instant::now() + REMOTE_REUSE_TIMEOUT),
+            BackendConnection::Local(_) => None,
+        };
         // The carrier is the work that the stream needs for as long as it is open.
         let (stream, carrier, cost): (Box<dyn DuplexIo>, BoxFuture<'static, ()>, _) = match connection {
             BackendConnection::Remote(stream) => {
@@ -254,6 +264,7 @@ impl BackendPool {
             http: http.map_err(|error| io::Error::new(io::ErrorKind::ConnectionRefused, error))?,
             aborted,
             is_retired: AtomicBool::new(false),
+            retires_at,
             _release: release,
         }))
     }
