@@ -1,12 +1,14 @@
 //! Fuzz targets for every parser of untrusted input. No input may cause a panic, a hang or unbounded memory
 //! use, and accepted input must survive a round trip.
 //!
-//! `make test-full ONLY=fuzz` runs them with coverage guidance. `tests/random_input.rs` runs them with random and mutated
+//! `make test-full ONLY=fuzz` runs them with coverage guidance. `random_input.rs` runs them with random and mutated
 //! input in every test run.
 
 mod encoded;
 mod ingress;
 mod launcher;
+#[cfg(test)]
+mod random_input;
 mod text;
 mod trust;
 

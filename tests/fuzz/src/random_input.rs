@@ -3,7 +3,7 @@
 
 #![expect(clippy::disallowed_methods, reason = "the variables configure this test")]
 
-use bulkhead_fuzz::{FuzzTarget, TARGETS};
+use crate::{FuzzTarget, TARGETS};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
