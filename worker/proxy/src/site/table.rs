@@ -204,7 +204,9 @@ impl SiteTable {
         certificates: &[wire::SiteCertificate],
     ) -> HashMap<String, Arc<SiteKey>> {
         let key_of = |wire::SiteCertificate { host, pem }: &wire::SiteCertificate| {
-            let stack = &self.sites.get(host)?.stack;
+            // The worker has a key before and after this node is listed, but other nodes admit its requests only while it is.
+            let runs_here = |site: &&Arc<Site>| self.nodes_of(site).any(|node| self.is_local(node));
+            let stack = &self.sites.get(host).filter(runs_here)?.stack;
             let has_same_stack = before.sites.get(host).is_some_and(|old| old.stack == *stack);
             let mut key = before.keys.get(host).filter(|_| has_same_stack).cloned();
             if !pem.is_empty() && key.as_ref().is_none_or(|known| !known.matches_pem(pem)) {
@@ -227,10 +229,33 @@ impl SiteTable {
                 Grant::Until(_) => (key.clone(), *grant),
             })
             .collect();
+        // If a route has moved to another service, the site's former nodes drain their connections through that service.
+        grants.extend(
+            self.reachable_from(before)
+                .into_iter()
+                .map(|key| (key, Grant::Until(now + GRANT_GRACE))),
+        );
+        grants.extend(
+            self.reachable_from(self)
+                .into_iter()
+                .map(|key| (key, Grant::Current)),
+        );
+        grants
+    }
+
+    /// Pairs the routed ports of each site with the nodes that the same site has in the table `callers`.
+    fn reachable_from(&self, callers: &Self) -> Vec<(RoutedPort, NodeId)> {
         // Many sites can have the same services, so their nodes are listed only after this step.
         let mut siblings = BTreeMap::<_, BTreeSet<&String>>::new();
         for site in self.sites.values() {
-            let services = BTreeSet::from_iter(site.routes.iter().map(|route| &route.service));
+            let Some(same) = callers
+                .sites
+                .get(&site.host)
+                .filter(|same| same.stack == site.stack)
+            else {
+                continue;
+            };
+            let services = BTreeSet::from_iter(same.routes.iter().map(|route| &route.service));
             for route in &site.routes {
                 for port in &route.replicas.ports {
                     siblings
@@ -240,16 +265,15 @@ impl SiteTable {
                 }
             }
         }
+        let mut pairs = Vec::new();
         for ((service, port), siblings) in siblings {
-            for node in siblings
+            let nodes = siblings
                 .into_iter()
-                .filter_map(|name| self.nodes.get(name))
-                .flatten()
-            {
-                grants.insert(((service.clone(), port), node.id), Grant::Current);
-            }
+                .filter_map(|name| callers.nodes.get(name))
+                .flatten();
+            pairs.extend(nodes.map(|node| ((service.clone(), port), node.id)));
         }
-        grants
+        pairs
     }
 
     pub(crate) fn is_empty(&self) -> bool {

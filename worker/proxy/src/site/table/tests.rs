@@ -22,8 +22,11 @@ fn exact_name_comes_before_a_wildcard_of_one_label() {
 #[test]
 fn key_is_parsed_once_and_kept_only_while_it_is_listed_for_the_same_stack() {
     let pem = certificate("a.test").0.pem.clone();
-    let next = |table: &SiteTable, service: &str, pem: Option<&[u8]>| {
-        let mut config = config(vec![site("a.test", &[service])], Vec::new());
+    let next = |table: &SiteTable, name: &str, pem: Option<&[u8]>| {
+        let mut config = config(
+            vec![site("a.test", &[name])],
+            vec![service("shop_web", &[at(1)]), service("other_web", &[at(1)])],
+        );
         config
             .site_certificates
             .extend(pem.map(|pem| wire::SiteCertificate {
@@ -32,12 +35,17 @@ fn key_is_parsed_once_and_kept_only_while_it_is_listed_for_the_same_stack() {
             }));
         table.updated(&config, Instant::now())
     };
-    let first = next(&SiteTable::default(), "shop_web", Some(&pem));
+    let first = next(
+        &SiteTable::of_node(node(1), SitePorts::default()),
+        "shop_web",
+        Some(&pem),
+    );
     for (service, pem, is_kept) in [
         ("shop_web", Some(&pem[..]), true),
         ("shop_web", Some(&b""[..]), true),
         ("shop_web", Some(&b"garbage"[..]), true),
         ("shop_web", None, false),
+        ("shop_elsewhere", Some(&pem[..]), false),
         ("other_web", Some(&b""[..]), false),
     ] {
         let table = next(&first, service, pem);
@@ -45,6 +53,22 @@ fn key_is_parsed_once_and_kept_only_while_it_is_listed_for_the_same_stack() {
             (table.keys.is_empty(), table.has_dropped_key(&first)),
             (!is_kept, !is_kept)
         );
+    }
+}
+
+#[test]
+fn former_node_of_a_site_drains_through_its_next_service_only_within_the_stack() {
+    let now = Instant::now();
+    let placed =
+        |name: &str, number| config(vec![site("a.test", &[name])], vec![service(name, &[at(number)])]);
+    let first = SiteTable::default().updated(&placed("shop_old", 1), now);
+    for (name, expected) in [
+        ("shop_new", Some(Grant::Until(now + GRANT_GRACE))),
+        ("other_web", None),
+    ] {
+        let moved = placed(name, 2);
+        let table = first.updated(&moved, now).updated(&moved, now + GRANT_GRACE / 2);
+        assert_eq!(table.grant(node(1), name, 80), expected);
     }
 }
 
