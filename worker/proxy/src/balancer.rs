@@ -49,6 +49,8 @@ const FAILURE_PENALTY_PICKS: u64 = 16;
 pub(crate) struct LoadBalancer {
     replicas: Vec<BackendReplica>,
     picks: u64,
+    /// Whether a replica on this node has no advantage in a tie.
+    pub(crate) ignores_locality: bool,
 }
 
 impl LoadBalancer {
@@ -81,7 +83,7 @@ impl LoadBalancer {
         let next = self.replicas.iter_mut().min_by_key(|replica| {
             let was_tried = tried.contains(&replica.backend);
             let failed = replica.penalized_until > picks;
-            let is_remote = replica.backend.node_address.is_some();
+            let is_remote = replica.backend.node_address.is_some() && !self.ignores_locality;
             let is_avoided = replica
                 .backend
                 .node_address

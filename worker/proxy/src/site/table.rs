@@ -432,6 +432,9 @@ fn replicas_of(
     });
     let backends = Backend::preferred(candidates.collect());
     lock(&balancer).set(&backends);
+    // An update compares the errors of its versions, so each must get requests, wherever the clients connect.
+    let versions = service.map_or(&[][..], |service| &service.spec_versions);
+    lock(&balancer).ignores_locality = versions.windows(2).any(|pair| pair[0] != pair[1]);
     let ports = route
         .exceptions
         .iter()

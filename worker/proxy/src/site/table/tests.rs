@@ -80,6 +80,41 @@ fn session_ticket_is_useless_at_another_site_with_the_same_certificate() {
     assert!(one.ticketer.decrypt(&ticket).is_some() && other.ticketer.decrypt(&ticket).is_none());
 }
 
+#[test]
+fn idle_local_replica_shares_the_requests_only_with_another_version() {
+    for (versions, replicas_used) in [([1, 1], 1), ([1, 2], 2)] {
+        let tasks = [at(1), at(2)].map(|(id, at)| wire::TaskEndpoint {
+            task_id: vec![id; 16],
+            address: at.to_string(),
+            ..Default::default()
+        });
+        let service = wire::SiteService {
+            tasks: tasks.into(),
+            spec_versions: versions.into(),
+            ..Default::default()
+        };
+        let local = ProxyTask {
+            task_id: vec![1; 16],
+            ready: true,
+            route_ports: vec![80],
+            ..Default::default()
+        };
+        let replicas = replicas_of(
+            &site("a.test", &["shop_web"]).routes[0],
+            Some(&service),
+            &[local],
+            Arc::default(),
+        );
+        let mut balancer = lock(&replicas.balancer);
+        let picks = [(); 4].map(|()| {
+            let backend = balancer.acquire(&[], &BTreeSet::new()).expect("a backend");
+            balancer.release(backend);
+            backend
+        });
+        assert_eq!(BTreeSet::from(picks).len(), replicas_used);
+    }
+}
+
 proptest! {
     #[test]
     fn node_reaches_a_port_only_if_it_shares_a_site_with_it_or_just_did(pairs in prop::collection::vec((0..4_u8, 0..4_u8), 0..4)) {
