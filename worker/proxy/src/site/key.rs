@@ -32,6 +32,8 @@ impl SiteKey {
         let certificate = IngressCertificate::from_pem(pem)?;
         let mut config = ServerConfig::clone(&certificate.config(std::iter::empty()));
         config.alpn_protocols = ALPN_PROTOCOLS.map(<[u8]>::to_vec).into();
+        // All suites are strong, but TLS scanners report a server without its own order as a finding.
+        config.ignore_client_order = true;
         config.session_storage = Arc::new(NoServerSessionStorage {});
         // Without tickets, every handshake is a full one.
         if let Ok(ticketer) = Ticketer::new() {
