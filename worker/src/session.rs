@@ -8,6 +8,7 @@
 mod budget;
 mod exec_streams;
 mod fetch;
+mod key_residue;
 mod log_streams;
 mod retry;
 mod stored_volumes;
@@ -108,6 +109,8 @@ enum SessionError {
     Rekeyed,
     #[error("the session must restart to report the new root of the trust metadata")]
     NewTrustRoot,
+    #[error("the session must restart to erase the key of a site from its buffers")]
+    KeyResidue,
     #[error("the worker has found its managers at other addresses")]
     Redirected,
     #[error("the host is shutting down")]
@@ -252,7 +255,10 @@ impl ManagerSession {
                 }
                 match end {
                     SessionError::AgentExited => return,
-                    SessionError::Rekeyed | SessionError::NewTrustRoot | SessionError::HostShutdown => {
+                    SessionError::Rekeyed
+                    | SessionError::NewTrustRoot
+                    | SessionError::KeyResidue
+                    | SessionError::HostShutdown => {
                         tracing::info!(reason = %end, "starting a new session with a manager");
                         retry.repeat_last();
                         continue;
@@ -440,6 +446,7 @@ impl ManagerSession {
             manager: manager.to_owned(),
             channel: channel.clone(),
         }));
+        let mut residue = key_residue::KeyResidue::default();
         loop {
             let silence = HeartbeatTimeouts::session(*node_timeout);
             // Each branch is cancel-safe: a message is either consumed completely or stays queued.
@@ -448,6 +455,9 @@ impl ManagerSession {
                 _ = heartbeat.tick() => {
                     if ![0, self.agent_summary.borrow().trust_root_version].contains(&stream.announced_root) {
                         return Err(SessionError::NewTrustRoot);
+                    }
+                    if residue.is_due(Instant::now()) {
+                        return Err(SessionError::KeyResidue);
                     }
                     let root = self.agent_summary.borrow().trust_root_digest;
                     let is_listed = self.stored_volumes.has_changed().unwrap_or(false);
@@ -497,6 +507,7 @@ impl ManagerSession {
                         Some(Down::Assignments(update)) => {
                             // A manager sends assignments only after it has committed the session.
                             send_if_changed(&self.verdict, SessionVerdict::Accepted);
+                            residue.observe(update.site_hosts.as_ref(), last_received);
                             pending = Some(AgentMessage::Assignments(Box::new(update)));
                         }
                         Some(Down::StatusAck(ack)) => pending = Some(AgentMessage::Acknowledged(ack.sequence)),
@@ -504,7 +515,10 @@ impl ManagerSession {
                             listed.clone_from(&list.managers);
                             self.update_managers(list)?;
                         }
-                        Some(Down::Published(list)) => pending = Some(AgentMessage::Published(list)),
+                        Some(Down::Published(list)) => {
+                            residue.observe(None, last_received);
+                            pending = Some(AgentMessage::Published(list));
+                        }
                         Some(Down::Identities(update)) => self.identities.send_modify(|list| list.get_or_insert_default().apply(&update)),
                         Some(Down::Logs(request)) => spawn_stream(&mut log_streams, request.stream, |others| {
                             logs.clone().serve(request, others, channel.clone())
