@@ -61,6 +61,24 @@ fn replica_that_never_passes_a_slow_health_check_is_in_a_crash_loop() {
         .expect(&[("ServiceCrashLooping", Critical)]);
 }
 
+/// Returns a cluster in which `w1` lowers a ulimit of the service `web`.
+pub(super) fn with_lowered_ulimit() -> Observation {
+    let mut cluster = Observation::healthy();
+    cluster.service("web", 1, |spec| {
+        spec.ulimits.push(wire::Ulimit {
+            name: "nofile".into(),
+            soft: 1,
+            hard: 100,
+        })
+    });
+    cluster
+        .task("web", 1, Running)
+        .describe("w1", |host: &mut NodeDescription| {
+            host.features = vec![wire::Feature::max_ulimit("nofile", 99)]
+        });
+    cluster
+}
+
 #[test]
 fn service_of_release_0_1_is_a_warning_while_a_node_lowers_its_ulimit() {
     let mut cluster = Observation::healthy();
