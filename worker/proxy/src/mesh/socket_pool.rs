@@ -102,22 +102,24 @@ impl SocketPool {
         task: TaskId,
         client: ClientKind,
     ) -> io::Result<OwnedFd> {
-        let ready = {
-            let mut tasks = lock(&self.0);
-            let idle = tasks.entry(task).or_default();
-            let ready = idle.sockets.pop();
-            if idle.sockets.len() < LOW_WATERMARK && !idle.refilling {
-                idle.refilling = true;
-                idle.last_refill_size =
-                    (idle.last_refill_size * 2).clamp(*REFILL_SIZES.start(), *REFILL_SIZES.end());
-                tokio::spawn(self.clone().refill(runtime.clone(), task, idle.last_refill_size));
-            }
-            ready
-        };
-        match ready {
+        match self.take_pooled(runtime, task) {
             Some(socket) => Ok(socket),
             None => self.request(runtime, task, client, false).await,
         }
+    }
+
+    /// Takes a socket from the task's pool, and starts a refill if few are left.
+    fn take_pooled(&self, runtime: &LauncherClient, task: TaskId) -> Option<OwnedFd> {
+        let mut tasks = lock(&self.0);
+        let idle = tasks.entry(task).or_default();
+        let ready = idle.sockets.pop();
+        if idle.sockets.len() < LOW_WATERMARK && !idle.refilling {
+            idle.refilling = true;
+            idle.last_refill_size =
+                (idle.last_refill_size * 2).clamp(*REFILL_SIZES.start(), *REFILL_SIZES.end());
+            tokio::spawn(self.clone().refill(runtime.clone(), task, idle.last_refill_size));
+        }
+        ready
     }
 
     /// Returns a permit for a connection to the task that no request has used yet, unless the task has too many.
@@ -128,7 +130,7 @@ impl SocketPool {
         limit.clone().try_acquire_owned().ok()
     }
 
-    /// Requests a single TCP or UDP socket from the launcher.
+    /// Waits for the client's turn, and requests a single TCP or UDP socket from the launcher if it still needs one.
     pub(crate) async fn request(
         &self,
         runtime: &LauncherClient,
@@ -146,6 +148,10 @@ impl SocketPool {
             .get_or_insert_with(new_limit)
             .clone();
         let _turn = requests.acquire().await.map_err(io::Error::other)?;
+        // The pool may have been refilled meanwhile. A burst of connections thus gets most of its sockets in batches.
+        if !is_udp && let Some(socket) = self.take_pooled(runtime, task) {
+            return Ok(socket);
+        }
         runtime.socket(task, is_udp).await
     }
 }
