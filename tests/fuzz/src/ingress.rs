@@ -220,6 +220,7 @@ pub(crate) fn http2_instructions() -> Vec<Vec<u8>> {
             step(HEADERS, end, 3, &post),
         ]
         .concat(),
+        [open("content\"length", "0"), data(END_STREAM)].concat(),
         [open("transfer-encoding", "chunked"), data(END_STREAM)].concat(),
         [open("accept", "a\r\nx-real-ip: b"), data(END_STREAM)].concat(),
         [

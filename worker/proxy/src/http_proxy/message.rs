@@ -14,6 +14,10 @@ pub(crate) fn check_framing<B>(request: &Request<B>) -> Result<(), &'static str>
     if headers.get_all(HOST).iter().nth(1).is_some() {
         return Err("the request has more than one 'host' header");
     }
+    // The `http` crate accepts this character in HTTP/2, although a name must be a token (RFC 9110, section 5.1).
+    if headers.keys().any(|name| name.as_str().contains('"')) {
+        return Err("the name of a header contains a quotation mark");
+    }
     let mut encodings = headers.get_all(TRANSFER_ENCODING).iter();
     let mut lengths = headers.get_all(CONTENT_LENGTH).iter();
     let has_one_length = match (encodings.next(), lengths.next()) {
