@@ -156,6 +156,7 @@ impl<'a> WebhookSender<'a> {
             return None;
         }
         let observed = Observation::read(context, signers).with_audit_forwarding(forwarding);
+        planner.observe_sites(&context.replica.state(), &self.stored()?.alerts);
         let conditions = blocking(move || health::evaluate_all(&observed)).await.ok()?;
         let old = self.stored()?;
         let mut new = old.clone();

@@ -10,9 +10,10 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::stack_name;
-use bulkhead_proto::wire::{Alert, Condition, Kind, Severity};
+use bulkhead_proto::wire::{Alert, Condition, HostCertificate, Kind, Severity};
+use bulkhead_raft::state::State;
 
-use crate::health;
+use crate::{health, sites};
 
 // Times are counted in checks, so that neither a step of the clock nor a time without a leader ends an alert.
 
@@ -83,9 +84,24 @@ struct ConditionHistory {
 #[derive(Debug, Default)]
 pub(super) struct AlertPlanner {
     history: BTreeMap<AlertKey, ConditionHistory>,
+    /// The stack of each host name, which is empty outside the stacks.
+    site_stacks: BTreeMap<String, String>,
 }
 
 impl AlertPlanner {
+    /// Notes the stacks of the sites in `state`. A removed site stays charged to its stack while it has one of `alerts`.
+    pub(super) fn observe_sites(&mut self, state: &State, alerts: &[Alert]) {
+        self.site_stacks
+            .retain(|host, _| alerts.iter().any(|alert| alert.name == *host));
+        for record in state.all::<HostCertificate>() {
+            self.site_stacks.insert(record.host.clone(), record.stack.clone());
+        }
+        for site in sites::effective(state).values() {
+            self.site_stacks
+                .insert(site.host.to_owned(), site.stack.to_owned());
+        }
+    }
+
     /// Applies one check, which has found `conditions` at the Raft log index `index`, to `alerts`.
     pub(super) fn update(
         &mut self,
@@ -101,7 +117,7 @@ impl AlertPlanner {
         let mut overflows: BTreeMap<&str, Alert> = BTreeMap::new();
         for problem in self.confirm_problems(conditions) {
             let new = new_alert(problem, index, now_ms);
-            if has_room(alerts, &new) {
+            if self.has_room(alerts, &new) {
                 raise(alerts, new);
             } else {
                 overflows.entry(&problem.code).or_insert(new).omitted += 1;
@@ -115,6 +131,28 @@ impl AlertPlanner {
             raise(alerts, overflow);
         }
         self.end_absent(alerts, conditions, now_ms);
+    }
+
+    /// Returns the stack that an alert is charged to, or its code outside the stacks.
+    fn owner<'a>(&'a self, alert: &'a Alert) -> &'a str {
+        let stack = if alert.kind() == Kind::HostCertificate {
+            self.site_stacks.get(&alert.name).map(String::as_str)
+        } else {
+            stack_name::prefix(&alert.name)
+        };
+        stack.filter(|stack| !stack.is_empty()).unwrap_or(&alert.code)
+    }
+
+    fn has_room(&self, alerts: &[Alert], new: &Alert) -> bool {
+        let (class, new_owner) = (AlertClass::of(new), self.owner(new));
+        let rivals = || {
+            alerts
+                .iter()
+                .filter(|alert| alert.omitted == 0 && AlertClass::of(alert) == class)
+        };
+        rivals().any(|alert| is_same(alert, new))
+            || (rivals().count() < MAX_ALERTS_PER_CLASS
+                && rivals().filter(|alert| self.owner(alert) == new_owner).count() < MAX_ALERTS_PER_OWNER)
     }
 
     /// Notes the problems in `conditions`, and returns those that have been seen often enough, the most urgent first.
@@ -192,22 +230,6 @@ fn describe_overflow(first: Alert) -> Alert {
 
 fn is_same(one: &Alert, other: &Alert) -> bool {
     one.name == other.name && one.code == other.code && (one.omitted == 0) == (other.omitted == 0)
-}
-
-fn owner(alert: &Alert) -> &str {
-    stack_name::prefix(&alert.name).unwrap_or(&alert.code)
-}
-
-fn has_room(alerts: &[Alert], new: &Alert) -> bool {
-    let (class, new_owner) = (AlertClass::of(new), owner(new));
-    let rivals = || {
-        alerts
-            .iter()
-            .filter(|alert| alert.omitted == 0 && AlertClass::of(alert) == class)
-    };
-    rivals().any(|alert| is_same(alert, new))
-        || (rivals().count() < MAX_ALERTS_PER_CLASS
-            && rivals().filter(|alert| owner(alert) == new_owner).count() < MAX_ALERTS_PER_OWNER)
 }
 
 /// Adds `new`. An existing alert for its condition is announced again if it had ended or has become worse.

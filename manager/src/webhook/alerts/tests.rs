@@ -1,10 +1,12 @@
 use bulkhead_proto::wire::Severity::{Critical, Notice, Warning};
+use bulkhead_raft::state::create;
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 use serde_json::Value;
 
 use super::*;
 use crate::webhook::message;
+use crate::workers::endpoints::testing::commit;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
@@ -205,4 +207,35 @@ fn one_stack_leaves_room_for_the_others_and_all_stacks_for_the_nodes() {
     assert_eq!(model.events[0], "begin NodeDown/noisy_1");
     assert_eq!(model.events.len(), MAX_ALERTS_PER_REQUEST);
     assert!(model.has_heard_of("ServiceFailed", "stack0_web"));
+}
+
+#[test]
+fn sites_are_charged_to_their_stack_even_after_their_removal() {
+    let mut model = Model::default();
+    for (stack, code, numbers) in [
+        ("noisy", "SiteNameUnresolved", 0..20),
+        ("noisy", "SiteValidationFailed", 20..40),
+        ("shop", "SiteNameUnresolved", 40..41),
+    ] {
+        let (mut state, mut problems) = (State::default(), Vec::new());
+        for number in numbers {
+            let host = format!("site{number}.test");
+            problems.push(Condition {
+                kind: Kind::HostCertificate.into(),
+                ..condition(code, &host, Warning)
+            });
+            let record = HostCertificate {
+                id: crate::ingress::record_key(stack, &host).id().to_vec(),
+                host,
+                stack: stack.into(),
+                ..Default::default()
+            };
+            commit(&mut state, vec![create(record)]);
+        }
+        model.planner.observe_sites(&state, &model.alerts);
+        model.run(CHECKS_TO_BEGIN, &problems, Fault::ReceiverIsDown);
+    }
+    let named = model.alerts.iter().filter(|alert| alert.omitted == 0);
+    assert_eq!(named.count(), MAX_ALERTS_PER_OWNER + 1);
+    assert!(model.alerts.iter().any(|alert| alert.name == "site40.test"));
 }
