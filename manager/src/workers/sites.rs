@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use bulkhead_platform::fair_share::fair_limit;
 use bulkhead_proto::limits::MAX_UPSTREAM_ENDPOINTS;
+use bulkhead_proto::stack_name;
 use bulkhead_proto::wire::{
     self, Cluster, Node, Service, SiteNode, SiteRoute, SiteService, Task, TaskState, VersionTarget,
 };
@@ -12,7 +14,7 @@ use super::endpoints::task_endpoint;
 use crate::ingress;
 use crate::sites::{self, Route, RouteMap};
 
-/// Maximum number of tasks in the table, divided equally among the services.
+/// Maximum number of tasks in the table.
 const MAX_ENDPOINTS: usize = 4_096;
 
 /// Returns the table, or `None` if no route exists.
@@ -21,9 +23,13 @@ pub(crate) fn table(state: &State) -> Option<wire::Sites> {
     let routes = sites.values().flat_map(|site| &site.routes);
     let services: BTreeMap<&str, &Service> =
         routes.map(|route| (route.service_name, route.service)).collect();
-    let share = MAX_ENDPOINTS
-        .checked_div(services.len())?
-        .clamp(1, MAX_UPSTREAM_ENDPOINTS);
+    if services.is_empty() {
+        return None;
+    }
+    let demands = services
+        .iter()
+        .map(|(name, service)| (*name, sites::routed_tasks(state, service).count()));
+    let shares = endpoint_shares(demands);
     let mut table = wire::Sites {
         acme_thumbprint: ingress::acme_thumbprint(state).to_owned(),
         trusted_proxies: ingress::trusted_proxies(state).to_vec(),
@@ -31,7 +37,7 @@ pub(crate) fn table(state: &State) -> Option<wire::Sites> {
     };
     let mut versions = BTreeMap::new();
     for (name, service) in services {
-        let entry = service_entry(state, name, service, share);
+        let entry = service_entry(state, name, service, shares[name]);
         let mut serving = sites::routes_by_version(service);
         serving.retain(|version, _| entry.spec_versions.contains(version));
         versions.insert(name, serving);
@@ -50,6 +56,34 @@ pub(crate) fn table(state: &State) -> Option<wire::Sites> {
         }
     }));
     Some(table)
+}
+
+/// Returns how many tasks each service may list, given how many it has.
+///
+/// Every service keeps its first task. The rest of [`MAX_ENDPOINTS`] is divided among the stacks, and then among each stack's
+/// services. Only the largest demands are cut.
+fn endpoint_shares<'a>(demands: impl Iterator<Item = (&'a str, usize)>) -> BTreeMap<&'a str, usize> {
+    let mut free = MAX_ENDPOINTS;
+    let mut stacks: BTreeMap<&str, BTreeMap<&str, usize>> = BTreeMap::new();
+    for (name, tasks) in demands {
+        free = free.saturating_sub(tasks.min(1));
+        let further = tasks.min(MAX_UPSTREAM_ENDPOINTS).saturating_sub(1);
+        stacks
+            .entry(stack_name::owner(name))
+            .or_default()
+            .insert(name, further);
+    }
+    let stack_limit = fair_limit(free, stacks.values().map(|stack| stack.values().sum::<usize>()));
+    let mut shares = BTreeMap::new();
+    for stack in stacks.into_values() {
+        let limit = fair_limit(stack_limit, stack.values().copied());
+        shares.extend(
+            stack
+                .into_iter()
+                .map(|(name, further)| (name, 1 + further.min(limit))),
+        );
+    }
+    shares
 }
 
 /// Lists at most `share` tasks of a service with their nodes, the serving ones first.
@@ -116,5 +150,25 @@ pub(super) fn affects_sites(state: &State, difference: &ChangedObject<'_>) -> bo
         old.map(|node| node.quarantined_at) != new.map(|node| node.quarantined_at)
     } else {
         difference.of::<Cluster>().is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stack_with_many_services_cuts_only_its_own_endpoints() {
+        let names = Vec::from_iter((0..256).map(|number| format!("noisy_{number}")));
+        for tasks in [0, 1, 20, 1_000] {
+            let noisy = names.iter().map(|name| (name.as_str(), tasks));
+            let shares = endpoint_shares(noisy.chain([("shop_web", 1_000), ("shop_api", 40)]));
+            assert_eq!(
+                (shares["shop_web"], shares["shop_api"]),
+                (MAX_UPSTREAM_ENDPOINTS, 40)
+            );
+            assert!(shares.values().all(|share| *share > 0));
+            assert!(shares.values().sum::<usize>() <= MAX_ENDPOINTS);
+        }
     }
 }
