@@ -46,6 +46,20 @@ fn check(text: &str, list: &str, expected: &[&str]) {
 }
 
 #[test]
+fn misspelled_and_misplaced_extension_keys_are_errors() {
+    for (entry, key) in [
+        ("x-ingres: []", Some("services.a.x-ingres")),
+        ("deploy: {x-ingress: []}", Some("services.a.deploy.x-ingress")),
+        ("x-at-most-once: true", Some("services.a.x-at-most-once")),
+        ("x-ingress-notes: []", None),
+    ] {
+        let text = format!("x-ingress: []\nservices:\n  a:\n    image: a:1\n    {entry}\n");
+        let config = config(&[("stack.yml", text.as_str())], LoadOptions::default());
+        assert_eq!(config["errors"][0]["key"].as_str(), key, "{entry}");
+    }
+}
+
+#[test]
 fn custom_seccomp_and_apparmor_profiles_are_errors() {
     let options = "['seccomp=./strict.json', 'apparmor:mine', 'apparmor=docker-default', 'seccomp=builtin']";
     let text = format!("services:\n  a:\n    image: a:1\n    security_opt: {options}\n");

@@ -6,8 +6,10 @@ use serde_json::{Map, Value as Json};
 use crate::finding::StackFileFindingKind;
 use crate::json::without_empty;
 use crate::location::SourceLocation;
+use crate::schema::deploy::RESTART;
 use crate::schema::field::ComposeSchemaField;
 use crate::schema::reader::StackFileReader;
+use crate::schema::service::{HEALTH, SERVICE};
 use crate::syntax::yaml::{YamlNode, YamlValue};
 use crate::value::quantity;
 
@@ -152,7 +154,7 @@ impl StackFileReader<'_> {
             let has_name = |key: &SchemaKey<T>| key.names.split(' ').any(|candidate| *candidate == **name);
             match keys.iter().position(has_name) {
                 Some(at) => known.push((at, &**name, value)),
-                None if name.starts_with("x-") => {}
+                None if name.starts_with("x-") => self.check_extension(&value.location, name, names()),
                 None => self.unknown(&value.location, name, names()),
             }
         }
@@ -223,6 +225,25 @@ impl StackFileReader<'_> {
         defaults
     }
 
+    /// Rejects a custom `x-` key that is one edit away from a `known` key, or that belongs elsewhere in a service.
+    fn check_extension(
+        &mut self,
+        location: &SourceLocation,
+        name: &str,
+        mut known: impl Iterator<Item = &'static str>,
+    ) {
+        let near = known.find(|key| key.starts_with("x-") && strsim::osa_distance(key, name) == 1);
+        let help = match (near, section_of(name)) {
+            (Some(near), _) => format!("did you mean {near}? If not, rename the key"),
+            (None, Some(section)) if location.key().starts_with("services.") => {
+                format!("move it directly under {section}")
+            }
+            _ => return,
+        };
+        let what = format!("unknown key '{name}'");
+        self.add(StackFileFindingKind::UnknownKey, location, what, help);
+    }
+
     fn unknown(&mut self, location: &SourceLocation, name: &str, known: impl Iterator<Item = &'static str>) {
         let help = match closest_key(name, known) {
             Some(near) => format!("did you mean {near}?"),
@@ -230,6 +251,20 @@ impl StackFileReader<'_> {
         };
         let what = format!("unknown key '{name}'");
         self.add(StackFileFindingKind::UnknownKey, location, what, help);
+    }
+}
+
+/// Returns the section of a service in which the `x-` key `name` has a meaning.
+fn section_of(name: &str) -> Option<&'static str> {
+    if SERVICE.iter().any(|key| key.names == name) {
+        Some("the service")
+    } else if HEALTH.iter().any(|key| key.names == name) {
+        Some("healthcheck")
+    } else {
+        RESTART
+            .iter()
+            .any(|key| key.names == name)
+            .then_some("deploy.restart_policy")
     }
 }
 
