@@ -7,6 +7,7 @@ use bulkhead_client::stack::{
 };
 use bulkhead_client::volume::anonymous;
 use bulkhead_proto::text::printable;
+use bulkhead_proto::wire::IngressRoute;
 
 use super::DeployOptions;
 use crate::app::CliInvocation;
@@ -165,6 +166,15 @@ fn format_deployment(deployment: &Deployment) -> String {
                 .flat_map(|spec| ports::assigned(spec).chain(ports::routes(spec)))
                 .map(|line| format!("    {line}")),
         );
+        if let Some((old, new)) = change.before.as_ref().zip(change.after.as_ref()) {
+            let kept = Vec::from_iter(new.ingress.iter().map(IngressRoute::url));
+            let removed = old
+                .ingress
+                .iter()
+                .map(IngressRoute::url)
+                .filter(|url| !kept.contains(url));
+            all.extend(removed.map(|url| format!("    {url} is no longer routed to it")));
+        }
     }
     lines(&all)
 }
