@@ -313,6 +313,9 @@ async fn roll_back(
 ) -> Result<Exit, CliError> {
     let mut connection = app.connect()?;
     let updated = Box::pin(send_rollback(&mut connection, service, to)).await?;
+    for line in bulkhead_client::spec::difference::between(&newest(service), &updated.spec) {
+        app.info(&format!("rolling back: {line}"));
+    }
     app.show_name(&ObjectName::new(&service.id, &updated.spec.name))?;
     wait_for(app, &mut connection, &[updated.wait_target()], waiting).await
 }

@@ -179,7 +179,7 @@ fn rollback_spec(service: &Service, to: Option<u64>) -> Result<ServiceSpec, Clie
             Some(number) => format!("the service has no older spec with the number {number}"),
             None => "the service has no older spec".to_owned(),
         };
-        let help = "'bulkhead service history' lists the retained specs";
+        let help = "'bulkhead service history' lists the retained specs; undo a change of only routes or replicas with 'bulkhead service update' or 'bulkhead stack rollback'";
         ClientError::new(Code::NotFound, subject, reason, help)
     })
 }
