@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bulkhead_proto::limits;
-use bulkhead_proto::object::StateObject as _;
+use bulkhead_proto::object::{StateObject as _, rollback_target};
 use bulkhead_proto::spec::task_template;
 use bulkhead_proto::timeouts::as_millis;
 use bulkhead_proto::wire::{
@@ -547,7 +547,9 @@ impl ServiceWatcher {
                     if response.schedulable_when_empty {
                         self.pending_since = None;
                     } else if stalled >= limits::UNPLACEABLE_TIMEOUT {
-                        let error = unplaceable(name, &response);
+                        let service = summary.service.as_ref().and_then(Service::of);
+                        let is_update = service.and_then(rollback_target).is_some();
+                        let error = unplaceable(name, &response, is_update);
                         frontend.report(Event::Unplaceable {
                             explanation: Box::new(response),
                         });
@@ -676,17 +678,21 @@ fn incomplete_update(name: &str, summary: &ServiceProgress) -> ClientError {
     ClientError::new(Code::UpdateIncomplete, format!("service {name}"), reason, help)
 }
 
-fn unplaceable(name: &str, response: &ExplainResponse) -> ClientError {
+fn unplaceable(name: &str, response: &ExplainResponse, is_update: bool) -> ClientError {
     let nodes = response.nodes.len();
     let reason = format!("no current node can ever run it ({nodes} nodes checked)");
     let fix = match response.nearest_fix.as_str() {
         "" => String::new(),
         fix => format!("nearest fix: {fix}; "),
     };
-    let help = format!(
-        "{fix}the service remains and starts when a suitable node is available; 'bulkhead service rm \
+    let help = if is_update {
+        format!("{fix}the update waits for a suitable node; 'bulkhead service rollback {name}' undoes it")
+    } else {
+        format!(
+            "{fix}the service remains and starts when a suitable node is available; 'bulkhead service rm \
          {name}' removes it"
-    );
+        )
+    };
     ClientError::new(Code::Unplaceable, format!("service {name}"), reason, help)
 }
 
