@@ -215,10 +215,12 @@ pub(super) fn dynamic_reasons<'r>(
     let reserved_amounts = generic_resource::amounts(&spec.resources);
     let generic_resources = reserved_amounts.into_iter().filter_map(|(name, wanted)| {
         let free = info.free(name);
-        (wanted > free).then(|| NodeRejectionReason::Resource {
-            name: name.to_owned(),
-            wanted,
-            free,
+        (wanted > free).then(|| {
+            let name = name.to_owned();
+            match info.declared(&name) {
+                0 => NodeRejectionReason::NoResource { name, wanted },
+                _ => NodeRejectionReason::Resource { name, wanted, free },
+            }
         })
     });
     let max_replicas = if request.is_one_off {

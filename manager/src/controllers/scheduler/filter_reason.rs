@@ -139,6 +139,7 @@ filter_reasons! {
         reason: limit.to_string(),
         advice: match (limit.name.as_str(), limit.max) {
             ("core", 0) => format!("remove the ulimit, or let kernel.core_pattern on {node} name a file and restart its launcher"),
+            ("nofile", max) if limit.requested == u64::MAX => format!("--ulimit nofile={max} or less; Linux always limits open files"),
             (name, max) => format!("--ulimit {name}={max} or less, or raise the hard limit of the launcher on {node}"),
         },
         fix: change_spec(format!("the ulimit {} is at most {}", limit.name, limit.max)),
@@ -203,6 +204,11 @@ filter_reasons! {
         fix: reserve_less(*free, format!("--resource {name}={free}"))
             .or_else(|| node_action(7, format!("another task that reserves {name} stops"))),
     }
+    NoResource { name: String, wanted: u64 } in "resource" {
+        reason: format!("{name}: {wanted} requested, but the node declares none"),
+        advice: format!("correct the name, or declare {name} in /etc/bulkhead/allowlist on {node}"),
+        fix: node_action(9, allowlist_advice(name, node)),
+    }
 }
 
 impl NodeRejectionReason {
@@ -223,7 +229,7 @@ impl NodeRejectionReason {
             Self::Constraint { .. } | Self::SelfReported { .. } | Self::ReplicaLimit { .. } => false,
             Self::HostPort { .. } | Self::LowPort { .. } | Self::NoLimit { .. } | Self::NoMesh => false,
             Self::VolumeElsewhere { .. } | Self::NoVolumeSize { .. } | Self::VolumeLost { .. } => false,
-            Self::VolumeUnknown { .. } | Self::Ulimit { .. } => false,
+            Self::VolumeUnknown { .. } | Self::Ulimit { .. } | Self::NoResource { .. } => false,
             Self::NotGranted { .. } | Self::NotAllowlisted { .. } | Self::NotShared { .. } => false,
             Self::Platform { .. } | Self::ImagePlatform { .. } => false,
         }

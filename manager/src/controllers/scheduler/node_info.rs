@@ -170,12 +170,17 @@ impl NodeInfo {
         self.summary().memory_bytes.saturating_sub(self.memory_bytes)
     }
 
-    /// Returns the unreserved amount of a generic resource.
-    pub(super) fn free(&self, resource: &str) -> u64 {
+    /// Returns the amount of a generic resource that the node declares.
+    pub(super) fn declared(&self, resource: &str) -> u64 {
         let description = self.node().description.as_ref();
         let declared =
             generic_resource::amounts(description.map_or(&[], |description| &description.resources));
-        let total = declared.get(resource).copied().unwrap_or(0);
+        declared.get(resource).copied().unwrap_or(0)
+    }
+
+    /// Returns the unreserved amount of a generic resource.
+    pub(super) fn free(&self, resource: &str) -> u64 {
+        let total = self.declared(resource);
         total.saturating_sub(self.generic_resources.get(resource).copied().unwrap_or(0))
     }
 

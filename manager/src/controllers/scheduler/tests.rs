@@ -579,7 +579,7 @@ fn generic_resources_are_not_overcommitted() {
     let cluster = check(cluster, &[Some(1), None]);
     let expected = [
         "1 node: gpu: 2 requested, 1 free",
-        "1 node: gpu: 2 requested, 0 free",
+        "1 node: gpu: 2 requested, but the node declares none",
     ];
     let filter_reasons = &cluster.tasks[1].pending_reasons;
     assert!(
@@ -588,6 +588,23 @@ fn generic_resources_are_not_overcommitted() {
             .all(|reason| reason.contains("gpu: 2 requested")),
         "{filter_reasons:?} {expected:?}"
     );
+}
+
+#[test]
+fn undeclared_resource_is_not_blamed_on_another_task() {
+    let mut wanted = service(9, 1, &[]);
+    wanted.versions[0].spec.as_mut().expect("a spec").resources =
+        vec![wire::GenericResource::named("gpu", "lfet")];
+    let mut host = node(1, 400);
+    host.description.as_mut().expect("a description").resources =
+        vec![wire::GenericResource::named("gpu", "left")];
+    let cluster = ClusterFixture {
+        nodes: vec![host],
+        services: vec![wanted],
+        tasks: Vec::new(),
+    };
+    let fix = cluster.explain().nearest_fix.expect("a fix");
+    assert!(fix.contains("gpu=lfet is added to"), "{fix}");
 }
 
 #[test]
