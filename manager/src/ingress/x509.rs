@@ -34,7 +34,7 @@ pub(crate) enum CertificateError {
     TooLarge,
     #[error("the first certificate is not valid X.509")]
     Malformed,
-    #[error("the first certificate is not valid for {0}")]
+    #[error("the first certificate is not valid for {0}: the name must be in its subjectAltName")]
     OtherName(String),
     #[error("there is no supported private key that matches the first certificate")]
     OtherKey,
