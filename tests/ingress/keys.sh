@@ -24,11 +24,17 @@ expect 'bulkhead-proxy bulkhead-worker' programs_with_key server-2
 expect '' programs_with_key server-1
 expect '' programs_with_key server-3
 
-step "moving the replica"
+step "moving the replica, while a command of another service runs on its worker"
+quietly bulkhead service create --name idle --allow-exec --constraint node.labels.name==server-2 app:1
+bulkhead exec idle -- python3 -uc 'import signal; print("started"); signal.pause()' >"$work/exec" &
+command=$!
+eventually "the command runs" prints started cat "$work/exec"
 deploy shop '== server-3'
 await_site $SHOP "${SERVERS[@]}"
 expect 'bulkhead-proxy bulkhead-worker' programs_with_key server-3
 WAIT_TIMEOUT=90 eventually "server-2 has erased the key" prints '' programs_with_key server-2
+kill "$command" || fail "the command has ended"
+quietly bulkhead service rm idle
 
 step "searching the disks and logs of all workers and managers"
 planted=$work/hosts/server-2/worker/planted

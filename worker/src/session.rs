@@ -447,6 +447,7 @@ impl ManagerSession {
             channel: channel.clone(),
         }));
         let mut residue = key_residue::KeyResidue::default();
+        let mut exec_channel = key_residue::ExecChannel::Session;
         loop {
             let silence = HeartbeatTimeouts::session(*node_timeout);
             // Each branch is cancel-safe: a message is either consumed completely or stays queued.
@@ -512,11 +513,17 @@ impl ManagerSession {
                         }
                         Some(Down::StatusAck(ack)) => pending = Some(AgentMessage::Acknowledged(ack.sequence)),
                         Some(Down::Managers(list)) => {
+                            if listed != list.managers {
+                                exec_channel.forget_manager_keys();
+                            }
                             listed.clone_from(&list.managers);
                             self.update_managers(list)?;
                         }
                         Some(Down::Published(list)) => {
                             residue.observe(None, last_received);
+                            if list.sites.is_some() {
+                                exec_channel.separate();
+                            }
                             pending = Some(AgentMessage::Published(list));
                         }
                         Some(Down::Identities(update)) => self.identities.send_modify(|list| list.get_or_insert_default().apply(&update)),
@@ -526,10 +533,14 @@ impl ManagerSession {
                         Some(Down::Exec(wire::ExecRequest { stream, node_operation: Some(operation), .. })) => spawn_stream(execs, stream, |others| {
                             exec_streams::serve_node_operation(stream, operation, others, self.init.clone(), channel.clone())
                         }),
-                        Some(Down::Exec(request)) => spawn_stream(execs, request.stream, |others| {
-                            let (trust, clock) = (self.trust.clone(), self.clock.clone());
-                            exec_streams::serve(request, others, running.clone(), self.runtime.clone(), trust, clock, channel.clone())
-                        }),
+                        Some(Down::Exec(request)) => {
+                            let connect = || tls::session_channel(&self.identity, manager, TrustedManagers::of(listed.clone()).expect);
+                            let channel = exec_channel.select(&channel, connect)?;
+                            spawn_stream(execs, request.stream, |others| {
+                                let (trust, clock) = (self.trust.clone(), self.clock.clone());
+                                exec_streams::serve(request, others, running.clone(), self.runtime.clone(), trust, clock, channel)
+                            });
+                        }
                         Some(Down::Welcome(_)) => return Err(SessionError::UnexpectedMessage("a second Welcome message in one session")),
                         None => return Err(SessionError::UnexpectedMessage("a message of an unknown type")),
                     }

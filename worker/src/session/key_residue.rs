@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bulkhead_proto::wire::SiteHosts;
 use tokio::time::Instant;
+use tonic::transport::Channel;
 
 /// How long nothing must have changed, so that reconnecting does not delay a rolling update.
 const QUIET_PERIOD: Duration = Duration::from_secs(10);
@@ -36,6 +37,44 @@ impl KeyResidue {
 
     pub(super) fn is_due(&self, now: Instant) -> bool {
         self.due_at.is_some_and(|at| at <= now)
+    }
+}
+
+/// The connection that carries commands and volume copies. They outlive their session, and would keep its buffers.
+#[derive(Debug)]
+pub(super) enum ExecChannel {
+    /// The session's own, while the cluster has no sites.
+    Session,
+    /// A second one to the same manager, once a command has needed it.
+    Separate(Option<Channel>),
+}
+
+impl ExecChannel {
+    /// Keeps further commands off the session's connection.
+    pub(super) fn separate(&mut self) {
+        if let Self::Session = self {
+            *self = Self::Separate(None);
+        }
+    }
+
+    /// Gives the next command a new channel, because a channel reconnects only to the keys with which it was created.
+    pub(super) fn forget_manager_keys(&mut self) {
+        if let Self::Separate(channel) = self {
+            *channel = None;
+        }
+    }
+
+    /// Returns the channel for a new command.
+    pub(super) fn select<E>(
+        &mut self,
+        session: &Channel,
+        connect: impl FnOnce() -> Result<Channel, E>,
+    ) -> Result<Channel, E> {
+        match self {
+            Self::Session => Ok(session.clone()),
+            Self::Separate(Some(channel)) => Ok(channel.clone()),
+            Self::Separate(unopened) => Ok(unopened.insert(connect()?).clone()),
+        }
     }
 }
 
