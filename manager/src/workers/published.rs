@@ -9,7 +9,6 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_proto::limits::MAX_UPSTREAM_ENDPOINTS;
 use bulkhead_proto::spec::PublishedSpec;
 use bulkhead_proto::wire::{
     ManagerPort, Node, PublishMode, Published, PublishedPort, PublishedService, Service, ServiceSpec, Task,
@@ -28,7 +27,7 @@ const MIN_REBUILD_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum total rate at which the list of published ports is sent to workers. A long list for many workers is rebuilt
 /// less often.
 const MAX_BYTES_PER_SECOND: usize = 64 << 20;
-/// Maximum number of endpoints in the list of published ports, divided equally among the services.
+/// Maximum number of endpoints in the list of published ports.
 const MAX_ENDPOINTS: usize = 8_192;
 
 /// The cached list of published ports and node addresses that every worker receives, and whether the list is outdated.
@@ -80,8 +79,13 @@ fn build_list(state: &State) -> Published {
         current_spec(service)
             .is_some_and(|spec| is_published(spec) || (!spec.ingress.is_empty() && specs.any(is_published)))
     };
-    let services: Vec<&Service> = state.services().filter(publishes).collect();
-    let share = (MAX_ENDPOINTS / services.len().max(1)).clamp(1, MAX_UPSTREAM_ENDPOINTS);
+    let services = state.services().filter(publishes);
+    let services =
+        Vec::from_iter(services.filter_map(|service| Some((current_spec(service)?.name.as_str(), service))));
+    let demands = services
+        .iter()
+        .map(|(name, service)| (*name, serving_tasks(state, service).count()));
+    let shares = super::sites::endpoint_shares(MAX_ENDPOINTS, demands);
     let nodes: BTreeSet<IpAddr> = if state.services().any(has_egress) {
         state.nodes().filter_map(host_address).collect()
     } else {
@@ -90,7 +94,7 @@ fn build_list(state: &State) -> Published {
     Published {
         services: services
             .iter()
-            .flat_map(|service| entries(state, service, share))
+            .flat_map(|(name, service)| entries(state, service, shares[name]))
             .collect(),
         nodes: nodes.iter().map(ToString::to_string).collect(),
         manager_ports: ports_on_shared_hosts(state),

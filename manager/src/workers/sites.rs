@@ -29,7 +29,7 @@ pub(crate) fn table(state: &State) -> Option<wire::Sites> {
     let demands = services
         .iter()
         .map(|(name, service)| (*name, sites::routed_tasks(state, service).count()));
-    let shares = endpoint_shares(demands);
+    let shares = endpoint_shares(MAX_ENDPOINTS, demands);
     let mut table = wire::Sites {
         acme_thumbprint: ingress::acme_thumbprint(state).to_owned(),
         trusted_proxies: ingress::trusted_proxies(state).to_vec(),
@@ -60,10 +60,13 @@ pub(crate) fn table(state: &State) -> Option<wire::Sites> {
 
 /// Returns how many tasks each service may list, given how many it has.
 ///
-/// Every service keeps its first task. The rest of [`MAX_ENDPOINTS`] is divided among the stacks, and then among each stack's
+/// Every service keeps its first task. The rest of `total` is divided among the stacks, and then among each stack's
 /// services. Only the largest demands are cut.
-fn endpoint_shares<'a>(demands: impl Iterator<Item = (&'a str, usize)>) -> BTreeMap<&'a str, usize> {
-    let mut free = MAX_ENDPOINTS;
+pub(super) fn endpoint_shares<'a>(
+    total: usize,
+    demands: impl Iterator<Item = (&'a str, usize)>,
+) -> BTreeMap<&'a str, usize> {
+    let mut free = total;
     let mut stacks: BTreeMap<&str, BTreeMap<&str, usize>> = BTreeMap::new();
     for (name, tasks) in demands {
         free = free.saturating_sub(tasks.min(1));
@@ -162,7 +165,10 @@ mod tests {
         let names = Vec::from_iter((0..256).map(|number| format!("noisy_{number}")));
         for tasks in [0, 1, 20, 1_000] {
             let noisy = names.iter().map(|name| (name.as_str(), tasks));
-            let shares = endpoint_shares(noisy.chain([("shop_web", 1_000), ("shop_api", 40)]));
+            let shares = endpoint_shares(
+                MAX_ENDPOINTS,
+                noisy.chain([("shop_web", 1_000), ("shop_api", 40)]),
+            );
             assert_eq!(
                 (shares["shop_web"], shares["shop_api"]),
                 (MAX_UPSTREAM_ENDPOINTS, 40)
