@@ -74,6 +74,7 @@ conditions! {
     ServiceUpdatePaused: Service, Anyone;
     ServicePortNotAllowed: Service, Anyone;
     ServiceSettingNotApplied: Service, Anyone;
+    ServiceRouteFailing: Service, Anyone;
     ServiceOnOneNode: Service, Anyone;
     JobFailed: Service, Anyone;
     JobOverrunning: Service, Anyone;

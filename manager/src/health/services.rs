@@ -25,6 +25,8 @@ const START_GRACE_MS: i64 = 10 * MINUTE_MS;
 pub(super) const DEPENDENCY_GRACE_MS: i64 = 10 * MINUTE_MS;
 /// Time for which a replica may have no usable node, such as while an update frees the resources that it needs.
 const PLACEMENT_GRACE_MS: i64 = 30_000;
+/// Time for which a running task may report a problem with its routes, such as while its application starts.
+const ROUTE_GRACE_MS: i64 = MINUTE_MS;
 const NO_ADDRESSES: &str =
     "it waits for virtual addresses; if this lasts, its stack or the cluster has none left";
 
@@ -148,10 +150,32 @@ impl<'a> ObservedService<'a> {
             .because(&cause);
             conditions.push(condition.suggest(&format!("service ps {name}")));
         }
+        conditions.extend(self.failing_route(&states.serving));
         if conditions.is_empty() {
             conditions.extend(self.single_node(&states.serving, available_workers));
         }
         conditions
+    }
+
+    /// Returns a condition if the service has routes, and all of its running tasks keep reporting a problem.
+    fn failing_route(&self, serving: &[&'a Task]) -> Option<Condition> {
+        let has_problem = |task: &&Task| {
+            task.status
+                .as_ref()
+                .is_some_and(|status| !status.message.is_empty())
+        };
+        if self.spec.ingress.is_empty() || !serving.iter().all(has_problem) {
+            return None;
+        }
+        let first = *serving.iter().min_by_key(|task| updated_at(**task))?;
+        let (name, since_ms) = (&self.spec.name, updated_at(first));
+        self.observed.has_lasted(since_ms, ROUTE_GRACE_MS).then(|| {
+            let summary = format!("service {name} runs, but cannot serve all of its routes");
+            let condition = Condition::new(Code::ServiceRouteFailing, Warning, summary)
+                .since(since_ms)
+                .because(&self.describe(first));
+            condition.suggest(&format!("service ps {name}"))
+        })
     }
 
     fn replica_states(&self) -> ReplicaStates<'a> {

@@ -682,6 +682,7 @@ fn every_code_is_raised_and_reaches_prometheus_without_the_names_of_users() {
         service_tests::with_lowered_ulimit(),
         clone_tests::rolled_back(),
         path_tests::blocked_cluster(2),
+        service_tests::with_failing_route(2 * MINUTE_MS),
         volume_tests::with_unknown_volume(false),
         volume_tests::with_lost_volume(),
     ];

@@ -66,6 +66,8 @@ pub struct AgentState {
     pub blobs: BTreeSet<Digest>,
     /// Health check results by task.
     pub health: BTreeMap<TaskId, TaskHealthState>,
+    /// Why clients cannot reach the published ports or the routes of a running task.
+    pub port_problems: BTreeMap<TaskId, Vec<String>>,
     /// Layers that are unpacked, by the digest of their archive.
     pub layers: BTreeSet<Digest>,
     /// Actions that are still running or waiting to be retried.
@@ -295,7 +297,10 @@ fn plan_launched_task(
                 plan.events
                     .push((task, TaskLifecycleEvent::Running { pid: status.pid }));
             }
-            let message = health.status_message(uptime);
+            let mut problems = agent_state.port_problems.get(&task).cloned().unwrap_or_default();
+            problems.push(health.status_message(uptime));
+            problems.retain(|problem| !problem.is_empty());
+            let message = problems.join("; ");
             if agent_state
                 .observed
                 .get(&task)

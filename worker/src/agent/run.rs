@@ -9,6 +9,7 @@ mod operations;
 mod publish;
 mod shares;
 pub(crate) mod stored;
+mod target_ports;
 
 use super::admission::{ManagerSwitchBackoff, denied_tasks};
 use super::assignment::{diff_id, volume};
@@ -47,6 +48,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
+use target_ports::TargetPortProbes;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -142,6 +144,7 @@ pub struct WorkerAgent<F, N> {
     /// their health checks and get no connections.
     altered: BTreeSet<TaskId>,
     sites: LocalSites,
+    target_ports: TargetPortProbes,
     manager_switch: ManagerSwitchBackoff,
     fetch: Arc<F>,
     port_errors: watch::Receiver<PortErrors>,
@@ -202,6 +205,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             trust,
             altered: BTreeSet::new(),
             sites: LocalSites::default(),
+            target_ports: TargetPortProbes::default(),
             manager_switch: ManagerSwitchBackoff::default(),
             fetch: Arc::new(fetch),
             port_errors,
@@ -287,6 +291,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                     }
                 },
                 Ok(()) = self.port_errors.changed() => {} // the next pass updates the task statuses
+                () = self.target_ports.changed() => {}
                 () = stored::changed(self.store.as_mut()) => {}
                 () = sleep(wait) => {}
             }
@@ -386,6 +391,8 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         self.world.advance_to(now_ms);
         self.admit_tasks()?;
         self.report_missing_secrets()?;
+        self.probe_target_ports();
+        self.find_port_problems();
         let mut plan = plan(&self.world);
         let again = !plan.events.is_empty(); // recording an exit may allow a removal
         // Collect garbage first, because recording an event needs disk space.
@@ -396,7 +403,6 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         for action in self.shares.admit(&self.world.assignments, plan.actions) {
             self.spawn_action(action)?;
         }
-        self.report_port_errors()?;
         if again {
             return Ok(Duration::ZERO);
         }
@@ -762,29 +768,19 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         self.record_status(task, Observed { profile, ..status })
     }
 
-    /// Reports each published port that the proxy could not bind. The error appears in the status of every
-    /// task that publishes the port, or needs it for a route.
-    fn report_port_errors(&mut self) -> io::Result<()> {
+    /// Finds the reasons why clients cannot reach the published ports and the routes of each running task.
+    fn find_port_problems(&mut self) {
         let port_errors = self.port_errors.borrow_and_update().clone();
-        let mut updates = Vec::new();
-        for assignment in self.world.assignments.tasks() {
-            let task_ports = assignment.spec.ports.iter();
-            let task_ports = task_ports.filter_map(|port| port_errors.get(&port.on_host()));
-            let message = task_ports
-                .cloned()
-                .chain(self.route_errors(assignment, &port_errors))
-                .collect::<Vec<_>>()
-                .join("; ");
-            let seen = self.world.observed.get(&assignment.task);
-            let outdated =
-                seen.filter(|status| status.state() == State::Running && status.message != message);
-            if let Some(seen) = outdated.cloned() {
-                updates.push((assignment.task, Observed { message, ..seen }));
-            }
-        }
-        updates
-            .into_iter()
-            .try_for_each(|(task, seen)| self.record_status(task, seen))
+        let describe = |assignment: &TaskAssignment| {
+            let ports = assignment.spec.ports.iter();
+            let errors = ports.filter_map(|port| port_errors.get(&port.on_host())).cloned();
+            let problems = errors.chain(self.route_errors(assignment, &port_errors));
+            (assignment.task, Vec::from_iter(problems))
+        };
+        let tasks = self.world.assignments.tasks();
+        let running = tasks.filter(|assignment| self.world.state_of(assignment.task) == State::Running);
+        let problems = running.map(describe).collect();
+        self.world.port_problems = problems;
     }
 }
 

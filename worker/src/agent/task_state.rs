@@ -24,9 +24,9 @@ pub enum TaskLifecycleEvent {
         /// The task's process ID on the host.
         pid: u32,
     },
-    /// The outcome of the task's health check has changed. The state stays the same.
+    /// The outcome of the task's health check, or a problem with its ports, has changed. The state stays the same.
     Checked {
-        /// Why the check fails, or an empty string if it passes.
+        /// What is wrong, or an empty string.
         message: String,
     },
     /// The launcher reports that the task has exited.

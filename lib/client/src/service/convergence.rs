@@ -517,7 +517,10 @@ impl ServiceWatcher {
         match current.verdict {
             ConvergenceState::Converged => {
                 let waited = now - *self.converged_at.get_or_insert(now);
-                return routes::are_served(&summary, waited);
+                return routes::are_served(&summary, waited, |line| {
+                    frontend.progress(name, &line);
+                    self.delay = Some(format!("{name}: {line}"));
+                });
             }
             ConvergenceState::Postponed => {
                 self.incomplete = Some(incomplete_update(name, &summary));

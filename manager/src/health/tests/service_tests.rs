@@ -234,6 +234,50 @@ fn service_that_is_not_restarted_is_a_problem_only_if_it_has_failed() {
     }
 }
 
+fn report_message(cluster: &mut Observation, slot: u32, message: &str) {
+    let report = wire::TaskObserved {
+        task_id: id(&format!("web.{slot}.1")),
+        node_id: id(&format!("w{slot}")),
+        status: Some(TaskStatus {
+            state: Running.into(),
+            message: message.into(),
+            ..Default::default()
+        }),
+    };
+    let change = wire::change::Change::TaskObserved(report).into();
+    commit_at(&mut cluster.state, cluster.now_ms, vec![change]);
+}
+
+/// Returns a cluster in which both replicas of a routed service have reported a problem for `duration_ms`.
+pub(super) fn with_failing_route(duration_ms: i64) -> Observation {
+    let mut cluster = Observation::healthy();
+    cluster
+        .service("web", 2, |spec| {
+            spec.ingress = vec![wire::IngressRoute::default()]
+        })
+        .task("web", 1, Running)
+        .task("web", 2, Running);
+    report_message(&mut cluster, 1, "closed");
+    report_message(&mut cluster, 2, "closed");
+    cluster.wait(duration_ms);
+    cluster
+}
+
+#[test]
+fn route_is_reported_if_all_replicas_keep_reporting_a_problem() {
+    let is_raised = |cluster: &Observation| {
+        cluster
+            .conditions()
+            .iter()
+            .any(|found| found.code == "ServiceRouteFailing")
+    };
+    assert!(!is_raised(&with_failing_route(0)));
+    let mut cluster = with_failing_route(2 * MINUTE_MS);
+    assert!(is_raised(&cluster));
+    report_message(&mut cluster, 2, "");
+    assert!(!is_raised(&cluster));
+}
+
 #[test]
 fn replicas_on_one_node_are_a_problem_only_if_another_worker_could_run_them() {
     let mut cluster = Observation::healthy();

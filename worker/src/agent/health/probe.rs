@@ -143,7 +143,11 @@ async fn probe_once(
     }
 }
 
-async fn connect_to_task(runtime: &LauncherClient, task: TaskId, port: u32) -> io::Result<TcpStream> {
+pub(in crate::agent) async fn connect_to_task(
+    runtime: &LauncherClient,
+    task: TaskId,
+    port: u32,
+) -> io::Result<TcpStream> {
     let port = u16::try_from(port).map_err(io::Error::other)?;
     connect(
         || runtime.socket(task, false),

@@ -518,3 +518,20 @@ fn restored_task_starts_only_while_the_managers_neither_respond_nor_reject_the_n
     rejected.now_ms = 5_000;
     assert_eq!(rejected.plan(), AgentActionPlan::default());
 }
+
+#[test]
+fn port_problem_of_a_running_task_is_reported_once() {
+    let mut agent_state = AgentState::with(&[(1, Wanted::Running)])
+        .ready()
+        .with_observed(1, State::Running)
+        .launched(1, 1, TaskState::Running);
+    let task = *agent_state.observed.keys().next().expect("one task");
+    agent_state.port_problems.insert(task, vec!["closed".into()]);
+    let message = "closed".to_owned();
+    assert_eq!(
+        plan(&agent_state).events,
+        [(task, TaskLifecycleEvent::Checked { message })]
+    );
+    agent_state.observed.get_mut(&task).expect("one task").message = "closed".into();
+    assert_eq!(plan(&agent_state).events, []);
+}

@@ -3,6 +3,7 @@
 
 use super::{AgentStateSummary, BlobFetcher, WorkerAgent};
 use crate::agent::TaskAssignment;
+use crate::agent::health::probe::connect_to_task;
 use crate::agent::names::own_names;
 use crate::agent::start::{has_allowed_traffic, needs_proxy};
 use crate::agent::task_state::State;
@@ -15,6 +16,7 @@ use bulkhead_proto::wire::DesiredState;
 use bulkhead_proto::{SecretId, TaskId, wire};
 use bulkhead_proxy::PortErrors;
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
@@ -133,6 +135,29 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         );
     }
 
+    /// Probes the target ports of the running tasks' current routes, except those that are denied.
+    pub(super) fn probe_target_ports(&mut self) {
+        let mut targets = BTreeSet::new();
+        for assignment in self.world.assignments.tasks() {
+            let task = assignment.task;
+            if self.world.state_of(task) == State::Running {
+                let allowed = self.sites.ports(task);
+                let ports = assignment.spec.ingress.iter().map(|route| route.port);
+                targets.extend(
+                    ports
+                        .filter(|port| allowed.contains(port))
+                        .map(|port| (task, port)),
+                );
+            }
+        }
+        let runtime = self.runtime.clone();
+        let accepts = move |task: TaskId, port: u32| {
+            let runtime = runtime.clone();
+            async move { connect_to_task(&runtime, task, port).await.is_ok() }
+        };
+        self.target_ports.update(&targets, &accepts);
+    }
+
     /// Returns the reasons why clients cannot reach the routes of a task through this node.
     pub(super) fn route_errors(&self, task: &TaskAssignment, port_errors: &PortErrors) -> Vec<String> {
         if task.spec.ingress.is_empty() || task.is_one_off {
@@ -142,11 +167,15 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             .sites
             .denial(task.task)
             .map(|denial| format!("a route is {}", denial.message()));
+        let closed = self.target_ports.closed_port(task.task).map(|port| {
+            format!("nothing listens on port {port} yet; if this lasts, route to the application's port")
+        });
         SITE_PORTS
             .iter()
             .filter_map(|port| port_errors.get(port))
             .cloned()
             .chain(denial)
+            .chain(closed)
             .collect()
     }
 

@@ -9,15 +9,20 @@ use bulkhead_proto::{Code, limits};
 
 use crate::error::ClientError;
 
-/// How long the ports of the sites may stay closed, because a service that has published them is still stopping.
-const PORT_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long a port may stay closed. Without a health check, a task counts as running while its application is still starting.
+const PORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns whether the workers have had time to serve the routes of a service whose replicas converged `waited` ago.
+/// Calls `show` with the problem that prolongs the wait.
 ///
 /// # Errors
-/// Fails if the node of every replica keeps reporting a problem. A running task has a status message only for a closed port or
-/// a denied route.
-pub(super) fn are_served(summary: &ServiceProgress, waited: Duration) -> Result<bool, ClientError> {
+/// Fails if the node of every replica keeps reporting a problem. A running task has a status message only for a closed port of
+/// the node or the task, a denied route or a failing health check.
+pub(super) fn are_served(
+    summary: &ServiceProgress,
+    waited: Duration,
+    show: impl FnOnce(String),
+) -> Result<bool, ClientError> {
     let spec = summary
         .service
         .as_ref()
@@ -33,7 +38,12 @@ pub(super) fn are_served(summary: &ServiceProgress, waited: Duration) -> Result<
         .flat_map(|task| &task.status);
     match statuses.map(|status| status.message.as_str()).min() {
         None | Some("") => Ok(waited >= limits::ROUTE_DRAIN_DELAY),
-        Some(_) if waited < PORT_TIMEOUT => Ok(false),
+        Some(problem) if waited < PORT_TIMEOUT => {
+            if waited >= limits::ROUTE_DRAIN_DELAY {
+                show(format!("waiting for its routes: {}", printable(problem)));
+            }
+            Ok(false)
+        }
         Some(problem) => Err(ClientError::new(
             Code::NotConverged,
             format!("service {}", spec.name),
@@ -41,7 +51,7 @@ pub(super) fn are_served(summary: &ServiceProgress, waited: Duration) -> Result<
                 "its tasks run, but none of their nodes can serve it: {}",
                 printable(problem)
             ),
-            "'bulkhead status' lists the workers that cannot open port 80 or 443; they keep trying",
+            "the change stays in effect; see 'bulkhead status', and give an application that starts slowly a health check",
         )),
     }
 }
@@ -100,7 +110,7 @@ mod tests {
                 replicas: messages.map(replica).into(),
                 ..Default::default()
             };
-            assert_eq!(are_served(&summary, waited).ok(), expected, "{messages:?}");
+            assert_eq!(are_served(&summary, waited, drop).ok(), expected, "{messages:?}");
         }
     }
 }
