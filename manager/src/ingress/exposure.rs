@@ -1,5 +1,7 @@
 //! Tracks who has known a key, and marks the certificates whose keys a distrusted worker or a former manager knows.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use bulkhead_proto::wire::{
     Change, Cluster, DistrustedNode, HostCertificate, IngressKey, IssuedCertificate, KeyHolders, Node,
     Service, Task,
@@ -78,6 +80,52 @@ pub(super) fn add_holders(
             node_ids.insert(position, task.node_id.clone());
         }
     }
+}
+
+/// What all records together know about the users' own keys, by key id. One key can serve many host names and stacks.
+pub(super) struct SuppliedKeys<'a>(BTreeMap<&'a [u8], KeyHistory<'a>>);
+
+#[derive(Default)]
+struct KeyHistory<'a> {
+    node_ids: BTreeSet<&'a Vec<u8>>,
+    exposed_at: i64,
+}
+
+impl<'a> SuppliedKeys<'a> {
+    pub(super) fn of(state: &'a State) -> Self {
+        let mut keys: BTreeMap<&[u8], KeyHistory<'_>> = BTreeMap::new();
+        for record in state.all::<HostCertificate>() {
+            if let Some(supplied) = &record.supplied {
+                let history = keys.entry(&supplied.key_id).or_default();
+                history.node_ids.extend(holders_of(record, supplied));
+                history.exposed_at = history.exposed_at.max(supplied.exposed_at);
+            }
+        }
+        Self(keys)
+    }
+
+    /// Copies the history of its key to `record`, where it outlives the other records.
+    pub(super) fn copy_to(&self, record: &mut HostCertificate) {
+        if let Some(supplied) = &mut record.supplied
+            && let Some(history) = self.0.get(supplied.key_id.as_slice())
+        {
+            supplied.exposed_at = history.exposed_at;
+            if let Some(entry) = record
+                .holders
+                .iter_mut()
+                .find(|entry| entry.key_id == supplied.key_id)
+            {
+                entry.node_ids.extend(history.node_ids.iter().copied().cloned());
+                entry.node_ids.sort();
+                entry.node_ids.dedup();
+            }
+        }
+    }
+}
+
+fn holders_of<'a>(record: &'a HostCertificate, issued: &IssuedCertificate) -> &'a [Vec<u8>] {
+    let entry = record.holders.iter().find(|entry| entry.key_id == issued.key_id);
+    entry.map_or(&[], |entry| &entry.node_ids)
 }
 
 /// Sets `exposed_at` in the certificates of `record`, and drops the holders that can no longer cause that.

@@ -52,6 +52,7 @@ pub(super) fn plan(
         cluster,
         ring,
         time,
+        supplied_keys: exposure::SuppliedKeys::of(state),
         issued: 0,
         steps: Vec::new(),
     };
@@ -78,6 +79,7 @@ struct RecordPlanner<'a> {
     cluster: &'a Cluster,
     ring: &'a KeyRing,
     time: ObservedTime,
+    supplied_keys: exposure::SuppliedKeys<'a>,
     /// The number of local certificates in `steps`.
     issued: usize,
     steps: Vec<AtomicChangeSet>,
@@ -243,6 +245,7 @@ impl RecordPlanner<'_> {
     fn maintain(&self, record: &mut HostCertificate) {
         let now_ms = self.time.now_ms;
         record.retired.retain(|retired| !self.has_expired(retired));
+        self.supplied_keys.copy_to(record);
         exposure::mark_exposed(record, self.state, self.cluster, now_ms);
         if let Some(issuance) = &mut record.issuance {
             issuance

@@ -10,7 +10,7 @@ use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::change::Change as Step;
 use bulkhead_proto::wire::{
     AcmeAuthority, CertificateFailureKind as FailureKind, Change, Cluster, IngressRoute, Issuance, Node,
-    PlacedOrder, Role, Service, Task,
+    PlacedOrder, Role, Secret, Service, Task,
 };
 use bulkhead_raft::state::{FEATURE_VERSION, create, delete, replace};
 use proptest::prelude::*;
@@ -419,6 +419,61 @@ fn failing_names_of_many_stacks_neither_exhaust_the_account_nor_starve_a_renewal
     let renewal = slow.remove(0);
     slow.push(slow[0].clone());
     assert_eq!(cluster.jobs(&slow), [renewal]);
+}
+
+/// Returns a cluster in which `shop` serves [`HOST`] with the wildcard certificate that `bank` shares as secret 8.
+fn with_borrowed_certificate() -> PlannedCluster {
+    let mut cluster = PlannedCluster::new();
+    let key = rcgen::KeyPair::generate().expect("a key");
+    let params = rcgen::CertificateParams::new(["*.example.com".to_owned()]).expect("a name");
+    let text = params.self_signed(&key).expect("a certificate").pem() + &key.serialize_pem();
+    let sealed = cluster.ring.seal(
+        &cluster.cluster(),
+        ObjectKey::new(Kind::Secret, [8; 16]),
+        text.as_bytes(),
+    );
+    cluster.commit(vec![create(Secret {
+        id: vec![8; 16],
+        name: "bank_tls".into(),
+        stack: "bank".into(),
+        shared_with: vec!["shop".into()],
+        from_stack_file: true,
+        value: Some(sealed.expect("sealed")),
+        ..Default::default()
+    })]);
+    cluster.commit(vec![borrowing_service(1, HOST)]);
+    cluster
+}
+
+fn borrowing_service(id: u8, host: &str) -> Change {
+    Step::Create(objects::service(id, &format!("shop_web{id}"), 0, |spec| {
+        spec.stack = "shop".into();
+        spec.ingress = vec![IngressRoute {
+            host: host.into(),
+            port: 80,
+            certificate: "bank_tls".into(),
+            certificate_id: vec![8; 16],
+            ..Default::default()
+        }];
+    }))
+    .into()
+}
+
+#[test]
+fn own_key_is_exposed_under_every_host_name() {
+    let mut cluster = with_borrowed_certificate();
+    cluster.commit(vec![borrowing_service(2, "before.example.com")]);
+    cluster.visit(4);
+    cluster.quarantine(4);
+    cluster.wait(2 * HOUR_MS);
+    cluster.commit(vec![borrowing_service(3, "after.example.com")]);
+    for host in [HOST, "before.example.com", "after.example.com"] {
+        assert_eq!(
+            cluster.record(host).supplied.expect("read").exposed_at,
+            START_MS,
+            "{host}"
+        );
+    }
 }
 
 proptest! {
