@@ -476,6 +476,20 @@ fn own_key_is_exposed_under_every_host_name() {
     }
 }
 
+#[test]
+fn certificate_is_valid_from_its_start_less_the_clock_skew_until_its_end() {
+    let issued = IssuedCertificate {
+        not_before: START_MS,
+        not_after: START_MS + DAY_MS,
+        ..Default::default()
+    };
+    let is_valid = |offset_ms: i64| x509::check_validity(&issued, START_MS + offset_ms).is_ok();
+    assert_eq!(
+        [-61 * SECOND_MS, -60 * SECOND_MS, DAY_MS - 1, DAY_MS].map(is_valid),
+        [false, true, true, false]
+    );
+}
+
 proptest! {
     #[test]
     fn no_sequence_of_retries_exceeds_the_limit_on_failed_validations(attempts in prop::collection::vec((any::<bool>(), 0..600_u64), 1..60)) {

@@ -15,6 +15,7 @@ use zeroize::Zeroizing;
 
 use super::SECOND_MS;
 use crate::keys::key_ring::{KeyRing, KeyRingError};
+use crate::wall_clock::is_ahead;
 
 /// Maximum length of a serial number (RFC 5280, section 4.1.2.2).
 const MAX_SERIAL_BYTES: usize = 20;
@@ -40,6 +41,19 @@ pub(crate) enum CertificateError {
     OtherKey,
     #[error("the certificate has already expired by the leader's clock")]
     Expired,
+    #[error("the certificate is not valid yet by the leader's clock")]
+    NotYetValid,
+}
+
+/// Checks that a certificate is valid at `now_ms`. Its start may be ahead by as much as two clocks may differ.
+pub(crate) fn check_validity(issued: &IssuedCertificate, now_ms: i64) -> Result<(), CertificateError> {
+    if issued.not_after <= now_ms {
+        Err(CertificateError::Expired)
+    } else if is_ahead(issued.not_before, now_ms) {
+        Err(CertificateError::NotYetValid)
+    } else {
+        Ok(())
+    }
 }
 
 /// Generates a P-256 key, as PKCS#8.

@@ -107,8 +107,14 @@ impl OrderAttempt<'_> {
         }
         let chain = order.certificate().await.map_err(explain)?.unwrap_or_default();
         let issued = self.check(&chain, &pkcs8).map_err(|error| {
+            // A certificate that is not valid yet keeps its order, so a later attempt fetches it again.
+            let is_early = matches!(error, CertificateError::NotYetValid);
             AcmeError::new(
-                Kind::Rejected,
+                if is_early {
+                    Kind::Unavailable
+                } else {
+                    Kind::Rejected
+                },
                 format!("the issued certificate is unusable: {error}"),
             )
         })?;
@@ -257,9 +263,7 @@ impl OrderAttempt<'_> {
             &self.job.host,
             PrivateKeyDer::Pkcs8(pkcs8.to_vec().into()),
         )?;
-        if issued.not_after <= self.leader.context.now_ms() {
-            return Err(CertificateError::Expired);
-        }
+        x509::check_validity(&issued, self.leader.context.now_ms())?;
         Ok(IssuedCertificate {
             issuer: directory_of(self.account).to_owned(),
             ..issued

@@ -13,7 +13,7 @@ use tonic::Status;
 use crate::api::control::change::cluster;
 use crate::api::control::check;
 use crate::api::control::object::{StateObject as _, current_spec};
-use crate::ingress::x509::check_supplied;
+use crate::ingress::x509::{check_supplied, check_validity};
 use crate::keys::key_ring::KeyRing;
 use crate::ownership::hosts::{added_routes, claimed_hosts, routed_specs};
 use crate::plan::written;
@@ -149,9 +149,7 @@ fn check_certificate(
         .map_err(|error| internal("cannot decrypt secrets", &error))?;
     for host in hosts {
         let certificate = check_supplied(&pem, host).map_err(|error| unusable(error.to_string()))?;
-        if certificate.not_after <= now_ms {
-            return Err(unusable("it has expired".to_owned()));
-        }
+        check_validity(&certificate, now_ms).map_err(|error| unusable(error.to_string()))?;
     }
     Ok(())
 }
