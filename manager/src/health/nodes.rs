@@ -115,7 +115,8 @@ fn availability(observed: &Observation, node: &Node) -> Option<Condition> {
         NodeStatus::Unspecified | NodeStatus::Unknown | NodeStatus::Suspect => (
             Code::NodeNotReady,
             "not ready",
-            is_missing_since_restore(observed, node) || observed.has_lasted(since, NODE_GRACE_MS),
+            new_epoch::is_missing_since_restore(&observed.state, node)
+                || observed.has_lasted(since, NODE_GRACE_MS),
         ),
     };
     // An administrator drains a worker before its maintenance.
@@ -146,7 +147,7 @@ fn availability(observed: &Observation, node: &Node) -> Option<Condition> {
                 .suggest(&format!("group rejoin {} {name}", group.name)),
         );
     }
-    if can_rejoin && instance.is_none() && is_missing_since_restore(observed, node) {
+    if can_rejoin && instance.is_none() && new_epoch::is_missing_since_restore(&observed.state, node) {
         let cause = "it has not connected since the cluster was restored or recovered; if it is running, run `sudo bulkhead join \
                      TOKEN` on it, with a token from this command";
         let command = format!("cluster join-token create --role worker --for-node {}", node.name);
@@ -157,14 +158,6 @@ fn availability(observed: &Observation, node: &Node) -> Option<Condition> {
             .because(cause)
             .suggest(&format!("node inspect {}", node.name)),
     )
-}
-
-/// Returns whether a node's last session was in an earlier epoch.
-fn is_missing_since_restore(observed: &Observation, node: &Node) -> bool {
-    let (Some(cluster), Some(session)) = (observed.state.cluster(), &node.session) else {
-        return false;
-    };
-    session.member_id < new_epoch::first_index(cluster.epoch) && cluster.epoch > 1
 }
 
 fn failed_boot_checks(node: &Node) -> Option<Condition> {

@@ -2,11 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bulkhead_proto::ingress::is_local_name;
 use bulkhead_proto::wire::{
     Change, Cluster, DistrustedNode, HostCertificate, IngressKey, IssuedCertificate, KeyHolders, Node,
     Service, Task,
 };
 use bulkhead_raft::state::{State, StateObject as _, create};
+
+use crate::recovery::new_epoch::is_missing_since_restore;
 
 /// Returns the change that makes the leader replace every site key that `node` has had. Commit it with the node's quarantine
 /// or removal. The keys may be too many for that transaction.
@@ -21,6 +24,18 @@ pub(crate) fn distrust(state: &State, node: &Node) -> Option<Change> {
             id: node.id.clone(),
         })
     })
+}
+
+/// Returns whether [`distrust`] would revoke certificates that the original of this restored cluster may still present.
+pub(crate) fn may_revoke_for_original(state: &State, node: &Node) -> bool {
+    let state = state.unrestricted();
+    let has_had_acme_key = |record: &HostCertificate| {
+        let mut managed = record.current.iter().chain(&record.retired);
+        !is_local_name(&record.host) && managed.any(|issued| holders_of(record, issued).contains(&node.id))
+    };
+    node.quarantined_at == 0
+        && is_missing_since_restore(state, node)
+        && state.all::<HostCertificate>().any(has_had_acme_key)
 }
 
 /// Notes that a former manager can decrypt the key ring up to `epoch`.

@@ -490,6 +490,40 @@ fn certificate_is_valid_from_its_start_less_the_clock_skew_until_its_end() {
     );
 }
 
+#[test]
+fn only_a_key_holder_that_is_missing_since_a_restore_may_belong_to_the_original_cluster() {
+    let mut cluster = with_site(HOST);
+    cluster.commit(vec![cluster.issue(HOST, 1)]);
+    cluster.visit(4);
+    let restored = testing::state([
+        create(Cluster {
+            meta: None,
+            epoch: 2,
+            ..cluster.cluster()
+        }),
+        create(HostCertificate {
+            meta: None,
+            ..cluster.record(HOST)
+        }),
+    ]);
+    let new_member = crate::recovery::new_epoch::first_index(2);
+    for (id, member_id, quarantined_at, expected) in [
+        (4, 1, 0, true),
+        (5, 1, 0, false),
+        (4, new_member, 0, false),
+        (4, 1, START_MS, false),
+    ] {
+        let mut node = Node {
+            id: vec![id; 16],
+            quarantined_at,
+            ..Default::default()
+        };
+        node.session.get_or_insert_default().member_id = member_id;
+        assert_eq!(exposure::may_revoke_for_original(&restored, &node), expected);
+        assert!(!exposure::may_revoke_for_original(&cluster.state, &node));
+    }
+}
+
 proptest! {
     #[test]
     fn no_sequence_of_retries_exceeds_the_limit_on_failed_validations(attempts in prop::collection::vec((any::<bool>(), 0..600_u64), 1..60)) {

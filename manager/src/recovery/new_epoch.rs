@@ -80,6 +80,14 @@ pub(crate) enum ClusterRecoveryError {
     Rejected(String),
 }
 
+/// Returns whether a node's last session was in an earlier epoch.
+pub(crate) fn is_missing_since_restore(state: &State, node: &Node) -> bool {
+    let (Some(cluster), Some(session)) = (state.cluster(), &node.session) else {
+        return false;
+    };
+    session.member_id < first_index(cluster.epoch) && cluster.epoch > 1
+}
+
 /// Builds the state with which a cluster continues after a restore or recovery. Once the nodes to drop have
 /// been removed, `initial_members` is called with the resulting state. It returns the objects of the
 /// manager and of any user to create.

@@ -345,6 +345,13 @@ fn remove_record(
     }
     let mut plan = plan_removal(state, node, now_ms)?;
     if request.force && !request.clean {
+        if crate::ingress::exposure::may_revoke_for_original(state, node) {
+            return Err(Code::Unsafe.to_status(
+                format!("node {} has not connected since the cluster was restored or recovered, and its removal would revoke \
+                     certificates that the original cluster may still use", label(node)),
+                format!("add --clean to keep the certificates, or run `bulkhead node quarantine {}` first to revoke them", node.name),
+            ));
+        }
         plan.changes
             .extend(crate::ingress::exposure::distrust(state, node));
     }
