@@ -18,14 +18,15 @@ pub(crate) mod x509;
 
 use bulkhead_identity::x509::pem;
 use bulkhead_proto::wire::{
-    AcmeAccount, HostCertificate, IngressSettings, IssuedCertificate, Kind, SiteIssuer,
+    AcmeAccount, HostCertificate, IngressSettings, IssuedCertificate, Kind, Secret, SiteIssuer,
 };
-use bulkhead_raft::state::{ObjectKey, State};
+use bulkhead_raft::state::{ObjectKey, State, StateObject as _};
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
 use crate::keys::key_ring::KeyRing;
 use crate::sites::{self, Site};
+use crate::workers::lost_access::has_consent;
 
 const SECOND_MS: i64 = 1_000;
 const HOUR_MS: i64 = 3_600 * SECOND_MS;
@@ -34,6 +35,24 @@ const DAY_MS: i64 = 24 * HOUR_MS;
 /// Returns the certificate that the managers have obtained for a host name of `stack`. It may have expired.
 pub(crate) fn certificate<'a>(state: &'a State, stack: &str, host: &str) -> Option<&'a IssuedCertificate> {
     record(state, stack, host)?.current.as_ref()
+}
+
+/// Returns the secret that a site presents until it has a managed certificate: the last one that its routes have named, unless
+/// that was removed, rotated or withdrawn.
+pub(crate) fn fallback_secret<'a>(state: &'a State, record: &HostCertificate) -> Option<&'a Secret> {
+    let secret = state.by_id::<Secret>(&record.secret_id)?;
+    let is_usable = record.secret_error.is_empty()
+        && secret.successor.is_empty()
+        && has_consent(state, secret.key()?, &record.stack);
+    (record.current.is_none() && is_usable).then_some(secret)
+}
+
+/// Describes the certificate in [`fallback_secret`].
+pub(crate) fn fallback_certificate<'a>(
+    state: &State,
+    record: &'a HostCertificate,
+) -> Option<&'a IssuedCertificate> {
+    fallback_secret(state, record).and(record.supplied.as_ref())
 }
 
 /// Returns the chain and the private key of [`certificate`] as PEM, or `None` if the key cannot be decrypted now.

@@ -13,7 +13,7 @@ mod heartbeats;
 mod host_ports;
 pub(crate) mod liveness;
 mod log_memory;
-mod lost_access;
+pub(crate) mod lost_access;
 pub(crate) mod manager_rollback;
 pub(crate) mod node_query;
 pub mod node_tasks;

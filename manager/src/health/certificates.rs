@@ -28,7 +28,8 @@ pub(super) fn conditions(observed: &Observation, view: &State) -> Vec<Condition>
     }
     for (site, status) in sites.iter().zip(status::describe(view, &sites, observed.now_ms)) {
         let served = status::served(view, site);
-        let since_ms = ingress::record(view, site.stack, site.host).map_or(observed.now_ms, created_at);
+        let record = ingress::record(view, site.stack, site.host);
+        let since_ms = record.map_or(observed.now_ms, created_at);
         let of_order = failed_order(&status, served.is_some());
         let of_certificate = match served {
             Some(served) => aging(observed, &status, served),
@@ -42,6 +43,7 @@ pub(super) fn conditions(observed: &Observation, view: &State) -> Vec<Condition>
         );
         exposed.extend(
             served
+                .or_else(|| ingress::fallback_certificate(view.unrestricted(), record?))
                 .and_then(|served| unreplaced(observed, &status, served))
                 .map(|found| (site.host, found)),
         );

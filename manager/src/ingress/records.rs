@@ -94,10 +94,14 @@ impl RecordPlanner<'_> {
             stack: site.stack.to_owned(),
             ..Default::default()
         });
+        if site.is_managed() {
+            track_fallback(&mut record, &site.services, self.state);
+        }
         let served = match issuer_of(site) {
             SiteIssuer::Secret => {
                 self.read_secret(&mut record, self.state.by_id(site.certificate_id))?;
                 self.retire_if_exposed(&mut record);
+                record.current.take_if(|current| self.has_expired(current));
                 &record.supplied
             }
             SiteIssuer::Local => {
@@ -137,6 +141,7 @@ impl RecordPlanner<'_> {
             *count += 1;
             let is_surplus = *count > MAX_UNROUTED_PER_STACK;
             let mut record = old.clone();
+            record.secret_id.clear(); // a later route must not fall back to it
             self.maintain(&mut record);
             self.retire_if_exposed(&mut record);
             record.current.take_if(|current| self.has_expired(current));
@@ -272,6 +277,19 @@ impl RecordPlanner<'_> {
     }
 }
 
+/// Adds the holders of a managed site's former secret, or forgets that secret if the site no longer presents it.
+fn track_fallback(record: &mut HostCertificate, services: &[&Service], state: &State) {
+    if let Some(supplied) = &record.supplied
+        && !record.secret_id.is_empty()
+        && record.current.is_none()
+    {
+        exposure::add_holders(&mut record.holders, supplied, state, services);
+    }
+    if super::fallback_secret(state, record).is_none() {
+        record.secret_id.clear();
+    }
+}
+
 /// Makes `issued` the current certificate of `record`, for the nodes of `services`, and schedules its renewal.
 pub(super) fn install(
     record: &mut HostCertificate,
@@ -284,6 +302,7 @@ pub(super) fn install(
         issued_index: state.index(),
         ..issued
     };
+    track_fallback(record, services, state);
     // A task may have been assigned since the last pass, and later passes add holders only to the new key.
     for served in record.current.iter().chain([&issued]) {
         exposure::add_holders(&mut record.holders, served, state, services);

@@ -9,8 +9,8 @@ use std::time::Duration;
 use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::change::Change as Step;
 use bulkhead_proto::wire::{
-    AcmeAuthority, CertificateFailureKind as FailureKind, Change, Cluster, IngressRoute, Issuance, Node,
-    PlacedOrder, Role, Secret, Service, Task,
+    AcmeAuthority, CertificateFailureKind as FailureKind, Change, Cluster, GetExposureRequest, IngressRoute,
+    Issuance, Node, PlacedOrder, Role, Secret, Service, Task,
 };
 use bulkhead_raft::state::{FEATURE_VERSION, create, delete, replace};
 use proptest::prelude::*;
@@ -21,10 +21,12 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use super::acme::AcmeError;
 use super::schedule::{Job, JobKind};
 use super::*;
+use crate::api::control::access::exposure::exposure as trace;
 use crate::controllers::key_ring_renewal;
-use crate::controllers::orchestrator::removal;
+use crate::controllers::orchestrator::{delete_unused_values, removal};
 use crate::testing::{self, cluster_of, commit_at, objects, ring};
 use crate::wall_clock::ObservedTime;
+use crate::workers::site_keys::SiteKeyTable;
 
 const START_MS: i64 = 20_000 * DAY_MS;
 const DIRECTORY: &str = "https://acme.test/directory";
@@ -521,6 +523,46 @@ fn only_a_key_holder_that_is_missing_since_a_restore_may_belong_to_the_original_
         node.session.get_or_insert_default().member_id = member_id;
         assert_eq!(exposure::may_revoke_for_original(&restored, &node), expected);
         assert!(!exposure::may_revoke_for_original(&cluster.state, &node));
+    }
+}
+
+#[test]
+fn former_secret_is_delivered_tracked_and_kept_until_it_is_withdrawn_removed_or_replaced() {
+    for end in ["withdrawn", "removed", "replaced"] {
+        let mut cluster = with_borrowed_certificate();
+        cluster.commit(vec![routed_service(2, "shop", &[HOST])]);
+        cluster.remove_service();
+        let task = objects::task(7, 2, |task| (task.node_id, task.spec_version) = (vec![5; 16], 1));
+        cluster.commit(vec![Step::Create(task).into()]);
+        let has_key = |state: &State| {
+            SiteKeyTable::of(state)
+                .hosts_of(NodeId::from_bytes([5; 16]))
+                .contains(HOST)
+        };
+        assert!(has_key(&cluster.state));
+        assert_eq!(cluster.record(HOST).holders[0].node_ids, [vec![5_u8; 16]]);
+        assert!(delete_unused_values(&cluster.state).steps.is_empty());
+        let request = GetExposureRequest {
+            secret: "bank_tls".into(),
+            node: String::new(),
+        };
+        assert_eq!(
+            trace(&cluster.state, &request).expect("a report").secrets[0].node_name,
+            "w5"
+        );
+
+        let secret = cluster.state.by_id::<Secret>(&[8; 16]).expect("a secret");
+        let change = match end {
+            "withdrawn" => replace(Secret {
+                shared_with: Vec::new(),
+                ..secret.clone()
+            }),
+            "removed" => delete(secret),
+            _ => cluster.issue(HOST, 1),
+        };
+        cluster.commit(vec![change]);
+        assert_eq!(has_key(&cluster.state), end == "replaced", "{end}");
+        assert!(cluster.record(HOST).secret_id.is_empty(), "{end}");
     }
 }
 

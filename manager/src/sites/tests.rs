@@ -1,4 +1,6 @@
-use bulkhead_proto::wire::{DesiredState, PublishedPort, StackRevision, TaskState};
+use bulkhead_proto::wire::{
+    DesiredState, HostCertificate, IssuedCertificate, PublishedPort, StackRevision, TaskState,
+};
 use bulkhead_proto::{NodeId, ServiceId, limits};
 use bulkhead_raft::state::create;
 use prost::Message as _;
@@ -93,7 +95,18 @@ fn routes(state: &State) -> Vec<String> {
 }
 
 fn key_holders(state: &State) -> Vec<u8> {
-    let keys = SiteKeyTable::of(state);
+    let mut certified = state.clone();
+    for site in effective(state).values() {
+        let record = HostCertificate {
+            id: crate::ingress::record_key(site.stack, site.host).id().to_vec(),
+            host: site.host.into(),
+            stack: site.stack.into(),
+            current: Some(IssuedCertificate::default()),
+            ..Default::default()
+        };
+        commit(&mut certified, vec![create(record)]);
+    }
+    let keys = SiteKeyTable::of(&certified);
     Vec::from_iter((1..=6).filter(|id| !keys.hosts_of(NodeId::from_bytes([*id; 16])).is_empty()))
 }
 

@@ -10,7 +10,7 @@ use bulkhead_raft::state::{ObjectKey, State};
 use crate::queries;
 
 /// Returns whether the object exists, and is not private to another stack than `stack`.
-pub(super) fn has_consent(state: &State, key: ObjectKey, stack: &str) -> bool {
+pub(crate) fn has_consent(state: &State, key: ObjectKey, stack: &str) -> bool {
     let object = state
         .unrestricted()
         .get(key)

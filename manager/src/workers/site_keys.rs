@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::{Kind, Service, SiteCertificate, SiteHosts};
-use bulkhead_raft::state::{ObjectKey, State};
+use bulkhead_raft::state::{ObjectKey, State, StateObject as _};
 
 use super::lost_access::has_consent;
 use super::secrets;
@@ -18,11 +18,7 @@ use crate::sites::{self, Site};
 /// The version of a site's certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum KeySource {
-    /// The managers have no certificate yet. A node keeps the one that it has.
-    Pending,
-    Managed {
-        key_id: Vec<u8>,
-    },
+    Managed { key_id: Vec<u8> },
     Secret(ObjectKey),
 }
 
@@ -34,13 +30,16 @@ struct SiteKey {
 }
 
 impl SiteKey {
-    /// Returns `None` if the site's stack may no longer use its secret.
+    /// Returns `None` if the site has no certificate, or its stack may no longer use its secret.
     fn of(state: &State, site: &Site<'_>) -> Option<Self> {
         let source = if site.is_managed() {
-            let issued = ingress::certificate(state, site.stack, site.host);
-            issued.map_or(KeySource::Pending, |issued| KeySource::Managed {
-                key_id: issued.key_id.clone(),
-            })
+            let record = ingress::record(state, site.stack, site.host)?;
+            match &record.current {
+                Some(issued) => KeySource::Managed {
+                    key_id: issued.key_id.clone(),
+                },
+                None => KeySource::Secret(ingress::fallback_secret(state, record)?.key()?),
+            }
         } else {
             let secret = ObjectKey::parse(Kind::Secret, site.certificate_id);
             KeySource::Secret(secret.filter(|secret| has_consent(state, *secret, site.stack))?)
@@ -54,7 +53,6 @@ impl SiteKey {
 
     fn decrypt(&self, state: &State, ring: &KeyRing) -> Option<SiteCertificate> {
         let pem = match self.source {
-            KeySource::Pending => return None,
             KeySource::Managed { .. } => std::mem::take(&mut *ingress::certificate_pem(
                 state,
                 ring,
@@ -170,7 +168,7 @@ impl SentSiteKeys {
             });
             for key in &service.keys {
                 let sent = self.0.entry(key.host.clone()).or_default();
-                if key.source == KeySource::Pending || sent.as_ref() == Some(key) {
+                if sent.as_ref() == Some(key) {
                     continue;
                 }
                 if *is_holder && let Some(certificate) = key.decrypt(state, ring) {

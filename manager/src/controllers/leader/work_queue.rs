@@ -10,8 +10,8 @@ use std::ops::Bound;
 use bulkhead_proto::grant::HostAccess;
 use bulkhead_proto::limits::MAX_SPEC_VERSIONS;
 use bulkhead_proto::wire::{
-    AddressLease, Cluster, Config, DesiredState, Grant, Kind, Node, Secret, Service, ServiceSpec, Task,
-    TaskState, UpdateState, Volume,
+    AddressLease, Cluster, Config, DesiredState, Grant, HostCertificate, Kind, Node, Secret, Service,
+    ServiceSpec, Task, TaskState, UpdateState, Volume,
 };
 use bulkhead_raft::state::{ChangedObject, ObjectKey, State, StateObject as _, current_spec};
 
@@ -375,6 +375,8 @@ impl UnprocessedStateChanges {
             self.values_released = true; // it may have been the predecessor of an unused value
         } else if let Some((_, None)) = difference.of::<Config>() {
             self.values_released = true;
+        } else if let Some((Some(old), new)) = difference.of::<HostCertificate>() {
+            self.values_released |= new.is_none_or(|new| new.secret_id != old.secret_id);
         } else if difference.of::<Volume>().is_some() {
             self.capacity_changed = true;
         } else if difference.of::<Grant>().is_some() {

@@ -1,13 +1,17 @@
 //! Garbage collection by the leader: expired join tokens and grants, and the objects of stacks that no service uses.
 
+use std::collections::BTreeSet;
+
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::limits;
-use bulkhead_proto::wire::{Config, Grant, JoinToken, LoginToken, Network, Secret, Service, User};
+use bulkhead_proto::wire::{
+    Config, Grant, HostCertificate, JoinToken, LoginToken, Network, Secret, Service, User,
+};
 use bulkhead_raft::state::{State, StateObject};
 
 use crate::plan::{AtomicChangeSet, ControllerPlan};
-use crate::queries;
 use crate::wall_clock::{Lifetime, ObservedTime};
+use crate::{ingress, queries};
 
 /// Plans the revocation of expired grants, and the deletion of join tokens whose retention period has passed. Nodes that
 /// joined with a deleted token are not affected. The plan requests another pass when the next grant expires.
@@ -68,7 +72,7 @@ pub(crate) fn delete_unused_networks(state: &State) -> ControllerPlan {
     unused.map(AtomicChangeSet::deleting).collect()
 }
 
-/// Deletes the secrets and configs from stack files that no service uses anymore. The next deployment would store them
+/// Deletes the secrets and configs from stack files that no service or site uses anymore. The next deployment would store them
 /// again.
 pub(crate) fn delete_unused_values(state: &State) -> ControllerPlan {
     /// Plans the deletion of a secret or config, unless a service or an older version of that secret or
@@ -78,7 +82,13 @@ pub(crate) fn delete_unused_values(state: &State) -> ControllerPlan {
             state.users_of::<Service>(value).next().is_some() || state.users_of::<T>(value).next().is_some();
         (value.name().is_some() && !is_used).then(|| AtomicChangeSet::deleting(value))
     }
-    let secrets = state.all::<Secret>().filter(|secret| secret.from_stack_file);
+    let fallbacks = state
+        .all::<HostCertificate>()
+        .filter_map(|record| ingress::fallback_secret(state, record));
+    let presented = BTreeSet::from_iter(fallbacks.map(|secret| &secret.id));
+    let secrets = state
+        .all::<Secret>()
+        .filter(|secret| secret.from_stack_file && !presented.contains(&secret.id));
     let configs = state.all::<Config>().filter(|config| config.from_stack_file);
     let secrets = secrets.filter_map(|secret| delete_if_unused(state, secret));
     let configs = configs.filter_map(|config| delete_if_unused(state, config));

@@ -13,7 +13,7 @@ use tonic::Status;
 use crate::api::control::check;
 use crate::api::control::object::{StateObject, current_spec, find_if_named, node_name};
 use crate::workers::assignments::may_still_run;
-use crate::{queries, sites};
+use crate::{ingress, queries, sites};
 
 /// Reports which nodes received a secret, or which secrets a node received. The report is based on each
 /// service's task history, so it omits tasks that were deleted from that history.
@@ -97,17 +97,22 @@ fn site_keys(state: &State, node: Option<&Node>) -> Vec<ExposedSecret> {
         for route in versions.values().flat_map(|routes| routes.values().copied()) {
             // The report of a secret needs only one of the host names that share it.
             let host = node.map(|_| &route.host);
-            let secret = state.by_id::<Secret>(&route.certificate_id);
+            let fallback = current_spec(service)
+                .filter(|_| route.certificate_id.is_empty())
+                .and_then(|spec| ingress::record(state, &spec.stack, &route.host))
+                .and_then(|record| ingress::fallback_secret(state, record));
+            let secret_id = fallback.map_or(&route.certificate_id, |secret| &secret.id);
+            let secret = state.by_id::<Secret>(secret_id);
             let created = secret.and_then(Secret::meta).map_or(0, |meta| meta.created_index);
             for &task in tasks
                 .iter()
                 .filter(|task| task.is_live() || task.version() >= created)
             {
                 found
-                    .entry((&task.id, host, &route.certificate_id))
+                    .entry((&task.id, host, secret_id))
                     .or_insert_with(|| ExposedSecret {
                         site: route.host.clone(),
-                        ..exposed(state, task, &route.certificate_id, task.is_live())
+                        ..exposed(state, task, secret_id, task.is_live())
                     });
             }
         }
