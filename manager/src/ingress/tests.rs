@@ -6,12 +6,13 @@ mod orders;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bulkhead_proto::NodeId;
+use bulkhead_proto::permission::UserAccess;
 use bulkhead_proto::wire::change::Change as Step;
 use bulkhead_proto::wire::{
     AcmeAuthority, CertificateFailureKind as FailureKind, Change, Cluster, GetExposureRequest, IngressRoute,
     Issuance, Node, PlacedOrder, Role, Secret, Service, Task,
 };
+use bulkhead_proto::{Code, NodeId};
 use bulkhead_raft::state::{FEATURE_VERSION, create, delete, replace};
 use proptest::prelude::*;
 use rustls::client::WebPkiServerVerifier;
@@ -22,6 +23,7 @@ use super::acme::AcmeError;
 use super::schedule::{Job, JobKind};
 use super::*;
 use crate::api::control::access::exposure::exposure as trace;
+use crate::api::control::workloads::routes::check_changes;
 use crate::controllers::key_ring_renewal;
 use crate::controllers::orchestrator::{delete_unused_values, removal};
 use crate::testing::{self, cluster_of, commit_at, objects, ring};
@@ -423,26 +425,30 @@ fn failing_names_of_many_stacks_neither_exhaust_the_account_nor_starve_a_renewal
     assert_eq!(cluster.jobs(&slow), [renewal]);
 }
 
-/// Returns a cluster in which `shop` serves [`HOST`] with the wildcard certificate that `bank` shares as secret 8.
-fn with_borrowed_certificate() -> PlannedCluster {
-    let mut cluster = PlannedCluster::new();
+/// Returns a secret with a certificate for `host`, which `bank` shares with `shop`.
+fn shared_certificate(cluster: &PlannedCluster, id: u8, host: &str) -> Secret {
     let key = rcgen::KeyPair::generate().expect("a key");
-    let params = rcgen::CertificateParams::new(["*.example.com".to_owned()]).expect("a name");
+    let params = rcgen::CertificateParams::new([host.to_owned()]).expect("a name");
     let text = params.self_signed(&key).expect("a certificate").pem() + &key.serialize_pem();
     let sealed = cluster.ring.seal(
         &cluster.cluster(),
-        ObjectKey::new(Kind::Secret, [8; 16]),
+        ObjectKey::new(Kind::Secret, [id; 16]),
         text.as_bytes(),
     );
-    cluster.commit(vec![create(Secret {
-        id: vec![8; 16],
+    Secret {
+        id: vec![id; 16],
         name: "bank_tls".into(),
         stack: "bank".into(),
         shared_with: vec!["shop".into()],
         from_stack_file: true,
         value: Some(sealed.expect("sealed")),
         ..Default::default()
-    })]);
+    }
+}
+
+fn with_borrowed_certificate() -> PlannedCluster {
+    let mut cluster = PlannedCluster::new();
+    cluster.commit(vec![create(shared_certificate(&cluster, 8, "*.example.com"))]);
     cluster.commit(vec![borrowing_service(1, HOST)]);
     cluster
 }
@@ -564,6 +570,30 @@ fn former_secret_is_delivered_tracked_and_kept_until_it_is_withdrawn_removed_or_
         assert_eq!(has_key(&cluster.state), end == "replaced", "{end}");
         assert!(cluster.record(HOST).secret_id.is_empty(), "{end}");
     }
+}
+
+#[test]
+fn rotation_that_a_borrower_blocks_suggests_withdrawing_the_share() {
+    let cluster = with_borrowed_certificate();
+    let mut old = cluster.state.by_id::<Secret>(&[8; 16]).expect("a secret").clone();
+    old.successor = vec![9; 16];
+    let changes = [
+        replace(old),
+        create(shared_certificate(&cluster, 9, "bank.example.com")),
+    ];
+    let checked = check_changes(
+        &cluster.state,
+        &UserAccess::default(),
+        &changes,
+        &cluster.ring,
+        START_MS,
+    );
+    objects::assert_error(
+        &checked.expect_err("it lacks the borrower's name"),
+        Code::BadField,
+        HOST,
+        "stack share secret bank_tls --withdraw shop --force",
+    );
 }
 
 proptest! {

@@ -13,7 +13,7 @@ use tonic::Status;
 use crate::api::control::change::cluster;
 use crate::api::control::check;
 use crate::api::control::object::{StateObject as _, current_spec};
-use crate::ingress::x509::{check_supplied, check_validity};
+use crate::ingress::x509::{CertificateError, check_supplied, check_validity};
 use crate::keys::key_ring::KeyRing;
 use crate::ownership::hosts::{added_routes, claimed_hosts, routed_specs};
 use crate::plan::written;
@@ -24,6 +24,9 @@ use crate::status_error::{about, failed_precondition, internal};
 pub(crate) const MAX_CLUSTER_ROUTES: usize = 4_096;
 /// Maximum number of routes that a user who may deploy only to named stacks can give one of them.
 const MAX_CONFINED_ROUTES: usize = 256;
+
+/// The host names that a secret must cover. In a rotation, each has the stack that has borrowed the secret for it, if any.
+type CertifiedHosts<'a> = BTreeMap<&'a str, Option<&'a str>>;
 
 /// Checks that the cluster can serve the routes that `spec` adds to `current`.
 pub(super) fn check_enabled(
@@ -72,7 +75,7 @@ pub(crate) fn check_changes(
             .chain(changed.values().copied())
             .filter_map(remaining_spec)
     };
-    let mut hosts_by_secret: BTreeMap<&[u8], BTreeSet<&str>> = BTreeMap::new();
+    let mut hosts_by_secret: BTreeMap<&[u8], CertifiedHosts<'_>> = BTreeMap::new();
     for (id, service) in &changed {
         let uses_site_ports =
             |spec: &&ServiceSpec| !spec.ingress.is_empty() || spec.published_site_port().is_some();
@@ -90,18 +93,24 @@ pub(crate) fn check_changes(
         }
         let known: BTreeSet<_> = old.into_iter().flat_map(certified_hosts).collect();
         for (secret, host) in certified_hosts(spec).filter(|entry| !known.contains(entry)) {
-            hosts_by_secret.entry(secret).or_default().insert(host);
+            hosts_by_secret.entry(secret).or_default().insert(host, None);
         }
     }
     // The leader moves the routes of a replaced secret to its successor.
     for old in written::<Secret>(changes).filter(|secret| !secret.successor.is_empty()) {
         let object = old.shown().into_any();
         let users = all().filter(|spec| !object.is_withheld_from(&spec.stack));
-        for (_, host) in users
-            .flat_map(certified_hosts)
-            .filter(|(secret, _)| *secret == old.id)
-        {
-            hosts_by_secret.entry(&old.successor).or_default().insert(host);
+        for spec in users {
+            let borrower = old
+                .shared_with
+                .contains(&spec.stack)
+                .then_some(spec.stack.as_str());
+            for (_, host) in certified_hosts(spec).filter(|(secret, _)| *secret == old.id) {
+                hosts_by_secret
+                    .entry(&old.successor)
+                    .or_default()
+                    .insert(host, borrower);
+            }
         }
     }
     for (id, hosts) in hosts_by_secret {
@@ -131,7 +140,7 @@ fn check_certificate(
     state: &State,
     ring: &KeyRing,
     secret: &Secret,
-    hosts: &BTreeSet<&str>,
+    hosts: &CertifiedHosts<'_>,
     now_ms: i64,
 ) -> Result<(), Status> {
     let unusable = |reason: String| {
@@ -147,8 +156,14 @@ fn check_certificate(
     let pem = ring
         .open(cluster(state)?, key, sealed)
         .map_err(|error| internal("cannot decrypt secrets", &error))?;
-    for host in hosts {
-        let certificate = check_supplied(&pem, host).map_err(|error| unusable(error.to_string()))?;
+    for (host, borrower) in hosts {
+        let certificate = check_supplied(&pem, host).map_err(|error| match (&error, borrower) {
+(CertificateError::OtherName(_), Some(stack)) => Code::BadField.to_status(
+format!("secret {} is shared with stack {stack}, but {error}", secret.name),
+format!("include that name, or first run `bulkhead stack share secret {} --withdraw {stack} --force`", secret.name),
+),
+_ => unusable(error.to_string()),
+})?;
         check_validity(&certificate, now_ms).map_err(|error| unusable(error.to_string()))?;
     }
     Ok(())
