@@ -155,8 +155,8 @@ pub(crate) enum NodeCommand {
         /// Remove a node even if it is ready
         #[arg(long)]
         force: bool,
-        /// Do not rotate the key ring and the root CA; only for a manager whose disk no third party could
-        /// read
+        /// Do not rotate the key ring, the root CA and the keys of sites; only for a node whose disk and memory no
+        /// third party could read
         #[arg(long)]
         clean: bool,
         /// Remove only the worker of a machine that is also a manager
