@@ -269,18 +269,21 @@ async fn three_managers_join_with_tokens_and_one_leaves() {
         manager.wait_for_status(|status| status.ready).await;
     }
     let mut control = ControlClient::new(unix_socket::connect(&managers[2].socket));
-    let status = control
-        .get_cluster_status(GetClusterStatusRequest {})
+    // The tolerance counts only the members that have just responded.
+    let tolerant = async {
+        loop {
+            let status = control.get_cluster_status(GetClusterStatusRequest {}).await;
+            let status = status.expect("the status is always available").into_inner();
+            assert_eq!(status.members.iter().filter(|member| member.voter).count(), 3);
+            if status.failure_tolerance == 1 {
+                return;
+            }
+            sleep(Duration::from_millis(20)).await;
+        }
+    };
+    timeout(TEST_TIMEOUT, tolerant)
         .await
-        .expect("the status is always available");
-    let status = status.into_inner();
-    assert_eq!(
-        (
-            status.members.iter().filter(|member| member.voter).count(),
-            status.failure_tolerance
-        ),
-        (3, 1)
-    );
+        .expect("the cluster tolerates one failure");
 
     // A third join with a token for two uses is denied and leaves nothing behind.
     let directory = tempfile::tempdir().expect("a temporary directory");
