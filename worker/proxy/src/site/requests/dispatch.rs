@@ -6,9 +6,10 @@
 use super::SiteConnection;
 use super::body::{RequestBody, ResponseBody};
 use super::head::{self, CheckedHead, ConnectionUse, Rejection};
-use super::pool::{BackendLease, BackendLink};
+use super::pool::BackendLease;
 use crate::balancer::{Backend, BackendLoadGuard};
 use crate::http_proxy::HttpVersion;
+use crate::http_proxy::upstream::is_unprocessed;
 use crate::outbound::route::ConnectAttempts;
 use crate::site::table::{Route, Site};
 use bulkhead_platform::sync::lock;
@@ -148,8 +149,7 @@ impl RequestDispatch<'_> {
                 }
                 link.retire();
                 lock(balancer).record_failure(backend);
-                self.recover_from_send(backend, &link, &error, is_reused)
-                    .map(|()| None)
+                self.recover_from_send(backend, &error, is_reused).map(|()| None)
             }
         }
     }
@@ -192,13 +192,12 @@ impl RequestDispatch<'_> {
     fn recover_from_send(
         &mut self,
         backend: Backend,
-        link: &BackendLink,
         error: &hyper::Error,
         is_reused: bool,
     ) -> Result<(), Rejection> {
         tracing::debug!(task.id = %backend.task, ?error, "a backend of a route did not respond");
         self.attempts.tried.push(backend);
-        let is_refused = link.has_refused(error);
+        let is_refused = is_unprocessed(error);
         let is_safe = if is_refused {
             self.refusals += 1;
             self.refusals < MAX_REFUSALS

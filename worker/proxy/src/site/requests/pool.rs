@@ -7,7 +7,7 @@ use super::body::RequestBody;
 use crate::balancer::{Backend, BackendLoadGuard, LoadBalancer};
 use crate::budget::{self, AddedCost};
 use crate::http_proxy::meter::ConnectionMemoryMeter;
-use crate::http_proxy::upstream::{UpstreamConnection, UpstreamOptions, is_unprocessed};
+use crate::http_proxy::upstream::{UpstreamConnection, UpstreamOptions};
 use crate::http_proxy::{HeaderCase, HttpVersion, MAX_STREAMS};
 use crate::inbound::application::ApplicationConnection;
 use crate::inbound::connect::ExternalClient;
@@ -20,7 +20,6 @@ use bulkhead_proto::policy::PortAccess;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use std::convert::Infallible;
-use std::error::Error as _;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -37,6 +36,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 const REMOTE_REUSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of idle HTTP/1 connections. Each stream of an HTTP/2 client can need one.
 const MAX_IDLE_CONNECTIONS: usize = MAX_STREAMS as usize;
+/// Maximum number of requests on one HTTP/2 connection. Servers should allow as many (RFC 9113, section 6.5.2). If a request
+/// waited for a stream at a GOAWAY, hyper could not tell whether it was sent, so it could not be repeated.
+pub(super) const MAX_REQUESTS_PER_CONNECTION: usize = 100;
 /// Time in which a connection that is no longer needed can close without a reset.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The buffer in each direction between a route and the policy of a local task.
@@ -58,14 +60,6 @@ impl BackendLink {
     /// Prevents further requests on this connection.
     pub(super) fn retire(&self) {
         self.is_retired.store(true, Ordering::Relaxed);
-    }
-
-    /// Returns whether `error` proves that the backend has not processed its request.
-    pub(super) fn has_refused(&self, error: &hyper::Error) -> bool {
-        // At GOAWAY, hyper drops the request that waits for a free stream, and reports that its dispatch task is gone.
-        let was_dropped =
-            matches!(self.http, UpstreamConnection::Http2(_)) && error.is_user() && error.source().is_none();
-        is_unprocessed(error) || (was_dropped && !self.aborted.is_cancelled())
     }
 
     fn is_usable(&self) -> bool {
@@ -107,6 +101,17 @@ impl<L> PoolEntry<L> {
             link,
             expires: Instant::now() + IDLE_TIMEOUT,
         }
+    }
+}
+
+impl PoolEntry<Shared<OpeningLink>> {
+    /// Returns whether this HTTP/2 connection leads to `backend`, and has room for another request.
+    fn has_room_for(&self, backend: Backend) -> bool {
+        // The entry itself holds one reference to the future, and one to its result.
+        let waiting = self.link.strong_count().map_or(0, |count| count - 1);
+        let link = self.link.peek().and_then(|opened| opened.as_ref().ok());
+        let running = link.map_or(0, |link| Arc::strong_count(link) - 1);
+        self.backend == backend && waiting + running < MAX_REQUESTS_PER_CONNECTION
     }
 }
 
@@ -155,7 +160,7 @@ impl BackendPool {
             }
             HttpVersion::Http2 => {
                 let mut multiplexed = lock(&self.multiplexed);
-                let entry = multiplexed.iter_mut().find(|entry| entry.backend == backend)?;
+                let entry = multiplexed.iter_mut().find(|entry| entry.has_room_for(backend))?;
                 entry.expires = now + IDLE_TIMEOUT;
                 entry.link.peek()?.clone().ok()?
             }
@@ -197,7 +202,7 @@ impl BackendPool {
                 .peek()
                 .is_none_or(|opened| opened.as_ref().is_ok_and(|link| link.is_usable()))
         });
-        if let Some(entry) = multiplexed.iter().find(|entry| entry.backend == backend) {
+        if let Some(entry) = multiplexed.iter().find(|entry| entry.has_room_for(backend)) {
             return entry.link.clone().boxed();
         }
         let opening = spawn().shared();

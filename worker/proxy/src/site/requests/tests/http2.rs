@@ -73,34 +73,17 @@ async fn refused_grpc_stream_moves_to_another_replica_and_ends_with_its_trailers
 }
 
 #[tokio::test(start_paused = true)]
-async fn post_that_waits_for_a_free_stream_survives_the_backends_goaway() {
+async fn request_gets_another_connection_instead_of_waiting_for_a_free_stream() {
     let fixture = Fixture::new(1, BackendProtocol::H2c).await;
     let (mut client, _) = connect(&fixture).await;
-    let (first, _upload) = client.send_request(request("POST"), false).expect("a stream");
-    let stream = fixture.accept(0).await.0;
-    let handshake = h2::server::Builder::new()
-        .max_concurrent_streams(1)
-        .handshake::<_, Bytes>(stream);
-    let mut backend = handshake.await.expect("a connection");
-    let (_call, mut respond) = backend.accept().await.expect("a stream").expect("a request");
-    let _download = respond.send_response(Response::new(()), false);
-    let _first = tokio::select! {
-        response = first => response.expect("a response"),
-        _ = backend.accept() => panic!("there is only one request"),
-    };
-    let (second, _) = client.send_request(request("POST"), true).expect("a stream");
-    // The proxy answers this one itself, after it has queued the second one.
-    let misdirected = Request::get("https://other.test/").body(()).expect("a request");
-    let (third, _) = client.send_request(misdirected, true).expect("a stream");
-    assert_eq!(third.await.expect("a response").status(), 421);
-    backend.graceful_shutdown();
-    tokio::spawn(async move { backend.accept().await.map(drop) });
-
-    let (_, mut respond) = accept(&fixture, 0).await;
-    respond
-        .send_response(Response::new(()), true)
-        .expect("an open stream");
-    assert_eq!(second.await.expect("a response").status(), 200);
+    let mut calls = Vec::new();
+    for _ in 0..=crate::site::requests::pool::MAX_REQUESTS_PER_CONNECTION {
+        client = client.ready().await.expect("an open connection");
+        calls.push(client.send_request(request("POST"), false).expect("a stream"));
+    }
+    let _first = fixture.accept(0).await;
+    let _second = fixture.accept(0).await;
+    drop(calls);
 }
 
 #[tokio::test(start_paused = true)]
