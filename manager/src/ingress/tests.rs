@@ -427,7 +427,7 @@ fn failing_names_of_many_stacks_neither_exhaust_the_account_nor_starve_a_renewal
 
 /// Returns a secret with a certificate for `host`, which `bank` shares with `shop`.
 fn shared_certificate(cluster: &PlannedCluster, id: u8, host: &str) -> Secret {
-    let key = rcgen::KeyPair::generate().expect("a key");
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
     let params = rcgen::CertificateParams::new([host.to_owned()]).expect("a name");
     let text = params.self_signed(&key).expect("a certificate").pem() + &key.serialize_pem();
     let sealed = cluster.ring.seal(

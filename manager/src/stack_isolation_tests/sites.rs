@@ -33,7 +33,7 @@ pub(super) const ATTACKER_ROUTES: [&str; 7] = [
 ];
 
 fn certificate(host: &str) -> String {
-    let key = rcgen::KeyPair::generate().expect("a key");
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
     let params = rcgen::CertificateParams::new([host.to_owned()]).expect("a name");
     params.self_signed(&key).expect("a certificate").pem() + &key.serialize_pem()
 }
