@@ -3,6 +3,7 @@
 use crate::{call, idle, inspect};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 /// The size limit of a request. It is small because only the request line is used.
@@ -24,8 +25,10 @@ pub fn serve(address: IpAddr, port: u16, descriptors: &[i32]) {
     println!("listening on port {port}");
     for connection in listener.incoming().flatten() {
         let descriptors = descriptors.to_vec();
+        OPEN_CONNECTIONS.fetch_add(1, Ordering::SeqCst);
         std::thread::spawn(move || {
             let _ = handle_connection(connection, &descriptors); // the client may have disconnected
+            OPEN_CONNECTIONS.fetch_sub(1, Ordering::SeqCst);
         });
     }
 }
@@ -41,11 +44,18 @@ fn echo(socket: &UdpSocket) {
 
 /// Installs a handler for SIGTERM, without which PID 1 of a namespace does not get that signal.
 pub fn exit_on_sigterm() {
-    // SAFETY: `end` only calls _exit, which is async-signal-safe.
+    // SAFETY: `end` only reads an atomic and calls poll and _exit, which are async-signal-safe.
     unsafe { libc::signal(libc::SIGTERM, end as *const () as libc::sighandler_t) };
 }
 
+static OPEN_CONNECTIONS: AtomicUsize = AtomicUsize::new(0);
+
+/// Exits once the accepted requests are answered, or after half a second.
 extern "C" fn end(_: libc::c_int) {
+    for _ in (0..50).take_while(|_| OPEN_CONNECTIONS.load(Ordering::SeqCst) > 0) {
+        // SAFETY: without descriptors, `poll` only waits.
+        unsafe { libc::poll(std::ptr::null_mut(), 0, 10) };
+    }
     // SAFETY: `_exit` has no conditions.
     unsafe { libc::_exit(0) }
 }
