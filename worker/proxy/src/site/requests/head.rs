@@ -231,7 +231,12 @@ impl CheckedHead {
         let mut copy = Request::new(body);
         match version {
             HttpVersion::Http1 => {
-                *copy.uri_mut() = target.into();
+                // An empty path also reads as `/`, but would be written as nothing (RFC 9112, section 3.2.1).
+                *copy.uri_mut() = if target == "/" {
+                    Uri::default()
+                } else {
+                    target.into()
+                };
                 headers.insert(HOST, self.host.clone());
                 match self.connection_use {
                     ConnectionUse::KeepAlive => {}

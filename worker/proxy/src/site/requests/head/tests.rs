@@ -101,3 +101,18 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn empty_path_reaches_the_backend_as_a_slash() {
+    let origin = RequestOrigin::new("shop.test".into(), [192, 0, 2, 1].into());
+    for (url, target) in [
+        ("https://shop.test", "/"),
+        ("https://shop.test#a", "/"),
+        ("https://shop.test?a", "/?a"),
+    ] {
+        let mut request = Request::post(url).body(String::new()).expect("a request");
+        let head = check(&mut request, &origin, ClientTrust::Untrusted).expect("a valid head");
+        let sent = head.backend_request(&request, String::new(), HttpVersion::Http1);
+        assert_eq!(sent.expect("a valid target").uri().to_string(), target);
+    }
+}
