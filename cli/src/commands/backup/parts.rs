@@ -20,7 +20,7 @@ use bulkhead_proto::wire::{BackupHeader, Volume};
 use prost::Message as _;
 use zeroize::Zeroizing;
 
-use super::{backup_error, corrupt_backup};
+use super::file::{backup_error, corrupt_backup};
 use crate::error::CliError;
 
 /// Encrypts a volume's metadata and tar archive, and writes them as the part of the backup file that `header`

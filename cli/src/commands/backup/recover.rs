@@ -78,7 +78,7 @@ pub(crate) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
         let given = key.fingerprint();
         let reason = format!("the backup is encrypted to recovery key {needed}, but this key is {given}");
         let subject = options.file.display().to_string();
-        let help = super::OTHER_KEY_HINT;
+        let help = super::file::OTHER_KEY_HINT;
         return Err(CliError::new(Code::WrongRecoveryKey, subject, reason, help));
     }
     let help = "restore on a manager with an empty --data directory; for a manager that still has its data, try \
@@ -136,7 +136,9 @@ pub(crate) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
     ));
     print_context_notice(app);
     let roots = restored.user.unwrap_or_default().roots;
-    let root = roots.first().map_or_else(String::new, |der| super::root(der));
+    let root = roots
+        .first()
+        .map_or_else(String::new, |der| super::file::root(der));
     app.info(&format!("its root CA is {root}"));
     print_consequences(app, &summary);
     app.print_stderr(
