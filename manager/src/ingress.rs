@@ -8,7 +8,7 @@ pub(crate) mod acme;
 pub(crate) mod controller;
 pub(crate) mod exposure;
 mod local_ca;
-mod records;
+pub(crate) mod records;
 pub(crate) mod retry;
 mod schedule;
 pub(crate) mod status;

@@ -5,11 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use bulkhead_proto::ingress::is_local_name;
 use bulkhead_proto::wire::{
     Change, Cluster, DistrustedNode, HostCertificate, IngressKey, IssuedCertificate, KeyHolders, Node,
-    Service, Task,
+    Service,
 };
 use bulkhead_raft::state::{State, StateObject as _, create};
 
 use crate::recovery::new_epoch::is_missing_since_restore;
+use crate::sites;
 
 /// Returns the change that makes the leader replace every site key that `node` has had. Commit it with the node's quarantine
 /// or removal. The keys may be too many for that transaction.
@@ -65,8 +66,7 @@ pub(super) fn is_known_to_former_manager(cluster: &Cluster, key: Option<&Ingress
         .is_some_and(|(key, ingress)| key.created_epoch <= ingress.exposed_epoch)
 }
 
-/// Adds the workers that may have received the key of `served` for their tasks of `services`. A task that has ended since the
-/// certificate was issued counts too, because it may have come and gone between two passes.
+/// Adds the workers that need the key of `served` for their tasks of `services`. They get it only once that is committed.
 pub(super) fn add_holders(
     holders: &mut Vec<KeyHolders>,
     served: &IssuedCertificate,
@@ -86,12 +86,9 @@ pub(super) fn add_holders(
     let node_ids = &mut holders[position].node_ids;
     for task in services
         .iter()
-        .flat_map(|service| state.users_of::<Task>(*service))
+        .flat_map(|service| sites::routed_tasks(state, service))
     {
-        if (task.is_live() || task.version() > served.issued_index)
-            && let Err(position) = node_ids.binary_search(&task.node_id)
-            && is_remembered(state, &task.node_id)
-        {
+        if let Err(position) = node_ids.binary_search(&task.node_id) {
             node_ids.insert(position, task.node_id.clone());
         }
     }
@@ -138,7 +135,8 @@ impl<'a> SuppliedKeys<'a> {
     }
 }
 
-fn holders_of<'a>(record: &'a HostCertificate, issued: &IssuedCertificate) -> &'a [Vec<u8>] {
+/// Returns the sorted IDs of the workers that may receive the key of `issued`, or may ever have received it.
+pub(crate) fn holders_of<'a>(record: &'a HostCertificate, issued: &IssuedCertificate) -> &'a [Vec<u8>] {
     let entry = record.holders.iter().find(|entry| entry.key_id == issued.key_id);
     entry.map_or(&[], |entry| &entry.node_ids)
 }

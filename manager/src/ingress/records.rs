@@ -28,7 +28,7 @@ const MAX_RETIRED: usize = 8;
 const MAX_UNREVOKED: usize = 24;
 
 /// Returns independent steps that bring the records in line with `sites`.
-pub(super) fn plan(
+pub(crate) fn plan(
     state: &State,
     sites: &[Site<'_>],
     ring: &KeyRing,
@@ -302,11 +302,7 @@ pub(super) fn install(
         issued_index: state.index(),
         ..issued
     };
-    track_fallback(record, services, state);
-    // A task may have been assigned since the last pass, and later passes add holders only to the new key.
-    for served in record.current.iter().chain([&issued]) {
-        exposure::add_holders(&mut record.holders, served, state, services);
-    }
+    exposure::add_holders(&mut record.holders, &issued, state, services);
     retire_current(record, now_ms);
     let issuance = record.issuance.get_or_insert_default();
     (issuance.order, issuance.failure) = (None, None);

@@ -28,7 +28,7 @@ use crate::controllers::key_ring_renewal;
 use crate::controllers::orchestrator::{delete_unused_values, removal};
 use crate::testing::{self, cluster_of, commit_at, objects, ring};
 use crate::wall_clock::ObservedTime;
-use crate::workers::site_keys::SiteKeyTable;
+use crate::workers::site_keys::{SentSiteKeys, SiteKeyTable};
 
 const START_MS: i64 = 20_000 * DAY_MS;
 const DIRECTORY: &str = "https://acme.test/directory";
@@ -139,7 +139,9 @@ impl PlannedCluster {
 
     /// Runs a task on a worker, and then deletes every trace of it.
     fn visit(&mut self, node: u8) {
-        let task = objects::task(7, 1, |task| task.node_id = vec![node; 16]);
+        let task = objects::task(7, 1, |task| {
+            (task.node_id, task.spec_version) = (vec![node; 16], 1)
+        });
         self.commit(vec![Step::Create(task).into()]);
         self.commit(vec![delete(self.state.by_id::<Task>(&[7; 16]).expect("a task"))]);
     }
@@ -594,6 +596,53 @@ fn rotation_that_a_borrower_blocks_suggests_withdrawing_the_share() {
         HOST,
         "stack share secret bank_tls --withdraw shop --force",
     );
+}
+
+/// A task comes and goes twice, and the leader's pass follows any subset of these four changes.
+#[test]
+fn quarantine_exposes_exactly_the_delivered_keys_whenever_the_leader_passes() {
+    let node = NodeId::from_bytes([4; 16]);
+    for (host, passes) in (0..16).flat_map(|passes| [(HOST, passes), (LOCAL_HOST, passes)]) {
+        let mut cluster = if host == HOST {
+            with_borrowed_certificate()
+        } else {
+            with_site(host)
+        };
+        let before = cluster.record(host);
+        let (mut table, mut sent, mut was_delivered) =
+            (SiteKeyTable::default(), SentSiteKeys::default(), false);
+        // Like a session, this looks only when the table says that the node's keys have changed.
+        let mut deliver = |cluster: &PlannedCluster| {
+            let old = std::mem::replace(&mut table, SiteKeyTable::of(&cluster.state));
+            if table.nodes_beyond(&old).contains(&node) {
+                let (update, _) = sent.next_update(&table, node, &cluster.state, &cluster.ring);
+                was_delivered |= !update.certificates.is_empty();
+            }
+        };
+        for step in 0..4 {
+            let task = objects::task(7, 1, |task| {
+                (task.node_id, task.spec_version) = (node.to_wire(), 1)
+            });
+            let existing = cluster.state.by_id::<Task>(&[7; 16]);
+            let change = existing.map_or_else(|| Step::Create(task).into(), delete);
+            commit_at(&mut cluster.state, START_MS, vec![change]);
+            deliver(&cluster);
+            if passes & (1 << step) != 0 {
+                cluster.wait(0);
+                deliver(&cluster);
+            }
+        }
+        cluster.quarantine(4);
+        let after = cluster.record(host);
+        let is_exposed =
+            after.current != before.current || after.supplied.is_some_and(|own| own.exposed_at != 0);
+        let has_seen_task = passes & 0b0101 != 0;
+        assert_eq!(
+            (was_delivered, is_exposed),
+            (has_seen_task, has_seen_task),
+            "{host} {passes:04b}"
+        );
+    }
 }
 
 proptest! {

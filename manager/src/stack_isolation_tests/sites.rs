@@ -15,7 +15,10 @@ use tonic::transport::Channel;
 
 use super::cluster::{TwoStackCluster, new_id, port, service};
 use super::{ATTACKER, VICTIM, Violation};
+use crate::ingress::records;
+use crate::testing::commit_at;
 use crate::testing::objects::assert_error;
+use crate::wall_clock::ObservedTime;
 use crate::workers::site_keys::{SentSiteKeys, SiteKeyTable};
 
 pub(super) const VICTIM_ROUTES: &str = "www.shop.localhost:80,certificate=shop_tls *.cdn.localhost:80";
@@ -58,9 +61,23 @@ pub(super) fn served(cluster: &TwoStackCluster) -> Vec<String> {
     lines
 }
 
-/// Returns the certificates that the worker receives next, by host name.
+/// Returns the users' own certificates that the worker receives after the leader's next pass, by host name.
 fn next_keys(cluster: &TwoStackCluster, sent: &mut SentSiteKeys) -> BTreeMap<String, Vec<u8>> {
-    let state = cluster.manager.replica.state();
+    let (mut state, now_ms) = (cluster.manager.replica.state(), cluster.manager.now_ms());
+    let sites = Vec::from_iter(
+        crate::sites::effective(&state)
+            .into_values()
+            .filter(|site| !site.is_managed()),
+    );
+    let steps = records::plan(
+        &state,
+        &sites,
+        &cluster.manager.key_ring,
+        ObservedTime::steady(now_ms),
+    );
+    for step in steps.expect("a plan") {
+        commit_at(&mut state, now_ms, step.changes);
+    }
     let (update, _) = sent.next_update(
         &SiteKeyTable::of(&state),
         cluster.worker,

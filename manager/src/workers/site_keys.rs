@@ -1,6 +1,7 @@
 //! Decides which workers get the key of which site, and decrypts it for them.
 //!
-//! A node gets a key from the assignment of a task with one of the site's routes until that task has ended.
+//! A node may hold a key from the assignment of a task with one of the site's routes until that task has ended. It receives the
+//! key only once the site's record lists it as a holder, so that a quarantine finds every key that the node has had.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use bulkhead_raft::state::{ObjectKey, State, StateObject as _};
 use super::lost_access::has_consent;
 use super::secrets;
 use crate::ingress;
+use crate::ingress::exposure::holders_of;
 use crate::keys::key_ring::KeyRing;
 use crate::sites::{self, Site};
 
@@ -51,6 +53,23 @@ impl SiteKey {
         })
     }
 
+    /// Returns the sorted IDs of this key's recorded holders. There are none unless the site's record describes this key.
+    fn recorded_holders<'a>(&self, state: &'a State) -> &'a [Vec<u8>] {
+        let Some(record) = ingress::record(state, &self.stack, &self.host) else {
+            return &[];
+        };
+        let issued = match &self.source {
+            KeySource::Managed { key_id } => {
+                record.current.as_ref().filter(|issued| issued.key_id == *key_id)
+            }
+            KeySource::Secret(secret) => record
+                .supplied
+                .as_ref()
+                .filter(|_| record.secret_id == secret.id() && record.secret_error.is_empty()),
+        };
+        issued.map_or(&[], |issued| holders_of(record, issued))
+    }
+
     fn decrypt(&self, state: &State, ring: &KeyRing) -> Option<SiteCertificate> {
         let pem = match self.source {
             KeySource::Managed { .. } => std::mem::take(&mut *ingress::certificate_pem(
@@ -72,7 +91,8 @@ impl SiteKey {
 #[derive(Debug, PartialEq, Eq)]
 struct ServiceKeys {
     keys: Vec<Arc<SiteKey>>,
-    nodes: BTreeSet<NodeId>,
+    /// Each node with the number of these keys for which it is a recorded holder.
+    nodes: BTreeMap<NodeId, usize>,
 }
 
 /// The site keys of all nodes in one state, by service id. The sessions share it.
@@ -86,28 +106,31 @@ impl SiteKeyTable {
             let Some(key) = SiteKey::of(state, site).map(Arc::new) else {
                 continue;
             };
+            let recorded_holders = key.recorded_holders(state);
             for service in &site.services {
                 let new = || ServiceKeys {
                     keys: Vec::new(),
-                    nodes: holders(state, service).collect(),
+                    nodes: holders(state, service).map(|node| (node, 0)).collect(),
                 };
-                table
-                    .entry(service.id.clone())
-                    .or_insert_with(new)
-                    .keys
-                    .push(key.clone());
+                let entry = table.entry(service.id.clone()).or_insert_with(new);
+                entry.keys.push(key.clone());
+                for (node, recorded) in &mut entry.nodes {
+                    *recorded += usize::from(is_listed(recorded_holders, *node));
+                }
             }
         }
         Self(table)
     }
 
     /// Returns the nodes that may have a key in this table that they lack in `other`.
-    pub(super) fn nodes_beyond(&self, other: &Self) -> BTreeSet<NodeId> {
+    pub(crate) fn nodes_beyond(&self, other: &Self) -> BTreeSet<NodeId> {
         let mut nodes = BTreeSet::new();
         for (id, own) in &self.0 {
-            match other.0.get(id).filter(|other| other.keys == own.keys) {
-                Some(other) => nodes.extend(own.nodes.difference(&other.nodes).copied()),
-                None => nodes.extend(own.nodes.iter().copied()),
+            let other = other.0.get(id).filter(|other| other.keys == own.keys);
+            for (node, recorded) in &own.nodes {
+                if other.and_then(|other| other.nodes.get(node)) != Some(recorded) {
+                    nodes.insert(*node);
+                }
             }
         }
         nodes
@@ -116,7 +139,7 @@ impl SiteKeyTable {
     fn services_on(&self, node: NodeId) -> impl Iterator<Item = (&Vec<u8>, &ServiceKeys)> {
         self.0
             .iter()
-            .filter(move |(_, service)| service.nodes.contains(&node))
+            .filter(move |(_, service)| service.nodes.contains_key(&node))
     }
 
     /// Returns the host names whose keys `node` gets.
@@ -128,6 +151,12 @@ impl SiteKeyTable {
 
 fn holders<'a>(state: &'a State, service: &'a Service) -> impl Iterator<Item = NodeId> {
     sites::routed_tasks(state, service).filter_map(|task| NodeId::try_from(&task.node_id[..]).ok())
+}
+
+fn is_listed(sorted_ids: &[Vec<u8>], node: NodeId) -> bool {
+    sorted_ids
+        .binary_search_by(|id| id.as_slice().cmp(node.as_bytes().as_slice()))
+        .is_ok()
 }
 
 /// The changes of a node's site keys.
@@ -171,7 +200,10 @@ impl SentSiteKeys {
                 if sent.as_ref() == Some(key) {
                     continue;
                 }
-                if *is_holder && let Some(certificate) = key.decrypt(state, ring) {
+                if *is_holder
+                    && is_listed(key.recorded_holders(state), node)
+                    && let Some(certificate) = key.decrypt(state, ring)
+                {
                     update.certificates.push(certificate);
                     *sent = Some(key.clone());
                 } else {
