@@ -387,6 +387,7 @@ fn configs_are_mounted_read_only_at_requested_paths() {
         path: "/data".into(),
         read_only: false,
         no_copy: false,
+        snapshot: false,
     }];
     let given = |path: &str, owner| SecretFile {
         name: "a".into(),

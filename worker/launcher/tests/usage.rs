@@ -108,6 +108,7 @@ fn volume_is_measured_only_while_a_task_uses_it() {
             path: "/data".into(),
             read_only: false,
             no_copy: false,
+            snapshot: false,
         });
         node.start_with_values(&spec, &[]).unwrap();
         let measured = space(&mut node, &volume).unwrap();

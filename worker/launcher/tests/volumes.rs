@@ -39,6 +39,7 @@ fn at(name: Option<&str>, path: &str) -> TaskVolumeMount {
         path: path.into(),
         read_only: false,
         no_copy: false,
+        snapshot: false,
     }
 }
 

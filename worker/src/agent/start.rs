@@ -400,6 +400,7 @@ pub(super) fn volumes(assignment: &TaskAssignment, image: &AssignedImage) -> Vec
             path: mount.path.clone(),
             read_only: mount.read_only,
             no_copy: mount.no_copy,
+            snapshot: false,
         }
     });
     let anonymous = unmounted_image_volumes(spec, &image.config.volumes)
@@ -411,6 +412,7 @@ pub(super) fn volumes(assignment: &TaskAssignment, image: &AssignedImage) -> Vec
             path,
             read_only: false,
             no_copy: false,
+            snapshot: false,
         });
     let mut mounts = Vec::from_iter(volumes.chain(anonymous).take(limits::MAX_TASK_VOLUMES));
     for kept in kept_volumes(assignment, image) {

@@ -214,6 +214,10 @@ pub struct TaskVolumeMount {
     /// Whether a new volume stays empty, instead of getting the image's files at `path`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_copy: bool,
+    /// Whether the task gets a crash-consistent snapshot of the volume, which is taken before the task starts. Only valid for the
+    /// first mount, with `must_exist` and `read_only`. If the snapshot becomes invalid, the task counts as killed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub snapshot: bool,
 }
 
 /// A bind mount of a host directory, file or device, which must be in the host's allowlist.
