@@ -51,6 +51,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // Boxed, so that each entry in a list of changes is not as large as the largest object kind.
         .boxed(".bulkhead.v1.Object.object")
         .boxed(".bulkhead.v1.MachineView.companion")
+        // Few of these messages belong to a backup job.
+        .boxed(".bulkhead.v1.Task.backup")
+        .boxed(".bulkhead.v1.TaskStatus.backup")
         // The dashboard uses requests as keys. Prost omits these traits if a message has a list of messages.
         .message_attribute("bulkhead.v1.LogsRequest", "#[derive(Eq, Hash)]")
         // Messages that may hold secrets have a hand-written, redacted `Debug`.

@@ -222,7 +222,7 @@ impl ControlApiClient {
             is_rollback: false,
         };
         let send = |mut control: Control, request| async move { control.update_service(request).await };
-        self.send_with_retry(RPC_TIMEOUT, request, send).await
+        Box::pin(self.send_with_retry(RPC_TIMEOUT, request, send)).await
     }
 
     /// Reads a random register (an object that all clients compete to update), and usually tries to update it.

@@ -141,6 +141,8 @@ pub enum GatedFeature {
     AuthenticatedBackups,
     /// The field `Cluster.last_backup_root`.
     BackupRoots,
+    /// The fields named `backup` in services and tasks, `Volume.restore` and `Cluster.disaster_recovery`.
+    BackupJobs,
     /// The field `Cluster.denies_unlisted_keys`.
     ForgottenManagers,
     /// A credential ends when one of its issuers expires. In release 0.1 it does not, and users may rely on that.
@@ -230,6 +232,7 @@ impl GatedFeature {
             Self::Webhooks => (2, "a webhook or a heartbeat URL"),
             Self::AuthenticatedBackups => (2, "authenticating backups"),
             Self::BackupRoots => (2, "storing the root CA of the latest backup"),
+            Self::BackupJobs => (2, "a scheduled backup"),
             Self::ForgottenManagers => (2, "denying the certificates of a forgotten manager"),
             Self::IssuerExpiry => (2, "ending credentials with their issuers"),
             Self::HostKeyReports => (2, "storing which managers unlock themselves"),

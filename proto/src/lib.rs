@@ -3,6 +3,7 @@
 //! Nothing here opens a socket, reads a clock or spawns a task, so each crate may depend on it.
 
 pub mod audit;
+pub mod backup;
 pub mod code;
 #[cfg(test)]
 mod compatibility;

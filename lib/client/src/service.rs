@@ -81,10 +81,8 @@ pub async fn send_create(
         spec: Some(spec.clone()),
     };
     let subject = format!("service {}", spec.name);
-    require_routes(connection, std::slice::from_ref(spec), &subject).await?;
-    connection
-        .change(&subject, request, Control::create_service)
-        .await
+    require_features(connection, std::slice::from_ref(spec), &subject).await?;
+    Box::pin(connection.change(&subject, request, Control::create_service)).await
 }
 
 /// Changes the current spec of a service, and returns the changed spec. Managers also modify a service during

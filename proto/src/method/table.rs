@@ -171,6 +171,8 @@ impl Method {
             | M::ControlCreateVolume | M::ControlReplaceVolume | M::ControlMoveVolume
             | M::ControlCreateImage | M::ControlShareObject => users(DEPLOY, B::WRITE),
             M::ControlDeployStack | M::ControlRebalanceServices => users(DEPLOY, B::SCAN),
+            // The handler requires an administrator for the cluster's own job.
+            M::ControlRunBackup => users(DEPLOY, B::SCAN),
             M::ControlPushBlob | M::ControlPullImage => users(DEPLOY, B::STREAM),
             // A push uses the cluster's registry logins, and changes a registry that all stacks pull from.
             M::ControlPushImage => users(InCluster(Permission::Deploy), B::STREAM),

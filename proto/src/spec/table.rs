@@ -8,10 +8,10 @@
 
 use super::generate::spec_table;
 use crate::wire::{
-    AccessPolicy, BindMount, ConfigReference, Constraint, Dependency, DockerNotation, Egress, ExtraHost,
-    GenericResource, HealthCheck, IngressRoute, Job, Label, NetworkMember, PublishedPort, Resources,
-    RestartPolicy, Schedule, SecretReference, ServiceSpec, Sysctl, TmpfsMount, Ulimit, UpdatePolicy,
-    UploadMount, Upstream, VolumeMount,
+    AccessPolicy, BackupJob, BindMount, ConfigReference, Constraint, Dependency, DockerNotation, Egress,
+    ExtraHost, GenericResource, HealthCheck, IngressRoute, Job, Label, NetworkMember, PublishedPort,
+    Resources, RestartPolicy, Schedule, SecretReference, ServiceSpec, Sysctl, TmpfsMount, Ulimit,
+    UpdatePolicy, UploadMount, Upstream, VolumeMount,
 };
 
 spec_table! {
@@ -21,6 +21,7 @@ spec_table! {
     image_name: String                      = ReplacesTasks, Signed,   [];
     image_digest: Vec<u8>                   = ReplacesTasks, Signed,   [];
     platform: String                        = ReplacesTasks, Signed,   [];
+    backup: Option<BackupJob>               = ReplacesTasks, Signed,   [];
     command: Vec<String>                    = ReplacesTasks, Signed,   [sandbox];
     arguments: Vec<String>                  = ReplacesTasks, Signed,   [sandbox];
     environment: Vec<String>                = ReplacesTasks, Signed,   [sandbox];

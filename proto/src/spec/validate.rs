@@ -97,7 +97,11 @@ pub fn validate_change(spec: &ServiceSpec, current: Option<&ServiceSpec>) -> Res
     check.check_labels("container_labels", &spec.container_labels);
     check.check_len("docker_notation", &spec.docker_notation, MAX_LIST_ENTRIES);
     check.at_most("replicas", spec.replicas, limits::MAX_REPLICAS);
-    check.check_image(&spec.image_name);
+    if spec.backup.is_none() {
+        check.check_image(&spec.image_name);
+    } else if let Err(error) = crate::backup::check_spec(spec) {
+        check.add("backup", error.to_string(), error.hint());
+    }
     check.check_platform(&spec.platform);
     check.check_pull_policy(&spec.pull_policy);
     // A single empty word removes the image's entrypoint.
