@@ -76,7 +76,7 @@ chmod 1777 "$root/tmp"
 install tests/guest/kernel-init "$root/init"
 mke2fs -q -t ext4 -O ^has_journal -d "$root" "$work/disk" 8G >/dev/null
 
-create_initramfs_tree "$work/initramfs" virtio_pci virtio_blk virtio_rng overlay veth fuse loop xts ecb cts sha512_generic
+create_initramfs_tree "$work/initramfs" virtio_pci virtio_blk virtio_rng overlay veth fuse loop dm_snapshot xts ecb cts sha512_generic
 install tests/guest/kernel-init "$work/initramfs/init"
 pack_initramfs "$work/initramfs" "$work/initrd"
 

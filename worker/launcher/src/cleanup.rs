@@ -12,6 +12,7 @@ use crate::id_range::{CLAIMS_DIR, release_claims};
 use crate::rootless;
 use crate::safe_fs;
 use crate::sandbox::cgroup::{CgroupSet, remove_with_members};
+use crate::storage::volumes::VolumeStore;
 use crate::tasks::{TaskRecord, TaskStore};
 use std::collections::BTreeSet;
 use std::fs;
@@ -74,6 +75,15 @@ pub fn clean_up(data: &Path, worker_uid: u32, delete: bool) -> Result<(), Daemon
     let state = data.join("launcher");
     detached_proxy::kill(&state).context("could not stop the proxy")?;
     remove_tasks(&data)?;
+    let release = |store: VolumeStore| {
+        store
+            .existing()?
+            .iter()
+            .try_for_each(|name| store.release_device(name))
+    };
+    VolumeStore::open(state.join("volumes"))
+        .and_then(release)
+        .context("could not release the devices of the volumes")?;
     if delete {
         for directory in [data.join("worker"), state] {
             safe_fs::remove_all(&directory)

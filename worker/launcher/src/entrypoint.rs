@@ -2,7 +2,7 @@
 
 use crate::child_daemon::drop_privileges_and_exec;
 use crate::sandbox::init;
-use crate::storage::formatter;
+use crate::storage::{formatter, snapshotter};
 use crate::{exec, supervisor, unpack};
 use bulkhead_launcher_protocol::connection::{SeqpacketConnection, take_channel};
 use nix::sys::signal::SigSet;
@@ -18,6 +18,7 @@ pub fn run_role(name: &OsStr) -> Option<io::Result<()>> {
         b"bulkhead-exec" => || exec::run(channel()?),
         b"bulkhead-unpacker" => || unpack::run(channel()?),
         b"bulkhead-formatter" => || formatter::run(channel()?),
+        b"bulkhead-snapshotter" => || snapshotter::run(channel()?),
         b"bulkhead-run-worker" => || drop_privileges_and_exec(CapabilitySet::empty()),
         // The proxy binds published ports.
         b"bulkhead-run-proxy" => || drop_privileges_and_exec(CapabilitySet::NET_BIND_SERVICE),

@@ -47,7 +47,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// The heap of a process that copies a volume. It runs outside the limits of any task, and dozens can run at once.
 /// Reading a tree needs about 40 KiB for each level of directories.
-const MAX_COPY_MEMORY_BYTES: u64 = 16 << 20;
+pub(crate) const MAX_COPY_MEMORY_BYTES: u64 = 16 << 20;
 /// The nice value of such a process, relative to the launcher's. Three copies together get the CPU weight of one process.
 /// A higher value would let busy tasks prolong the pause of another stack's export.
 const COPY_NICE_INCREMENT: i32 = 5;

@@ -74,6 +74,7 @@ impl JobRequest {
     fn pool(&self) -> JobPool {
         match self.job {
             ImageLayerJob::Unpack(_) => JobPool::Unpackers,
+            ImageLayerJob::Snapshot => JobPool::Snapshotters,
             ImageLayerJob::Format { .. } | ImageLayerJob::Fill { .. } => JobPool::Formatter,
             ImageLayerJob::Verify | ImageLayerJob::Remove | ImageLayerJob::Measure => match self.target {
                 StorageJobTarget::Layer(_) => JobPool::Layers,
@@ -89,6 +90,7 @@ impl JobRequest {
 enum JobPool {
     Unpackers,
     Formatter,
+    Snapshotters,
     /// The other jobs on layers.
     Layers,
     /// The other jobs on volumes whose owner is known.
@@ -107,7 +109,9 @@ impl JobPool {
             // Two formatters could both count on the same free space.
             JobPool::Formatter => 1,
             // The last place is reserved, so that one owner cannot delay the others.
-            JobPool::Layers | JobPool::Volumes => MAX_CONCURRENT_JOBS - usize::from(has_running_job),
+            JobPool::Snapshotters | JobPool::Layers | JobPool::Volumes => {
+                MAX_CONCURRENT_JOBS - usize::from(has_running_job)
+            }
             // As many as one owner may have.
             JobPool::UnownedVolumes => MAX_CONCURRENT_JOBS - 1,
         }
@@ -127,7 +131,7 @@ impl RunningJob {
     fn takes_space(&self) -> bool {
         matches!(
             self.job_request.job,
-            ImageLayerJob::Unpack(_) | ImageLayerJob::Format { .. }
+            ImageLayerJob::Unpack(_) | ImageLayerJob::Format { .. } | ImageLayerJob::Snapshot
         )
     }
 
@@ -195,7 +199,11 @@ impl JobQueue {
         let running = self.running.iter().map(|entry| &entry.job_request);
         let mut all = running.chain(&self.waiting);
         all.any(|request| {
-            request.target == *job_target && matches!(request.job, ImageLayerJob::Format { .. })
+            request.target == *job_target
+                && matches!(
+                    request.job,
+                    ImageLayerJob::Format { .. } | ImageLayerJob::Snapshot
+                )
         })
     }
 

@@ -73,6 +73,12 @@ pub(crate) fn reconcile(server: &mut LauncherServer, records: Vec<TaskRecord>) -
         if volumes::task_of(&name).is_some_and(|id| !lives(id)) {
             server.discard_volume(&name, None).map_err(io::Error::other)?;
         }
+        // The previous launcher may have been killed while it created the device.
+        if volumes::task_of(&name).is_none()
+            && let Err(error) = server.volumes.release_device(&name)
+        {
+            tracing::warn!(volume = name.as_str(), %error, "could not release the device of a volume");
+        }
     }
     for group in server.cgroups.child_names()? {
         if !server.tasks.keys().any(|id| id.as_str() == group) {

@@ -10,6 +10,7 @@ pub(crate) mod capabilities;
 pub(crate) mod cgroup;
 pub(crate) mod child;
 pub(crate) mod confine;
+pub(crate) mod device_mapper;
 pub(crate) mod disk;
 mod exec_error;
 pub(crate) mod init;

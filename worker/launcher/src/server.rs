@@ -53,6 +53,7 @@ mod handover;
 mod pauses;
 mod pressure;
 mod shutdown;
+mod snapshots;
 mod starts;
 mod supervised;
 mod usage;

@@ -118,6 +118,12 @@ fn validate_mounts(spec: &TaskSpec) -> Result<(), LauncherError> {
         spec.volumes.len() <= MAX_VOLUMES,
         "too many volumes (the limit is 32)",
     )?;
+    for (index, mount) in spec.volumes.iter().enumerate() {
+        require(
+            !mount.snapshot || (index == 0 && mount.volume.is_some() && mount.must_exist && mount.read_only),
+            "a snapshot must be the first volume mount, read-only, and of an existing volume",
+        )?;
+    }
     require(
         spec.bind_mounts.len() <= MAX_BIND_MOUNTS,
         "too many bind mounts (the limit is 16)",

@@ -4,4 +4,5 @@ pub(crate) mod formatter;
 pub(crate) mod headroom;
 pub(crate) mod layers;
 pub(crate) mod reserve;
+pub(crate) mod snapshotter;
 pub(crate) mod volumes;

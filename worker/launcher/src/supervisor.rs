@@ -53,7 +53,7 @@ const OOM_SCORE: &str = "500";
 const STORAGE_HELPER_OOM_SCORE: &str = "1000";
 /// Maximum time a supervisor waits for a task's secrets to arrive from the worker. The worker already has the
 /// secrets in memory.
-const SECRETS_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const SECRETS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The system calls that a supervisor may make once its task is running, for its sockets, its log and its
 /// child.

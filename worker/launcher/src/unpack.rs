@@ -58,6 +58,8 @@ pub enum ImageLayerJob {
     Remove,
     /// Computes the disk space of a volume's files.
     Measure,
+    /// Creates an anonymous volume as a snapshot of another volume. The snapshotter does that.
+    Snapshot,
     /// Creates a volume with its own file system. The formatter does that.
     Format {
         /// The size of the volume.

@@ -3,6 +3,8 @@
 
 #[path = "volumes/host_access.rs"]
 mod host_access;
+#[path = "volumes/snapshots.rs"]
+mod snapshots;
 mod support;
 
 use bulkhead_launcher_protocol::message::{
@@ -16,6 +18,7 @@ use support::{LayerArchiveBuilder, TestLauncher, rootless};
 #[test]
 fn tests_in_this_file_also_pass_with_a_rootless_launcher() {
     rootless::repeat(&[
+        "snapshots::copied_snapshot_keeps_attributes_links_and_holes",
         "new_volume_is_initialized_from_image_and_persists",
         "volume_can_be_mounted_over_a_file_symlink_or_directory_of_the_image",
         "task_mounts_can_be_nested_inside_each_other",

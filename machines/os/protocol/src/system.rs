@@ -65,6 +65,8 @@ pub const DEFAULT_MODULES: &[&str] = &[
     "loop",
     "xts",
     "cts",
+    // The snapshots of those volumes.
+    "dm_snapshot",
     // The network interface of a task.
     "veth",
 ];

@@ -4,9 +4,11 @@
 mod digest;
 mod export;
 mod import;
+mod mirror;
 mod replace;
 
 pub(crate) use export::{MAX_LINK_TABLE_BYTES, export_volume};
+pub(crate) use mirror::VolumeMirror;
 
 use self::import::{Extraction, apply_attributes};
 use super::ledger::{Ledger, LedgerImport};

@@ -10,6 +10,7 @@
 use crate::clock;
 use crate::id_range::IMAGE_RANGE;
 use crate::safe_fs::{change_owner, create_file, open_directory};
+use crate::sandbox::device_mapper::MappedDevice;
 use crate::sandbox::mounts::{NOSUID_NODEV, UNINITIALIZED_MODE, new_mount};
 use crate::sandbox::sys;
 use rustix::fs::{CWD, FallocateFlags, Mode, OFlags, fallocate, fchmod, mkdirat, openat};
@@ -185,7 +186,7 @@ pub(crate) fn mount(file: &Path) -> io::Result<OwnedFd> {
     retry(|| try_mount(&file))
 }
 
-fn retry(mount: impl Fn() -> io::Result<OwnedFd>) -> io::Result<OwnedFd> {
+fn retry<T>(mount: impl Fn() -> io::Result<T>) -> io::Result<T> {
     for _ in 0..MOUNT_RETRIES {
         match mount() {
             Err(_) => clock::pause(), // the kernel sends no notification when a loop device is detached
@@ -196,17 +197,51 @@ fn retry(mount: impl Fn() -> io::Result<OwnedFd>) -> io::Result<OwnedFd> {
 }
 
 fn try_mount(file: &Path) -> io::Result<OwnedFd> {
-    let attached = find_loop_device(file)?;
-    let number = match attached {
-        Some(number) => number,
-        None => sys::find_free_loop_device(open("/dev/loop-control")?.as_fd())?,
-    };
-    let device = format!("/dev/loop{number}");
-    let disk = open(&device)?; // kept open until the mount holds the device
-    if attached.is_none() {
-        sys::attach_loop_device(disk.as_fd(), open(file)?.as_fd())?;
+    // Both devices stay open until the mount holds them.
+    let lower = LoopDevice::try_open(file)?;
+    let mut mapped = MappedDevice::open(file)?;
+    if mapped.is_none() && !Path::new(&format!("/sys/fs/ext4/loop{}", lower.number)).exists() {
+        // Without it, snapshots are copies. The kernel lets either ext4 or device-mapper hold the loop device, so no second file
+        // system can result, and no write can bypass a snapshot.
+        mapped = MappedDevice::create_origin(file, &lower.device).unwrap_or_else(|error| {
+            tracing::warn!(%error, "could not put a volume on a device-mapper device");
+            None
+        });
     }
-    new_mount("ext4", &[("source", &device)], NOSUID_NODEV)
+    let bare = format!("/dev/loop{}", lower.number);
+    let source = mapped.as_ref().map_or(&bare, |mapped| &mapped.path);
+    new_mount("ext4", &[("source", source.as_str())], NOSUID_NODEV)
+}
+
+/// The open loop device of a file.
+#[derive(Debug)]
+pub(crate) struct LoopDevice {
+    number: u32,
+    pub(crate) device: File,
+}
+
+impl LoopDevice {
+    /// Opens the loop device of `file`, and attaches one if it has none.
+    pub(crate) fn open(file: &Path) -> io::Result<Self> {
+        let file = file.canonicalize()?;
+        retry(|| Self::try_open(&file))
+    }
+
+    fn try_open(file: &Path) -> io::Result<Self> {
+        let attached = find_loop_device(file)?;
+        let number = match attached {
+            Some(number) => number,
+            None => sys::find_free_loop_device(open("/dev/loop-control")?.as_fd())?,
+        };
+        let device = open(format!("/dev/loop{number}"))?;
+        if attached.is_none() {
+            sys::attach_loop_device(device.as_fd(), open(file)?.as_fd())?;
+        } else if find_loop_device(file)? != attached {
+            // The device was detached before it was opened, and may have another volume by now.
+            return Err(io::ErrorKind::ResourceBusy.into());
+        }
+        Ok(Self { number, device })
+    }
 }
 
 fn open(path: impl AsRef<Path>) -> io::Result<File> {

@@ -51,6 +51,26 @@ fn write_snapshot(path: &Path, ledger: Option<&Ledger>) -> io::Result<()> {
     spool.drain()
 }
 
+/// Has the launcher pause the tasks for a snapshot, and runs `work`. Fails unless they stayed paused until it had returned.
+pub(crate) fn while_paused<T>(
+    launcher: &SeqpacketConnection,
+    work: impl FnOnce() -> io::Result<T>,
+) -> io::Result<T> {
+    launcher.send(&(), &[])?;
+    receive(launcher)?;
+    let result = work();
+    rustix::net::shutdown(launcher, Shutdown::Write)?;
+    result.and_then(|value| receive(launcher).map(|_| value))
+}
+
+/// Fails if the launcher has resumed the tasks.
+pub(crate) fn check_paused(launcher: &SeqpacketConnection) -> io::Result<()> {
+    if clock::wait_readable(launcher, Some(clock::monotonic()))? {
+        receive(launcher)?;
+    }
+    Ok(())
+}
+
 /// Waits for the launcher's next [`PauseMessage`].
 fn receive(launcher: &SeqpacketConnection) -> io::Result<usize> {
     match launcher.wait::<PauseMessage>()? {
@@ -90,9 +110,7 @@ struct PausedVolumeExportWriter<'a, W> {
 
 impl<W: Write> Write for PausedVolumeExportWriter<'_, W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if clock::wait_readable(self.launcher, Some(clock::monotonic()))? {
-            receive(self.launcher)?;
-        }
+        check_paused(self.launcher)?;
         self.output.write(bytes)
     }
 

@@ -306,6 +306,84 @@ pub(crate) fn resize_loop_device(disk: BorrowedFd<'_>) -> io::Result<()> {
     Ok(Errno::result(result).map(drop)?)
 }
 
+/// The commands of the kernel's `linux/dm-ioctl.h` that the launcher uses.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum MapperCommand {
+    Create = 3,
+    Remove = 4,
+    /// `DM_DEV_SUSPEND` without `DM_SUSPEND_FLAG`.
+    Resume = 6,
+    LoadTable = 9,
+    TableStatus = 12,
+}
+
+/// `struct dm_ioctl`, followed by one `struct dm_target_spec` and that target's parameters or status.
+#[repr(C)]
+pub(crate) struct MapperRequest {
+    version: [u32; 3],
+    data_size: u32,
+    data_start: u32,
+    target_count: u32,
+    open_count: i32,
+    pub flags: u32,
+    pub cookie: u32,
+    padding: u32,
+    pub device: u64,
+    name: [u8; 128],
+    uuid: [u8; 136],
+    first_sector: u64,
+    pub sectors: u64,
+    status_and_next: [u32; 2],
+    target: [u8; 16],
+    pub parameters: [u8; 160],
+}
+
+const MAPPER_HEADER_BYTES: u32 = 312;
+const MAPPER_REQUEST_BYTES: u32 = 512;
+const _: () = assert!(std::mem::offset_of!(MapperRequest, first_sector) == MAPPER_HEADER_BYTES as usize);
+const _: () = assert!(size_of::<MapperRequest>() == MAPPER_REQUEST_BYTES as usize);
+
+impl MapperRequest {
+    /// Returns a request about the device `name`. Only a table has a `target`.
+    pub(crate) fn new(name: &str, target: &str, parameters: &str) -> Self {
+        fn padded<const N: usize>(text: &str) -> [u8; N] {
+            assert!(text.len() < N, "the text consists of a few numbers");
+            std::array::from_fn(|index| text.as_bytes().get(index).copied().unwrap_or(0))
+        }
+        Self {
+            version: [4, 0, 0],
+            data_size: MAPPER_REQUEST_BYTES,
+            data_start: MAPPER_HEADER_BYTES,
+            target_count: u32::from(!target.is_empty()),
+            open_count: 0,
+            flags: 0,
+            cookie: 0,
+            padding: 0,
+            device: 0,
+            name: padded(name),
+            uuid: [0; 136],
+            first_sector: 0,
+            sectors: 0,
+            status_and_next: [0; 2],
+            target: padded(target),
+            parameters: padded(parameters),
+        }
+    }
+}
+
+/// Sends a request to device-mapper, which overwrites it with the response.
+pub(crate) fn control_mapper(
+    control: BorrowedFd<'_>,
+    command: MapperCommand,
+    request: &mut MapperRequest,
+) -> io::Result<()> {
+    const DM_IOCTL: libc::Ioctl = 0xC138_FD00;
+    let number = DM_IOCTL | command as libc::Ioctl;
+    // SAFETY: the kernel reads and writes at most `data_size` bytes, which never exceeds the structure. Any bytes are valid in it.
+    let result = unsafe { libc::ioctl(control.as_raw_fd(), number, ptr::from_mut(request)) };
+    Ok(Errno::result(result).map(drop)?)
+}
+
 /// `struct fscrypt_add_key_arg` of the kernel's `linux/fscrypt.h`, with a key after it.
 #[repr(C)]
 struct FscryptAddKeyArg {

@@ -1,8 +1,8 @@
 //! Pauses the tasks that write to a volume while the volume is copied, so that the copy is crash-consistent.
 //!
 //! The copy process has a socket to the launcher (see [`crate::sandbox::snapshot`]). The launcher sends a
-//! [`PauseMessage`] when the tasks are frozen, and another when the pause ends. It never reads from the socket: it
-//! only waits until the process shuts down its end or exits.
+//! [`PauseMessage`] when the tasks are frozen, and another when the pause ends. It parses nothing from the socket: it
+//! only waits until the process shuts down its end or exits. The pause for a snapshot begins when any message arrives.
 //!
 //! The tasks resume when the volume has been read, when the copy process exits, or at the time limit. If the launcher
 //! itself exits, each supervisor thaws its task.
@@ -21,6 +21,9 @@ const FREEZE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The time limit of a move, which must not pause any task. The task would resume and write to the original, which is then deleted.
 const MOVE_TIMEOUT: Duration = Duration::from_millis(1);
 
+/// The time limit of a pause for a snapshot. It is the default of an export.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// A copy of a volume during which no task may write to the volume.
 #[derive(Debug)]
 pub(crate) struct VolumeWritePause {
@@ -34,13 +37,44 @@ pub(crate) struct VolumeWritePause {
     tasks: BTreeMap<TaskId, CgroupFreezer>,
     /// Whether all tasks that use the volume are frozen, and the volume is being read.
     is_copying: bool,
+    /// Whether the pause has no effect yet, because its process has not asked for it.
+    is_deferred: bool,
+    /// What the user can do if the time limit is reached, and if there is no freezer.
+    timeout_hint: &'static str,
+    freezer_hint: &'static str,
 }
 
 impl VolumeWritePause {
+    /// Returns a pause that begins at once, and the socket for the copy process.
+    fn for_export(volume: &str, timeout: Duration) -> io::Result<(Self, OwnedFd)> {
+        let (ours, theirs) = SeqpacketConnection::pair()?;
+        let pause = Self {
+            volume: volume.to_owned(),
+            copy_process: ours,
+            timeout,
+            deadline: None,
+            tasks: BTreeMap::new(),
+            is_copying: false,
+            is_deferred: false,
+            timeout_hint: "raise the limit with --pause-timeout, or stop the tasks",
+            freezer_hint: "stop the tasks, or accept an inconsistent copy with --no-pause",
+        };
+        Ok((pause, theirs.into()))
+    }
+
+    /// Returns a pause that begins when the snapshotter asks for it, and the socket for that process.
+    pub(super) fn for_snapshot(volume: &str) -> io::Result<(Self, OwnedFd)> {
+        let (mut pause, socket) = Self::for_export(volume, SNAPSHOT_TIMEOUT)?;
+        pause.is_deferred = true;
+        pause.timeout_hint = "a volume with a size on a node with device-mapper needs no copy";
+        pause.freezer_hint = "stop the tasks, or move the volume to another node";
+        Ok((pause, socket))
+    }
+
     /// Returns whether a task must wait for this volume copy before it starts. That includes a task with a
     /// read-only mount, because it can initialize a new volume.
     pub(super) fn delays(&self, start: &PendingTaskStart) -> bool {
-        volumes::names(&start.spec).contains(&self.volume)
+        !self.is_deferred && volumes::names(&start.spec).contains(&self.volume)
     }
 
     /// Returns whether this volume copy needs a task to stay frozen.
@@ -51,7 +85,7 @@ impl VolumeWritePause {
     /// Returns the time at which the launcher must next check this volume copy and its paused tasks, even
     /// without an event.
     pub(super) fn next_check(&self) -> Option<Duration> {
-        if self.is_copying {
+        if self.is_copying || self.is_deferred {
             self.deadline
         } else {
             Some(clock::monotonic() + FREEZE_POLL_INTERVAL)
@@ -74,7 +108,11 @@ impl VolumeWritePause {
             if !task.is_alive() || !task.record.can_write_to(&self.volume) {
                 continue;
             }
-            let freezer = task.record.groups.freezer().ok_or_else(no_freezer)?;
+            let freezer = task
+                .record
+                .groups
+                .freezer()
+                .ok_or_else(|| no_freezer(self.freezer_hint))?;
             let is_frozen = freezer.freeze();
             // Record the task even after an error, so that it is thawed.
             self.tasks.insert(id.clone(), freezer);
@@ -93,6 +131,13 @@ impl VolumeWritePause {
     ) -> Result<bool, LauncherError> {
         let now = clock::monotonic();
         let internal = LauncherErrorCode::Internal;
+        if self.is_deferred {
+            // If the process has exited instead, the next check ends the pause.
+            if rustix::io::read(&self.copy_process, &mut [0; 1]) == Err(rustix::io::Errno::AGAIN) {
+                return Ok(false);
+            }
+            self.is_deferred = false;
+        }
         if clock::wait_readable(&self.copy_process, Some(now)).step_as(internal, "watch the copy")? {
             if self.is_copying && self.tasks.values().all(CgroupFreezer::is_still_frozen) {
                 return Ok(true);
@@ -119,9 +164,9 @@ impl VolumeWritePause {
         self.deadline = affects_tasks.then(|| self.deadline.unwrap_or(now + self.timeout));
         if self.deadline.is_some_and(|deadline| now >= deadline) {
             return Err(LauncherError::busy(format!(
-                "the volume could not be copied within {} s, the time limit for pausing its tasks; raise the limit \
-                 with --pause-timeout, or stop the tasks",
-                self.timeout.as_secs()
+                "the volume could not be copied within {} s, the time limit for pausing its tasks; {}",
+                self.timeout.as_secs(),
+                self.timeout_hint
             )));
         }
         Ok(false)
@@ -157,17 +202,8 @@ impl LauncherServer {
                 "too many volumes of this node are being copied; try again later",
             ));
         }
-        let (ours, theirs) =
-            SeqpacketConnection::pair().step_as(LauncherErrorCode::Busy, "create a socket pair")?;
-        let pause = VolumeWritePause {
-            volume: volume.to_owned(),
-            copy_process: ours,
-            timeout: Duration::from_millis(timeout_ms),
-            deadline: None,
-            tasks: BTreeMap::new(),
-            is_copying: false,
-        };
-        Ok((pause, theirs.into()))
+        VolumeWritePause::for_export(volume, Duration::from_millis(timeout_ms))
+            .step_as(LauncherErrorCode::Busy, "create a socket pair")
     }
 
     /// Advances every volume export that pauses tasks, and resumes the tasks whose pause has ended.
@@ -206,9 +242,11 @@ impl LauncherServer {
     }
 }
 
-fn no_freezer() -> LauncherError {
-    let message = "the tasks that write to the volume cannot be paused, because their node has no cgroup freezer \
-         that the launcher may use; stop the tasks, or accept an inconsistent copy with --no-pause";
+fn no_freezer(hint: &str) -> LauncherError {
+    let message = format!(
+        "the tasks that write to the volume cannot be paused, because their node has no cgroup freezer \
+         that the launcher may use; {hint}"
+    );
     LauncherError::new(LauncherErrorCode::Unsupported, message)
 }
 

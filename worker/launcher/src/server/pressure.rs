@@ -57,6 +57,7 @@ impl LauncherServer {
         if clock::monotonic() < self.pressure_check_at {
             return;
         }
+        self.check_snapshots();
         self.relieve(SharedCgroupResource::Pids);
         let free_bytes = self.relieve(SharedCgroupResource::Memory);
         let interval = Duration::from_millis(free_bytes / MAX_BYTES_PER_MS).min(self.guard_disk());

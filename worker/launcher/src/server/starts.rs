@@ -12,7 +12,9 @@ use bulkhead_launcher_protocol::message::{MAX_TASKS, Ulimit};
 pub(crate) struct PendingTaskStart {
     pub(super) requester: RequestReplyAddress,
     pub(super) spec: TaskSpec,
-    secrets: Option<OwnedFd>,
+    pub(super) secrets: Option<OwnedFd>,
+    /// The anonymous volumes whose creation has been queued for this start.
+    pub(super) created_volumes: Vec<String>,
 }
 
 impl LauncherServer {
@@ -81,26 +83,27 @@ impl LauncherServer {
             requester: asker,
             spec,
             secrets,
+            created_volumes: Vec::new(),
         });
         Ok(None)
     }
 
     pub(super) fn start_verified_tasks(&mut self) {
-        for start in std::mem::take(&mut self.pending_starts) {
+        for mut start in std::mem::take(&mut self.pending_starts) {
             let layers = self.layers.lower_dirs(&start.spec.layers);
             let Some(layers) = layers.filter(|_| !self.pauses.iter().any(|pause| pause.delays(&start)))
             else {
                 self.pending_starts.push(start);
                 continue;
             };
-            match self.awaits_volumes(&start.spec) {
+            match self.awaits_volumes(&mut start) {
                 Ok(false) => {}
                 Ok(true) => {
                     self.pending_starts.push(start);
                     continue;
                 }
                 Err(error) => {
-                    self.send_reply(start.requester, Err(error), Vec::new());
+                    self.fail_pending_start(start, error);
                     continue;
                 }
             }
@@ -110,21 +113,31 @@ impl LauncherServer {
                 .map_or(Ok(IMAGE_RANGE), IdRangeAllocator::allocate)
             {
                 Ok(range) => self.start(start, layers, range),
-                Err(error) => self.send_reply(start.requester, Err(error), Vec::new()),
+                Err(error) => self.fail_pending_start(start, error),
             }
         }
     }
 
     /// Returns whether a task must wait for the formatter. It queues one volume at a time, so that tasks take turns.
-    fn awaits_volumes(&mut self, spec: &TaskSpec) -> Result<bool, LauncherError> {
-        for mount in &spec.volumes {
+    fn awaits_volumes(&mut self, start: &mut PendingTaskStart) -> Result<bool, LauncherError> {
+        for mount in &start.spec.volumes {
             if let Some(volume) = &mount.volume
                 && self.awaits_format(volume, mount.bytes)?
             {
                 return Ok(true);
             }
         }
-        Ok(false)
+        self.awaits_anonymous_volumes(start)
+    }
+
+    /// Rejects a start that has no record yet, and removes the volumes that were created for it.
+    pub(super) fn fail_pending_start(&mut self, start: PendingTaskStart, error: LauncherError) {
+        for name in &start.created_volumes {
+            if let Err(error) = self.discard_volume(name, None) {
+                tracing::warn!(volume = name.as_str(), %error, "could not remove an anonymous volume");
+            }
+        }
+        self.send_reply(start.requester, Err(error), Vec::new());
     }
 
     /// Records the task, creates its cgroups and starts its supervisor.
@@ -189,7 +202,11 @@ impl LauncherServer {
             // The writable layer's volume follows the spec's volumes, and the launcher removes it like any anonymous volume.
             record.volumes.push(name.clone());
         }
-        self.volumes.check_anonymous_are_new(&record.volumes)?;
+        let uncreated = record
+            .volumes
+            .iter()
+            .filter(|name| !start.created_volumes.contains(name));
+        self.volumes.check_anonymous_are_new(uncreated)?;
         if let Some(WritableLayer::Volume(name)) = &writable_layer {
             self.open_volume(name, 0)?;
         }

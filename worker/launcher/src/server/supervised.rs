@@ -74,6 +74,7 @@ impl LauncherServer {
     }
 
     pub(crate) fn handle_task_exit(&mut self, id: &TaskId, mut exit: ExitRecord) {
+        self.check_snapshot_at_exit(id, &mut exit);
         let Some(task) = self.tasks.get_mut(id) else {
             return;
         };

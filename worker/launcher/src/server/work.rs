@@ -95,7 +95,7 @@ impl LauncherServer {
         let uses = |task: &TrackedTask| {
             task.is_alive() && task.record.volumes.iter().any(|name| name == id.as_str())
         };
-        if self.tasks.values().any(uses) {
+        if self.tasks.values().any(uses) || self.is_snapshot_pending(id) {
             return Err(LauncherError::busy("a task uses this volume"));
         }
         if self.jobs.is_formatting(&StorageJobTarget::Volume(id.to_string())) {
@@ -225,8 +225,10 @@ impl LauncherServer {
         let waits =
             |start: &mut PendingTaskStart| volumes::names(&start.spec).iter().any(|other| other == name);
         let starts = self.pending_starts.extract_if(.., waits);
-        let mut requesters: Vec<RequestReplyAddress> = starts.map(|start| start.requester).collect();
-        requesters.extend(copies.iter().map(|copy| copy.requester));
+        for start in starts.collect::<Vec<_>>() {
+            self.fail_pending_start(start, error.clone());
+        }
+        let requesters = copies.iter().map(|copy| copy.requester).collect();
         self.send_reply_to_all(requesters, &Err(error));
     }
 
@@ -257,6 +259,11 @@ impl LauncherServer {
             };
             let blob = job_request.blob.take();
             let started = directory.and_then(|directory| {
+                if let (StorageJobTarget::Volume(name), ImageLayerJob::Snapshot) =
+                    (&job_request.target, &job_request.job)
+                {
+                    return self.spawn_snapshotter(name);
+                }
                 if let StorageJobTarget::Volume(name) = &job_request.target
                     && job_request.job.needs_formatter()
                 {
@@ -289,7 +296,12 @@ impl LauncherServer {
     fn finish_job(&mut self, mut job_request: JobRequest, outcome: JobResult) {
         let result = match &job_request.target {
             StorageJobTarget::Layer(diff_id) => self.layers.finish_job(diff_id, &job_request.job, outcome),
-            StorageJobTarget::Volume(name) if matches!(job_request.job, ImageLayerJob::Format { .. }) => {
+            StorageJobTarget::Volume(name)
+                if matches!(
+                    job_request.job,
+                    ImageLayerJob::Format { .. } | ImageLayerJob::Snapshot
+                ) =>
+            {
                 return self.finish_format(name, outcome);
             }
             StorageJobTarget::Volume(name) if matches!(job_request.job, ImageLayerJob::Fill { .. }) => {

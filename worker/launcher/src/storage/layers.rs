@@ -160,9 +160,10 @@ impl LayerStore {
                 removed.step_as(LauncherErrorCode::Internal, "remove a layer")?;
                 Ok(LauncherReply::Done)
             }
-            ImageLayerJob::Measure | ImageLayerJob::Format { .. } | ImageLayerJob::Fill { .. } => {
-                Err(LauncherError::invalid("this job works only on volumes"))
-            }
+            ImageLayerJob::Measure
+            | ImageLayerJob::Snapshot
+            | ImageLayerJob::Format { .. }
+            | ImageLayerJob::Fill { .. } => Err(LauncherError::invalid("this job works only on volumes")),
         }
     }
 

@@ -8,8 +8,8 @@
 
 use crate::id_range::{IDS_PER_TASK, IMAGE_RANGE};
 use crate::safe_fs;
-use crate::sandbox::disk;
 use crate::sandbox::mounts::UNINITIALIZED_MODE;
+use crate::sandbox::{device_mapper, disk};
 use crate::storage::layers::create_image_owned_dirs;
 use crate::storage::reserve::check_reserve;
 use bulkhead_launcher_protocol::message::{LauncherError, TaskId, TaskSpec, VolumeId, VolumeSpace};
@@ -35,12 +35,12 @@ pub(crate) struct VolumeStore {
     directory: PathBuf,
 }
 
-/// Returns the directory names of a task's volumes, in mount order.
+/// Returns the directory names of a task's volumes, in mount order. A snapshot is an anonymous volume.
 pub(crate) fn names(spec: &TaskSpec) -> Vec<String> {
     let volumes = spec.volumes.iter().enumerate();
     let names = volumes.map(|(number, mount)| match &mount.volume {
-        Some(volume) => volume.to_string(),
-        None => format!("{}.{number}", spec.task),
+        Some(volume) if !mount.snapshot => volume.to_string(),
+        _ => format!("{}.{number}", spec.task),
     });
     names.collect()
 }
@@ -98,6 +98,16 @@ impl VolumeStore {
         self.directory.join(name)
     }
 
+    /// Returns the path of the file that backs a volume with a size, or a dm-snapshot.
+    pub(crate) fn disk_file(&self, name: &str) -> PathBuf {
+        self.path(name).join(DISK_FILE)
+    }
+
+    /// Has the kernel remove a volume's device-mapper device once it is unused. The device would keep a deleted file's space.
+    pub(crate) fn release_device(&self, name: &str) -> io::Result<()> {
+        device_mapper::release(&self.disk_file(name))
+    }
+
     /// Returns whether a volume exists and has no size, so that it can grow until the node's disk is full.
     pub(crate) fn is_unlimited(&self, name: &str) -> bool {
         let path = self.path(name);
@@ -126,8 +136,11 @@ impl VolumeStore {
 
     /// Fails if an anonymous volume among `names` exists. Its removal has then failed or not ended, and a manager can give
     /// the id of the task that has filled it to a task of another service.
-    pub(crate) fn check_anonymous_are_new(&self, names: &[String]) -> io::Result<()> {
-        for name in names.iter().filter(|name| task_of(name).is_some()) {
+    pub(crate) fn check_anonymous_are_new<'a>(
+        &self,
+        names: impl IntoIterator<Item = &'a String>,
+    ) -> io::Result<()> {
+        for name in names.into_iter().filter(|name| task_of(name).is_some()) {
             if self.path(name).try_exists()? {
                 return Err(io::Error::other(
                     "an anonymous volume of an earlier task with the same id is not removed yet",
@@ -167,6 +180,7 @@ impl VolumeStore {
 
     /// Deletes what an unfinished creation of a volume has left.
     pub(crate) fn discard_draft(&self, name: &str) -> io::Result<()> {
+        device_mapper::release(&self.draft(name).join(DISK_FILE))?;
         safe_fs::remove_all(&self.draft(name))
     }
 
@@ -200,7 +214,7 @@ impl VolumeStore {
         if !self.exists(name) {
             self.create(name, bytes)?;
         }
-        let file = self.path(name).join(DISK_FILE);
+        let file = self.disk_file(name);
         if file.exists() != (bytes > 0) {
             let message =
                 "a volume keeps the size that it was created with; a size cannot be added or changed later";
@@ -211,7 +225,7 @@ impl VolumeStore {
 
     /// Returns the space in a volume's own file system, or `None` if the volume has no size limit.
     pub(crate) fn file_system_space(&self, name: &str) -> io::Result<Option<VolumeSpace>> {
-        let file = self.path(name).join(DISK_FILE);
+        let file = self.disk_file(name);
         if !file.exists() {
             return Ok(None);
         }
@@ -226,7 +240,7 @@ impl VolumeStore {
     /// Returns an unlinked file in a volume's own file system, and the size of the volume. Filling the file does not affect the
     /// node's disk, because the volume is preallocated. Returns `None` if the volume has no size limit.
     pub(crate) fn create_filler(&self, name: &str) -> io::Result<Option<(OwnedFd, u64)>> {
-        let file = self.path(name).join(DISK_FILE);
+        let file = self.disk_file(name);
         if !file.exists() {
             return Ok(None);
         }
@@ -244,6 +258,7 @@ impl VolumeStore {
     /// Removes what remains of a volume's directory after its content, in the subdirectory `root`, has been deleted.
     pub(crate) fn remove_emptied(&self, name: &str) -> io::Result<()> {
         let path = self.path(name);
+        self.release_device(name)?;
         safe_fs::ignore_not_found(fs::remove_file(path.join(DISK_FILE)))?;
         safe_fs::remove_all(&path.join(LEDGER_STAGING_DIR))?;
         self.remove_empty_ledger(name)?;

@@ -171,7 +171,7 @@ fn read_xattrs(path: &Path) -> io::Result<Attributes> {
 
 /// The first name of each file whose other names have not all been found.
 #[derive(Default)]
-struct HardLinkTable {
+pub(super) struct HardLinkTable {
     /// The name and the number of missing names, by device and inode.
     files: BTreeMap<(u64, u64), (PathBuf, u64)>,
     bytes: u64,
@@ -179,7 +179,7 @@ struct HardLinkTable {
 
 impl HardLinkTable {
     /// Records the name of a file, and returns its first name if this is another one.
-    fn earlier_name(&mut self, name: &Path, metadata: &Metadata) -> io::Result<Option<PathBuf>> {
+    pub(super) fn earlier_name(&mut self, name: &Path, metadata: &Metadata) -> io::Result<Option<PathBuf>> {
         if metadata.is_dir() || metadata.nlink() < 2 {
             return Ok(None);
         }

@@ -206,7 +206,7 @@ pub(super) fn apply_attributes(path: &Path, entry: &VolumeEntry) -> io::Result<(
     Ok(())
 }
 
-fn set_mtime(path: &Path, nanos: i128) -> io::Result<()> {
+pub(super) fn set_mtime(path: &Path, nanos: i128) -> io::Result<()> {
     let time = Timespec {
         tv_sec: nanos
             .div_euclid(NANOS_PER_SECOND)
