@@ -14,9 +14,9 @@ use std::time::Duration;
 use bulkhead_proto::wire::dispatcher_server::{Dispatcher, DispatcherServer};
 use bulkhead_proto::wire::{
     AnnounceRestartRequest, AnnounceRestartResponse, BlobChunk, CertifyTasksRequest, CertifyTasksResponse,
-    DeregisterRequest, DeregisterResponse, ExecInput, ExecOutput, FetchBlobRequest, LivenessReport, LogUp,
-    PushLogsResponse, RenewRequest, RenewResponse, SessionDown, SessionUp, StandbyHeartbeatRequest,
-    StandbyHeartbeatResponse, WorkerAge, exec_output,
+    DeregisterRequest, DeregisterResponse, ExecInput, ExecOutput, FetchBackupRequest, FetchBlobRequest,
+    LivenessReport, LogUp, PushLogsResponse, RenewRequest, RenewResponse, SessionDown, SessionUp,
+    StandbyHeartbeatRequest, StandbyHeartbeatResponse, WorkerAge, exec_output,
 };
 use bulkhead_proto::{Code, limits};
 use bulkhead_raft::state::{State, unchanged};
@@ -34,6 +34,7 @@ use crate::controllers::orchestrator::removal;
 use crate::enrollment::EnrollmentService;
 use crate::images::{self, ImageRegistry};
 use crate::plan::AtomicChangeSet;
+use crate::recovery;
 use crate::replication::peers::PeerManagers;
 use crate::ticker::Ticker;
 use crate::workers::{assignments, ownership};
@@ -128,6 +129,14 @@ impl Dispatcher for DispatcherService {
             ));
         }
         self.registry.fetch(request).await.map(Response::new)
+    }
+
+    type FetchBackupStream = recovery::stream::BackupStream;
+
+    async fn fetch_backup(&self, request: Request<FetchBackupRequest>) -> RpcResult<Self::FetchBackupStream> {
+        let caller = Principal::of(&request)?;
+        let task_id = request.into_inner().task_id;
+        recovery::stream::open(&self.context, &self.registry, &caller, task_id).map(Response::new)
     }
 
     async fn standby_heartbeat(

@@ -6,6 +6,7 @@
 //! when a node group replaces a manager.
 
 mod access;
+pub(crate) mod backup;
 mod gc;
 mod index;
 pub(crate) mod registry_client;

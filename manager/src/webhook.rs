@@ -118,6 +118,10 @@ impl<'a> WebhookSender<'a> {
     /// Returns a sender if this manager is the leader and the URL is set.
     fn start(context: &'a ManagerContext, purpose: WebhookPurpose) -> Option<Self> {
         let term = context.leading()?;
+        // The heartbeat of a drill would hide the failure of the original cluster.
+        if crate::recovery::lost_nodes::is_drill(&context.replica.state()) {
+            return None;
+        }
         let webhook_id = context
             .replica
             .state()

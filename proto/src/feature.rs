@@ -141,7 +141,7 @@ pub enum GatedFeature {
     AuthenticatedBackups,
     /// The field `Cluster.last_backup_root`.
     BackupRoots,
-    /// The fields named `backup` in services and tasks, `Volume.restore` and `Cluster.disaster_recovery`.
+    /// The fields named `backup` in services and tasks, `Volume.restore`, `NodeDescription.has_restic` and `Cluster.disaster_recovery`.
     BackupJobs,
     /// The field `Cluster.denies_unlisted_keys`.
     ForgottenManagers,

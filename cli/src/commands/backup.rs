@@ -7,15 +7,16 @@ mod file;
 pub(crate) mod parts;
 pub(crate) mod recover;
 pub(crate) mod recovery_key;
+mod source;
 
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, Subcommand};
 
-use self::file::{inspect_header, verify_backup};
+use self::source::BackupSourceArgs;
 use crate::app::CliInvocation;
 use crate::commands::volume::{self, RestoreVolumesArgs};
-use crate::error::CliError;
+use crate::error::{CliError, Code};
 
 /// Subcommands of `backup`.
 #[derive(Debug, Subcommand)]
@@ -31,13 +32,7 @@ pub(crate) enum BackupCommand {
         recovery_key: Option<PathBuf>,
     },
     /// Decrypt a whole backup and verify that it is complete and authentic
-    Verify {
-        /// Backup file
-        file: PathBuf,
-        /// File that contains the recovery key, or '-' for stdin
-        #[arg(long, value_name = "FILE")]
-        recovery_key: PathBuf,
-    },
+    Verify(BackupSourceArgs),
     /// Restore the cluster, or the content of volumes, from a backup
     ///
     /// Without --volume or --all-volumes, the cluster's state is restored on the empty manager at --socket, and workers
@@ -50,12 +45,22 @@ pub(crate) enum BackupCommand {
 }
 
 /// The flags of `backup restore` that apply only to a restore of the cluster.
-const MANAGER_FLAGS: [&str; 5] = ["listen", "advertise", "name", "admin", "forget"];
+const MANAGER_FLAGS: [&str; 7] = [
+    "all_lost",
+    "drill",
+    "listen",
+    "advertise",
+    "name",
+    "admin",
+    "forget",
+];
 
 /// Flags of `backup restore`.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("content").conflicts_with_all(MANAGER_FLAGS)))]
 pub(crate) struct RestoreBackupArgs {
+    #[command(flatten)]
+    source: BackupSourceArgs,
     #[command(flatten)]
     cluster: recover::RestoreArgs,
     /// Replace the content of this volume; may be repeated
@@ -78,24 +83,35 @@ pub(crate) async fn run(command: BackupCommand, app: &mut CliInvocation<'_>) -> 
     match command {
         BackupCommand::Create(args) => Box::pin(create::run(&args, app)).await,
         BackupCommand::Inspect { file, recovery_key } => match recovery_key {
-            Some(key) => verify_backup(&file, &recovery_key::read(&key, app)?)?.show(app),
-            None => inspect_header(&file)?.show(app),
+            Some(_) => {
+                let source = BackupSourceArgs {
+                    file: Some(file),
+                    recovery_key,
+                    ..BackupSourceArgs::default()
+                };
+                file::verify(&source, app)
+            }
+            None => file::inspect_header(&file)?.show(app),
         },
-        BackupCommand::Verify { file, recovery_key } => {
-            let summary = verify_backup(&file, &recovery_key::read(&recovery_key, app)?)?;
-            app.info("all chunks were decrypted, and the backup is complete");
-            summary.show(app)
-        }
+        BackupCommand::Verify(source) => file::verify(&source, app),
         BackupCommand::Restore(args) if args.all_volumes || !args.volumes.is_empty() => {
+            let (Some(file), Some(recovery_key)) = (args.source.file, args.source.recovery_key) else {
+                return Err(CliError::new(
+                    Code::BadField,
+                    "backup",
+                    "no backup is selected",
+                    "specify a file and --recovery-key",
+                ));
+            };
             let volumes = RestoreVolumesArgs {
-                file: args.cluster.file,
-                recovery_key: args.cluster.recovery_key,
+                file,
+                recovery_key,
                 volumes: args.volumes,
                 node: args.node,
             };
             Box::pin(volume::restore(app, volumes)).await
         }
-        BackupCommand::Restore(args) => Box::pin(recover::restore(args.cluster, app)).await,
+        BackupCommand::Restore(args) => Box::pin(recover::restore(&args.source, args.cluster, app)).await,
         BackupCommand::Key(command) => Box::pin(recovery_key::run(command, app)).await,
     }
 }

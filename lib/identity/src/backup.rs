@@ -5,7 +5,7 @@
 //! { 0 or 1   length (4)   chunk and its tag (16 more) }...      1 is the last one
 //! ```
 //!
-//! This is one part. A file has a part with the cluster state, followed by a part for each volume.
+//! This is one part. A file has a part with the cluster state, followed by a part for each volume, or by [`blobs`].
 //!
 //! Each part has its own HPKE context for the recovery key (RFC 9180, X25519, HKDF-SHA256,
 //! ChaCha20-Poly1305). The first message is empty and has the magic, length and header as associated data,
@@ -15,6 +15,8 @@
 //!
 //! The context uses HPKE's PSK mode with a [`BackupAuthenticationKey`], so the public recovery key is not enough to
 //! write a part. The backups of a recovery key of version 1 use the base mode, and begin with `BHBACKUP2`.
+
+pub mod blobs;
 
 use std::fmt;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -328,6 +330,8 @@ type Context = AeadCtxR<ChaCha20Poly1305, HkdfSha256, X25519HkdfSha256>;
 #[derive(Debug, Clone, Copy)]
 enum BackupPartKind {
     State,
+    /// A state after which the caller reads the blobs, if the header announces them.
+    StateAndBlobs,
     Volume,
 }
 
@@ -421,11 +425,16 @@ impl<'k> BackupDecryptor<'k> {
     }
 
     fn chunk(&mut self) -> Result<Option<Zeroizing<Vec<u8>>>, BackupError> {
-        let Some((_, context)) = &mut self.opened else {
+        let Some((header, context)) = &mut self.opened else {
             return Ok(None);
         };
         if self.ended && !self.buffer.is_empty() {
-            return Err(BackupError::TrailingData { offset: self.offset });
+            return match self.kind {
+                BackupPartKind::StateAndBlobs if header.images => Ok(None),
+                BackupPartKind::State | BackupPartKind::StateAndBlobs | BackupPartKind::Volume => {
+                    Err(BackupError::TrailingData { offset: self.offset })
+                }
+            };
         }
         let corrupt = BackupError::Chunk {
             chunk: self.next,
@@ -471,7 +480,7 @@ impl<'k> BackupDecryptor<'k> {
         let encapsulated =
             <X25519HkdfSha256 as Kem>::EncappedKey::from_bytes(encapsulated).map_err(invalid_header)?;
         let authentication = self.key.authentication_key().map(|key| match self.kind {
-            BackupPartKind::State => key,
+            BackupPartKind::State | BackupPartKind::StateAndBlobs => key,
             BackupPartKind::Volume => key.for_volumes(&head.header.id),
         });
         let mode = match &authentication {

@@ -91,7 +91,9 @@ fn due_action(state: &State, now_ms: i64) -> Option<KeyRingRotationAction> {
     } else {
         Duration::from_millis(u64::try_from(now_ms.saturating_sub(newest.created_at)).unwrap_or(0))
     };
-    let is_recovering = cluster.reenroll_until > now_ms;
+    let recovery = cluster.disaster_recovery.as_ref();
+    let are_all_lost = recovery.is_some_and(|recovery| recovery.epoch == cluster.epoch);
+    let is_recovering = cluster.reenroll_until > now_ms && !are_all_lost;
     let wait = if is_recovering {
         RECOVERY_ROOT_ROTATION_DELAY
     } else {

@@ -4,6 +4,7 @@
 //! cluster's root, whose key is in the backup. The user who restores becomes a new admin, because the
 //! keys of the previous admins may be lost.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,7 +15,10 @@ use bulkhead_identity::x509::csr::PublicKey;
 use bulkhead_identity::{Certificate, Credentials, PrivateKey};
 use bulkhead_platform::environment::random;
 use bulkhead_proto::wire::restore_request::Message;
-use bulkhead_proto::wire::{EnrollResponse, InitResponse, RestoreRequest, RestoreResponse, Transaction};
+use bulkhead_proto::wire::{
+    DisasterRecovery, EnrollResponse, InitResponse, RestoreOptions, RestoreRequest, RestoreResponse,
+    Transaction,
+};
 use bulkhead_proto::{Code, MemberId, NodeId, Role};
 use bulkhead_raft::state::{FEATURE_VERSION, SnapshotError, State};
 use tokio::time::timeout;
@@ -29,10 +33,11 @@ use crate::ca::bootstrap::{FirstAdmin, FirstAdminLogin, InitOptions, InitialClus
 use crate::ca::{restore, trust};
 use crate::enrollment::authentication::user_response;
 use crate::enrollment::enrollment_response;
+use crate::images::backup::BlobRestorer;
 use crate::keys::autolock;
 use crate::queries;
 use crate::recovery::backup::{BackupReader, ClusterBackup, ReadBackupError};
-use crate::recovery::new_epoch;
+use crate::recovery::{lost_nodes, new_epoch};
 use crate::status_error::{invalid, malformed};
 
 /// Time limit for the first manager to become the leader. A single voter needs only one election timeout.
@@ -105,14 +110,12 @@ impl FoundingManager {
         })
     }
 
-    /// Restores the cluster from a backup on this manager. `has_worker` says that the worker with this manager's name runs
-    /// on the same machine.
+    /// Restores the cluster from a backup on this manager.
     pub(super) async fn restore(
         mut self,
         entering: StageTransitionGuard,
         backup: ClusterBackup,
-        forget: &[String],
-        has_worker: bool,
+        request: &RestoreOptions,
         actor: &str,
     ) -> Result<RestoreResponse, StartClusterError> {
         let before = &backup.cluster().ok_or(StartClusterError::EmptyBackup)?;
@@ -124,15 +127,26 @@ impl FoundingManager {
         let now_ms = self.daemon.environment.clock.now_ms();
         let mut cluster = restore::with_local_root(before, ring, now_ms)?;
         cluster.key_ring = ring.with_envelopes_for(before, ring.node(), &ring.public())?;
+        if request.all_lost || request.is_drill {
+            cluster.disaster_recovery = Some(DisasterRecovery {
+                epoch: cluster.epoch + 1,
+                at: now_ms,
+                backup_at: backup.header.at,
+                is_drill: request.is_drill,
+                lost_nodes: lost_nodes::lost_workers(&backup.state),
+            });
+        }
         let options = new_epoch::ClusterRecoveryOptions {
             keep: None,
-            forget,
+            forget: &request.forget,
             cluster: &cluster,
             now_ms,
             actor,
         };
         let initial_members = |state: &State| {
-            let worker = self.initial_members.own_worker(&backup.state, state, has_worker);
+            let worker = self
+                .initial_members
+                .own_worker(&backup.state, state, request.has_worker);
             self.initial_members.records(state, &cluster, worker, now_ms)
         };
         let new_epoch::RecoveredCluster { state, report } =
@@ -145,6 +159,8 @@ impl FoundingManager {
             from_index = report.from_index,
             backup_at = backup.header.at,
             forgotten = ?report.forgotten,
+            all_lost = request.all_lost,
+            is_drill = request.is_drill,
             "the cluster was restored from a backup"
         );
         Ok(RestoreResponse {
@@ -231,20 +247,27 @@ impl FoundingManager {
     }
 }
 
-/// Reads the backup data that follows the first message of a restore request.
+/// Reads the backup data that follows the first message of a restore request, and stores its blobs in `images`.
 pub(super) async fn receive(
     messages: &mut Streaming<RestoreRequest>,
     key: &RecoveryKey,
+    images: &Path,
 ) -> Result<ClusterBackup, Status> {
     let mut reader = BackupReader::new(key);
+    let mut blobs = BlobRestorer::open(images)?;
     while let Some(message) = messages.message().await? {
         let Some(Message::Data(data)) = message.message else {
             let why = "only backup data may follow the first message of a restore request";
             return Err(invalid(why, "use a CLI version that matches the manager"));
         };
-        reader.push(&data).map_err(|error| invalid_backup(&error))?;
+        let pieces = reader.push(&data).map_err(|error| invalid_backup(&error))?;
+        for piece in pieces {
+            blobs.write(piece).await?;
+        }
     }
-    reader.finish().map_err(|error| invalid_backup(&error))
+    let backup = reader.finish().map_err(|error| invalid_backup(&error))?;
+    blobs.finish_blob().await?;
+    Ok(backup)
 }
 
 fn invalid_backup(error: &ReadBackupError) -> Status {

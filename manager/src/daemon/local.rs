@@ -8,6 +8,7 @@ use bulkhead_identity::x509::csr;
 use bulkhead_identity::{ConnectInfo, PeerIdentity, UnlockKey};
 use bulkhead_platform::error::error_chain;
 use bulkhead_platform::net::host_addresses::wildcard_for;
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use bulkhead_proto::wire::local_server::{self, LocalServer};
 use bulkhead_proto::wire::{self, JoinProgress, LocalStatus, Phase};
@@ -201,23 +202,34 @@ impl local_server::Local for UnixSocketService {
         let actor = actor(&request);
         let mut messages = request.into_inner();
         let first = messages.message().await?.and_then(|first| first.message);
-        let Some(wire::restore_request::Message::Options(options)) = first else {
+        let Some(wire::restore_request::Message::Options(mut options)) = first else {
             let why = "the first message of a restore request must contain the restore options";
             return Err(invalid(why, "use a CLI version that matches the manager"));
         };
-        let key = RecoveryKey::from_wire(&Zeroizing::new(options.recovery_key))
+        let key = RecoveryKey::from_wire(&Zeroizing::new(std::mem::take(&mut options.recovery_key)))
             .map_err(|error| invalid(error.to_string(), "use a CLI version that matches the manager"))?;
         let addresses = parse_addresses(&options.listen, &options.advertise)?;
         check_forget_count(&options.forget)?;
-        let admin = first_admin(&options.user_csr, &options.user_id, options.user_name)?;
+        let admin = match options.user_csr.as_slice() {
+            [] => None,
+            csr => Some(first_admin(csr, &options.user_id, options.user_name.clone())?),
+        };
         let entering = self.0.enter()?;
-        let backup = bootstrap::receive(&mut messages, &key).await?;
-        let bootstrap = FoundingManager::new(&self.0, options.name, addresses, Some(admin));
+        let images = self.0.environment.images_path();
+        let backup = Box::pin(bootstrap::receive(&mut messages, &key, &images)).await?;
+        if (options.all_lost || options.is_drill)
+            && !GatedFeature::BackupJobs.is_enabled(backup.header.feature_version)
+        {
+            return Err(failed_precondition(
+                Code::Unsupported,
+                "--all-lost and --drill need the backup of a cluster with feature version 2",
+                "restore without that flag, and remove the lost nodes with `bulkhead node rm --force`",
+            ));
+        }
+        let bootstrap = FoundingManager::new(&self.0, options.name.clone(), addresses, admin);
         let bootstrap = bootstrap.map_err(recover::recovery_error)?;
         self.run_to_completion(Box::pin(async move {
-            let restored =
-                Box::pin(bootstrap.restore(entering, backup, &options.forget, options.has_worker, &actor))
-                    .await;
+            let restored = Box::pin(bootstrap.restore(entering, backup, &options, &actor)).await;
             restored.map_err(recover::recovery_error)
         }))
         .await

@@ -217,5 +217,7 @@ impl ManagerComponents {
         tasks.spawn("the volume mover", mover);
         let collection = images::collect_garbage(self.registry.clone(), context(), stop());
         tasks.spawn("image collection", collection);
+        let copy = images::backup::copy_restored_images(self.registry.clone(), context(), stop());
+        tasks.spawn("the copy of restored images", copy);
     }
 }

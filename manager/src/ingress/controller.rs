@@ -100,7 +100,9 @@ impl CertificateLeader {
         running.repair.take_if(|(_, task)| task.is_finished());
         // Read the state only now, so that it has the results of the finished tasks.
         let (state, now_ms) = (self.context.replica.state(), self.context.now_ms());
-        let Some(current) = super::account(&state) else {
+        // A drill shares its account, its certificates and their rate limits with the original cluster.
+        let Some(current) = super::account(&state).filter(|_| !crate::recovery::lost_nodes::is_drill(&state))
+        else {
             return;
         };
         if running.repair.is_none()

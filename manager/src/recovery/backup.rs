@@ -6,18 +6,21 @@
 //! in the snapshot format.
 
 use bulkhead_identity::UnlockKey;
-use bulkhead_identity::backup::{BackupDecryptor, BackupEncryptionError, BackupEncryptor, BackupError};
+use bulkhead_identity::backup::blobs::{BackupPiece, BlobPiece, ClusterBackupDecryptor};
+use bulkhead_identity::backup::{BackupEncryptionError, BackupEncryptor, BackupError};
 use bulkhead_identity::keys::recovery_key::{BackupAuthenticationKey, RecoveryKey};
 use bulkhead_platform::environment::{Entropy, random};
-use bulkhead_proto::Digest;
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{BackupChunk, BackupHeader, BackupKey, BackupManifest, Cluster};
+use bulkhead_proto::{Code, Digest};
 use bulkhead_raft::state::{self, SnapshotDecoder, SnapshotError, State};
 use prost::Message as _;
+use tonic::Status;
 use zeroize::{Zeroize as _, Zeroizing};
 
 use crate::keys::autolock;
 use crate::keys::key_ring::{EpochKey, KeyRing, KeyRingError, cluster_object_key};
+use crate::status_error::{failed_precondition, internal};
 
 /// An error from creating a backup.
 #[derive(Debug, thiserror::Error)]
@@ -36,8 +39,35 @@ pub(crate) enum CreateBackupError {
     Seal(#[from] BackupEncryptionError),
 }
 
-/// Creates a backup of `state`, and returns an iterator over the pieces of the file. The header records the
-/// number of `volumes` that the client appends to the file, and the first piece has the key that authenticates them.
+impl From<CreateBackupError> for Status {
+    fn from(error: CreateBackupError) -> Self {
+        match error {
+            CreateBackupError::NoRecoveryKey => Code::NoRecoveryKey.to_status(
+                "cannot create a backup: backups are encrypted to the cluster's recovery key, and no recovery \
+                 key exists yet",
+                "on a manager's machine, run `bulkhead --socket DIR/manager.sock backup key create \
+                 -o FILE`; store that file elsewhere",
+            ),
+            CreateBackupError::NoUnlockKey(_) => failed_precondition(
+                Code::NotReady,
+                format!("cannot create a backup: {error}"),
+                autolock::MISSING_KEY_HINT,
+            ),
+            CreateBackupError::KeyRing(_) | CreateBackupError::Seal(_) => internal("cannot create a backup", &error),
+        }
+    }
+}
+
+/// What follows the state in a backup.
+#[derive(Debug)]
+pub(crate) enum BackupAppendix {
+    /// This number of volumes, which a client appends. The first piece of the backup has the key that authenticates them.
+    Volumes(u32),
+    /// The blobs whose list has this tag.
+    Blobs(Vec<u8>),
+}
+
+/// Creates a backup of `state`, and returns an iterator over the pieces of the file.
 ///
 /// # Errors
 /// See [`CreateBackupError`]. The returned iterator cannot fail.
@@ -47,7 +77,7 @@ pub(crate) fn create_backup(
     ring: &KeyRing,
     entropy: &dyn Entropy,
     now_ms: i64,
-    volumes: u32,
+    appendix: BackupAppendix,
 ) -> Result<impl Iterator<Item = BackupChunk> + Send + use<>, CreateBackupError> {
     let recovery = cluster
         .recovery_key
@@ -66,6 +96,10 @@ pub(crate) fn create_backup(
             .to_vec(),
         None => Vec::new(),
     };
+    let (volumes, blobs_tag) = match appendix {
+        BackupAppendix::Volumes(volumes) => (volumes, Vec::new()),
+        BackupAppendix::Blobs(tag) => (0, tag),
+    };
     let header = BackupHeader {
         id,
         cluster_id: cluster.id.clone(),
@@ -73,7 +107,8 @@ pub(crate) fn create_backup(
         index: state.index(),
         at: now_ms,
         recovery_key: recovery.public.clone(),
-        images: false,
+        images: !blobs_tag.is_empty(),
+        blobs_tag,
         feature_version: cluster.feature_version,
         binary_version: env!("CARGO_PKG_VERSION").to_owned(),
         volumes,
@@ -102,7 +137,7 @@ pub(crate) fn create_backup(
 }
 
 /// Returns the key that authenticates the cluster's backups, or `None` if its recovery key has version 1.
-fn authentication_key(
+pub(super) fn authentication_key(
     cluster: &Cluster,
     ring: &KeyRing,
 ) -> Result<Option<BackupAuthenticationKey>, KeyRingError> {
@@ -187,7 +222,7 @@ pub(crate) enum ReadBackupError {
 /// A streaming reader for a backup file.
 #[derive(Debug)]
 pub(crate) struct BackupReader<'k> {
-    opener: BackupDecryptor<'k>,
+    opener: Box<ClusterBackupDecryptor<'k>>,
     keys: Option<Vec<(u32, EpochKey)>>,
     unlock_key: Option<UnlockKey>,
     decoder: Option<SnapshotDecoder>,
@@ -197,19 +232,27 @@ impl<'k> BackupReader<'k> {
     /// Creates a reader that decrypts with `key`.
     pub(crate) fn new(key: &'k RecoveryKey) -> Self {
         Self {
-            opener: BackupDecryptor::new(key),
+            opener: Box::new(ClusterBackupDecryptor::new(key)),
             keys: None,
             unlock_key: None,
             decoder: None,
         }
     }
 
-    /// Processes the next bytes of the file.
+    /// Processes the next bytes of the file, and returns the pieces of blobs in them.
     ///
     /// # Errors
     /// See [`ReadBackupError`]. The reader is unusable after an error.
-    pub(crate) fn push(&mut self, bytes: &[u8]) -> Result<(), ReadBackupError> {
-        for chunk in self.opener.push(bytes)? {
+    pub(crate) fn push(&mut self, bytes: &[u8]) -> Result<Vec<BlobPiece>, ReadBackupError> {
+        let mut blobs = Vec::new();
+        for piece in self.opener.push(bytes)? {
+            let chunk = match piece {
+                BackupPiece::State(chunk) => chunk,
+                BackupPiece::Blob(piece) => {
+                    blobs.push(piece);
+                    continue;
+                }
+            };
             match (&self.keys, &mut self.decoder) {
                 (None, _) => {
                     let mut manifest =
@@ -224,7 +267,7 @@ impl<'k> BackupReader<'k> {
                 (Some(_), Some(decoder)) => decoder.push(&chunk)?,
             }
         }
-        Ok(())
+        Ok(blobs)
     }
 
     /// Returns the backup, if it is complete.
@@ -307,7 +350,14 @@ mod tests {
 
     fn parts(state: &State, ring: &KeyRing) -> Result<Vec<Vec<u8>>, CreateBackupError> {
         let cluster = state.cluster().expect("the cluster is initialized");
-        let pieces = create_backup(state, cluster, ring, &SystemEntropy, 5, 0)?;
+        let pieces = create_backup(
+            state,
+            cluster,
+            ring,
+            &SystemEntropy,
+            5,
+            BackupAppendix::Volumes(0),
+        )?;
         Ok(pieces.map(|piece| piece.data).collect())
     }
 
@@ -357,14 +407,30 @@ mod tests {
             cluster.autolock = Some(autolock::with_withheld_key(cluster, holder).expect("random"));
             cluster.autolock = autolock::confirm(cluster, 1);
         }
-        let pieces = create_backup(&state, &cluster, &ring, &SystemEntropy, 5, 0).expect("created");
+        let pieces = create_backup(
+            &state,
+            &cluster,
+            &ring,
+            &SystemEntropy,
+            5,
+            BackupAppendix::Volumes(0),
+        )
+        .expect("created");
         let file = Vec::from_iter(pieces.flat_map(|piece| piece.data));
         let backup = read(&file, &key).expect("the backup is complete");
         let restored = testing::ring(9);
         restored.hold_unlock_key(backup.unlock_key.expect("included"));
         assert!(autolock::withheld_key(&cluster, &restored, 1).is_some());
 
-        let result = create_backup(&state, &lost, &ring, &SystemEntropy, 5, 0).map(drop);
+        let result = create_backup(
+            &state,
+            &lost,
+            &ring,
+            &SystemEntropy,
+            5,
+            BackupAppendix::Volumes(0),
+        )
+        .map(drop);
         assert!(matches!(result, Err(CreateBackupError::NoUnlockKey(1))));
     }
 
@@ -377,7 +443,15 @@ mod tests {
         forger.recovery_key.get_or_insert_default().public = key.public().to_vec();
         for authentication in [forger.backup_authentication_key.clone(), None] {
             forger.backup_authentication_key = authentication;
-            let pieces = create_backup(&state, &forger, &ring, &SystemEntropy, 5, 0).expect("created");
+            let pieces = create_backup(
+                &state,
+                &forger,
+                &ring,
+                &SystemEntropy,
+                5,
+                BackupAppendix::Volumes(0),
+            )
+            .expect("created");
             let file = Vec::from_iter(pieces.take(2).flat_map(|piece| piece.data));
             assert!(matches!(
                 read(&file, &key),
@@ -403,11 +477,27 @@ mod tests {
         ));
         let (none, ring) = cluster_with_secrets(None);
         let cluster = none.cluster().expect("the cluster is initialized");
-        let result = create_backup(&none, cluster, &ring, &SystemEntropy, 5, 0).map(drop);
+        let result = create_backup(
+            &none,
+            cluster,
+            &ring,
+            &SystemEntropy,
+            5,
+            BackupAppendix::Volumes(0),
+        )
+        .map(drop);
         assert!(matches!(result, Err(CreateBackupError::NoRecoveryKey)));
         let foreign_ring = testing::ring(9);
         let cluster = state.cluster().expect("the cluster is initialized");
-        let result = create_backup(&state, cluster, &foreign_ring, &SystemEntropy, 5, 0).map(drop);
+        let result = create_backup(
+            &state,
+            cluster,
+            &foreign_ring,
+            &SystemEntropy,
+            5,
+            BackupAppendix::Volumes(0),
+        )
+        .map(drop);
         assert!(matches!(result, Err(CreateBackupError::KeyRing(_))));
     }
 

@@ -19,6 +19,7 @@ use bulkhead_raft::state::{FatalApplyError, IntoObject, State, create, delete, r
 use bulkhead_raft::transport::INDEXES_PER_EPOCH;
 use prost::Message as _;
 
+use super::lost_nodes;
 use crate::ca::bootstrap::BootstrapError;
 use crate::controllers::orchestrator::removal;
 use crate::ingress::exposure;
@@ -36,6 +37,7 @@ pub(crate) struct ClusterRecoveryOptions<'a> {
     /// The cluster object to use after the restore or recovery. This manager must be able to sign with its
     /// root CA and to decrypt its encryption keys. The former managers can still decrypt those keys too. The
     /// leader therefore later rotates the encryption keys, and then the root CA.
+    /// If its `disaster_recovery` has the new epoch, all nodes are removed.
     pub(crate) cluster: &'a Cluster,
     /// The current time, in Unix milliseconds.
     pub(crate) now_ms: i64,
@@ -160,9 +162,19 @@ pub(crate) fn start_new_epoch<T: IntoObject>(
         changes,
         ..Default::default()
     };
-    for chunk in changes.chunks(limits::MAX_CHANGES) {
-        apply(&mut state, index, &transaction(chunk.to_vec()))?;
-        index += 1;
+    let mut apply_all = |state: &mut State, changes: Vec<Change>| {
+        for chunk in changes.chunks(limits::MAX_CHANGES) {
+            apply(state, index, &transaction(chunk.to_vec()))?;
+            index += 1;
+        }
+        Ok::<(), ClusterRecoveryError>(())
+    };
+    apply_all(&mut state, changes)?;
+    let recovery = options.cluster.disaster_recovery.as_ref();
+    let are_all_lost = recovery.is_some_and(|recovery| recovery.epoch == epoch);
+    if are_all_lost {
+        let removals = lost_nodes::remove_all(&state, options.now_ms);
+        apply_all(&mut state, removals)?;
     }
     let reenroll_until = options.now_ms.saturating_add(millis(limits::RECOVERY_GRACE));
     // A manager that must stay out may have the root CA's key, with which it could certify itself as any worker.
@@ -170,6 +182,7 @@ pub(crate) fn start_new_epoch<T: IntoObject>(
         && GatedFeature::ForgottenManagers.is_enabled(options.cluster.feature_version);
     let mut cluster = options.cluster.clone();
     exposure::note_restore(&mut cluster, denies_unlisted_keys);
+    let denies_unlisted_keys = denies_unlisted_keys || are_all_lost;
     let mut changes: Vec<Change> = vec![replace(Cluster {
         epoch,
         desired_voters: vec![index],
@@ -184,7 +197,7 @@ pub(crate) fn start_new_epoch<T: IntoObject>(
 
     let may_rejoin = |node: &&Node| {
         let is_forgotten = forgotten.iter().any(|other| other.id == node.id);
-        node.role().sends_heartbeats() && node.quarantined_at == 0 && !is_forgotten
+        node.role().sends_heartbeats() && node.quarantined_at == 0 && !is_forgotten && !are_all_lost
     };
     let report = wire::RecoverySummary {
         epoch,

@@ -202,6 +202,7 @@ impl Method {
             M::DispatcherSession => only(&[Worker], B::NODE),
             M::DispatcherFetchBlob | M::DispatcherCertifyTasks
             | M::DispatcherPushLogs | M::DispatcherServeExec => only(&[Worker], B::BULK),
+            M::DispatcherFetchBackup => only(&[Worker], B::BACKUP),
             // The handler also charges each announcement to the worker's limit on writes to the Raft log.
             M::DispatcherAnnounceRestart => only(&[Worker], B::BULK),
             M::DispatcherDeregister => only(&[Worker, Standby], B::NODE),

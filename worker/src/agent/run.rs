@@ -72,6 +72,13 @@ pub trait BlobFetcher: Send + Sync + 'static {
 
     /// Downloads an index, a manifest or a config. The caller must verify its digest.
     fn fetch_document(&self, digest: Digest) -> impl Future<Output = io::Result<Vec<u8>>> + Send;
+
+    /// Downloads the cluster's encrypted backup for `task`, and sends it to `chunks`. Succeeds only if it is complete.
+    fn fetch_cluster_backup(
+        &self,
+        task: TaskId,
+        chunks: mpsc::Sender<Vec<u8>>,
+    ) -> impl Future<Output = io::Result<()>> + Send;
 }
 
 /// A message from the manager session to the agent.

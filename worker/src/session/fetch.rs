@@ -1,22 +1,25 @@
-//! Downloads blobs from the manager of the current session.
+//! Downloads blobs and the cluster's backup from the manager of the current session.
 
 use super::ManagerConnection;
 use crate::agent::{AssignedImageLayer, BlobFetcher};
 use crate::images::BlobWriter;
 use bulkhead_proto::wire::dispatcher_client::DispatcherClient;
-use bulkhead_proto::{Digest, limits, wire};
+use bulkhead_proto::{Digest, TaskId, limits, wire};
 use futures::{Stream, StreamExt as _};
 use std::io;
 use std::pin::pin;
 use std::time::Duration;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::timeout;
 use tonic::Streaming;
+use tonic::transport::Channel;
 
 /// Maximum number of concurrent downloads. More would only compete for the same disk and network.
 const MAX_CONCURRENT_DOWNLOADS: usize = 4;
 /// A download attempt fails if the manager sends no data for this long.
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// Like [`READ_TIMEOUT`], for the cluster's backup. Its manager may first have to fetch images from the others.
+const BACKUP_READ_TIMEOUT: Duration = Duration::from_secs(600);
 /// Maximum time a layer download waits for a session with a manager. After this time the download fails, and
 /// the error is reported in the task's status.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,16 +44,20 @@ impl ManagerBlobFetcher {
         }
     }
 
-    /// Starts a download from the manager of the current session.
-    async fn request(&self, digest: Digest, offset: u64) -> io::Result<Streaming<wire::BlobChunk>> {
+    /// Returns a client for the manager of the current session.
+    async fn client(&self) -> io::Result<DispatcherClient<Channel>> {
         let session = timeout(SESSION_TIMEOUT, ManagerConnection::wait(self.connected.clone())).await;
         let session = session.map_err(|_| io::Error::other("the worker is not connected to a manager"))?;
+        Ok(DispatcherClient::new(session.channel).max_decoding_message_size(limits::CHUNK_BYTES + 1_024))
+    }
+
+    /// Starts the download of a blob.
+    async fn request(&self, digest: Digest, offset: u64) -> io::Result<Streaming<wire::BlobChunk>> {
         let request = wire::FetchBlobRequest {
             digest: digest.as_bytes().to_vec(),
             offset,
         };
-        let mut client =
-            DispatcherClient::new(session.channel).max_decoding_message_size(limits::CHUNK_BYTES + 1_024);
+        let mut client = self.client().await?;
         let response = timeout(READ_TIMEOUT, client.fetch_blob(request)).await?;
         Ok(response.map_err(request_error)?.into_inner())
     }
@@ -98,6 +105,36 @@ impl BlobFetcher for ManagerBlobFetcher {
     async fn fetch_document(&self, digest: Digest) -> io::Result<Vec<u8>> {
         read_document(digest, self.request(digest, 0).await?).await
     }
+
+    async fn fetch_cluster_backup(&self, task: TaskId, chunks: mpsc::Sender<Vec<u8>>) -> io::Result<()> {
+        let request = wire::FetchBackupRequest {
+            task_id: task.to_wire(),
+        };
+        let mut client = self.client().await?;
+        let response = timeout(SESSION_TIMEOUT, client.fetch_backup(request)).await?;
+        forward_backup(response.map_err(backup_error)?.into_inner(), chunks).await
+    }
+}
+
+/// Sends the data in `messages` to `chunks`. Fails unless the manager has marked the end.
+async fn forward_backup(
+    mut messages: impl Stream<Item = Result<wire::FetchBackupResponse, tonic::Status>> + Unpin,
+    chunks: mpsc::Sender<Vec<u8>>,
+) -> io::Result<()> {
+    while let Some(message) = timeout(BACKUP_READ_TIMEOUT, messages.next()).await? {
+        let wire::FetchBackupResponse { data, is_last } = message.map_err(backup_error)?;
+        if !data.is_empty() && chunks.send(data).await.is_err() {
+            return Err(io::ErrorKind::BrokenPipe.into());
+        }
+        if is_last {
+            return Ok(());
+        }
+    }
+    Err(io::Error::other("the manager sent an incomplete backup"))
+}
+
+fn backup_error(status: tonic::Status) -> io::Error {
+    io::Error::other(status.message().to_owned())
 }
 
 /// Converts a manager's rejection of a download to the reason that the waiting tasks report.
@@ -158,6 +195,20 @@ mod tests {
             });
             let result = read_document(Digest::of(b"manifest"), chunks).await;
             assert_eq!(result.map_err(|error| error.kind()), Err(expected));
+        }
+    }
+
+    #[tokio::test]
+    async fn backup_stream_that_ends_without_its_last_message_fails() {
+        for is_last in [true, false] {
+            let message = wire::FetchBackupResponse {
+                data: b"state".to_vec(),
+                is_last,
+            };
+            let (chunks, mut received) = mpsc::channel(1);
+            let forwarded = forward_backup(futures::stream::iter([Ok(message)]), chunks).await;
+            assert_eq!(forwarded.is_ok(), is_last);
+            assert_eq!(received.recv().await, Some(b"state".to_vec()));
         }
     }
 }

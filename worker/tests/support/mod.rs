@@ -438,6 +438,15 @@ impl Dispatcher for FakeManagerState {
         Ok(Response::new(Box::pin(tokio_stream::iter(chunks))))
     }
 
+    type FetchBackupStream = ResponseStream<wire::FetchBackupResponse>;
+
+    async fn fetch_backup(
+        &self,
+        _: Request<wire::FetchBackupRequest>,
+    ) -> Result<Response<Self::FetchBackupStream>, Status> {
+        Err(Status::unimplemented("these tests have no backup job"))
+    }
+
     async fn certify_tasks(
         &self,
         _: Request<wire::CertifyTasksRequest>,

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use bulkhead_identity::backup::{BackupDecryptor, BackupError};
-use bulkhead_identity::keys::recovery_key::{RecoveryKey, fingerprint};
+use bulkhead_identity::backup::BackupError;
+use bulkhead_identity::backup::blobs::{BackupPiece, ClusterBackupDecryptor};
+use bulkhead_identity::keys::recovery_key::fingerprint;
 use bulkhead_identity::x509::bundle::RootCertificate;
 use bulkhead_proto::StateDigest;
 use bulkhead_proto::object::{noun, plural};
@@ -14,6 +15,7 @@ use serde::Serialize;
 use zeroize::Zeroize as _;
 
 use super::parts::BackupFile;
+use super::source::BackupSourceArgs;
 use crate::app::CliInvocation;
 use crate::commands::ca;
 use crate::error::{CliError, Code};
@@ -22,7 +24,7 @@ use crate::output::{lines, text};
 /// The hint for a corrupt backup.
 const OTHER_COPY_HINT: &str = "use another copy of the file, or an older backup";
 /// The hint for a recovery key that does not decrypt a backup.
-pub(super) const OTHER_KEY_HINT: &str = "use the recovery key that was active when the backup was created";
+const OTHER_KEY_HINT: &str = "use the recovery key that was active when the backup was created";
 
 /// A summary of a backup file.
 pub(super) struct BackupSummary {
@@ -218,18 +220,27 @@ pub(super) fn backup_error(path: &Path, error: &BackupError) -> CliError {
     CliError::new(code, path.display().to_string(), error.to_string(), help)
 }
 
-/// Decrypts a whole backup and verifies that its objects match the manifest.
-pub(super) fn verify_backup(path: &Path, key: &RecoveryKey) -> Result<BackupSummary, CliError> {
-    let corrupt = |reason| corrupt_backup(path, reason);
-    let file = BackupFile::open(path)?;
+/// Decrypts a whole backup, verifies that its objects match the manifest, and shows its summary.
+pub(super) fn verify(source: &BackupSourceArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+    let (mut backup, key) = source.open(app)?;
+    let name = backup.name.clone();
+    let corrupt = |reason| corrupt_backup(&name, reason);
+    let invalid = |error: BackupError| backup_error(&name, &error);
     let mut contents = BackupContents {
         is_authenticated: key.authentication_key().is_some(),
         ..BackupContents::default()
     };
-    let mut state = file.state()?.decrypt(BackupDecryptor::new(key))?;
-    while let Some(chunk) = state.next_chunk()? {
-        contents.add_chunk(&chunk).map_err(corrupt)?;
+    let (mut decryptor, mut bytes) = (ClusterBackupDecryptor::new(&key), 0);
+    while let Some(encrypted) = backup.next_chunk()? {
+        bytes += encrypted.len() as u64;
+        for piece in decryptor.push(&encrypted).map_err(invalid)? {
+            match piece {
+                BackupPiece::State(chunk) => contents.add_chunk(&chunk).map_err(corrupt)?,
+                BackupPiece::Blob(_) => {}
+            }
+        }
     }
+    decryptor.finish().map_err(invalid)?;
     if contents.chunks == 0 {
         return Err(corrupt("the backup has no manifest"));
     }
@@ -238,16 +249,21 @@ pub(super) fn verify_backup(path: &Path, key: &RecoveryKey) -> Result<BackupSumm
             "the objects in the backup do not match the backup's manifest",
         ));
     }
-    for stored in file.volumes(key)? {
-        let mut archive = stored.open(key)?;
-        while archive.next_chunk()?.is_some() {}
-        contents.volumes.push(stored.volume.name);
+    if let Some(file) = &backup.file {
+        bytes = file.bytes;
+        for stored in file.volumes(&key)? {
+            let mut archive = stored.open(&key)?;
+            while archive.next_chunk()?.is_some() {}
+            contents.volumes.push(stored.volume.name);
+        }
     }
-    Ok(BackupSummary {
-        header: file.header,
-        bytes: file.bytes,
+    app.info("all chunks were decrypted, and the backup is complete");
+    let summary = BackupSummary {
+        header: backup.header,
+        bytes,
         contents: Some(contents),
-    })
+    };
+    summary.show(app)
 }
 
 /// Returns the short ID of a root certificate.

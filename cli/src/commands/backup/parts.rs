@@ -68,7 +68,7 @@ impl<F: FnMut(&[u8]) -> io::Result<()>> Write for ChunkWriter<F> {
 }
 
 /// Reads a full chunk, or the rest of the input if that is shorter.
-fn read_chunk(input: impl Read) -> io::Result<Vec<u8>> {
+pub(super) fn read_chunk(input: impl Read) -> io::Result<Vec<u8>> {
     let mut chunk = Vec::with_capacity(limits::CHUNK_BYTES);
     input.take(limits::CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
     Ok(chunk)
@@ -105,6 +105,9 @@ impl BackupFile {
     /// their content.
     pub(crate) fn volumes(&self, key: &RecoveryKey) -> Result<Vec<BackedUpVolume>, CliError> {
         let mut volumes = Vec::new();
+        if self.header.images {
+            return Ok(volumes); // blobs follow the state instead
+        }
         let state = self.state()?;
         state.open_expecting(BackupDecryptor::new(key), &self.header)?;
         let mut start = state.range.end;

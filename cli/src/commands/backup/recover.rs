@@ -1,23 +1,24 @@
 //! `backup restore` and `cluster recover`: disaster recovery after the loss of all managers or of their
 //! quorum.
 
-use std::path::PathBuf;
+mod disaster;
+
 use std::time::Duration;
 
 use bulkhead_client::Client;
 use bulkhead_client::connection::{ApiConnection, READ_LOG_HINT, call_once};
-use bulkhead_client::input::chunks;
 use bulkhead_client::trust::SigningSession;
-use bulkhead_identity::keys::recovery_key::fingerprint;
 use bulkhead_proto::wire::{
-    Phase, RecoverRequest, RecoverResponse, RecoverySummary, RestoreOptions, RestoreRequest,
+    Phase, RecoverRequest, RecoverResponse, RecoverySummary, RestoreOptions, RestoreRequest, RestoreResponse,
     restore_request::Message,
 };
 use clap::Args;
 use serde::Serialize;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
+use tokio_stream::wrappers::ReceiverStream;
 
-use super::recovery_key;
+use super::source::{BackupSourceArgs, OpenedBackup};
 use crate::app::{CliInvocation, ObjectName};
 use crate::client::daemon::{self, DaemonKind};
 use crate::commands::cluster::{
@@ -26,8 +27,8 @@ use crate::commands::cluster::{
 use crate::error::{CliError, Code};
 use crate::output::text;
 
-/// Timeout for a restore, which uploads and reads the whole backup, creates a store and elects a leader.
-const RESTORE_TIMEOUT: Duration = Duration::from_secs(900);
+/// Timeout for a restore, which downloads the whole backup with its images, creates a store and elects a leader.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(12 * 3_600);
 /// Timeout for the request that starts `cluster recover`. The manager only reads its state before it
 /// responds.
 const RECOVER_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -35,14 +36,16 @@ const RECOVER_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 const RECOVER_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The backup to restore, and the settings of the manager that restores it.
+/// The settings of the manager that restores a backup.
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {
-    /// Backup file
-    pub(super) file: PathBuf,
-    /// File that contains the recovery key, or '-' for stdin
-    #[arg(long, value_name = "FILE")]
-    pub(super) recovery_key: PathBuf,
+    /// All nodes are lost: make this server the first node, and restore the volumes from their repositories
+    #[arg(long)]
+    all_lost: bool,
+    /// Like --all-lost, while the original cluster still runs. The copy never creates or prunes backups, and calls no
+    /// webhook or ACME authority
+    #[arg(long, conflicts_with = "all_lost")]
+    drill: bool,
     #[command(flatten)]
     addresses: ManagerAddressArgs,
     /// Name of this node [default: that of this server's worker, or the host name]
@@ -51,7 +54,8 @@ pub(crate) struct RestoreArgs {
     /// Your user name, as an administrator [default: your login name on this machine]
     #[arg(long, value_name = "NAME")]
     admin: Option<String>,
-    /// Node or user that must not rejoin, by name or full ID; may be repeated
+    /// Untrusted node or user that must not rejoin, by name or full ID; may be repeated. Revokes the site certificates
+    /// whose keys the node had
     #[arg(long, value_name = "NODE")]
     forget: Vec<String>,
 }
@@ -59,7 +63,8 @@ pub(crate) struct RestoreArgs {
 /// Flags of `cluster recover`.
 #[derive(Debug, Args)]
 pub(crate) struct RecoverArgs {
-    /// Node or user that must not rejoin, by name or full ID; may be repeated
+    /// Untrusted node or user that must not rejoin, by name or full ID; may be repeated. Revokes the site certificates
+    /// whose keys the node had
     #[arg(long, value_name = "NODE")]
     forget: Vec<String>,
     /// Only show what would be done
@@ -67,20 +72,18 @@ pub(crate) struct RecoverArgs {
     dry_run: bool,
 }
 
-pub(crate) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
-    let (listen, advertise) = options.addresses.resolve()?;
-    let key = recovery_key::read(&options.recovery_key, app)?;
-    // Validate what can be checked locally before changing anything.
-    let file = super::parts::BackupFile::open(&options.file)?;
-    let (state, header) = (file.state()?, file.header);
-    if header.recovery_key != key.public() {
-        let needed = fingerprint(&header.recovery_key);
-        let given = key.fingerprint();
-        let reason = format!("the backup is encrypted to recovery key {needed}, but this key is {given}");
-        let subject = options.file.display().to_string();
-        let help = super::file::OTHER_KEY_HINT;
-        return Err(CliError::new(Code::WrongRecoveryKey, subject, reason, help));
+pub(crate) async fn restore(
+    source: &BackupSourceArgs,
+    options: RestoreArgs,
+    app: &mut CliInvocation<'_>,
+) -> Result<(), CliError> {
+    if options.all_lost || options.drill {
+        return Box::pin(disaster::restore(source, options, app)).await;
     }
+    let (listen, advertise) = options.addresses.resolve()?;
+    // Validate what can be checked locally before changing anything.
+    let (backup, key) = source.open(app)?;
+    let header = backup.header.clone();
     let help = "restore on a manager with an empty --data directory; for a manager that still has its data, try \
      'bulkhead cluster recover'";
     let connection = connect_empty_manager(app, "backup restore", help).await?;
@@ -109,21 +112,9 @@ pub(crate) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
             user_csr,
             user_id: text::new_id().to_vec(),
             user_name: admin_name(options.admin.as_deref(), app),
+            ..RestoreOptions::default()
         };
-        let file = state.open()?;
-        let messages =
-            std::iter::once(Message::Options(restore_options)).chain(chunks(file).map(Message::Data));
-        let messages = tokio_stream::iter(messages.map(|message| RestoreRequest {
-            message: Some(message),
-        }));
-        let mut manager = connection.local();
-        call_once(
-            "backup restore",
-            RESTORE_TIMEOUT,
-            READ_LOG_HINT,
-            manager.restore(messages),
-        )
-        .await
+        send_backup(&connection, restore_options, backup).await
     };
     let restored = become_admin(app, restore, |response| response.user.clone()).await?;
     app.show_name(&ObjectName::new(&restored.node_id, &restored.name))?;
@@ -155,7 +146,11 @@ pub(crate) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
         _ => {}
     }
     Box::pin(publish_newer_trust_metadata(app)).await?;
-    app.info("the backup does not include images; push them again, or the tasks that need them stay pending");
+    if !header.images {
+        app.info(
+            "the backup does not include images; push them again, or the tasks that need them stay pending",
+        );
+    }
     if header.volumes > 0 {
         app.info(
             "volumes are unchanged; 'bulkhead backup restore --volume' restores those whose nodes were lost",
@@ -176,6 +171,39 @@ pub(crate) async fn restore(options: RestoreArgs, app: &mut CliInvocation<'_>) -
     );
     app.info("      and add managers: 'bulkhead cluster join-token create --role manager'");
     Ok(())
+}
+
+/// Has the empty `manager` restore `backup`. The manager rejects a backup that ends early.
+async fn send_backup(
+    manager: &ApiConnection,
+    options: RestoreOptions,
+    mut backup: OpenedBackup,
+) -> Result<RestoreResponse, CliError> {
+    let (requests, received) = mpsc::channel(1);
+    let (report, mut read_error) = oneshot::channel();
+    // The runtime would wait for a blocking task at the exit, and restic may retry for minutes.
+    std::thread::spawn(move || {
+        let mut message = Message::Options(options);
+        while requests
+            .blocking_send(RestoreRequest {
+                message: Some(message),
+            })
+            .is_ok()
+        {
+            message = match backup.next_chunk() {
+                Ok(Some(chunk)) => Message::Data(chunk),
+                Ok(None) => return,
+                Err(error) => {
+                    let _ = report.send(error); // the call may have failed first
+                    return;
+                }
+            };
+        }
+    });
+    let mut local = manager.local();
+    let call = local.restore(ReceiverStream::new(received));
+    let restored = call_once("backup restore", RESTORE_TIMEOUT, READ_LOG_HINT, call).await;
+    restored.map_err(|error| read_error.try_recv().unwrap_or(error))
 }
 
 /// Publishes the signatures and revocations that this machine has seen since the backup. The cluster is restored even if it

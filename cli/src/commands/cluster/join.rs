@@ -32,12 +32,24 @@ pub(crate) struct ClusterJoinArgs {
     /// Name of this node [default: the host name]
     #[arg(long)]
     pub(crate) name: Option<String>,
+    /// The flag `--restore` of `bulkhead join`.
+    #[arg(skip)]
+    pub(crate) accepts_restores: bool,
 }
 
 pub(crate) async fn run(options: ClusterJoinArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
     let join_token = read_join_token(&options.token_file)?;
     let daemon = app.connect_daemon()?;
     let before = daemon::local_status(&daemon).await?;
+    if options.accepts_restores && !(before.role().runs_tasks() && before.cluster_id.is_empty()) {
+        let reason = "this flag applies only to a worker that is in no cluster";
+        return Err(CliError::new(
+            Code::BadField,
+            "--restore",
+            reason,
+            "omit the flag",
+        ));
+    }
     let token = JoinToken::from_str(&join_token).ok();
     if let Some(hints) = token.as_ref().and_then(JoinToken::hints) {
         let given = &options.addresses;
@@ -72,6 +84,7 @@ pub(crate) async fn run(options: ClusterJoinArgs, app: &mut CliInvocation<'_>) -
         advertise,
         name: options.name.unwrap_or_default(),
         require_name: false,
+        accepts_restores: options.accepts_restores,
     };
     let mut progress = app.progress();
     let node = join_with_progress(&daemon, request, |step, line| progress.set(&step.step, line)).await?;

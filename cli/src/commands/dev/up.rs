@@ -311,6 +311,7 @@ async fn join_node(
         listen,
         name: node.name.clone(),
         require_name: true,
+        accepts_restores: false,
     };
     let daemon = ApiConnection::to_socket(&directory.socket(node));
     progress.borrow_mut().set(&node.name, "joining");

@@ -51,6 +51,9 @@ pub(crate) struct NodeSetupArgs {
     /// Run only a manager, so that the machine runs no tasks
     #[arg(long)]
     pub(super) no_worker: bool,
+    /// Whether the node replaces one that was lost in a disaster.
+    #[arg(skip)]
+    pub(super) accepts_restores: bool,
 }
 
 /// Flags of `init`.
@@ -91,6 +94,9 @@ pub(crate) struct HostJoinArgs {
     /// File with the join token; '-' reads it from stdin. This keeps the token out of the shell's history and sudo's log
     #[arg(long, value_name = "FILE")]
     token_file: PathBuf,
+    /// After 'backup restore --all-lost': for 24 hours, let the cluster restore volumes here without a key holder's permit
+    #[arg(long, conflicts_with = "no_worker")]
+    restore: bool,
     #[command(flatten)]
     node: NodeSetupArgs,
     /// Addresses of the cluster's managers, as HOST:PORT [default: the addresses in the join token]
@@ -117,6 +123,17 @@ fn node_name(text: &str) -> Result<String, String> {
 }
 
 impl NodeSetupArgs {
+    /// Returns the settings of the first node after a disaster.
+    pub(crate) fn for_restore(advertise: Option<String>, name: Option<&str>) -> Result<Self, CliError> {
+        let name = name.map(node_name).transpose();
+        Ok(Self {
+            advertise,
+            name: name.or_error(Code::BadField, "--name", "choose another name")?,
+            no_worker: false,
+            accepts_restores: true,
+        })
+    }
+
     /// Returns the daemons to run on a manager machine.
     fn manager_daemons(&self) -> &'static [DaemonKind] {
         if self.no_worker {
@@ -157,6 +174,7 @@ pub(crate) async fn init(options: HostInitArgs, app: &mut CliInvocation<'_>) -> 
         advertise,
         name,
         no_worker,
+        ..
     } = options.node;
     reject_with_socket(
         options
@@ -175,7 +193,8 @@ pub(crate) async fn init(options: HostInitArgs, app: &mut CliInvocation<'_>) -> 
     Box::pin(cluster::init(options, app)).await
 }
 
-pub(crate) async fn join(options: HostJoinArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+pub(crate) async fn join(mut options: HostJoinArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+    options.node.accepts_restores = options.restore;
     if app.global.socket.is_none() {
         require_socket_for(
             options
@@ -190,11 +209,13 @@ pub(crate) async fn join(options: HostJoinArgs, app: &mut CliInvocation<'_>) -> 
         advertise,
         name,
         no_worker,
+        ..
     } = options.node;
     reject_with_socket(no_worker.then_some("--no-worker"))?;
     let options = cluster::join::ClusterJoinArgs {
         token_file: options.token_file,
         addresses: options.addresses,
+        accepts_restores: options.restore,
         manager: ManagerAddressArgs {
             listen: options.listen,
             advertise,
@@ -207,7 +228,7 @@ pub(crate) async fn join(options: HostJoinArgs, app: &mut CliInvocation<'_>) -> 
 /// Fails if the user has given an argument that applies only with `--socket`.
 ///
 /// Clap cannot check this, because a global flag may precede the command.
-fn require_socket_for(argument: Option<&str>) -> Result<(), CliError> {
+pub(crate) fn require_socket_for(argument: Option<&str>) -> Result<(), CliError> {
     let Some(argument) = argument else { return Ok(()) };
     let reason = "this argument applies only to a daemon that you have started yourself";
     let help = "add --socket with the path of the daemon's socket, or omit the argument";
@@ -237,24 +258,10 @@ async fn init_host(options: HostInitArgs, app: &mut CliInvocation<'_>) -> Result
     if let Some(destination) = options.ssh {
         return ssh::init(&destination, options.package.as_deref(), node, app).await;
     }
-    require_root("init")?;
-    doctor::preflight(node.manager_daemons(), node.manager_port(), &[], app).await?;
-    // Only a running manager reports its cluster. Without this, its own worker would look like a member of another cluster.
-    if DaemonKind::Manager.data_directory().exists() {
-        DaemonKind::Manager.start().await?;
-    }
-    let advertise = match DaemonKind::Manager.membership().await {
-        Some(_) => None,
-        None => {
-            check_no_other_cluster(None).await?;
-            Some(node.advertise.clone().map_or_else(address::detect, Ok)?)
-        }
-    };
-    DaemonKind::Manager.start().await?;
-    match (DaemonKind::Manager.settle().await?.phase(), advertise) {
-        (Phase::Uninitialized, Some(advertise)) => {
+    match Box::pin(start_first_manager("init", node, app)).await? {
+        Some((listen, advertise)) => {
             let request = InitRequest {
-                listen: address::listen_for(&advertise),
+                listen,
                 advertise,
                 name: node.name.clone().unwrap_or_default(),
                 ..Default::default()
@@ -274,8 +281,42 @@ async fn init_host(options: HostInitArgs, app: &mut CliInvocation<'_>) -> Result
                 ));
             }
         }
-        _ => app.info("This host is already a manager; no new cluster was created."),
+        None => app.info("This host is already a manager; no new cluster was created."),
     }
+    Box::pin(finish_first_node(node, app)).await
+}
+
+/// Checks this host, and starts its manager. Returns the listen and advertise addresses, unless it is already in a cluster.
+pub(crate) async fn start_first_manager(
+    command: &str,
+    node: &NodeSetupArgs,
+    app: &mut CliInvocation<'_>,
+) -> Result<Option<(String, String)>, CliError> {
+    require_root(command)?;
+    doctor::preflight(node.manager_daemons(), node.manager_port(), &[], app).await?;
+    // Only a running manager reports its cluster. Without this, its own worker would look like a member of another cluster.
+    if DaemonKind::Manager.data_directory().exists() {
+        DaemonKind::Manager.start().await?;
+    }
+    let advertise = match DaemonKind::Manager.membership().await {
+        Some(_) => None,
+        None => {
+            check_no_other_cluster(None).await?;
+            Some(node.advertise.clone().map_or_else(address::detect, Ok)?)
+        }
+    };
+    DaemonKind::Manager.start().await?;
+    let is_empty = DaemonKind::Manager.settle().await?.phase() == Phase::Uninitialized;
+    Ok(advertise
+        .filter(|_| is_empty)
+        .map(|advertise| (address::listen_for(&advertise), advertise)))
+}
+
+/// Completes the setup of a cluster's first host, and prints the command with which the others join.
+pub(crate) async fn finish_first_node(
+    node: &NodeSetupArgs,
+    app: &mut CliInvocation<'_>,
+) -> Result<(), CliError> {
     let name = finish_manager(node, None, app).await?;
     let mut result = NewCluster {
         cluster_id: text::id(&DaemonKind::Manager.status().await?.cluster_id),
@@ -296,7 +337,11 @@ async fn init_host(options: HostInitArgs, app: &mut CliInvocation<'_>) -> Result
     );
     app.info(&format!("Node {name} is ready. To add {INITIAL_TOKEN_USES} more managers, run this on each of them within an hour:"));
     result.token = Some(token.as_str());
-    app.show(|| format!("sudo bulkhead join {}\n", token.as_str()), || &result)?;
+    let flag = if node.accepts_restores { "--restore " } else { "" };
+    app.show(
+        || format!("sudo bulkhead join {flag}{}\n", token.as_str()),
+        || &result,
+    )?;
     app.info(
         "For a machine that only runs tasks, create a token with 'sudo bulkhead cluster join-token worker'.",
     );
@@ -347,6 +392,7 @@ async fn join_host(options: HostJoinArgs, app: &mut CliInvocation<'_>) -> Result
             join_token: token.to_string(),
             name: node.name.clone().unwrap_or_default(),
             require_name: true,
+            accepts_restores: node.accepts_restores,
             ..Default::default()
         };
         if first == DaemonKind::Manager {
@@ -463,6 +509,7 @@ async fn finish_manager(
         let request = JoinRequest {
             join_token: token,
             advertise: node.advertised_ip().unwrap_or_default(),
+            accepts_restores: node.accepts_restores,
             ..Default::default()
         };
         enroll(DaemonKind::Worker, request, app).await?;

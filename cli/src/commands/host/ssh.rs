@@ -308,6 +308,7 @@ mod tests {
     #[test]
     fn node_name_cannot_inject_a_shell_command() {
         let node = NodeSetupArgs {
+            accepts_restores: false,
             advertise: None,
             name: Some("a'; reboot; $(id)".into()),
             no_worker: true,

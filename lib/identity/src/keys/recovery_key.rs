@@ -187,7 +187,7 @@ impl RecoveryKey {
     }
 }
 
-/// A secret that proves who wrote a part of a backup. It cannot decrypt the backup.
+/// A secret that proves who wrote a part of a backup. It decrypts the images in a backup, but not the state.
 #[derive(Debug, Clone)] // the memory redacts itself
 pub struct BackupAuthenticationKey(LockedMemory<[u8; RECOVERY_KEY_BYTES]>);
 
@@ -209,7 +209,7 @@ impl BackupAuthenticationKey {
         Self::derive(&self.0, &label)
     }
 
-    fn derive(secret: &[u8; RECOVERY_KEY_BYTES], label: &[u8]) -> Self {
+    pub(crate) fn derive(secret: &[u8; RECOVERY_KEY_BYTES], label: &[u8]) -> Self {
         let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), label);
         Self::from_bytes(tag.as_ref()).expect("HMAC-SHA-256 returns 32 bytes")
     }

@@ -32,6 +32,19 @@ pub(crate) fn quarantine(state: &State, id: NodeId, node: &wire::Node, now_ms: i
         .collect()
 }
 
+/// Returns the changes that end the tasks of backup jobs in a restored state, without counting them as failures. One of them
+/// has written that state, and a queued one must not prune the repository during a drill.
+pub(crate) fn abandon_backup_tasks(state: &State, now_ms: i64) -> impl Iterator<Item = wire::Change> {
+    state
+        .tasks()
+        .filter(|task| task.is_live())
+        .filter_map(move |task| {
+            let mut lost = task::lost(task, "the cluster was restored from a backup", now_ms);
+            lost.backup.as_mut()?.is_recorded = true;
+            Some(replace(lost))
+        })
+}
+
 /// Returns the changes that mark a node's live tasks as lost. Commit them in the same transaction as the
 /// node's deletion, because a node with live tasks cannot be deleted.
 pub(super) fn lost_tasks(state: &State, node: NodeId, now_ms: i64) -> impl Iterator<Item = wire::Change> {

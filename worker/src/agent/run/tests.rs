@@ -30,6 +30,10 @@ impl BlobFetcher for FakeFetcher {
         Ok(ingest)
     }
 
+    async fn fetch_cluster_backup(&self, _task: TaskId, chunks: mpsc::Sender<Vec<u8>>) -> io::Result<()> {
+        chunks.send(BLOB.to_vec()).await.map_err(io::Error::other)
+    }
+
     async fn fetch_document(&self, digest: Digest) -> io::Result<Vec<u8>> {
         let documents = [image().manifest, image().config].map(String::into_bytes);
         let found = documents

@@ -19,10 +19,9 @@ use crate::api::control::cluster;
 use crate::api::control::observability::audit;
 use crate::auth::authz::Principal;
 use crate::context::ManagerContext;
-use crate::keys::autolock;
 use crate::keys::key_ring::KeyRing;
 use crate::plan::AtomicChangeSet;
-use crate::recovery::backup::{CreateBackupError, create_backup, record_backup};
+use crate::recovery::backup::{BackupAppendix, create_backup, record_backup};
 use crate::status_error::{failed_precondition, internal};
 
 /// Sets the recovery key, to which future backups are encrypted, to the public key in the request. Returns
@@ -89,22 +88,8 @@ pub(crate) fn create(
         &context.key_ring,
         &*context.entropy,
         context.now_ms(),
-        volumes,
-    );
-    let parts = parts.map_err(|error| match error {
-        CreateBackupError::NoRecoveryKey => Code::NoRecoveryKey.to_status(
-            "cannot create a backup: backups are encrypted to the cluster's recovery key, and no recovery \
-             key exists yet",
-            "on a manager's machine, run `bulkhead --socket DIR/manager.sock backup key create \
-             -o FILE`; store that file elsewhere",
-        ),
-        error @ CreateBackupError::NoUnlockKey(_) => failed_precondition(
-            Code::NotReady,
-            format!("cannot create a backup: {error}"),
-            autolock::MISSING_KEY_HINT,
-        ),
-        error => internal("cannot create a backup", &error),
-    })?;
+        BackupAppendix::Volumes(volumes),
+    )?;
     tracing::info!(target: "audit", actor, index = state.index(), "creating a backup");
     let fresh = context.fresh.clone();
     // Although encrypted, a backup holds the whole cluster, so the caller must stay authorized until the last

@@ -64,6 +64,7 @@ pub(crate) fn status(
         node_timeout_ms: as_millis(queries::timeouts(state).node),
         lost_after_ms: cluster.settings.unwrap_or_default().lost_after_ms,
         reports_health: true,
+        is_rotating_keys: key_ring_renewal::is_rotating(state),
         epoch: cluster.epoch,
         recovery_key: cluster.recovery_key,
         reenroll_until: cluster.reenroll_until,
