@@ -166,6 +166,25 @@ impl SchedulerCache {
         })
     }
 
+    /// Returns the nodes of the old tasks that a start-first update is replacing in these `slots`, once for each task.
+    pub(super) fn nodes_of_outgoing(&self, service_id: &[u8], slots: RangeInclusive<u32>) -> Vec<Id> {
+        let Some(service) = self.state.by_id::<Service>(service_id) else {
+            return Vec::new();
+        };
+        let tasks = self.tasks_of(service, slots);
+        let tasks = Vec::from_iter(tasks.filter(|task| task.is_live() && !task.is_one_off()));
+        let mut nodes = Vec::new();
+        for slot in tasks.chunk_by(|a, b| a.slot == b.slot) {
+            if let [older @ .., newest] = slot
+                && newest.desired() == DesiredState::Running
+            {
+                let outgoing = older.iter().filter(|old| old.spec_version != newest.spec_version);
+                nodes.extend(outgoing.filter_map(|old| id(&old.node_id)));
+            }
+        }
+        nodes
+    }
+
     /// Updates the slot index for a task that was created, deleted or given another attempt number.
     fn update_slot_index(&mut self, old: Option<&Task>, new: Option<&Task>) {
         let entry = |task: &Task| {

@@ -63,6 +63,7 @@ pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> ControllerPlan {
     let mut volumes = VolumePlacements::new(cache.state());
     let mut group: Option<PendingTaskGroup<'_>> = None;
     let mut rankings = 0;
+    let mut discounted = BTreeSet::new();
     let retiring = groups::retiring_nodes(cache.state(), now_ms);
     for task in cache.pending_tasks() {
         if plan.steps.len() >= PLACEMENTS_PER_PASS || rankings >= MAX_RANKINGS_PER_PASS {
@@ -82,6 +83,19 @@ pub(crate) fn plan(cache: &SchedulerCache, now_ms: i64) -> ControllerPlan {
         };
         if group.has_volumes {
             group.set_volumes(volumes.constraints(group.request.spec, Some(task.slot)));
+        }
+        // A start-first update must spread the replicas that remain after it.
+        if task.attempt > 1
+            && !cache
+                .nodes_of_outgoing(&task.service_id, task.slot..=task.slot)
+                .is_empty()
+            && discounted.insert(group.request.service)
+        {
+            reservations.discount(
+                group.request.service,
+                &cache.nodes_of_outgoing(&task.service_id, 0..=u32::MAX),
+            );
+            group.ranking = None;
         }
         let mut step = AtomicChangeSet::default();
         // If the task or the node has changed in the meantime, the step fails and is planned again.

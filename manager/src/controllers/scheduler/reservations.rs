@@ -28,6 +28,8 @@ pub(super) struct UncommittedReservations<'a> {
     yielded: Vec<NodeIndex>,
     /// The (service, worker) pairs for which this pass placed tasks.
     placed: BTreeSet<(Id, NodeIndex)>,
+    /// The number of replicas that ranks do not count, by service and node.
+    outgoing: BTreeMap<(Id, Id), u64>,
 }
 
 /// Index of a worker in [`UncommittedReservations`].
@@ -44,6 +46,7 @@ impl<'a> UncommittedReservations<'a> {
             visited: BinaryHeap::new(),
             yielded: Vec::new(),
             placed: BTreeSet::new(),
+            outgoing: BTreeMap::new(),
         }
     }
 
@@ -146,6 +149,14 @@ impl<'a> UncommittedReservations<'a> {
             .adjust(service, spec, adjustment);
     }
 
+    /// Leaves one replica of `service` on each of `nodes` out of the ranks, although it keeps its resources. Any
+    /// [`super::ranking::NodeRanking`] must be rebuilt afterward.
+    pub(super) fn discount(&mut self, service: Id, nodes: &[Id]) {
+        for node in nodes {
+            *self.outgoing.entry((service, *node)).or_default() += 1;
+        }
+    }
+
     /// Returns all workers, ordered by id.
     pub(super) fn all(&mut self) -> Vec<NodeIndex> {
         while self.least_loaded().is_some() {}
@@ -193,9 +204,13 @@ impl<'a> UncommittedReservations<'a> {
 
     /// Ranks a worker for the next task of a service.
     pub(super) fn rank(&self, node_index: NodeIndex, service: Id, now_ms: i64) -> WorkerPlacementRank {
+        let outgoing = self.outgoing.get(&(service, self.id(node_index))).copied();
         WorkerPlacementRank {
             fails: self.cached.keeps_failing(self.id(node_index), service, now_ms),
-            replicas: self.node_info(node_index).replicas(service),
+            replicas: self
+                .node_info(node_index)
+                .replicas(service)
+                .saturating_sub(outgoing.unwrap_or(0)),
             load: self.load(node_index),
             index: node_index,
         }

@@ -168,3 +168,30 @@ proptest! {
         prop_assert!(2 * before > replicas || moved.is_empty());
     }
 }
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 32, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn start_first_update_keeps_the_replicas_evenly_spread(
+        nodes in 2..=3_u8,
+        replicas in 2..=6_u32,
+        parallelism in 1..=4_u32,
+    ) {
+        let mut spec = spec(replicas, true);
+        spec.update.get_or_insert_default().parallelism = parallelism;
+        let mut cluster = TestCluster::with_service(nodes, spec.clone());
+        cluster.run(5);
+        spec.user = "new".into();
+        cluster.revise(spec);
+        for _ in 0..20 * replicas {
+            cluster.run(1);
+            let placed = Vec::from_iter((1..=replicas).map(|slot| cluster.latest_task(slot).node_id));
+            let count = |node: u8| placed.iter().filter(|id| **id == [node; 16]).count();
+            let mut counts = Vec::from_iter((1..=nodes).map(count));
+            counts.sort_unstable();
+            prop_assert!(counts.iter().all(|count| *count <= counts[0] + 1), "{:?}", counts);
+        }
+        prop_assert_eq!(cluster.running(), Vec::from_iter((1..=replicas).map(|slot| (slot, 2_u64))));
+    }
+}
