@@ -85,7 +85,13 @@ impl TaskStatusReporter {
 
     /// Requeues unacknowledged task status reports for a new session, because they may never have arrived.
     pub fn restart(&mut self) {
-        for (task, status) in std::mem::take(&mut self.sent).into_values().flatten() {
+        // The pending statuses are newer, so they come last.
+        let pending = std::mem::take(&mut self.pending);
+        for (task, status) in std::mem::take(&mut self.sent)
+            .into_values()
+            .flatten()
+            .chain(pending)
+        {
             self.enqueue(task, status);
         }
     }
@@ -126,6 +132,21 @@ mod tests {
 
     fn task(n: u8) -> TaskId {
         TaskId::from_bytes([n; 16])
+    }
+
+    #[test]
+    fn new_session_does_not_replace_a_pending_status_with_an_older_one_of_the_same_state() {
+        let mut reporter = TaskStatusReporter::default();
+        let older = Observed {
+            message: "older".into(),
+            ..observed(State::Running)
+        };
+        reporter.enqueue(task(1), older);
+        reporter.next_batch(|_| "").expect("a batch");
+        reporter.enqueue(task(1), observed(State::Running));
+        reporter.restart();
+        let batch = reporter.next_batch(|_| "").expect("a batch");
+        assert_eq!(batch.reports[0].status, Some(observed(State::Running)));
     }
 
     #[test]
