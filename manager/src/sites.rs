@@ -4,6 +4,7 @@
 //! services have it. [`effective`] gives it to one of them, and prefers one that can answer. `ownership::hosts` keeps a host
 //! name within one stack. See `docs/decisions/0093-routes-follow-their-tasks.md`.
 
+pub(crate) mod target_ports;
 #[cfg(test)]
 mod tests;
 
@@ -72,7 +73,7 @@ struct Claim<'a> {
     route: Route<'a>,
     stack: &'a str,
     standing: Standing,
-    /// Whether a task that has the route is serving.
+    /// Whether a task that has the route is serving, and listens on its port.
     is_served: bool,
 }
 
@@ -164,14 +165,16 @@ fn claims<'a>(state: &'a State, service: &'a Service) -> Vec<Claim<'a>> {
     let Some(spec) = current_spec(service) else {
         return Vec::new();
     };
-    let mut serves_by_version: BTreeMap<u64, bool> = BTreeMap::new();
+    let mut open_by_version: BTreeMap<u64, BTreeSet<u32>> = BTreeMap::new();
     for task in routed_tasks(state, service) {
-        *serves_by_version.entry(task.spec_version).or_default() |= task.is_serving();
+        let open = task.open_ports().iter().filter(|_| task.is_serving());
+        open_by_version.entry(task.spec_version).or_default().extend(open);
     }
     let (mut all, mut served) = (RouteMap::new(), BTreeSet::new());
     for (version, routes) in routes_by_version(service) {
-        if let Some(&serves) = serves_by_version.get(&version) {
-            served.extend(routes.keys().copied().filter(|_| serves));
+        if let Some(open) = open_by_version.get(&version) {
+            let answering = routes.iter().filter(|(_, route)| open.contains(&route.port));
+            served.extend(answering.map(|(location, _)| *location));
             all.extend(routes);
         }
     }

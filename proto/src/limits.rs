@@ -367,6 +367,9 @@ pub const STOP_GRACE: Duration = Duration::from_secs(10);
 pub const TRAFFIC_DRAIN_DELAY: Duration = Duration::from_millis(250);
 /// Like [`TRAFFIC_DRAIN_DELAY`], for a task with a route. All workers must first learn where its requests go instead.
 pub const ROUTE_DRAIN_DELAY: Duration = Duration::from_millis(1_500);
+/// Time for which a deployment waits for its routes. Without a health check, a task counts as running while its application
+/// is still starting.
+pub const ROUTE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time that a service replica must stay up before a rolling update continues.
 pub const UPDATE_MONITOR: Duration = Duration::from_secs(5);
 /// Maximum time that an evicted task keeps running while it waits for its replacement on another node.

@@ -518,6 +518,13 @@ impl wire::Task {
             && !self.is_one_off()
     }
 
+    /// Returns the target ports of the task's routes that have accepted a connection.
+    pub fn open_ports(&self) -> &[u32] {
+        self.status
+            .as_ref()
+            .map_or(&[][..], |status| &status.open_ports[..])
+    }
+
     /// Returns whether the task is a replica that has a node and should run, but has not passed its health check yet.
     pub fn is_starting(&self) -> bool {
         let should_run = self.desired() == wire::DesiredState::Running && !self.is_one_off();

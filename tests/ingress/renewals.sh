@@ -21,8 +21,9 @@ serial=$(serial_number server-1 $SHOP)
 
 step "changing routes"
 for number in 1 2 3; do
-    # Nothing listens on port 1, so a command that waits would fail.
-    quietly bulkhead service update shop_web --detach --ingress-add "$SHOP/old:1" --ingress-add "shop-$number.internal:8080"
+    # Nothing listens on port 1, which needs this failure action, and a command that does not wait.
+    quietly bulkhead service update shop_web --detach --update-failure-action continue \
+        --ingress-add "$SHOP/old:1" --ingress-add "shop-$number.internal:8080"
     eventually "the path has its own route" prints 502 status_code "server-$number" $SHOP/old/page
     expect 200 status_code "server-$number" $SHOP/older
     eventually "the new name works" prints 200 status_code "server-$number" "shop-$number.internal/" --insecure

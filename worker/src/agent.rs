@@ -21,6 +21,7 @@ mod used_volumes;
 
 pub use assignment::{AssignedImage, AssignedImageLayer, TaskAssignment};
 pub use assignments::{AssignmentError, EpochAndCommitIndex, NodeAssignments};
+pub(crate) use health::probe::connect_to_task;
 pub(crate) use inventory::{InventoryTask, TaskInventory};
 pub use plan::{AgentAction, AgentActionPlan, AgentState, plan};
 pub use reporter::TaskStatusReporter;

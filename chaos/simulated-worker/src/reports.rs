@@ -23,7 +23,10 @@ const DISK_BYTES: u64 = 100 << 30;
 pub(crate) fn respond(query: &Query, name: &str, now_ms: i64) -> Report {
     match query {
         Query::Usage(query) => Report::Usage(usage_report(query, name, now_ms)),
-        Query::Sites(_) => Report::Sites(SiteReport::default()),
+        Query::Sites(query) => Report::Sites(SiteReport {
+            open_ports: query.ports.clone(),
+            ..Default::default()
+        }),
         Query::Fault(_) => Report::Fault(FaultReport::default()),
         Query::Metrics(_) => {
             let mut scrape = Scrape::default();

@@ -14,9 +14,12 @@ pub(crate) const SIMULATED_MESSAGE: &str = "this worker is simulated and does no
 /// Returns the messages with which a simulated worker responds to task assignments. `now_ms` is the Unix time in
 /// milliseconds, and `sequence` is the number of the last batch of status reports.
 pub(crate) fn respond(assignments: Assignments, sequence: &mut u64, now_ms: i64) -> Vec<Up> {
-    let tasks = assignments.put.into_iter().filter_map(|assigned| assigned.task);
+    let tasks = assignments
+        .put
+        .into_iter()
+        .filter_map(|assigned| Some((assigned.task?, assigned.spec.unwrap_or_default())));
     let reports: Vec<TaskReport> = tasks
-        .map(|task| {
+        .map(|(task, spec)| {
             let state = match task.desired() {
                 DesiredState::Ready => TaskState::Ready,
                 DesiredState::Unspecified | DesiredState::Running => TaskState::Running,
@@ -25,6 +28,7 @@ pub(crate) fn respond(assignments: Assignments, sequence: &mut u64, now_ms: i64)
             let status = TaskStatus {
                 state: state.into(),
                 at: now_ms,
+                open_ports: spec.ingress.iter().map(|route| route.port).collect(),
                 ..Default::default()
             };
             TaskReport {

@@ -1,7 +1,8 @@
 //! Compares the server errors of a service's new tasks with those of its old ones, during a rolling update.
 //!
 //! The proxies keep the samples, and the leader asks for them while an update runs. Nothing is written to the Raft log, and a new
-//! leader reaches the same result. The orchestrator ends a monitor period only after a check that began later.
+//! leader reaches the same result. The orchestrator ends a monitor period only after a check that began later. A closed target
+//! port of the new tasks prolongs that period, and finally fails the update.
 
 mod comparison;
 #[cfg(test)]
@@ -24,6 +25,7 @@ use super::orchestrator::revision;
 use super::orchestrator::update::{self, ResponseCheck};
 use crate::context::ManagerContext;
 use crate::queries::replica_tasks;
+use crate::sites::target_ports::{self, ClosedPort};
 use crate::workers::site_reports::{self, SiteNodes, reporting_node};
 
 /// Delay between two checks. Each monitor period is longer by up to this time.
@@ -108,8 +110,8 @@ fn plan_queries(updates: &[MonitoredUpdate]) -> Vec<(NodeId, SiteQuery)> {
             (
                 *node,
                 SiteQuery {
-                    hosts: Vec::new(),
                     task_ids: tasks.to_vec(),
+                    ..Default::default()
                 },
             )
         })
@@ -141,6 +143,7 @@ struct MonitoredUpdate {
     /// Seconds since the update began. A retry keeps the tasks of the failed attempt, whose errors must not count again.
     age_seconds: i64,
     new_tasks: Vec<NewTask>,
+    closed_port: Option<ClosedPort>,
     /// The IDs of the old tasks, each with the seconds since it was told to stop, or 0. Its errors since then are no baseline.
     old_tasks: BTreeMap<Vec<u8>, i64>,
     /// The nodes to ask, each with the IDs of the tasks on which it may report.
@@ -219,6 +222,7 @@ impl MonitoredUpdate {
             now_ms,
             age_seconds: now_ms.saturating_sub(since) / 1_000,
             new_tasks,
+            closed_port: target_ports::find_closed(state, service),
             old_tasks,
             witnesses,
         })
@@ -251,10 +255,17 @@ impl MonitoredUpdate {
             let samples = conclusive(about(id)).flat_map(|report| &report.samples);
             old.extend(samples.filter(|sample| i64::from(sample.seconds_ago) >= *stopped_seconds));
         }
+        let regression =
+            comparison::find_regression(&new, &old).map(|regression| format!("{regression}{hint}"));
+        let overdue = self
+            .closed_port
+            .as_ref()
+            .filter(|port| port.deadline_ms <= self.now_ms);
         ResponseCheck {
             spec_version: self.spec_version,
             started_at: self.now_ms,
-            failure: comparison::find_regression(&new, &old).map(|regression| format!("{regression}{hint}")),
+            failure: overdue.map(|port| port.description.clone()).or(regression),
+            has_closed_port: self.closed_port.is_some(),
         }
     }
 }

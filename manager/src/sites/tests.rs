@@ -44,12 +44,11 @@ fn deployed(mut service: Service, state: RevisionState, previous: Option<Service
     service
 }
 
-/// Returns a running task on the node with the same id.
+/// Returns a running task on the node with the same id. It listens on the ports 80 and 90.
 fn running(id: u8, service: u8, spec_version: u64) -> Task {
-    Task {
-        spec_version,
-        ..task(id, service, id, TaskState::Running)
-    }
+    let mut task = task(id, service, id, TaskState::Running);
+    task.status.get_or_insert_default().open_ports = vec![80, 90];
+    Task { spec_version, ..task }
 }
 
 fn cluster(services: Vec<Service>, tasks: Vec<Task>) -> State {
@@ -186,12 +185,12 @@ fn route_moves_to_another_service_only_when_the_deployment_has_succeeded() {
             states.1,
             None,
         );
-        let run = if is_new_ready {
-            TaskState::Running
+        let new_task = if is_new_ready {
+            running(2, 12, 1)
         } else {
-            TaskState::Starting
+            task(2, 12, 2, TaskState::Starting)
         };
-        let state = cluster(vec![new, old], vec![running(1, 11, 1), task(2, 12, 2, run)]);
+        let state = cluster(vec![new, old], vec![running(1, 11, 1), new_task]);
         assert_eq!(routes(&state), expected, "{states:?}");
         assert_eq!(key_holders(&state), holders, "{states:?}");
     }
@@ -312,4 +311,53 @@ fn failed_deployment_returns_port_443_from_its_new_service_to_the_restored_route
             .map(|spec| spec.replicas),
         Some(0)
     );
+}
+
+#[test]
+fn deployment_with_a_closed_port_takes_no_requests_and_fails_after_the_timeout() {
+    let old = service(11, "old", &[("v1", "a.test:80")]);
+    let mut new = deployed(
+        service(12, "new", &[("v1", "a.test/api:81")]),
+        RevisionState::Unspecified,
+        None,
+    );
+    new.versions[0].spec.get_or_insert_default().replicas = 1;
+    let new_task = Task {
+        slot: 1,
+        ..running(2, 12, 1)
+    };
+    let mut state = cluster(vec![old, new], vec![running(1, 11, 1), new_task]);
+    let closed = target_ports::find_closed(&state, state.named("new").expect("it exists"));
+    let deadline_ms = closed.expect("port 81").deadline_ms;
+    for (now_ms, expected) in [
+        (deadline_ms - 1, RevisionState::Unspecified),
+        (deadline_ms, RevisionState::Failed),
+    ] {
+        for step in deployment::plan(&state, &ControllerPlan::default(), now_ms).steps {
+            commit(&mut state, step.changes);
+        }
+        let new: &Service = state.named("new").expect("it exists");
+        assert_eq!(new.revisions[0].state(), expected);
+        assert_eq!(routes(&state), ["a.test old 1:80"]);
+    }
+}
+
+#[test]
+fn port_is_probed_in_advance_if_running_tasks_would_get_requests_of_an_existing_site_on_it() {
+    let before = ("v1", "a.test:80");
+    let state = cluster(vec![service(11, "web", &[before])], vec![running(1, 11, 1)]);
+    for (after, is_probed) in [
+        (("v1", "a.test:81"), true),
+        (("v1", "a.test:80 a.test/api:81"), true),
+        (("v1", "a.test:90"), false),
+        (("v1", "a.test:80 b.test:81"), false),
+        (("v2", "a.test:81"), false),
+    ] {
+        let changed = service(11, "web", &[before, after]);
+        assert_eq!(
+            target_ports::find_new(&state, &changed).is_some(),
+            is_probed,
+            "{after:?}"
+        );
+    }
 }

@@ -235,6 +235,7 @@ fn report(task: &Task) -> Option<Change> {
         node_id: task.node_id.clone(),
         status: Some(TaskStatus {
             state: state.into(),
+            open_ports: vec![80],
             ..Default::default()
         }),
     };

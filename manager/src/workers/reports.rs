@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{StatusBatch, TaskObserved, TaskState, TaskStatus, change::Change as Step};
 use bulkhead_proto::{NodeId, TaskId, limits};
 use bulkhead_raft::state::State;
@@ -24,6 +25,8 @@ const MAX_BATCH_REPORTS: usize = 2_000;
 const MAX_CHUNK_BYTES: usize = limits::MAX_TRANSACTION_BYTES / 2;
 /// Maximum size of the sandbox profile that the kernel reports.
 const MAX_PROFILE_BYTES: usize = 16 << 10;
+/// Maximum number of open ports in a status. A task keeps the routes of earlier specs for a moment.
+const MAX_OPEN_PORTS: usize = 4_096;
 /// Maximum number of report transactions in flight.
 const MAX_IN_FLIGHT: usize = 8;
 
@@ -75,7 +78,10 @@ pub fn check(
         let Some(task) = ownership::assigned_task(state, node, id)? else {
             continue;
         };
-        let status = truncate_status(status);
+        let mut status = truncate_status(status);
+        if !GatedFeature::IngressRoutes.is_enabled(crate::queries::feature_version(state)) {
+            status.open_ports.clear();
+        }
         let known = task.status.as_ref();
         if known.is_some_and(|known| is_redundant(known, &status)) {
             continue;
@@ -97,6 +103,7 @@ fn is_redundant(known: &TaskStatus, status: &TaskStatus) -> bool {
 
 fn truncate_status(mut status: TaskStatus) -> TaskStatus {
     status.message = ownership::truncate_message(&status.message);
+    status.open_ports.truncate(MAX_OPEN_PORTS);
     if status.profile.len() > MAX_PROFILE_BYTES {
         status.profile.clear();
     }

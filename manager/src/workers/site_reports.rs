@@ -87,6 +87,7 @@ mod tests {
         let query = SiteQuery {
             hosts: vec!["own.test".into()],
             task_ids: vec![vec![1], vec![2]],
+            ..Default::default()
         };
         let sent = SiteReport {
             routes: vec![route("own.test"), route("other.test")],
@@ -96,10 +97,12 @@ mod tests {
                 task(2, MAX_RESPONSE_SAMPLES + 1),
                 task(3, 1),
             ],
+            ..Default::default()
         };
         let accepted = SiteReport {
             routes: vec![route("own.test")],
             tasks: vec![task(1, 1)],
+            ..Default::default()
         };
         assert_eq!(validate(Report::Sites(sent), &query), Ok(accepted));
     }

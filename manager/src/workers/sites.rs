@@ -146,7 +146,9 @@ pub(super) fn affects_sites(state: &State, difference: &ChangedObject<'_>) -> bo
     if let Some((old, new)) = difference.of::<Task>() {
         let role = |task: &Task| (task.node_id.is_empty(), task.is_live(), task.is_serving());
         let service = || state.by_id::<Service>(&new.or(old)?.service_id);
-        old.map(role) != new.map(role) && service().is_some_and(sites::has_routes)
+        let has_changed =
+            old.map(role) != new.map(role) || old.map(Task::open_ports) != new.map(Task::open_ports);
+        has_changed && service().is_some_and(sites::has_routes)
     } else if let Some((old, new)) = difference.of::<Service>() {
         old.into_iter().chain(new).any(sites::has_routes)
     } else if let Some((old, new)) = difference.of::<Node>() {

@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use bulkhead_proto::Code;
 use bulkhead_tests::{CommandOutput, TestCluster, eventually, has_root, has_tool};
 
 const STACK: &str = r#"
@@ -64,6 +65,12 @@ fn every_worker_serves_a_site_and_a_route_change_replaces_no_task() {
 
     let tasks = cluster.pids("shop_web");
     cluster.ok("service update --ingress-add blog.localhost:80 shop_web");
+    until_curl_prints(&cluster, "worker-3", "https://blog.localhost/", "hello from web");
+    let mut wrong_port = cluster
+        .command("service update --ingress-rm blog.localhost --ingress-add blog.localhost:81 shop_web");
+    CommandOutput::run(&mut wrong_port, b"")
+        .assert_error(Code::Invalid.exit() as i32, Code::Invalid.as_str())
+        .assert_contains("to port 81 of shop_web");
     until_curl_prints(&cluster, "worker-3", "https://blog.localhost/", "hello from web");
     assert_eq!(cluster.pids("shop_web"), tasks);
 

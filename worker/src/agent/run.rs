@@ -398,7 +398,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         self.world.advance_to(now_ms);
         self.admit_tasks()?;
         self.report_missing_secrets()?;
-        self.probe_target_ports();
+        self.probe_target_ports()?;
         self.find_port_problems();
         let mut plan = plan(&self.world);
         let again = !plan.events.is_empty(); // recording an exit may allow a removal

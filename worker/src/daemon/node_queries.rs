@@ -1,8 +1,8 @@
 //! Answers the queries for this node's usage, metrics and daemon logs, from a manager or from `--metrics-address`.
 //! A manager also sends injected faults as queries.
 
-use crate::agent::TaskInventory;
 use crate::agent::trust::WorkerTrustStore;
+use crate::agent::{TaskInventory, connect_to_task};
 use crate::daemon::member::JoinedWorker;
 use crate::daemon::{NodeContext, WorkerError, faults, proxy_client};
 use crate::metrics::{self, DaemonHealth};
@@ -12,17 +12,23 @@ use bulkhead_platform::hardening::DaemonKind;
 use bulkhead_platform::metrics::Scrape;
 use bulkhead_platform::net::limiter::LimitedListener;
 use bulkhead_platform::{http_server, logging};
-use bulkhead_proto::limits;
 use bulkhead_proto::wire::node_query::Query;
 use bulkhead_proto::wire::node_report::Report;
-use bulkhead_proto::wire::{DaemonLog, DaemonLogsQuery, GetDaemonLogsResponse, MetricsQuery, ProxyConfig};
+use bulkhead_proto::wire::{
+    DaemonLog, DaemonLogsQuery, GetDaemonLogsResponse, MetricsQuery, ProxyConfig, SiteQuery, SiteReport,
+};
+use bulkhead_proto::{TaskId, limits};
 use futures::StreamExt as _;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::{mpsc, watch};
+use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 
 /// Maximum number of queries that are answered concurrently.
 const MAX_CONCURRENT_QUERIES: usize = 8;
+/// Time limit for the connections of one query for open ports.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The sources of this node's reports.
 #[derive(Debug)]
@@ -69,6 +75,12 @@ impl NodeReporter {
                 )),
             },
             Query::DaemonLogs(_) => Ok(Report::DaemonLogs(self.daemon_logs().await)),
+            Query::Sites(query) if !query.ports.is_empty() => {
+                timeout(PROBE_TIMEOUT, self.probe_ports(&query))
+                    .await
+                    .map(Report::Sites)
+                    .map_err(|_| "a connection to the task has timed out".to_owned())
+            }
             query @ Query::Sites(_) => proxy_client::query(&self.member, query)
                 .await
                 .ok_or_else(|| "its proxy did not respond".to_owned()),
@@ -76,6 +88,25 @@ impl NodeReporter {
                 .await
                 .map(Report::Fault),
         }
+    }
+
+    /// Returns the ports of the query on which one of its tasks accepts a connection.
+    async fn probe_ports(&self, query: &SiteQuery) -> SiteReport {
+        let mut report = SiteReport::default();
+        for id in &query.task_ids {
+            let Ok(task) = TaskId::try_from(&id[..]) else {
+                continue;
+            };
+            for &port in &query.ports {
+                if connect_to_task(&self.member.node.runtime, task, port)
+                    .await
+                    .is_ok()
+                {
+                    report.open_ports.push(port);
+                }
+            }
+        }
+        report
     }
 
     fn needs_proxy(&self) -> bool {

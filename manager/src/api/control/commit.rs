@@ -184,6 +184,7 @@ impl ControlService {
             self.now(),
         )?;
         let plan = super::access::stack_limits::enforce(&state, &caller.access, plan)?;
+        Box::pin(self.check_new_ports(&state, &plan.changes)).await?;
         drop(state);
         let (outcome, admitted) =
             Box::pin(self.propose_with_signatures(caller, request, kind, &plan)).await?;

@@ -15,6 +15,7 @@ mod one_off;
 pub(crate) mod progress;
 pub(crate) mod rebalance;
 pub(crate) mod references;
+mod route_checks;
 pub(crate) mod routes;
 pub(crate) mod secrets;
 pub(crate) mod services;

@@ -24,6 +24,7 @@ use crate::api::control::workloads::services::in_use;
 use crate::ownership::hosts::routed_specs;
 use crate::plan::{AtomicChangeSet, ControllerPlan, written};
 use crate::queries::replica_tasks;
+use crate::sites::target_ports;
 
 /// Interval at which the leader examines a deployment that is in progress.
 pub(crate) const POLL_INTERVAL_MS: i64 = 100;
@@ -217,6 +218,7 @@ fn examine(
             Stage::Ready
         };
         is_done &= stage(service, part.index)? >= goal;
+        is_done &= part.is_held || has_open_ports(state, service, now_ms)?;
         let mut may_start = true;
         for (dependency, needed) in dependencies(state, service) {
             // A rollback runs no job, and must work after one has failed.
@@ -238,6 +240,20 @@ fn examine(
     } else {
         Next::Release(released)
     })
+}
+
+/// Returns whether the service listens on the target ports of its routes, and fails once it has had its time.
+fn has_open_ports(state: &State, service: &Service, now_ms: i64) -> Result<bool, Failure> {
+    let Some(spec) = current_spec(service).filter(|spec| target_ports::are_required(spec)) else {
+        return Ok(true);
+    };
+    match target_ports::find_closed(state, service) {
+        Some(closed) if closed.deadline_ms <= now_ms => Err(Failure {
+            message: format!("service {}: {}", spec.name, closed.description),
+            task_id: Vec::new(),
+        }),
+        closed => Ok(closed.is_none()),
+    }
 }
 
 /// Returns the direct and indirect dependencies of a service that exist, each with the stage that it must reach. Those of

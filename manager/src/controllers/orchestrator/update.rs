@@ -59,7 +59,7 @@ pub(crate) fn monitors_responses(service: &wire::Service) -> bool {
 }
 
 /// The result of comparing the responses of an update's new tasks with those of its old ones.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ResponseCheck {
     /// The version that the update leads to.
     pub(crate) spec_version: u64,
@@ -67,6 +67,8 @@ pub(crate) struct ResponseCheck {
     pub(crate) started_at: i64,
     /// Why the update must fail.
     pub(crate) failure: Option<String>,
+    /// Whether the new tasks do not listen on a target port yet.
+    pub(crate) has_closed_port: bool,
 }
 
 /// How far the new tasks of a service have been monitored.
@@ -87,7 +89,7 @@ impl<'a> MonitorStatus<'a> {
         }
         let latest_version = service.versions.last().map(|version| version.number);
         let check = check.filter(|check| Some(check.spec_version) == latest_version);
-        let passed = check.filter(|check| check.failure.is_none());
+        let passed = check.filter(|check| check.failure.is_none() && !check.has_closed_port);
         Self {
             passed_until: passed.map_or(i64::MIN, |check| check.started_at.min(now_ms)),
             failure: check.and_then(|check| check.failure.as_deref()),

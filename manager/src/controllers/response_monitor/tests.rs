@@ -114,3 +114,18 @@ fn errors_of_an_old_task_that_is_stopping_do_not_hide_a_regression() {
     });
     assert!(moved_replica().check(&reports).failure.is_some());
 }
+
+#[test]
+fn closed_port_delays_the_update_and_then_fails_it_without_any_request() {
+    let mut update = moved_replica();
+    let deadline_ms = update
+        .closed_port
+        .as_ref()
+        .expect("no task has an open port")
+        .deadline_ms;
+    for (now_ms, fails) in [(deadline_ms - 1, false), (deadline_ms, true)] {
+        update.now_ms = now_ms;
+        let check = update.check(&Reports::default());
+        assert_eq!((check.has_closed_port, check.failure.is_some()), (true, fails));
+    }
+}

@@ -180,6 +180,7 @@ impl SiteMetrics {
                 .filter(|stats| stats.requests() > 0)
                 .collect(),
             tasks: tasks.filter(|task| !task.samples.is_empty()).collect(),
+            ..Default::default()
         }
     }
 

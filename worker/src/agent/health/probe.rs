@@ -143,7 +143,7 @@ async fn probe_once(
     }
 }
 
-pub(in crate::agent) async fn connect_to_task(
+pub(crate) async fn connect_to_task(
     runtime: &LauncherClient,
     task: TaskId,
     port: u32,

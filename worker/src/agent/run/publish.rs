@@ -1,6 +1,7 @@
 //! Publishes the agent's state to the other components of the worker: the session, the proxy, the log
 //! forwarder and the metrics.
 
+use super::target_ports::PortState;
 use super::{AgentStateSummary, BlobFetcher, WorkerAgent};
 use crate::agent::TaskAssignment;
 use crate::agent::health::probe::connect_to_task;
@@ -17,6 +18,7 @@ use bulkhead_proto::{SecretId, TaskId, wire};
 use bulkhead_proxy::PortErrors;
 use std::borrow::Cow;
 use std::collections::BTreeSet;
+use std::io;
 use std::sync::Arc;
 
 impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
@@ -135,8 +137,8 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         );
     }
 
-    /// Probes the target ports of the running tasks' current routes, except those that are denied.
-    pub(super) fn probe_target_ports(&mut self) {
+    /// Probes the target ports of the running tasks' current routes, except those that are denied, and reports the open ones.
+    pub(super) fn probe_target_ports(&mut self) -> io::Result<()> {
         let mut targets = BTreeSet::new();
         for assignment in self.world.assignments.tasks() {
             let task = assignment.task;
@@ -156,6 +158,25 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             async move { connect_to_task(&runtime, task, port).await.is_ok() }
         };
         self.target_ports.update(&targets, &accepts);
+        for task in BTreeSet::from_iter(targets.iter().map(|(task, _)| *task)) {
+            let mut open = BTreeSet::from_iter(self.target_ports.ports(task, PortState::Open));
+            // Each report begins the task's monitor period again, so the end of a route causes none.
+            let known = self.world.observed.get(&task);
+            let outdated = known.filter(|status| open.iter().any(|port| !status.open_ports.contains(port)));
+            if let Some(mut status) = outdated.cloned() {
+                let routed = self.sites.ports(task);
+                open.extend(
+                    status
+                        .open_ports
+                        .iter()
+                        .copied()
+                        .filter(|port| routed.contains(port)),
+                );
+                status.open_ports = open.into_iter().collect();
+                self.record_status(task, status)?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the reasons why clients cannot reach the routes of a task through this node.
@@ -167,7 +188,8 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             .sites
             .denial(task.task)
             .map(|denial| format!("a route is {}", denial.message()));
-        let closed = self.target_ports.closed_port(task.task).map(|port| {
+        let closed = self.target_ports.ports(task.task, PortState::Closed);
+        let closed = closed.first().map(|port| {
             format!("nothing listens on port {port} yet; if this lasts, route to the application's port")
         });
         SITE_PORTS

@@ -1,13 +1,13 @@
-//! Finds the target ports of routes on which a running task does not listen yet.
+//! Finds out on which target ports of its routes a running task listens.
 //!
-//! A port is probed until it accepts one connection. The result affects only the task's status message.
+//! A port is probed until it accepts one connection. The task's status reports the result.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bulkhead_platform::backoff::BackoffPolicy;
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::TaskId;
 use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinSet};
@@ -21,9 +21,17 @@ const BACKOFF: BackoffPolicy = BackoffPolicy {
 
 type TargetPort = (TaskId, u32);
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PortState {
+    Unknown,
+    /// Every connection so far has failed.
+    Closed,
+    Open,
+}
+
 #[derive(Debug)]
 struct Probe {
-    is_closed: Arc<AtomicBool>,
+    state: Arc<Mutex<PortState>>,
     handle: AbortHandle,
 }
 
@@ -47,31 +55,31 @@ impl TargetPortProbes {
         }
         for &(task, port) in targets {
             self.probes.entry((task, port)).or_insert_with(|| {
-                let is_closed = Arc::new(AtomicBool::new(false));
-                let (result, changed, accepts) = (is_closed.clone(), self.changed.clone(), A::clone(accepts));
+                let state = Arc::new(Mutex::new(PortState::Unknown));
+                let (result, changed, accepts) = (state.clone(), self.changed.clone(), A::clone(accepts));
                 let handle = self.running.spawn(async move {
-                    let set_closed = |is_closed: bool| {
-                        if result.swap(is_closed, Ordering::SeqCst) != is_closed {
+                    let set = |state: PortState| {
+                        if std::mem::replace(&mut *lock(&result), state) != state {
                             changed.notify_one();
                         }
                     };
                     let mut backoff = BACKOFF.start();
                     while timeout(CONNECT_TIMEOUT, accepts(task, port)).await != Ok(true) {
-                        set_closed(true);
+                        set(PortState::Closed);
                         sleep(backoff.next_delay()).await;
                     }
-                    set_closed(false);
+                    set(PortState::Open);
                 });
-                Probe { is_closed, handle }
+                Probe { state, handle }
             });
         }
     }
 
-    /// Returns the lowest port of `task` on which every connection so far has failed.
-    pub(super) fn closed_port(&self, task: TaskId) -> Option<u32> {
-        let mut probes = self.probes.range((task, 0)..=(task, u32::MAX));
-        let closed = probes.find(|(_, probe)| probe.is_closed.load(Ordering::SeqCst));
-        closed.map(|((_, port), _)| *port)
+    /// Returns the probed ports of `task` that are in this `state`, in ascending order.
+    pub(super) fn ports(&self, task: TaskId, state: PortState) -> Vec<u32> {
+        let probes = self.probes.range((task, 0)..=(task, u32::MAX));
+        let matching = probes.filter(|(_, probe)| *lock(&probe.state) == state);
+        matching.map(|((_, port), _)| *port).collect()
     }
 
     /// Waits until a probe has a new result. It is cancel-safe.
@@ -83,7 +91,7 @@ impl TargetPortProbes {
 #[cfg(test)]
 mod tests {
     use std::future::ready;
-    use std::sync::atomic::AtomicU32;
+    use std::sync::atomic::{AtomicU32, Ordering};
 
     use super::*;
 
@@ -96,13 +104,15 @@ mod tests {
             let accepts = move |_: TaskId, _: u32| ready(counter.fetch_add(1, Ordering::SeqCst) == 2);
             let (mut probes, mut targets) = (TargetPortProbes::default(), BTreeSet::from([(task, 80)]));
             probes.update(&targets, &accepts);
+            assert!(probes.ports(task, PortState::Open).is_empty());
             probes.changed().await;
-            assert_eq!(probes.closed_port(task), Some(80));
+            assert_eq!(probes.ports(task, PortState::Closed), [80]);
             targets.retain(|_| keeps_route);
             for _ in 0..2 {
                 probes.update(&targets, &accepts);
                 sleep(10 * BACKOFF.max).await;
-                assert_eq!(probes.closed_port(task), None);
+                assert!(probes.ports(task, PortState::Closed).is_empty());
+                assert_eq!(probes.ports(task, PortState::Open) == [80], keeps_route);
             }
             assert_eq!(attempts.load(Ordering::SeqCst), expected_attempts);
         }

@@ -256,6 +256,7 @@ impl TestCluster {
             spec_version,
             started_at: self.now_ms,
             failure: failure.map(str::to_owned),
+            ..Default::default()
         };
         self.check = Some(check.clone());
         self.queue

@@ -49,8 +49,8 @@ fn scraped(metrics: &SiteMetrics) -> String {
 /// Returns the age, the requests and the errors of each sample of a task.
 fn samples(metrics: &SiteMetrics, number: u8) -> Vec<(u32, u32, u32)> {
     let report = metrics.report(&SiteQuery {
-        hosts: Vec::new(),
         task_ids: vec![task(number).to_wire()],
+        ..Default::default()
     });
     let samples = report.tasks.into_iter().flat_map(|task| task.samples);
     samples

@@ -138,7 +138,7 @@ impl Fixture {
         let task_ids = vec![self.config.tasks[replica].task_id.clone()];
         let report = self.mesh.site_metrics.report(&wire::SiteQuery {
             task_ids,
-            hosts: Vec::new(),
+            ..Default::default()
         });
         let samples = report.tasks.iter().flat_map(|task| &task.samples);
         samples.fold((0, 0), |sum, sample| {
