@@ -7,10 +7,13 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
+use prost::Message as _;
+
+use crate::Digest;
 use crate::port::HostPort;
 use crate::text::{is_alphanumeric_or, quoted};
 use crate::wire::{
-    BackendProtocol, HostPatterns, IngressRoute, ServiceSpec, SiteRoute, SiteService, TaskEndpoint,
+    BackendProtocol, HostPatterns, IngressRoute, ServiceSpec, SiteRoute, SiteService, Sites, TaskEndpoint,
 };
 
 /// The port that redirects to HTTPS and answers ACME challenges.
@@ -214,6 +217,24 @@ pub struct SiteBackend<'a> {
     pub port: u16,
     /// The route's protocol in that version.
     pub protocol: BackendProtocol,
+}
+
+impl Sites {
+    /// Returns the digest of the routes and the tasks of one service, with which a proxy confirms that it has them.
+    pub fn digest_of(&self, service: &str) -> Vec<u8> {
+        let mut bytes: Vec<u8> = Vec::new();
+        for site in &self.sites {
+            for route in site.routes.iter().filter(|route| route.service == service) {
+                bytes.extend(site.host.encode_length_delimited_to_vec());
+                bytes.extend(route.encode_length_delimited_to_vec());
+            }
+        }
+        let entries = self.services.iter().filter(|entry| entry.name == service);
+        for task in entries.flat_map(|entry| &entry.tasks) {
+            bytes.extend_from_slice(&task.task_id);
+        }
+        Digest::of(&bytes).as_bytes().to_vec()
+    }
 }
 
 impl SiteService {

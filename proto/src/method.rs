@@ -130,6 +130,7 @@ impl Method {
                 | Method::ControlExplain
                 | Method::ControlGetTrafficStats
                 | Method::ControlGetRouteStats
+                | Method::ControlCheckRoutes
                 | Method::ControlGetUsage
                 | Method::ControlLogs
                 | Method::ControlExec
@@ -208,7 +209,16 @@ mod tests {
 
     #[test]
     fn all_read_rpcs_for_users_are_linearizable_except_status_and_monitoring() {
-        let reads = ["Get", "List", "Explain", "Logs", "Exec", "Watch", "CreateBackup"];
+        let reads = [
+            "Get",
+            "List",
+            "Explain",
+            "CheckRoutes",
+            "Logs",
+            "Exec",
+            "Watch",
+            "CreateBackup",
+        ];
         for &method in Method::ALL {
             let called = method.path().strip_prefix("/bulkhead.v1.Control/");
             let reads = called.is_some_and(|name| reads.iter().any(|read| name.starts_with(read)));

@@ -7,8 +7,8 @@ use bulkhead_proto::usage::{HISTORY_INTERVAL_MS, history_time};
 use bulkhead_proto::wire::node_query::Query;
 use bulkhead_proto::wire::node_report::Report;
 use bulkhead_proto::wire::{
-    DaemonLog, FaultReport, GetDaemonLogsResponse, NodeUsage, SiteReport, TaskUsage, Usage, UsageQuery,
-    UsageReport,
+    DaemonLog, FaultReport, GetDaemonLogsResponse, NodeUsage, RouteReadiness, SiteReport, TaskUsage, Usage,
+    UsageQuery, UsageReport,
 };
 
 use super::RESOURCES;
@@ -25,6 +25,7 @@ pub(crate) fn respond(query: &Query, name: &str, now_ms: i64) -> Report {
         Query::Usage(query) => Report::Usage(usage_report(query, name, now_ms)),
         Query::Sites(query) => Report::Sites(SiteReport {
             open_ports: query.ports.clone(),
+            readiness: RouteReadiness::Served.into(),
             ..Default::default()
         }),
         Query::Fault(_) => Report::Fault(FaultReport::default()),

@@ -622,6 +622,16 @@ impl Service for ControlService {
         self.read_route_stats(&state, &request).await.map(Response::new)
     }
 
+    async fn check_routes(
+        &self,
+        request: Request<wire::CheckRoutesRequest>,
+    ) -> ControlResult<wire::CheckRoutesResponse> {
+        let (caller, request) = split(request)?;
+        self.confirm_routes(&caller, request.service)
+            .await
+            .map(Response::new)
+    }
+
     async fn get_usage(
         &self,
         request: Request<wire::GetUsageRequest>,

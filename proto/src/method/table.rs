@@ -145,7 +145,7 @@ impl Method {
             M::ControlGetTrustMetadata => users(ReadOrProvision, B::READ),
             M::ControlChangeTrust => users(DEPLOY, B::SCAN),
             M::ControlWatch => users(READ, B::STREAM),
-            M::ControlExplain | M::ControlGetExposure => users(READ, B::SCAN),
+            M::ControlExplain | M::ControlCheckRoutes | M::ControlGetExposure => users(READ, B::SCAN),
             M::ControlGetTrafficStats | M::ControlGetRouteStats => users(ReadOrMetrics, B::SCAN),
             M::ControlGetUsage => users(ReadOrMetrics, B::SCAN),
             // Monitoring and diagnosis must continue when the cluster has lost its quorum.

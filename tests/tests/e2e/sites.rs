@@ -21,18 +21,18 @@ secrets:
   motto: {file: motto}
 "#;
 
-/// Waits until curl, with these arguments and connected to `node`, prints `expected` in its response or its error.
-fn until_curl_prints(cluster: &TestCluster, node: &str, arguments: &str, expected: &str) {
+/// Checks that curl, with these arguments and connected to `node`, prints `expected` in its response or its error.
+fn curl_prints(cluster: &TestCluster, node: &str, arguments: &str, expected: &str) -> Result<(), String> {
     let mut curl = Command::new("curl");
     curl.current_dir(cluster.directory())
         .args("-sSi --max-time 20 --noproxy * --cacert ca.pem --connect-to".split(' '))
         .arg(format!("::{}:", cluster.address(node)))
         .args(arguments.split(' '));
-    eventually(&format!("{arguments} on {node} gives {expected}"), || {
-        let output = CommandOutput::run(&mut curl, b"");
-        let text = output.out + &output.err;
-        text.contains(expected).then_some(()).ok_or(text)
-    });
+    let output = CommandOutput::run(&mut curl, b"");
+    let text = output.out + &output.err;
+    text.contains(expected)
+        .then_some(())
+        .ok_or(format!("{arguments} on {node}: {text}"))
 }
 
 #[test]
@@ -59,22 +59,27 @@ fn every_worker_serves_a_site_and_a_route_change_replaces_no_task() {
             ("http://shop.localhost/a?b", ": https://shop.localhost/a?b"),
             ("https://blog.localhost/", "unrecognized name"),
         ] {
-            until_curl_prints(&cluster, node, arguments, expected);
+            curl_prints(&cluster, node, arguments, expected)
+                .expect("the deployment has waited for the routes");
         }
     }
 
     let tasks = cluster.pids("shop_web");
     cluster.ok("service update --ingress-add blog.localhost:80 shop_web");
-    until_curl_prints(&cluster, "worker-3", "https://blog.localhost/", "hello from web");
+    curl_prints(&cluster, "worker-3", "https://blog.localhost/", "hello from web")
+        .expect("the update has waited for the route");
     let mut wrong_port = cluster
         .command("service update --ingress-rm blog.localhost --ingress-add blog.localhost:81 shop_web");
     CommandOutput::run(&mut wrong_port, b"")
         .assert_error(Code::Invalid.exit() as i32, Code::Invalid.as_str())
         .assert_contains("to port 81 of shop_web");
-    until_curl_prints(&cluster, "worker-3", "https://blog.localhost/", "hello from web");
+    curl_prints(&cluster, "worker-3", "https://blog.localhost/", "hello from web")
+        .expect("the route has kept its port");
     assert_eq!(cluster.pids("shop_web"), tasks);
 
     cluster.ok("stack rm -y shop");
     // Exit code 7: curl cannot connect, because the port has closed with the last route.
-    until_curl_prints(&cluster, "worker-3", "https://shop.localhost/", "curl: (7)");
+    eventually("the port closes", || {
+        curl_prints(&cluster, "worker-3", "https://shop.localhost/", "curl: (7)")
+    });
 }

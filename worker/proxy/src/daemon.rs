@@ -298,7 +298,7 @@ impl ProxyState {
                 return Ok(notify_worker(worker, From::Stats(StatsResponse { stats })).await);
             }
             To::Query(query) => {
-                let report = query.query.and_then(|query| report(mesh, &query));
+                let report = query.query.and_then(|query| report(self, &query));
                 let response = FromProxy {
                     number: message.number,
                     message: Some(From::Report(NodeReport { report })),
@@ -434,7 +434,8 @@ pub(crate) fn open_ports(
 }
 
 /// Answers a query about this proxy, or injects a fault. Returns `None` for a query that only the worker can answer.
-fn report(mesh: &ServiceMesh, query: &Query) -> Option<Report> {
+fn report(state: &ProxyState, query: &Query) -> Option<Report> {
+    let mesh = &state.ports.mesh;
     match query {
         Query::Metrics(_) => {
             let mut scrape = Scrape::default();
@@ -444,7 +445,17 @@ fn report(mesh: &ServiceMesh, query: &Query) -> Option<Report> {
             mesh.site_metrics.collect(&mut scrape, other_bytes);
             Some(Report::Metrics(scrape.encode()))
         }
-        Query::Sites(query) => Some(Report::Sites(mesh.site_metrics.report(query))),
+        Query::Sites(query) => {
+            let mut report = mesh.site_metrics.report(query);
+            if state.is_publishing && !query.service.is_empty() {
+                report.set_readiness(
+                    mesh.sites
+                        .borrow()
+                        .readiness(query, &state.config, &state.port_errors),
+                );
+            }
+            Some(Report::Sites(report))
+        }
         Query::DaemonLogs(_) => {
             let logs = vec![DaemonLog {
                 daemon: DaemonKind::Proxy.to_string(),

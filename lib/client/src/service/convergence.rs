@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bulkhead_proto::limits;
-use bulkhead_proto::object::{StateObject as _, rollback_target};
+use bulkhead_proto::object::{StateObject as _, current_spec, rollback_target};
 use bulkhead_proto::spec::task_template;
 use bulkhead_proto::timeouts::as_millis;
 use bulkhead_proto::wire::{
@@ -17,6 +17,7 @@ use bulkhead_proto::wire::{
 };
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
+use self::routes::RouteWait;
 use super::crash_loop;
 use crate::connection::{ApiConnection, Control};
 use crate::error::{ClientError, Code};
@@ -128,8 +129,8 @@ struct ServiceWatcher {
     explained_at: Option<Instant>,
     /// The error for the nodes that the service's wait has ended without.
     incomplete: Option<ClientError>,
-    /// When the replicas were first seen to have converged.
-    converged_at: Option<Instant>,
+    /// Set while the replicas have converged, and the routes have not.
+    routes: Option<RouteWait>,
     /// What the service waits for, according to the latest summary.
     delay: Option<String>,
 }
@@ -463,7 +464,10 @@ impl ServiceWatcher {
             .stable_at
             .values()
             .filter(|at| Some(**at) > self.evaluated_at);
-        let waits = deadlines.map(|at| at.saturating_duration_since(now));
+        let next_check = self.routes.as_ref().map(|routes| &routes.next_check);
+        let waits = deadlines
+            .chain(next_check)
+            .map(|at| at.saturating_duration_since(now));
         waits.fold(MAX_WAIT, Duration::min)
     }
 
@@ -514,13 +518,22 @@ impl ServiceWatcher {
         if current.lines.is_empty() && !summary.counts.is_empty() {
             frontend.progress(name, &describe_counts(&summary.counts, summary.settled));
         }
+        let routes = self.routes.take();
         match current.verdict {
             ConvergenceState::Converged => {
-                let waited = now - *self.converged_at.get_or_insert(now);
-                return routes::are_served(&summary, waited, |line| {
-                    frontend.progress(name, &line);
-                    self.delay = Some(format!("{name}: {line}"));
-                });
+                let service = summary.service.as_ref().and_then(Service::of);
+                if service
+                    .and_then(current_spec)
+                    .is_none_or(|spec| spec.ingress.is_empty() || spec.replicas == 0)
+                {
+                    return Ok(true);
+                }
+                let routes = self
+                    .routes
+                    .insert(routes.unwrap_or_else(|| RouteWait::starting_at(now)));
+                let is_over = Box::pin(routes.poll(name, connection, frontend)).await?;
+                self.delay = Some(format!("{name}: {}", routes.line));
+                return Ok(is_over);
             }
             ConvergenceState::Postponed => {
                 self.incomplete = Some(incomplete_update(name, &summary));

@@ -5,10 +5,11 @@ use super::key::SiteKey;
 use super::ports::{Scheme, SitePorts};
 use crate::balancer::{Backend, LoadBalancer};
 use crate::ingress::backends_by_port;
+use crate::ipc::PortErrors;
 use bulkhead_platform::sync::lock;
-use bulkhead_proto::ingress::wildcard_of;
+use bulkhead_proto::ingress::{SITE_PORTS, wildcard_of};
 use bulkhead_proto::port::HostPort;
-use bulkhead_proto::wire::{self, BackendProtocol, ProxyConfig, ProxyTask};
+use bulkhead_proto::wire::{self, BackendProtocol, ProxyConfig, ProxyTask, RouteReadiness, SiteQuery};
 use bulkhead_proto::{NodeId, TaskId, stack_name};
 use ipnet::IpNet;
 use rustls::ServerConfig;
@@ -309,6 +310,39 @@ impl SiteTable {
     /// Returns the TLS configuration of a site, if its TLS ends on this node.
     pub(crate) fn tls_config(&self, site: &Site) -> Option<Arc<ServerConfig>> {
         self.keys.get(&site.host).map(|key| key.config.clone())
+    }
+
+    /// Returns whether this node serves the routes that `query` describes. `config` is the source of this table.
+    pub(crate) fn readiness(
+        &self,
+        query: &SiteQuery,
+        config: &ProxyConfig,
+        port_errors: &PortErrors,
+    ) -> RouteReadiness {
+        if SITE_PORTS.iter().any(|port| port_errors.contains_key(port)) {
+            return RouteReadiness::PortClosed;
+        }
+        let listed = config
+            .published
+            .as_ref()
+            .and_then(|published| published.sites.as_ref());
+        let is_current = listed.is_some_and(|sites| sites.digest_of(&query.service) == query.routes_digest);
+        if !is_current || self.open_ports().count() < Scheme::ALL.len() {
+            return RouteReadiness::Unspecified;
+        }
+        for site in self.sites.values() {
+            for route in site.routes.iter().filter(|route| route.service == query.service) {
+                if route.replicas.backends.is_empty() {
+                    return RouteReadiness::Unspecified;
+                }
+                // A deployment does not wait for an authority, which may need DNS records that do not exist yet.
+                let lacks_key = !site.uses_acme && !self.keys.contains_key(&site.host);
+                if lacks_key && self.nodes_of(site).any(|node| self.is_local(node)) {
+                    return RouteReadiness::NoCertificate;
+                }
+            }
+        }
+        RouteReadiness::Served
     }
 
     /// Returns whether this node has given up a site's key since the table `before`.

@@ -1,116 +1,111 @@
-//! The last step of the wait for a service with routes.
+//! The last step of the wait for a service with routes: the workers must confirm that they serve them.
 
 use std::time::Duration;
 
-use bulkhead_proto::object::{StateObject as _, current_spec};
+use bulkhead_proto::Code;
+use bulkhead_proto::limits::ROUTE_TIMEOUT;
 use bulkhead_proto::text::printable;
-use bulkhead_proto::wire::{Service, ServiceProgress, Task};
-use bulkhead_proto::{Code, limits};
+use bulkhead_proto::wire::{CheckRoutesRequest, CheckRoutesResponse};
+use tokio::time::Instant;
 
+use crate::Frontend;
+use crate::connection::{ApiConnection, Control};
 use crate::error::ClientError;
 
-/// How long a port may stay closed. Without a health check, a task counts as running while its application is still starting.
-const PORT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The bounds of the time between two checks, which grows with the wait.
+const MIN_INTERVAL: Duration = Duration::from_millis(100);
+const MAX_INTERVAL: Duration = Duration::from_secs(3);
+/// Time after which the reason for the wait is shown.
+const REPORT_DELAY: Duration = Duration::from_secs(2);
 
-/// Returns whether the workers have had time to serve the routes of a service whose replicas converged `waited` ago.
-/// Calls `show` with the problem that prolongs the wait.
-///
-/// # Errors
-/// Fails if the node of every replica keeps reporting a problem. A running task has a status message only for a closed port of
-/// the node or the task, a denied route or a failing health check.
-pub(super) fn are_served(
-    summary: &ServiceProgress,
-    waited: Duration,
-    show: impl FnOnce(String),
-) -> Result<bool, ClientError> {
-    let spec = summary
-        .service
-        .as_ref()
-        .and_then(Service::of)
-        .and_then(current_spec);
-    let Some(spec) = spec.filter(|spec| !spec.ingress.is_empty()) else {
-        return Ok(true);
-    };
-    let replicas = summary.replicas.iter().chain(&summary.last_started);
-    let tasks = replicas.filter_map(|replica| replica.task.as_ref()?.of::<Task>());
-    let statuses = tasks
-        .filter(|task| task.is_serving())
-        .flat_map(|task| &task.status);
-    match statuses.map(|status| status.message.as_str()).min() {
-        None | Some("") => Ok(waited >= limits::ROUTE_DRAIN_DELAY),
-        Some(problem) if waited < PORT_TIMEOUT => {
-            if waited >= limits::ROUTE_DRAIN_DELAY {
-                show(format!("waiting for its routes: {}", printable(problem)));
-            }
-            Ok(false)
+/// The wait for the routes of a service whose replicas have converged.
+pub(super) struct RouteWait {
+    since: Instant,
+    pub(super) next_check: Instant,
+    /// The progress line of the latest check.
+    pub(super) line: String,
+}
+
+impl RouteWait {
+    pub(super) fn starting_at(now: Instant) -> Self {
+        Self {
+            since: now,
+            next_check: now,
+            line: String::new(),
         }
-        Some(problem) => Err(ClientError::new(
-            Code::NotConverged,
-            format!("service {}", spec.name),
-            format!(
-                "its tasks run, but none of their nodes can serve it: {}",
-                printable(problem)
-            ),
-            "the change stays in effect; see 'bulkhead status', and give an application that starts slowly a health check",
-        )),
     }
+
+    /// Checks the routes of the service `name` if that is due, and returns whether the wait is over.
+    ///
+    /// # Errors
+    /// Fails if no node of a replica serves them after [`ROUTE_TIMEOUT`].
+    pub(super) async fn poll(
+        &mut self,
+        name: &str,
+        connection: &mut ApiConnection,
+        frontend: &mut dyn Frontend,
+    ) -> Result<bool, ClientError> {
+        if Instant::now() < self.next_check {
+            return Ok(false);
+        }
+        let (subject, waited) = (format!("service {name}"), self.since.elapsed());
+        let request = CheckRoutesRequest {
+            service: name.to_owned(),
+        };
+        let check = connection.query(&subject, request, Control::check_routes).await?;
+        self.next_check = Instant::now() + (waited / 4).clamp(MIN_INTERVAL, MAX_INTERVAL);
+        let problem = printable(&check.problem);
+        self.line = format!("waiting for its routes: {problem}");
+        let is_over = is_over(&subject, &check, waited)?;
+        if is_over && !check.problem.is_empty() {
+            frontend.warn(&format!(
+                "{subject}: not every worker serves its routes: {problem}"
+            ));
+        } else if !is_over && waited >= REPORT_DELAY {
+            frontend.progress(name, &self.line);
+        }
+        Ok(is_over)
+    }
+}
+
+/// Decides whether the wait ends. One broken worker can prolong it, but cannot fail the deployments of the others.
+fn is_over(subject: &str, check: &CheckRoutesResponse, waited: Duration) -> Result<bool, ClientError> {
+    if waited < ROUTE_TIMEOUT {
+        return Ok(check.is_served && !check.is_pending);
+    }
+    if check.is_served {
+        return Ok(true);
+    }
+    Err(ClientError::new(
+        Code::NotConverged,
+        subject.to_owned(),
+        format!(
+            "its tasks run, but none of their nodes can serve it: {}",
+            printable(&check.problem)
+        ),
+        "the change stays in effect; see 'bulkhead status', and give an application that starts slowly a health check",
+    ))
 }
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::object::IntoObject as _;
-    use bulkhead_proto::wire::{
-        DesiredState, IngressRoute, ListItem, ReplicaProgress, ServiceSpec, ServiceVersion, TaskState,
-        TaskStatus,
-    };
-
     use super::*;
 
     #[test]
-    fn wait_fails_only_if_the_nodes_of_all_replicas_keep_reporting_a_closed_port() {
-        let replica = |message: &str| {
-            let status = TaskStatus {
-                state: TaskState::Running.into(),
-                message: message.into(),
-                ..Default::default()
-            };
-            let task = Task {
-                desired: DesiredState::Running.into(),
-                status: Some(status),
-                ..Default::default()
-            };
-            let item = ListItem {
-                object: Some(task.into_object()),
-                ..Default::default()
-            };
-            ReplicaProgress {
-                task: Some(item),
-                ..Default::default()
-            }
-        };
-        let spec = Some(ServiceSpec {
-            ingress: vec![IngressRoute::default()],
-            ..Default::default()
-        });
-        let service = Service {
-            versions: vec![ServiceVersion {
-                spec,
-                ..Default::default()
-            }],
-            ..Default::default()
-        };
-        for (messages, waited, expected) in [
-            (["", ""], Duration::ZERO, Some(false)),
-            (["closed", ""], limits::ROUTE_DRAIN_DELAY, Some(true)),
-            (["closed", "closed"], limits::ROUTE_DRAIN_DELAY, Some(false)),
-            (["closed", "closed"], PORT_TIMEOUT, None),
+    fn wait_succeeds_only_with_a_confirmation_and_never_outlasts_the_timeout() {
+        for (is_served, is_pending, expected) in [
+            (true, false, [Some(true), Some(true)]),
+            (true, true, [Some(false), Some(true)]),
+            (false, true, [Some(false), None]),
+            (false, false, [Some(false), None]),
         ] {
-            let summary = ServiceProgress {
-                service: Some(service.clone().into_object()),
-                replicas: messages.map(replica).into(),
+            let check = CheckRoutesResponse {
+                is_served,
+                is_pending,
                 ..Default::default()
             };
-            assert_eq!(are_served(&summary, waited, drop).ok(), expected, "{messages:?}");
+            let results = [ROUTE_TIMEOUT / 2, ROUTE_TIMEOUT].map(|waited| is_over("", &check, waited).ok());
+            assert_eq!(results, expected, "{check:?}");
         }
     }
 }

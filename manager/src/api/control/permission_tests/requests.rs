@@ -40,6 +40,7 @@ pub(super) async fn about_stack(
             selector: existing
         }),
         Method::ControlGetServiceProgress => call!(GetServiceProgressRequest { service: existing }),
+        Method::ControlCheckRoutes => call!(CheckRoutesRequest { service: existing }),
         Method::ControlExplain => call!(ExplainRequest { service: existing }),
         Method::ControlGetExposure => call!(GetExposureRequest { secret: existing }),
         Method::ControlListSites => call!(ListSitesRequest {

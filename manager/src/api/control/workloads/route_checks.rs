@@ -1,17 +1,23 @@
 //! The checks of routes that need evidence from the workers.
 
-use bulkhead_proto::wire::{Change, Service, SiteQuery};
+use std::collections::BTreeSet;
+
+use bulkhead_proto::wire::{Change, CheckRoutesResponse, NodeStatus, RouteReadiness, Service, SiteQuery};
 use bulkhead_proto::{Code, NodeId};
-use bulkhead_raft::state::{State, StateObject as _};
+use bulkhead_raft::state::{State, StateObject as _, current_spec};
 use futures::StreamExt as _;
 use tonic::Status;
 
 use crate::api::control::ControlService;
+use crate::api::control::object::find;
+use crate::auth::authz::Principal;
 use crate::plan::written;
 use crate::queries::node_name;
 use crate::sites::target_ports::{self, NewTargets};
 use crate::status_error::failed_precondition;
+use crate::workers::node_query::MAX_CONCURRENT_QUERIES;
 use crate::workers::site_reports::{self, reporting_node};
+use crate::workers::sites::table;
 
 /// Maximum number of tasks of one service on which a new port is tried.
 const MAX_PROBED_TASKS: usize = 4;
@@ -52,6 +58,40 @@ impl ControlService {
         }
         Ok(())
     }
+
+    /// Asks the workers whether they serve the routes of the service that `selector` names.
+    pub(crate) async fn confirm_routes(
+        &self,
+        caller: &Principal,
+        selector: String,
+    ) -> Result<CheckRoutesResponse, Status> {
+        let scan = self.cpu.acquire(&caller.access).await;
+        let (view, mut response) = (self.view(caller), CheckRoutesResponse::default());
+        response.index = view.index();
+        let state = view.clone();
+        let planned = scan.run(move || {
+            Ok(plan_survey(
+                state.unrestricted(),
+                find::<Service>(&state, &selector)?,
+            ))
+        });
+        match planned.await? {
+            Err(problem) => response.problem = problem,
+            Ok(RouteSurvey {
+                queries,
+                replica_nodes,
+            }) => {
+                let mut reports = site_reports::ask(&self.context, queries);
+                while let Some((node, report)) = reports.next().await {
+                    let readiness = report.map(|report| report.readiness());
+                    response.is_served |=
+                        readiness == Ok(RouteReadiness::Served) && replica_nodes.contains(&node);
+                    record_problem(&mut response, &node_name(&view, node.as_bytes()), readiness);
+                }
+            }
+        }
+        Ok(response)
+    }
 }
 
 fn plan_probes(state: &State, targets: &NewTargets<'_>) -> Vec<(NodeId, SiteQuery)> {
@@ -64,4 +104,69 @@ fn plan_probes(state: &State, targets: &NewTargets<'_>) -> Vec<(NodeId, SiteQuer
         Some((reporting_node(state, task)?, query))
     });
     queries.take(MAX_PROBED_TASKS).collect()
+}
+
+/// The queries for the routes of one service.
+struct RouteSurvey {
+    queries: Vec<(NodeId, SiteQuery)>,
+    replica_nodes: BTreeSet<NodeId>,
+}
+
+/// Selects the nodes to ask, those with a replica first. Fails with the reason if no node can serve the routes.
+fn plan_survey(state: &State, service: &Service) -> Result<RouteSurvey, String> {
+    let spec = current_spec(service).ok_or("it has no spec")?;
+    if let Some(closed) = target_ports::find_closed(state, service) {
+        return Err(closed.description);
+    }
+    let tasks = target_ports::current_tasks(state, service).into_iter();
+    let replica_nodes = BTreeSet::from_iter(tasks.filter_map(|task| reporting_node(state, task)));
+    if replica_nodes.is_empty() {
+        return Err("no replica runs on a node that responds".to_owned());
+    }
+    let sites = table(state).unwrap_or_default();
+    let mut missing = BTreeSet::from_iter(spec.ingress.iter().map(|route| route.location()));
+    for site in &sites.sites {
+        for route in site.routes.iter().filter(|route| route.service == spec.name) {
+            missing.remove(&(site.host.as_str(), route.path.as_str()));
+        }
+    }
+    if let Some((host, path)) = missing.first() {
+        return Err(format!("another service gets the requests for {host}{path}"));
+    }
+    let query = SiteQuery {
+        service: spec.name.clone(),
+        routes_digest: sites.digest_of(&spec.name),
+        ..Default::default()
+    };
+    let others = state
+        .nodes()
+        .filter(|node| {
+            node.role().runs_tasks() && node.status() == NodeStatus::Ready && node.quarantined_at == 0
+        })
+        .filter_map(|node| NodeId::try_from(&node.id[..]).ok())
+        .filter(|node| !replica_nodes.contains(node));
+    let nodes = replica_nodes
+        .iter()
+        .copied()
+        .chain(others)
+        .take(MAX_CONCURRENT_QUERIES);
+    let queries = nodes.map(|node| (node, query.clone())).collect();
+    Ok(RouteSurvey {
+        queries,
+        replica_nodes,
+    })
+}
+
+/// Adds a node's problem to the response, which keeps the first one that waiting may solve.
+fn record_problem(response: &mut CheckRoutesResponse, node: &str, readiness: Result<RouteReadiness, String>) {
+    let (is_pending, problem) = match &readiness {
+        Ok(RouteReadiness::Served) => return,
+        Ok(RouteReadiness::PortClosed) => (false, "it cannot open port 80 or 443"),
+        Ok(RouteReadiness::Unspecified) => (true, "it has not applied the routes"),
+        Ok(RouteReadiness::NoCertificate) => (true, "it has no certificate for the site"),
+        Err(reason) => (true, reason.as_str()),
+    };
+    if !response.is_pending {
+        (response.is_pending, response.problem) = (is_pending, format!("node {node}: {problem:.200}"));
+    }
 }

@@ -133,3 +133,41 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn node_confirms_routes_only_with_the_same_table_its_ports_and_the_key() {
+    let at = SocketAddr::from(([127, 0, 0, 1], 1));
+    let mut config = config(vec![site("a.test", &["web"])], vec![service("web", &[(1, at)])]);
+    let listed = config
+        .published
+        .get_or_insert_default()
+        .sites
+        .get_or_insert_default();
+    let query = SiteQuery {
+        service: "web".into(),
+        routes_digest: listed.digest_of("web"),
+        ..Default::default()
+    };
+    let readiness = |node: u8, config: &ProxyConfig, errors: &PortErrors| {
+        let empty = SiteTable::of_node(NodeId::from_bytes([node; 16]), SitePorts::default());
+        empty
+            .updated(config, Instant::now())
+            .readiness(&query, config, errors)
+    };
+    let (open, closed) = (
+        PortErrors::new(),
+        PortErrors::from([(SITE_PORTS[0], String::new())]),
+    );
+    assert_eq!(readiness(2, &config, &open), RouteReadiness::Served);
+    assert_eq!(readiness(2, &config, &closed), RouteReadiness::PortClosed);
+    assert_eq!(readiness(1, &config, &open), RouteReadiness::NoCertificate);
+    config.site_certificates = vec![certificate("a.test").0];
+    assert_eq!(readiness(1, &config, &open), RouteReadiness::Served);
+    let listed = config
+        .published
+        .get_or_insert_default()
+        .sites
+        .get_or_insert_default();
+    listed.sites[0].routes[0].port = 81;
+    assert_eq!(readiness(1, &config, &open), RouteReadiness::Unspecified);
+}
