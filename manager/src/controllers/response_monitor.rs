@@ -266,6 +266,7 @@ impl MonitoredUpdate {
             started_at: self.now_ms,
             failure: overdue.map(|port| port.description.clone()).or(regression),
             has_closed_port: self.closed_port.is_some(),
+            lacks_requests: !comparison::has_enough_requests(&new, &old),
         }
     }
 }

@@ -533,6 +533,17 @@ impl ServiceWatcher {
                     .insert(routes.unwrap_or_else(|| RouteWait::starting_at(now)));
                 let is_over = Box::pin(routes.poll(name, connection, frontend)).await?;
                 self.delay = Some(format!("{name}: {}", routes.line));
+                if is_over
+                    && self.updating
+                    && let Some(update) = service.and_then(|service| service.update.as_ref())
+                    && update.state() == UpdateState::Completed
+                    && !update.message.is_empty()
+                {
+                    frontend.info(&format!(
+                        "{subject}: {}",
+                        bulkhead_proto::text::printable(&update.message)
+                    ));
+                }
                 return Ok(is_over);
             }
             ConvergenceState::Postponed => {

@@ -24,6 +24,9 @@ pub(crate) use self::progress::UpdateProgress;
 use super::cron::DueCronRuns;
 use super::replicated::Slots;
 
+/// The message of an update that has completed without evidence about its responses.
+const NOT_COMPARED: &str = "the update had too few requests to compare the server errors of its versions";
+
 /// Returns the effective policy: the rollback policy during a rollback, if there is one, and otherwise the
 /// update policy.
 pub(crate) fn policy(service: &wire::Service, spec: &wire::ServiceSpec) -> UpdatePolicy {
@@ -69,6 +72,8 @@ pub(crate) struct ResponseCheck {
     pub(crate) failure: Option<String>,
     /// Whether the new tasks do not listen on a target port yet.
     pub(crate) has_closed_port: bool,
+    /// Whether there were too few requests for any comparison to fail.
+    pub(crate) lacks_requests: bool,
 }
 
 /// How far the new tasks of a service have been monitored.
@@ -77,6 +82,7 @@ pub(super) struct MonitorStatus<'a> {
     /// The monitor periods that end by this time, in Unix milliseconds, are over.
     pub(super) passed_until: i64,
     failure: Option<&'a str>,
+    lacks_requests: bool,
 }
 
 impl<'a> MonitorStatus<'a> {
@@ -85,6 +91,7 @@ impl<'a> MonitorStatus<'a> {
             return Self {
                 passed_until: now_ms,
                 failure: None,
+                lacks_requests: false,
             };
         }
         let latest_version = service.versions.last().map(|version| version.number);
@@ -93,6 +100,7 @@ impl<'a> MonitorStatus<'a> {
         Self {
             passed_until: passed.map_or(i64::MIN, |check| check.started_at.min(now_ms)),
             failure: check.and_then(|check| check.failure.as_deref()),
+            lacks_requests: check.is_some_and(|check| check.lacks_requests),
         }
     }
 }
@@ -207,6 +215,9 @@ pub(super) fn plan(
                 is_rollback: true,
                 ..status(UpdateState::RolledBack, before.message, now_ms)
             },
+            false if monitor.lacks_requests => {
+                status(UpdateState::Completed, NOT_COMPARED.to_owned(), now_ms)
+            }
             false => status(UpdateState::Completed, String::new(), now_ms),
         });
     }

@@ -130,6 +130,13 @@ pub(super) fn find_regression(new: &Timeline, old: &Timeline) -> Option<Regressi
     is_worse.then_some(Regression { new, old })
 }
 
+/// Returns whether the requests suffice to tell a new version that always fails from an old one that never does.
+pub(super) fn has_enough_requests(new: &Timeline, old: &Timeline) -> bool {
+    let (mut new, mut old) = (new.total().scaled_down(), old.total().scaled_down());
+    (new.errors, old.errors) = (new.requests, 0);
+    new.errors >= MIN_ERRORS && fisher_p_value(new, old) <= SIGNIFICANCE
+}
+
 /// Returns the probability that at least as many of all errors fall to `new` by chance: Fisher's exact test, one-sided.
 fn fisher_p_value(new: Tally, old: Tally) -> f64 {
     let all = new.plus(&old);

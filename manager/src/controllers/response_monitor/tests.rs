@@ -129,3 +129,13 @@ fn closed_port_delays_the_update_and_then_fails_it_without_any_request() {
         assert_eq!((check.has_closed_port, check.failure.is_some()), (true, fails));
     }
 }
+
+#[test]
+fn check_says_if_either_version_lacks_requests() {
+    assert!(!moved_replica().check(&reports(1, true)).lacks_requests);
+    for idle in [OLD, NEW] {
+        let mut reports = reports(1, true);
+        reports.tasks.remove(&[idle; 16][..]);
+        assert!(moved_replica().check(&reports).lacks_requests);
+    }
+}
