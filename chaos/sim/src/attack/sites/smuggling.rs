@@ -100,6 +100,7 @@ pub(in crate::attack) async fn unread_body(fixture: &mut AttackFixture) -> Attac
     drop((direct, poisoned));
     let payloads = [
         with_length("GET /lazy", "Accept: a", SMUGGLED),
+        with_length("POST /lazy", "Accept: a", SMUGGLED),
         with_length("HEAD /lazy", "Accept: a", SMUGGLED),
         with_length("OPTIONS /lazy", "Expect: 100-continue", SMUGGLED),
         with_length("GET /lazy", "Connection: content-length", SMUGGLED),

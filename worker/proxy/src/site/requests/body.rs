@@ -12,6 +12,7 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response};
 use http_body_util::Full;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
+use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
@@ -20,6 +21,8 @@ use std::time::Duration;
 
 /// Maximum size of a body that can be sent a second time.
 const MAX_REPLAY_BYTES: usize = 64 << 10;
+/// Maximum size of a body that is read before its request is sent.
+const MAX_INSPECTED_BYTES: usize = 16 << 10;
 /// Time for which a client may send none of a body that an HTTP/1 backend waits for. A gRPC stream may pause for any time.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 const INCOMPLETE: Rejection = Rejection::Malformed("the request's body is incomplete or malformed");
@@ -70,6 +73,27 @@ impl RequestBody {
         }
     }
 
+    /// Reads a short body of known length in advance, and returns whether an application can leave it unread without harm.
+    pub(super) async fn proves_harmless(&self) -> Result<bool, Rejection> {
+        let length = self
+            .size_hint()
+            .exact()
+            .and_then(|bytes| usize::try_from(bytes).ok());
+        let (Some(shared), Some(length @ ..=MAX_INSPECTED_BYTES)) = (&self.source, length) else {
+            return Ok(false);
+        };
+        poll_fn(|cx| {
+            let mut source = lock(shared);
+            source.max_copy_bytes = length;
+            source.timer.get_or_insert_default();
+            while source.copy.as_ref().is_some_and(|copy| copy.len() < length) {
+                ready!(source.poll_next(cx))?.ok_or(INCOMPLETE)?;
+            }
+            Poll::Ready(source.copy.as_deref().map(is_harmless).ok_or(INCOMPLETE))
+        })
+        .await
+    }
+
     /// Returns the body from its start, or `None` if an earlier attempt has read data that was not kept.
     pub(super) fn begin_attempt(&self, backend: HttpVersion, is_idempotent: bool) -> Option<Self> {
         let Some(shared) = &self.source else {
@@ -117,6 +141,12 @@ impl RequestBody {
     pub(super) fn failure(&self) -> Option<Rejection> {
         lock(self.source.as_ref()?).end?.err()
     }
+}
+
+/// Returns whether no part of `body` can be a header, which needs a line break, or a path, which follows a space.
+fn is_harmless(body: &[u8]) -> bool {
+    let mut after_space = body.iter().skip_while(|byte| **byte != b' ');
+    !body.iter().any(u8::is_ascii_control) && !after_space.any(|byte| *byte == b'/')
 }
 
 impl BodySource {

@@ -38,10 +38,18 @@ impl SiteConnection {
         &self,
         request: &mut Request<RequestBody>,
     ) -> Result<Response<ResponseBody>, Rejection> {
-        let (mut view, started) = (self.view()?, Instant::now());
+        let mut view = self.view()?;
+        let mut head = head::check(request, &self.origin, view.trust)?;
+        if head.connection_use == ConnectionUse::DependsOnBody {
+            if request.body().proves_harmless().await? {
+                head.connection_use = ConnectionUse::KeepAlive;
+            }
+            view = self.view()?;
+        }
+        let started = Instant::now();
         let mut dispatch = RequestDispatch {
             connection: self,
-            head: head::check(request, &self.origin, view.trust)?,
+            head,
             request,
             started,
             attempts: ConnectAttempts::new(started),

@@ -6,7 +6,9 @@ use crate::http_proxy::message::{
 };
 use bulkhead_proto::ingress::path_matches;
 use bulkhead_proto::wire::BackendProtocol;
-use http::header::{CONNECTION, CONTENT_LENGTH, COOKIE, FORWARDED, HOST, TE, TRANSFER_ENCODING, UPGRADE};
+use http::header::{
+    CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, FORWARDED, HOST, TE, TRANSFER_ENCODING, UPGRADE,
+};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use hyper::body::Body;
 use std::net::IpAddr;
@@ -144,6 +146,8 @@ pub(super) enum ConnectionUse {
     KeepAlive,
     /// An application that ignores the body would read it as further requests, so the connection must close.
     Close,
+    /// Like `Close`, until the body has proved harmless.
+    DependsOnBody,
     WebSocket,
 }
 
@@ -168,8 +172,13 @@ pub(super) fn check<B: Body>(
         return Err(Rejection::Malformed("the request's path must start with '/'"));
     }
     let has_body = !request.body().is_end_stream();
-    let connection_use = if has_unexpected_body(request) || (has_body && trust == ClientTrust::TrustedProxy) {
+    // A trusted proxy sends the requests of many users, and a client that expects 100 withholds its body.
+    let must_close =
+        has_body && (trust == ClientTrust::TrustedProxy || request.headers().contains_key(EXPECT));
+    let connection_use = if must_close || has_unexpected_body(request) {
         ConnectionUse::Close
+    } else if has_body {
+        ConnectionUse::DependsOnBody
     } else if method == Method::GET
         && request.version() == Version::HTTP_11
         && is_web_socket(request.headers())
@@ -200,7 +209,10 @@ impl CheckedHead {
             (BackendProtocol::Http1, _) | (BackendProtocol::H2c, ConnectionUse::WebSocket) => {
                 HttpVersion::Http1
             }
-            (BackendProtocol::H2c, ConnectionUse::KeepAlive | ConnectionUse::Close) => HttpVersion::Http2,
+            (
+                BackendProtocol::H2c,
+                ConnectionUse::KeepAlive | ConnectionUse::Close | ConnectionUse::DependsOnBody,
+            ) => HttpVersion::Http2,
         }
     }
 
@@ -240,7 +252,7 @@ impl CheckedHead {
                 headers.insert(HOST, self.host.clone());
                 match self.connection_use {
                     ConnectionUse::KeepAlive => {}
-                    ConnectionUse::Close => {
+                    ConnectionUse::Close | ConnectionUse::DependsOnBody => {
                         drop(headers.insert(CONNECTION, HeaderValue::from_static("close")))
                     }
                     ConnectionUse::WebSocket => add_web_socket_upgrade(&mut headers),

@@ -259,6 +259,30 @@ async fn trusted_proxy_keeps_its_headers_and_never_reuses_a_connection_after_a_b
 }
 
 #[tokio::test(start_paused = true)]
+async fn body_that_could_begin_a_request_ends_its_backend_connection() {
+    let long = "a".repeat(17 << 10);
+    for (body, closes) in [
+        (r#"{"url":"/a", "text": "b c"}"#, false),
+        ("GET /admin?", true),
+        ("a\nX-Real-IP: forged", true),
+        (long.as_str(), true),
+    ] {
+        let (fixture, mut client) = Fixture::with_client(1).await;
+        let length = body.replace('\n', "\r\n").len();
+        client
+            .send(&POST.replace("4\n\ndata", &format!("{length}\n\n{body}")))
+            .await;
+        let mut application = fixture.accept(0).await;
+        let request = application.respond(body).await;
+        assert_eq!(request.contains("Connection: close"), closes, "{body:.30}");
+        assert_eq!(client.read_until("done").await, OK);
+        if closes {
+            assert_eq!(application.next_byte().await, None);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn proxy_answers_the_requests_that_no_backend_can_get() {
     let (mut fixture, _) = Fixture::with_client(0).await;
     fixture.change_sites(|sites| sites.sites[0].routes[0].path = "/api".into());
