@@ -3,7 +3,7 @@
 use crate::child_daemon::drop_privileges_and_exec;
 use crate::sandbox::init;
 use crate::storage::{formatter, snapshotter};
-use crate::{exec, supervisor, unpack};
+use crate::{backup, exec, supervisor, unpack};
 use bulkhead_launcher_protocol::connection::{SeqpacketConnection, take_channel};
 use nix::sys::signal::SigSet;
 use rustix::thread::CapabilitySet;
@@ -22,6 +22,7 @@ pub fn run_role(name: &OsStr) -> Option<io::Result<()>> {
         b"bulkhead-run-worker" => || drop_privileges_and_exec(CapabilitySet::empty()),
         // The proxy binds published ports.
         b"bulkhead-run-proxy" => || drop_privileges_and_exec(CapabilitySet::NET_BIND_SERVICE),
+        other if other == backup::NAME.to_bytes() => backup::run,
         // Its signals must stay blocked.
         other if other == init::NAME.to_bytes() => return Some(init::run()),
         _ => return None,

@@ -8,6 +8,7 @@ use crate::sandbox::cgroup::{CgroupHierarchy, CgroupSet, LIMIT_CONTROLLERS, Shar
 use crate::sandbox::disk;
 use crate::sandbox::{mounts, network, options, sys};
 use bulkhead_launcher_protocol::message::HostInfo;
+use bulkhead_launcher_protocol::restic::find_restic;
 use rustix::process::{Resource, getrlimit};
 use std::fs;
 
@@ -53,6 +54,7 @@ pub(crate) fn probe(
         // Host services listen on abstract sockets in the host's network namespace, and do not check whether
         // root is only root of a namespace.
         allows_host_network: wants_network && landlock_abi >= ABSTRACT_SOCKET_ABI,
+        has_restic: find_restic().is_some(),
         resources: allowlist.resources,
         fallbacks: Vec::new(),
         trust_file,

@@ -25,6 +25,7 @@ pub mod unpack;
 
 mod allocatable;
 mod allowlist;
+mod backup;
 mod child_daemon;
 mod clock;
 mod daemon_error;

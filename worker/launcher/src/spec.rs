@@ -30,8 +30,8 @@ const RESERVED_PATHS: [&str; 5] = ["/proc", "/sys", "/dev", "/run/secrets", WORK
 /// Validates a spec and returns the first error.
 pub fn validate(spec: &TaskSpec) -> Result<(), LauncherError> {
     require(
-        !spec.layers.is_empty() && spec.layers.len() <= MAX_LAYERS,
-        "a task's image must have 1 to 128 layers",
+        spec.layers.is_empty() == spec.options.backup.is_some() && spec.layers.len() <= MAX_LAYERS,
+        "a task's image must have 1 to 128 layers, and a backup job has no image",
     )?;
     validate_command(spec)?;
     validate_mounts(spec)?;

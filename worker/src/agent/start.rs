@@ -320,6 +320,7 @@ fn options(assignment: &TaskAssignment, image: &AssignedImage, services: &Servic
         tty: spec.tty && !assignment.is_one_off,
         open_stdin: spec.open_stdin,
         builtin: assignment.is_one_off.then_some(BuiltinCommand::Idle),
+        backup: None,
         ulimits: spec.ulimits.iter().map(ulimit).collect(),
         exact_ulimits: spec.exact_ulimits,
         sysctls: sysctls

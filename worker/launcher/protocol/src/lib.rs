@@ -2,10 +2,12 @@
 //!
 //! It is a separate crate so that the clients link none of the code that runs as root. It has no async runtime.
 
+pub mod backup;
 pub mod connection;
 pub mod ipv6;
 pub mod log_file;
 pub mod message;
 pub mod nfs;
+pub mod restic;
 
 pub use connection::take_channel;

@@ -171,6 +171,10 @@ impl SandboxedCommand<'_> {
             sys::exit_now(super::builtin::run(command, spec));
         }
 
+        if let Some(request) = &spec.options.backup {
+            return crate::backup::execute(request, &env).step("start the backup process");
+        }
+
         // 6. Execute the image's command.
         let mut last_error = nix::errno::Errno::ENOENT;
         for path in &candidates {

@@ -22,6 +22,7 @@ use bulkhead_launcher_protocol::message::{
     AllowedPath, BindMount, FileOwner, ImageMount, LauncherError, LauncherErrorCode, SandboxMode, TaskSpec,
     Tmpfs, WORKLOAD_API_PATH,
 };
+use bulkhead_launcher_protocol::restic::{find_restic, restic_files};
 use bulkhead_layer::local::parse_upload_path;
 use libc::{MOUNT_ATTR_NODEV, MOUNT_ATTR_NOEXEC, MOUNT_ATTR_NOSUID, MOUNT_ATTR_RDONLY};
 use nix::sched::{CloneFlags, unshare};
@@ -195,6 +196,9 @@ impl StagedMounts {
         let groups = task.cgroups.task_mounts();
         let mut placed = open_volumes(task, mapping)?;
         placed.extend(open_devices()?);
+        if spec.options.backup.is_some() {
+            placed.extend(open_restic().step("mount the host's restic")?);
+        }
         for (cgroup_mount_point, group) in &groups {
             let cgroup_mount = clone_read_only(&group.to_string_lossy()).step("mount the task's cgroups")?;
             placed.push(PendingMount::new(
@@ -550,6 +554,19 @@ fn open_volumes(
         ));
     }
     Ok(placed)
+}
+
+/// Returns read-only mounts of the host's restic. Its files are looked up for each task, so an upgrade takes effect at once.
+fn open_restic() -> io::Result<Vec<PendingMount>> {
+    let binary =
+        find_restic().ok_or_else(|| io::Error::other("this node has none; install the package restic"))?;
+    let mut mounts = Vec::new();
+    for (source, target) in restic_files(binary)? {
+        let mount = clone_opened(&OwnedFd::from(File::open(source)?))?;
+        mount_setattr(mount.as_fd(), MOUNT_ATTR_RDONLY | NOSUID_NODEV, None)?;
+        mounts.push(PendingMount::new(&target, mount, MountKind::Internal));
+    }
+    Ok(mounts)
 }
 
 fn open_layer(directory: &str, mapping: Option<BorrowedFd<'_>>) -> Result<OwnedFd, LauncherError> {

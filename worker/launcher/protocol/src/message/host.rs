@@ -59,6 +59,9 @@ pub struct HostInfo {
     pub allowed_paths: Vec<AllowedPath>,
     /// Whether tasks may use the host network.
     pub allows_host_network: bool,
+    /// Whether the host has restic, which backup jobs need.
+    #[serde(default)]
+    pub has_restic: bool,
     /// The generic resources that the host's administrator has declared.
     pub resources: Vec<GenericHostResource>,
     /// The content of the file with which the host's administrator pins a TUF root and a minimum trust level.

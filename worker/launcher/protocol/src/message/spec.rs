@@ -1,6 +1,7 @@
 //! The spec of a task: its command, sandbox, mounts, limits and secrets.
 
 use super::{DiffId, DnsResolverSettings, TaskId, TaskNetworkConfig, VolumeId};
+use crate::backup::BackupRequest;
 use serde::{Deserialize, Serialize};
 
 /// The names of the resource limits, separated by whitespace.
@@ -107,6 +108,10 @@ pub struct ProcessOptions {
     /// What the process does in the finished sandbox, instead of executing `argv`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub builtin: Option<BuiltinCommand>,
+    /// What the process does with the host's restic, instead of executing `argv`. Such a task has no layers. Only for a launcher
+    /// with [`super::HostInfo::has_restic`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<Box<BackupRequest>>,
 }
 
 /// A command that the launcher implements, so that it works with any image.

@@ -1,0 +1,228 @@
+//! The main process of a backup job's task, which runs the restic commands of one action. See
+//! `docs/decisions/0101-backups-run-the-hosts-restic.md`.
+//!
+//! None of this runs as root on the host. As for `init`, the confined task executes the launcher's sealed binary again.
+
+mod error;
+mod restic;
+mod snapshots;
+mod stream;
+
+use crate::clock;
+use crate::safe_fs::ignore_not_found;
+use bulkhead_launcher_protocol::backup::{
+    BackupAction, BackupOutcome, BackupReport, BackupRequest, SnapshotSummary,
+};
+use error::BackupError;
+use restic::Restic;
+use serde::Deserialize;
+use snapshots::TreeSize;
+use std::convert::Infallible;
+use std::ffi::{CStr, CString};
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::net::TcpStream;
+use std::path::Path;
+
+/// The name under which the launcher binary acts as this process.
+pub(crate) const NAME: &CStr = c"task-backup";
+/// Maximum number of snapshots on one command line.
+const MAX_IDS_PER_COMMAND: usize = 1_000;
+
+/// Replaces the current process, which must be confined, with one that carries out `request`.
+pub(crate) fn execute(request: &BackupRequest, env: &[CString]) -> io::Result<Infallible> {
+    let request = CString::new(serde_json::to_vec(request)?)?;
+    Ok(nix::unistd::execve(
+        c"/proc/self/exe",
+        &[NAME, request.as_c_str()],
+        env,
+    )?)
+}
+
+/// Carries out the request in the first argument, and prints its outcome.
+pub(crate) fn run() -> io::Result<()> {
+    let request: BackupRequest = serde_json::from_str(&std::env::args().nth(1).unwrap_or_default())?;
+    let repository = Repository {
+        restic: Restic::new()?,
+        request,
+    };
+    let outcome: BackupOutcome = repository.act().map_err(|error| error.to_string());
+    writeln!(io::stdout(), "{}", serde_json::to_string(&outcome)?)?;
+    outcome.map(drop).map_err(io::Error::other)
+}
+
+/// The snapshots of a repository that a request selects.
+struct Repository {
+    restic: Restic,
+    request: BackupRequest,
+}
+
+/// The last line of `restic backup --json`.
+#[derive(Deserialize)]
+struct BackupSummary {
+    snapshot_id: String,
+    data_added: u64,
+    total_bytes_processed: u64,
+}
+
+/// The output of `restic stats --json`.
+#[derive(Deserialize)]
+struct SnapshotStats {
+    #[serde(default)]
+    total_file_count: u64,
+}
+
+impl Repository {
+    fn act(&self) -> Result<BackupReport, BackupError> {
+        let path = self.request.path.as_str();
+        let mut omitted = 0;
+        let snapshots = match &self.request.action {
+            BackupAction::SaveDirectory => {
+                let size = TreeSize::of(Path::new(path))?;
+                self.open_or_create()?;
+                // Times and inode numbers do not prove that a file is unchanged, so restic reads every file.
+                vec![self.save(&["--force", path], size, None)?]
+            }
+            BackupAction::SaveStream => {
+                let input = stream::accept()?;
+                self.open_or_create()?;
+                let source = ["--force", "--stdin", "--stdin-filename", path];
+                vec![self.save(&source, TreeSize { entries: 1, bytes: 0 }, Some(input))?]
+            }
+            BackupAction::List { limit } => {
+                let mut all = self.list(None)?;
+                omitted = all.len().saturating_sub(*limit);
+                all.split_off(omitted)
+            }
+            BackupAction::Restore { snapshot, target } => vec![self.restore(snapshot.as_deref(), target)?],
+            BackupAction::Prune { keep_ms } => {
+                self.prune(*keep_ms)?;
+                Vec::new()
+            }
+        };
+        Ok(BackupReport {
+            snapshots,
+            omitted: u32::try_from(omitted).unwrap_or(u32::MAX),
+        })
+    }
+
+    /// Creates the repository only if the server says that it has none. After any other error, `restic init` could overwrite the
+    /// configuration of an existing one.
+    fn open_or_create(&self) -> Result<(), BackupError> {
+        match self.restic.remove_stale_locks() {
+            Err(BackupError::NoRepository) => self.restic.run(&["init"]).map(drop),
+            opened => opened,
+        }
+    }
+
+    fn save(
+        &self,
+        source: &[&str],
+        size: TreeSize,
+        input: Option<TcpStream>,
+    ) -> Result<SnapshotSummary, BackupError> {
+        let tags = format!("{},{}", self.request.tag, size.to_tags());
+        let mut arguments = vec![
+            "backup",
+            "--json",
+            "--host",
+            self.request.host.as_str(),
+            "--tag",
+            tags.as_str(),
+        ];
+        arguments.extend_from_slice(source);
+        let output = self.restic.run_locked(&arguments, input)?;
+        let summary: BackupSummary = serde_json::from_str(output.lines().next_back().unwrap_or_default())?;
+        // The backup has succeeded only if a restore would accept its snapshot.
+        Ok(SnapshotSummary {
+            size_bytes: summary.total_bytes_processed,
+            added_bytes: summary.data_added,
+            ..self.find(&summary.snapshot_id)?
+        })
+    }
+
+    fn restore(&self, id: Option<&str>, target: &str) -> Result<SnapshotSummary, BackupError> {
+        let destination = Path::new(target).join(self.request.path.trim_start_matches('/'));
+        if ignore_not_found(destination.read_dir())?.is_some_and(|mut entries| entries.next().is_some()) {
+            return Err(BackupError::NotEmpty);
+        }
+        let snapshot = match id {
+            Some(id) => self.find(id)?,
+            None => self.find_latest(&self.list(None)?)?,
+        };
+        let mut arguments = vec![
+            "restore",
+            "--no-lock",
+            "--verify",
+            "--target",
+            target,
+            snapshot.id.as_str(),
+        ];
+        // The flag exists since restic 0.15.
+        if self.restic.run(&["help", "restore"])?.contains("--sparse") {
+            arguments.push("--sparse");
+        }
+        self.restic.run(&arguments)?;
+        let restored = TreeSize::of(&destination)?;
+        if restored.entries != snapshot.entries {
+            return Err(BackupError::Incomplete(snapshot.id));
+        }
+        // The managers delete the old volume as soon as they learn of the success.
+        rustix::fs::syncfs(File::open(&destination)?).map_err(io::Error::from)?;
+        Ok(SnapshotSummary {
+            size_bytes: restored.bytes,
+            ..snapshot
+        })
+    }
+
+    fn prune(&self, keep_ms: u64) -> Result<(), BackupError> {
+        self.restic.remove_stale_locks()?;
+        let all = self.list(None)?;
+        let expired = snapshots::expired(&all, &self.find_latest(&all)?, keep_ms, clock::wall_ms());
+        for ids in expired.chunks(MAX_IDS_PER_COMMAND) {
+            self.restic.run_locked(&[&["forget"][..], ids].concat(), None)?;
+            // restic 0.18 exits with 0 if the server denies a removal.
+            if self
+                .list(None)?
+                .iter()
+                .any(|snapshot| ids.contains(&snapshot.id.as_str()))
+            {
+                return Err(BackupError::NotRemoved);
+            }
+        }
+        eprintln!("removed {} of {} snapshots", expired.len(), all.len());
+        self.restic.run_locked(&["prune"], None).map(drop)
+    }
+
+    /// Returns all snapshots, oldest first, or only the one with this id.
+    fn list(&self, id: Option<&str>) -> Result<Vec<SnapshotSummary>, BackupError> {
+        let mut arguments = vec!["snapshots", "--json", "--no-lock"];
+        arguments.extend(id);
+        snapshots::parse(&self.restic.run(&arguments)?, &self.request)
+    }
+
+    fn find(&self, id: &str) -> Result<SnapshotSummary, BackupError> {
+        match self.list(Some(id))?.pop() {
+            Some(snapshot) if self.is_complete(&snapshot)? => Ok(snapshot),
+            Some(snapshot) => Err(BackupError::Incomplete(snapshot.id)),
+            None => Err(BackupError::UnknownSnapshot),
+        }
+    }
+
+    fn find_latest(&self, all: &[SnapshotSummary]) -> Result<SnapshotSummary, BackupError> {
+        snapshots::latest(all, clock::wall_ms(), |snapshot| self.is_complete(snapshot))
+    }
+
+    /// Returns whether a snapshot has all entries of its source. restic leaves out the files that it cannot read.
+    fn is_complete(&self, snapshot: &SnapshotSummary) -> Result<bool, BackupError> {
+        let output = self
+            .restic
+            .run(&["stats", "--json", "--no-lock", snapshot.id.as_str()])?;
+        let found = serde_json::from_str::<SnapshotStats>(&output)?.total_file_count;
+        eprintln!(
+            "snapshot {} has {found} of {} entries",
+            snapshot.id, snapshot.entries
+        );
+        Ok(found == snapshot.entries)
+    }
+}

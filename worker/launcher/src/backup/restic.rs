@@ -1,0 +1,208 @@
+//! Runs one restic command at a time, with limits on its output and on the time for which it transfers nothing.
+
+use super::error::BackupError;
+use super::stream;
+use crate::clock;
+use bulkhead_launcher_protocol::backup::{CA_SECRET, CACHE_PATH, ENVIRONMENT_SECRET};
+use bulkhead_launcher_protocol::restic::{BINARY_PATH, LIBRARY_DIRECTORY};
+use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
+use std::cell::Cell;
+use std::io::{self, BufRead as _, BufReader, Read as _};
+use std::net::TcpStream;
+use std::path::Path;
+use std::process::{Child, ChildStderr, ChildStdin, Command, Stdio};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::time::Duration;
+use std::{fs, thread};
+
+const SECRETS_DIRECTORY: &str = "/run/secrets";
+/// Maximum time without progress until a command has succeeded. restic 0.14 waits forever for a silent server.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum time without progress after that. Newer versions repeat a stuck request after five minutes.
+const STALL_TIMEOUT: Duration = Duration::from_secs(600);
+/// The amount of reading and writing that counts as progress. Refreshing a lock takes less.
+const PROGRESS_BYTES: u64 = 64 << 10;
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum size of a command's stdout. It holds a list of more than 100,000 snapshots.
+const MAX_OUTPUT_BYTES: u64 = 128 << 20;
+/// The part of a line on stderr that is kept.
+const MAX_LINE_BYTES: u64 = 512;
+/// The number of lines at the end of stderr that are searched for the cause of a failure.
+const KEPT_LINES: usize = 64;
+
+/// restic, with the credentials for one repository.
+pub(super) struct Restic {
+    environment: String,
+    stop_signal: SignalFd,
+    timeout: Cell<Duration>,
+}
+
+enum ProcessEvent {
+    ErrorLine(String),
+    ErrorsClosed,
+    /// The input has failed. The pipe must stay open until restic is dead, because restic takes EOF for the end of the file.
+    InputCut(io::Error, ChildStdin),
+}
+
+impl Restic {
+    /// Reads the task's secret, and blocks SIGTERM, which from then on stops the current command.
+    pub(super) fn new() -> io::Result<Self> {
+        let signals = SigSet::from(Signal::SIGTERM);
+        signals.thread_block()?;
+        Ok(Self {
+            environment: fs::read_to_string(Path::new(SECRETS_DIRECTORY).join(ENVIRONMENT_SECRET))?,
+            stop_signal: SignalFd::with_flags(&signals, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?,
+            timeout: Cell::new(OPEN_TIMEOUT),
+        })
+    }
+
+    /// Runs a command that takes no lock, and returns its stdout.
+    pub(super) fn run(&self, arguments: &[&str]) -> Result<String, BackupError> {
+        self.run_with_input(arguments, None)
+    }
+
+    /// Runs a command that locks the repository, and releases the lock even if restic had to be killed.
+    pub(super) fn run_locked(
+        &self,
+        arguments: &[&str],
+        input: Option<TcpStream>,
+    ) -> Result<String, BackupError> {
+        self.run_with_input(arguments, input).inspect_err(|_| {
+            self.timeout.set(OPEN_TIMEOUT);
+            let _ = self.remove_stale_locks(); // the lock also expires
+        })
+    }
+
+    /// Removes the locks that have not been refreshed for 30 minutes, and those of this task's dead processes. restic recognizes the
+    /// latter by the host name, which no other task may have.
+    pub(super) fn remove_stale_locks(&self) -> Result<(), BackupError> {
+        self.run(&["unlock"]).map(drop)
+    }
+
+    fn run_with_input(&self, arguments: &[&str], input: Option<TcpStream>) -> Result<String, BackupError> {
+        eprintln!("restic {}", arguments.join(" "));
+        let stdin = if input.is_some() {
+            Stdio::piped()
+        } else {
+            Stdio::null()
+        };
+        let mut child = self.command().args(arguments).stdin(stdin).spawn()?;
+        let (stdout, stderr) = child
+            .stdout
+            .take()
+            .zip(child.stderr.take())
+            .expect("both are pipes");
+        let (sender, events) = sync_channel(KEPT_LINES);
+        let input_events = sender.clone();
+        let output = thread::spawn(move || io::read_to_string(stdout.take(MAX_OUTPUT_BYTES)));
+        thread::spawn(move || forward_errors(stderr, &sender));
+        if let Some((input, mut pipe)) = input.zip(child.stdin.take()) {
+            thread::spawn(move || {
+                if let Err(error) = stream::receive(input, &mut pipe) {
+                    let _ = input_events.send(ProcessEvent::InputCut(error, pipe)); // fails only once restic is dead
+                }
+            });
+        }
+        let watched = self.watch(arguments[0], &mut child, &events);
+        // After any other signal, restic may still save a snapshot.
+        child.kill()?;
+        child.wait()?;
+        watched?;
+        self.timeout.set(STALL_TIMEOUT);
+        Ok(output.join().expect("reading does not panic")?)
+    }
+
+    fn command(&self) -> Command {
+        let mut command = Command::new(BINARY_PATH);
+        command.envs(self.environment.lines().filter_map(|line| line.split_once('=')));
+        // The sandbox has none of the modules that the resolver of libc loads.
+        command
+            .env("LD_LIBRARY_PATH", LIBRARY_DIRECTORY)
+            .env("GODEBUG", "netdns=go");
+        command.args(["--quiet", "--cache-dir", CACHE_PATH]);
+        let authority = Path::new(SECRETS_DIRECTORY).join(CA_SECRET);
+        if authority.exists() {
+            command.arg("--cacert").arg(authority);
+        }
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
+    }
+
+    /// Copies stderr to the task's log until `child` has exited or must be killed.
+    fn watch(
+        &self,
+        name: &str,
+        child: &mut Child,
+        events: &Receiver<ProcessEvent>,
+    ) -> Result<(), BackupError> {
+        let mut lines: Vec<String> = Vec::new();
+        let (mut progress_bytes, mut progress_at) = (0, clock::monotonic());
+        loop {
+            match events.recv_timeout(POLL_INTERVAL) {
+                Ok(ProcessEvent::ErrorLine(line)) => {
+                    eprintln!("{line}");
+                    if let Some(error) = BackupError::of_warning(name, &line) {
+                        return Err(error);
+                    }
+                    lines.drain(..lines.len().saturating_sub(KEPT_LINES));
+                    lines.push(line);
+                }
+                Ok(ProcessEvent::ErrorsClosed) => break,
+                Ok(ProcessEvent::InputCut(error, _open_pipe)) => {
+                    child.kill()?;
+                    // Otherwise restic has failed first, and stderr has the reason.
+                    if error.kind() != io::ErrorKind::BrokenPipe {
+                        return Err(BackupError::CutStream(error));
+                    }
+                }
+                Err(_) => {}
+            }
+            if let Ok(Some(_)) = self.stop_signal.read_signal() {
+                return Err(BackupError::Stopped);
+            }
+            let (now, timeout) = (clock::monotonic(), self.timeout.get());
+            match transferred_bytes(child.id()) {
+                Some(bytes) if bytes >= progress_bytes + PROGRESS_BYTES => {
+                    (progress_bytes, progress_at) = (bytes, now)
+                }
+                Some(_) if now >= progress_at + timeout => {
+                    return Err(
+                        BackupError::of_output(&lines).unwrap_or(BackupError::Stalled(timeout.as_secs()))
+                    );
+                }
+                Some(_) | None => {}
+            }
+        }
+        let status = child.wait()?;
+        if status.success() {
+            return Ok(());
+        }
+        Err(BackupError::of_output(&lines).unwrap_or_else(|| BackupError::Restic(status.to_string())))
+    }
+}
+
+fn forward_errors(stderr: ChildStderr, events: &SyncSender<ProcessEvent>) {
+    let (mut reader, mut line) = (BufReader::new(stderr), Vec::new());
+    while let Ok(1..) = reader.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line) {
+        let text = String::from_utf8_lossy(&line).trim().to_owned();
+        if !text.is_empty() && events.send(ProcessEvent::ErrorLine(text)).is_err() {
+            return;
+        }
+        if !line.ends_with(b"\n") && reader.skip_until(b'\n').is_err() {
+            break;
+        }
+        line.clear();
+    }
+    let _ = events.send(ProcessEvent::ErrorsClosed); // fails only once restic is dead
+}
+
+/// Returns how much a process has read and written, on files and sockets.
+fn transferred_bytes(pid: u32) -> Option<u64> {
+    let text = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
+    let counter = |name: &str| {
+        text.lines()
+            .find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok())
+    };
+    Some(counter("rchar: ")? + counter("wchar: ")?)
+}

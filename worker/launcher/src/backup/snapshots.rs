@@ -1,0 +1,192 @@
+//! Decides which snapshots belong to a job, which one is the latest, and which have expired.
+
+use super::error::BackupError;
+use bulkhead_launcher_protocol::backup::{BackupRequest, SnapshotSummary};
+use serde::Deserialize;
+use std::io;
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::Path;
+
+const ENTRIES_TAG: &str = "entries:";
+const BYTES_TAG: &str = "bytes:";
+/// The number of digits of an id that are kept. The longest list then fits the smallest log.
+const ID_DIGITS: usize = 16;
+/// How far a snapshot's time may be ahead of this node's clock.
+const MAX_SKEW_MS: u64 = 3_600_000;
+
+/// The size of a directory tree or a file, which a snapshot of it carries in its tags.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct TreeSize {
+    /// The number of entries, including the root. restic ignores sockets.
+    pub entries: u64,
+    pub bytes: u64,
+}
+
+impl TreeSize {
+    pub(super) fn of(root: &Path) -> Result<Self, BackupError> {
+        let mut size = Self::default();
+        size.add(root)
+            .map_err(|error| BackupError::UnreadableSource(error.to_string()))?;
+        Ok(size)
+    }
+
+    pub(super) fn to_tags(self) -> String {
+        format!("{ENTRIES_TAG}{},{BYTES_TAG}{}", self.entries, self.bytes)
+    }
+
+    /// `PATH_MAX` limits the depth of the recursion, as it does for restic.
+    fn add(&mut self, path: &Path) -> io::Result<()> {
+        let metadata = path.symlink_metadata()?;
+        self.entries += u64::from(!metadata.file_type().is_socket());
+        if metadata.is_file() {
+            self.bytes = self.bytes.saturating_add(metadata.len());
+        } else if metadata.is_dir() {
+            for entry in path.read_dir()? {
+                self.add(&entry?.path())?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// An element of the output of `restic snapshots --json`.
+#[derive(Deserialize)]
+struct ListedSnapshot {
+    id: String,
+    time: String,
+    #[serde(default)]
+    hostname: String,
+    paths: Option<Vec<String>>,
+    #[serde(default)]
+    tags: Vec<String>,
+}
+
+/// Returns the snapshots in restic's list that a job with `request` has created, oldest first.
+pub(super) fn parse(output: &str, request: &BackupRequest) -> Result<Vec<SnapshotSummary>, BackupError> {
+    let mut own = Vec::new();
+    for listed in serde_json::from_str::<Vec<ListedSnapshot>>(output)? {
+        let number = |name: &str| {
+            listed
+                .tags
+                .iter()
+                .find_map(|tag| tag.strip_prefix(name)?.parse::<u64>().ok())
+        };
+        if listed.hostname == request.host
+            && listed.tags.contains(&request.tag)
+            && listed.paths.as_deref() == Some(std::slice::from_ref(&request.path))
+            && let Some(entries) = number(ENTRIES_TAG)
+        {
+            let id: String = listed.id.chars().take(ID_DIGITS).collect();
+            let invalid = || BackupError::UnreadableSnapshot(format!("{id} has an invalid time"));
+            let at_ms = parse_time(&listed.time).ok_or_else(invalid)?;
+            let size_bytes = number(BYTES_TAG).unwrap_or(0);
+            own.push(SnapshotSummary {
+                id,
+                at_ms,
+                size_bytes,
+                entries,
+                added_bytes: 0,
+            });
+        }
+    }
+    own.sort_by_key(|snapshot| snapshot.at_ms);
+    Ok(own)
+}
+
+/// Returns the newest complete snapshot of a sorted list. Fails instead of guessing if a snapshot cannot be checked, or if a wrong
+/// clock has made the order unknown.
+pub(super) fn latest(
+    all: &[SnapshotSummary],
+    now_ms: u64,
+    is_complete: impl Fn(&SnapshotSummary) -> Result<bool, BackupError>,
+) -> Result<SnapshotSummary, BackupError> {
+    for snapshot in all.iter().rev() {
+        if snapshot.at_ms > now_ms.saturating_add(MAX_SKEW_MS) {
+            return Err(BackupError::FutureSnapshot(snapshot.id.clone()));
+        }
+        if is_complete(snapshot)? {
+            return Ok(snapshot.clone());
+        }
+    }
+    Err(BackupError::NoSnapshot)
+}
+
+/// Returns the ids of the snapshots that are more than `keep_ms` older than both `latest` and the present. Neither a job that has
+/// stopped working, nor a forged snapshot, nor one wrong clock makes a snapshot expire early.
+pub(super) fn expired<'a>(
+    all: &'a [SnapshotSummary],
+    latest: &SnapshotSummary,
+    keep_ms: u64,
+    now_ms: u64,
+) -> Vec<&'a str> {
+    let oldest_ms = latest.at_ms.min(now_ms).saturating_sub(keep_ms);
+    let old = all.iter().filter(|snapshot| snapshot.at_ms < oldest_ms);
+    old.map(|snapshot| snapshot.id.as_str()).collect()
+}
+
+/// Converts an RFC 3339 time in UTC, the time zone of every task, to milliseconds since the Unix epoch.
+fn parse_time(text: &str) -> Option<u64> {
+    const DAYS_UNTIL_1970: u64 = 719_469;
+    let text = text.strip_suffix('Z')?;
+    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
+    let fields = whole
+        .split(['-', 'T', ':'])
+        .map(|field| field.parse::<u16>().ok().map(u64::from));
+    let [year, month, day, hour, minute, second] =
+        <[u64; 6]>::try_from(fields.collect::<Option<Vec<u64>>>()?).ok()?;
+    // A year that starts in March ends with its leap day.
+    let (year, month) = (year.checked_sub(u64::from(month < 3))?, (month + 9) % 12);
+    let days = 365 * year + year / 4 - year / 100 + year / 400 + (153 * month + 2) / 5 + day;
+    let seconds = ((days.checked_sub(DAYS_UNTIL_1970)? * 24 + hour) * 60 + minute) * 60 + second;
+    Some(seconds * 1_000 + format!("{fraction:0<3.3}").parse::<u64>().ok()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bulkhead_launcher_protocol::backup::BackupAction;
+    use proptest::prelude::*;
+
+    #[test]
+    fn list_has_only_the_snapshots_of_the_job_in_the_order_of_their_times() {
+        let request = BackupRequest {
+            action: BackupAction::SaveDirectory,
+            host: "h".into(),
+            tag: "volume:a".into(),
+            path: "/data".into(),
+        };
+        let listed = [
+            ("2024-03-01T00:00:01.5Z", "h", "volume:a", "/data"),
+            ("2024-02-29T23:59:59.123456789Z", "h", "volume:a", "/data"),
+            ("1970-01-01T00:00:00Z", "h", "volume:a", "/data"),
+            ("2025-01-01T00:00:00Z", "h", "volume:ab", "/data"),
+            ("2025-01-01T00:00:00Z", "other", "volume:a", "/data"),
+            ("2025-01-01T00:00:00Z", "h", "volume:a", "/tmp"),
+        ]
+        .map(|(time, host, tag, path)| {
+            serde_json::json!({"id": "0", "time": time, "hostname": host, "tags": [tag, "entries:1"], "paths": [path]})
+        });
+        let own = parse(&serde_json::to_string(&listed).expect("JSON"), &request).expect("valid");
+        let times = Vec::from_iter(own.iter().map(|snapshot| snapshot.at_ms));
+        assert_eq!(times, [0, 1_709_251_199_123, 1_709_251_201_500]);
+    }
+
+    proptest! {
+        #[test]
+        fn pruning_keeps_recent_snapshots_and_the_newest_complete_one(
+            history in proptest::collection::btree_map(0..10 * MAX_SKEW_MS, any::<bool>(), 0..8),
+            keep_ms in 0..5 * MAX_SKEW_MS,
+            now_ms in 0..20 * MAX_SKEW_MS,
+        ) {
+            let snapshot = |at_ms: &u64| SnapshotSummary { id: at_ms.to_string(), at_ms: *at_ms, ..Default::default() };
+            let all = Vec::from_iter(history.keys().map(snapshot));
+            if let Ok(found) = latest(&all, now_ms, |snapshot| Ok(history[&snapshot.at_ms])) {
+                prop_assert_eq!(history.iter().rfind(|entry| *entry.1), Some((&found.at_ms, &true)));
+                for id in expired(&all, &found, keep_ms, now_ms) {
+                    let at_ms: u64 = id.parse().expect("a time");
+                    prop_assert!(at_ms < found.at_ms && at_ms + keep_ms < now_ms);
+                }
+            }
+        }
+    }
+}
