@@ -3,6 +3,7 @@
 mod admission;
 pub mod assignment;
 pub mod assignments;
+mod backup;
 pub(crate) mod exec;
 pub mod health;
 mod inventory;

@@ -59,7 +59,7 @@ pub enum DefinitionError {
 
 impl ServiceDefinition {
     /// Creates the service definition, which is the part of a spec that gets signed, from `spec`. Its
-    /// `image_digest` must be set.
+    /// `image_digest` must be set, unless it is a backup job.
     pub fn new(spec: &ServiceSpec, content: ContentDigests, salt: DefinitionSalt) -> Self {
         let spec = signed_fields(spec);
         let digest_bytes = |digest: &Digest| digest.as_bytes().to_vec();
@@ -96,8 +96,8 @@ impl ServiceDefinition {
                     .collect::<Option<_>>()?,
             };
             let spec = message.spec.as_ref()?;
-            let is_complete =
-                digest(&spec.image_digest).is_some() && spec.configs.len() == content.configs.len();
+            let names_program = digest(&spec.image_digest).is_some() || spec.backup.is_some();
+            let is_complete = names_program && spec.configs.len() == content.configs.len();
             let has_plain_path = path::is_one_segment(&spec.stack) && path::is_one_segment(&spec.name);
             let salt = message.salt[..].try_into().ok()?;
             (is_complete && has_plain_path).then(|| Self::new(spec, content, salt))

@@ -46,8 +46,11 @@ fn admit_task(
     trust: &WorkerTrustStore,
     now_ms: i64,
 ) -> Result<(), TrustDenial> {
+    if task.backup.is_some() {
+        return trust.check_backup(task, assignments, now_ms);
+    }
     // The plan rejects a task whose image is missing.
-    let Some(image) = assignments.image(task.image) else {
+    let Some(image) = assignments.main_image(task) else {
         return Ok(());
     };
     let content = SignedContent::of_image(&image.identity())?;

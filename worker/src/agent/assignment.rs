@@ -35,8 +35,10 @@ pub struct TaskAssignment {
     pub start_after_ms: i64,
     /// The replica's restart count at the time when the managers sent the assignment.
     pub restarts: u32,
-    /// The task's image.
-    pub image: ImageId,
+    /// The task's image, or `None` for a backup job.
+    pub image: Option<ImageId>,
+    /// The task's operation, if its spec is that of a backup job.
+    pub backup: Option<Box<wire::BackupRun>>,
     /// An image with additional files that is layered on top of the task's image.
     pub files: Option<ImageId>,
     /// Whether the task's stack has a disk limit.
@@ -109,6 +111,11 @@ pub(super) fn is_named(mount: &wire::VolumeMount, is_one_off: bool) -> bool {
 }
 
 impl TaskAssignment {
+    /// Returns what the task does, if it belongs to a backup job.
+    pub(super) fn backup_operation(&self) -> Option<wire::BackupOperation> {
+        self.backup.as_ref().map(|run| run.operation())
+    }
+
     /// Returns the names of the task's named volumes, in the order of `volumes`.
     pub(crate) fn volume_names(&self) -> Vec<String> {
         let named = self
@@ -277,11 +284,18 @@ impl TryFrom<wire::AssignedTask> for TaskAssignment {
                 "a list in the service spec exceeds its limit".into(),
             ));
         }
-        let named = spec
-            .volumes
-            .iter()
-            .filter(|mount| is_named(mount, task.is_one_off()))
-            .count();
+        let backup = spec
+            .backup
+            .is_some()
+            .then(|| task.backup.clone().unwrap_or_default());
+        let named = match spec.backup.as_ref().zip(backup.as_ref()) {
+            Some((job, run)) => usize::from(job.uses_volume(run.operation())),
+            None => spec
+                .volumes
+                .iter()
+                .filter(|mount| is_named(mount, task.is_one_off()))
+                .count(),
+        };
         if (task.volumes.len(), assigned_volumes.len()) != (named, named) {
             return Err(malformed("the task's volumes do not match the service's mounts"));
         }
@@ -336,7 +350,12 @@ impl TryFrom<wire::AssignedTask> for TaskAssignment {
             desired: desired(task.desired)?,
             start_after_ms: task.start_after,
             restarts: task.restarts,
-            image: id(&spec.image_id)?,
+            image: if backup.is_some() {
+                None
+            } else {
+                Some(id(&spec.image_id)?)
+            },
+            backup,
             files: match &spec.files_id[..] {
                 [] => None,
                 files => Some(id(files)?),

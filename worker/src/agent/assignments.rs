@@ -287,10 +287,15 @@ impl NodeAssignments {
         self.images.get(&image)
     }
 
+    /// Returns a task's image, without its uploaded files.
+    pub(super) fn main_image(&self, assignment: &TaskAssignment) -> Option<&AssignedImage> {
+        self.image(assignment.image?)
+    }
+
     /// Returns a task's image, extended with the layers that hold the extra files uploaded for the task's
     /// service.
     pub fn merged_image(&self, assignment: &TaskAssignment) -> Option<AssignedImage> {
-        let mut image = self.image(assignment.image)?.clone();
+        let mut image = self.main_image(assignment)?.clone();
         if let Some(files) = assignment.files {
             image.layers.extend(&self.image(files)?.layers);
         }
@@ -309,7 +314,7 @@ impl NodeAssignments {
         &self,
         assignment: &TaskAssignment,
     ) -> impl Iterator<Item = &AssignedImage> + use<'_> {
-        let ids = [Some(assignment.image), assignment.files].into_iter().flatten();
+        let ids = [assignment.image, assignment.files].into_iter().flatten();
         ids.filter_map(|id| self.image(id))
     }
 
@@ -343,7 +348,7 @@ impl NodeAssignments {
     /// Drops the images and secrets that no assigned task needs, without waiting for the managers to list them in an
     /// update's `forget` field.
     fn drop_unused(&mut self) {
-        let images = self.tasks().flat_map(|task| [Some(task.image), task.files]);
+        let images = self.tasks().flat_map(|task| [task.image, task.files]);
         let images: BTreeSet<_> = images.flatten().collect();
         self.images.retain(|id, _| images.contains(id));
         self.wire_images.retain(|id, _| self.images.contains_key(id));

@@ -39,6 +39,8 @@ pub(crate) enum ExecError {
     Missing(&'static str),
     #[error("the request does not specify a copy direction")]
     NoCopyDirection,
+    #[error("the task of a backup job allows no commands and no copies")]
+    BackupTask,
     #[error("an environment variable in the request has no value")]
     VariableWithoutValue,
     #[error(transparent)]
@@ -93,6 +95,9 @@ pub(crate) fn launcher_request(request: wire::ExecRequest) -> Result<(Request, O
     let task = request.task.ok_or(ExecError::Missing("task"))?;
     let image = request.image.ok_or(ExecError::Missing("image"))?;
     let mut task = TaskAssignment::try_from(task)?;
+    if task.backup.is_some() {
+        return Err(ExecError::BackupTask);
+    }
     if task.is_one_off && !command.command.is_empty() {
         task.spec.arguments.clone_from(&command.command); // they follow the entrypoint
     }

@@ -50,6 +50,10 @@ pub enum AgentAction {
     Start(TaskId),
     /// Run the next health check of a running task when it is due.
     Check(TaskId),
+    /// Stream the cluster's backup into a task. It follows the task's start, and is never planned or repeated.
+    SendBackup(TaskId),
+    /// Read the outcome of a backup job's task that has exited.
+    ReadOutcome(TaskId),
 }
 
 /// The desired and the observed state of this node's tasks, from which [`plan`] decides what to do.
@@ -134,7 +138,7 @@ impl AgentState {
             .assignments
             .task(task)
             .filter(|assignment| !assignment.is_one_off)?;
-        let image = self.assignments.image(assignment.image)?;
+        let image = self.assignments.main_image(assignment)?;
         HealthCheckConfig::resolve(&assignment.spec, &image.config)
     }
 
@@ -321,6 +325,13 @@ fn plan_launched_task(
             plan.actions.push(AgentAction::Remove(status.task.clone()));
             return;
         }
+        TaskState::Exited(exit)
+            if assignment.backup.is_some() && !stop && task_state::has_ended_itself(exit) =>
+        {
+            if agent_state.state_of(task) < State::Complete {
+                plan.actions.push(AgentAction::ReadOutcome(task));
+            }
+        }
         TaskState::Exited(exit) => {
             let event = match given_up {
                 Some(reason) if !stop => TaskLifecycleEvent::Unhealthy { reason },
@@ -363,7 +374,7 @@ fn plan_absent_task(
         State::Unspecified | State::Pending | State::Assigned | State::Preparing | State::Ready => {
             if !derive_images(agent_state, assignment, plan) {
                 plan.events.push((task, TaskLifecycleEvent::Preparing));
-            } else if prepare_layers(agent_state, assignment, plan)
+            } else if (assignment.backup.is_some() || prepare_layers(agent_state, assignment, plan))
                 && !has_orphans
                 && !agent_state.has_stopping_predecessor(assignment)
                 && can_start(agent_state, assignment, plan)
@@ -392,7 +403,7 @@ fn derive_images(agent_state: &AgentState, assignment: &TaskAssignment, plan: &m
 /// Plans the fetching and unpacking of missing layers. Returns whether all layers are unpacked.
 fn prepare_layers(agent_state: &AgentState, assignment: &TaskAssignment, plan: &mut AgentActionPlan) -> bool {
     let Some(image) = agent_state.assignments.merged_image(assignment) else {
-        let reason = if assignment.image == ImageId::WITHHELD {
+        let reason = if assignment.image == Some(ImageId::WITHHELD) {
             format!(
                 "the specs, secrets and configs of this node's tasks would exceed {} MiB, and this stack has more than its \
                  share; make them smaller, or spread the tasks over more nodes",

@@ -4,10 +4,12 @@
 //! so a restart, new assignments and a task's exit all take the same path.
 
 mod anonymous_volumes;
+mod backups;
 mod image_gc;
 mod operations;
 mod publish;
 mod shares;
+mod start_request;
 pub(crate) mod stored;
 mod target_ports;
 
@@ -18,19 +20,17 @@ use super::health::probe::run_probe;
 use super::plan::{AgentAction, AgentState, plan};
 use super::reporter::TaskStatusReporter;
 use super::sites::LocalSites;
-use super::start::{MeshSupport, file_contents, task_spec};
+use super::start::MeshSupport;
 use super::trust::{TrustDenial, WorkerTrustStore};
 use super::{AssignedImageLayer, TaskAssignment, TaskInventory};
 use crate::agent::records::TaskRecords;
 use crate::agent::task_state::{self, Observed, State, TaskLifecycleEvent};
 use crate::images::{BlobStore, BlobWriter};
 use crate::logs::forward::LogSource;
-use bulkhead_identity::tls::ingress_cert::IngressCertificate;
 use bulkhead_launcher_client::LauncherClient;
 use bulkhead_launcher_protocol::message::{
-    DISK_FULL, LauncherEvent, Request, TaskId as LaunchId, TaskSignal, TaskSpec, TaskStatus,
+    DISK_FULL, LauncherEvent, Request, TaskId as LaunchId, TaskSignal, TaskStatus,
 };
-use bulkhead_platform::error::error_chain;
 use bulkhead_platform::logging::reconcile_span;
 use bulkhead_proto::wire::session_up::Message as Up;
 use bulkhead_proto::wire::{Applied, VolumesRemoved};
@@ -53,7 +53,6 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-use zeroize::Zeroizing;
 
 /// Delay before an action is retried after a transient failure.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
@@ -580,6 +579,8 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                     return self.observe(task, &TaskLifecycleEvent::Rejected { reason });
                 }
             },
+            AgentAction::SendBackup(task) => backups::send_stream(runtime, self.fetch.clone(), task).boxed(),
+            AgentAction::ReadOutcome(task) => backups::read_outcome(runtime, task).boxed(),
             AgentAction::Check(task) => match self.next_health_check(task) {
                 Some(check) => check,
                 None => return Ok(()), // the task no longer has a health check
@@ -590,53 +591,6 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         Ok(())
     }
 
-    /// Builds the launcher's spec for a task, and the values sent with it: volume keys, secrets and configs.
-    /// Records the spec with which the task starts.
-    fn start_request(&self, task: TaskId) -> Result<StartRequest, String> {
-        let assignment = self
-            .world
-            .assignments
-            .task(task)
-            .ok_or("the task is no longer assigned")?;
-        let image = self.world.assignments.merged_image(assignment);
-        let image = image.ok_or("the task's image is no longer available")?;
-        let value = |id| {
-            self.world
-                .assignments
-                .secrets
-                .get(id)
-                .ok_or("a secret of the task is no longer available")
-        };
-        for (secret, port) in &assignment.tls_secrets {
-            IngressCertificate::from_pem(value(*secret)?)
-                .map_err(|error| format!("invalid TLS secret for port {port}: {}", error_chain(&error)))?;
-        }
-        if assignment.spec.exact_ulimits && self.launcher_lowers_ulimits {
-            return Err("the node's launcher is too old to guarantee ulimits; restart it".into());
-        }
-        let mut spec = task_spec(assignment, &image, &self.world.assignments.services)?;
-        let keys = assignment.volume_keys().map(|id| value(id).map(<[u8]>::to_vec));
-        let mut values: Vec<_> = keys
-            .map(|key| key.map(Zeroizing::new))
-            .collect::<Result<_, _>>()?;
-        let stored = assignment.file_mounts.iter().map(|mount| value(mount.id));
-        let contents = file_contents(assignment, &stored.collect::<Result<Vec<_>, _>>()?)?;
-        for (file, content) in spec.secrets.iter_mut().zip(&contents) {
-            file.size = u32::try_from(content.len()).unwrap_or(u32::MAX);
-        }
-        values.extend(contents);
-        let (used, epoch) = (self.records.used_volumes(), self.world.assignments.seen.epoch);
-        let names = assignment.volume_names();
-        for (name, assigned) in names.iter().zip(&assignment.volumes) {
-            used.claim(assigned, name, epoch)?;
-        }
-        self.claim_anonymous_volumes(assignment, &image)?;
-        self.trust
-            .record_start(assignment)
-            .map_err(|denial| denial.message())?;
-        Ok((spec, values))
-    }
-
     /// Returns a future that waits until the task's next health check is due and then runs it.
     fn next_health_check(
         &mut self,
@@ -645,7 +599,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         let runtime = self.runtime.clone();
         let check = self.world.check_of(task)?;
         let assignment = self.world.assignments.task(task)?.clone();
-        let image = self.world.assignments.image(assignment.image)?.clone();
+        let image = self.world.assignments.main_image(&assignment)?.clone();
         let wait = check.next_delay(&self.world.health_of(task));
         let id = bulkhead_launcher_client::launcher_task_id(task);
         let status = self.world.launched.iter().find(|status| status.task == id);
@@ -726,7 +680,13 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                 }
             }
             (Ok(AgentActionOutcome::Started { pid, profile }), AgentAction::Start(task)) => {
-                self.record_started(*task, pid, profile)?
+                self.record_started(*task, pid, profile)?;
+                if self.awaits_stream(*task) {
+                    self.spawn_action(AgentAction::SendBackup(*task))?;
+                }
+            }
+            (Ok(AgentActionOutcome::BackupEnded(outcome)), AgentAction::ReadOutcome(task)) => {
+                self.record_outcome(*task, outcome)?;
             }
             (Ok(AgentActionOutcome::Checked(outcome)), AgentAction::Check(task)) => {
                 tracing::debug!(task.id = %task, passed = outcome.is_ok(), "ran a health check");
@@ -747,6 +707,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                     AgentActionOutcome::Done
                     | AgentActionOutcome::RetryDue
                     | AgentActionOutcome::Derived(_)
+                    | AgentActionOutcome::BackupEnded(_)
                     | AgentActionOutcome::Started { .. }
                     | AgentActionOutcome::Checked(_),
                 ),
@@ -790,8 +751,6 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         self.world.port_problems = problems;
     }
 }
-
-type StartRequest = (TaskSpec, Vec<Zeroizing<Vec<u8>>>);
 
 #[cfg(test)]
 mod tests;

@@ -4,6 +4,7 @@
 //! Only the worker that owns a task writes its observed state, and only managers write its desired state.
 //! [`crate::agent::plan`] compares the two. The status is persisted in the same form in which it is reported.
 
+use bulkhead_launcher_protocol::backup::BackupOutcome;
 use bulkhead_launcher_protocol::message::{ExitCause, ExitRecord};
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::limits;
@@ -35,6 +36,13 @@ pub enum TaskLifecycleEvent {
         exit: ExitRecord,
         /// Whether a stop was requested, in which case any exit code is expected.
         stop_requested: bool,
+    },
+    /// The task of a backup job has exited by itself.
+    BackupEnded {
+        /// The exit details.
+        exit: ExitRecord,
+        /// What the task has reported. It is complete only if both show success.
+        outcome: BackupOutcome,
     },
     /// The task was stopped because its health check failed too often.
     Unhealthy {
@@ -78,7 +86,10 @@ pub(crate) fn next_state(state: State, event: &TaskLifecycleEvent) -> Option<Sta
         TaskLifecycleEvent::Rejected { .. } => State::Rejected,
         // A task vanishes with its host, which is not a failure of the application.
         TaskLifecycleEvent::Canceled | TaskLifecycleEvent::Vanished => State::Shutdown,
-        TaskLifecycleEvent::Unhealthy { .. } => State::Failed,
+        TaskLifecycleEvent::BackupEnded { exit, outcome: Ok(_) } => exit_state(exit, false),
+        TaskLifecycleEvent::BackupEnded { outcome: Err(_), .. } | TaskLifecycleEvent::Unhealthy { .. } => {
+            State::Failed
+        }
         TaskLifecycleEvent::Checked { .. } => {
             return matches!(state, State::Starting | State::Running).then_some(state);
         }
@@ -99,6 +110,11 @@ fn exit_state(exit: &ExitRecord, stop_requested: bool) -> State {
         ExitCause::Code(0) if !exit.out_of_memory => State::Complete,
         ExitCause::Code(_) | ExitCause::Signal(_) | ExitCause::Lost => State::Failed,
     }
+}
+
+/// Returns whether a task has chosen its exit code, and was neither killed nor stopped by its host.
+pub(crate) fn has_ended_itself(exit: &ExitRecord) -> bool {
+    matches!(exit.cause, ExitCause::Code(_)) && !exit.out_of_memory && !exit.stopped_by_host
 }
 
 /// Returns whether the clock has been set back by more than a small correction since `status` was observed.
@@ -128,6 +144,13 @@ pub(crate) fn apply_event(before: &Observed, event: &TaskLifecycleEvent, now_ms:
             status.message.clone_from(message);
         }
         TaskLifecycleEvent::Exited { exit, .. } => record_exit(&mut status, exit),
+        TaskLifecycleEvent::BackupEnded { exit, outcome } => {
+            record_exit(&mut status, exit);
+            match outcome {
+                Ok(report) => status.backup = Some(Box::new(super::backup::to_result(report))),
+                Err(reason) => status.message.clone_from(reason),
+            }
+        }
         TaskLifecycleEvent::Rejected { reason } => status.message.clone_from(reason),
         TaskLifecycleEvent::Unhealthy { reason } => {
             status.message.clone_from(reason);

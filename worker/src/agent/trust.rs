@@ -7,6 +7,7 @@
 //! anything that the metadata allows, so that it also detects a rollback after a restart. Metadata that fails
 //! verification changes nothing, and never stops a running task.
 
+mod backups;
 mod bindings;
 mod record;
 mod services;
@@ -56,6 +57,8 @@ pub(crate) enum TrustDenial {
          has --allow-exec"
     )]
     VolumeWriteNotAllowed,
+    #[error("the trust level is 'services', and no key holder has signed a permit for this restore")]
+    RestoreNotAllowed,
     #[error("a signed archive can fill only a new volume")]
     VolumeNotNew,
     #[error("the archive differs from the one that was signed")]
@@ -106,6 +109,9 @@ impl TrustDenial {
             Self::PermitExpired | Self::PermitUsed => {
                 format!("denied: {self}; a key holder must repeat the command")
             }
+            Self::RestoreNotAllowed => {
+                format!("denied: {self}; a key holder must run `bulkhead backup restore`")
+            }
             Self::OtherArchive => {
                 format!("denied: {self}; its files must not change until the copy has ended")
             }
@@ -123,6 +129,7 @@ impl TrustDenial {
             | Self::Unusable(_)
             | Self::ExecNotAllowed
             | Self::VolumeWriteNotAllowed
+            | Self::RestoreNotAllowed
             | Self::VolumeNotNew
             | Self::PermitExpired
             | Self::PermitUsed

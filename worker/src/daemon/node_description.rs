@@ -3,6 +3,7 @@
 
 use crate::host::host_name;
 use bulkhead_launcher_protocol::message::{AllowedPath, GenericHostResource, HostInfo};
+use bulkhead_proto::backup::RESTIC_FEATURE;
 use bulkhead_proto::wire;
 
 /// Builds the node's description from the facts that the launcher detected.
@@ -65,6 +66,7 @@ fn features(facts: &HostInfo) -> Vec<wire::Feature> {
         feature("controllers", facts.controllers.join(" ")),
         feature("landlock", landlock),
         feature("tmpfs-noswap", present(facts.tmpfs_noswap)),
+        feature(RESTIC_FEATURE, present(facts.has_restic)),
     ];
     let max_ulimits = facts.max_ulimits.iter();
     all.extend(max_ulimits.map(|(name, max)| wire::Feature::max_ulimit(name, *max)));
@@ -108,6 +110,7 @@ mod tests {
                 "controllers=memory pids",
                 "landlock=absent",
                 "tmpfs-noswap=absent",
+                "restic=absent",
                 "fallback=tmpfs lacks the noswap option: secrets are kept in a read-only ramfs instead",
             ]
         );

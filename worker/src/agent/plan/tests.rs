@@ -347,6 +347,7 @@ proptest! {
                     AgentAction::Unpack(layer) => { agent_state.layers.insert(layer.diff); }
                     AgentAction::DropVolume(_) => unreachable!("no volume was removed"),
                     AgentAction::Derive(_) => unreachable!("no image has a digest"),
+                    AgentAction::SendBackup(_) | AgentAction::ReadOutcome(_) => unreachable!("no task makes a backup"),
                     AgentAction::Check(_) => unreachable!("no task has a health check"),
                     AgentAction::RemoveLayer(_) => unreachable!("only the agent loop removes layers"),
                     AgentAction::Start(id) => {

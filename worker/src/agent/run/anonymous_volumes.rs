@@ -71,7 +71,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                 let Some(assignment) = assignment.filter(|task| !self.altered.contains(&task.task)) else {
                     continue;
                 };
-                let Some(image) = world.assignments.image(assignment.image) else {
+                let Some(image) = world.assignments.main_image(assignment) else {
                     continue;
                 };
                 let mounts = volumes(assignment, image);

@@ -155,7 +155,7 @@ fn needed_layers(world: &AgentState) -> BTreeSet<AssignedImageLayer> {
         assignment.desired < DesiredState::Shutdown || world.state_of(assignment.task) < State::Complete
     });
     let images: BTreeSet<_> = tasks
-        .flat_map(|task| [Some(task.image), task.files])
+        .flat_map(|task| [task.image, task.files])
         .flatten()
         .collect();
     let images = images.into_iter().filter_map(|id| world.assignments.image(id));

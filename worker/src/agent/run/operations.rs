@@ -5,6 +5,7 @@ use crate::agent::assignment::{AssignedImageLayer, diff_id};
 use crate::agent::health::HealthCheckFailure;
 use crate::images::{BlobStore, DocumentCache};
 use bulkhead_launcher_client::{LauncherClient, RuntimeError};
+use bulkhead_launcher_protocol::backup::BackupOutcome;
 use bulkhead_launcher_protocol::message::{
     LauncherErrorCode, Request, TaskId, TaskSignal, TaskSpec, UnpackLayerRequest,
 };
@@ -28,6 +29,8 @@ pub(super) enum AgentActionOutcome {
     Derived(Box<wire::Image>),
     /// The result of a health check.
     Checked(Result<(), HealthCheckFailure>),
+    /// The outcome that the task of a backup job has written.
+    BackupEnded(BackupOutcome),
     /// The retry delay after a transient failure has expired.
     RetryDue,
 }

@@ -33,6 +33,8 @@ impl ActionPool {
             | AgentAction::Stop(_)
             | AgentAction::Remove(_)
             | AgentAction::RemoveLayer(_)
+            | AgentAction::SendBackup(_)
+            | AgentAction::ReadOutcome(_)
             | AgentAction::Check(_) => None,
         }
     }

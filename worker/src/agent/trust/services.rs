@@ -122,7 +122,7 @@ impl WorkerTrustStore {
             return BTreeSet::new();
         }
         let has_other_image = |task: &TaskAssignment| {
-            let digest = assignments.image(task.image).map(|image| image.digest);
+            let digest = assignments.main_image(task).map(|image| image.digest);
             digest.is_some_and(|digest| task.spec.image_digest != digest.as_bytes())
         };
         let altered = started.filter(|task| self.check_unaltered(task).is_err() || has_other_image(task));
@@ -147,12 +147,7 @@ impl WorkerTrustStore {
         let name = request.volume_name.clone();
         let signed = self.check_import(archive, &name, &request.trust_files, now_ms)?;
         if let Some(permit) = archive.permit {
-            if now_ms > permit.expires_at {
-                return Err(TrustDenial::PermitExpired);
-            }
-            if self.with_bindings(|bindings| bindings.is_permit_used(signed))? {
-                return Err(TrustDenial::PermitUsed);
-            }
+            self.check_permit(permit, signed, now_ms)?;
         }
         // The files are extracted before their digest is known, so nothing may use the volume meanwhile.
         self.with_bindings(|bindings| match bindings.volume_name(volume) {
@@ -170,6 +165,22 @@ impl WorkerTrustStore {
             received: TargetHasher::default(),
             has_ended: false,
         }))
+    }
+
+    /// Checks that the permit with the digest `signed` has neither expired nor been used.
+    pub(super) fn check_permit(
+        &self,
+        permit: wire::VolumePermit,
+        signed: Digest,
+        now_ms: i64,
+    ) -> Result<(), TrustDenial> {
+        if now_ms > permit.expires_at {
+            return Err(TrustDenial::PermitExpired);
+        }
+        if self.with_bindings(|bindings| bindings.is_permit_used(signed))? {
+            return Err(TrustDenial::PermitUsed);
+        }
+        Ok(())
     }
 
     /// Lets tasks mount the volume of an import that has succeeded, if its archive was the signed one, and no other
@@ -279,7 +290,7 @@ impl WorkerTrustStore {
         self.level() == Some(TrustLevel::Services)
     }
 
-    fn with_bindings<T>(
+    pub(super) fn with_bindings<T>(
         &self,
         action: impl FnOnce(&mut TaskAndVolumeIdBindings) -> T,
     ) -> Result<T, TrustDenial> {
@@ -290,7 +301,7 @@ impl WorkerTrustStore {
     }
 }
 
-fn unrecorded_volume(error: std::io::Error) -> TrustDenial {
+pub(super) fn unrecorded_volume(error: std::io::Error) -> TrustDenial {
     TrustDenial::Unusable(format!("it cannot record a volume's name: {error}"))
 }
 
