@@ -23,6 +23,7 @@ use crate::udp::{FlowTable, SharedUdpSocketClient, read_datagram};
 use bulkhead_platform::net::limiter::ConnectionPermit;
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::TaskId;
+use bulkhead_proto::ingress::SITE_PORTS;
 use bulkhead_proto::port::{HostPort, listens_on};
 use bulkhead_proto::wire::{ProxyConfig, PublishedPort};
 use rustix::net::sockopt;
@@ -248,6 +249,16 @@ pub(crate) fn backends_by_port(config: &ProxyConfig) -> BTreeMap<BindAddress, Ve
                 }));
             }
         }
+    }
+    // The sites take over from a task that is stopping, so that no connection meets its exit.
+    if config
+        .published
+        .as_ref()
+        .is_some_and(|published| published.sites.is_some())
+    {
+        ports.retain(|bind, (_, all)| {
+            !SITE_PORTS.contains(&bind.port) || all.iter().any(|(is_avoided, _)| !is_avoided)
+        });
     }
     let ports = ports
         .into_iter()

@@ -125,18 +125,16 @@ impl SiteConnection {
         Box::pin(requests::serve(stream, client, self.mesh)).await;
     }
 
-    /// Cancels `drain` once this node lacks the site's key, and closes the connection when the site has ended. This has its
-    /// own async task, so that the connection's traffic does not poll it.
+    /// Cancels `drain` once this node lacks the site's key or port, and closes the connection when the site has ended. This has
+    /// its own async task, so that the connection's traffic does not poll it.
     fn follow_site(&self, drain: CancellationToken) -> AbortOnDropHandle<()> {
         let (sites, permit) = (self.mesh.sites.subscribe(), self.permit.clone());
         let (name, stack) = (self.server_name.clone(), self.site.stack.clone());
         AbortOnDropHandle::new(tokio::spawn(async move {
             let draining = async {
                 wait_for_sites(&sites, |table| {
-                    table
-                        .find(&name)
-                        .and_then(|site| table.tls_config(site))
-                        .is_none()
+                    let key = table.find(&name).and_then(|site| table.tls_config(site));
+                    key.is_none() || table.has_yielded_https()
                 })
                 .await;
                 drain.cancel();

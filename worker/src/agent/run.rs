@@ -536,7 +536,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                 let id = task.as_str().parse::<TaskId>().ok();
                 let log_text = id.and_then(|id| self.world.health_of(id).log_text());
                 let stop = stop_task(runtime, task, log_text);
-                if id.is_some_and(|id| !self.sites.ports(id).is_empty()) {
+                if id.is_some_and(|id| self.serves_sites(id)) {
                     sleep(limits::ROUTE_DRAIN_DELAY).then(|()| stop).boxed()
                 } else if receives_traffic {
                     // The task gets no new connections. Let the in-flight ones finish first.

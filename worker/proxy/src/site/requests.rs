@@ -161,7 +161,10 @@ impl SiteConnection {
             self.drain.cancelled().await;
             match self.http.version {
                 // The client may be sending a request right now. Its response announces the close.
-                HttpVersion::Http1 => self.wait_until_quiet(DRAINING_IDLE_TIMEOUT).await,
+                HttpVersion::Http1 => tokio::select! {
+                    () = self.wait_until_quiet(DRAINING_IDLE_TIMEOUT) => {}
+                    () = self.wait_until_replaced() => {}
+                },
                 HttpVersion::Http2 => {}
             }
         };
@@ -182,6 +185,13 @@ impl SiteConnection {
             () = lifetime => {}
             never = self.pool.close_idle_connections() => match never {},
         }
+    }
+
+    /// Waits until a service that publishes the port has replaced the site. Only a new connection can succeed then.
+    async fn wait_until_replaced(&self) {
+        let is_replaced =
+            |table: &SiteTable| table.has_yielded_https() && table.find(&self.origin.server_name).is_none();
+        super::wait_for_sites(&self.mesh.sites.subscribe(), is_replaced).await;
     }
 
     /// Waits until the client has made no progress for `limit`, or has sent no first request in [`READ_TIMEOUT`].

@@ -289,6 +289,11 @@ impl SiteTable {
             .filter(|(_, port)| !self.published_ports.contains(port))
     }
 
+    /// Returns whether new HTTPS connections go to a service that publishes the port.
+    pub(crate) fn has_yielded_https(&self) -> bool {
+        self.published_ports.contains(&self.ports.port(Scheme::Https))
+    }
+
     /// Returns the protocol of `port`, if it belongs to the sites.
     pub(crate) fn scheme_of(&self, port: HostPort) -> Option<Scheme> {
         self.open_ports()

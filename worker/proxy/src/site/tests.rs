@@ -435,6 +435,24 @@ async fn port_is_retried_passes_from_a_service_to_the_sites_and_closes_with_them
 }
 
 #[tokio::test]
+async fn connection_closes_between_requests_when_a_service_takes_over_the_port() {
+    let mut cluster = TestCluster::start(&[1], large_budget).await;
+    let mut open = cluster.connect(1).await;
+    let mut published = cluster.config(1, &[1]);
+    published.tasks[0].spec.get_or_insert_default().ports = vec![PublishedPort {
+        host: cluster.nodes[1].https.port().into(),
+        target: cluster.port.into(),
+        ..Default::default()
+    }];
+    cluster.nodes[1].configure(&published).await;
+    let head = request(&mut open).await;
+    assert!(
+        head.starts_with("http/1.1 200") && head.contains("connection: close"),
+        "{head}"
+    );
+}
+
+#[tokio::test]
 async fn busy_backend_connection_through_another_node_ends_within_its_drain_timeout() {
     let mut cluster = TestCluster::start(&[], large_budget).await;
     let application = TcpListener::bind("127.0.0.1:0").await.expect("a port");

@@ -242,6 +242,20 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         send_if_changed(&self.log_sources, Arc::new(sources.collect()));
     }
 
+    /// Returns whether the task has a route, or a published port that the sites will take over.
+    pub(super) fn serves_sites(&self, task: TaskId) -> bool {
+        let has_sites = self
+            .published_ports
+            .as_ref()
+            .is_some_and(|published| published.sites.is_some());
+        let site_port = self
+            .world
+            .assignments
+            .task(task)
+            .and_then(|assignment| assignment.spec.published_site_port());
+        !self.sites.ports(task).is_empty() || (has_sites && site_port.is_some())
+    }
+
     /// Returns whether the task may have just received a connection through the proxy.
     pub(super) fn receives_traffic(&self, id: &LaunchId) -> bool {
         let assignments = &self.world.assignments;

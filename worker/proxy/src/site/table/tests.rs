@@ -1,5 +1,5 @@
 use super::*;
-use crate::site::testing::{certificate, config, service, site};
+use crate::site::testing::{certificate, config, local_task, service, site};
 use proptest::prelude::*;
 
 fn node(number: u8) -> NodeId {
@@ -170,4 +170,20 @@ fn node_confirms_routes_only_with_the_same_table_its_ports_and_the_key() {
         .get_or_insert_default();
     listed.sites[0].routes[0].port = 81;
     assert_eq!(readiness(1, &config, &open), RouteReadiness::Unspecified);
+}
+
+#[test]
+fn sites_get_a_published_port_as_soon_as_its_last_task_is_stopping() {
+    let mut config = config(vec![site("a.test", &["web"])], Vec::new());
+    config.tasks.push(local_task(1, "proxy", 80));
+    config.tasks[0].spec.get_or_insert_default().ports = vec![wire::PublishedPort {
+        host: 443,
+        target: 80,
+        ..Default::default()
+    }];
+    for stopping in [false, true] {
+        config.tasks[0].stopping = stopping;
+        let table = SiteTable::default().updated(&config, Instant::now());
+        assert_eq!(table.has_yielded_https(), !stopping);
+    }
 }
