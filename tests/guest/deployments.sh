@@ -1,20 +1,10 @@
 #!/usr/bin/env bash
 # Checks deployments, a rollback, `run` and `port-forward` on the cluster that `bulkhead` reaches.
 # The phase `deployments` of hosts.sh runs it in a guest. It needs curl and a static /bin/busybox.
-set -euo pipefail
+# shellcheck source=tests/guest/checks.sh
+. "$(dirname "$0")/checks.sh"
 
 FORWARDED_PORT=18080
-work=$(mktemp -d)
-trap 'jobs -p | xargs -r kill; rm -rf "$work"' EXIT
-cd "$work"
-
-# Compares the output of a command with a text: expect DESCRIPTION TEXT COMMAND...
-expect() {
-    local output
-    output=$("${@:3}") || output+=" (exit code $?)"
-    [ "$output" = "$2" ] || { echo "FAILED: $1: got '$output' instead of '$2'" >&2 && exit 1; }
-    echo "ok: $1"
-}
 
 in_web() { bulkhead exec -T shop_web -- /bin/busybox "$@"; }
 

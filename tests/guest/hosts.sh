@@ -2,7 +2,7 @@
 # Installs the packages on three Debian 12 guests, follows docs/tutorials/three-servers.md, and then disrupts the cluster.
 # Usage: tests/guest/hosts.sh PACKAGE-DIRECTORY [PHASE...]
 # Without phases, the script runs all of them and stops the guests. With phases, the guests keep running until the phase `stop`.
-# GUESTS=server1 boots only one guest, which is enough for the phases tarball, monitoring, deployments, task_limits, tpm and dev_up.
+# GUESTS=server1 boots only one guest, which is enough for the phases tarball, monitoring, deployments, ingress, task_limits, tpm and dev_up.
 # The phases slow_network and two_years each need only the phase boot, and end with guests that have no package.
 # With debug binaries or on a busy host, GUEST_QEMU_OPTIONS='-m 1536 -icount shift=0' slows the guests' clocks, so that no request times out.
 set -euo pipefail
@@ -10,7 +10,7 @@ set -euo pipefail
 . "$(dirname "$0")/debian.sh"
 
 PHASES=(boot install form deploy restart upgrade backup replace address proxy_memory signing reboot power_cut remove_node purge
-    bad_input ssh slow_network two_years tarball monitoring deployments task_limits tpm dev_up)
+    bad_input ssh slow_network two_years tarball monitoring deployments ingress task_limits tpm dev_up)
 read -ra GUESTS <<<"${GUESTS:-server1 server2 server3}"
 TUTORIAL=$repository/docs/tutorials/three-servers.md
 MONITORING_GUIDE=$repository/docs/how-to/monitor-a-cluster.md
@@ -608,14 +608,19 @@ END
     purge_package server1
 }
 
-phase_deployments() {
+# Runs a script of this directory on a new cluster of one server: check_in_guest SCRIPT [ARGUMENT...]
+check_in_guest() {
     install_package server1
     follow "Create the cluster" server1 >/dev/null
     wait_for "the node is ready" nodes_are_ready 1
-    on server1 'cat >/tmp/deployments.sh' <"$repository/tests/guest/deployments.sh"
-    on -n server1 bash /tmp/deployments.sh
+    tar -C "$repository/tests/guest" -c checks.sh "$1" | on server1 tar -C /tmp -x
+    on -n server1 bash "/tmp/$1" "${@:2}"
     purge_package server1
 }
+
+phase_deployments() { check_in_guest deployments.sh; }
+
+phase_ingress() { check_in_guest ingress.sh; }
 
 # Waits until a task of a service has ended with a message: expect_task_message SERVICE TEXT
 expect_task_message() {
