@@ -8,8 +8,8 @@ set -euo pipefail
 
 # Debian's ovmf package ships this public test key, and a variable store that trusts it.
 readonly TEST_KEY=/usr/share/ovmf/PkKek-1-snakeoil
-# Only release binaries fit.
-readonly MAX_DISK_BYTES=40000000
+# Only release binaries fit. restic and the CA certificates take up to 7 MB.
+readonly MAX_DISK_BYTES=47000000
 output=${1:?usage: BULKHEAD_BIN=DIRECTORY $0 OUTPUT}
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -19,7 +19,7 @@ fail() { echo "FAIL: $1" >&2; exit 1; }
 bulkhead() { "$work/first/bin/bulkhead" "$@"; }
 part() { echo "{source: $1, sha256: $(sha256sum <"$work/first/$1" | cut -d ' ' -f 1)}"; }
 
-packages=$GUEST_CACHE/os-packages
+packages=$GUEST_CACHE/os-packages-$(cksum <"$repository/examples/os/download-packages.sh" | cut -d ' ' -f 1)
 if [ ! -d "$packages" ]; then
     bash "$repository/examples/os/download-packages.sh" "$work/download"
     mkdir -p "$GUEST_CACHE"

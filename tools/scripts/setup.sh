@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs the build dependencies that a Rust toolchain does not include: libseccomp's static archive and a C compiler.
 # `networks` adds the test dependencies: `ip` and `nft`, which create and partition the networks of chaos runs, and `newuidmap`,
-# for rootless clusters, `jq`, for the example provider, `openssl`, as an independent TLS client, and `busybox`, for an image.
+# for rootless clusters, `jq`, for the example provider, `openssl`, as an independent TLS client, `restic`, for backups, and `busybox`, for an image.
 # `demo` adds the demo's dependencies. `guest` adds QEMU and the tools that tests/guest/kernel.sh needs.
 # `package` adds the tools for `make package`, and `lint` rustfmt and clippy.
 # `hosts`, `applications`, `monitoring`, `dashboard`, `interop`, `rotation`, `docker-api`, `tuf`, `templates` and `fuzz` add the tools for those suites of `make test-full`,
@@ -32,6 +32,7 @@ if [ "${1:-}" = networks ] && [ "$(id -u)" = 0 ]; then # these tests only run as
     command -v nft >/dev/null || missing+=(nftables)
     command -v curl >/dev/null || missing+=(curl)
     command -v jq >/dev/null || missing+=(jq)
+    command -v restic >/dev/null || missing+=(restic)
     command -v rsync >/dev/null || missing+=(rsync)
     command -v bindfs >/dev/null || missing+=(bindfs)
     command -v openssl >/dev/null || missing+=(openssl)

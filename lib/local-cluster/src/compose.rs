@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use bulkhead_client::environment::child_command;
 use bulkhead_client::{ClientError, Code};
+use bulkhead_launcher_protocol::restic::{find_restic, restic_files};
 use bulkhead_proto::timeouts::HeartbeatTimeouts;
 use serde::Deserialize;
 use tokio::time::{Instant, sleep};
@@ -116,7 +117,10 @@ impl<'a> ComposeCluster<'a> {
     async fn import_image(&self) -> Result<(), ClientError> {
         let failed = |e: std::io::Error| io_error(self.directory.path(), &e);
         let mut archive = tempfile::tempfile_in(self.directory.path()).map_err(failed)?;
-        image::write(&binaries()?, &mut archive).map_err(failed)?;
+        let restic = find_restic()
+            .map_or(Ok(Vec::new()), restic_files)
+            .map_err(failed)?;
+        image::write(&binaries()?, &restic, &mut archive).map_err(failed)?;
         archive.rewind().map_err(failed)?;
         let mut import = docker(&["import", "--change", "ENV PATH=/bin", "-", &self.image()]);
         import.stdin(archive);

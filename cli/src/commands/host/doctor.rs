@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bulkhead_client::environment::child_command;
 use bulkhead_identity::tls;
+use bulkhead_launcher_protocol::restic::find_restic;
 use bulkhead_proto::limits::MAX_CLOCK_SKEW;
 use bulkhead_proto::wire::{LocalStatus, Phase};
 use clap::Args;
@@ -25,6 +26,7 @@ use crate::error::{CliError, Code};
 use crate::output::{lines, text};
 
 const MIN_KERNEL: (u32, u32) = (6, 1);
+const MIN_RESTIC: (u32, u32) = (0, 14);
 const LOW_DISK_BYTES: u64 = 1 << 30;
 /// The magic number of ramfs, from linux/magic.h.
 const RAMFS_MAGIC: FsType = FsType(0x8584_58f6);
@@ -188,6 +190,7 @@ async fn check_host(daemons: &[DaemonKind], manager_port: u16) -> Vec<HostCheckR
                 .as_deref(),
         ));
         findings.extend(check_sandbox().await);
+        findings.push(check_restic(Box::pin(restic_version()).await.as_deref()));
     }
     for &daemon in daemons {
         findings.push(check_data_directory(daemon.data_directory()));
@@ -213,12 +216,16 @@ async fn check_host(daemons: &[DaemonKind], manager_port: u16) -> Vec<HostCheckR
     findings
 }
 
-fn check_kernel(release: &str) -> HostCheckResult {
+/// Returns the first two numbers of a version.
+fn parse_version(release: &str) -> (u32, u32) {
     let mut numbers = release
         .split(|c: char| !c.is_ascii_digit())
         .map(|number| number.parse().unwrap_or(0));
-    let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
-    if version >= MIN_KERNEL {
+    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
+}
+
+fn check_kernel(release: &str) -> HostCheckResult {
+    if parse_version(release) >= MIN_KERNEL {
         return HostCheckResult::ok("kernel", format!("Linux {release}"));
     }
     let fix = format!(
@@ -226,6 +233,36 @@ fn check_kernel(release: &str) -> HostCheckResult {
         MIN_KERNEL.0, MIN_KERNEL.1
     );
     HostCheckResult::error("kernel", format!("Linux {release} is not supported"), fix)
+}
+
+async fn restic_version() -> Option<String> {
+    let output = Command::from(child_command(find_restic()?))
+        .arg("version")
+        .output()
+        .await
+        .ok()?;
+    Some(
+        String::from_utf8(output.stdout)
+            .ok()?
+            .split(' ')
+            .nth(1)?
+            .to_owned(),
+    )
+}
+
+fn check_restic(version: Option<&str>) -> HostCheckResult {
+    let problem = match version {
+        Some(version) if parse_version(version) >= MIN_RESTIC => {
+            return HostCheckResult::ok("restic", version);
+        }
+        Some(version) => format!("version {version} is too old for backup jobs"),
+        None => "not available; this node cannot run backup jobs".to_owned(),
+    };
+    let fix = format!(
+        "install restic {}.{} or newer in /usr/bin or /usr/local/bin, and restart the worker",
+        MIN_RESTIC.0, MIN_RESTIC.1
+    );
+    HostCheckResult::warning("restic", problem, fix)
 }
 
 fn check_systemd() -> HostCheckResult {

@@ -15,8 +15,10 @@ use crate::app::CliInvocation;
 use crate::error::{CliError, Code};
 
 pub(super) const FILE_NAME: &str = "os.yml";
-/// The Debian 12 packages that provide `mke2fs` and its libraries, and the files to take from each.
-const TOOL_PACKAGES: [(&str, &[&str]); 6] = [
+/// The Debian 12 packages that provide `mke2fs`, restic and their libraries, and the files to take from each.
+const TOOL_PACKAGES: [(&str, &[&str]); 8] = [
+    ("restic_", &["/usr/bin/restic"]),
+    ("ca-certificates_", &["/etc/ssl/certs/ca-certificates.crt"]),
     ("e2fsprogs_", &[MKE2FS_PATH, "/etc/mke2fs.conf"]),
     (
         "libext2fs2_",
@@ -48,7 +50,7 @@ pub(crate) struct OsInitArgs {
     /// Directory with bulkhead-init and the daemons [default: the directory of this binary]
     #[arg(long, value_name = "DIR")]
     binaries: Option<PathBuf>,
-    /// Directory with the Debian packages of the kernel, the EFI stub and mke2fs. Without it, the image runs
+    /// Directory with the Debian packages of the kernel, the EFI stub, mke2fs and restic. Without it, the image runs
     /// only in containers
     #[arg(long, value_name = "DIR")]
     packages: Option<PathBuf>,

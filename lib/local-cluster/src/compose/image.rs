@@ -1,4 +1,4 @@
-//! Writes the root file system of the nodes' image: the static binaries and two mount points, and nothing else.
+//! Writes the root file system of the nodes' image: the static binaries, the host's restic and two mount points, and nothing else.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -16,8 +16,13 @@ const DIRECTORIES: [(&str, u32, u32); 4] = [
     ("admin", DAEMON_UID, 0o700),
 ];
 
-/// Writes the archive for `docker import`. `binaries` has the name and the path of each file of `/bin`.
-pub(super) fn write(binaries: &[(&str, PathBuf)], output: impl Write) -> io::Result<()> {
+/// Writes the archive for `docker import`. `binaries` has the name and the path of each file of `/bin`, and `host_files`
+/// the absolute paths of further files on the host and in the image.
+pub(super) fn write(
+    binaries: &[(&str, PathBuf)],
+    host_files: &[(String, String)],
+    output: impl Write,
+) -> io::Result<()> {
     let mut archive = Builder::new(output);
     for (path, owner, mode) in DIRECTORIES {
         archive.append_data(
@@ -26,10 +31,16 @@ pub(super) fn write(binaries: &[(&str, PathBuf)], output: impl Write) -> io::Res
             io::empty(),
         )?;
     }
-    for (name, path) in binaries {
-        let file = File::open(path)?;
+    let binaries = binaries
+        .iter()
+        .map(|(name, path)| (path.clone(), format!("bin/{name}")));
+    let others = host_files
+        .iter()
+        .map(|(source, target)| (PathBuf::from(source), target.trim_start_matches('/').to_owned()));
+    for (source, target) in binaries.chain(others) {
+        let file = File::open(source)?;
         let mut header = header(EntryType::Regular, 0, 0o755, file.metadata()?.len());
-        archive.append_data(&mut header, format!("bin/{name}"), file)?;
+        archive.append_data(&mut header, target, file)?;
     }
     archive.finish()
 }
@@ -53,7 +64,9 @@ mod tests {
         let binary = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(binary.path(), "ELF").expect("the file is writable");
         let mut bytes = Vec::new();
-        write(&[("bulkhead", binary.path().to_owned())], &mut bytes).expect("the archive is written");
+        let restic = (binary.path().display().to_string(), "/usr/bin/restic".to_owned());
+        write(&[("bulkhead", binary.path().to_owned())], &[restic], &mut bytes)
+            .expect("the archive is written");
 
         let mut found = Vec::new();
         let mut archive = tar::Archive::new(bytes.as_slice());
@@ -69,6 +82,7 @@ mod tests {
             "data/manager 1879047936 700 0",
             "admin 1879047936 700 0",
             "bin/bulkhead 0 755 3",
+            "usr/bin/restic 0 755 3",
         ];
         assert_eq!(found, expected);
     }

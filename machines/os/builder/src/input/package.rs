@@ -10,6 +10,9 @@ const MAX_UNPACKED_BYTES: u64 = 1 << 30;
 const MAX_ENTRIES: usize = 100_000;
 const MAX_LINK_DEPTH: usize = 8;
 const MAX_XZ_MEMORY_KIB: u32 = 256 << 10;
+/// The certificates in Debian's package `ca-certificates`, and the file into which its installation script would join them.
+const CA_DIRECTORY: &str = "/usr/share/ca-certificates/";
+const CA_BUNDLE: &str = "/etc/ssl/certs/ca-certificates.crt";
 const AR_HEADER_BYTES: usize = 60;
 const AR_SIZE_FIELD: Range<usize> = 48..58;
 
@@ -66,7 +69,20 @@ impl Package {
             };
             entries.insert(path, value);
         }
-        Ok(Self(entries))
+        Ok(Self(entries).with_ca_bundle())
+    }
+
+    fn with_ca_bundle(mut self) -> Self {
+        let certificates = self.files().filter(|(path, _)| path.starts_with(CA_DIRECTORY));
+        let contents = Vec::from_iter(certificates.map(|(_, file)| file.contents.as_slice())).join(&b'\n');
+        if !contents.is_empty() {
+            let bundle = PackageEntry::File(PackageFile {
+                mode: 0o644,
+                contents,
+            });
+            self.0.entry(CA_BUNDLE.to_owned()).or_insert(bundle);
+        }
+        self
     }
 
     /// Returns the file at `path`, and follows links within the package.
@@ -169,6 +185,17 @@ mod tests {
         assert!(Package::read_at_most(&bytes, 20_000).is_ok());
         let error = Package::read_at_most(&bytes, 10_000).expect_err("the package is too large");
         assert_eq!(error.to_string(), "it is larger than 10000 bytes");
+    }
+
+    #[test]
+    fn package_with_ca_certificates_provides_their_bundle() {
+        let bytes = deb(&[
+            TestEntry::File("usr/share/ca-certificates/mozilla/b.crt", 0o644, b"b"),
+            TestEntry::File("usr/share/ca-certificates/mozilla/a.crt", 0o644, b"a"),
+            TestEntry::File("usr/share/doc/example.crt", 0o644, b"c"),
+        ]);
+        let package = Package::read(&bytes).expect("the package is valid");
+        assert_eq!(package.file(CA_BUNDLE).expect("a bundle").contents, b"a\nb");
     }
 
     #[test]
