@@ -195,6 +195,15 @@ impl Volume {
     }
 }
 
+/// Formats the size of a volume without rounding, as commands and stack files accept it.
+pub fn size_argument(bytes: u64) -> String {
+    match bytes.trailing_zeros() {
+        30.. => format!("{}g", bytes >> 30),
+        20.. => format!("{}m", bytes >> 20),
+        _ => format!("{bytes}b"),
+    }
+}
+
 impl VolumeMove {
     /// The `retry_at` of a move that the leader has given up.
     pub const NEVER: i64 = i64::MAX;

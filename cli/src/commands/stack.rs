@@ -378,7 +378,9 @@ async fn export(app: &mut CliInvocation<'_>, stack: &str) -> Result<(), CliError
             .into_iter()
             .map(|config| ((Kind::Config, config.id), config.name)),
     );
-    let (document, lost) = export::document(stack, &specs, &names);
+    let (mut document, lost) = export::document(stack, &specs, &names);
+    let volumes: Vec<Volume> = connection.all().await?;
+    export::add_volume_sizes(&mut document, stack, &volumes);
     app.show(|| export::yaml(&document), || export::json(&document))?;
     for what in lost {
         app.info(&format!("not exported: {what}"));

@@ -5,10 +5,12 @@ use std::collections::BTreeMap;
 
 use bulkhead_proto::Digest;
 use bulkhead_proto::grant::is_device;
+use bulkhead_proto::mount::{may_use, size_argument};
 use bulkhead_proto::nfs;
 use bulkhead_proto::text::is_alphanumeric_or;
 use bulkhead_proto::wire::{
     ConfigReference, Dependency, DependencyState, FileOwner, Kind, NetworkMember, ServiceSpec, Upstream,
+    Volume, VolumeMount,
 };
 use serde_json::{Value, json};
 
@@ -38,6 +40,23 @@ pub fn document(stack: &str, services: &[ServiceSpec], names: &NamesById) -> (Va
         omitted.extend(unexportable_settings(spec).map(|what| format!("{}: {what}", spec.name)));
     }
     (export.document, omitted)
+}
+
+/// Adds `x-size` to the volumes of an exported `document`. The volumes of replicas get the size of the largest, because none can shrink.
+pub fn add_volume_sizes(document: &mut Value, stack: &str, volumes: &[Volume]) {
+    let definitions = document.get_mut("volumes").and_then(Value::as_object_mut);
+    for (key, definition) in definitions.into_iter().flatten() {
+        let name = definition["name"].as_str();
+        let mount = VolumeMount {
+            source: name.map_or_else(|| format!("{stack}_{key}"), str::to_owned),
+            ..VolumeMount::default()
+        };
+        let mounted = volumes.iter().filter(|volume| may_use(&mount, &volume.name));
+        let sizes = Vec::from_iter(mounted.map(|volume| volume.size_bytes));
+        if let Some(&bytes) = sizes.iter().max().filter(|_| !sizes.contains(&0)) {
+            definition["x-size"] = size_argument(bytes).into();
+        }
+    }
 }
 
 /// Returns the settings of a service that no stack file key can express.

@@ -228,6 +228,9 @@ pub struct ResourceDefinition {
     pub internal: bool,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub driver_opts: StringMap,
+    /// A volume's `x-size`, as the file writes it.
+    #[serde(rename = "x-size", skip_serializing_if = "Option::is_none")]
+    pub declared_size: Option<String>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: StringMap,
     /// The path of the file with the secret's or config's content, as the stack file spells it.
@@ -249,10 +252,14 @@ impl ResourceDefinition {
         self.driver_opts.get(name).map_or("", String::as_str)
     }
 
-    /// Returns a volume's size as the file writes it: the driver option `size`, or `size=` in the mount options `o`.
+    /// Returns a volume's size as the file writes it: `x-size`, the driver option `size`, or `size=` in the mount options `o`.
     pub(crate) fn size(&self) -> Option<&str> {
         let mut options = self.option("o").split(',');
-        let own = self.driver_opts.get("size").map(String::as_str);
+        let own = self
+            .declared_size
+            .as_ref()
+            .or(self.driver_opts.get("size"))
+            .map(String::as_str);
         own.or_else(|| options.find_map(|option| option.strip_prefix("size=")))
     }
 

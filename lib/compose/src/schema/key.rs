@@ -9,6 +9,7 @@ use crate::location::SourceLocation;
 use crate::schema::deploy::RESTART;
 use crate::schema::field::ComposeSchemaField;
 use crate::schema::reader::StackFileReader;
+use crate::schema::resource::VOLUME;
 use crate::schema::service::{HEALTH, SERVICE};
 use crate::syntax::yaml::{YamlNode, YamlValue};
 use crate::value::quantity;
@@ -225,14 +226,14 @@ impl StackFileReader<'_> {
         defaults
     }
 
-    /// Rejects a custom `x-` key that is one edit away from a `known` key, or that belongs elsewhere in a service.
+    /// Rejects a custom `x-` key that resembles a `known` key, or that belongs elsewhere. Those at the top level hold YAML anchors.
     fn check_extension(
         &mut self,
         location: &SourceLocation,
         name: &str,
         mut known: impl Iterator<Item = &'static str>,
     ) {
-        let near = known.find(|key| key.starts_with("x-") && strsim::osa_distance(key, name) == 1);
+        let near = known.find(|key| key.starts_with("x-") && is_near_miss(key, name));
         let help = match (near, section_of(name)) {
             (Some(near), _) => format!("did you mean {near}? If not, rename the key"),
             (None, Some(section)) if location.key().starts_with("services.") => {
@@ -254,10 +255,25 @@ impl StackFileReader<'_> {
     }
 }
 
-/// Returns the section of a service in which the `x-` key `name` has a meaning.
+/// Returns whether `name` is probably meant to be the `x-` key `key`. A volume whose key is ignored seems to work until its data is
+/// needed, so more names count for those keys.
+fn is_near_miss(key: &str, name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    let distance = strsim::osa_distance(key, &name);
+    let has_word = || name.contains(key.trim_start_matches("x-").trim_end_matches('s'));
+    distance <= 1 || (is_volume_key(key) && (distance <= key.len() / 4 || has_word()))
+}
+
+fn is_volume_key(name: &str) -> bool {
+    VOLUME.iter().any(|key| key.names == name)
+}
+
+/// Returns the section in which the `x-` key `name` has a meaning.
 fn section_of(name: &str) -> Option<&'static str> {
     if SERVICE.iter().any(|key| key.names == name) {
         Some("the service")
+    } else if is_volume_key(name) {
+        Some("the volume's definition in the top-level volumes")
     } else if HEALTH.iter().any(|key| key.names == name) {
         Some("healthcheck")
     } else {

@@ -225,7 +225,7 @@ impl MountSpec {
             Some("bind") if self.source.is_none() => Some(("the bind mount has no source", VOLUME_HINT)),
             _ if self.tmpfs.is_some() => Some((
                 "tmpfs.size and tmpfs.mode apply only to a mount of type tmpfs",
-                "limit a volume in its definition, with driver_opts: {size: 1g}",
+                "limit a volume in its definition, with x-size: 1g",
             )),
             _ => None,
         }

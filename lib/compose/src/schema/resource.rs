@@ -1,5 +1,7 @@
 //! Reads the top-level networks, volumes, configs and secrets of a stack file.
 
+use bulkhead_proto::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
+
 use crate::finding::StackFileFindingKind;
 use crate::location::SourceLocation;
 use crate::model::{ComposeApplication, ResourceDefinition, Resources};
@@ -50,7 +52,10 @@ pub(crate) const VOLUME: &[SchemaKey<ResourceDefinition>] = &[
     EXTERNAL,
     LABELS.ignored_with_warning("volumes have no labels"),
     SchemaKey::custom("driver_opts", volume_options)
-        .note("size limits the volume; NFS needs a grant; bind mounts and other file systems are denied"),
+        .note("size is the same as x-size; NFS needs a grant; bind mounts and other file systems are denied"),
+    SchemaKey::custom("x-size", volume_size)
+        .note("reserves this space, and encrypts the volume; a larger value grows it"),
+    SchemaKey::unread("x-replicas").unsupported("remove it: a volume is stored on one node"),
     SchemaKey::custom("driver", |reader, node, _| {
         let Some(driver) = reader.text(node) else { return };
         if driver != "local" {
@@ -118,7 +123,7 @@ fn network_options(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut R
 
 /// Rejects the options of a volume that would not take effect. [`report_host_access`] denies other file systems.
 fn volume_options(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ResourceDefinition) {
-    const HELP: &str = "remove the option; a volume has only a size, as in driver_opts: {size: 1g}";
+    const HELP: &str = "remove the option; a volume has only a size, as in x-size: 1g";
     to.driver_opts = reader.plain_pairs(node);
     if to.nfs_options().is_some() {
         for (name, _, location) in reader.pairs(node) {
@@ -157,6 +162,30 @@ fn volume_options(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut Re
     }
     if is_tmpfs && let Some(Err(error)) = to.driver_opts.get("size").map(String::as_str).map(quantity::size) {
         reader.bad_value(&node.location, error.to_string(), error.hint());
+    }
+}
+
+/// Reads `x-size`. The driver options have been read before it.
+fn volume_size(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ResourceDefinition) {
+    let Some(text) = reader.text(node) else { return };
+    let bytes = match quantity::size(&text) {
+        Ok(bytes) => bytes,
+        Err(error) => return reader.bad_value(&node.location, error.to_string(), error.hint()),
+    };
+    if !(VOLUME_BYTES_MIN..=VOLUME_BYTES_MAX).contains(&bytes) {
+        let what = format!("the size {text} is out of range");
+        reader.bad_value(&node.location, what, "specify a size between 16m and 16t");
+    } else if to.is_bind_mount() || !matches!(to.option("type"), "" | "none") {
+        let what = "x-size is only for a volume on a node's own disk";
+        reader.bad_value(&node.location, what, "remove x-size, or the driver_opts");
+    } else if to
+        .size()
+        .is_some_and(|other| quantity::size(other).ok() != Some(bytes))
+    {
+        let what = "x-size differs from the size in driver_opts";
+        reader.bad_value(&node.location, what, "remove the size from driver_opts");
+    } else {
+        to.declared_size = Some(text);
     }
 }
 
@@ -221,6 +250,14 @@ pub(crate) fn read(
     let mut all = Resources::new();
     let entries = node.map_or(&[][..], |node| reader.entries(node));
     for (name, value) in entries {
+        if name.starts_with("x-") && keys.iter().any(|key| *key.names == **name) {
+            reader.bad_value(
+                &value.location,
+                format!("{name} belongs to no volume"),
+                "indent it under the name of a volume",
+            );
+            continue;
+        }
         let mut resource = reader.item(value, keys, ResourceDefinition::default());
         report_unused_content(reader, &value.location, &resource);
         if resource.external && resource.name.is_empty() {
@@ -282,4 +319,52 @@ fn is_used(reader: &StackFileReader<'_>, kind: StackFileFindingKind, name: &str)
         .references
         .iter()
         .any(|(of, used, _)| *of == kind && used == name)
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::Volume;
+
+    use crate::loader::read_document;
+    use crate::{build_specs, export};
+
+    const SERVICES: &str = "services: {db: {image: 'a:1', volumes: ['v:/v']}}";
+
+    #[test]
+    fn extension_key_of_a_volume_is_rejected_if_it_would_have_no_effect() {
+        for (volumes, is_valid) in [
+            ("v: {x-size: 1g, x-owner: me}", true),
+            ("v: {x-size: 1g, driver_opts: {size: 1024m}}", true),
+            ("v: {x-size: 1g, driver_opts: {size: 2g}}", false),
+            ("v: {x-size: 1g, driver_opts: {type: tmpfs}}", false),
+            ("v: {x-size: 20}", false),
+            ("v: {x-szie: 1g}", false),
+            ("v: {x-SIZE: 1g}", false),
+            ("v: {x-max-size: 1g}", false),
+            ("v: {x-replication: 2}", false),
+            ("v: {}, x-size: {}", false),
+        ] {
+            let errors = read_document(&format!("{SERVICES}\nvolumes: {{{volumes}}}")).errors;
+            assert_eq!(errors.is_empty(), is_valid, "{volumes}: {errors:?}");
+        }
+    }
+
+    #[test]
+    fn exported_stack_has_the_sizes_of_its_volumes() {
+        for (name, stored) in [("shop_v", "shop_v"), ("shop_v{{.Task.Slot}}", "shop_v1")] {
+            let text = format!("{SERVICES}\nvolumes: {{v: {{name: '{name}', x-size: 1.5g}}}}");
+            let specs = build_specs("shop", &read_document(&text));
+            let volume = Volume {
+                name: stored.into(),
+                size_bytes: specs.volumes[0].size_bytes,
+                ..Volume::default()
+            };
+            let (mut document, _) = export::document("shop", &specs.services, &export::NamesById::new());
+            export::add_volume_sizes(&mut document, "shop", &[volume]);
+            assert_eq!(
+                build_specs("shop", &read_document(&document.to_string())).volumes,
+                specs.volumes
+            );
+        }
+    }
 }
