@@ -25,7 +25,7 @@ QUICK_TESTS=(
 # This limit only stops a guest that hangs. It is far above the duration on a busy host.
 GUEST_TIMEOUT_SECONDS=3600
 # The tests and the launcher run these tools. BusyBox either lacks them or lacks their options.
-HOST_TOOLS=(bindfs dash mke2fs mount newgidmap newuidmap prlimit setpriv umount unshare)
+HOST_TOOLS=(bindfs dash e2fsck mke2fs mount newgidmap newuidmap prlimit resize2fs setpriv umount unshare)
 
 fail() { printf 'kernel.sh: %s\n' "$*" >&2; exit 1; }
 

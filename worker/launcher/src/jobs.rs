@@ -49,7 +49,7 @@ impl StorageJobTarget {
 pub(crate) struct JobRequest {
     pub target: StorageJobTarget,
     pub job: ImageLayerJob,
-    /// The blob to unpack, or the file to fill.
+    /// The blob to unpack, the file to fill, or the mount to grow.
     pub blob: Option<OwnedFd>,
     pub requesters: Vec<RequestReplyAddress>,
     /// The owner of the task that waits for a verification, or of an anonymous volume's task. Otherwise empty.
@@ -74,8 +74,12 @@ impl JobRequest {
     fn pool(&self) -> JobPool {
         match self.job {
             ImageLayerJob::Unpack(_) => JobPool::Unpackers,
+            ImageLayerJob::Zero => JobPool::Zeroing,
             ImageLayerJob::Snapshot => JobPool::Snapshotters,
-            ImageLayerJob::Format { .. } | ImageLayerJob::Fill { .. } => JobPool::Formatter,
+            ImageLayerJob::Format { .. }
+            | ImageLayerJob::Fill { .. }
+            | ImageLayerJob::Grow { .. }
+            | ImageLayerJob::GrowCopy { .. } => JobPool::Formatter,
             ImageLayerJob::Verify | ImageLayerJob::Remove | ImageLayerJob::Measure => match self.target {
                 StorageJobTarget::Layer(_) => JobPool::Layers,
                 StorageJobTarget::Volume(_) if self.owner.is_empty() => JobPool::UnownedVolumes,
@@ -90,6 +94,7 @@ impl JobRequest {
 enum JobPool {
     Unpackers,
     Formatter,
+    Zeroing,
     Snapshotters,
     /// The other jobs on layers.
     Layers,
@@ -108,6 +113,8 @@ impl JobPool {
             JobPool::Unpackers => MAX_CONCURRENT_JOBS,
             // Two formatters could both count on the same free space.
             JobPool::Formatter => 1,
+            // The volumes take turns, which limits the load on the disk.
+            JobPool::Zeroing => 1,
             // The last place is reserved, so that one owner cannot delay the others.
             JobPool::Snapshotters | JobPool::Layers | JobPool::Volumes => {
                 MAX_CONCURRENT_JOBS - usize::from(has_running_job)
@@ -204,6 +211,15 @@ impl JobQueue {
                     request.job,
                     ImageLayerJob::Format { .. } | ImageLayerJob::Snapshot
                 )
+        })
+    }
+
+    /// Returns whether a larger copy of `job_target` is being made or queued. The copy would lack any later write.
+    pub(crate) fn is_growing_copy(&self, job_target: &StorageJobTarget) -> bool {
+        let running = self.running.iter().map(|entry| &entry.job_request);
+        let mut all = running.chain(&self.waiting);
+        all.any(|request| {
+            request.target == *job_target && matches!(request.job, ImageLayerJob::GrowCopy { .. })
         })
     }
 

@@ -239,6 +239,7 @@ fn open_server(
         exec_monitors: crate::server::ExecMonitors::default(),
         pending_starts: Vec::new(),
         pending_copies: Vec::new(),
+        deferred_growths: Default::default(),
         pauses: Vec::new(),
         faults: crate::server::InjectedFaults::default(),
         children,

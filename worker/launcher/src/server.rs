@@ -49,6 +49,7 @@ mod cpu_shares;
 mod disk_guard;
 mod exec_monitors;
 mod faults;
+mod growth;
 mod handover;
 mod pauses;
 mod pressure;
@@ -160,6 +161,8 @@ pub(crate) struct LauncherServer {
     pub(crate) exec_monitors: ExecMonitors,
     pub(crate) pending_starts: Vec<PendingTaskStart>,
     pub(crate) pending_copies: Vec<PendingVolumeCopy>,
+    /// The growths that wait until no task uses their volume, by its name.
+    pub(crate) deferred_growths: BTreeMap<String, growth::DeferredGrowth>,
     /// The copies in progress during which no task may write to a volume.
     pub(crate) pauses: Vec<VolumeWritePause>,
     pub(crate) faults: InjectedFaults,
@@ -174,6 +177,10 @@ impl LauncherServer {
     /// Serves until a signal requests shutdown and the worker has exited or timed out.
     pub(crate) fn run(&mut self, signals: &SignalFd) -> Result<(), DaemonError> {
         let mut phase = LauncherPhase::Serving;
+        for name in self.volumes.existing().unwrap_or_default() {
+            self.discard_grown_copy(&name);
+            self.queue_zeroing(&name);
+        }
         loop {
             if phase == LauncherPhase::Serving {
                 for kind in ChildDaemonKind::ALL {
@@ -298,10 +305,11 @@ impl LauncherServer {
         if let Request::CopyVolume {
             volume,
             bytes,
-            must_exist: false,
+            must_exist,
             ..
         } = &request
-            && self.awaits_format(volume, *bytes)?
+            && (self.awaits_growth(volume.as_str())?
+                || (!*must_exist && self.awaits_format(volume, *bytes)?))
         {
             if self.pending_copies.len() >= REQUEST_BATCH_SIZE {
                 return Err(LauncherError::busy(
@@ -331,6 +339,7 @@ impl LauncherServer {
                 self.unpack_layer(requester, layer, descriptors.into_iter().next())
             }
             Request::RemoveLayer { diff_id } => self.remove_layer(requester, diff_id),
+            Request::GrowVolume { volume, bytes } => self.grow_volume(requester, &volume, bytes),
             Request::RemoveVolume { volume } => self.remove_volume(requester, &volume),
             Request::NameVolume { task, index, volume } => self.name_volume(&task, index, &volume),
             Request::Volumes { after } => self.list_volumes(after.as_ref()),

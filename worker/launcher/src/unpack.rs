@@ -65,6 +65,18 @@ pub enum ImageLayerJob {
         /// The size of the volume.
         bytes: u64,
     },
+    /// Grows a volume's own file system while it is mounted. The formatter does that.
+    Grow {
+        /// The new size of the volume.
+        bytes: u64,
+    },
+    /// Prepares a larger copy of a volume's own file system, which nothing may use meanwhile. The formatter does that.
+    GrowCopy {
+        /// The new size of the volume.
+        bytes: u64,
+    },
+    /// Writes some of the preallocated blocks of a volume with a size. The formatter does that.
+    Zero,
     /// Allocates the free space of a volume's own file system to a file. The formatter does that.
     Fill {
         /// The size of the volume.
@@ -75,7 +87,14 @@ pub enum ImageLayerJob {
 impl ImageLayerJob {
     /// Returns whether the formatter runs this job, rather than the unpacker.
     pub(crate) fn needs_formatter(&self) -> bool {
-        matches!(self, ImageLayerJob::Format { .. } | ImageLayerJob::Fill { .. })
+        matches!(
+            self,
+            ImageLayerJob::Format { .. }
+                | ImageLayerJob::Fill { .. }
+                | ImageLayerJob::Grow { .. }
+                | ImageLayerJob::GrowCopy { .. }
+                | ImageLayerJob::Zero
+        )
     }
 }
 

@@ -1,6 +1,8 @@
 //! Tests for the initialization, persistence and isolation of volumes and bind mounts.
 #![allow(clippy::unwrap_used, reason = "a test fails when a step fails")]
 
+#[path = "volumes/growth.rs"]
+mod growth;
 #[path = "volumes/host_access.rs"]
 mod host_access;
 #[path = "volumes/snapshots.rs"]

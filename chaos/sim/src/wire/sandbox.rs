@@ -122,6 +122,7 @@ impl SimTaskLauncher {
             | Request::EndFaults { .. }
             | Request::MeasureTasks { .. }
             | Request::MeasureVolume { .. }
+            | Request::GrowVolume { .. }
             | Request::Volumes { .. }
             | Request::Inspect { .. } => {
                 return Err(LauncherError::new(

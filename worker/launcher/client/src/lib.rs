@@ -347,6 +347,14 @@ impl LauncherClient {
         }
     }
 
+    /// Grows a volume to at least `bytes`, and returns its size. This can take minutes.
+    pub async fn grow_volume(&self, volume: VolumeId, bytes: u64) -> Result<u64, RuntimeError> {
+        match self.call(Request::GrowVolume { volume, bytes }, vec![]).await?.0 {
+            LauncherReply::VolumeSize(bytes) => Ok(bytes),
+            _ => Err(RuntimeError::UnexpectedResponse),
+        }
+    }
+
     /// Measures the disk space of a volume that a running task uses. This can take seconds.
     pub async fn measure_volume(&self, volume: VolumeId) -> Result<VolumeSpace, RuntimeError> {
         match self.call(Request::MeasureVolume { volume }, vec![]).await?.0 {

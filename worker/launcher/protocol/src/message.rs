@@ -115,6 +115,15 @@ pub enum Request {
         /// [`CopyOperation::Out`], and at most [`MAX_PAUSE_TIMEOUT_MS`]. With 1, the copy fails if any task can write.
         pause_timeout_ms: Option<u64>,
     },
+    /// Grows a volume with a size, unless it is large enough. Reply: [`LauncherReply::VolumeSize`], once the capacity is
+    /// durable. [`LauncherErrorCode::WrongState`] means that this host cannot grow a volume that is in use. It then grows before
+    /// the next start that finds it unused. Only for a launcher with [`HostInfo::lists_volumes`].
+    GrowVolume {
+        /// The volume's id.
+        volume: VolumeId,
+        /// The new size.
+        bytes: u64,
+    },
     /// Deletes a volume with its content. Reply: [`LauncherReply::Done`], even if the volume does not exist.
     RemoveVolume {
         /// The volume's id.
@@ -332,6 +341,8 @@ pub enum LauncherReply {
     },
     /// The reply to `MeasureVolume`.
     VolumeSpace(VolumeSpace),
+    /// The reply to `GrowVolume`: the size of the volume in bytes.
+    VolumeSize(u64),
     /// The reply to `Inspect`: the sandbox settings of the task.
     Profile(Box<SandboxProfile>),
 }

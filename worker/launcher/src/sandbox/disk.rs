@@ -84,14 +84,16 @@ pub(crate) fn supported() -> bool {
     has_ext4
         && Path::new("/sys/fs/ext4/features/encryption").exists()
         && Path::new("/dev/loop-control").exists()
-        && find_mke2fs().is_some()
+        && find_tool(MKE2FS).is_ok()
 }
 
-fn find_mke2fs() -> Option<PathBuf> {
-    let candidates = SEARCH_PATH
+/// Returns the path of a program of e2fsprogs.
+pub(crate) fn find_tool(name: &str) -> io::Result<PathBuf> {
+    let mut candidates = SEARCH_PATH
         .iter()
-        .map(|directory| Path::new(directory).join(MKE2FS));
-    candidates.into_iter().find(|path| path.exists())
+        .map(|directory| Path::new(directory).join(name));
+    let missing = || io::Error::other(format!("this node has no {name}: install e2fsprogs"));
+    candidates.find(|path| path.exists()).ok_or_else(missing)
 }
 
 /// Creates a file system of `bytes` bytes in `file`. Its content directory belongs to the host uid range reserved for
@@ -165,8 +167,7 @@ pub(crate) fn discard_temporary(file: &Path) -> io::Result<()> {
 }
 
 fn mke2fs_command() -> io::Result<Command> {
-    let missing = || io::Error::other(format!("this node has no {MKE2FS}: install e2fsprogs"));
-    let mut command = Command::new(find_mke2fs().ok_or_else(missing)?);
+    let mut command = Command::new(find_tool(MKE2FS)?);
     command.env_clear().args(["-q", "-F", "-t", "ext4", "-m", "0"]);
     Ok(command)
 }
@@ -227,6 +228,21 @@ impl LoopDevice {
         retry(|| Self::try_open(&file))
     }
 
+    /// Opens the loop device of `file`, if it has one. Unlike `open`, this cannot race with an attachment by the launcher.
+    pub(crate) fn open_attached(file: &Path) -> io::Result<Option<Self>> {
+        let file = file.canonicalize()?;
+        retry(|| {
+            let Some(number) = find_loop_device(&file)? else {
+                return Ok(None);
+            };
+            let device = open(format!("/dev/loop{number}"))?;
+            if find_loop_device(&file)? != Some(number) {
+                return Err(io::ErrorKind::ResourceBusy.into());
+            }
+            Ok(Some(Self { number, device }))
+        })
+    }
+
     fn try_open(file: &Path) -> io::Result<Self> {
         let attached = find_loop_device(file)?;
         let number = match attached {
@@ -246,6 +262,11 @@ impl LoopDevice {
 
 fn open(path: impl AsRef<Path>) -> io::Result<File> {
     File::options().read(true).write(true).open(path)
+}
+
+/// Returns whether `file` has a loop device, through which it could change.
+pub(crate) fn is_attached(file: &Path) -> io::Result<bool> {
+    Ok(find_loop_device(&file.canonicalize()?)?.is_some())
 }
 
 /// Returns the loop device that `file` is already attached to. Two devices for one file would overwrite each

@@ -384,6 +384,43 @@ pub(crate) fn control_mapper(
     Ok(Errno::result(result).map(drop)?)
 }
 
+/// Sets whether a loop device bypasses the page cache of its file (`LOOP_SET_DIRECT_IO`, loop(4)). The kernel finishes the
+/// device's requests first.
+pub(crate) fn set_loop_direct_io(disk: BorrowedFd<'_>, is_direct: bool) -> io::Result<()> {
+    const LOOP_SET_DIRECT_IO: libc::Ioctl = 0x4C08;
+    // SAFETY: the argument is a number, and the request touches no memory.
+    let result = unsafe {
+        libc::ioctl(
+            disk.as_raw_fd(),
+            LOOP_SET_DIRECT_IO,
+            libc::c_ulong::from(is_direct),
+        )
+    };
+    Ok(Errno::result(result).map(drop)?)
+}
+
+/// Grows a mounted ext4 file system to a number of blocks (`EXT4_IOC_RESIZE_FS`). That needs `CAP_SYS_RESOURCE`.
+pub(crate) fn resize_ext4(root: BorrowedFd<'_>, blocks: u64) -> io::Result<()> {
+    const EXT4_IOC_RESIZE_FS: libc::Ioctl = 0x4008_6610;
+    // SAFETY: the kernel reads one 64-bit number.
+    let result = unsafe { libc::ioctl(root.as_raw_fd(), EXT4_IOC_RESIZE_FS, &raw const blocks) };
+    Ok(Errno::result(result).map(drop)?)
+}
+
+/// Marks a range of a file as modified in the page cache, without changing a byte (`MADV_POPULATE_WRITE`, madvise(2)). `offset`
+/// is a multiple of the page size.
+pub(crate) fn mark_pages_dirty(file: BorrowedFd<'_>, offset: u64, length: usize) -> io::Result<()> {
+    use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, munmap};
+    let access = ProtFlags::READ | ProtFlags::WRITE;
+    // SAFETY: the kernel chooses an unused address.
+    let start = unsafe { mmap(ptr::null_mut(), length, access, MapFlags::SHARED, file, offset) }?;
+    // SAFETY: the range is that mapping, and this advice changes no content.
+    let marked = unsafe { madvise(start, length, Advice::LinuxPopulateWrite) };
+    // SAFETY: nothing refers to the mapping.
+    unsafe { munmap(start, length) }?;
+    Ok(marked?)
+}
+
 /// `struct fscrypt_add_key_arg` of the kernel's `linux/fscrypt.h`, with a key after it.
 #[repr(C)]
 struct FscryptAddKeyArg {

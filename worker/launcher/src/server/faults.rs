@@ -164,7 +164,7 @@ impl LauncherServer {
                 if jobs.is_empty() {
                     return Err(unsupported(
                         "the task has no writable volume with a size, and any other would fill the node's disk; \
-                         set `driver_opts: {size: 256m}` on a new volume",
+                         set `x-size: 256m` on a new volume",
                     ));
                 }
                 let mut volumes = Vec::new();

@@ -122,7 +122,7 @@ impl LauncherServer {
     fn awaits_volumes(&mut self, start: &mut PendingTaskStart) -> Result<bool, LauncherError> {
         for mount in &start.spec.volumes {
             if let Some(volume) = &mount.volume
-                && self.awaits_format(volume, mount.bytes)?
+                && (self.awaits_growth(volume.as_str())? || self.awaits_format(volume, mount.bytes)?)
             {
                 return Ok(true);
             }
@@ -167,9 +167,13 @@ impl LauncherServer {
             .spawn_supervisor(&mut task, start, layers)
             .step("prepare the task");
         let owner = task.record.owner().to_owned();
+        let volumes = task.record.volumes.clone();
         self.tasks.insert(id.clone(), task);
         match spawned {
-            Ok(()) => self.share_cpu(&owner),
+            Ok(()) => {
+                self.share_cpu(&owner);
+                volumes.iter().for_each(|name| self.queue_zeroing(name));
+            }
             Err(error) => self.abort_start(&id, error),
         }
     }

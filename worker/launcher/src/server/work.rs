@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A request to copy files that waits until its volume has been created.
+/// A request to copy files that waits until its volume has been created or has grown.
 #[derive(Debug)]
 pub(crate) struct PendingVolumeCopy {
     pub(super) volume: String,
@@ -109,8 +109,10 @@ impl LauncherServer {
             task.is_alive() && task.record.volumes.iter().any(|name| name == volume.as_str())
         };
         let job = StorageJobTarget::Volume(volume.to_string());
-        let is_busy =
-            self.tasks.values().any(uses) || self.jobs.is_removing(&job) || self.jobs.is_formatting(&job);
+        let is_busy = self.tasks.values().any(uses)
+            || self.jobs.is_removing(&job)
+            || self.jobs.is_formatting(&job)
+            || self.jobs.is_growing_copy(&job);
         // A task that is starting has yet to find the directory under its old name.
         let running = self
             .tasks
@@ -167,6 +169,7 @@ impl LauncherServer {
         requester: Option<RequestReplyAddress>,
     ) -> HandlerResult {
         self.faults.release(name);
+        self.deferred_growths.remove(name);
         if !self.volumes.path(name).exists() {
             return Ok(Some(LauncherReply::Done));
         }
@@ -184,6 +187,11 @@ impl LauncherServer {
             Err(io::Error::other(
                 "a volume that this request needs is being removed",
             ))
+        } else if self
+            .jobs
+            .is_growing_copy(&StorageJobTarget::Volume(name.to_owned()))
+        {
+            Err(io::Error::other("a volume that this request needs is growing"))
         } else {
             self.volumes.create_or_open(name, bytes)
         }
@@ -203,21 +211,27 @@ impl LauncherServer {
         Ok(true)
     }
 
-    /// Continues the copies that have waited for the creation of a volume. If it has failed, so do they and the starts.
-    fn finish_format(&mut self, name: &str, outcome: JobResult) {
+    /// Handles the requests to copy files that have waited for a volume.
+    pub(super) fn resume_copies(&mut self, name: &str) {
         let copies = self.pending_copies.extract_if(.., |copy| copy.volume == name);
         let copies: Vec<PendingVolumeCopy> = copies.collect();
-        let Err(error) = outcome else {
-            for copy in copies {
-                if let Some(result) = self
-                    .handle(copy.requester, copy.request, copy.descriptors)
-                    .transpose()
-                {
-                    self.send_reply(copy.requester, result, Vec::new());
-                }
+        for copy in copies {
+            if let Some(result) = self
+                .handle(copy.requester, copy.request, copy.descriptors)
+                .transpose()
+            {
+                self.send_reply(copy.requester, result, Vec::new());
             }
-            return;
+        }
+    }
+
+    /// Continues the copies that have waited for the creation of a volume. If it has failed, so do they and the starts.
+    fn finish_format(&mut self, name: &str, outcome: JobResult) {
+        let Err(error) = outcome else {
+            return self.resume_copies(name);
         };
+        let copies = self.pending_copies.extract_if(.., |copy| copy.volume == name);
+        let copies: Vec<PendingVolumeCopy> = copies.collect();
         tracing::warn!(volume = name, reason = ?error.to_string(), "could not create a volume");
         if let Err(error) = self.volumes.discard_draft(name) {
             tracing::warn!(volume = name, %error, "could not remove an unfinished volume");
@@ -308,6 +322,12 @@ impl LauncherServer {
                 job_request.requesters = self.faults.finish_fill(name, outcome.is_ok(), clock::monotonic());
                 outcome.map(|_| LauncherReply::Done)
             }
+            StorageJobTarget::Volume(name) if job_request.job == ImageLayerJob::Zero => {
+                if outcome.as_ref().is_ok_and(|remainder| remainder.bytes > 0) {
+                    self.queue_zeroing(name);
+                }
+                outcome.map(|_| LauncherReply::Done)
+            }
             // The worker logs a failed measurement.
             StorageJobTarget::Volume(_) if job_request.job == ImageLayerJob::Measure => {
                 let space = outcome.map(|totals| VolumeSpace {
@@ -317,10 +337,17 @@ impl LauncherServer {
                 return self
                     .send_reply_to_all(job_request.requesters, &space.map(LauncherReply::VolumeSpace));
             }
-            StorageJobTarget::Volume(name) => outcome.and_then(|_| {
-                let removed = self.volumes.remove_emptied(name).map(|()| LauncherReply::Done);
-                removed.step_as(LauncherErrorCode::Busy, "remove the volume")
-            }),
+            StorageJobTarget::Volume(name) => match job_request.job {
+                ImageLayerJob::Grow { .. } => {
+                    self.queue_zeroing(name);
+                    outcome.map(|grown| LauncherReply::VolumeSize(grown.bytes))
+                }
+                ImageLayerJob::GrowCopy { bytes } => self.finish_grown_copy(name, bytes, outcome),
+                _ => outcome.and_then(|_| {
+                    let removed = self.volumes.remove_emptied(name).map(|()| LauncherReply::Done);
+                    removed.step_as(LauncherErrorCode::Busy, "remove the volume")
+                }),
+            },
         };
         // The next attempt to unpack the layer waits for this removal.
         if let (StorageJobTarget::Layer(diff_id), ImageLayerJob::Unpack(_)) =

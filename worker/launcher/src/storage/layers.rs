@@ -163,7 +163,10 @@ impl LayerStore {
             ImageLayerJob::Measure
             | ImageLayerJob::Snapshot
             | ImageLayerJob::Format { .. }
-            | ImageLayerJob::Fill { .. } => Err(LauncherError::invalid("this job works only on volumes")),
+            | ImageLayerJob::Fill { .. }
+            | ImageLayerJob::Grow { .. }
+            | ImageLayerJob::GrowCopy { .. }
+            | ImageLayerJob::Zero => Err(LauncherError::invalid("this job works only on volumes")),
         }
     }
 

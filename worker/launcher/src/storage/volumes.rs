@@ -10,6 +10,7 @@ use crate::id_range::{IDS_PER_TASK, IMAGE_RANGE};
 use crate::safe_fs;
 use crate::sandbox::mounts::UNINITIALIZED_MODE;
 use crate::sandbox::{device_mapper, disk};
+use crate::storage::growth;
 use crate::storage::layers::create_image_owned_dirs;
 use crate::storage::reserve::check_reserve;
 use bulkhead_launcher_protocol::message::{LauncherError, TaskId, TaskSpec, VolumeId, VolumeSpace};
@@ -216,8 +217,7 @@ impl VolumeStore {
         }
         let file = self.disk_file(name);
         if file.exists() != (bytes > 0) {
-            let message =
-                "a volume keeps the size that it was created with; a size cannot be added or changed later";
+            let message = "a size cannot be added to an existing volume, or removed from it";
             return Err(io::Error::other(message));
         }
         (bytes > 0).then(|| disk::mount(&file)).transpose()
@@ -260,6 +260,7 @@ impl VolumeStore {
         let path = self.path(name);
         self.release_device(name)?;
         safe_fs::ignore_not_found(fs::remove_file(path.join(DISK_FILE)))?;
+        growth::discard_copy(&path.join(DISK_FILE))?;
         safe_fs::remove_all(&path.join(LEDGER_STAGING_DIR))?;
         self.remove_empty_ledger(name)?;
         // An interrupted removal or creation leaves no `root`.
