@@ -4,7 +4,9 @@
 pub(crate) mod anonymous;
 pub(crate) mod companions;
 pub(crate) mod expiry;
+pub(crate) mod growth;
 pub(crate) mod loss;
+pub(crate) mod per_replica;
 pub(crate) mod replacement;
 pub(crate) mod unknown;
 

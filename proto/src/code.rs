@@ -306,6 +306,8 @@ codes! {
     NoOsImage = "BH-E0413", Failed, "node does not run the OS image";
     /// The leader could not move a volume, which is unchanged.
     VolumeNotMoved = "BH-E0450", Failed, "volume not moved";
+    /// A node could not grow a volume, which keeps its data.
+    VolumeNotGrown = "BH-E0451", Failed, "volume not grown";
     /// The receiver of a new webhook or heartbeat URL has not accepted the test request.
     WebhookFailed = "BH-E0510", Failed, "webhook failed";
     /// A bug in this binary or in the cluster.

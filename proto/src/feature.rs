@@ -72,6 +72,8 @@ pub enum GatedFeature {
     UnknownVolumes,
     /// The field `Volume.is_lost`.
     LostVolumes,
+    /// The field `Volume.growth`, and the leader's creation of the volumes of further replicas.
+    VolumeSizes,
     /// Changing the priority of a spec version. The scheduler of release 0.1 relies on it being constant.
     PriorityInPlace,
     /// Keeping a `Volume.move` that the leader has given up. Release 0.1 would take it for a pending move.
@@ -141,7 +143,7 @@ pub enum GatedFeature {
     AuthenticatedBackups,
     /// The field `Cluster.last_backup_root`.
     BackupRoots,
-    /// The fields named `backup` in services and tasks, `Volume.restore`, `NodeDescription.has_restic` and `Cluster.disaster_recovery`.
+    /// The fields named `backup` in services and tasks, `Volume.restore` and `Cluster.disaster_recovery`.
     BackupJobs,
     /// The field `Cluster.denies_unlisted_keys`.
     ForgottenManagers,
@@ -195,6 +197,7 @@ impl GatedFeature {
             Self::GroupRejoins => (2, "rejoining the workers of a node group"),
             Self::UnknownVolumes => (2, "storing the volumes that a restored cluster does not know"),
             Self::LostVolumes => (2, "storing which volumes have lost their data"),
+            Self::VolumeSizes => (2, "resizing a volume, or sizing a volume for each replica"),
             Self::PriorityInPlace => (2, "changing a priority within a spec version"),
             Self::AbandonedMoves => (2, "storing why a volume's move was given up"),
             Self::JointMoves => (2, "moving several volumes together"),

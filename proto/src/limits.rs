@@ -50,6 +50,10 @@ pub const ROOTLESS_HTTPS_PORT: u16 = 8443;
 pub const MAX_UNREACHABLE_PEERS: usize = 8;
 /// Maximum number of volumes that a worker lists when it opens a session.
 pub const MAX_HELD_VOLUMES: usize = 4_096;
+/// Maximum number of volumes that a worker is told to grow at a time.
+pub const MAX_GROWING_VOLUMES: usize = 64;
+/// Maximum length of the reason why a volume has not grown.
+pub const MAX_GROWTH_ERROR_CHARS: usize = 400;
 /// Maximum number of volumes that move together.
 pub const MAX_MOVED_VOLUMES: usize = 256;
 /// Maximum number of one worker's unknown volumes that the managers store.

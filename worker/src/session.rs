@@ -13,9 +13,11 @@ mod log_streams;
 mod retry;
 mod stored_volumes;
 mod volume_copies;
+mod volume_growth;
 
 pub use fetch::ManagerBlobFetcher;
 pub(crate) use stored_volumes::list_stored_volumes;
+pub(crate) use volume_growth::grow_volumes;
 
 use crate::agent::trust::WorkerTrustStore;
 use crate::agent::{
@@ -186,6 +188,10 @@ pub struct ManagerSession {
     pub used_volumes: UsedVolumes,
     /// The latest listing of the volumes on this node's disk. Each is sent in one heartbeat.
     pub stored_volumes: watch::Receiver<wire::StoredVolumes>,
+    /// Publishes the volumes that this node must grow.
+    pub growth_orders: watch::Sender<Vec<wire::VolumeGrowthOrder>>,
+    /// The results of those orders, for the heartbeats.
+    pub growth_reports: watch::Receiver<Vec<wire::VolumeGrowthReport>>,
     /// The client of `bulkhead-init`, if the worker runs under it.
     pub init: Option<InitClient>,
     /// Sends requests for this node's traffic statistics.
@@ -465,6 +471,7 @@ impl ManagerSession {
                     let stored_volumes = is_listed.then(|| self.stored_volumes.borrow_and_update().clone());
                     let beat = wire::Heartbeat {
                         stored_volumes,
+                        volume_growths: self.growth_reports.borrow().clone(),
                         now: self.clock.now_ms(),
                         disk_generation: *self.disk_generation.borrow(),
                         is_disk_low: self.agent_summary.borrow().is_disk_low,
@@ -504,6 +511,8 @@ impl ManagerSession {
                             *node_timeout = timeouts::clamp(beat.node_timeout_ms, &NODE_TIMEOUTS);
                             manager_now_ms.store(beat.now, Ordering::Relaxed);
                             clock_is_off = clock_is_off || self.check_clock_skew(manager, beat.now);
+                            let orders = beat.volume_growths.into_iter().take(limits::MAX_GROWING_VOLUMES);
+                            send_if_changed(&self.growth_orders, Vec::from_iter(orders));
                         }
                         Some(Down::Assignments(update)) => {
                             // A manager sends assignments only after it has committed the session.

@@ -102,6 +102,8 @@ impl WorkerUnderTest {
             trust: WorkerTrustStore::open(tempfile::tempdir().unwrap().path(), None),
             used_volumes: UsedVolumes::new(tempfile::tempdir().unwrap().path()),
             stored_volumes: watch::channel(wire::StoredVolumes::default()).1,
+            growth_orders: watch::Sender::default(),
+            growth_reports: watch::channel(Vec::new()).1,
             init: None,
             stats_requests: mpsc::channel(1).0,
             unreachable_addresses: watch::channel(Vec::new()).1,

@@ -2,6 +2,7 @@
 
 mod relocate;
 mod replace;
+mod resize;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -104,7 +105,12 @@ pub(crate) enum VolumeCommand {
         /// Sign the archive, which must be a file. At the trust level 'services', no service then needs --allow-exec
         #[arg(long, requires = "replace")]
         sign: bool,
+        /// Give the volume this size, like 10g, which may be smaller [default: its current size]
+        #[arg(long, requires = "replace", value_parser = size_value)]
+        size: Option<u64>,
     },
+    /// Grow a volume that has a size, while its tasks keep running
+    Resize(resize::ResizeVolumeArgs),
     /// Move a volume that no task uses to another worker. The volume stays on its node until the copy is complete
     Move(relocate::MoveVolumeArgs),
     /// Old spelling of 'backup restore --volume'
@@ -174,7 +180,9 @@ pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> 
             node,
             replace,
             sign,
-        } => Box::pin(import(app, volume, node, replace, sign)).await,
+            size,
+        } => Box::pin(import(app, volume, node, replace, sign, size)).await,
+        VolumeCommand::Resize(args) => Box::pin(resize::run(app, args)).await,
         VolumeCommand::Ls(filters) => resource::ls::<Volume>(app, &filters).await,
         VolumeCommand::Inspect(args) => resource::inspect::<Volume>(app, &args.selectors).await,
         VolumeCommand::Rm { volumes, force, node } => match node {
@@ -232,6 +240,7 @@ async fn import(
     node: Option<String>,
     replaces_files: bool,
     signs: bool,
+    size: Option<u64>,
 ) -> Result<(), CliError> {
     if app.environment.stdin_terminal {
         let help = "'bulkhead volume import NAME < FILE' reads what 'volume export' or tar wrote";
@@ -243,7 +252,11 @@ async fn import(
         ));
     }
     let mut connection = app.connect()?;
-    match create(&mut connection, create_request(volume.clone(), node.clone())).await {
+    let request = CreateVolumeRequest {
+        size_bytes: size.unwrap_or_default(),
+        ..create_request(volume.clone(), node.clone())
+    };
+    match create(&mut connection, request).await {
         Err(error) if error.code() != Code::NameTaken => return Err(error),
         _ => {}
     }
@@ -257,7 +270,8 @@ async fn import(
         copy::send(connection, request.signed_as(&stack, digest), read).await
     };
     let warnings = if replaces_files {
-        let original = find(&mut connection, &volume).await?;
+        let mut original = find(&mut connection, &volume).await?;
+        original.size_bytes = size.unwrap_or(original.size_bytes);
         let node = match node {
             Some(node) => node,
             None => replace::current_node(&mut connection, &original).await?,
@@ -300,12 +314,20 @@ pub(crate) struct VolumeJson {
     stack: String,
     shared_with: Vec<String>,
     size_bytes: u64,
+    growth: Option<VolumeGrowthJson>,
     node: String,
     node_id: String,
     state: &'static str,
     r#move: Option<VolumeMoveJson>,
     expires_at: Option<String>,
     services: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct VolumeGrowthJson {
+    /// The last size that the node has confirmed.
+    from_bytes: u64,
+    error: String,
 }
 
 #[derive(Serialize)]
@@ -328,6 +350,7 @@ impl PrintableObject for Volume {
             self.name.clone(),
             match self.size_bytes {
                 0 => "-".into(),
+                bytes if self.growth.is_some() => format!("{}, pending", text::bytes(bytes)),
                 bytes => text::bytes(bytes),
             },
             match (self.node_id.is_empty(), &*list_item.node_name) {
@@ -357,6 +380,10 @@ impl PrintableObject for Volume {
             stack: self.stack.clone(),
             shared_with: self.shared_with.clone(),
             size_bytes: self.size_bytes,
+            growth: self.growth.as_ref().map(|growth| VolumeGrowthJson {
+                from_bytes: growth.from_bytes,
+                error: growth.error.clone(),
+            }),
             node: list_item.node_name.clone(),
             node_id: text::id(&self.node_id),
             state: match (

@@ -1,6 +1,7 @@
 //! Creates volumes, and replaces their content.
 
 pub mod anonymous;
+pub mod growth;
 mod idle;
 mod seed;
 pub mod signing;

@@ -476,6 +476,15 @@ impl Service for ControlService {
         self.change(request, Kind::Volume, volumes::replace).await
     }
 
+    async fn resize_volume(
+        &self,
+        request: Request<wire::ResizeVolumeRequest>,
+    ) -> ControlResult<ChangeResponse> {
+        let caller = Principal::of(&request)?;
+        let resize = |state: &_, request: &_| volumes::resize(state, &caller.access, request, self.now());
+        self.change(request, Kind::Volume, resize).await
+    }
+
     async fn move_volume(&self, request: Request<wire::MoveVolumeRequest>) -> ControlResult<ChangeResponse> {
         let caller = Principal::of(&request)?;
         let start = |state: &_, request: &_| volumes::request_move(state, &caller.access, request);

@@ -5,6 +5,8 @@
 //! The original is unchanged until the last step, and the destination has synced the copy to its disk by then. Only that
 //! step lets the source delete its data. An attempt does not outlive the leader's term. The loop removes every replacement
 //! that no attempt fills, whether its attempt failed, was canceled, or ran on an earlier leader.
+//!
+//! The loop also creates the volumes with a size that [new replicas](per_replica) wait for.
 
 mod copy;
 mod plan;
@@ -30,9 +32,9 @@ use crate::plan::AtomicChangeSet;
 use crate::queries::id_text;
 use crate::replication::peers::PeerManagers;
 use crate::replication::proposer::propose_error_status;
-use crate::status_error::contention_error;
+use crate::status_error::{contention_error, internal};
 use crate::ticker::Ticker;
-use crate::volumes::NewVolumeEncryptionKey;
+use crate::volumes::{self, NewVolumeEncryptionKey, per_replica};
 
 /// Interval at which the leader looks for due moves, and at which an attempt checks whether it is still wanted.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -72,6 +74,14 @@ impl VolumeMover {
                     error = error.message(),
                     "could not remove the unfinished copy of a volume; will retry"
                 );
+            }
+            for volume in per_replica::awaited(&self.context.replica.state()) {
+                if let Err(error) = self.create_for_replica(volume).await {
+                    tracing::warn!(
+                        error = error.message(),
+                        "could not create the volume of a replica; will retry"
+                    );
+                }
             }
             let state = self.context.replica.state();
             counts.retain(|id, _| {
@@ -153,6 +163,22 @@ impl VolumeMover {
             reason = self.wait_until_obsolete(attempt) => return Err(reason),
         }
         Ok(())
+    }
+
+    /// Creates a volume that a new replica waits for, with its id and its key.
+    async fn create_for_replica(&self, mut volume: Volume) -> Result<(), Status> {
+        let context = &self.context;
+        let id: [u8; 16] =
+            random(&*context.entropy).map_err(|error| internal("cannot get random bytes", &error))?;
+        volume.id = id.to_vec();
+        let key = NewVolumeEncryptionKey::generate(&*context.entropy)?;
+        self.commit(|state| {
+            let cluster = state.cluster().ok_or_else(stale_replica_error)?;
+            volumes::create(state, volume.clone(), || {
+                key.seal(&volume.name, cluster, &context.key_ring)
+            })
+        })
+        .await
     }
 
     /// Waits until a copy can no longer replace its original, and returns the reason.

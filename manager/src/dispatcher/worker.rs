@@ -20,6 +20,7 @@ use crate::ca::clone_detection::ClonedNodeReport;
 use crate::ca::{clone_detection, trust};
 use crate::context::ManagerContext;
 use crate::plan::AtomicChangeSet;
+use crate::volumes::growth;
 use crate::volumes::loss::VolumeLossDetector;
 use crate::volumes::unknown::VolumeReport;
 use crate::workers::{advertise, disk_generations, manager_rollback, paths, session_fencing};
@@ -241,7 +242,7 @@ impl ConnectedWorker {
 
     /// Plans the update of the worker's node object, if its TUF root has become outdated or current, its disk has become
     /// nearly full or has room again, other stacks exceed their share of it, or it cannot reach other nodes or serve its
-    /// health check or the sites. The update of its lost volumes comes first.
+    /// health check or the sites. The update of its lost or growing volumes comes first.
     pub(super) fn plan_heartbeat(
         &self,
         heartbeat: &Heartbeat,
@@ -250,9 +251,9 @@ impl ConnectedWorker {
     ) -> Option<AtomicChangeSet> {
         let (state, now_ms) = (self.context.replica.state(), self.context.now_ms());
         let record = state.node(self.node)?;
-        if let Some(listing) = &heartbeat.stored_volumes
-            && let Some(step) = volume_losses.plan(&state, self.node, listing)
-        {
+        let listing = heartbeat.stored_volumes.as_ref();
+        let losses = listing.and_then(|listing| volume_losses.plan(&state, self.node, listing));
+        if let Some(step) = losses.or_else(|| growth::record(&state, self.node, &heartbeat.volume_growths)) {
             self.spend(step.changes.iter().map(prost::Message::encoded_len).sum());
             return Some(step);
         }

@@ -94,6 +94,7 @@ conditions! {
 
     VolumeLost: Volume, Anyone;
     VolumeMoveFailed: Volume, Anyone;
+    VolumeNotGrown: Volume, Anyone;
     VolumeUnknown: Volume, Operators;
 
     RootCertificateExpiring: Cluster, Operators;

@@ -684,6 +684,7 @@ fn every_code_is_raised_and_reaches_prometheus_without_the_names_of_users() {
         path_tests::blocked_cluster(2),
         service_tests::with_failing_route(2 * MINUTE_MS),
         volume_tests::with_unknown_volume(false),
+        volume_tests::with_failed_growth(),
         volume_tests::with_lost_volume(),
     ];
     for cluster in troubled_clusters().into_iter().chain(others) {

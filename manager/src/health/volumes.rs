@@ -1,5 +1,6 @@
 //! The conditions of volumes.
 
+use bulkhead_proto::mount::size_argument;
 use bulkhead_proto::stack_name;
 use bulkhead_proto::wire::Severity::{Critical, Warning};
 use bulkhead_proto::wire::{HeldVolume, Node, Volume};
@@ -14,6 +15,7 @@ pub(super) fn conditions(view: &State) -> Vec<Condition> {
     let mut conditions = Vec::new();
     for volume in view.volumes().filter(|volume| !volume.removing) {
         conditions.extend(lost_data(view, volume));
+        conditions.extend(failed_growth(volume));
         conditions.extend(failed_move(view, volume));
     }
     for node in view.all::<Node>() {
@@ -33,6 +35,18 @@ fn lost_data(view: &State, volume: &Volume) -> Option<Condition> {
         .about(&volume.name)
         .because(&format!("its directory is missing on node {}", node.name));
     Some(condition.suggest("help backup restore"))
+}
+
+/// Returns a condition while the node of a volume cannot give it the requested size.
+fn failed_growth(volume: &Volume) -> Option<Condition> {
+    let growth = volume.growth.as_ref().filter(|growth| !growth.error.is_empty())?;
+    let (name, size) = (&volume.name, size_argument(volume.size_bytes));
+    let summary = format!("volume {name} has not grown to {size}");
+    let condition = Condition::new(Code::VolumeNotGrown, Warning, summary)
+        .about(name)
+        .since(growth.requested_at)
+        .because(&growth.error);
+    Some(condition.suggest(&format!("volume inspect {name}")))
 }
 
 /// Returns the condition of a volume that only `node` knows. The dispatcher has validated its name.

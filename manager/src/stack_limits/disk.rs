@@ -14,16 +14,22 @@ use bulkhead_raft::state::{ObjectKey, State};
 use super::usage::format_bytes;
 use super::{DeployPermissionScope, StackLimitRule, StackLimitViolation, desired_spec, limits_of};
 use crate::plan::written;
+use crate::volumes::growth::reserved_bytes;
 
 /// Returns the disk limit of `stack`. `state` must be unfiltered, here and in the rest of this module.
 pub(crate) fn limit_of(state: &State, stack: &str) -> Option<u64> {
     limits_of(state, stack)?.disk_bytes
 }
 
-/// Returns the stacks that have a disk limit, and to which `changes` add a volume or an image.
+/// Returns the stacks that have a disk limit, and in which `changes` add or grow a volume, or add an image.
 pub(crate) fn growing_stacks<'a>(state: &State, changes: &'a [Change]) -> BTreeSet<&'a str> {
-    let of_volumes = new_volumes(state, changes)
-        .into_iter()
+    let grows = |new: &&Volume| {
+        state
+            .by_id::<Volume>(&new.id)
+            .is_none_or(|old| reserved_bytes(new) > reserved_bytes(old))
+    };
+    let of_volumes = written::<Volume>(changes)
+        .filter(grows)
         .map(|volume| volume.stack.as_str());
     let new_images = written::<Image>(changes).filter(|image| state.by_id::<Image>(&image.id).is_none());
     let stacks = of_volumes.chain(new_images.map(|image| image.stack.as_str()));
@@ -38,16 +44,20 @@ fn new_volumes<'a>(state: &State, changes: &'a [Change]) -> Vec<&'a Volume> {
 /// Returns the disk space of `stack` with the objects that `changes` add. A volume counts until its node has deleted it,
 /// and a blob counts once.
 pub(super) fn used_bytes(state: &State, stack: &str, changes: &[Change]) -> u64 {
-    let volumes = state.volumes().chain(new_volumes(state, changes));
-    let sizes = volumes
-        .filter(|volume| volume.stack == stack)
-        .map(|volume| volume.size_bytes);
+    let volumes = state.volumes().chain(written::<Volume>(changes));
+    let mut sizes = BTreeMap::new();
+    for volume in volumes.filter(|volume| volume.stack == stack) {
+        sizes.insert(&volume.id, reserved_bytes(volume));
+    }
     let images = state.images().chain(written::<Image>(changes));
     let stored: BTreeMap<_, u64> = images
         .filter(|image| image.stack == stack)
         .flat_map(blobs)
         .collect();
-    sizes.chain(stored.into_values()).fold(0, u64::saturating_add)
+    sizes
+        .into_values()
+        .chain(stored.into_values())
+        .fold(0, u64::saturating_add)
 }
 
 /// Returns each disk limit that `changes` violate, with the name of its stack.
@@ -155,7 +165,7 @@ pub(super) fn unlimited_mount(
 
 fn needs_size(volume: &str) -> String {
     format!(
-        "volume {volume} has no size; set driver_opts.size in the stack file, or use `bulkhead volume create --size`"
+        "volume {volume} has no size; set x-size in the stack file, or use `bulkhead volume create --size`"
     )
 }
 

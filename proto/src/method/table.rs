@@ -168,7 +168,7 @@ impl Method {
             M::ControlCreateObject | M::ControlRemoveObject
             | M::ControlCreateService | M::ControlUpdateService
             | M::ControlCreateSecret | M::ControlCreateConfig
-            | M::ControlCreateVolume | M::ControlReplaceVolume | M::ControlMoveVolume
+            | M::ControlCreateVolume | M::ControlReplaceVolume | M::ControlMoveVolume | M::ControlResizeVolume
             | M::ControlCreateImage | M::ControlShareObject => users(DEPLOY, B::WRITE),
             M::ControlDeployStack | M::ControlRebalanceServices => users(DEPLOY, B::SCAN),
             // The handler requires an administrator for the cluster's own job.

@@ -107,6 +107,66 @@ fn volume_persists_until_removed() {
 }
 
 #[test]
+fn volumes_of_replicas_get_the_size_in_their_stack_file_and_grow_with_it() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    if cluster
+        .ok("node inspect worker-1")
+        .contains("volumes cannot have a size limit")
+    {
+        return;
+    }
+    cluster.pack("web:1");
+    let deploy = |size: &str| {
+        let stack = "
+name: shop
+volumes: {data: {name: 'shop_data{{.Task.Slot}}', x-size: SIZE}}
+services:
+  db: {image: 'web:1', volumes: ['data:/data'], environment: {VERSION: SIZE}}
+";
+        let file = cluster.directory().join("stack.yml");
+        std::fs::write(file, stack.replace("SIZE", size)).expect("write the stack file");
+        cluster.run("stack deploy -c stack.yml")
+    };
+    let stored_mebibytes = || {
+        let volumes = std::fs::read_dir(cluster.data("worker-1").join("launcher/volumes"));
+        let files = volumes
+            .expect("list the volumes")
+            .flatten()
+            .map(|volume| volume.path().join("disk"));
+        Vec::from_iter(files.map(|file| file.metadata().expect("it has a size").len() >> 20))
+    };
+    deploy("16m").success();
+    cluster.ok("service scale shop_db=2");
+    assert_eq!(stored_mebibytes(), [16, 16]);
+
+    deploy("32m").success();
+    cluster.ok("stack rollback -y shop");
+    // Not every host can grow a volume that is in use.
+    cluster.ok("service scale shop_db=0");
+    eventually("the worker has confirmed the sizes", || {
+        let listed = cluster.ok("volume ls");
+        (!listed.contains("pending")).then_some(()).ok_or(listed)
+    });
+    assert_eq!(stored_mebibytes(), [32, 32]);
+    cluster.run("stack export shop").assert_contains("x-size");
+    deploy("16m").assert_contains("cannot shrink");
+
+    cluster
+        .run("volume resize shop_data1 16t")
+        .assert_error(1, "BH-E0451");
+    cluster.run("status").assert_contains("has not grown");
+    cluster.ok("volume resize shop_data1 32m");
+    cluster.ok("stack limit shop --disk 80m");
+    cluster
+        .run("volume resize shop_data1 64m")
+        .assert_contains("the limit is 80 MiB");
+    assert_eq!(stored_mebibytes(), [32, 32]);
+}
+
+#[test]
 fn volume_with_lost_data_cannot_be_mounted_or_exported_until_it_is_restored() {
     if !has_root() {
         return;

@@ -19,7 +19,7 @@ use crate::daemon::{NodeContext, WorkerError, reject_commands, rejoin, remove_al
 use crate::images::BlobStore;
 use crate::logs::forward;
 use crate::session::{
-    ManagerBlobFetcher, ManagerConnection, ManagerSession, SessionVerdict, list_stored_volumes,
+    ManagerBlobFetcher, ManagerConnection, ManagerSession, SessionVerdict, grow_volumes, list_stored_volumes,
 };
 use crate::usage::UsageMonitor;
 use bulkhead_identity::enrollment::join::JoinAttemptStore;
@@ -282,6 +282,8 @@ async fn spawn_components(
     let generation = clones::load_generation(&node.config.data).map_err(WorkerError::CloneFile)?;
     let (generation, disk_generation) = watch::channel(generation);
     let (listings, stored_volumes) = watch::channel(bulkhead_proto::wire::StoredVolumes::default());
+    let (growth_orders, ordered_growths) = watch::channel(Vec::new());
+    let (finished_growths, growth_reports) = watch::channel(Vec::new());
     let session = ManagerSession {
         identity: member.key_store.identity.clone(),
         description: node.description.clone(),
@@ -297,6 +299,8 @@ async fn spawn_components(
         trust: trust.clone(),
         used_volumes: UsedVolumes::new(&node.config.records()),
         stored_volumes,
+        growth_orders,
+        growth_reports,
         init: node.init.clone(),
         stats_requests: count,
         unreachable_addresses: member.unreachable_addresses.subscribe(),
@@ -356,6 +360,7 @@ async fn spawn_components(
     }
     components.spawn(reporter.serve_queries(pending_queries).map(Ok));
     components.spawn(list_stored_volumes(node.runtime.clone(), listings).map(Ok));
+    components.spawn(grow_volumes(node.runtime.clone(), ordered_growths, finished_growths).map(Ok));
     components.spawn(session.run(seed).map(Ok));
     let raising = clones::raise_generation(node.config.data.clone(), generation, member.verdict.subscribe());
     components.spawn(raising.map(Ok));

@@ -6,6 +6,7 @@ use bulkhead_client::stack::{
     PlanOptions, PlannedImage, ServiceAction, ServiceChange,
 };
 use bulkhead_client::volume::anonymous;
+use bulkhead_proto::mount::size_argument;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::IngressRoute;
 
@@ -234,7 +235,10 @@ fn format_objects(changes: &[ObjectChange], described: &[LocalVolume]) -> Vec<St
             continue;
         }
         let subject = format!("{} {}", change.kind, printable(&change.name));
+        let size = change.size_bytes.map(size_argument).unwrap_or_default();
         all.push(match change.action {
+            ObjectAction::Create if !size.is_empty() => format!("+ {subject}: has a size of {size}"),
+            ObjectAction::Update if !size.is_empty() => format!("~ {subject}: gets a size of {size}"),
             ObjectAction::Create => format!("+ {subject}"),
             ObjectAction::Replace if change.kind == "image" => {
                 format!("~ {subject}: the name moves to a new image")

@@ -265,6 +265,9 @@ pub struct ObjectChange {
     pub restarted_services: Vec<String>,
     /// The number of further such services, which the user may not read.
     pub hidden_services: u32,
+    /// The size of a volume after the change, if it has one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub size_bytes: Option<u64>,
 }
 
 impl ObjectChange {
@@ -280,6 +283,7 @@ impl ObjectChange {
             },
             restarted_services: change.restarted_services.clone(),
             hidden_services: change.hidden_services,
+            size_bytes: Some(change.size_bytes).filter(|bytes| *bytes > 0),
         }
     }
 }

@@ -9,11 +9,12 @@ use serde::Serialize;
 
 use super::plan::{PlanSteps, PlannedPull, image_conflict};
 use super::{
-    LoadedStack, LocalVolume, ObjectChange, Plan, ServiceAction, ServiceChange, StagedImage, storage,
+    LoadedStack, LocalVolume, ObjectAction, ObjectChange, Plan, ServiceAction, ServiceChange, StagedImage,
+    storage,
 };
 use crate::connection::ApiConnection;
 use crate::service::{KnownChange, StackWait, WaitTarget};
-use crate::{Client, ClientError, Code, Frontend, image, service};
+use crate::{Client, ClientError, Code, Frontend, image, service, volume};
 
 /// A committed deployment. Its tasks may not be running yet.
 #[derive(Debug, Clone, Serialize)]
@@ -128,9 +129,31 @@ impl Client {
     }
 
     /// Waits until all services of a deployment run their current spec, its jobs have succeeded, and the pruned services
-    /// are gone. See [`service::wait`] for `patience` and the errors.
+    /// are gone, and then for the [growth](volume::growth::wait) of its volumes. See [`service::wait`] for `patience` and the errors.
     /// Fails with [`Code::Conflict`] if another deployment supersedes this one.
     pub async fn wait(
+        &mut self,
+        deployment: &Deployment,
+        patience: Option<Duration>,
+        frontend: &mut dyn Frontend,
+    ) -> Result<(), ClientError> {
+        Box::pin(self.wait_for_services(deployment, patience, frontend)).await?;
+        for change in &deployment.objects {
+            if let (ObjectAction::Update, Some(bytes)) = (change.action, change.size_bytes) {
+                Box::pin(volume::growth::wait(
+                    &mut self.connection,
+                    &change.name,
+                    bytes,
+                    patience,
+                    frontend,
+                ))
+                .await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn wait_for_services(
         &mut self,
         deployment: &Deployment,
         patience: Option<Duration>,

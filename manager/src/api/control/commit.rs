@@ -40,7 +40,7 @@ writes! {
     RemoveRequest, UpdateNodeRequest, CreateServiceRequest, UpdateServiceRequest,
     CreateSecretRequest, CreateConfigRequest, CreateVolumeRequest, CreateGrantRequest, RetryCertificateRequest,
     UpdateClusterRequest, RotateUnlockKeyRequest, ConfirmUnlockKeyRequest, RotateKeyRingRequest,
-    CaCsrRequest, CancelRotationRequest, SetRecoveryKeyRequest, ResetTrustRequest, ReplaceVolumeRequest, MoveVolumeRequest, ShareObjectRequest, SetStackLimitsRequest
+    CaCsrRequest, CancelRotationRequest, SetRecoveryKeyRequest, ResetTrustRequest, ReplaceVolumeRequest, ResizeVolumeRequest, MoveVolumeRequest, ShareObjectRequest, SetStackLimitsRequest
 }
 
 impl ControlService {

@@ -327,6 +327,9 @@ fn check_volume(constraint: &VolumeConstraint, node: &wire::Node) -> Option<Node
         return Some(NodeRejectionReason::VolumeUnknown { volume, holder });
     }
     match &constraint.node_name {
+        _ if constraint.removing && constraint.node.is_empty() => {
+            Some(NodeRejectionReason::VolumeMissing { volume })
+        }
         _ if constraint.removing => Some(NodeRejectionReason::VolumeRemoving { volume }),
         _ if constraint.node == node.id => None,
         _ if constraint.node.is_empty() => {

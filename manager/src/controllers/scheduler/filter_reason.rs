@@ -171,6 +171,11 @@ filter_reasons! {
         advice: "bulkhead status shows an administrator how to recover or remove it",
         fix: node_action(3, format!("an administrator recovers volume {volume}, as 'bulkhead status' shows")),
     }
+    VolumeMissing { volume: String } in "volume" {
+        reason: format!("volume {volume} needs a size, and does not exist yet"),
+        advice: "wait; in a stack with a disk limit, bulkhead volume create --size",
+        fix: node_action(0, format!("volume {volume} is created")),
+    }
     VolumeRemoving { volume: String } in "volume" {
         reason: format!("volume {volume} is being removed"),
         advice: "wait until the volume is removed",
@@ -225,6 +230,7 @@ impl NodeRejectionReason {
     pub(super) fn is_transient(&self) -> bool {
         match self {
             Self::NotReady | Self::Paused | Self::Draining | Self::VolumeRemoving { .. } => true,
+            Self::VolumeMissing { .. } => true,
             Self::Cpu { .. } | Self::Memory { .. } | Self::Resource { .. } | Self::TaskShare => false,
             Self::Constraint { .. } | Self::SelfReported { .. } | Self::ReplicaLimit { .. } => false,
             Self::HostPort { .. } | Self::LowPort { .. } | Self::NoLimit { .. } | Self::NoMesh => false,

@@ -12,7 +12,7 @@ use sha2::{Digest as _, Sha256};
 use crate::ownership::new_owner;
 use crate::plan::AtomicChangeSet;
 use crate::stack_limits::disk;
-use crate::volumes::{anonymous, unknown};
+use crate::volumes::{anonymous, per_replica, unknown};
 
 /// A volume that restricts where its tasks can run.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub(crate) struct VolumeConstraint {
     pub(crate) node: Vec<u8>,
     /// The name of the node that holds the volume, or `None` if that node is no longer in the cluster.
     pub(crate) node_name: Option<String>,
-    /// Whether the volume is being removed. No new task may use it.
+    /// Whether the volume is being removed or, without a node, must first be created. No new task may use it.
     pub(crate) removing: bool,
     /// The name of a worker that has [`unknown`] data of this name, while the volume has none. No new task may use it.
     pub(crate) unknown_on: Option<String>,
@@ -87,10 +87,13 @@ impl<'a> VolumePlacements<'a> {
                 unknown_on: None,
             }
         });
-        // A new volume would have no size, which the stack's disk limit forbids. Its tasks wait like those of any
-        // removed volume.
-        let is_missing =
-            |name: &String| self.find(name).is_none() && disk::limit_of(self.state, &spec.stack).is_some();
+        // A volume that the scheduler creates has no size. Where it needs one, its tasks wait until it exists.
+        let sized = slot.map_or_else(Vec::new, |slot| per_replica::missing(self.state, spec, slot));
+        let is_missing = |name: &String| {
+            self.find(name).is_none()
+                && (disk::limit_of(self.state, &spec.stack).is_some()
+                    || sized.iter().any(|volume| volume.name == *name))
+        };
         let missing = volume_names(spec, slot)
             .filter(is_missing)
             .map(|volume| VolumeConstraint {

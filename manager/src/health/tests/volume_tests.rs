@@ -46,6 +46,20 @@ fn unknown_volume_is_reported_with_its_command_until_it_is_listed() {
     assert!(commands(&cluster).is_empty());
 }
 
+/// Returns a cluster in which `w1` could not grow the volume `shop_data`.
+pub(super) fn with_failed_growth() -> Observation {
+    let mut cluster = with_lost_volume();
+    cluster.edit(&id("data"), |volume: &mut Volume| {
+        volume.is_lost = false;
+        volume.size_bytes = 1 << 30;
+        volume.growth = Some(wire::VolumeGrowth {
+            error: "the disk is full".into(),
+            ..Default::default()
+        });
+    });
+    cluster
+}
+
 /// Returns a cluster in which `w1` has lost the directory of the volume `shop_data`.
 pub(super) fn with_lost_volume() -> Observation {
     let mut cluster = Observation::healthy();

@@ -123,6 +123,11 @@ pub(super) async fn about_stack(
             request_id: new_id(),
             replacement_id: service.id()
         }),
+        Method::ControlResizeVolume => call!(ResizeVolumeRequest {
+            request_id: new_id(),
+            selector: existing,
+            size_bytes: 1_u64 << 30
+        }),
         Method::ControlMoveVolume => call!(MoveVolumeRequest {
             request_id: new_id(),
             selector: existing,

@@ -6,8 +6,8 @@ use bulkhead_proto::permission::{Permission, UserAccess};
 use bulkhead_proto::selector::ObjectSelector;
 use bulkhead_proto::wire::object::Object as Any;
 use bulkhead_proto::wire::{
-    CreateVolumeRequest, MoveVolumeRequest, Node, NodeStatus, RemoveRequest, ReplaceVolumeRequest, Secret,
-    ServiceSpec, Volume, VolumeMove, VolumePermit,
+    CreateVolumeRequest, MoveVolumeRequest, Node, NodeStatus, RemoveRequest, ReplaceVolumeRequest,
+    ResizeVolumeRequest, Secret, ServiceSpec, Volume, VolumeMove, VolumePermit,
 };
 use bulkhead_proto::{Code, limits, stack_name};
 use bulkhead_raft::state::{State, current_spec};
@@ -22,7 +22,7 @@ use crate::controllers::volume_mover;
 use crate::ownership::new_owner;
 use crate::plan::AtomicChangeSet;
 use crate::queries;
-use crate::volumes::{self, companions, live_tasks, mounting_services, replacement, unknown};
+use crate::volumes::{self, companions, growth, live_tasks, mounting_services, replacement, unknown};
 
 /// Plans the creation of a volume. If no node is given, the volume is bound to the node of the first task
 /// that uses it. `key` is called only for a fixed-size volume.
@@ -101,6 +101,20 @@ pub(crate) fn check_size(size_bytes: u64) -> Result<(), Status> {
         ));
     }
     Ok(())
+}
+
+/// Plans to change the size of a volume.
+pub(crate) fn resize(
+    state: &State,
+    access: &UserAccess,
+    request: &ResizeVolumeRequest,
+    now_ms: i64,
+) -> Result<PlannedTransaction, Status> {
+    let volume = find::<Volume>(state, &request.selector)?;
+    access.require(Permission::Deploy, &volume.stack)?;
+    check_size(request.size_bytes.max(1))?;
+    let resized = growth::request(state, volume, request.size_bytes, now_ms)?;
+    Ok(PlannedTransaction::about(&volume.id).with_all(resized))
 }
 
 /// Fails if a user has asked to move `volume`, because its replacement would end that move. A node group moves the

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::permission::UserAccess;
 use bulkhead_proto::wire::change::Change as Step;
 use bulkhead_proto::wire::object::Object as Any;
@@ -26,9 +27,10 @@ use crate::auth::visibility;
 use crate::controllers::scheduler::SLOT_PLACEHOLDER;
 use crate::keys::key_ring::KeyRing;
 use crate::ownership;
+use crate::queries;
 use crate::stack_limits::desired_spec;
 use crate::status_error::{about, internal};
-use crate::volumes::NewVolumeEncryptionKey;
+use crate::volumes::{NewVolumeEncryptionKey, growth};
 
 /// Maximum number of objects other than services that one deployment stores.
 const MAX_STACK_OBJECTS: usize = 1_024;
@@ -53,7 +55,9 @@ pub(super) fn plan<'a>(
     context: &DeployContext<'a>,
     with: &ServiceSpecResolutionContext,
 ) -> Result<PlannedStackObjects<'a>, Status> {
-    let (networks, volumes) = (missing_networks(state, request), missing_volumes(state, request));
+    let (networks, mut volumes) = (missing_networks(state, request), missing_volumes(state, request));
+    let sizes = declared_sizes(state, request);
+    volumes.extend(sizes.keys().map(String::as_str));
     let listed = request.secrets.len() + request.configs.len() + request.staged_image_ids.len();
     if listed + networks.len() + volumes.len().max(request.volumes.len()) > MAX_STACK_OBJECTS {
         let why = format!("a deployment can store at most {MAX_STACK_OBJECTS} objects besides its services");
@@ -106,14 +110,13 @@ pub(super) fn plan<'a>(
             .map(|()| PlannedTransaction::about(&network.id).create(network));
         with.collect(objects.add::<Network>(name, step))?;
     }
-    let sizes: BTreeMap<&str, u64> = request
+    if request
         .volumes
         .iter()
-        .map(|volume| (volume.name.as_str(), volume.size_bytes))
-        .collect();
-    for (name, size_bytes) in &sizes {
-        let checked = check_declared_size(state, name, *size_bytes);
-        with.collect(checked.map_err(|status| about(&format!("volume {name:.100}"), &status)))?;
+        .any(|volume| volume.name.contains(SLOT_PLACEHOLDER))
+    {
+        let required = GatedFeature::VolumeSizes.require(queries::feature_version(state));
+        with.collect(required.map_err(Status::from))?;
     }
     for name in volumes {
         let volume = Volume {
@@ -123,7 +126,7 @@ pub(super) fn plan<'a>(
             stack: request.stack.clone(),
             ..Volume::default()
         };
-        let step = plan_volume(&objects.state, volume, context.ring);
+        let step = plan_volume(&objects.state, volume, context.ring, context.now_ms);
         with.collect(objects.add::<Volume>(name, step))?;
     }
     for id in &request.staged_image_ids {
@@ -163,6 +166,12 @@ impl PlannedStackObjects<'_> {
             Some(_) => ObjectAction::Replace,
         });
         self.apply(step).map_err(with_subject)?;
+        if T::KIND == Kind::Volume {
+            change.size_bytes = self
+                .state
+                .named::<Volume>(name)
+                .map_or(0, |volume| volume.size_bytes);
+        }
         // A service follows a replaced secret or config, but stays pinned to its image.
         if change.action() == ObjectAction::Replace && T::KIND != Kind::Image {
             self.list_restarts(old.and_then(|old| old.key()), &mut change);
@@ -271,29 +280,54 @@ impl PlannedStackObjects<'_> {
     }
 }
 
-/// Plans the creation of a volume, with its key if it has a size.
-fn plan_volume(state: &State, volume: Volume, ring: &KeyRing) -> Result<PlannedTransaction, Status> {
+/// Plans the creation of a volume, with its key if it has a size. If the name exists, plans to give that volume the size.
+fn plan_volume(
+    state: &State,
+    volume: Volume,
+    ring: &KeyRing,
+    now_ms: i64,
+) -> Result<PlannedTransaction, Status> {
+    check::file_name(&volume.name)?;
+    check_size(volume.size_bytes)?;
+    if let Some(stored) = state.named::<Volume>(&volume.name) {
+        let resized = growth::request(state, stored, volume.size_bytes, now_ms)?;
+        return Ok(PlannedTransaction::about(&stored.id).with_all(resized));
+    }
     let (plan, name) = (PlannedTransaction::about(&volume.id), volume.name.clone());
     let key = || NewVolumeEncryptionKey::generate(ring.entropy())?.seal(&name, cluster(state)?, ring);
     Ok(plan.with_all(crate::volumes::create(state, volume, key)?))
 }
 
-/// Fails unless the volume `name` has the size that the stack file declares, or can be created with it.
-fn check_declared_size(state: &State, name: &str, size_bytes: u64) -> Result<(), Status> {
-    check_size(size_bytes)?;
-    if name.contains(SLOT_PLACEHOLDER) {
-        return Err(Code::Invalid.to_status(
-            "a stack file cannot set the size of a volume for each replica",
-            "remove the size, and create each volume with `bulkhead volume create --size`",
-        ));
+/// Returns the size that the stack file declares for each volume that its services mount. That includes the volumes of replicas
+/// that a scale-down has removed. Stops once there are more than a deployment can store.
+fn declared_sizes(state: &State, request: &DeployStackRequest) -> BTreeMap<String, u64> {
+    let declared = request
+        .volumes
+        .iter()
+        .map(|volume| (volume.name.as_str(), volume.size_bytes));
+    let declared: BTreeMap<&str, u64> = declared.collect();
+    let mut sizes = BTreeMap::new();
+    for spec in &request.services {
+        for mount in &spec.volumes {
+            let Some(&size_bytes) = declared.get(mount.source.as_str()) else {
+                continue;
+            };
+            let last_slot = if mount.source.contains(SLOT_PLACEHOLDER) {
+                u32::MAX
+            } else {
+                1
+            };
+            for slot in 1..=last_slot {
+                let name = mount.source.replace(SLOT_PLACEHOLDER, &slot.to_string());
+                let is_wanted = slot <= spec.replicas.max(1) || state.named::<Volume>(&name).is_some();
+                if !is_wanted || sizes.len() > MAX_STACK_OBJECTS {
+                    break;
+                }
+                sizes.insert(name, size_bytes);
+            }
+        }
     }
-    match state.named::<Volume>(name) {
-        Some(volume) if volume.size_bytes != size_bytes => Err(Code::Invalid.to_status(
-            "it exists with another size or without one, and a size cannot be changed",
-            "remove the size from the stack file; or export the volume, remove it, deploy, and import the data",
-        )),
-        _ => Ok(()),
-    }
+    sizes
 }
 
 fn check_unique(field: &str, values: &[StackValue]) -> Result<(), Status> {

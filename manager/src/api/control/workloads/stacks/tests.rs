@@ -470,7 +470,7 @@ fn pull_policy_is_stored_from_feature_version_2_without_replacing_tasks() {
 }
 
 #[test]
-fn size_in_a_stack_file_is_given_to_a_new_volume_and_must_match_an_existing_one() {
+fn size_in_a_stack_file_is_given_to_new_and_existing_volumes() {
     let sized = |id: u8, name: &str, size_bytes: u64| {
         let mut db = spec("db", &[]);
         db.volumes.push(VolumeMount {
@@ -493,12 +493,15 @@ fn size_in_a_stack_file_is_given_to_a_new_volume_and_must_match_an_existing_one(
     assert_eq!(volume.size_bytes, 1 << 30);
     assert!(state.by_id::<Secret>(&volume.secret_id).is_some());
     assert!(deploy(&state, &sized(2, "shop_data", 1 << 30)).is_ok());
-    for (name, size_bytes, code, message) in [
-        ("shop_data", 2 << 30, Code::Invalid, "cannot be changed"),
-        ("shop_new", 1, Code::OverLimit, "16 MiB"),
-        ("shop_{{.Task.Slot}}", 1 << 30, Code::Invalid, "each replica"),
+    let status = deploy(&state, &sized(3, "shop_new", 1)).expect_err("too small");
+    assert_error(&status, Code::OverLimit, "16 MiB", "");
+    for (id, source, name) in [
+        (4, "shop_data", "shop_data"),
+        (5, "shop_{{.Task.Slot}}", "shop_1"),
     ] {
-        let status = deploy(&state, &sized(3, name, size_bytes)).expect_err(name);
-        assert_error(&status, code, message, "");
+        let request = sized(id, source, 2 << 30);
+        let deployment = deploy_as(&user(UserRole::Deployer), &state, &request).expect(source);
+        apply_plan(&mut state, &request.request_id, deployment.plan);
+        assert_eq!(find::<Volume>(&state, name).expect(name).size_bytes, 2 << 30);
     }
 }
