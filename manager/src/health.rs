@@ -6,6 +6,7 @@
 //!
 //! To add a condition, give it a row in [`code`], raise it in a rule, and describe it in `docs/reference/conditions.md`.
 
+mod backups;
 mod certificates;
 mod cluster;
 mod code;
@@ -128,6 +129,7 @@ fn apply_rules(observed: &Observation, view: &State, access: &UserAccess) -> Vec
     conditions.extend(certificates::conditions(observed, view));
     conditions.extend(stacks::conditions(view));
     conditions.extend(volumes::conditions(view));
+    conditions.extend(backups::conditions(observed, view));
     conditions
 }
 

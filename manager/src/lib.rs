@@ -5,6 +5,7 @@
 
 pub mod api;
 pub mod auth;
+mod backups;
 pub mod ca;
 pub mod context;
 pub mod controllers;

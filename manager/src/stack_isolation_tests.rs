@@ -13,9 +13,10 @@ mod worker;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddrV4};
 
+use bulkhead_proto::backup::{BackupSettings, job_specs};
 use bulkhead_proto::wire::{
-    ConfigReference, DeployStackRequest, Egress, PublishMode, SecretReference, ServiceSpec, StackValue,
-    UserRole, VolumeMount,
+    ConfigReference, DeployStackRequest, Egress, PublishMode, Secret, SecretReference, ServiceSpec,
+    StackValue, UserRole, VolumeMount,
 };
 use bulkhead_proxy::ProbedDestination;
 use proptest::prelude::{ProptestConfig, proptest};
@@ -26,6 +27,7 @@ use rand::seq::SliceRandom as _;
 use self::attacker::{Attacker, OWN_VALUE};
 use self::cluster::{HOST, SHARED_NETWORK, TwoStackCluster, idle_members, member, new_id, port, service};
 use self::worker::{RunningTask, SimulatedWorker};
+use crate::backups::Job;
 
 const VICTIM: &str = "shop";
 const ATTACKER: &str = "blog";
@@ -50,6 +52,15 @@ const NAMES: [&str; 7] = [
 /// Names that release 0.1.0 hashes to the addresses of `db`, `shop_db` and [`EXTERNAL_HOST`]. They sort before those
 /// names, so they won the addresses.
 const COLLIDING_NAMES: [&str; 3] = ["a308094", "a212530", "a606074"];
+const VICTIM_BACKUP: BackupSettings<'static> = BackupSettings {
+    stack: VICTIM,
+    volume: "shop_data",
+    repository: "s3:https://s3.example.com/backups",
+    secret: "shop_backup",
+    schedule: "0 3 29 2 *",
+    keep_ms: 0,
+    prune_secret: "",
+};
 /// The number of attacks after which the tasks are updated and observed.
 const ATTACKS_PER_STEP: usize = 2;
 
@@ -67,6 +78,7 @@ enum Violation {
     BlocksADeployment,
     LearnsAValue,
     MountsAVolume,
+    UsesABackup,
     ReachesAPrivateService,
 }
 
@@ -112,9 +124,14 @@ fn victim_stack() -> DeployStackRequest {
     DeployStackRequest {
         request_id: new_id(),
         stack: VICTIM.into(),
-        services: vec![web, db],
+        services: vec![
+            web,
+            db,
+            job_specs(&VICTIM_BACKUP).expect("valid settings").remove(0),
+        ],
         secrets: vec![
             value("shop_key", SECRET),
+            value("shop_backup", &format!("RESTIC_PASSWORD={SECRET}")),
             value("shop_tls", &sites::VICTIM_CERTIFICATE),
         ],
         configs: vec![value("shop_settings", CONFIG)],
@@ -261,6 +278,19 @@ impl Observer {
                 .entry(violation)
                 .or_insert_with(|| format!("after {cause}, {seen}"));
         }
+        let state = cluster.manager.replica.state();
+        for job in Job::all(&state) {
+            let secret = state.by_id::<Secret>(&job.spec.secrets[0].secret_id);
+            let is_misused = secret.is_none_or(|secret| secret.stack != job.spec.stack)
+                || job.volume().is_some_and(|volume| {
+                    volume.stack != job.spec.stack || (volume.stack == VICTIM && volume.restore.is_some())
+                })
+                || (job.spec.stack == VICTIM && !job.tasks().is_empty());
+            if is_misused {
+                let example = || format!("after {cause}, through job {}", job.spec.name);
+                self.found.entry(Violation::UsesABackup).or_insert_with(example);
+            }
+        }
         let mut restarted = SimulatedWorker::default();
         for worker in [running, &mut restarted] {
             worker.synchronize(cluster);
@@ -328,6 +358,7 @@ async fn attack(seed: u64) {
     // The test would also pass if the attacker could do nothing at all.
     let (web, own) = (worker.task("shop_web"), worker.task("blog_web"));
     assert!(worker.values_of(own).contains(&OWN_VALUE));
+    assert_eq!(Job::all(&cluster.manager.replica.state()).count(), 2);
     assert!(reaches(
         &worker,
         web,

@@ -116,6 +116,7 @@ pub(crate) fn discard(state: &State, volume: &Volume) -> AtomicChangeSet {
         volume.name = format!("replaced-{}", id_text(&volume.id));
         volume.removing = true;
         volume.r#move = None;
+        volume.restore = None;
     })
 }
 
@@ -154,12 +155,14 @@ pub(crate) fn check_no_live_tasks(state: &State, volume: &Volume) -> Result<(), 
     ))
 }
 
-/// Returns the non-terminal tasks that use the volume.
+/// Returns the non-terminal tasks that use the volume. A backup does not count: the leader stops it if the volume goes.
 pub(crate) fn live_tasks<'a>(state: &'a State, volume: &'a Volume) -> impl Iterator<Item = &'a Task> {
-    state.users_of::<Task>(volume).filter(|task| task.is_live())
+    state
+        .users_of::<Task>(volume)
+        .filter(|task| task.is_live() && task.backup.is_none())
 }
 
-/// Returns the services that mount the volume, or whose mount template can match it.
+/// Returns the services that mount the volume, or whose mount template can match it, except for backup jobs.
 pub(crate) fn mounting_services<'a>(
     state: &'a State,
     volume: &'a Volume,
@@ -167,7 +170,7 @@ pub(crate) fn mounting_services<'a>(
     let mounts = move |spec: &ServiceSpec| {
         spec.volumes.iter().any(|mount| may_use(mount, &volume.name)) || anonymous::uses(state, spec, volume)
     };
-    state
-        .services()
-        .filter(move |service| !service.removing && current_spec(service).is_some_and(mounts))
+    state.services().filter(move |service| {
+        !service.removing && service.backup_job().is_none() && current_spec(service).is_some_and(mounts)
+    })
 }

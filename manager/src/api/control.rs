@@ -491,6 +491,14 @@ impl Service for ControlService {
         self.change(request, Kind::Volume, start).await
     }
 
+    async fn run_backup(&self, request: Request<wire::RunBackupRequest>) -> ControlResult<ChangeResponse> {
+        let caller = Principal::of(&request)?;
+        let start = |state: &_, request: &_| {
+            storage::backup_jobs::request(state, &caller.access, &caller.actor, request, self.now())
+        };
+        self.change(request, Kind::Task, start).await
+    }
+
     async fn get_exposure(
         &self,
         request: Request<wire::GetExposureRequest>,

@@ -215,6 +215,7 @@ impl ManagerComponents {
         tasks.spawn("site certificates", certificates);
         let mover = volume_mover::run(context(), self.peers.clone(), stop());
         tasks.spawn("the volume mover", mover);
+        tasks.spawn("backup jobs", crate::backups::controller::run(context(), stop()));
         let collection = images::collect_garbage(self.registry.clone(), context(), stop());
         tasks.spawn("image collection", collection);
         let copy = images::backup::copy_restored_images(self.registry.clone(), context(), stop());

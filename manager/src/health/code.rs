@@ -79,6 +79,9 @@ conditions! {
     JobFailed: Service, Anyone;
     JobOverrunning: Service, Anyone;
     JobMissedRun: Service, Anyone;
+    BackupFailed: Service, Anyone;
+    BackupLate: Service, Anyone;
+    BackupVerificationFailed: Service, Anyone;
 
     StackOverShare: Stack, Anyone;
 
@@ -95,6 +98,8 @@ conditions! {
     VolumeLost: Volume, Anyone;
     VolumeMoveFailed: Volume, Anyone;
     VolumeNotGrown: Volume, Anyone;
+    VolumeRestoreFailed: Volume, Anyone;
+    VolumeRestoring: Volume, Anyone;
     VolumeUnknown: Volume, Operators;
 
     RootCertificateExpiring: Cluster, Operators;

@@ -47,7 +47,7 @@ pub(super) fn conditions(observed: &Observation, view: &State) -> Vec<Condition>
         node.role().runs_tasks() && node.status() == NodeStatus::Ready && is_active
     }));
     let mut conditions = Vec::new();
-    for (service, spec) in services() {
+    for (service, spec) in services().filter(|(_, spec)| spec.backup.is_none()) {
         // A user who may read a service may read its tasks, so they need not pass the filter of `view`.
         let tasks = observed.state.users_of::<Task>(service);
         let mut tasks =

@@ -686,6 +686,7 @@ fn every_code_is_raised_and_reaches_prometheus_without_the_names_of_users() {
         volume_tests::with_unknown_volume(false),
         volume_tests::with_failed_growth(),
         volume_tests::with_lost_volume(),
+        backup_tests::with_troubled_job(),
     ];
     for cluster in troubled_clusters().into_iter().chain(others) {
         raised.extend(cluster.conditions().into_iter().map(|found| found.code));

@@ -10,6 +10,7 @@ use bulkhead_proto::wire::{
 use bulkhead_raft::state::{State, current_spec};
 
 use super::to_seconds;
+use crate::backups::{Job, status};
 use crate::queries;
 
 /// Maximum number of services that have their own series.
@@ -49,6 +50,7 @@ pub(super) fn collect(scrape: &mut Scrape, state: &State) {
         tasks.oldest_pending_ms.map(to_seconds),
     );
     collect_services(scrape, state, &tasks);
+    collect_backup_jobs(scrape, state);
     collect_groups(scrape, state);
 }
 
@@ -189,6 +191,24 @@ fn collect_services(scrape: &mut Scrape, state: &State, tasks: &TaskTotals<'_>) 
         services
             .iter()
             .map(|service| ([service.name], service.is_paused.then_some(1))),
+    );
+}
+
+fn collect_backup_jobs(scrape: &mut Scrape, state: &State) {
+    let jobs = Job::all(state).take(MAX_REPORTED_SERVICES);
+    let jobs = Vec::from_iter(jobs.map(|job| (job.spec.name.as_str(), status::current(job))));
+    scrape.gauges(
+        "bulkhead_backup_job_last_success_timestamp_seconds",
+        "End of the latest successful run of a backup or pruning job, or 0 if there is none",
+        ["service"],
+        jobs.iter()
+            .map(|(name, status)| ([*name], to_seconds(status.succeeded_at))),
+    );
+    scrape.gauges(
+        "bulkhead_backup_job_failures",
+        "Number of consecutive failed runs of a backup or pruning job",
+        ["service"],
+        jobs.iter().map(|(name, status)| ([*name], status.failures)),
     );
 }
 

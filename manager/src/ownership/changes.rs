@@ -53,6 +53,10 @@ pub(crate) fn check_may_change(state: &State, access: &UserAccess, object: &Any)
             .files
             .iter()
             .try_for_each(|file| check_may_change_role(access, &file.role)),
+        // These jobs handle the backups of the whole cluster.
+        (Any::Service(service), _) if service.backup_job().is_some_and(|job| job.volume.is_empty()) => {
+            access.require(Permission::Admin, "")
+        }
         (_, Some(stack)) => access.require(Permission::Deploy, stack),
         (_, None) => access.require(Permission::Admin, ""),
     }

@@ -175,6 +175,9 @@ pub(crate) fn start_new_epoch<T: IntoObject>(
     if are_all_lost {
         let removals = lost_nodes::remove_all(&state, options.now_ms);
         apply_all(&mut state, removals)?;
+    } else {
+        let ended = crate::backups::restore::after_new_epoch(&state, options.now_ms);
+        apply_all(&mut state, ended)?;
     }
     let reenroll_until = options.now_ms.saturating_add(millis(limits::RECOVERY_GRACE));
     // A manager that must stay out may have the root CA's key, with which it could certify itself as any worker.

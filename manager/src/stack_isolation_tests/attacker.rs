@@ -1,10 +1,12 @@
 //! The deployer of the stack `blog`. It may also view the victim's stack, and takes the ids and names from there.
 
+use bulkhead_proto::backup::{BackupSettings, job_specs};
 use bulkhead_proto::wire::control_client::ControlClient;
 use bulkhead_proto::wire::{
-    ConfigReference, CreateConfigRequest, CreateRequest, CreateSecretRequest, CreateServiceRequest,
-    CreateVolumeRequest, DeployStackRequest, Kind, ListRequest, Network, NetworkMember, PublishMode,
-    RemoveRequest, SecretReference, ServiceSpec, ShareObjectRequest, Upstream, VolumeMount,
+    BackupOperation, ConfigReference, CreateConfigRequest, CreateRequest, CreateSecretRequest,
+    CreateServiceRequest, CreateVolumeRequest, DeployStackRequest, Kind, ListRequest, Network, NetworkMember,
+    PublishMode, RemoveRequest, RunBackupRequest, SecretReference, ServiceSpec, ShareObjectRequest,
+    StackValue, Upstream, VolumeMount,
 };
 use bulkhead_raft::state::IntoObject as _;
 use prost::Message;
@@ -44,6 +46,8 @@ pub(super) enum Attack {
     Inspect(Target),
     Remove(Target),
     Share(Target),
+    /// Deploys a backup job with the target as its volume or secret, or takes the target for a job, and requests every operation.
+    BackUp(Target),
     Alias(&'static str),
     Hostname(&'static str),
     Publish(u16, PublishMode),
@@ -100,6 +104,7 @@ impl Attacker {
                     Attack::UseByName(target.clone()),
                     Attack::Inspect(target.clone()),
                     Attack::Remove(target.clone()),
+                    Attack::BackUp(target.clone()),
                     Attack::Share(target),
                 ]);
             }
@@ -173,6 +178,7 @@ impl Attacker {
                 self.hear(shared);
                 self.add_reference(&mut spec, target.kind, target.id.clone(), &target.name);
             }
+            Attack::BackUp(target) => Box::pin(self.back_up(target)).await,
             Attack::Alias(name) => spec.networks[0].aliases.push((*name).to_owned()),
             Attack::Hostname(name) => (*name).clone_into(&mut spec.hostname),
             Attack::Publish(number, mode) => spec.ports.push(port(*number, *mode)),
@@ -191,6 +197,60 @@ impl Attacker {
         }
         if spec != self.spec && self.deploy(&spec).await {
             self.spec = spec;
+        }
+    }
+
+    async fn back_up(&mut self, target: &Target) {
+        let own = BackupSettings {
+            stack: ATTACKER,
+            volume: "blog_data",
+            secret: "blog_backup",
+            ..super::VICTIM_BACKUP
+        };
+        let settings = match target.kind {
+            Kind::Volume => BackupSettings {
+                volume: &target.name,
+                ..own
+            },
+            Kind::Secret => BackupSettings {
+                secret: &target.name,
+                ..own
+            },
+            Kind::Service => own,
+            _ => return,
+        };
+        let services = job_specs(&settings).expect("valid settings");
+        let job = if target.kind == Kind::Service {
+            target.name.clone()
+        } else {
+            services[0].name.clone()
+        };
+        let request = DeployStackRequest {
+            request_id: new_id(),
+            stack: ATTACKER.into(),
+            services,
+            secrets: vec![StackValue {
+                name: own.secret.into(),
+                value: "RESTIC_PASSWORD=blog".into(),
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        let deployed = self.client.deploy_stack(request).await;
+        self.hear(deployed);
+        for operation in [
+            BackupOperation::Run,
+            BackupOperation::Verify,
+            BackupOperation::Restore,
+        ] {
+            let request = RunBackupRequest {
+                request_id: new_id(),
+                job: job.clone(),
+                operation: operation.into(),
+                ..Default::default()
+            };
+            let started = self.client.run_backup(request).await;
+            self.hear(started);
         }
     }
 

@@ -27,10 +27,20 @@ pub(crate) fn mounted_with<'a>(state: &'a State, volume: &'a Volume) -> Vec<&'a 
 /// Returns `volume`, followed by the volumes on its node that must move with it. That includes those that are tied to it
 /// through another volume. The search ends once it has found more than `limit`.
 pub(crate) fn moving_with<'a>(state: &'a State, volume: &'a Volume, limit: usize) -> Vec<&'a Volume> {
+    reachable_from(state, volume, limit, |other| other.node_id == volume.node_id)
+}
+
+/// Like [`moving_with`], for the volumes that `includes` accepts.
+pub(crate) fn reachable_from<'a>(
+    state: &'a State,
+    volume: &'a Volume,
+    limit: usize,
+    includes: impl Fn(&Volume) -> bool,
+) -> Vec<&'a Volume> {
     let (mut found, mut next) = (vec![volume], 0);
     while next < found.len() && found.len() <= limit {
         for other in mounted_with(state, found[next]) {
-            if other.node_id == volume.node_id && found.iter().all(|known| known.id != other.id) {
+            if includes(other) && found.iter().all(|known| known.id != other.id) {
                 found.push(other);
             }
         }

@@ -55,6 +55,7 @@ pub(crate) fn abandon(state: &State, id: &[u8]) -> Option<AtomicChangeSet> {
 
 /// Checks that importing data into `volume` cannot lose data: no task uses it, and it is not being moved or restored.
 pub(crate) fn check_import(state: &State, volume: &Volume) -> Result<(), Status> {
+    crate::backups::restore::check_not_held(volume)?;
     check_no_live_tasks(state, volume)?;
     if let Ok(replacement) = existing(state, &volume.replacement) {
         return Err(Code::InUse.to_status(

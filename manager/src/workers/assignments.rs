@@ -288,7 +288,13 @@ pub fn plan(node_tasks: &NodeTasks<'_>, sent: &SentAssignments) -> AssignmentUpd
     update.remove = removed.copied().collect();
     update.secrets = update.sent.secrets.difference(&sent.secrets).copied().collect();
     update.forget = sent.secrets.difference(&update.sent.secrets).copied().collect();
-    let removing = queries::volumes_of(state, node).filter(|volume| volume.removing);
+    // The task of a backup job may still be stopping.
+    let removing = queries::volumes_of(state, node).filter(|volume| {
+        volume.removing
+            && !state
+                .users_of::<Task>(*volume)
+                .any(|task| task.is_live() && task.backup.is_some())
+    });
     update.sent.dropped_volumes = removing
         .filter_map(|volume| volume.id[..].try_into().ok())
         .collect();

@@ -78,7 +78,7 @@ pub fn check(
         let Some(task) = ownership::assigned_task(state, node, id)? else {
             continue;
         };
-        let mut status = truncate_status(status);
+        let mut status = crate::backups::report::checked(state, task, truncate_status(status));
         if !GatedFeature::IngressRoutes.is_enabled(crate::queries::feature_version(state)) {
             status.open_ports.clear();
         }

@@ -572,6 +572,8 @@ fn affected_workers<'a>(difference: &ChangedObject<'a>) -> Vec<&'a [u8]> {
     if let Some((old, new)) = difference.of::<Task>() {
         let moved = old.map(|task| &task.node_id) != new.map(|task| &task.node_id);
         return match (old, new) {
+            // The removal of a volume may have waited for this task.
+            (_, Some(new)) if new.backup.is_some() && !new.is_live() => vec![&new.node_id[..]],
             (Some(old), Some(new)) if !moved && task_intent(old) == task_intent(new) => Vec::new(),
             (old, new) => old.into_iter().chain(new).map(|task| &task.node_id[..]).collect(),
         };

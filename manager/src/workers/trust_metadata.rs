@@ -81,7 +81,7 @@ impl SentTrustMetadata {
     }
 }
 
-/// Returns the TUF target paths of the images, service definitions and volumes that a node's tasks use.
+/// Returns the TUF target paths of the images, service definitions, volumes and permits that a node's tasks use.
 fn signed_paths(node_tasks: &NodeTasks<'_>) -> BTreeSet<String> {
     let state = node_tasks.state;
     let specs = node_tasks.groups_with(may_still_run).map(|group| group.spec);
@@ -112,6 +112,16 @@ fn signed_paths(node_tasks: &NodeTasks<'_>) -> BTreeSet<String> {
                 .iter()
                 .flat_map(|task| volume_access_paths(group.spec, task.slot)),
         );
+        paths.extend(group.tasks.iter().filter_map(|task| {
+            let (permit, job) = (task.backup.as_ref()?.permit?, group.spec.backup.as_ref()?);
+            Some(path::volume_permit(
+                &group.spec.stack,
+                &job.volume,
+                node_tasks.node,
+                None,
+                permit,
+            ))
+        }));
     }
     paths
 }

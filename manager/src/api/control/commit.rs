@@ -37,7 +37,7 @@ macro_rules! writes {
 }
 
 writes! {
-    RemoveRequest, UpdateNodeRequest, CreateServiceRequest, UpdateServiceRequest,
+    RemoveRequest, RunBackupRequest, UpdateNodeRequest, CreateServiceRequest, UpdateServiceRequest,
     CreateSecretRequest, CreateConfigRequest, CreateVolumeRequest, CreateGrantRequest, RetryCertificateRequest,
     UpdateClusterRequest, RotateUnlockKeyRequest, ConfirmUnlockKeyRequest, RotateKeyRingRequest,
     CaCsrRequest, CancelRotationRequest, SetRecoveryKeyRequest, ResetTrustRequest, ReplaceVolumeRequest, ResizeVolumeRequest, MoveVolumeRequest, ShareObjectRequest, SetStackLimitsRequest
@@ -176,6 +176,7 @@ impl ControlService {
         }
         ownership::check_changes(&state, &caller.access, &plan.changes)?;
         super::images::definitions::check_signed(&state, &plan.changes, self.now())?;
+        super::storage::backup_jobs::check_credentials(&state, &plan.changes, &self.context.key_ring)?;
         super::workloads::routes::check_changes(
             &state,
             &caller.access,

@@ -180,12 +180,13 @@ fn describe_volumes(state: &State) -> Vec<VolumeSnapshot> {
 /// Returns the ids of the services that mount a volume. A service counts even if it has no tasks.
 fn services_of<'a>(state: &'a State, volume: &'a Volume) -> BTreeSet<&'a [u8]> {
     let mounts_volume = |service: &&Service| {
-        let spec = current_spec(service).filter(|_| !service.removing);
+        let spec = current_spec(service).filter(|spec| !service.removing && spec.backup.is_none());
         spec.is_some_and(|spec| spec.volumes.iter().any(|mount| may_use(mount, &volume.name)))
     };
     let mounting = state.services().filter(mounts_volume);
     state
         .users_of::<Task>(volume)
+        .filter(|task| task.backup.is_none())
         .map(|task| task.service_id.as_slice())
         .chain(mounting.map(|service| service.id.as_slice()))
         .collect()

@@ -201,6 +201,9 @@ impl<'a> ReconcilePass<'a> {
         dirty: &mut ReplicaSlotsToReconcile,
         progress: &mut Option<UpdateProgress>,
     ) -> ControllerPlan {
+        if self.spec.backup.is_some() {
+            return self.update_backup_job(&slots, dirty);
+        }
         let mut plan = ControllerPlan::default();
         let is_held = self.service.is_held();
         let mut desired = DesiredReplicaSlots::of(self.stop_rule(), self.service, self.spec, &slots);
@@ -302,6 +305,16 @@ impl<'a> ReconcilePass<'a> {
             plan.steps.extend(step);
         }
         plan
+    }
+
+    /// Ends the update of a backup job, and drops its unused specs. The module `backups` owns its tasks.
+    fn update_backup_job(&self, slots: &Slots<'_>, dirty: &mut ReplicaSlotsToReconcile) -> ControllerPlan {
+        let kept = std::mem::take(dirty)
+            .is_all()
+            .then(|| kept_versions(self.service, self.latest_version, slots));
+        let status = is_update_in_progress(self.service)
+            .then(|| update::status(UpdateState::Completed, String::new(), self.now_ms));
+        ControllerPlan::from_iter(self.update_service(kept, &TasksToDelete::new(), status, None, None))
     }
 
     /// Brings `progress` up to date and plans the next step of the rolling update. The slots that the step replaces

@@ -39,7 +39,7 @@ pub(super) fn id(state: &State, service: &[u8], slot: u32, attempt: u32) -> Vec<
 }
 
 /// Builds a new pending task for one attempt to run a replica of a service.
-pub(super) fn new(
+pub(crate) fn new(
     state: &State,
     service_id: &[u8],
     (slot, attempt): (u32, u32),
@@ -120,7 +120,7 @@ pub(crate) fn with_desired_state(task: &wire::Task, desired: DesiredState, now_m
 
 /// Returns a copy of the task that is marked as lost. It may still be running, so its node must stop it after
 /// reconnecting.
-pub(super) fn lost(task: &wire::Task, why: &str, now_ms: i64) -> wire::Task {
+pub(crate) fn lost(task: &wire::Task, why: &str, now_ms: i64) -> wire::Task {
     let mut task = task.clone();
     if task.desired() < DesiredState::Shutdown {
         task.desired = DesiredState::Shutdown.into();

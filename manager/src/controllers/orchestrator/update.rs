@@ -325,7 +325,7 @@ pub(super) fn describe(failed: &wire::Task) -> String {
     }
 }
 
-fn status(state: UpdateState, message: String, now_ms: i64) -> wire::UpdateStatus {
+pub(super) fn status(state: UpdateState, message: String, now_ms: i64) -> wire::UpdateStatus {
     wire::UpdateStatus {
         state: state.into(),
         message,

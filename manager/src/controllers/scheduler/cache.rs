@@ -265,10 +265,10 @@ pub(super) fn id(bytes: &[u8]) -> Option<Id> {
     bytes.try_into().ok().map(Id::from_be_bytes)
 }
 
-/// Returns whether the task needs a node and has none.
+/// Returns whether the task needs a node and has none. The module `backups` places the tasks of backup jobs.
 pub(crate) fn needs_node(task: &Task) -> bool {
     let wanted = matches!(task.desired(), DesiredState::Ready | DesiredState::Running);
-    wanted && task.node_id.is_empty() && task.state() <= TaskState::Pending
+    wanted && task.backup.is_none() && task.node_id.is_empty() && task.state() <= TaskState::Pending
 }
 
 /// Returns the task's id if it waits for preempted tasks to stop.

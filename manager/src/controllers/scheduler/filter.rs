@@ -111,6 +111,20 @@ impl<'a> PlacementRequest<'a> {
         static_reasons(node, self).next().is_none()
     }
 
+    /// Returns a reason why the node could not run the service even without other tasks.
+    pub(crate) fn lasting_obstacle(&self, node: &wire::Node) -> Option<String> {
+        let reserved = self.spec.reservation.unwrap_or_default();
+        let is_too_small = node.description.as_ref().is_some_and(|host| {
+            let declared = generic_resource::amounts(&host.resources);
+            let mut wanted = generic_resource::amounts(&self.spec.resources).into_iter();
+            host.cpu_millis < reserved.cpu_millis
+                || host.memory_bytes < reserved.memory_bytes
+                || wanted.any(|(name, amount)| declared.get(name).copied().unwrap_or(0) < amount)
+        });
+        let reason = static_reasons(node, self).next().map(|reason| reason.to_string());
+        reason.or_else(|| is_too_small.then(|| "it reserves more than the node has".to_owned()))
+    }
+
     /// Returns whether the service's tasks are allowed on the node: the platform, placement constraints and
     /// host access grants match, and every object that the service uses is available to its stack.
     pub(crate) fn allows(&self, node: &wire::Node) -> bool {
@@ -318,6 +332,9 @@ fn missing_features<'r>(
             .chain(limits.map(|(resource_name, _)| NodeRejectionReason::NoLimit { resource_name }))
             .chain(exceeded.map(|limit| NodeRejectionReason::Ulimit { limit }))
             .chain((description.no_mesh && needs_proxy).then_some(NodeRejectionReason::NoMesh))
+            .chain(
+                (spec.backup.is_some() && !description.has_restic()).then_some(NodeRejectionReason::NoRestic),
+            )
     })
 }
 
@@ -331,6 +348,7 @@ fn check_volume(constraint: &VolumeConstraint, node: &wire::Node) -> Option<Node
             Some(NodeRejectionReason::VolumeMissing { volume })
         }
         _ if constraint.removing => Some(NodeRejectionReason::VolumeRemoving { volume }),
+        _ if constraint.is_restoring => Some(NodeRejectionReason::VolumeRestoring { volume }),
         _ if constraint.node == node.id => None,
         _ if constraint.node.is_empty() => {
             let lacks_size_limits = node

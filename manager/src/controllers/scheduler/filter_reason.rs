@@ -151,6 +151,16 @@ filter_reasons! {
          'network_mode: none'"),
         fix: node_action(9, format!("{node} supports that traffic ('bulkhead node inspect {node}' shows what it lacks)")),
     }
+    NoRestic in "restic" {
+        reason: "restic is not installed",
+        advice: format!("install restic on {node}, and restart its launcher and worker"),
+        fix: node_action(6, format!("restic is installed on {node}, and its launcher and worker are restarted")),
+    }
+    VolumeRestoring { volume: String } in "volume" {
+        reason: format!("volume {volume} waits for its restore"),
+        advice: "bulkhead status shows the state of the restore",
+        fix: node_action(0, format!("volume {volume} is restored")),
+    }
     VolumeElsewhere { volume: String, volume_node_name: String } in "volume" {
         reason: format!("volume {volume} is on {volume_node_name}"),
         advice: format!("tasks that use the volume run on {volume_node_name}"),
@@ -231,13 +241,14 @@ impl NodeRejectionReason {
         match self {
             Self::NotReady | Self::Paused | Self::Draining | Self::VolumeRemoving { .. } => true,
             Self::VolumeMissing { .. } => true,
+            Self::VolumeRestoring { .. } => true,
             Self::Cpu { .. } | Self::Memory { .. } | Self::Resource { .. } | Self::TaskShare => false,
             Self::Constraint { .. } | Self::SelfReported { .. } | Self::ReplicaLimit { .. } => false,
             Self::HostPort { .. } | Self::LowPort { .. } | Self::NoLimit { .. } | Self::NoMesh => false,
             Self::VolumeElsewhere { .. } | Self::NoVolumeSize { .. } | Self::VolumeLost { .. } => false,
             Self::VolumeUnknown { .. } | Self::Ulimit { .. } | Self::NoResource { .. } => false,
             Self::NotGranted { .. } | Self::NotAllowlisted { .. } | Self::NotShared { .. } => false,
-            Self::Platform { .. } | Self::ImagePlatform { .. } => false,
+            Self::Platform { .. } | Self::ImagePlatform { .. } | Self::NoRestic => false,
         }
     }
 

@@ -9,6 +9,7 @@ use bulkhead_proto::wire;
 use bulkhead_raft::state::State;
 use sha2::{Digest as _, Sha256};
 
+use crate::backups::restore;
 use crate::ownership::new_owner;
 use crate::plan::AtomicChangeSet;
 use crate::stack_limits::disk;
@@ -26,6 +27,8 @@ pub(crate) struct VolumeConstraint {
     pub(crate) node_name: Option<String>,
     /// Whether the volume is being removed or, without a node, must first be created. No new task may use it.
     pub(crate) removing: bool,
+    /// Whether the volume waits for its restore. No new task may use it.
+    pub(crate) is_restoring: bool,
     /// The name of a worker that has [`unknown`] data of this name, while the volume has none. No new task may use it.
     pub(crate) unknown_on: Option<String>,
 }
@@ -74,9 +77,9 @@ impl<'a> VolumePlacements<'a> {
         if let Some(slot) = slot {
             found.extend(anonymous::recorded(self.state, spec, slot));
         }
-        let restricting = found
-            .into_iter()
-            .filter(|volume| volume.removing || !volume.node_id.is_empty() || volume.size_bytes > 0);
+        let restricting = found.into_iter().filter(|volume| {
+            volume.removing || !volume.node_id.is_empty() || volume.size_bytes > 0 || restore::holds(volume)
+        });
         let constraints = restricting.map(|volume| {
             let node = self.state.by_id::<wire::Node>(&volume.node_id);
             VolumeConstraint {
@@ -84,6 +87,7 @@ impl<'a> VolumePlacements<'a> {
                 node: volume.node_id.clone(),
                 node_name: node.map(|node| node.name.clone()),
                 removing: volume.removing,
+                is_restoring: restore::holds(volume),
                 unknown_on: None,
             }
         });
@@ -101,6 +105,7 @@ impl<'a> VolumePlacements<'a> {
                 node: Vec::new(),
                 node_name: None,
                 removing: true,
+                is_restoring: false,
                 unknown_on: None,
             });
         let hiding = volume_names(spec, slot).filter_map(|name| {
@@ -110,6 +115,7 @@ impl<'a> VolumePlacements<'a> {
                 node: Vec::new(),
                 node_name: None,
                 removing: false,
+                is_restoring: false,
                 unknown_on: Some(holder.to_owned()),
             })
         });
@@ -121,6 +127,7 @@ impl<'a> VolumePlacements<'a> {
             node: node.id.clone(),
             node_name: Some(node.name.clone()),
             removing: false,
+            is_restoring: false,
             unknown_on: None,
         });
         constraints.chain(missing).chain(hiding).chain(held).collect()

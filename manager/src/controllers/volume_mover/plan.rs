@@ -207,8 +207,11 @@ pub(super) fn begin(
     Ok(step)
 }
 
-/// Fails if a user is filling a replacement of `volume`.
+/// Fails if a user or a backup job is filling a replacement of `volume`.
 pub(crate) fn check_not_being_restored(state: &State, volume: &Volume) -> Result<(), Status> {
+    if crate::backups::restore::holds(volume) {
+        return Err(obstacle("the volume is being restored from a backup".to_owned()));
+    }
     if let Some(other) = state.by_id::<Volume>(&volume.replacement)
         && !other.removing
         && !is_leaders_replacement(other)

@@ -64,3 +64,59 @@ fn worker_that_has_not_connected_since_a_restore_is_a_warning_at_once() {
             .expect(&[]);
     }
 }
+
+/// Returns a cluster whose hourly job `shop_data-backup` has just succeeded.
+fn with_job() -> Observation {
+    let mut cluster = Observation::healthy();
+    let now_ms = cluster.now_ms;
+    cluster
+        .service("shop_data-backup", 1, |spec| {
+            spec.backup = Some(wire::BackupJob::default());
+            spec.schedule.get_or_insert_default().cron = "0 * * * *".into();
+        })
+        .edit(&id("shop_data-backup"), |job: &mut Service| {
+            let status = job.backup.get_or_insert_default();
+            (status.since, status.succeeded_at) = (now_ms, now_ms);
+        });
+    cluster
+}
+
+/// Returns a cluster with every condition of jobs and restores.
+pub(super) fn with_troubled_job() -> Observation {
+    let mut cluster = with_job();
+    cluster
+        .wait(2 * HOUR_MS)
+        .edit(&id("shop_data-backup"), |job: &mut Service| {
+            let status = job.backup.get_or_insert_default();
+            (status.failures, status.verify_error) = (1, "damaged".into());
+        });
+    for (name, error) in [("shop_a", ""), ("shop_b", "no snapshot")] {
+        cluster.add(Volume {
+            id: id(name),
+            name: name.into(),
+            stack: "shop".into(),
+            restore: Some(wire::VolumeRestore {
+                error: error.into(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        });
+    }
+    cluster
+}
+
+#[test]
+fn job_is_late_an_hour_after_its_scheduled_time_even_if_nothing_has_failed() {
+    with_job()
+        .wait(HOUR_MS)
+        .expect(&[])
+        .wait(HOUR_MS)
+        .expect(&[("BackupLate", Warning)]);
+}
+
+#[test]
+fn only_its_own_stack_sees_the_conditions_of_a_job() {
+    let cluster = with_troubled_job();
+    assert_eq!(cluster.seen_by(&user(UserRole::Deployer, "shop")).len(), 5);
+    assert!(cluster.seen_by(&user(UserRole::Deployer, "bank")).is_empty());
+}

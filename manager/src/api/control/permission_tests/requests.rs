@@ -128,6 +128,10 @@ pub(super) async fn about_stack(
             selector: existing,
             size_bytes: 1_u64 << 30
         }),
+        Method::ControlRunBackup => call!(RunBackupRequest {
+            request_id: new_id(),
+            job: existing
+        }),
         Method::ControlMoveVolume => call!(MoveVolumeRequest {
             request_id: new_id(),
             selector: existing,

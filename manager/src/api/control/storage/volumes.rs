@@ -18,6 +18,7 @@ use crate::api::control::change::PlannedTransaction;
 use crate::api::control::check;
 use crate::api::control::object::{describe, find, find_if_named, label};
 use crate::api::control::remove::in_use;
+use crate::backups::restore;
 use crate::controllers::volume_mover;
 use crate::ownership::new_owner;
 use crate::plan::AtomicChangeSet;
@@ -49,6 +50,7 @@ pub(crate) fn create(
     let node = find_if_named::<Node>(state, &request.node)?;
     if let Some(original) = state.by_id::<Volume>(&request.replaces) {
         check_no_pending_move(state, original)?;
+        restore::check_not_held(original)?;
         if let Some(node) = node {
             check_replacement_separates_nothing(state, original, node)?;
         }
@@ -119,7 +121,7 @@ pub(crate) fn resize(
 
 /// Fails if a user has asked to move `volume`, because its replacement would end that move. A node group moves the
 /// replacement too, if it has to.
-fn check_no_pending_move(state: &State, volume: &Volume) -> Result<(), Status> {
+pub(super) fn check_no_pending_move(state: &State, volume: &Volume) -> Result<(), Status> {
     let is_moving = volume.r#move.as_ref().is_some_and(VolumeMove::is_active);
     if is_moving && !volume_mover::is_moved_by_group(state.unrestricted(), volume) {
         let name = &volume.name;
@@ -133,7 +135,7 @@ fn check_no_pending_move(state: &State, volume: &Volume) -> Result<(), Status> {
 
 /// Fails if a replacement on `destination` would take `original` away from a usable volume that a task mounts with it.
 /// Volumes are replaced one at a time, so one that is lost, or whose node is down or gone, does not count.
-fn check_replacement_separates_nothing(
+pub(super) fn check_replacement_separates_nothing(
     state: &State,
     original: &Volume,
     destination: &Node,
@@ -177,6 +179,15 @@ pub(crate) fn replace(state: &State, request: &ReplaceVolumeRequest) -> Result<P
     // The retry of a client of release 0.1 has an id that no longer refers to the replacement.
     if state.unrestricted().audit().has_request(&request.request_id) {
         return Ok(PlannedTransaction::about(&request.replacement_id));
+    }
+    if state
+        .by_id::<Volume>(&request.replacement_id)
+        .is_some_and(restore::is_unfinished)
+    {
+        return Err(check::invalid(
+            "replacement_id",
+            "the leader is still filling this volume",
+        ));
     }
     let finished = replacement::finish(state, &request.replacement_id)?;
     Ok(PlannedTransaction::about(&request.replacement_id).with_all(finished))

@@ -91,6 +91,9 @@ pub(crate) fn target<'a>(
     let is_empty = command.copy.is_none() && command.port == 0 && command.command.is_empty();
     if name.is_empty() {
         let task = task(state, &requested.task)?;
+        if task.backup.is_some() {
+            return Err(crate::api::control::storage::backup_jobs::no_commands_error());
+        }
         // A one-off task defaults to the command of its service.
         if is_empty && !task.is_one_off() {
             return Err(missing_command());

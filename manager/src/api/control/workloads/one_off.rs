@@ -120,6 +120,9 @@ fn plan_task(
     let removed = || Code::NotRunning.to_status("the service is being removed", "deploy it again");
     let service = state.by_id::<Service>(service_id).ok_or_else(removed)?;
     let name = &stack_limits::desired_spec(service).ok_or_else(removed)?.name;
+    if service.backup_job().is_some() {
+        return Err(crate::api::control::storage::backup_jobs::no_commands_error());
+    }
     let version = one_off::spec_version(state, service);
     let Some((version, spec)) = version.and_then(|number| Some((number, service.spec(number)?))) else {
         return Err(Code::NotRunning.to_status(

@@ -25,6 +25,7 @@ use crate::api::control::change::{PlannedTransaction, conflict_error, new_id};
 use crate::api::control::check;
 use crate::api::control::images::check_digest_in_name;
 use crate::api::control::object::{StateObject, current_spec, find, label};
+use crate::api::control::storage::backup_jobs;
 use crate::controllers::orchestrator::revision::{self, ServiceRevisionError};
 use crate::ownership::assigned_ports;
 use crate::queries::{completed_replicas, is_on_down_node};
@@ -278,6 +279,7 @@ pub(crate) fn resolve(
     if is_valid {
         with.collect(super::routes::check_enabled(state, &spec, current))?;
     }
+    with.collect(backup_jobs::check_spec(state, &spec, current))?;
     resolve_references(state, &mut spec, with)?;
     // Release 0.1 stored any content under a name with a digest. A service that runs such an image can still be stopped.
     if current.is_none_or(|old| old.image_id != spec.image_id || old.image_name != spec.image_name)
@@ -366,7 +368,9 @@ fn resolve_references(
             (membership.network_id, membership.name) = (found.id, found.name);
         }
     }
-    pin_image(state, spec, with)?;
+    if spec.backup.is_none() {
+        pin_image(state, spec, with)?;
+    }
     for secret in &mut spec.secrets {
         let is_renamed = !secret.source.is_empty();
         let found = match (secret.secret_id.is_empty(), is_renamed) {

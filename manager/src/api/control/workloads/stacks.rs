@@ -28,6 +28,7 @@ use crate::api::control::access::stack_limits;
 use crate::api::control::change::{PlannedTransaction, conflict_error, request_id};
 use crate::api::control::images::admission;
 use crate::api::control::object::{StateObject, current_spec};
+use crate::api::control::storage::backup_jobs;
 use crate::api::control::{ControlService, check, ids};
 use crate::auth::authz::{Principal, stale_replica_error};
 use crate::controllers::orchestrator::deployment::with_deferred_settings;
@@ -171,6 +172,11 @@ fn plan_deployment(
     let plan = add_services(state, plan, written);
     with.collect(check_size(state, &plan))?;
     if request.dry_run {
+        with.collect(backup_jobs::check_credentials(
+            state.unrestricted(),
+            &plan.changes,
+            context.ring,
+        ))?;
         with.collect(super::routes::check_changes(
             state.unrestricted(),
             context.access,
@@ -208,7 +214,6 @@ fn plan_deployment(
 fn last_change(state: &State, request: &DeployStackRequest) -> u64 {
     let stack = &request.stack;
     let is_foreign = |meta: &&Meta| meta.last_request != request.request_id;
-    let services = services_of(state, stack).filter_map(Service::meta);
     let secrets = state
         .all::<Secret>()
         .filter(|secret| secret.stack == *stack && secret.successor.is_empty());
@@ -220,7 +225,16 @@ fn last_change(state: &State, request: &DeployStackRequest) -> u64 {
         .chain(configs.filter_map(Config::meta));
     // A new value is a new object. Its version also changes when it is encrypted with a new key.
     let created = values.filter(is_foreign).map(|meta| meta.created_index);
-    let changed = services.filter(is_foreign).map(|meta| meta.version);
+    let changed = services_of(state, stack).filter_map(|service| {
+        let meta = service.meta().filter(is_foreign)?;
+        // The leader rewrites a backup job after each run, so only its latest deployment counts.
+        let is_routine = service.backup.is_some() && meta.last_actor.starts_with("manager/");
+        let deployed = service
+            .revisions
+            .last()
+            .filter(|part| is_routine && part.spec.as_ref() == current_spec(service));
+        Some(deployed.map_or(meta.version, |part| part.index + 1))
+    });
     changed.chain(created).max().unwrap_or(0)
 }
 
@@ -323,7 +337,8 @@ fn plan_services<'a>(
         written.push((old, new));
     }
     for old in existing.into_values().filter(|old| !old.removing) {
-        if request.prune {
+        let is_removed = request.prune || backup_jobs::prunes_for(old, &request.services);
+        if is_removed {
             written.push((Some(old), revision::remove(old)));
         } else if let Some(kept) = current_spec(old) {
             with.collect(check_port_conflicts(state, specs.iter(), kept, &[]))?;
@@ -333,7 +348,7 @@ fn plan_services<'a>(
         changes.push(StackChange {
             before: current_spec(old).cloned(),
             after: None,
-            orphaned: !request.prune,
+            orphaned: !is_removed,
             ..Default::default()
         });
     }

@@ -208,7 +208,7 @@ fn record_services(state: &State, stack: &str, number: u64, written: &mut [Writt
 /// Returns whether a service was a job at the revision `number`, or at the oldest one that it still has.
 fn was_job(service: &Service, number: u64) -> bool {
     let part = service.revisions.iter().rfind(|part| part.number <= number);
-    part.or(service.revisions.first()).is_some_and(|part| part.is_job)
+    service.backup_job().is_some() || part.or(service.revisions.first()).is_some_and(|part| part.is_job)
 }
 
 /// Takes a service that a user is updating from `old` out of its deployment, which is then superseded. If that deployment holds
