@@ -57,10 +57,17 @@ pub(super) fn routine_fields(object: &Any) -> impl Iterator<Item = FieldNames> {
             "clone_seen_at",
             "verified_address",
         ],
-        // The progress of an update, the pruning of old specs, and the size of a global service.
-        Any::Service(_) => &["update", "attempt_floor", "versions", "replicas", "revisions"],
-        // The placement of tasks, and what a node reports about its disk.
-        Any::Volume(_) => &["node_id", "has_data", "is_lost", "growth"],
+        // The progress of an update, the pruning of old specs, the size of a global service, and the outcomes of backups.
+        Any::Service(_) => &[
+            "update",
+            "attempt_floor",
+            "versions",
+            "replicas",
+            "revisions",
+            "backup",
+        ],
+        // The placement of tasks, what a node reports about its disk, and the progress of a restore.
+        Any::Volume(_) => &["node_id", "has_data", "is_lost", "growth", "restore"],
         // The progress of an update, and the backoff after a failure.
         Any::Group(_) => &["update", "failures", "retry_at", "last_error", "waiting_for"],
         // The progress of deliveries.

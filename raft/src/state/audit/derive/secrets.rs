@@ -50,15 +50,15 @@ impl AuditRecordBuilder<'_> {
         for secret in &spec.secrets {
             *secrets.entry(&secret.secret_id).or_default() |= secret.tls_port == 0;
         }
+        let runs = match &spec.backup {
+            Some(job) => format!("restic for {}", job.repository),
+            None => format!("image {}", spec.image_name),
+        };
         for (id, is_file) in secrets {
             let detail = match (had((id, is_file)), changed_fields.is_empty()) {
                 (true, true) => continue,
-                (true, false) => format!(
-                    "image {}, changed: {}",
-                    spec.image_name,
-                    changed_fields.join(", ")
-                ),
-                (false, _) => format!("image {}", spec.image_name),
+                (true, false) => format!("{runs}, changed: {}", changed_fields.join(", ")),
+                (false, _) => runs.clone(),
             };
             if let Some(secret) = ObjectKey::parse(Kind::Secret, id) {
                 let record = self.add(Action::Grant, secret, detail);
