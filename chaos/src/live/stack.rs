@@ -52,6 +52,9 @@ use result::{RequestStats, StackRunResult};
 /// The interval between checks of whether the stack is ready.
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The start of every deployment. A test's data must never become the latest snapshot in the stack's repositories.
+const DEPLOY_COMMAND: [&str; 3] = ["stack", "deploy", "--no-backups"];
+
 /// A fault injection run against a user's stack.
 #[derive(Debug)]
 pub(crate) struct StackChaosTest {
@@ -275,7 +278,7 @@ impl StackChaosTest {
     /// Runs `bulkhead stack deploy` in the user's terminal.
     async fn deploy(&self, cluster: &LiveCluster) -> anyhow::Result<()> {
         let mut deploy = tokio::process::Command::new(&cluster.cli_command[0]);
-        deploy.args(&cluster.cli_command[1..]).args(["stack", "deploy"]);
+        deploy.args(&cluster.cli_command[1..]).args(DEPLOY_COMMAND);
         deploy.args(&self.file_flags).args(&self.stack).kill_on_drop(true);
         let status = deploy
             .status()
@@ -362,6 +365,12 @@ async fn read_specs(cluster: &LiveCluster, stack: &str) -> anyhow::Result<Vec<Se
         .into_iter()
         .map(|(_, spec)| spec.clone())
         .collect();
+    if let Some(job) = specs.iter().find(|spec| spec.backup.is_some()) {
+        anyhow::bail!(
+            "the backup job {} of an earlier deployment would store the test's data: remove it first",
+            job.name
+        );
+    }
     specs.retain(|spec| spec.schedule.is_none());
     anyhow::ensure!(!specs.is_empty(), "stack {stack} has no service to test");
     Ok(specs)

@@ -639,9 +639,9 @@ impl PrintableObject for Service {
         let id = app.id_cell(&text::id(&self.id));
         vec![
             id,
-            spec.name,
+            spec.name.clone(),
             replicas,
-            spec.image_name,
+            bulkhead_client::backup::image_label(&spec).to_owned(),
             update,
             list_item.urls.join(" "),
         ]

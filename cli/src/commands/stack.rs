@@ -169,6 +169,9 @@ pub(crate) struct DeployOptions {
     /// Do not build images; services with a 'build' key use the image that the cluster or a registry has
     #[arg(long)]
     no_build: bool,
+    /// Deploy as if no volume had x-backup, so that a copy of the stack does not use the original's repositories
+    #[arg(long)]
+    no_backups: bool,
     /// Fail if the stack or one of its images has changed since 'stack plan' printed this value
     #[arg(long, value_name = "INDEX")]
     if_index: Option<PlanId>,
@@ -181,6 +184,7 @@ impl DeployOptions {
         LoadOptions {
             name: self.stack.clone(),
             no_build: self.no_build,
+            no_backups: self.no_backups,
             ..self.source.load_options(app)
         }
     }
@@ -326,7 +330,7 @@ fn members(all: &[ListItem], stack: &str) -> Result<Vec<ListItem>, CliError> {
 struct StackJson<'a> {
     name: &'a str,
     services: usize,
-    /// The number of running tasks of all services.
+    /// The number of running tasks of all services except backup jobs.
     running: u32,
     desired: u32,
 }
@@ -341,8 +345,13 @@ async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), Cli
     }
     stacks.remove("");
     let row = |(stack, services): (String, Vec<ListItem>)| {
-        let running: u32 = services.iter().map(|item| item.running).sum();
-        let desired: u32 = services.iter().map(|item| item.desired).sum();
+        let counted = || {
+            services
+                .iter()
+                .filter(|item| service::spec_of(item).backup.is_none())
+        };
+        let running: u32 = counted().map(|item| item.running).sum();
+        let desired: u32 = counted().map(|item| item.desired).sum();
         let tasks = format!("{running}/{desired}");
         OutputTableRow {
             cells: vec![stack.clone(), services.len().to_string(), tasks],

@@ -9,6 +9,9 @@ use crate::output::text;
 /// Returns one line for each way in which a service behaves differently than under Docker Compose. A line
 /// starts with the stack file key that changes the behavior, or with `always` if there is none.
 pub(crate) fn of_service(spec: &ServiceSpec) -> Vec<String> {
+    if spec.backup.is_some() {
+        return Vec::new();
+    }
     let (limit, default_limit) = (
         spec.limit.unwrap_or_default(),
         spec.default_limit.unwrap_or_default(),

@@ -7,6 +7,7 @@
 //! The library never prints or prompts: it reports [`Event`]s to a [`Frontend`], which also answers its questions. Every
 //! error is a [`ClientError`] with a stable [`Code`]. The futures need a Tokio runtime, and are not all `Send`.
 
+pub mod backup;
 mod client;
 mod cluster_claim;
 pub mod connection;

@@ -58,12 +58,15 @@ pub fn spec_of(summary: &ListItem) -> ServiceSpec {
     summary.of().map(newest).unwrap_or_default()
 }
 
-/// Fails if one of `specs` has a route that the cluster cannot store. A manager of release 0.1 would drop it silently.
-pub(crate) async fn require_routes(
+/// Fails if one of `specs` has a route or a backup job that the cluster cannot store. A manager of release 0.1 would drop it silently.
+pub(crate) async fn require_features(
     connection: &mut ApiConnection,
     specs: &[ServiceSpec],
     subject: &str,
 ) -> Result<(), ClientError> {
+    if specs.iter().any(|spec| spec.backup.is_some()) {
+        Box::pin(connection.require_feature(GatedFeature::BackupJobs, subject)).await?;
+    }
     if specs.iter().all(|spec| spec.ingress.is_empty()) {
         return Ok(());
     }
@@ -116,7 +119,7 @@ async fn send_change(
         let service: Service = connection.get(selector).await?;
         let mut spec = newest(&service);
         change(&mut spec)?;
-        require_routes(connection, std::slice::from_ref(&spec), &subject).await?;
+        require_features(connection, std::slice::from_ref(&spec), &subject).await?;
         let request = UpdateServiceRequest {
             request_id: text::new_id().to_vec(),
             selector: text::id(&service.id),

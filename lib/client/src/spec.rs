@@ -12,8 +12,8 @@ use bulkhead_compose::value::service::{egress_text, extra_host_text};
 use bulkhead_proto::constraint;
 pub use bulkhead_proto::describe::service_port as format_service_port;
 use bulkhead_proto::wire::{
-    ConfigReference, FileOwner, HealthCheck, PublishMode, PublishedPort, Schedule, SecretReference,
-    ServiceSpec, UpdatePolicy, Upstream,
+    BackupJob, BackupKind, ConfigReference, FileOwner, HealthCheck, PublishMode, PublishedPort, Schedule,
+    SecretReference, ServiceSpec, UpdatePolicy, Upstream,
 };
 use serde::Serialize;
 use serde_json::Value;
@@ -78,6 +78,8 @@ pub struct SpecJson {
     limit: LimitsJson,
     restart: RestartJson,
     schedule: Option<ScheduleJson>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    backup: Option<BackupJobJson>,
     update: UpdateJson,
     rollback: Option<UpdateJson>,
     depends_on: Vec<String>,
@@ -212,6 +214,7 @@ impl From<&ServiceSpec> for SpecJson {
                 at_most_once: restart.once,
             },
             schedule: spec.schedule.as_ref().map(schedule_json),
+            backup: spec.backup.as_ref().map(backup_json),
             update: update_json(spec.update.unwrap_or_default()),
             rollback: spec.rollback.map(update_json),
             depends_on: spec
@@ -393,6 +396,31 @@ fn schedule_json(schedule: &Schedule) -> ScheduleJson {
         times: schedule.cron.clone(),
         overlap: OVERLAP.word(schedule.overlap),
         deadline_ms: schedule.deadline_ms,
+    }
+}
+
+#[derive(Debug, Serialize)]
+struct BackupJobJson {
+    kind: &'static str,
+    repository: String,
+    volume: String,
+    keep: Option<String>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    avoids_volume_node: bool,
+}
+
+fn backup_json(job: &BackupJob) -> BackupJobJson {
+    BackupJobJson {
+        kind: match job.kind() {
+            BackupKind::Unspecified => "unknown",
+            BackupKind::Volume => "volume",
+            BackupKind::Cluster => "cluster",
+            BackupKind::Prune => "prune",
+        },
+        repository: job.repository.clone(),
+        volume: job.volume.clone(),
+        keep: nonzero(job.keep_ms).map(crate::backup::describe_keep),
+        avoids_volume_node: job.avoids_volume_node,
     }
 }
 

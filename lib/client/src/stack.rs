@@ -169,7 +169,7 @@ impl LoadedStack {
         if !request.volumes.is_empty() {
             Box::pin(connection.require_feature(GatedFeature::DiskLimits, &subject)).await?;
         }
-        crate::service::require_routes(connection, &request.services, &subject).await?;
+        crate::service::require_features(connection, &request.services, &subject).await?;
         connection.change(&subject, request, Control::deploy_stack).await
     }
 

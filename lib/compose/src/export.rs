@@ -9,12 +9,14 @@ use bulkhead_proto::mount::{may_use, size_argument};
 use bulkhead_proto::nfs;
 use bulkhead_proto::text::is_alphanumeric_or;
 use bulkhead_proto::wire::{
-    ConfigReference, Dependency, DependencyState, FileOwner, Kind, NetworkMember, ServiceSpec, Upstream,
-    Volume, VolumeMount,
+    BackupKind, ConfigReference, Dependency, DependencyState, FileOwner, Kind, NetworkMember, ServiceSpec,
+    Upstream, Volume, VolumeMount,
 };
 use serde_json::{Value, json};
 
 use crate::json::{is_empty, without_empty};
+use crate::model::BackupDefinition;
+use crate::schema::backup::BACKUP;
 use crate::schema::builder::ServiceBuilder;
 use crate::schema::key::exported;
 use crate::schema::policy;
@@ -34,10 +36,16 @@ pub fn document(stack: &str, services: &[ServiceSpec], names: &NamesById) -> (Va
         document: json!({ "services": {} }),
     };
     let mut omitted = Vec::new();
-    for spec in services {
+    for spec in services.iter().filter(|spec| spec.backup.is_none()) {
         let name = export.short(&spec.name);
         export.document["services"][name] = export.service(spec);
         omitted.extend(unexportable_settings(spec).map(|what| format!("{}: {what}", spec.name)));
+    }
+    for spec in services.iter().filter(|spec| spec.backup.is_some()) {
+        export.backup(spec, services);
+        if !spec.constraints.is_empty() || !spec.labels.is_empty() {
+            omitted.push(format!("{}: its constraints and labels", spec.name));
+        }
     }
     (export.document, omitted)
 }
@@ -133,6 +141,49 @@ impl StackExporter<'_> {
         service["secrets"] = self.secrets(spec);
         service["x-ingress"] = self.routes(spec);
         without_empty(service)
+    }
+
+    /// Adds `x-backup` to the volume that the job `spec` backs up, with the settings of its pruning job among `services`.
+    fn backup(&mut self, spec: &ServiceSpec, services: &[ServiceSpec]) {
+        let Some(job) = spec
+            .backup
+            .as_ref()
+            .filter(|job| job.kind() == BackupKind::Volume)
+        else {
+            return;
+        };
+        let limit = spec.limit.unwrap_or_default();
+        let mut backup = BackupDefinition {
+            repository: job.repository.clone(),
+            secret: self.job_secret(spec),
+            schedule: spec.schedule.clone().unwrap_or_default().cron,
+            memory_bytes: limit.memory_bytes,
+            cpu_millis: limit.cpu_millis,
+            ..BackupDefinition::default()
+        };
+        let mut is_mounted = false;
+        for other in services {
+            match &other.backup {
+                None => is_mounted |= other.volumes.iter().any(|mount| mount.source == job.volume),
+                Some(pruning) if pruning.kind() == BackupKind::Prune && pruning.volume == job.volume => {
+                    backup.keep_ms = pruning.keep_ms;
+                    if pruning.avoids_volume_node {
+                        backup.prune_secret = self.job_secret(other);
+                    }
+                }
+                Some(_) => {}
+            }
+        }
+        let key = self.resource("volumes", &job.volume, is_mounted);
+        self.document["volumes"][key]["x-backup"] = exported(BACKUP, &mut backup);
+    }
+
+    /// Declares the only secret of a backup job, and returns its key.
+    fn job_secret(&mut self, spec: &ServiceSpec) -> String {
+        self.secrets(spec)[0]["source"]
+            .as_str()
+            .unwrap_or_default()
+            .to_owned()
     }
 
     fn network(&mut self, network: &NetworkMember) -> (String, Value) {
@@ -333,7 +384,7 @@ services:
     ports: ["8080:80", "3000", "9000-9009:90", "127.0.0.1:53:53/udp", {target: 81, published: "81", mode: host}]
     networks: {default: {aliases: [www]}, outer: , spine: }
     depends_on: {db: {condition: service_healthy}, job: {condition: service_completed_successfully}}
-    volumes: ["data:/data:ro,nocopy", "/cache", {type: tmpfs, target: /t, tmpfs: {size: 1m}}, "/srv/media:/media:ro"]
+    volumes: ["data:/data:ro,nocopy", "saved:/saved", "/cache", {type: tmpfs, target: /t, tmpfs: {size: 1m}}, "/srv/media:/media:ro"]
     tmpfs: ["/u:mode=770,uid=1,gid=2,exec"]
     secrets: [{source: key, target: other, uid: "5", mode: 0400}, key, {source: key, x-tls: 8080}]
     configs: [{source: conf, target: /etc/conf}]
@@ -364,8 +415,9 @@ services:
   local: {image: "local:1", network_mode: host, healthcheck: {x-tcp: 80}}
   agent: {image: "agent:1", deploy: {mode: global}, healthcheck: {disable: true}}
 networks: {spine: {name: spine}, outer: {external: true, name: edge}}
-volumes: {data: , shared: {name: "x-{{.Task.Slot}}"}}
-secrets: {key: {external: true, name: site-key}}
+volumes: {saved: {x-backup: {repository: "s3:a.test/b", secret: key, schedule: "0 * * * *", keep: 30d, prune_secret: admin, mem_limit: 1g, cpus: 0.5}},
+  data: , shared: {name: "x-{{.Task.Slot}}"}}
+secrets: {admin: {external: true}, key: {external: true, name: site-key}}
 configs: {conf: {external: true}}
 "#;
         let read = |text: &str| {

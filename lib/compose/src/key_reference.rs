@@ -6,7 +6,7 @@ mod examples;
 
 use crate::loader;
 use crate::schema::key::{ComposeKeySupportLevel, SchemaKey};
-use crate::schema::{build, deploy, mount, port, resource, route, service};
+use crate::schema::{backup, build, deploy, mount, port, resource, route, service};
 
 /// Returns the table of all stack file keys in Markdown.
 pub fn key_reference() -> String {
@@ -34,6 +34,7 @@ pub fn key_reference() -> String {
         rows("services.NAME.deploy.update_config.", deploy::UPDATE),
         rows("networks.NAME.", resource::NETWORK),
         rows("volumes.NAME.", resource::VOLUME),
+        rows("volumes.NAME.x-backup.", backup::BACKUP),
         rows("configs.NAME.", resource::CONFIG),
         rows("secrets.NAME.", resource::SECRET),
     ]

@@ -40,8 +40,8 @@ pub use key_reference::key_reference;
 pub use layer::{build_layer, resource_content};
 pub use loader::{LoadOptions, load};
 pub use model::{
-    BuildContext, BuildDefinition, BuildSecret, ComposeApplication, GitRepository, LocalDirectory,
-    ResourceDefinition, ServiceDefinition,
+    BackupDefinition, BuildContext, BuildDefinition, BuildSecret, ComposeApplication, GitRepository,
+    LocalDirectory, ResourceDefinition, ServiceDefinition,
 };
 pub use spec::{StackServiceSpecs, build_specs, cluster_name};
 pub use syntax::variables::InterpolationVariables;

@@ -47,6 +47,8 @@ pub struct LoadOptions {
     pub working_directory: PathBuf,
     /// Whether services with a `build` key use an existing image instead of building one.
     pub no_build: bool,
+    /// Whether `x-backup` is left out, so that a copy of the stack does not use the repositories of the original.
+    pub no_backups: bool,
     /// Files and directories that the stack may read in addition to its own directory.
     pub allowed_paths: Vec<PathBuf>,
     /// The directory with the user's credentials, which the stack may never read.
@@ -222,6 +224,12 @@ fn assemble(reader: &mut StackFileReader<'_>, whole: &YamlNode, options: &LoadOp
         application.networks.entry("default".to_owned()).or_default();
     }
     crate::local_mount::resolve(reader, &mut application);
+    if options.no_backups {
+        application
+            .volumes
+            .values_mut()
+            .for_each(|volume| volume.backup = None);
+    }
     check_references(reader, &application, &dependencies);
     resource::report_host_access(reader, whole, &application);
     check_cycles(reader, &application, &dependencies);

@@ -17,7 +17,7 @@ use bulkhead_proto::wire::UploadMount;
 
 use crate::finding::StackFileFindingKind;
 use crate::location::SourceLocation;
-use crate::model::{ComposeApplication, LocalDirectory, LocalFile, ServiceDefinition};
+use crate::model::{ComposeApplication, LocalDirectory, LocalFile, ResourceDefinition, ServiceDefinition};
 use crate::schema::reader::StackFileReader;
 use crate::value::mount::ServiceMount;
 pub(crate) use path::LocalPath;
@@ -82,7 +82,7 @@ pub(crate) fn resolve(reader: &mut StackFileReader<'_>, application: &mut Compos
         };
         if is_persistent {
             let is_taken = in_volumes.iter().any(|other| other.volume_key() == key);
-            if is_taken || application.volumes.contains_key(&key) {
+            if is_taken || is_other_volume(application, &key) {
                 let what = format!(
                     "the volume for {} would be called {key}, like another volume",
                     source.display()
@@ -111,6 +111,21 @@ pub(crate) fn resolve(reader: &mut StackFileReader<'_>, application: &mut Compos
             }
         }
     }
+}
+
+/// Returns whether the file declares a volume `key` for another purpose than to back up the local path with that key.
+fn is_other_volume(application: &ComposeApplication, key: &str) -> bool {
+    let mut mounts = application
+        .services
+        .iter()
+        .flat_map(|service| &service.spec.volumes);
+    application.volumes.get(key).is_some_and(|volume| {
+        let only_backup = ResourceDefinition {
+            backup: volume.backup.clone(),
+            ..ResourceDefinition::default()
+        };
+        volume.backup.is_none() || *volume != only_backup || mounts.any(|mount| mount.source == key)
+    })
 }
 
 /// Decides how a local path is provided, given all its mounts. `has_single_writer` tells whether a service with one

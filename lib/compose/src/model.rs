@@ -78,6 +78,12 @@ impl ComposeApplication {
         }
     }
 
+    /// Returns the keys of the secrets that backup jobs use.
+    pub fn backup_secrets(&self) -> impl Iterator<Item = &String> {
+        let backups = self.volumes.values().filter_map(|volume| volume.backup.as_ref());
+        backups.flat_map(BackupDefinition::secrets)
+    }
+
     /// Returns whether a config is stored in the cluster under its name. Other configs are uploaded with
     /// their service's files.
     pub(crate) fn is_cluster_config(&self, name: &str) -> bool {
@@ -214,6 +220,32 @@ pub struct BuildSecret {
     pub source: String,
 }
 
+/// The scheduled backups of a volume. An empty string or 0 means that the file omits a setting.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+pub struct BackupDefinition {
+    pub repository: String,
+    /// The secret's key in the stack file.
+    pub secret: String,
+    pub schedule: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub keep_ms: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub prune_secret: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub memory_bytes: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub cpu_millis: u64,
+}
+
+impl BackupDefinition {
+    /// Returns the key of the secret, and then that of the secret for pruning if there is one.
+    pub(crate) fn secrets(&self) -> impl Iterator<Item = &String> {
+        [&self.secret, &self.prune_secret]
+            .into_iter()
+            .filter(|key| !key.is_empty())
+    }
+}
+
 /// A network, volume, config or secret.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct ResourceDefinition {
@@ -244,6 +276,8 @@ pub struct ResourceDefinition {
     pub template: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub content: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupDefinition>,
 }
 
 impl ResourceDefinition {
@@ -283,4 +317,8 @@ impl ResourceDefinition {
     pub(crate) fn is_host_network(&self) -> bool {
         self.external && self.name == "host"
     }
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }

@@ -10,6 +10,7 @@ pub(crate) mod policy;
 pub(crate) mod port;
 pub(crate) mod route;
 
+pub(crate) mod backup;
 pub(crate) mod build;
 pub(crate) mod builder;
 pub(crate) mod deploy;

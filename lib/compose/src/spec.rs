@@ -8,12 +8,14 @@ use bulkhead_proto::wire::{
 };
 
 use crate::model::{ComposeApplication, ResourceDefinition, Resources, ServiceDefinition};
+use crate::schema::backup;
 use crate::value::mount::{SLOT, ServiceMount};
 use crate::value::{quantity, tmpfs};
 
 /// The specs of a stack's services, with notes and errors.
 #[derive(Debug, Default)]
 pub struct StackServiceSpecs {
+    /// The services in the order of [`ComposeApplication::services`], followed by the backup jobs.
     pub services: Vec<ServiceSpec>,
     /// The volumes that the services mount, and that have a size.
     pub volumes: Vec<StackVolume>,
@@ -82,6 +84,7 @@ pub fn build_specs(stack: &str, application: &ComposeApplication) -> StackServic
             None => {}
         }
     }
+    backup::add_jobs(stack, application, &mut all);
     for (note, mut services) in shared_notes {
         services.dedup();
         all.notes.push(format!("{}: {note}", services.join(", ")));

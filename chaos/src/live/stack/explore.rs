@@ -189,7 +189,8 @@ impl TrialRunner<'_> {
         self.trials += 1;
         progress(&printable(&format!("trial {}: {trial}", self.trials)));
         // All trials use the images of the first deployment.
-        let mut deploy = vec!["stack", "deploy", "--no-build", "--pull=missing"];
+        let mut deploy = super::DEPLOY_COMMAND.to_vec();
+        deploy.extend(["--no-build", "--pull=missing"]);
         deploy.extend(self.test.file_flags.iter().map(String::as_str));
         deploy.push(&self.stack);
         self.cluster.bulkhead(&deploy).await?;

@@ -1,5 +1,6 @@
 //! Shows the replicas of services, for the pages that list services or rollouts.
 
+use bulkhead_client::backup::image_label;
 use bulkhead_proto::wire::UpdateState;
 use maud::{Markup, html};
 
@@ -65,7 +66,7 @@ pub(super) fn service_table(cx: &PageContext<'_>, services: &[ServiceHealth<'_>]
             links::named(Route::Service, &spec.name),
             badge(health),
             html! { (ui::number(health.running() + health.completed)) span.muted { " / " (ui::number(health.desired())) } },
-            html! { code { (ui::text(&spec.image_name)) } },
+            html! { code { (ui::text(image_label(spec))) } },
             links::named(Route::Stack, &spec.stack),
             ports(health),
             ui::time(

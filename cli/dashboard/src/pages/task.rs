@@ -1,5 +1,6 @@
 //! One task: why it is in its state, its usage, its log and the other attempts of its replica.
 
+use bulkhead_client::backup::image_label;
 use std::cmp::Reverse;
 
 use bulkhead_proto::describe;
@@ -53,7 +54,7 @@ fn properties(cx: &PageContext<'_>, task: &Task, spec: &ServiceSpec) -> Markup {
     ui::facts([
         ("Service", links::service(cx.cluster, &spec.name)),
         ("Node", links::node(cx.cluster, &task.node_id)),
-        ("Image", html! { code { (ui::text(&spec.image_name)) } }),
+        ("Image", html! { code { (ui::text(image_label(spec))) } }),
         ("Version", html! { a href=(versions) { "v" (task.spec_version) } }),
         (
             "Desired state",

@@ -108,6 +108,12 @@ async fn translate(
     body: &Value,
     current: Option<&ServiceSpec>,
 ) -> Result<(ServiceSpec, Vec<String>), ApiError> {
+    if let Some(job) = current.filter(|current| current.backup.is_some()) {
+        return Err(ApiError::BadRequest(format!(
+            "{} is a backup job; change it with x-backup or 'bulkhead backup schedule'",
+            job.name
+        )));
+    }
     let catalog = Catalog {
         secrets: connection.all().await.map_err(api_error)?,
         configs: connection.all().await.map_err(api_error)?,

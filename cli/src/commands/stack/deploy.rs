@@ -1,11 +1,11 @@
 //! `stack plan` and `stack deploy`: print the plan and the deployment that the client library returns.
 
-use bulkhead_client::Client;
 use bulkhead_client::stack::{
     Deployment, ImageAction, LoadedStack, LocalVolume, ObjectAction, ObjectChange, Placement, Plan, PlanMode,
     PlanOptions, PlannedImage, ServiceAction, ServiceChange,
 };
 use bulkhead_client::volume::anonymous;
+use bulkhead_client::{Client, backup};
 use bulkhead_proto::mount::size_argument;
 use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::IngressRoute;
@@ -147,7 +147,12 @@ fn format_plan(plan: &Plan) -> String {
             .chain(change.placement.iter().flat_map(Placement::describe));
         all.extend(details.map(|detail| format!("    {detail}")));
     }
-    let changed = Vec::from_iter(plan.services.iter().filter_map(|change| change.after.as_ref()));
+    let changed = Vec::from_iter(
+        plan.services
+            .iter()
+            .filter_map(|change| change.after.as_ref())
+            .filter(|spec| spec.backup.is_none()),
+    );
     lines(&all) + &differences::of_stack(&changed)
 }
 
@@ -262,6 +267,15 @@ fn format_objects(changes: &[ObjectChange], described: &[LocalVolume]) -> Vec<St
 
 fn format_service(change: &ServiceChange) -> String {
     let name = &change.name;
+    let spec = change.after.as_ref().or(change.before.as_ref());
+    if let Some(job) = spec.and_then(|spec| spec.backup.as_ref()).map(backup::describe) {
+        return match change.action {
+            ServiceAction::Create => format!("+ {name}: {job}"),
+            ServiceAction::Replace | ServiceAction::Update => format!("~ {name}: {job}"),
+            ServiceAction::Keep => format!("  {name}: no longer in the file, but still {job}"),
+            ServiceAction::Remove => format!("- {name}: no longer {job}"),
+        };
+    }
     match change.action {
         ServiceAction::Create => match change.replicas {
             Some(replicas) => format!("+ {name}: {replicas} × {}", change.image),

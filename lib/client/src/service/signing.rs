@@ -111,7 +111,10 @@ impl ServiceDefinitionSigner {
         current: Option<&ServiceSpec>,
         known: &LocallyComputedDigests,
     ) -> Result<(), ClientError> {
-        let image = Box::pin(self.prepare_image(spec, current, known)).await?;
+        let mut image = None;
+        if spec.backup.is_none() {
+            image = Some(Box::pin(self.prepare_image(spec, current, known)).await?);
+        }
         if !self.signs_definitions() {
             return Ok(());
         }
@@ -347,12 +350,13 @@ impl ServiceDefinitionSigner {
     }
 
     /// Attaches the definition to `spec`, and adds it to the targets to sign. Fails if its image would be denied.
+    /// Only a backup job has no image.
     async fn prepare_definition(
         &mut self,
         spec: &mut ServiceSpec,
         current: Option<&ServiceSpec>,
         known: &LocallyComputedDigests,
-        reviewed: ReviewedImage,
+        reviewed: Option<ReviewedImage>,
     ) -> Result<(), ClientError> {
         keep_secret_names(spec);
         let connection = &mut self.session.remote.connection;
@@ -375,7 +379,7 @@ impl ServiceDefinitionSigner {
         if content.files != known.files {
             reported.push("its uploaded files".to_owned());
         }
-        if !reviewed.is_verified {
+        if reviewed.as_ref().is_some_and(|reviewed| !reviewed.is_verified) {
             reported.push(format!(
                 "image {} as sha256:{}",
                 spec.image_name,
@@ -388,7 +392,9 @@ impl ServiceDefinitionSigner {
         };
         let current = current.filter(|current| has_signed_sandbox(current, spec));
         let definition = definition_of(&self.session.remote.connection, spec, current, content);
-        if current.is_none_or(|current| current.definition != definition.as_bytes()) {
+        if let Some(reviewed) = reviewed
+            && current.is_none_or(|current| current.definition != definition.as_bytes())
+        {
             check_image_not_revoked(self.session.policy(), &reviewed.image)?;
             if let Some(denial) = reviewed.denial {
                 return Err(denial);
@@ -460,8 +466,9 @@ impl ServiceDefinitionSigner {
             current_configs: Some(current.configs.iter().cloned().zip(signed_digests).collect()),
         };
         let image = match keeps_image {
-            true => Box::pin(self.keep_image(spec, image)).await?,
-            false => Box::pin(self.prepare_image(spec, Some(current), &known)).await?,
+            true if signed.spec().backup.is_some() => None,
+            true => Some(Box::pin(self.keep_image(spec, image)).await?),
+            false => Some(Box::pin(self.prepare_image(spec, Some(current), &known)).await?),
         };
         Box::pin(self.prepare_definition(spec, Some(current), &known, image)).await
     }

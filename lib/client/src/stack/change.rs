@@ -36,7 +36,7 @@ pub struct ServiceChange {
     pub name: String,
     /// What happens to the service.
     pub action: ServiceAction,
-    /// The name of the service's image.
+    /// The name of the service's image. It is empty for a backup job.
     pub image: String,
     /// The image's digest as `sha256:HEX`, or `None` if the cluster does not have the image yet.
     pub image_digest: Option<String>,
@@ -83,8 +83,8 @@ impl ServiceChange {
                 }
                 described.anonymous_volumes = anonymous_paths(spec, &images[id]);
                 let mut problems = response.problems.iter();
-                described.signs_image =
-                    problems.any(|problem| problem.service == spec.name && is_missing_signature(problem));
+                described.signs_image = spec.backup.is_none()
+                    && problems.any(|problem| problem.service == spec.name && is_missing_signature(problem));
                 described.signs_definition = signs_definitions && spec.definition.is_empty();
             }
             all.push(*described);
@@ -145,7 +145,11 @@ fn new_access(old: &ServiceSpec, new: &ServiceSpec) -> Vec<String> {
         .iter()
         .filter(|candidate| !had_secret(&candidate.name))
     {
-        lines.push(format!("may read the secret {} from now on", secret.name));
+        // The file name of a backup job's secret is a constant, and says nothing.
+        lines.push(match new.backup {
+            Some(_) => "may read the secret with the repository's credentials from now on".to_owned(),
+            None => format!("may read the secret {} from now on", secret.name),
+        });
     }
     let had_routes: std::collections::BTreeSet<String> =
         old.ingress.iter().map(ToString::to_string).collect();

@@ -58,6 +58,7 @@ impl SecretAndConfigValues {
                     .flat_map(|spec| &spec.ingress)
                     .map(|route| &route.certificate),
             )
+            .chain(application.backup_secrets())
             .collect();
         let builds = application.services.iter().flat_map(|service| &service.build);
         let for_builds: BTreeSet<&String> = builds

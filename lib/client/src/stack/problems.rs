@@ -241,7 +241,9 @@ impl LoadedStack {
         let certificates = specs()
             .flat_map(|spec| &spec.ingress)
             .map(|route| &route.certificate);
-        let secrets = secrets.chain(certificates.filter(|name| !name.is_empty()));
+        let secrets = secrets
+            .chain(certificates.filter(|name| !name.is_empty()))
+            .chain(self.application.backup_secrets());
         problems.extend(
             missing_external::<Secret>(connection, &self.name, secrets, &self.application.secrets).await?,
         );
@@ -251,6 +253,12 @@ impl LoadedStack {
         );
         // A task would create a missing volume, and start without its data.
         let volumes = specs().flat_map(|spec| &spec.volumes).map(|mount| &mount.source);
+        let declared = self.application.volumes.iter();
+        let volumes = volumes.chain(
+            declared
+                .filter(|(_, volume)| volume.backup.is_some())
+                .map(|(key, _)| key),
+        );
         problems.extend(
             missing_external::<Volume>(connection, &self.name, volumes, &self.application.volumes).await?,
         );

@@ -325,7 +325,8 @@ pub(super) async fn remove_volumes(
 
 /// Returns a node on which every changed service that mounts `volume` can run.
 fn choose_node<'a>(changes: &'a [StackChange], volume: &str) -> Option<&'a String> {
-    let mounts_volume = |spec: &ServiceSpec| spec.volumes.iter().any(|mount| mount.source == volume);
+    let mounts_volume =
+        |spec: &ServiceSpec| spec.backup.is_none() && spec.volumes.iter().any(|mount| mount.source == volume);
     let candidates: Vec<&Vec<String>> = changes
         .iter()
         .filter(|change| change.after.as_ref().is_some_and(mounts_volume))

@@ -17,7 +17,7 @@ services:
 networks: {a: {}}
 volumes: {a: {}}
 configs: {b: {external: true}}
-secrets: {b: {environment: VALUE}}
+secrets: {b: {environment: VALUE}, d: {external: true}}
 ";
 
 const FILES: [(&str, &str); 7] = [

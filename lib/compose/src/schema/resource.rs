@@ -5,6 +5,7 @@ use bulkhead_proto::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
 use crate::finding::StackFileFindingKind;
 use crate::location::SourceLocation;
 use crate::model::{ComposeApplication, ResourceDefinition, Resources};
+use crate::schema::backup;
 use crate::schema::field::ComposeSchemaField::{Bool, Text};
 use crate::schema::host_access::report_host_network;
 use crate::schema::key::SchemaKey;
@@ -65,6 +66,7 @@ pub(crate) const VOLUME: &[SchemaKey<ResourceDefinition>] = &[
         }
     })
     .note("local"),
+    SchemaKey::custom("x-backup", backup::read).note("scheduled backups to a restic repository"),
 ];
 
 const DRIVER: &str = "the cluster stores secrets itself";

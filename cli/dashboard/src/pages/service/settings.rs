@@ -1,5 +1,6 @@
 //! The main settings of a service. Of environment variables and secrets, only the names are shown.
 
+use bulkhead_client::backup::{self, image_label};
 use bulkhead_proto::constraint;
 use bulkhead_proto::describe::{bytes, service_port};
 use bulkhead_proto::text::variable_name;
@@ -31,8 +32,9 @@ pub(super) fn render(cx: &PageContext<'_>, health: &ServiceHealth<'_>) -> Markup
     } else {
         own.memory_bytes
     };
+    let outcome = health.service.backup.clone().unwrap_or_default();
     let workload = ui::facts([
-        ("Image", html! { code { (ui::text(&spec.image_name)) } }),
+        ("Image", html! { code { (ui::text(image_label(spec))) } }),
         (
             "Mode",
             html! { @if spec.global { "global" } @else { "replicated" } },
@@ -45,6 +47,13 @@ pub(super) fn render(cx: &PageContext<'_>, health: &ServiceHealth<'_>) -> Markup
             "Next run",
             ui::time(details.map_or(0, |details| details.next_run), cx.now),
         ),
+        (
+            "Job",
+            html! { @if let Some(job) = &spec.backup { (ui::text(&backup::describe(job))) } },
+        ),
+        ("Last success", ui::time(outcome.succeeded_at, cx.now)),
+        ("Last error", html! { (ui::text(&outcome.error)) }),
+        ("Last verified", ui::time(outcome.verified_at, cx.now)),
         ("Limits", resources(Resources { memory_bytes, ..own })),
         ("Reservations", resources(spec.reservation.unwrap_or_default())),
         (

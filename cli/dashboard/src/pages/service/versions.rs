@@ -1,5 +1,6 @@
 //! The retained versions of a service, each with its differences from the one before it.
 
+use bulkhead_client::backup::image_label;
 use bulkhead_proto::describe;
 use bulkhead_proto::wire::ServiceVersion;
 use maud::{Markup, html};
@@ -42,7 +43,7 @@ fn changes(previous: Option<&ServiceVersion>, version: &ServiceVersion) -> Marku
     let Some(new) = &version.spec else { return html! {} };
     let Some((number, old)) = previous.and_then(|previous| Some((previous.number, previous.spec.as_ref()?)))
     else {
-        return html! { p.muted { "This is the oldest retained version. Its image is " code { (ui::text(&new.image_name)) } "." } };
+        return html! { p.muted { "This is the oldest retained version. Its image is " code { (ui::text(image_label(new))) } "." } };
     };
     let lines = bulkhead_client::spec::difference::between(old, new);
     html! {
