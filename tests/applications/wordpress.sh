@@ -106,7 +106,13 @@ services:
       db: {condition: service_healthy}
 volumes:
   db:
+    x-backup: {repository: "rest:http://192.0.2.1:8000/db", secret: backup, schedule: 0 0 29 2 *}
+  local.wordpress:
+    x-backup: {repository: "rest:http://192.0.2.1:8000/wordpress", secret: backup, schedule: 0 0 29 2 *}
+secrets:
+  backup: {file: backup.env}
 END
+echo RESTIC_PASSWORD=sesame >backup.env
 # Debian links to shared libraries and to files in /etc, and keeps the themes elsewhere.
 rm "$packages"/usr/share/wordpress/{.htaccess,wp-includes/certificates/ca-bundle.crt}
 cp -rL "$packages/usr/share/wordpress" wordpress
@@ -236,12 +242,17 @@ done
 
 step "restoring a backup on new hosts"
 quietly bulkhead --socket "$(host_socket manager-1)" backup key create -o "$work/recovery.key"
-quietly bulkhead backup create -o "$work/blog.backup" --all-volumes
+rclone serve restic --quiet --addr 192.0.2.1:8000 "$work/repositories" &
+eventually "the repository's server listens" curl -sS http://192.0.2.1:8000/
+volumes=(--volume blog_db --volume blog_local.wordpress)
+quietly bulkhead backup create "${volumes[@]}"
+quietly bulkhead backup verify "${volumes[@]}"
+quietly bulkhead backup create -o "$work/blog.backup"
 backup=("$work/blog.backup" --recovery-key "$work/recovery.key")
 quietly bulkhead backup verify "${backup[@]}"
 destroy_hosts
 rm -r "$XDG_CONFIG_HOME"
-# These are the steps of "Restore onto new hosts" in docs/how-to/back-up-and-restore.md.
+# The state comes from a file, which has no images, and the volumes from their repositories.
 boot_manager manager-2 20
 quietly bulkhead --socket "$(host_socket manager-2)" backup restore "${backup[@]}" --advertise "${host_address[manager-2]}:7443" \
     --context restored --forget worker-1 --forget worker-2
@@ -249,7 +260,8 @@ has_rotated() { bulkhead audit | grep 'completed: old root'; }
 eventually "the root CA was rotated" has_rotated
 add_worker worker-3 21 manager-2
 entry=worker-3
-quietly bulkhead backup restore "${backup[@]}" --all-volumes --node worker-3 --yes
+quietly bulkhead service scale blog_db=0 blog_wordpress=0
+quietly bulkhead backup restore "${volumes[@]}" --node worker-3 --yes
 load_mariadb
 load_wordpress 2
 deploy

@@ -161,6 +161,8 @@ power_off() {
 stop_guests() {
     local guest
     for guest in server1 server2 server3; do power_off "$guest"; done
+    # A failed phase may have left a server in the namespace.
+    [ ! -e "/run/netns/$NETNS" ] || ip netns pids "$NETNS" | xargs -r kill || true
     [ ! -e "/run/netns/$NETNS" ] || ip netns delete "$NETNS"
 }
 

@@ -231,30 +231,44 @@ phase_upgrade() {
         fail "the upgrade did not restart both units"
 }
 
+# Serves restic repositories to the guests, and schedules the backups of Redis's volume.
+start_backups() {
+    ip netns exec "$NETNS" rclone serve restic --addr "$SUBNET.1:8000" "$state/repositories" >"$state/rclone.log" 2>&1 &
+    repository_server=$!
+    wait_for "the repository's server listens" in_network curl -sS --noproxy '*' "http://$SUBNET.1:8000/"
+    on -n server1 "echo RESTIC_PASSWORD=sesame | tee backup.env | bulkhead secret create backup - &&
+        bulkhead backup schedule --volume db-data --repository rest:http://$SUBNET.1:8000/db --secret backup --schedule '0 0 29 2 *' --keep 1d"
+}
+
+stop_backups() {
+    on -n server1 'bulkhead backup schedule --volume db-data --remove && rm backup.env'
+    wait_for "the secret is removed" on -n server1 bulkhead secret rm backup
+    kill "$repository_server"
+    rm -r "$state/repositories"
+}
+
 phase_backup() {
     local count
     count=$(visit server1)
-    on server1 bash --norc -euo pipefail <<'END'
+    start_backups
+    on server1 bash --norc -euo pipefail <<END
 bulkhead --socket /var/lib/bulkhead-manager/manager.sock backup key create -o recovery.key
-echo 'BULKHEAD_BACKUP_OPTIONS="--keep 1 --volume db-data"' >>/etc/bulkhead/bulkhead.conf
-systemctl enable --now bulkhead-backup.timer
-systemctl start bulkhead-backup.service
-systemctl start bulkhead-backup.service
-backups=(/var/lib/bulkhead-backups/*.backup)
-[ ${#backups[@]} = 1 ]
-bulkhead backup verify "$backups" --recovery-key recovery.key
+bulkhead backup schedule --repository rest:http://$SUBNET.1:8000/cluster --secret backup --schedule '0 0 29 2 *'
+bulkhead backup create --cluster
+bulkhead backup verify --repository rest:http://$SUBNET.1:8000/cluster --credentials backup.env --recovery-key recovery.key </dev/null
+bulkhead backup schedule --remove
+bulkhead backup create --volume db-data
+bulkhead backup prune --volume db-data
+bulkhead backup verify --volume db-data
 END
-    pass "the backup unit creates a valid backup, and deletes the old one"
+    pass "the package's restic creates valid backups of the cluster and of a volume"
 
     visit server1
-    on -n server1 'bulkhead service scale db=0 &&
-        bulkhead backup restore --yes /var/lib/bulkhead-backups/*.backup --all-volumes --recovery-key recovery.key &&
-        bulkhead service scale db=1'
+    on -n server1 'bulkhead service scale db=0 && bulkhead backup restore --yes --volume db-data && bulkhead service scale db=1'
     expect_visits_above "$count"
     [ "$(cat "$state/wait.log")" = $((count + 1)) ] || fail "the volume does not have the content of the backup"
     pass "the restored volume has the content of the backup"
-    # A purge keeps backups, and later phases expect it to leave nothing.
-    on -n server1 'systemctl disable --now bulkhead-backup.timer && rm -r /var/lib/bulkhead-backups /var/lib/systemd/timers/*bulkhead*'
+    stop_backups
 }
 
 # Follows docs/how-to/replace-a-machine.md for server2, which has both roles and Redis's volume. It needs the phase `backup`.
@@ -262,8 +276,9 @@ phase_replace() {
     local count old_id token
     count=$(visit server1)
     old_id=$(on -n server1 bulkhead node ls -q --filter name=server2)
+    start_backups
     on -n server1 'bulkhead node update server2 --label-add rack=b && bulkhead service scale db=0 &&
-        bulkhead backup create -o replace.backup --volume db-data'
+        bulkhead backup create --volume db-data'
     power_off server2
     on -n server1 bulkhead node drain -d server2
     rm "$state/server2.img"
@@ -279,8 +294,8 @@ phase_replace() {
     [ "$(on -n server1 bulkhead node ls -q --filter name=server2)" != "$old_id" ] || fail "the new machine has the old node's ID"
     on -n server1 "bulkhead audit | grep 'replaces node server2'"
 
-    on -n server1 'bulkhead backup restore --yes replace.backup --volume db-data --recovery-key recovery.key && rm replace.backup &&
-        bulkhead node activate server2 && bulkhead service scale db=1'
+    on -n server1 'bulkhead node activate server2 && bulkhead backup restore --yes --volume db-data && bulkhead service scale db=1'
+    stop_backups
     wait_for "all nodes are ready" nodes_are_ready 3
     expect_visits_above "$count"
     wait_for "the root CA has rotated, and status asks for a backup" on -n server1 "bulkhead status | grep 'a new backup is needed'"

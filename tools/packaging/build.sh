@@ -44,7 +44,7 @@ stage_prefix() {
         strip --remove-section=.comment -o "$prefix/bin/$binary" "$binaries/$binary"
     done
     install -m 755 "$packaging/bulkhead-host-key" "$prefix/bin/"
-    install -D -m 644 -t "$prefix/lib/systemd/system" "$packaging"/systemd/*.{service,timer}
+    install -D -m 644 -t "$prefix/lib/systemd/system" "$packaging"/systemd/*.service
     install -D -m 644 "$packaging/systemd/bulkhead.sysusers" "$prefix/lib/sysusers.d/bulkhead.conf"
     install -D -m 644 "$packaging/systemd/bulkhead.sysctl" "$prefix/lib/sysctl.d/50-bulkhead.conf"
     install -D -m 644 -t "$prefix/share/doc/bulkhead" "$repository/NOTICE" "$repository/docs/how-to/respond-to-alerts.md"

@@ -33,6 +33,7 @@ if [ "${1:-}" = networks ] && [ "$(id -u)" = 0 ]; then # these tests only run as
     command -v curl >/dev/null || missing+=(curl)
     command -v jq >/dev/null || missing+=(jq)
     command -v restic >/dev/null || missing+=(restic)
+    command -v rclone >/dev/null || missing+=(rclone) # a server for restic
     command -v rsync >/dev/null || missing+=(rsync)
     command -v bindfs >/dev/null || missing+=(bindfs)
     command -v openssl >/dev/null || missing+=(openssl)
@@ -65,7 +66,7 @@ if [ "${1:-}" = hosts ]; then
     for entry in qemu-system-x86_64:qemu-system-x86 mmdebstrap:mmdebstrap lintian:lintian mke2fs:e2fsprogs ip:iproute2 \
         ssh:openssh-client depmod:kmod cpio:cpio xz:xz-utils pkill:procps curl:curl jq:jq \
         sbverify:sbsigntool osslsigncode:osslsigncode mcopy:mtools openssl:openssl strip:binutils \
-        dnsmasq:dnsmasq-base genisoimage:genisoimage busybox:busybox-static perl:perl swtpm:swtpm; do
+        dnsmasq:dnsmasq-base genisoimage:genisoimage busybox:busybox-static perl:perl swtpm:swtpm rclone:rclone; do
         command -v "${entry%:*}" >/dev/null || missing+=("${entry#*:}")
     done
     [ -e /usr/share/OVMF/OVMF_CODE_4M.secboot.fd ] || missing+=(ovmf)
@@ -90,6 +91,8 @@ fi
 if [ "${1:-}" = wordpress ]; then # the servers are only unpacked into images
     apt-get update -qq || fail "cannot update the package index"
     command -v pgrep >/dev/null || missing+=(procps)
+    command -v restic >/dev/null || missing+=(restic)
+    command -v rclone >/dev/null || missing+=(rclone)
 fi
 if [ "${1:-}" = ingress ]; then
     PATH=$PATH:/usr/sbin:/sbin

@@ -63,9 +63,9 @@ suite_commands() {
 
 suite_volumes() {
     need_root
-    command -v rsync >/dev/null || skip rsync
+    setup networks
     build
-    ignored_tests e2e --test-threads 1 volume_moves::
+    ignored_tests e2e --test-threads 1 volume_moves:: backups::
 }
 
 suite_chaos() {

@@ -120,6 +120,9 @@ fn hidden_commands_appear_in_no_help_man_page_or_completion() {
 fn merged_commands_reject_the_flags_of_their_other_form() {
     for (line, subject) in [
         ("init --autolock", "--autolock"),
+        ("backup create -o b --volume data", "backup create"),
+        ("backup create -o b --keep 7", "backup create"),
+        ("backup restore --volume data --recovery-key k", "--recovery-key"),
         ("init --listen 127.0.0.1:7443", "--listen"),
         ("--socket /nonexistent init --no-worker", "--no-worker"),
         ("init --socket /nonexistent --ssh server1", "--ssh"),
@@ -146,6 +149,12 @@ fn merged_commands_reject_the_flags_of_their_other_form() {
         "backup restore b --recovery-key k --volume data --all-volumes",
         "backup restore b --recovery-key k --node server2",
         "backup restore b --recovery-key k --node server2 --name server1",
+        "backup restore b --recovery-key k --detach",
+        "backup restore --volume data --repository r --credentials c",
+        "backup verify --volume data --recovery-key k",
+        "backup create --cluster --volume data",
+        "backup create -o b --cancel",
+        "backup prune",
         "doctor server2 --token-file token",
         "policy check web GET /",
         "policy check --service api --file policy.json web GET /",

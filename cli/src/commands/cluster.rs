@@ -89,7 +89,7 @@ pub(crate) enum ClusterCommand {
     RecoveryKey(recovery_key::RecoveryKeyCommand),
     /// Old spelling of 'backup restore'
     #[command(hide = true)]
-    Restore(recover::RestoreArgs),
+    Restore(backup::RestoreBackupArgs),
 }
 
 /// The listen and advertise addresses of a manager.
@@ -168,7 +168,7 @@ pub(crate) async fn run(command: ClusterCommand, app: &mut CliInvocation<'_>) ->
         ClusterCommand::Ca(command) => ca::run(command, app).await,
         ClusterCommand::RecoveryKey(command) => recovery_key::run(command, app).await,
         ClusterCommand::Backup(command) => backup::run(command, app).await,
-        ClusterCommand::Restore(options) => recover::restore(options, app).await,
+        ClusterCommand::Restore(options) => backup::run(backup::BackupCommand::Restore(options), app).await,
         ClusterCommand::Recover(options) => recover::recover(options, app).await,
         ClusterCommand::JoinToken(arguments) => join_token::run(arguments, app).await,
     }

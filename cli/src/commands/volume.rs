@@ -10,6 +10,7 @@ use std::io::{self, Seek as _};
 use std::os::fd::AsFd as _;
 use std::time::Duration;
 
+use bulkhead_client::backup::find_job;
 use bulkhead_client::connection::{ApiConnection, removal};
 use bulkhead_client::copy::{self, CopyRequest};
 use bulkhead_client::error::ResultExt as _;
@@ -19,7 +20,8 @@ use bulkhead_platform::environment::millis;
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::copy_files::Way;
 use bulkhead_proto::wire::{
-    CopyFiles, CreateVolumeRequest, Kind, Label, ListItem, RemoveRequest, Volume, VolumeMove,
+    BackupKind, CopyFiles, CreateVolumeRequest, Kind, Label, ListItem, ListRequest, RemoveRequest, Service,
+    Volume, VolumeMove,
 };
 use bulkhead_proto::{Digest, VolumeId, limits};
 use bulkhead_trust::{Target, TargetHasher, path};
@@ -30,13 +32,14 @@ use crate::app::{CliInvocation, ObjectName};
 use crate::args::field;
 use crate::args::parsers::{duration_in, file_name};
 use crate::args::quantity::size_value;
+use crate::commands::backup::list::{BackupStatusJson, describe_last_backup};
 use crate::commands::copy::copy_volume_archive;
 use crate::commands::owner::{OwnerStackArgs, StackScopedName};
 use crate::error::{CliError, Code};
 use crate::output::free_space::FreeSpaceCheckingWriter;
-use crate::output::{FilterArgs, text};
+use crate::output::{FilterArgs, OutputTable, OutputTableRow, text, to_value};
 use crate::resource::{self, CommonFields, PrintableObject, SelectorArgs};
-pub(crate) use replace::{RestoreVolumesArgs, restore};
+pub(crate) use replace::{RestoreVolumesArgs, current_node, restore};
 
 /// Subcommands of `volume`.
 #[derive(Debug, Subcommand)]
@@ -65,7 +68,7 @@ pub(crate) enum VolumeCommand {
         #[command(flatten)]
         owner: OwnerStackArgs,
     },
-    /// List volumes with their nodes and services
+    /// List volumes with their nodes, services and last backups
     #[command(visible_alias = "list")]
     Ls(FilterArgs),
     /// Show detailed information on volumes
@@ -129,15 +132,15 @@ pub(crate) struct ReadVolumeArgs {
     /// Resume the tasks and fail if reading a volume takes longer than this [default: 1m]
     #[arg(long, value_name = "DURATION", conflicts_with = "no_pause", value_parser = duration_in(limits::VOLUME_PAUSE_TIMEOUT_RANGE))]
     pause_timeout: Option<Duration>,
-    /// Accept what release 0.1 omits: extended attributes, ACLs, hard links, holes and anonymous volumes
+    /// Accept what release 0.1 omits: extended attributes, ACLs, hard links and holes
     #[arg(long)]
-    pub(crate) allow_lossy: bool,
+    allow_lossy: bool,
 }
 
 impl ReadVolumeArgs {
     /// Returns the request that reads the whole volume that `selector` matches. `name` is used in error
     /// messages.
-    pub(crate) fn export_request(&self, name: &str, selector: String) -> CopyRequest {
+    fn export_request(&self, name: &str, selector: String) -> CopyRequest {
         let files = CopyFiles {
             way: Some(Way::Out("/".into())),
             no_pause: self.no_pause,
@@ -183,8 +186,16 @@ pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> 
             size,
         } => Box::pin(import(app, volume, node, replace, sign, size)).await,
         VolumeCommand::Resize(args) => Box::pin(resize::run(app, args)).await,
-        VolumeCommand::Ls(filters) => resource::ls::<Volume>(app, &filters).await,
-        VolumeCommand::Inspect(args) => resource::inspect::<Volume>(app, &args.selectors).await,
+        VolumeCommand::Ls(filters) => Box::pin(ls(app, &filters)).await,
+        VolumeCommand::Inspect(args) => {
+            let services: Vec<Service> = app.connect()?.all().await?;
+            let json = async |_: &mut ApiConnection, _: &str, item: &ListItem| {
+                Ok(item
+                    .of::<Volume>()
+                    .map(|volume| json_with_backup(volume, item, &services)))
+            };
+            resource::inspect_as(app, Volume::ABOUT, &args.selectors, json).await
+        }
         VolumeCommand::Rm { volumes, force, node } => match node {
             Some(node) => Box::pin(remove_unknown(app, &node, &volumes)).await,
             None => resource::rm(app, Volume::ABOUT, &volumes, force).await,
@@ -196,6 +207,36 @@ pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> 
             unused.sort_by_key(|volume| volume.name.clone());
             resource::prune(app, &mut connection, &unused, " and all their data").await
         }
+    }
+}
+
+async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), CliError> {
+    let mut connection = app.connect()?;
+    let items = connection.list(ListRequest::of(Kind::Volume)).await?;
+    let services: Vec<Service> = connection.all().await?;
+    let row = |item: &ListItem| {
+        let volume = item.of::<Volume>()?;
+        let job = find_job(&services, &volume.name, BackupKind::Volume);
+        let mut cells = volume.cells(item, app);
+        cells.push(job.map_or_else(|| "-".to_owned(), describe_last_backup));
+        Some(OutputTableRow {
+            id: text::id(&volume.id),
+            cells,
+            json: to_value(json_with_backup(volume, item, &services)),
+        })
+    };
+    let table = OutputTable {
+        headers: Volume::HEADERS,
+        keys: Volume::KEYS,
+        rows: items.iter().filter_map(row).collect(),
+    };
+    app.list(table, filters)
+}
+
+fn json_with_backup(volume: &Volume, item: &ListItem, services: &[Service]) -> VolumeJson {
+    VolumeJson {
+        backup: find_job(services, &volume.name, BackupKind::Volume).map(BackupStatusJson::of),
+        ..volume.json(item)
     }
 }
 
@@ -274,7 +315,7 @@ async fn import(
         original.size_bytes = size.unwrap_or(original.size_bytes);
         let node = match node {
             Some(node) => node,
-            None => replace::current_node(&mut connection, &original).await?,
+            None => current_node(&mut connection, &original).await?,
         };
         replace(&mut connection, &original, node, VolumeLifetime::Permanent, fill).await?
     } else {
@@ -319,6 +360,8 @@ pub(crate) struct VolumeJson {
     node_id: String,
     state: &'static str,
     r#move: Option<VolumeMoveJson>,
+    restore: Option<VolumeRestoreJson>,
+    backup: Option<BackupStatusJson>,
     expires_at: Option<String>,
     services: Vec<String>,
 }
@@ -338,10 +381,28 @@ struct VolumeMoveJson {
     retry_at: Option<String>,
 }
 
+#[derive(Serialize)]
+struct VolumeRestoreJson {
+    /// Empty for the latest snapshot.
+    snapshot: String,
+    waiting_for: String,
+    error: String,
+}
+
 impl PrintableObject for Volume {
     type Json = VolumeJson;
 
-    const HEADERS: &'static [&'static str] = &["ID", "NAME", "SIZE", "NODE", "SERVICES", "STACK", "CREATED"];
+    /// [`ls`] adds the last cell, which comes from another object.
+    const HEADERS: &'static [&'static str] = &[
+        "ID",
+        "NAME",
+        "SIZE",
+        "NODE",
+        "SERVICES",
+        "STACK",
+        "CREATED",
+        "LAST BACKUP",
+    ];
     const KEYS: &'static [&'static str] = &["id", "name", "node", "stack"];
 
     fn cells(&self, list_item: &ListItem, app: &CliInvocation<'_>) -> Vec<String> {
@@ -354,6 +415,7 @@ impl PrintableObject for Volume {
                 bytes => text::bytes(bytes),
             },
             match (self.node_id.is_empty(), &*list_item.node_name) {
+                (_, node) if is_restoring(self) => text::joined(&[node, "restoring"], ", "),
                 (true, _) => "not used yet".into(),
                 (false, "") => "lost with its node".into(),
                 (false, node) if self.removing => format!("{node}, being removed"),
@@ -361,6 +423,7 @@ impl PrintableObject for Volume {
                 (false, node) if !self.replaces.is_empty() => format!("{node}, unfinished copy"),
                 (false, node) if self.expires_at != 0 => format!("{node}, not deployed"),
                 (false, node) => match &self.r#move {
+                    None if self.restore.is_some() => format!("{node}, restore failed"),
                     None => node.into(),
                     Some(wanted) if wanted.error.is_empty() => format!("{node}, moving"),
                     Some(wanted) if wanted.is_active() => format!("{node}, retrying move"),
@@ -392,6 +455,7 @@ impl PrintableObject for Volume {
                 list_item.node_name.is_empty(),
             ) {
                 (true, ..) => "removing",
+                _ if is_restoring(self) => "restoring",
                 (_, true, _) => "unused",
                 (_, _, true) => "lost",
                 _ if self.is_lost => "data-lost",
@@ -403,8 +467,18 @@ impl PrintableObject for Volume {
                 error: wanted.error.clone(),
                 retry_at: text::time(wanted.retry_at).filter(|_| wanted.is_active()),
             }),
+            restore: self.restore.as_ref().map(|wanted| VolumeRestoreJson {
+                snapshot: wanted.snapshot.clone(),
+                waiting_for: wanted.waiting_for.clone(),
+                error: wanted.error.clone(),
+            }),
+            backup: None,
             expires_at: text::time(self.expires_at),
             services: list_item.services.clone(),
         }
     }
+}
+
+fn is_restoring(volume: &Volume) -> bool {
+    volume.restore.as_ref().is_some_and(|wanted| wanted.is_active())
 }

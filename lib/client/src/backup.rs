@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use bulkhead_proto::backup::HOUR_MS;
-use bulkhead_proto::object::StateObject as _;
+use bulkhead_proto::object::{StateObject as _, current_spec};
+use bulkhead_proto::stack_name;
 use bulkhead_proto::wire::{
     BackupJob, BackupKind, BackupResult, Service, ServiceSpec, Task, TaskState, Volume,
 };
@@ -14,12 +15,15 @@ use crate::{ClientError, Code, Frontend, task, text};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Returns the job of this kind for the volume with the name `volume`, which is empty for the cluster.
+/// Returns the job of this kind for the volume with the name `volume`, which is empty for the cluster. Other
+/// stacks may back up a shared volume too, so the job of the stack in the volume's name comes first.
 pub fn find_job<'a>(services: &'a [Service], volume: &str, kind: BackupKind) -> Option<&'a Service> {
     let is_wanted = |job: &BackupJob| job.volume == volume && job.kind() == kind;
+    let stack = stack_name::prefix(volume).unwrap_or_default();
     services
         .iter()
-        .find(|service| !service.removing && service.backup_job().is_some_and(is_wanted))
+        .filter(|service| !service.removing && service.backup_job().is_some_and(is_wanted))
+        .min_by_key(|service| current_spec(service).is_none_or(|spec| spec.stack != stack))
 }
 
 /// Returns `volume NAME`, or `the cluster` for an empty name.

@@ -307,7 +307,7 @@ fn create_other_objects(cluster: &TestCluster) {
         "--socket {} backup key create -o recovery.key",
         socket.display()
     ));
-    cluster.ok("backup create --volume restored -o volume.backup");
+    crate::backups::write_backup_with_volume(cluster, "volume.backup", "restored");
     cluster
         .run_with_input("volume import restored --replace", &EMPTY_ARCHIVE)
         .success();

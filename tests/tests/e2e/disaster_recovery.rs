@@ -1,6 +1,5 @@
 //! Disaster recovery: the cluster is restored from a backup, or recovered from one surviving manager.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -85,7 +84,7 @@ fn cluster_is_restored_from_backup_on_empty_manager() {
 }
 
 #[test]
-fn scheduled_backup_restores_the_cluster_and_its_volume_on_new_hosts() {
+fn backup_file_restores_the_cluster_and_its_volume_on_new_hosts() {
     if !has_root() {
         return;
     }
@@ -107,42 +106,12 @@ fn scheduled_backup_restores_the_cluster_and_its_volume_on_new_hosts() {
     let socket = format!("--socket {}", cluster.socket("manager-1").display());
     cluster.ok(&format!("{socket} backup key create -o recovery.key"));
 
-    // This is the command of bulkhead-backup.service.
-    let directory = cluster.directory().join("backups");
-    fs::create_dir(&directory).expect("create the directory");
-    let back_up = format!("{socket} backup create -o backups --keep 2 --all-volumes");
-    let backups = || {
-        let entries = fs::read_dir(&directory).expect("list the backups").flatten();
-        BTreeSet::from_iter(entries.map(|entry| entry.path()))
-    };
-    cluster.ok(&back_up);
-    let oldest = backups();
-    cluster.ok(&back_up);
-    cluster.ok(&back_up);
-    let kept = backups();
-    assert!(kept.len() == 2 && kept.is_disjoint(&oldest), "{kept:?}");
-    let newest = kept.last().expect("a backup");
-    assert!(
-        !fs::read(newest)
-            .expect("read the backup")
-            .windows(8)
-            .any(|bytes| bytes == b"precious")
-    );
-    let newest = newest.display().to_string();
-
-    let piped = cluster.command("backup create -o - --volume data").output();
-    fs::write(
-        cluster.directory().join("piped.backup"),
-        piped.expect("it runs").stdout,
-    )
-    .expect("written");
-    let verified = cluster.json("backup verify piped.backup --recovery-key recovery.key");
+    let newest = "cluster.backup";
+    crate::backups::write_backup_with_volume(&cluster, newest, "data");
+    let verified = cluster.json("backup verify cluster.backup --recovery-key recovery.key");
     assert_eq!(verified["volumes"], serde_json::json!(["data"]));
 
     cluster.ok("dev kill worker-1");
-    assert_ne!(cluster.run(&back_up).code, 0, "the volume's node is down");
-    assert_eq!(backups(), kept, "a failed backup adds and deletes nothing");
-
     cluster.ok("dev kill manager-1");
     for node in ["manager-1", "worker-1"] {
         empty_dir(&cluster.data(node));
@@ -150,7 +119,7 @@ fn scheduled_backup_restores_the_cluster_and_its_volume_on_new_hosts() {
     }
     cluster.ok(&format!(
         "{} --forget worker-1",
-        restore(&cluster, &newest, "recovery.key")
+        restore(&cluster, newest, "recovery.key")
     ));
     let join = format!(
         "--socket {} join --token-file - --name new-worker {}:7443",

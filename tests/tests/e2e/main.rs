@@ -13,6 +13,7 @@ mod architecture;
 mod attack;
 mod audit;
 mod autolock;
+mod backups;
 mod ca_rotation;
 mod ca_rotation_stress;
 mod chaos;

@@ -488,9 +488,9 @@ fn proxy_terminates_tls(cluster: &TestCluster) {
 }
 
 /// An external host: a network namespace with a web server, connected by a veth pair.
-struct ExternalHost {
-    name: String,
-    address: String,
+pub(crate) struct ExternalHost {
+    pub(crate) name: String,
+    pub(crate) address: String,
     /// An address in the range of the clouds' metadata services.
     link_local_address: String,
     ipv6_address: String,
@@ -498,7 +498,7 @@ struct ExternalHost {
 }
 
 impl ExternalHost {
-    fn create(cluster: &TestCluster) -> Self {
+    pub(crate) fn create(cluster: &TestCluster) -> Self {
         // The N of the cluster's network 127.N.0, which is unique to this cluster.
         let number = cluster.network().split('.').nth(1).expect("a number").to_owned();
         let ip = |line: &str| {

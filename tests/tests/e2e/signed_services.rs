@@ -4,6 +4,7 @@ use std::fs;
 
 use bulkhead_tests::{CommandOutput, TestCluster, bin_dir, eventually, has_root, text};
 
+use crate::backups::write_backup_with_volume;
 use crate::disaster_recovery::{empty_dir, restore};
 
 /// Runs `bulkhead` with the passphrase of the signing keys. Any other command cannot sign.
@@ -241,7 +242,7 @@ fn key_holder_moves_and_restores_a_volume_without_a_service_that_allows_exec() {
         "--socket {} backup key create -o recovery.key",
         socket.display()
     ));
-    cluster.ok("backup create -o one.backup --volume data");
+    write_backup_with_volume(&cluster, "one.backup", "data");
 
     sign(&cluster, "volume move -y data worker-2");
     assert_eq!(text(&cluster.list("volume inspect data")[0], "node"), "worker-2");

@@ -111,10 +111,6 @@ fn command_does_not_present_what_a_user_may_see_as_the_whole_cluster() {
     assert!(cluster.ok("cluster status").contains(" running, "));
     cluster.ok("stack limit shop");
     cluster.run("stack limit billing").assert_error(8, "BH-E0045");
-    cluster
-        .run("backup create --all-volumes -o backup")
-        .assert_error(8, "BH-E0045")
-        .assert_contains("--role-add exec`");
     cluster.ok("context use dev");
 }
 

@@ -28,6 +28,14 @@ install -m 755 uninstall.sh /usr/local/share/bulkhead/uninstall.sh
 install -D -m 644 -t /usr/lib/firewalld/services firewall/*.xml || echo "install.sh: skipped the profiles for firewalld" >&2
 
 systemd-sysusers bulkhead.conf
+# Release 0.1 had a backup timer.
+timer=/etc/systemd/system/timers.target.wants/bulkhead-backup.timer
+if [ -L "$timer" ]; then
+    [ ! -d /run/systemd/system ] || systemctl stop bulkhead-backup.timer || true
+    rm -f "$timer" /var/lib/systemd/timers/stamp-bulkhead-backup.timer
+    echo "WARNING: the nightly backups of bulkhead-backup.timer have ended. Replace them: see 'bulkhead backup schedule --help'." >&2
+fi
+rm -f /usr/local/lib/systemd/system/bulkhead-backup.timer /usr/local/lib/systemd/system/bulkhead-backup.service
 if [ -d /run/systemd/system ]; then
     # In a container, the setting is read-only.
     /lib/systemd/systemd-sysctl --prefix=/kernel/pty/max || true

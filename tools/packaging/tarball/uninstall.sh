@@ -4,7 +4,7 @@
 set -eu
 
 MANIFEST=/usr/local/share/bulkhead/manifest
-UNITS="bulkhead-backup.timer bulkhead-backup.service bulkhead-metrics.service bulkhead-tasks.service bulkhead-worker.service bulkhead-manager.service"
+UNITS="bulkhead-metrics.service bulkhead-tasks.service bulkhead-worker.service bulkhead-manager.service"
 
 fail() {
     echo "uninstall.sh: $1" >&2

@@ -1,9 +1,7 @@
 //! The parts of a backup file: the cluster state, and then the content of each volume.
 //!
-//! A manager encrypts the state, and the CLI encrypts the volumes to the same recovery key. The state's header has the
-//! number of volumes, and each volume repeats that header with its own number. A part therefore cannot be dropped,
-//! reordered or taken from another backup. The CLI authenticates the volumes with a key that the manager derives for
-//! this one backup.
+//! Only release 0.1 wrote volumes to a file. The state's header has the number of volumes, and each volume repeats that
+//! header with its own number. A part therefore cannot be dropped, reordered or taken from another backup.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -12,9 +10,8 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use bulkhead_client::error::ResultExt as _;
-use bulkhead_identity::backup::{BackupDecryptor, BackupEncryptor, BackupError, find_part_end, read_header};
-use bulkhead_identity::keys::recovery_key::{BackupAuthenticationKey, RecoveryKey};
-use bulkhead_platform::environment::SystemEntropy;
+use bulkhead_identity::backup::{BackupDecryptor, BackupError, find_part_end, read_header};
+use bulkhead_identity::keys::recovery_key::RecoveryKey;
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{BackupHeader, Volume};
 use prost::Message as _;
@@ -22,50 +19,6 @@ use zeroize::Zeroizing;
 
 use super::file::{backup_error, corrupt_backup};
 use crate::error::CliError;
-
-/// Encrypts a volume's metadata and tar archive, and writes them as the part of the backup file that `header`
-/// describes. `fill` writes the archive. If it fails, the part has no last chunk, and does not verify.
-pub(super) fn write_volume(
-    header: &BackupHeader,
-    authentication: Option<&BackupAuthenticationKey>,
-    volume: &Volume,
-    fill: impl FnOnce(&mut dyn Write) -> io::Result<()>,
-    mut output: impl Write,
-) -> io::Result<()> {
-    let (mut encryptor, preamble) =
-        BackupEncryptor::begin(header, authentication, &SystemEntropy).map_err(io::Error::other)?;
-    output.write_all(&preamble)?;
-    output.write_all(&encryptor.chunk(&volume.encode_to_vec(), false))?;
-    let mut writer = ChunkWriter {
-        chunk: Vec::with_capacity(limits::CHUNK_BYTES),
-        on_full: |chunk: &[u8]| output.write_all(&encryptor.chunk(chunk, false)),
-    };
-    fill(&mut writer)?;
-    let last = writer.chunk;
-    output.write_all(&encryptor.chunk(&last, true))
-}
-
-/// A writer that splits its input into fixed-size chunks, and calls `on_full` with each complete chunk.
-struct ChunkWriter<F> {
-    chunk: Vec<u8>,
-    on_full: F,
-}
-
-impl<F: FnMut(&[u8]) -> io::Result<()>> Write for ChunkWriter<F> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let count = bytes.len().min(limits::CHUNK_BYTES - self.chunk.len());
-        self.chunk.extend_from_slice(&bytes[..count]);
-        if self.chunk.len() == limits::CHUNK_BYTES {
-            (self.on_full)(&self.chunk)?;
-            self.chunk.clear();
-        }
-        Ok(count)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
 
 /// Reads a full chunk, or the rest of the input if that is shorter.
 pub(super) fn read_chunk(input: impl Read) -> io::Result<Vec<u8>> {
@@ -249,6 +202,10 @@ impl BackedUpVolume {
 
 #[cfg(test)]
 mod tests {
+    use bulkhead_identity::backup::BackupEncryptor;
+    use bulkhead_identity::keys::recovery_key::BackupAuthenticationKey;
+    use bulkhead_platform::environment::SystemEntropy;
+
     use super::*;
 
     fn key() -> RecoveryKey {
@@ -282,15 +239,11 @@ mod tests {
             name: format!("volume-{number}"),
             ..Default::default()
         };
-        let mut bytes = Vec::new();
-        write_volume(
-            &header,
-            authentication,
-            &volume,
-            |to| to.write_all(content),
-            &mut bytes,
-        )
-        .expect("write to memory");
+        let (mut encryptor, mut bytes) =
+            BackupEncryptor::begin(&header, authentication, &SystemEntropy).expect("a public key");
+        bytes.extend(encryptor.chunk(&volume.encode_to_vec(), false));
+        bytes.extend(encryptor.chunk(content, false));
+        bytes.extend(encryptor.chunk(&[], true));
         bytes
     }
 

@@ -112,7 +112,7 @@ async fn create(path: &Path, replace: bool, app: &mut CliInvocation<'_>) -> Resu
     app.info(&format!(
         "the private key is in {path}; keep several copies in a safe location, separately from the managers"
     ));
-    app.info("next: 'bulkhead backup create -o FILE'");
+    app.info("next: 'bulkhead backup schedule', or 'bulkhead backup create -o FILE'");
     app.show(
         || format!("{fingerprint}\n"),
         || NewRecoveryKey {

@@ -1,4 +1,6 @@
-//! `backup restore --volume`. It fills a new volume, which replaces the original only when it is complete.
+//! `backup restore FILE --volume`, for a file of release 0.1.
+//!
+//! It fills a new volume, which replaces the original only when it is complete.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -116,7 +118,7 @@ fn choose(
 }
 
 /// Returns the name of the node that stores a volume.
-pub(super) async fn current_node(
+pub(crate) async fn current_node(
     connection: &mut ApiConnection,
     volume: &Volume,
 ) -> Result<String, CliError> {

@@ -1,10 +1,8 @@
 //! Turns anonymous volumes, including the `VOLUME`s of an image, into named volumes for each replica, so that their data
 //! outlives a task. This happens before a spec is signed.
 
-use bulkhead_proto::feature::{FEATURE_VERSION, GatedFeature, raise_command};
 use bulkhead_proto::mount::{anonymous_mounts, was_anonymous};
-use bulkhead_proto::object::current_spec;
-use bulkhead_proto::wire::{Image, Service, ServiceSpec, VolumeMount};
+use bulkhead_proto::wire::{Image, ServiceSpec, VolumeMount};
 
 use crate::connection::ApiConnection;
 use crate::error::{ClientError, Code};
@@ -49,44 +47,6 @@ pub fn notes(spec: &ServiceSpec) -> Vec<String> {
         )
     };
     named_mounts(spec).map(note).collect()
-}
-
-/// Fails if a replica has an anonymous volume that the cluster does not list, so that a backup of all volumes would omit it.
-pub async fn check_all_are_listed(connection: &mut ApiConnection) -> Result<(), ClientError> {
-    let feature_version = connection.status().await?.feature_version;
-    let images = connection.all::<Image>().await?;
-    let services = connection.all::<Service>().await?;
-    for spec in services.iter().filter_map(current_spec) {
-        let image = images.iter().find(|image| image.id == spec.image_id);
-        let declared = image.map(Image::declared_volumes).unwrap_or_default();
-        check_listed(spec, &declared, feature_version)?;
-    }
-    Ok(())
-}
-
-fn check_listed(spec: &ServiceSpec, declared: &[String], feature_version: u32) -> Result<(), ClientError> {
-    let Some(mount) = anonymous_mounts(spec, declared).into_iter().next() else {
-        return Ok(());
-    };
-    let remedy = if spec.global {
-        "copy the data with 'bulkhead cp', then mount a host path or a tmpfs there".to_owned()
-    } else if GatedFeature::KeptAnonymousVolumes.is_enabled(feature_version) {
-        return Ok(());
-    } else {
-        format!(
-            "upgrade every node, then run '{}'",
-            raise_command(FEATURE_VERSION)
-        )
-    };
-    Err(ClientError::new(
-        Code::Unsupported,
-        format!("service {}", spec.name),
-        format!(
-            "a backup cannot include its anonymous volume at {}",
-            mount.path.escape_debug()
-        ),
-        format!("{remedy}; or omit that data with --allow-lossy"),
-    ))
 }
 
 /// Returns the mounts of `spec` that [`assign_names`] has named.
@@ -162,23 +122,6 @@ mod tests {
         assert!(spec.volumes[0].no_copy && !spec.volumes[1].no_copy);
         assert_eq!(notes(&spec).len(), 2);
         assert!(!assign_names(&mut spec, &declared).expect("replicated"));
-    }
-
-    #[test]
-    fn backup_of_all_volumes_fails_if_it_would_omit_an_anonymous_volume() {
-        for (global, feature_version, is_listed) in [
-            (false, 1, false),
-            (false, 2, true),
-            (true, 1, false),
-            (true, 2, false),
-        ] {
-            let spec = ServiceSpec { global, ..service() };
-            assert_eq!(
-                check_listed(&spec, &["/data".into()], feature_version).is_ok(),
-                is_listed
-            );
-            assert!(check_listed(&spec, &[], feature_version).is_ok());
-        }
     }
 
     #[test]

@@ -29,20 +29,9 @@ impl VolumePermitSigner {
         frontend: &mut dyn Frontend,
         name: &str,
     ) -> Result<Option<Self>, ClientError> {
-        let mut session = match Box::pin(SigningSession::open(client)).await {
-            Ok(session) => Box::new(session),
-            // The metadata of a restored cluster may be outdated. That must not block its volumes at a lower level.
-            Err(error) => {
-                frontend.warn(&format!(
-                    "warning: no permit is signed, which the trust level 'services' would need: {}",
-                    error.reason()
-                ));
-                return Ok(None);
-            }
-        };
-        if session.policy().level < TrustLevel::Services {
+        let Some(Self(mut session)) = Self::open_for_job(client, frontend).await else {
             return Ok(None);
-        }
+        };
         let services: Vec<Service> = session.remote.connection.all().await?;
         let writes = |mount: &VolumeMount| !mount.read_only && may_use(mount, name);
         let allows_writes = services
@@ -50,6 +39,25 @@ impl VolumePermitSigner {
             .filter_map(current_spec)
             .any(|spec| spec.allow_exec && spec.volumes.iter().any(writes));
         Ok((!allows_writes).then_some(Self(session)))
+    }
+
+    /// Like [`Self::open`], for a restore by a backup job. That needs a permit even if another service allows exec.
+    pub async fn open_for_job(client: &Client, frontend: &mut dyn Frontend) -> Option<Self> {
+        let session = match Box::pin(SigningSession::open(client)).await {
+            Ok(session) => Box::new(session),
+            // The metadata of a restored cluster may be outdated. That must not block its volumes at a lower level.
+            Err(error) => {
+                frontend.warn(&format!(
+                    "warning: no permit is signed, which the trust level 'services' would need: {}",
+                    error.reason()
+                ));
+                return None;
+            }
+        };
+        if session.policy().level < TrustLevel::Services {
+            return None;
+        }
+        Some(Self(session))
     }
 
     /// Permits `node` to fill one replacement of `volume`, with the archive that has the digest `archive`, or else with any
@@ -64,18 +72,54 @@ impl VolumePermitSigner {
         archive: Option<Digest>,
         others: Vec<MovedVolume>,
     ) -> Result<SignedArchive, ClientError> {
-        let subject = format!("volume {name}");
-        if volume.name != name {
-            let reason = format!(
-                "a manager returned the volume {}, but the CLI signs only for a volume that you select by its name",
-                volume.name
-            );
-            let help = "specify the name instead of an ID; if you did, that manager may be compromised";
-            return Err(ClientError::new(Code::NotSigned, subject, reason, help));
+        check_named(name, volume)?;
+        let moves_with = archive.is_none().then_some(others);
+        Box::pin(self.dry_run(&format!("volume {name}"), volume, node, moves_with)).await?;
+        let origin = match archive {
+            Some(_) => DigestOrigin::LOCAL,
+            None => {
+                DigestOrigin::Verified("for your move; a manager relays the files, and could change them")
+            }
+        };
+        Box::pin(self.sign_permit(frontend, &volume.stack, volume, node, archive, origin)).await
+    }
+
+    /// Like [`Self::sign`], for a restore by a backup job of `stack`.
+    pub async fn sign_restore(
+        mut self,
+        frontend: &mut dyn Frontend,
+        stack: &str,
+        name: &str,
+        volume: &Volume,
+        node: &Node,
+    ) -> Result<SignedArchive, ClientError> {
+        check_named(name, volume)?;
+        // The dry run would reject a restore that takes over from that of a disaster recovery.
+        if volume
+            .restore
+            .as_ref()
+            .is_none_or(|restore| !restore.keeps_trying)
+        {
+            Box::pin(self.dry_run(&format!("volume {name}"), volume, node, None)).await?;
         }
-        Box::pin(self.dry_run(&subject, volume, node, archive, others)).await?;
+        let origin = DigestOrigin::Verified(
+            "for your restore; a manager knows the repository's password, and could change the files",
+        );
+        Box::pin(self.sign_permit(frontend, stack, volume, node, None, origin)).await
+    }
+
+    async fn sign_permit(
+        &mut self,
+        frontend: &mut dyn Frontend,
+        stack: &str,
+        volume: &Volume,
+        node: &Node,
+        archive: Option<Digest>,
+        origin: DigestOrigin,
+    ) -> Result<SignedArchive, ClientError> {
+        let name = volume.name.as_str();
         let signed = SignedArchive {
-            stack: volume.stack.clone(),
+            stack: stack.to_owned(),
             digest: archive.map_or_else(Vec::new, |digest| digest.as_bytes().to_vec()),
             permit: Some(permit_for(volume, text::now_ms())),
         };
@@ -85,36 +129,22 @@ impl VolumePermitSigner {
             let reason = "the manager returned a node without a valid ID";
             return Err(ClientError::new(
                 Code::UnexpectedResponse,
-                subject,
+                format!("volume {name}"),
                 reason,
                 "try again",
             ));
         };
-        let origin = match archive {
-            Some(_) => DigestOrigin::LOCAL,
-            None => {
-                DigestOrigin::Verified("for your move; a manager relays the files, and could change them")
-            }
-        };
-        Box::pin(sign_statement(
-            &mut self.0,
-            frontend,
-            &volume.stack,
-            &statement,
-            origin,
-        ))
-        .await?;
+        Box::pin(sign_statement(&mut self.0, frontend, stack, &statement, origin)).await?;
         Ok(signed)
     }
 
-    /// Fails if the managers would deny the restore of `archive`, or the move if there is no archive.
+    /// Fails if the managers would deny the move with the volumes `moves_with`, or else a restore.
     async fn dry_run(
         &mut self,
         subject: &str,
         volume: &Volume,
         node: &Node,
-        archive: Option<Digest>,
-        others: Vec<MovedVolume>,
+        moves_with: Option<Vec<MovedVolume>>,
     ) -> Result<(), ClientError> {
         let connection = &mut self.0.remote.connection;
         // An older manager would ignore `dry_run`.
@@ -122,15 +152,7 @@ impl VolumePermitSigner {
             .require(connection.status().await?.feature_version)
             .map_err(|error| from_status(&error.into(), subject))?;
         let node = text::id(&node.id);
-        if archive.is_some() {
-            let request = CreateVolumeRequest {
-                dry_run: true,
-                ..replacement_request(volume, node)
-            };
-            connection
-                .change(subject, request, Control::create_volume)
-                .await?;
-        } else {
+        if let Some(others) = moves_with {
             let request = MoveVolumeRequest {
                 request_id: text::new_id().to_vec(),
                 selector: text::id(&volume.id),
@@ -140,9 +162,35 @@ impl VolumePermitSigner {
                 others,
             };
             connection.change(subject, request, Control::move_volume).await?;
+        } else {
+            let request = CreateVolumeRequest {
+                dry_run: true,
+                ..replacement_request(volume, node)
+            };
+            connection
+                .change(subject, request, Control::create_volume)
+                .await?;
         }
         Ok(())
     }
+}
+
+/// Fails unless `name`, by which the user has selected `volume`, is its name.
+fn check_named(name: &str, volume: &Volume) -> Result<(), ClientError> {
+    if volume.name == name {
+        return Ok(());
+    }
+    let reason = format!(
+        "a manager returned the volume {}, but the CLI signs only for a volume that you select by its name",
+        volume.name
+    );
+    let help = "specify the name instead of an ID; if you did, that manager may be compromised";
+    Err(ClientError::new(
+        Code::NotSigned,
+        format!("volume {name}"),
+        reason,
+        help,
+    ))
 }
 
 /// Returns the terms of a permit, which lasts for one to two days.

@@ -112,12 +112,12 @@ pub(super) const ROWS: &[Row] = &[
     Row {
         name: "backup",
         method: Method::ControlCreateBackup,
-        line: "backup create --volume big -o cluster.backup",
+        line: "backup create -o cluster.backup",
         input: "empty",
-        underway: Underway::Transferring,
+        underway: Underway::NotYet,
         ending: Ending::Bounded(|cluster, _| {
             let report = cluster.ok("backup verify cluster.backup --recovery-key recovery.key");
-            assert!(report.contains("big"), "{report}");
+            assert!(report.contains("volume records"), "{report}");
         }),
     },
     Row {
