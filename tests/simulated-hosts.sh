@@ -18,8 +18,8 @@ host_cgroups() {
     done </proc/self/cgroup
 }
 
-# Boots a host with the address 192.0.2.NUMBER, and runs a daemon on it: boot NAME NUMBER COMMAND...
-boot() {
+# Boots a host with the address 192.0.2.NUMBER, and runs a command on it: boot_host NAME NUMBER COMMAND...
+boot_host() {
     local name=$1 cgroups parent
     host_address[$name]=192.0.2.$2
     mapfile -t cgroups < <(host_cgroups "$name")
@@ -40,7 +40,12 @@ boot() {
     disown
     eventually "$name has booted" pgrep -P "$parent"
     host_init[$name]=$(pgrep -P "$parent")
-    eventually "the daemon of $name listens" test -S "$(host_socket "$name")"
+}
+
+# Like `boot_host`, for a daemon.
+boot() {
+    boot_host "$@"
+    eventually "the daemon of $1 listens" test -S "$(host_socket "$1")"
 }
 
 # Prints the path of a node's local socket. The name of a host begins with its role: host_socket NAME

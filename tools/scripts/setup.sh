@@ -6,7 +6,7 @@
 # `package` adds the tools for `make package`, and `lint` rustfmt and clippy.
 # `hosts`, `applications`, `monitoring`, `dashboard`, `interop`, `rotation`, `docker-api`, `tuf`, `templates` and `fuzz` add the tools for those suites of `make test-full`,
 # without starting Prometheus as a service. `applications` also updates the package index from which its images are built.
-# `deployments`, `wordpress` and `ingress` do the same for their suites. `programs` adds mmdebstrap, which builds the image of that suite.
+# `deployments`, `wordpress`, `ingress` and `backups` do the same for their suites. `programs` adds mmdebstrap, which builds the image of that suite.
 # `differential` adds musl for its suite.
 # `bench` adds the load generators and peers for `make bench`, without starting their services. Debian does not package Nomad and Traefik.
 set -eu
@@ -105,6 +105,12 @@ if [ "${1:-}" = ingress ]; then
     done
     # The package would start its service. That of keepalived does not start without a configuration.
     command -v haproxy >/dev/null || [ ! -d /run/systemd/system ] || systemctl mask haproxy.service
+fi
+if [ "${1:-}" = backups ]; then
+    apt-get update -qq || fail "cannot update the package index"
+    for entry in curl:curl restic:restic pgrep:procps; do
+        command -v "${entry%:*}" >/dev/null || missing+=("${entry#*:}")
+    done
 fi
 if [ "${1:-}" = monitoring ]; then
     command -v strip >/dev/null || missing+=(binutils)

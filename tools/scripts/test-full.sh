@@ -7,7 +7,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 # The suites with debug binaries come first, because the optimized build takes half an hour on two CPUs.
-SUITES=(test lint upgrade rotation commands volumes chaos scenarios explore groups interop docker-api tuf templates applications programs deployments wordpress ingress monitoring dashboard kernels differential nfs mutants fuzz compose compose-v2 hosts os soak)
+SUITES=(test lint upgrade rotation commands volumes chaos scenarios explore groups interop docker-api tuf templates applications programs deployments wordpress ingress backups monitoring dashboard kernels differential nfs mutants fuzz compose compose-v2 hosts os soak)
 # The exit code of a suite that cannot run, as in Automake.
 SKIPPED=77
 
@@ -191,6 +191,18 @@ suite_ingress() {
     local phases=${PHASES:-}
     # shellcheck disable=SC2086 # a list of phases
     BULKHEAD_BIN=$debug APPLICATION_CACHE=$target/applications bash tests/ingress/run.sh ${phases//,/ }
+}
+
+suite_backups() {
+    need_root
+    PATH=$PATH:$target/seaweedfs/bin
+    if ! command -v weed >/dev/null; then
+        command -v micromamba >/dev/null || skip "micromamba, which installs SeaweedFS from conda-forge"
+        micromamba create --quiet --yes --prefix "$target/seaweedfs" --override-channels --channel conda-forge seaweedfs=4.18
+    fi
+    setup networks backups
+    build
+    BULKHEAD_BIN=$debug APPLICATION_CACHE=$target/applications bash tests/backups/backups.sh
 }
 
 suite_monitoring() {
