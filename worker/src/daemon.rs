@@ -413,6 +413,10 @@ impl ClusterJoiner<'_> {
                             WorkerTrustStore::pin_at_join(&config.records(), pin)
                                 .map_err(WorkerError::TrustRecord)?;
                         }
+                        if request.accepts_restores {
+                            WorkerTrustStore::accept_restores(&config.records(), self.node.clock.now_ms())
+                                .map_err(WorkerError::TrustRecord)?;
+                        }
                         let key_store = KeyStore::create(&config.key_file(), enrolled, self.host_keys)?;
                         self.attempts.forget();
                         return Ok(Some(key_store));

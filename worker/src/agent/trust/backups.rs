@@ -1,16 +1,24 @@
 //! The checks for the task of a backup job, which has no image.
 //!
 //! At the level `services`, its definition fixes the volume and the repository. The managers know the repository's password, so they can
-//! put any files into a snapshot. A restore therefore needs the same permit as a move.
+//! put any files into a snapshot. A restore therefore needs the same permit as a move. A disaster may destroy the signing keys too, so
+//! the administrator of a new host can waive that for a day.
 
 use super::services::unrecorded_volume;
 use super::{TrustDenial, WorkerTrustStore};
 use crate::agent::{NodeAssignments, TaskAssignment};
+use bulkhead_platform::environment::millis;
 use bulkhead_platform::sync::lock;
-use bulkhead_proto::Digest;
 use bulkhead_proto::wire::{BackupOperation, SignedArchive};
+use bulkhead_proto::{Digest, limits};
+use std::path::Path;
 
 impl WorkerTrustStore {
+    /// Lets signed backup jobs fill new volumes without a permit, for [`limits::RECOVERY_GRACE`]. No manager can cause this.
+    pub(crate) fn accept_restores(directory: &Path, now_ms: i64) -> std::io::Result<()> {
+        super::bindings::record_restore_consent(directory, now_ms)
+    }
+
     /// Checks that the task of a backup job may start.
     pub(crate) fn check_backup(
         &self,
@@ -62,6 +70,14 @@ impl WorkerTrustStore {
         };
         if self.with_bindings(|bindings| bindings.volume_name(volume.id).is_some())? {
             return Err(TrustDenial::VolumeNotNew);
+        }
+        let consent_at = self.with_bindings(|bindings| bindings.restore_consent_at())?;
+        let has_permit = task.backup.as_ref().is_some_and(|run| run.permit.is_some());
+        if !has_permit
+            && consent_at
+                .is_some_and(|at| now_ms.abs_diff(at) < millis(limits::RECOVERY_GRACE).unsigned_abs())
+        {
+            return Ok(None);
         }
         let permit = task
             .backup
@@ -137,5 +153,19 @@ mod tests {
         assert_eq!(check(&restore), Err(TrustDenial::VolumeNotNew));
         restore.volumes[0].id = VolumeId::from_bytes([8; 16]);
         assert_eq!(check(&restore), Err(TrustDenial::PermitUsed));
+
+        restore.backup.get_or_insert_default().permit = None;
+        for (age_ms, expected) in [
+            (
+                millis(limits::RECOVERY_GRACE),
+                Err(TrustDenial::RestoreNotAllowed),
+            ),
+            (0, Ok(())),
+        ] {
+            WorkerTrustStore::accept_restores(directory.path(), NOW - age_ms).expect("recorded");
+            assert_eq!(check(&restore), expected);
+        }
+        restore.spec = backup.spec;
+        assert!(matches!(check(&restore), Err(TrustDenial::Definition(_))));
     }
 }

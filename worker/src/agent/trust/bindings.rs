@@ -16,6 +16,8 @@ const TASKS_DIRECTORY: &str = "trust-tasks";
 const VOLUMES_DIRECTORY: &str = "trust-volumes";
 /// Name of the directory that has one empty file for each permit with which a volume was filled.
 const PERMITS_DIRECTORY: &str = "trust-permits";
+/// Name of the file with the time at which the worker has joined with `--restore`, in Unix milliseconds.
+const RESTORE_CONSENT_FILE: &str = "trust-restore-consent";
 
 /// A persistent record of the spec digest with which each task started, and of the name under which each
 /// volume was first used.
@@ -87,6 +89,14 @@ impl TaskAndVolumeIdBindings {
         Ok(())
     }
 
+    /// Returns when the host's administrator has allowed restores without a permit. An unreadable record allows none.
+    pub(super) fn restore_consent_at(&self) -> Option<i64> {
+        fs::read_to_string(self.directory.join(RESTORE_CONSENT_FILE))
+            .ok()?
+            .parse()
+            .ok()
+    }
+
     pub(super) fn is_permit_used(&self, permit: Digest) -> bool {
         self.used_permits.contains(&permit)
     }
@@ -99,6 +109,15 @@ impl TaskAndVolumeIdBindings {
         self.used_permits.insert(permit);
         Ok(())
     }
+}
+
+/// Stores the time that [`TaskAndVolumeIdBindings::restore_consent_at`] returns.
+pub(super) fn record_restore_consent(directory: &Path, now_ms: i64) -> io::Result<()> {
+    fs::create_dir_all(directory)?;
+    replace(
+        &directory.join(RESTORE_CONSENT_FILE),
+        now_ms.to_string().as_bytes(),
+    )
 }
 
 /// Deletes everything in `directory` except the records of volumes and permits, and the entries in `kept`.
