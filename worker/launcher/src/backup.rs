@@ -10,6 +10,7 @@ mod stream;
 
 use crate::clock;
 use crate::safe_fs::ignore_not_found;
+use crate::sandbox::ledger::LEDGER_MOUNT_PATH;
 use bulkhead_launcher_protocol::backup::{
     BackupAction, BackupOutcome, BackupReport, BackupRequest, SnapshotSummary,
 };
@@ -19,10 +20,9 @@ use serde::Deserialize;
 use snapshots::TreeSize;
 use std::convert::Infallible;
 use std::ffi::{CStr, CString};
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::net::TcpStream;
-use std::path::Path;
 
 /// The name under which the launcher binary acts as this process.
 pub(crate) const NAME: &CStr = c"task-backup";
@@ -78,15 +78,15 @@ impl Repository {
         let mut omitted = 0;
         let snapshots = match &self.request.action {
             BackupAction::SaveDirectory => {
-                let size = TreeSize::of(Path::new(path))?;
+                let sources = with_ledger(path)?;
+                let size = TreeSize::of(&sources)?;
                 self.open_or_create()?;
-                // Times and inode numbers do not prove that a file is unchanged, so restic reads every file.
-                vec![self.save(&["--force", path], size, None)?]
+                vec![self.save(&sources, size, None)?]
             }
             BackupAction::SaveStream => {
                 let input = stream::accept()?;
                 self.open_or_create()?;
-                let source = ["--force", "--stdin", "--stdin-filename", path];
+                let source = ["--stdin", "--stdin-filename", path];
                 vec![self.save(&source, TreeSize { entries: 1, bytes: 0 }, Some(input))?]
             }
             BackupAction::List { limit } => {
@@ -130,6 +130,8 @@ impl Repository {
             "--tag",
             tags.as_str(),
         ];
+        // Times and inode numbers do not prove that a file is unchanged, so restic reads every file.
+        arguments.push("--force");
         arguments.extend_from_slice(source);
         let output = self.restic.run_locked(&arguments, input)?;
         let summary: BackupSummary = serde_json::from_str(output.lines().next_back().unwrap_or_default())?;
@@ -142,8 +144,8 @@ impl Repository {
     }
 
     fn restore(&self, id: Option<&str>, target: &str) -> Result<SnapshotSummary, BackupError> {
-        let destination = Path::new(target).join(self.request.path.trim_start_matches('/'));
-        if ignore_not_found(destination.read_dir())?.is_some_and(|mut entries| entries.next().is_some()) {
+        let destination = format!("{}{}", target.trim_end_matches('/'), self.request.path);
+        if has_entries(&destination)? {
             return Err(BackupError::NotEmpty);
         }
         let snapshot = match id {
@@ -163,7 +165,7 @@ impl Repository {
             arguments.push("--sparse");
         }
         self.restic.run(&arguments)?;
-        let restored = TreeSize::of(&destination)?;
+        let restored = TreeSize::of(&with_ledger(&destination)?)?;
         if restored.entries != snapshot.entries {
             return Err(BackupError::Incomplete(snapshot.id));
         }
@@ -225,4 +227,15 @@ impl Repository {
         );
         Ok(found == snapshot.entries)
     }
+}
+
+/// Returns the paths in a snapshot of `path`. Only the volume of a local directory has a ledger.
+fn with_ledger(path: &str) -> io::Result<Vec<&str>> {
+    let mut paths = vec![path];
+    paths.extend(has_entries(LEDGER_MOUNT_PATH)?.then_some(LEDGER_MOUNT_PATH));
+    Ok(paths)
+}
+
+fn has_entries(directory: &str) -> io::Result<bool> {
+    Ok(ignore_not_found(fs::read_dir(directory))?.is_some_and(|mut entries| entries.next().is_some()))
 }

@@ -23,9 +23,11 @@ pub(super) struct TreeSize {
 }
 
 impl TreeSize {
-    pub(super) fn of(root: &Path) -> Result<Self, BackupError> {
+    pub(super) fn of(roots: &[&str]) -> Result<Self, BackupError> {
         let mut size = Self::default();
-        size.add(root)
+        roots
+            .iter()
+            .try_for_each(|root| size.add(Path::new(root)))
             .map_err(|error| BackupError::UnreadableSource(error.to_string()))?;
         Ok(size)
     }
@@ -73,7 +75,10 @@ pub(super) fn parse(output: &str, request: &BackupRequest) -> Result<Vec<Snapsho
         };
         if listed.hostname == request.host
             && listed.tags.contains(&request.tag)
-            && listed.paths.as_deref() == Some(std::slice::from_ref(&request.path))
+            && listed
+                .paths
+                .as_ref()
+                .is_some_and(|paths| paths.contains(&request.path))
             && let Some(entries) = number(ENTRIES_TAG)
         {
             let id: String = listed.id.chars().take(ID_DIGITS).collect();

@@ -7,6 +7,7 @@
 
 use super::broker::SyscallBroker;
 use super::landlock::{self, LandlockIpcScope};
+use super::ledger::LEDGER_MOUNT_PATH;
 use super::mounts::StagedMounts;
 use super::seccomp::SeccompFilters;
 use super::streams::TaskStreams;
@@ -195,6 +196,7 @@ fn writable_paths(spec: &TaskSpec) -> Vec<&str> {
     paths.extend(spec.tmpfs.iter().map(|mount| mount.path.as_str()));
     paths.extend(volumes.map(|mount| mount.path.as_str()));
     paths.extend(host.map(|mount| mount.path.as_str()));
+    paths.extend(spec.options.backup.is_some().then_some(LEDGER_MOUNT_PATH));
     paths.extend(spec.writable.then_some("/"));
     paths
 }

@@ -1,6 +1,6 @@
 //! The ledger of a volume, which records the local files that tasks have applied to it.
 //!
-//! It is a directory next to the volume's content, so no task can see or change it. It has a [`LedgerState`], and the list of
+//! It is a directory next to the volume's content, so no application can see or change it. It has a [`LedgerState`], and the list of
 //! each recent upload under the name of its layer. Only confined processes read and write these files, through a mount of that
 //! directory alone. The archive of a volume includes them, so they follow the volume through moves and backups.
 
@@ -18,6 +18,8 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
+/// The path of the ledger in the task of a backup job, and in its snapshots.
+pub(crate) const LEDGER_MOUNT_PATH: &str = "/ledger";
 /// The name of a file that is incomplete. Writers hold the volume's lock, so one name is enough.
 const DRAFT_NAME: &str = "draft";
 /// Maximum number of lists of uploads. A service keeps five revisions.

@@ -13,10 +13,10 @@ use super::sys::mount_setattr;
 use super::user::ResolvedUser;
 use crate::error::LauncherErrorContext;
 use crate::id_range::IdRange;
-use crate::safe_fs::{FilesystemUidGuard, change_owner, create_file, open_directory};
+use crate::safe_fs::{FilesystemUidGuard, change_owner, create_file, ignore_not_found, open_directory};
 use crate::sandbox::cgroup::CgroupSet;
 use crate::sandbox::disk::{CONTENT_DIR, EncryptedDisk};
-use crate::sandbox::ledger::Ledger;
+use crate::sandbox::ledger::{LEDGER_MOUNT_PATH, Ledger};
 use crate::storage::volumes::LEDGER_DIR;
 use bulkhead_launcher_protocol::message::{
     AllowedPath, BindMount, FileOwner, ImageMount, LauncherError, LauncherErrorCode, SandboxMode, TaskSpec,
@@ -531,13 +531,29 @@ fn open_volumes(
         let has_local_files = task.spec.image_mounts.iter().any(|upload| {
             parse_upload_path(&upload.path).is_some_and(|(_, mount_point)| mount_point == volume.path)
         });
+        let parent = format!("volumes/{name}/root/{content}/..");
         let open_ledger = || -> io::Result<OwnedFd> {
-            let parent = format!("volumes/{name}/root/{content}/..");
-            Ledger::create(Path::new(&parent))?;
+            if !volume.snapshot {
+                Ledger::create(Path::new(&parent))?;
+            }
             let ledger = clone_tree(&format!("{parent}/{LEDGER_DIR}"))?;
             mount_setattr(ledger.as_fd(), NOSUID_NODEV, mapping)?;
             Ok(ledger)
         };
+        // Without its ledger, a restored volume would get all local files again, over the changes of its tasks.
+        if task
+            .spec
+            .options
+            .backup
+            .as_ref()
+            .is_some_and(|request| request.path == volume.path)
+            && let Some(ledger) = ignore_not_found(open_ledger()).step("open a volume's ledger")?
+        {
+            if volume.read_only {
+                make_read_only(&ledger).step("open a volume's ledger")?;
+            }
+            placed.push(PendingMount::new(LEDGER_MOUNT_PATH, ledger, MountKind::Internal));
+        }
         let ledger = has_local_files
             .then(open_ledger)
             .transpose()
