@@ -2,7 +2,7 @@
 # Installs the packages on three Debian 12 guests, follows docs/tutorials/three-servers.md, and then disrupts the cluster.
 # Usage: tests/guest/hosts.sh PACKAGE-DIRECTORY [PHASE...]
 # Without phases, the script runs all of them and stops the guests. With phases, the guests keep running until the phase `stop`.
-# GUESTS=server1 boots only one guest, which is enough for the phases tarball, monitoring, deployments, ingress, task_limits, tpm and dev_up.
+# GUESTS=server1 boots only one guest, which is enough for the phases tarball, monitoring, deployments, ingress, backups, task_limits, tpm and dev_up.
 # The phases slow_network and two_years each need only the phase boot, and end with guests that have no package.
 # With debug binaries or on a busy host, GUEST_QEMU_OPTIONS='-m 1536 -icount shift=0' slows the guests' clocks, so that no request times out.
 set -euo pipefail
@@ -11,7 +11,7 @@ set -euo pipefail
 . "$(dirname "$0")/tpm.sh"
 
 PHASES=(boot install form deploy restart upgrade backup replace address proxy_memory signing reboot power_cut remove_node purge
-    bad_input ssh slow_network two_years tarball monitoring deployments ingress task_limits tpm dev_up)
+    bad_input ssh slow_network two_years tarball monitoring deployments ingress backups task_limits tpm dev_up)
 read -ra GUESTS <<<"${GUESTS:-server1 server2 server3}"
 TUTORIAL=$repository/docs/tutorials/three-servers.md
 MONITORING_GUIDE=$repository/docs/how-to/monitor-a-cluster.md
@@ -232,11 +232,18 @@ phase_upgrade() {
         fail "the upgrade did not restart both units"
 }
 
-# Serves restic repositories to the guests, and schedules the backups of Redis's volume.
-start_backups() {
+# Serves restic repositories to the guests.
+start_repositories() {
     ip netns exec "$NETNS" rclone serve restic --addr "$SUBNET.1:8000" "$state/repositories" >"$state/rclone.log" 2>&1 &
     repository_server=$!
     wait_for "the repository's server listens" in_network curl -sS --noproxy '*' "http://$SUBNET.1:8000/"
+}
+
+stop_repositories() { kill "$repository_server" && rm -r "$state/repositories"; }
+
+# Schedules the backups of Redis's volume.
+start_backups() {
+    start_repositories
     on -n server1 "echo RESTIC_PASSWORD=sesame | tee backup.env | bulkhead secret create backup - &&
         bulkhead backup schedule --volume db-data --repository rest:http://$SUBNET.1:8000/db --secret backup --schedule '0 0 29 2 *' --keep 1d"
 }
@@ -244,8 +251,7 @@ start_backups() {
 stop_backups() {
     on -n server1 'bulkhead backup schedule --volume db-data --remove && rm backup.env'
     wait_for "the secret is removed" on -n server1 bulkhead secret rm backup
-    kill "$repository_server"
-    rm -r "$state/repositories"
+    stop_repositories
 }
 
 phase_backup() {
@@ -637,6 +643,12 @@ check_in_guest() {
 phase_deployments() { check_in_guest deployments.sh; }
 
 phase_ingress() { check_in_guest ingress.sh; }
+
+phase_backups() {
+    start_repositories
+    check_in_guest backups.sh "rest:http://$SUBNET.1:8000/sized"
+    stop_repositories
+}
 
 # Waits until a task of a service has ended with a message: expect_task_message SERVICE TEXT
 expect_task_message() {
