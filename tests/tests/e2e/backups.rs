@@ -308,6 +308,41 @@ fn cluster_with_signed_images_returns_from_its_repository_after_all_nodes_are_lo
     assert!(append(&cluster, &volume, "banana").contains("apple banana"));
 }
 
+#[test]
+#[ignore = "the suite `volumes` runs it"]
+fn incomplete_foreign_or_damaged_snapshot_is_never_restored() {
+    if !has_requirements() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    let server = RestServer::start(&cluster);
+    let volume = server.backup_key(&distant_schedule());
+    let run = |command: &str| cluster.run(&format!("backup {command} --volume shop_data --wait-timeout 5m"));
+    cluster.pack("web:1");
+    append(&cluster, &volume, "apple");
+    let complete = run("create").success();
+    append(&cluster, &volume, "banana");
+    for edit in [
+        "--set volume:shop_data,entries:99",
+        "--remove volume:shop_data --add volume:other",
+    ] {
+        restic(&cluster, &format!("tag {edit} {}", run("create").success()));
+    }
+    assert_eq!(run("verify").success(), complete);
+
+    let packs = cluster.directory().join("repositories/data/data");
+    for directory in fs::read_dir(packs).expect("a repository").flatten() {
+        for pack in fs::read_dir(directory.path()).expect("a directory").flatten() {
+            let mut bytes = fs::read(pack.path()).expect("a pack");
+            bytes[0] ^= 1;
+            fs::write(pack.path(), bytes).expect("the pack is writable");
+        }
+    }
+    run("verify").assert_error(4, "BH-E0105");
+    run("restore -y").assert_error(4, "BH-E0105");
+    assert!(append(&cluster, &volume, "cherry").contains("apple banana cherry"));
+}
+
 /// Writes a backup file that contains the volume `name`, with the layout of release 0.1. It needs `recovery.key`.
 pub(crate) fn write_backup_with_volume(cluster: &TestCluster, file: &str, name: &str) {
     let stdout = |line: &str| {
