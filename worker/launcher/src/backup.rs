@@ -28,6 +28,10 @@ use std::net::TcpStream;
 pub(crate) const NAME: &CStr = c"task-backup";
 /// Maximum number of snapshots on one command line.
 const MAX_IDS_PER_COMMAND: usize = 1_000;
+/// The first restic that restores holes.
+const SPARSE_VERSION: [u32; 3] = [0, 15, 0];
+/// The first restic that does not replace the invalid UTF-8 in the target of a symlink.
+const BINARY_LINK_VERSION: [u32; 3] = [0, 16, 1];
 
 /// Replaces the current process, which must be confined, with one that carries out `request`.
 pub(crate) fn execute(request: &BackupRequest, env: &[CString]) -> io::Result<Infallible> {
@@ -80,6 +84,7 @@ impl Repository {
             BackupAction::SaveDirectory => {
                 let sources = with_ledger(path)?;
                 let size = TreeSize::of(&sources)?;
+                self.check_links(size)?;
                 self.open_or_create()?;
                 vec![self.save(&sources, size, None)?]
             }
@@ -87,7 +92,14 @@ impl Repository {
                 let input = stream::accept()?;
                 self.open_or_create()?;
                 let source = ["--stdin", "--stdin-filename", path];
-                vec![self.save(&source, TreeSize { entries: 1, bytes: 0 }, Some(input))?]
+                vec![self.save(
+                    &source,
+                    TreeSize {
+                        entries: 1,
+                        ..TreeSize::default()
+                    },
+                    Some(input),
+                )?]
             }
             BackupAction::List { limit } => {
                 let mut all = self.list(None)?;
@@ -113,6 +125,13 @@ impl Repository {
             Err(BackupError::NoRepository) => self.restic.run(&["init"]).map(drop),
             opened => opened,
         }
+    }
+
+    fn check_links(&self, size: TreeSize) -> Result<(), BackupError> {
+        if size.has_binary_link && self.restic.version()? < BINARY_LINK_VERSION {
+            return Err(BackupError::BinaryLink);
+        }
+        Ok(())
     }
 
     fn save(
@@ -160,8 +179,7 @@ impl Repository {
             target,
             snapshot.id.as_str(),
         ];
-        // The flag exists since restic 0.15.
-        if self.restic.run(&["help", "restore"])?.contains("--sparse") {
+        if self.restic.version()? >= SPARSE_VERSION {
             arguments.push("--sparse");
         }
         self.restic.run(&arguments)?;

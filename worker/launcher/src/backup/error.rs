@@ -55,6 +55,10 @@ pub(super) enum BackupError {
     UnreadableSnapshot(String),
     #[error("could not read the volume: {0}")]
     UnreadableSource(String),
+    #[error(
+        "the target of a symlink is not UTF-8, and this restic would change it; install restic 0.16.1 or newer in /usr/local/bin"
+    )]
+    BinaryLink,
     #[error("a snapshot can be restored only into an empty volume")]
     NotEmpty,
     #[error(

@@ -57,6 +57,16 @@ impl Restic {
         })
     }
 
+    /// Returns the major, minor and patch version.
+    pub(super) fn version(&self) -> io::Result<[u32; 3]> {
+        let output = self.command().arg("version").output()?;
+        let text = String::from_utf8_lossy(&output.stdout);
+        let mut numbers = text
+            .split([' ', '.', '-'])
+            .filter_map(|part| part.parse::<u32>().ok());
+        Ok(std::array::from_fn(|_| numbers.next().unwrap_or(0)))
+    }
+
     /// Runs a command that takes no lock, and returns its stdout.
     pub(super) fn run(&self, arguments: &[&str]) -> Result<String, BackupError> {
         self.run_with_input(arguments, None)

@@ -20,6 +20,8 @@ pub(super) struct TreeSize {
     /// The number of entries, including the root. restic ignores sockets.
     pub entries: u64,
     pub bytes: u64,
+    /// Whether the target of a symlink is not UTF-8.
+    pub has_binary_link: bool,
 }
 
 impl TreeSize {
@@ -42,6 +44,8 @@ impl TreeSize {
         self.entries += u64::from(!metadata.file_type().is_socket());
         if metadata.is_file() {
             self.bytes = self.bytes.saturating_add(metadata.len());
+        } else if metadata.is_symlink() {
+            self.has_binary_link |= path.read_link()?.to_str().is_none();
         } else if metadata.is_dir() {
             for entry in path.read_dir()? {
                 self.add(&entry?.path())?;
