@@ -12,6 +12,8 @@ use bulkhead_proto::wire::Volume;
 use bulkhead_tests::{
     CommandOutput, DEFAULT_TIMEOUT, TestCluster, eventually, has_root, has_tool, text, within,
 };
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use prost::Message as _;
 
 use crate::disaster_recovery::empty_dir;
@@ -263,6 +265,60 @@ fn backup_runs_on_its_schedule_is_pruned_and_survives_the_loss_of_its_node() {
 
 #[test]
 #[ignore = "the suite `volumes` runs it"]
+fn backup_outlives_the_leader_and_restore_outlives_the_leader_and_its_worker() {
+    if !has_requirements() {
+        return;
+    }
+    let cluster = TestCluster::with_fast_failover(1, 2);
+    let server = RestServer::start(&cluster);
+    let server_pid = Pid::from_raw(server.process.id().try_into().expect("a process id"));
+    cluster.pack("web:1");
+    let volume = format!("x-size: 64m, {}", server.backup_key(&distant_schedule()));
+    append(&cluster, &volume, "apple");
+    let node = || text(&cluster.list("volume inspect shop_data")[0], "node");
+    let home = node();
+    // The paused server keeps the operation from ending before the nodes are killed.
+    let interrupt = |command: &str, victims: &str| {
+        kill(server_pid, Signal::SIGSTOP).expect("the server runs");
+        cluster.ok(&format!("backup {command} -y --volume shop_data --detach"));
+        eventually("the task runs", || {
+            let tasks = cluster.list("service ps shop_data-backup");
+            tasks
+                .iter()
+                .any(|task| task["state"] == "running")
+                .then_some(())
+                .ok_or(format!("{tasks:?}"))
+        });
+        cluster.ok(&format!("dev kill {victims}"));
+        kill(server_pid, Signal::SIGCONT).expect("the server is paused");
+        cluster.ok("dev start manager-1");
+    };
+
+    interrupt("create", "manager-1");
+    within(4 * DEFAULT_TIMEOUT, "the backup has succeeded", || {
+        let job = cluster.list("backup ls").remove(0);
+        job["succeeded_at"]
+            .is_string()
+            .then_some(())
+            .ok_or(job.to_string())
+    });
+    append(&cluster, &volume, "banana");
+    interrupt("restore", &format!("manager-1 {home}"));
+    within(4 * DEFAULT_TIMEOUT, "the other worker has the volume", || {
+        (node() != home)
+            .then_some(())
+            .ok_or_else(|| cluster.ok("volume inspect shop_data"))
+    });
+    assert!(append(&cluster, &volume, "cherry").contains("apple cherry"));
+    cluster.ok(&format!("dev start {home}"));
+    eventually("the original and the unfinished copy are deleted", || {
+        let volumes = cluster.list("volume ls");
+        (volumes.len() == 1).then_some(()).ok_or(format!("{volumes:?}"))
+    });
+}
+
+#[test]
+#[ignore = "the suite `volumes` runs it"]
 fn cluster_with_signed_images_returns_from_its_repository_after_all_nodes_are_lost() {
     if !has_requirements() {
         return;
@@ -330,7 +386,7 @@ fn incomplete_foreign_or_damaged_snapshot_is_never_restored() {
     }
     assert_eq!(run("verify").success(), complete);
 
-    let packs = cluster.directory().join("repositories/data/data");
+    let packs = cluster.directory().join("repositories/db/data");
     for directory in fs::read_dir(packs).expect("a repository").flatten() {
         for pack in fs::read_dir(directory.path()).expect("a directory").flatten() {
             let mut bytes = fs::read(pack.path()).expect("a pack");
