@@ -24,6 +24,7 @@ mod start;
 mod tasks;
 mod trust;
 mod up;
+mod volumes;
 mod work;
 mod worker;
 mod write;
@@ -62,6 +63,8 @@ pub(crate) enum BenchmarkKind {
     Ingress,
     /// Loading a 200 MiB image, compared with Docker
     Image,
+    /// A flushed append to a volume with a size, compared with one without
+    Volumes,
     /// Recovery from the loss of a worker
     Worker,
     /// Recovery after the leader is killed
@@ -174,6 +177,7 @@ impl BenchmarkRun {
             BenchmarkKind::Proxy => Box::pin(proxy::measure(self)).await,
             BenchmarkKind::Ingress => Box::pin(ingress::measure(self)).await,
             BenchmarkKind::Image => Box::pin(image::measure(self)).await,
+            BenchmarkKind::Volumes => Box::pin(volumes::measure(self)).await,
             BenchmarkKind::Worker => Box::pin(worker::measure(self)).await,
             BenchmarkKind::Kill => Box::pin(failover::measure(self, LeaderFault::Kill)).await,
             BenchmarkKind::Silence => Box::pin(failover::measure(self, LeaderFault::Silence)).await,

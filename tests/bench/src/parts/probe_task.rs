@@ -1,4 +1,4 @@
-//! Tasks whose network namespaces the network benchmarks use for their own clients and servers.
+//! Tasks whose namespaces the benchmarks use for their own clients and servers.
 
 use std::net::Ipv4Addr;
 
@@ -20,7 +20,7 @@ pub(super) struct ProbeTask {
 
 impl ProbeTask {
     /// Creates a service on `worker`, and waits until its task is running. The probe runs `subcommand`, and
-    /// `configure` adds the network settings.
+    /// `configure` adds the other settings.
     pub(super) async fn start(
         control: &mut Control,
         worker: &TestMachine,
@@ -48,6 +48,11 @@ impl ProbeTask {
         })
     }
 
+    /// Returns the path at which the host sees the task's absolute `path`.
+    pub(super) fn host_path(&self, path: &str) -> String {
+        format!("/proc/{}/root{path}", self.pid)
+    }
+
     /// Returns the entry with which a client declares this task's service.
     pub(super) fn as_upstream(&self) -> Upstream {
         Upstream {
@@ -71,7 +76,7 @@ impl ProbeTask {
 
     /// Returns the path from this task to the virtual IP address of an upstream.
     pub(super) fn path_to(&self, upstream: &Self) -> anyhow::Result<NetworkPath> {
-        let hosts = std::fs::read_to_string(format!("/proc/{}/root/etc/hosts", upstream.pid))?;
+        let hosts = std::fs::read_to_string(upstream.host_path("/etc/hosts"))?;
         // The name of a service with one replica resolves to the address of that replica's host name.
         let mut addresses = hosts
             .split_whitespace()
