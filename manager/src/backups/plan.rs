@@ -173,7 +173,13 @@ impl<'a> JobPlanner<'a> {
         match (operation, job.volume()) {
             (BackupOperation::Restore, _) => step.append(restore::begin(job, &mut assigned, self.key)?),
             (BackupOperation::Verify, Some(volume)) => {
-                assigned.backup.get_or_insert_default().scratch_bytes = volume.size_bytes
+                // A size that the volume has failed to reach may fit on no node.
+                let failed = volume
+                    .growth
+                    .as_ref()
+                    .filter(|growth| !growth.error.is_empty() && growth.from_bytes > 0);
+                assigned.backup.get_or_insert_default().scratch_bytes =
+                    failed.map_or(volume.size_bytes, |growth| growth.from_bytes)
             }
             (BackupOperation::Run, Some(volume)) if job.settings.uses_volume(operation) => {
                 step.unless_changed(volume);
