@@ -360,7 +360,11 @@ pub(super) fn rollback_request(
         let Some(current) = current_spec(service) else {
             continue;
         };
-        if is_awaited(services().filter_map(current_spec), &current.name) || is_finished_job(state, service) {
+        // An earlier `keep` could delete snapshots, and an earlier repository would hide the latest ones.
+        if current.backup.is_some()
+            || is_awaited(services().filter_map(current_spec), &current.name)
+            || is_finished_job(state, service)
+        {
             continue;
         }
         match service

@@ -1,6 +1,7 @@
 //! Deployments from their request to the leader's result.
 
 use bulkhead_proto::Code;
+use bulkhead_proto::backup::{BackupSettings, HOUR_MS, job_specs};
 use bulkhead_proto::wire::change::Change;
 use bulkhead_proto::wire::{
     Cluster, Dependency, DependencyState, DeployStackRequest, DesiredState, PublishedPort, RestartCondition,
@@ -9,7 +10,7 @@ use bulkhead_proto::wire::{
 };
 use bulkhead_raft::state::{State, create, current_spec, replace};
 
-use super::{commit, deploy, image, request, spec, state, summarize};
+use super::{commit, deploy, image, request, spec, state, summarize, with_secret};
 use crate::api::control::change::PlannedTransaction;
 use crate::api::control::testing::{apply_plan, assert_error};
 use crate::api::control::workloads::services;
@@ -381,6 +382,32 @@ fn pruned_service_is_removed_only_after_its_deployment_has_succeeded() {
             }
         }
     }
+}
+
+#[test]
+fn rollback_changes_neither_the_retention_nor_the_repository_of_backups() {
+    let mut state = state([image(1, "web:1")]);
+    for (id, repository, hours) in [(5, "s3:a.test/old", 1), (6, "s3:a.test/new", 999)] {
+        let settings = BackupSettings {
+            stack: "shop",
+            volume: "shop_data",
+            repository,
+            secret: "shop_key",
+            schedule: "0 * * * *",
+            keep_ms: hours * HOUR_MS,
+            ..Default::default()
+        };
+        let mut file = with_secret(id, "shop_key", b"RESTIC_PASSWORD=sesame");
+        file.services = job_specs(&settings).expect("valid");
+        commit(&mut state, &file);
+        lead(&mut state);
+    }
+    let rollback = DeployStackRequest {
+        rollback_to: 1,
+        ..request(8, Vec::new())
+    };
+    let planned = deploy(&state, &rollback).expect("revision 1 has succeeded");
+    assert_eq!(summarize(&planned), ["data-backup stays", "data-prune stays"]);
 }
 
 #[test]
