@@ -198,7 +198,13 @@ impl Repository {
     fn prune(&self, keep_ms: u64) -> Result<(), BackupError> {
         self.restic.remove_stale_locks()?;
         let all = self.list(None)?;
-        let expired = snapshots::expired(&all, &self.find_latest(&all)?, keep_ms, clock::wall_ms());
+        let expired = snapshots::expired(
+            &all,
+            &self.find_latest(&all)?,
+            keep_ms,
+            clock::wall_ms(),
+            |snapshot| self.is_complete(snapshot),
+        )?;
         for ids in expired.chunks(MAX_IDS_PER_COMMAND) {
             self.restic.run_locked(&[&["forget"][..], ids].concat(), None)?;
             // restic 0.18 exits with 0 if the server denies a removal.

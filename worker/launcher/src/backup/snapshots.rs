@@ -120,17 +120,24 @@ pub(super) fn latest(
     Err(BackupError::NoSnapshot)
 }
 
-/// Returns the ids of the snapshots that are more than `keep_ms` older than both `latest` and the present. Neither a job that has
-/// stopped working, nor a forged snapshot, nor one wrong clock makes a snapshot expire early.
+/// Returns the ids of the snapshots that a complete one has followed more than `keep_ms` before both `newest` and the present. Neither
+/// a job that has stopped working, nor a forged snapshot, nor one wrong clock makes a snapshot expire within `keep_ms`. The last one
+/// before a long gap stays too, because the next may be that of a new, empty volume.
 pub(super) fn expired<'a>(
     all: &'a [SnapshotSummary],
-    latest: &SnapshotSummary,
+    newest: &SnapshotSummary,
     keep_ms: u64,
     now_ms: u64,
-) -> Vec<&'a str> {
-    let oldest_ms = latest.at_ms.min(now_ms).saturating_sub(keep_ms);
-    let old = all.iter().filter(|snapshot| snapshot.at_ms < oldest_ms);
-    old.map(|snapshot| snapshot.id.as_str()).collect()
+    is_complete: impl Fn(&SnapshotSummary) -> Result<bool, BackupError>,
+) -> Result<Vec<&'a str>, BackupError> {
+    let oldest_ms = newest.at_ms.min(now_ms).saturating_sub(keep_ms);
+    let old = &all[..all.partition_point(|snapshot| snapshot.at_ms < oldest_ms)];
+    let kept = match latest(old, now_ms, is_complete) {
+        Err(BackupError::NoSnapshot) => return Ok(Vec::new()),
+        found => found?,
+    };
+    let replaced = old.iter().filter(|snapshot| snapshot.at_ms < kept.at_ms);
+    Ok(replaced.map(|snapshot| snapshot.id.as_str()).collect())
 }
 
 /// Converts an RFC 3339 time in UTC, the time zone of every task, to milliseconds since the Unix epoch.
@@ -191,9 +198,11 @@ mod tests {
             let all = Vec::from_iter(history.keys().map(snapshot));
             if let Ok(found) = latest(&all, now_ms, |snapshot| Ok(history[&snapshot.at_ms])) {
                 prop_assert_eq!(history.iter().rfind(|entry| *entry.1), Some((&found.at_ms, &true)));
-                for id in expired(&all, &found, keep_ms, now_ms) {
-                    let at_ms: u64 = id.parse().expect("a time");
-                    prop_assert!(at_ms < found.at_ms && at_ms + keep_ms < now_ms);
+                let ids = expired(&all, &found, keep_ms, now_ms, |snapshot| Ok(history[&snapshot.at_ms])).expect("readable");
+                for old in &all {
+                    let successor = history.range(old.at_ms + 1..).find(|entry| *entry.1);
+                    let is_due = successor.is_some_and(|(at_ms, _)| *at_ms + keep_ms < found.at_ms.min(now_ms));
+                    prop_assert_eq!(ids.contains(&old.id.as_str()), is_due);
                 }
             }
         }
