@@ -10,7 +10,7 @@ mod stream;
 
 use crate::clock;
 use crate::safe_fs::ignore_not_found;
-use crate::sandbox::ledger::LEDGER_MOUNT_PATH;
+use crate::sandbox::ledger::{LEDGER_MOUNT_PATH, Ledger};
 use bulkhead_launcher_protocol::backup::{
     BackupAction, BackupOutcome, BackupReport, BackupRequest, SnapshotSummary,
 };
@@ -183,6 +183,9 @@ impl Repository {
             arguments.push("--sparse");
         }
         self.restic.run(&arguments)?;
+        if has_entries(LEDGER_MOUNT_PATH)? {
+            Ledger::open(File::open(LEDGER_MOUNT_PATH)?)?.check_limits()?;
+        }
         let restored = TreeSize::of(&with_ledger(&destination)?)?;
         if restored.entries != snapshot.entries {
             return Err(BackupError::Incomplete(snapshot.id));

@@ -10,7 +10,8 @@ use crate::storage::volumes::{LEDGER_DIR, LEDGER_STAGING_DIR};
 use bulkhead_layer::local::{LEDGER_STATE_NAME, LedgerState, MAX_MANIFEST_BYTES, Upload};
 use bulkhead_layer::volume::write_ledger_file;
 use rustix::fs::{
-    AtFlags, Dir, FlockOperation, Mode, OFlags, Stat, flock, fsync, openat, renameat, statat, unlinkat,
+    AtFlags, Dir, FileType, FlockOperation, Mode, OFlags, Stat, flock, fsync, openat, renameat, statat,
+    unlinkat,
 };
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -48,6 +49,28 @@ impl Ledger {
     /// Opens the ledger at the root of `mount`.
     pub(crate) fn open(mount: impl AsFd) -> io::Result<Self> {
         Ok(Self(open_directory(mount, ".")?))
+    }
+
+    /// Fails unless the ledger has only a few regular files of a limited size. A forged snapshot can put anything there.
+    pub(crate) fn check_limits(&self) -> io::Result<()> {
+        let (mut count, mut bytes) = (0_usize, 0_u64);
+        for entry in Dir::read_from(&self.0)? {
+            let entry = entry?;
+            if matches!(entry.file_name().to_bytes(), b"." | b"..") {
+                continue;
+            }
+            let stat = statat(&self.0, entry.file_name(), AtFlags::SYMLINK_NOFOLLOW)?;
+            count += 1;
+            bytes = bytes.saturating_add(stat.st_size.unsigned_abs());
+            // The margin is for the state, and for the draft of an interrupted write.
+            let is_small = count <= 2 * MAX_RECORDED_UPLOADS && bytes <= 2 * MAX_LEDGER_BYTES;
+            if !is_small || FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile {
+                return Err(io::Error::other(
+                    "the record of the volume's local files is malformed or too large",
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Deletes all records, for a volume that starts anew.
@@ -231,6 +254,24 @@ pub(super) fn is_hex(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ledger_with_a_huge_file_a_directory_or_many_files_exceeds_its_limits() -> io::Result<()> {
+        let forgeries: [fn(&Path) -> io::Result<()>; 3] = [
+            |root| File::create(root.join("a0"))?.set_len(2 * MAX_LEDGER_BYTES),
+            |root| std::fs::create_dir(root.join("a0")),
+            |root| (0..99_u8).try_for_each(|number| std::fs::write(root.join(number.to_string()), "")),
+        ];
+        for forge in forgeries {
+            let directory = tempfile::tempdir()?;
+            let ledger = Ledger::open(File::open(directory.path())?)?;
+            ledger.write_state(&LedgerState::default())?;
+            ledger.check_limits()?;
+            forge(directory.path())?;
+            assert!(ledger.check_limits().is_err());
+        }
+        Ok(())
+    }
 
     #[test]
     fn import_accepts_only_the_files_of_a_ledger_and_keeps_the_state_until_it_is_complete() -> io::Result<()>
