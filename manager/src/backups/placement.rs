@@ -32,11 +32,15 @@ pub(super) fn choose<'a>(job: Job<'a>, operation: BackupOperation, now_ms: i64) 
         return destination(job, volume, now_ms);
     }
     if job.settings.avoids_volume_node {
-        let is_other = |node: &Node| match node.id == volume.node_id {
-            true => Err("it has the volume, so it must not get prune_secret".to_owned()),
-            false => Ok(()),
-        };
-        return any_node(job, failures, is_other);
+        let protected = protected_volumes(job);
+        return any_node(job, failures, |node| {
+            if protected.iter().any(|other| other.node_id == node.id) {
+                return Err(
+                    "it has a volume with this prune_secret, so it must not get that secret".to_owned(),
+                );
+            }
+            check_services(job, volume, node)
+        });
     }
     let holder = this_node(job, &volume.node_id);
     match job.settings.uses_volume(operation) {
@@ -44,6 +48,15 @@ pub(super) fn choose<'a>(job: Job<'a>, operation: BackupOperation, now_ms: i64) 
         true => holder,
         false => holder.or_else(|_| any_node(job, failures, |node| check_services(job, volume, node))),
     }
+}
+
+/// Returns the volumes whose nodes must not get the secret of the pruning job `job`. Other stacks have no say.
+fn protected_volumes(job: Job<'_>) -> Vec<&Volume> {
+    Job::all(job.state)
+        .filter(|other| other.settings.avoids_volume_node && other.spec.stack == job.spec.stack)
+        .filter(|other| other.spec.secrets == job.spec.secrets)
+        .filter_map(Job::volume)
+        .collect()
 }
 
 /// Returns `volume`, followed by all that must be on one node with it, wherever they are now.

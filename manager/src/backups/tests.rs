@@ -307,6 +307,41 @@ fn restore_of_another_snapshot_than_the_requested_one_replaces_nothing() {
 }
 
 #[test]
+fn prune_secret_reaches_no_node_that_has_one_of_its_volumes_or_that_their_services_exclude() {
+    for is_shared in [false, true] {
+        let mut cluster = Fixture::new();
+        cluster.start(BACKUP, Run);
+        cluster.end(TaskState::Complete);
+        if is_shared {
+            cluster.edit("logs", |volume: &mut Volume| volume.node_id = vec![2; 16]);
+            let pruning = current_spec(&cluster.get::<Service>(PRUNE))
+                .cloned()
+                .expect("a spec");
+            cluster.edit_spec(LOGS, |spec| {
+                *spec = ServiceSpec {
+                    name: LOGS.into(),
+                    ..pruning
+                };
+                spec.backup.get_or_insert_default().volume = "logs".into();
+            });
+        } else {
+            cluster.edit_spec("db", |spec| {
+                spec.constraints = vec![Constraint {
+                    key: "node.labels.zone".into(),
+                    equal: true,
+                    value: "new".into(),
+                    ..Default::default()
+                }];
+            });
+        }
+        cluster.start(PRUNE, Run);
+        assert!(cluster.running().is_empty(), "{is_shared}");
+        cluster.join(3);
+        assert_eq!(cluster.only_task().node_id, [3; 16]);
+    }
+}
+
+#[test]
 fn repeated_request_does_not_restore_again() {
     let mut cluster = Fixture::new();
     let wanted = RunBackupRequest {
