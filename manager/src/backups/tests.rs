@@ -342,6 +342,21 @@ fn prune_secret_reaches_no_node_that_has_one_of_its_volumes_or_that_their_servic
 }
 
 #[test]
+fn stack_has_a_bounded_backlog_that_leaves_each_job_one_operation() {
+    let mut cluster = Fixture::new();
+    let mut accepted = |job: &str| {
+        (0..20)
+            .filter(|_| {
+                cluster
+                    .send(&UserAccess::admin(""), &request(job, Verify))
+                    .is_ok()
+            })
+            .count()
+    };
+    assert_eq!((accepted(BACKUP), accepted(LOGS)), (17, 1));
+}
+
+#[test]
 fn repeated_request_does_not_restore_again() {
     let mut cluster = Fixture::new();
     let wanted = RunBackupRequest {

@@ -28,6 +28,8 @@ use crate::volumes;
 const MAX_JOB_TASKS: usize = 48;
 /// Maximum number of stored lists of one stack. Each can have 100 kB.
 const MAX_STACK_LISTS: usize = 64;
+/// Maximum number of a stack's unfinished operations beyond the first of each job. The leader compares each with all others.
+const MAX_STACK_BACKLOG: usize = 16;
 
 /// Checks that the cluster can run `spec` if it is a backup job. `current` is the service's existing spec.
 pub(crate) fn check_spec(
@@ -204,11 +206,14 @@ fn plan_task(
             "check `bulkhead backup ls`, and try again later",
         ));
     }
-    let of_stack = Job::all(state)
-        .filter(|other| other.spec.stack == job.spec.stack)
-        .flat_map(Job::tasks);
-    let lists = of_stack.filter(|task| task.backup_operation() == Some(BackupOperation::List));
+    let of_stack = || Job::all(state).filter(|other| other.spec.stack == job.spec.stack);
+    let lists = of_stack()
+        .flat_map(Job::tasks)
+        .filter(|task| task.backup_operation() == Some(BackupOperation::List));
+    let unfinished = |job: Job<'_>| job.tasks().into_iter().filter(|task| task.is_live()).count();
+    let backlog: usize = of_stack().map(|other| unfinished(other).saturating_sub(1)).sum();
     if job.tasks().len() >= MAX_JOB_TASKS
+        || (unfinished(job) > 0 && backlog >= MAX_STACK_BACKLOG)
         || (operation == BackupOperation::List && lists.count() >= MAX_STACK_LISTS)
     {
         return Err(Code::OverLimit.to_status(
