@@ -3,6 +3,7 @@
 //! A wrong port is a property of a spec, so one task that listens is proof enough.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::limits::ROUTE_TIMEOUT;
@@ -45,7 +46,9 @@ fn unproven_routes<'a>(spec: &'a ServiceSpec, tasks: &[&Task]) -> Vec<&'a Ingres
 /// Returns the first closed port of a service. It has none while no up-to-date task is serving.
 pub(crate) fn find_closed(state: &State, service: &Service) -> Option<ClosedPort> {
     let tasks = current_tasks(state, service);
-    let route = *unproven_routes(current_spec(service)?, &tasks).first()?;
+    let spec = current_spec(service)?;
+    let route = *unproven_routes(spec, &tasks).first()?;
+    let monitor = Duration::from_millis(spec.update.unwrap_or_default().monitor_ms);
     let reported_at = |task: &Task| task.meta.as_ref().map_or(0, |meta| meta.updated_at);
     let first = tasks.into_iter().min_by_key(|task| reported_at(task))?;
     let changed_at = service.meta.as_ref().map_or(0, |meta| meta.updated_at);
@@ -60,7 +63,7 @@ pub(crate) fn find_closed(state: &State, service: &Service) -> Option<ClosedPort
         description,
         deadline_ms: reported_at(first)
             .max(changed_at)
-            .saturating_add(millis(ROUTE_TIMEOUT)),
+            .saturating_add(millis(ROUTE_TIMEOUT.max(monitor))),
     })
 }
 

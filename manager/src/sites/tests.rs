@@ -343,6 +343,19 @@ fn deployment_with_a_closed_port_takes_no_requests_and_fails_after_the_timeout()
 }
 
 #[test]
+fn application_may_take_its_whole_monitor_period_to_open_its_port() {
+    let [default, short, long] = [0, 1_000, 300_000].map(|monitor_ms| {
+        let mut web = service(11, "web", &[("v1", "a.test:81")]);
+        let spec = web.versions[0].spec.get_or_insert_default();
+        spec.update.get_or_insert_default().monitor_ms = monitor_ms;
+        let state = cluster(vec![web], vec![running(1, 11, 1)]);
+        let closed = target_ports::find_closed(&state, state.named("web").expect("it exists"));
+        closed.expect("port 81").deadline_ms
+    });
+    assert_eq!((short - default, long - default), (0, 240_000));
+}
+
+#[test]
 fn port_is_probed_in_advance_if_running_tasks_would_get_requests_of_an_existing_site_on_it() {
     let before = ("v1", "a.test:80");
     let state = cluster(vec![service(11, "web", &[before])], vec![running(1, 11, 1)]);
