@@ -216,7 +216,7 @@ async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), Cli
     let services: Vec<Service> = connection.all().await?;
     let row = |item: &ListItem| {
         let volume = item.of::<Volume>()?;
-        let job = find_job(&services, &volume.name, BackupKind::Volume);
+        let job = find_job(&services, &volume.stack, &volume.name, BackupKind::Volume);
         let mut cells = volume.cells(item, app);
         cells.push(job.map_or_else(|| "-".to_owned(), describe_last_backup));
         Some(OutputTableRow {
@@ -235,7 +235,7 @@ async fn ls(app: &mut CliInvocation<'_>, filters: &FilterArgs) -> Result<(), Cli
 
 fn json_with_backup(volume: &Volume, item: &ListItem, services: &[Service]) -> VolumeJson {
     VolumeJson {
-        backup: find_job(services, &volume.name, BackupKind::Volume).map(BackupStatusJson::of),
+        backup: find_job(services, &volume.stack, &volume.name, BackupKind::Volume).map(BackupStatusJson::of),
         ..volume.json(item)
     }
 }

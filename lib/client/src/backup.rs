@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use bulkhead_proto::backup::HOUR_MS;
 use bulkhead_proto::object::{StateObject as _, current_spec};
-use bulkhead_proto::stack_name;
 use bulkhead_proto::wire::{
     BackupJob, BackupKind, BackupResult, Service, ServiceSpec, Task, TaskState, Volume,
 };
@@ -16,14 +15,25 @@ use crate::{ClientError, Code, Frontend, task, text};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns the job of this kind for the volume with the name `volume`, which is empty for the cluster. Other
-/// stacks may back up a shared volume too, so the job of the stack in the volume's name comes first.
-pub fn find_job<'a>(services: &'a [Service], volume: &str, kind: BackupKind) -> Option<&'a Service> {
+/// stacks may back up a shared volume too, so the job of `stack` comes first, then one without a stack, and then the oldest.
+pub fn find_job<'a>(
+    services: &'a [Service],
+    stack: &str,
+    volume: &str,
+    kind: BackupKind,
+) -> Option<&'a Service> {
     let is_wanted = |job: &BackupJob| job.volume == volume && job.kind() == kind;
-    let stack = stack_name::prefix(volume).unwrap_or_default();
     services
         .iter()
         .filter(|service| !service.removing && service.backup_job().is_some_and(is_wanted))
-        .min_by_key(|service| current_spec(service).is_none_or(|spec| spec.stack != stack))
+        .min_by_key(|service| {
+            let owner = current_spec(service).map_or("", |spec| spec.stack.as_str());
+            (
+                owner != stack,
+                !owner.is_empty(),
+                service.meta.as_ref().map(|meta| meta.created_index),
+            )
+        })
 }
 
 /// Returns `volume NAME`, or `the cluster` for an empty name.
@@ -136,5 +146,34 @@ pub async fn wait_for_restore(
             frontend.info(&progress);
             reported = progress;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::ServiceVersion;
+
+    use super::*;
+
+    #[test]
+    fn job_of_a_stack_that_borrows_a_volume_does_not_hide_that_of_its_owner() {
+        let services = ["borrower", "owner"].map(|stack| {
+            let mut version = ServiceVersion::default();
+            let spec = version.spec.get_or_insert_default();
+            spec.stack = stack.into();
+            spec.backup = Some(BackupJob {
+                kind: BackupKind::Volume.into(),
+                volume: "data".into(),
+                ..Default::default()
+            });
+            Service {
+                versions: vec![version],
+                ..Default::default()
+            }
+        });
+        assert_eq!(
+            find_job(&services, "owner", "data", BackupKind::Volume),
+            Some(&services[1])
+        );
     }
 }

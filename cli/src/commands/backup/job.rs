@@ -4,6 +4,7 @@ use bulkhead_client::backup::{describe_target, find_job, wait_for_restore, wait_
 use bulkhead_client::connection::{ApiConnection, Control};
 use bulkhead_client::service::newest;
 use bulkhead_client::volume::signing::VolumePermitSigner;
+use bulkhead_proto::stack_name;
 use bulkhead_proto::wire::{
     BackupKind, BackupOperation, BackupResult, Node, RunBackupRequest, Service, Volume,
 };
@@ -81,13 +82,19 @@ impl JobOperation {
         action: JobAction<'_>,
     ) -> Result<Vec<Self>, CliError> {
         let services: Vec<Service> = connection.all().await?;
+        let stored: Vec<Volume> = connection.all().await?;
         volumes
             .iter()
-            .map(|volume| Self::new(&services, volume, action))
+            .map(|volume| Self::new(&services, &stored, volume, action))
             .collect()
     }
 
-    fn new(services: &[Service], volume: &str, action: JobAction<'_>) -> Result<Self, CliError> {
+    fn new(
+        services: &[Service],
+        stored: &[Volume],
+        volume: &str,
+        action: JobAction<'_>,
+    ) -> Result<Self, CliError> {
         let (kind, operation, snapshot) = match action {
             JobAction::BackUp => (backup_kind(volume), BackupOperation::Run, ""),
             JobAction::Prune => (BackupKind::Prune, BackupOperation::Run, ""),
@@ -95,7 +102,11 @@ impl JobOperation {
             JobAction::Verify { snapshot } => (backup_kind(volume), BackupOperation::Verify, snapshot),
             JobAction::Restore { snapshot } => (backup_kind(volume), BackupOperation::Restore, snapshot),
         };
-        let spec = newest(find_job(services, volume, kind).ok_or_else(|| no_job(volume, kind))?);
+        let owner = match stored.iter().find(|found| found.name == volume) {
+            Some(found) => found.stack.as_str(),
+            None => stack_name::prefix(volume).unwrap_or_default(),
+        };
+        let spec = newest(find_job(services, owner, volume, kind).ok_or_else(|| no_job(volume, kind))?);
         Ok(Self {
             volume: volume.to_owned(),
             stack: spec.stack,

@@ -102,7 +102,9 @@ fn job_row(service: &Service, services: &[Service]) -> Option<OutputTableRow> {
         .filter(|job| job.kind() != BackupKind::Prune && !service.removing)?;
     let spec = newest(service);
     let schedule = spec.schedule.unwrap_or_default().cron;
-    let pruning = find_job(services, &job.volume, BackupKind::Prune).and_then(Service::backup_job);
+    let pruning = find_job(services, &spec.stack, &job.volume, BackupKind::Prune)
+        .filter(|pruning| newest(pruning).stack == spec.stack)
+        .and_then(Service::backup_job);
     let keep_ms = pruning.map(|pruning| pruning.keep_ms);
     let status = service.backup.clone().unwrap_or_default();
     Some(OutputTableRow {

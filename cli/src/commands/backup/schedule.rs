@@ -61,12 +61,13 @@ pub(super) async fn run(args: &ScheduleBackupArgs, app: &mut CliInvocation<'_>) 
     let mut connection = app.connect()?;
     let volume = args.volume.as_deref().unwrap_or_default();
     let mut services: Vec<Service> = connection.all().await?;
-    services.retain(|service| newest(service).stack == stack_name::prefix(volume).unwrap_or_default());
+    let stack = stack_name::prefix(volume).unwrap_or_default();
+    services.retain(|service| newest(service).stack == stack);
     let kinds = [backup_kind(volume), BackupKind::Prune];
     let existing = Vec::from_iter(
         kinds
             .into_iter()
-            .filter_map(|kind| find_job(&services, volume, kind)),
+            .filter_map(|kind| find_job(&services, stack, volume, kind)),
     );
     let mut specs = Vec::new();
     if !args.remove {
