@@ -47,6 +47,15 @@ pub(crate) fn has_unexpected_body<B: Body>(request: &Request<B>) -> bool {
     !request.body().is_end_stream() && takes_no_body()
 }
 
+/// Maximum size of a body that is read before its request is sent, for [`is_harmless`].
+pub(crate) const MAX_INSPECTED_BYTES: usize = 16 << 10;
+
+/// Returns whether no part of `body` can be a header, which needs a line break, or a path, which follows a space.
+pub(crate) fn is_harmless(body: &[u8]) -> bool {
+    let mut after_space = body.iter().skip_while(|byte| **byte != b' ');
+    !body.iter().any(u8::is_ascii_control) && !after_space.any(|byte| *byte == b'/')
+}
+
 /// Returns the elements of a header whose value is a list (RFC 9110, section 5.6.1).
 pub(crate) fn list_elements(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &[u8]> {
     let values = headers.get_all(name).into_iter();

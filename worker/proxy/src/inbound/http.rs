@@ -3,7 +3,9 @@
 //! Each client connection gets its own connection to the application, with the same HTTP version and
 //! lifetime. A request is authorized as the application will interpret it, and ambiguous requests are rejected.
 
-use crate::http_proxy::message::{check_framing, filter_upgrade, has_unexpected_body, is_web_socket};
+use crate::http_proxy::message::{
+    MAX_INSPECTED_BYTES, check_framing, filter_upgrade, has_unexpected_body, is_harmless, is_web_socket,
+};
 use crate::http_proxy::meter::{
     self, ConnectionMemoryMeter, MeteredBody, MeteredStream, ProxiedDataSource, StreamDeadlines,
 };
@@ -23,7 +25,8 @@ use bulkhead_proto::{stack_name, text};
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, FusedFuture as _, Shared};
-use http::{Request, Response, StatusCode, Version};
+use http::header::{CONNECTION, EXPECT};
+use http::{HeaderValue, Request, Response, StatusCode, Version};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
@@ -303,6 +306,7 @@ impl RequestHandler for HttpProxy {
                 return Ok(self.deny(&edge, method.as_str(), &resource));
             }
         }
+        let is_restricted = matches!(check.access, PortAccess::Requests);
         let authorizer = self.authorizer.clone();
         let open = self.authorizer.stats.record_allowed(edge, listed);
         let revoked = async move {
@@ -314,10 +318,13 @@ impl RequestHandler for HttpProxy {
         let mut forbidden: Revocation = revoked.boxed().shared();
         let from_client = hyper::upgrade::on(&mut request);
         // The request's body can outlive the response, and a response that the client does not read is not polled.
-        let request = request.map(|body| AuthorizedHttpBody {
-            body,
-            forbidden: forbidden.clone(),
-        });
+        let mut request = request.map(|body| AuthorizedHttpBody::new(body, forbidden.clone()));
+        let is_last = is_restricted && may_hide_request(&mut request).await?;
+        if is_last {
+            request
+                .headers_mut()
+                .insert(CONNECTION, HeaderValue::from_static("close"));
+        }
         let started = tokio::time::Instant::now();
         let response = tokio::select! {
             biased;
@@ -335,7 +342,12 @@ impl RequestHandler for HttpProxy {
             self.http.upgrade(ends, forbidden);
             return Ok(response.map(|body| body.map_err(io::Error::other).boxed_unsync()));
         }
-        Ok(response.map(|body| AuthorizedHttpBody { body, forbidden }.boxed_unsync()))
+        if is_last {
+            response
+                .headers_mut()
+                .insert(CONNECTION, HeaderValue::from_static("close"));
+        }
+        Ok(response.map(|body| AuthorizedHttpBody::new(body, forbidden).boxed_unsync()))
     }
 }
 
@@ -422,14 +434,47 @@ fn unambiguous_resource<B: Body>(request: &Request<B>) -> Result<Vec<u8>, String
     policy::resource(uri.path()).map_err(|error| format!("the request path cannot be authorized: {error}"))
 }
 
+/// Returns whether an application that leaves the body unread could take it for another request, which nothing has authorized.
+async fn may_hide_request(request: &mut Request<AllowedRequestBody>) -> io::Result<bool> {
+    if request.version() == Version::HTTP_2 || request.body().is_end_stream() {
+        return Ok(false);
+    }
+    let length = request.body().size_hint().exact();
+    if request.headers().contains_key(EXPECT) || length.is_none_or(|bytes| bytes > MAX_INSPECTED_BYTES as u64)
+    {
+        return Ok(true);
+    }
+    let body = request.body_mut();
+    let Ok(first) = timeout(meter::READ_TIMEOUT, body.frame()).await else {
+        return Ok(true);
+    };
+    body.inspected = first
+        .transpose()?
+        .and_then(|frame| frame.into_data().ok())
+        .unwrap_or_default();
+    Ok(length != Some(body.inspected.len() as u64) || !is_harmless(&body.inspected))
+}
+
 /// A future that completes when the policy no longer allows an HTTP request. The request counts as open while a
 /// clone of this future exists.
 type Revocation = Shared<BoxFuture<'static, ()>>;
 
 /// The body of a request or of its response, which fails as soon as the request is no longer allowed.
 struct AuthorizedHttpBody<B> {
+    /// The data that was read from `body` in advance.
+    inspected: Bytes,
     body: B,
     forbidden: Revocation,
+}
+
+impl<B> AuthorizedHttpBody<B> {
+    fn new(body: B, forbidden: Revocation) -> Self {
+        Self {
+            inspected: Bytes::new(),
+            body,
+            forbidden,
+        }
+    }
 }
 
 impl<B: Body<Data = Bytes, Error = hyper::Error> + Unpin> Body for AuthorizedHttpBody<B> {
@@ -440,15 +485,21 @@ impl<B: Body<Data = Bytes, Error = hyper::Error> + Unpin> Body for AuthorizedHtt
         if self.forbidden.is_terminated() || self.forbidden.poll_unpin(cx).is_ready() {
             return Poll::Ready(Some(Err(io::ErrorKind::PermissionDenied.into())));
         }
+        if !self.inspected.is_empty() {
+            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.inspected)))));
+        }
         Pin::new(&mut self.body).poll_frame(cx).map_err(io::Error::other)
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.inspected.is_empty() && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        let rest = self.body.size_hint();
+        rest.exact().map_or(rest, |bytes| {
+            SizeHint::with_exact(bytes + self.inspected.len() as u64)
+        })
     }
 }
 

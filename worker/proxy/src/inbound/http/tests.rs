@@ -170,6 +170,48 @@ async fn proxy_drops_a_connection_that_the_client_closes_during_protocol_detecti
 }
 
 #[tokio::test]
+async fn body_that_could_be_a_request_arrives_whole_and_ends_the_connection() {
+    let smuggled = "GET /admin HTTP/1.1\r\nhost: api\r\n\r\n";
+    for (first, rest, is_last) in [
+        ("a=1", "", false),
+        (smuggled, "", true),
+        ("G", &smuggled[1..], true),
+    ] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let mut fixture = HttpProxyFixture::new(listener.local_addr().expect("an address"), false).await;
+        let (mut application, _) = listener.accept().await.expect("a connection");
+        let length = first.len() + rest.len();
+        fixture
+            .send(&format!(
+                "POST /public/a HTTP/1.1\r\nhost: api\r\ncontent-length: {length}\r\n\r\n"
+            ))
+            .await;
+        let (mut received, mut expected) = (Vec::new(), "\r\n\r\n".to_owned());
+        for part in [first, rest] {
+            fixture.send(part).await;
+            expected += part;
+            while !received.ends_with(expected.as_bytes()) {
+                assert_ne!(application.read_buf(&mut received).await.expect("no error"), 0);
+            }
+        }
+        application
+            .write_all(b"HTTP/1.1 204 No Content\r\n\r\n")
+            .await
+            .expect("sent");
+        for message in [
+            String::from_utf8(received).expect("text"),
+            fixture.read_until("\r\n\r\n").await,
+        ] {
+            assert_eq!(
+                message.to_lowercase().contains("connection: close"),
+                is_last,
+                "{message}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
 async fn each_http_request_on_a_connection_is_authorized() {
     let mut fixture = HttpProxyFixture::new(spawn_echo_server().await, false).await;
     fixture

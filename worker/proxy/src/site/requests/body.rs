@@ -3,6 +3,7 @@
 use super::head::{self, ClientTrust, Rejection};
 use super::pool::BackendLease;
 use crate::http_proxy::HttpVersion;
+use crate::http_proxy::message::{MAX_INSPECTED_BYTES, is_harmless};
 use crate::http_proxy::meter::{LazyTimer, MeteredBody};
 use crate::http_proxy::server::HttpServer;
 use bulkhead_platform::net::limiter::MemoryReservation;
@@ -21,8 +22,6 @@ use std::time::Duration;
 
 /// Maximum size of a body that can be sent a second time.
 const MAX_REPLAY_BYTES: usize = 64 << 10;
-/// Maximum size of a body that is read before its request is sent.
-const MAX_INSPECTED_BYTES: usize = 16 << 10;
 /// Time for which a client may send none of a body that an HTTP/1 backend waits for. A gRPC stream may pause for any time.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 const INCOMPLETE: Rejection = Rejection::Malformed("the request's body is incomplete or malformed");
@@ -141,12 +140,6 @@ impl RequestBody {
     pub(super) fn failure(&self) -> Option<Rejection> {
         lock(self.source.as_ref()?).end?.err()
     }
-}
-
-/// Returns whether no part of `body` can be a header, which needs a line break, or a path, which follows a space.
-fn is_harmless(body: &[u8]) -> bool {
-    let mut after_space = body.iter().skip_while(|byte| **byte != b' ');
-    !body.iter().any(u8::is_ascii_control) && !after_space.any(|byte| *byte == b'/')
 }
 
 impl BodySource {
