@@ -92,7 +92,7 @@ build_deb() {
     control=${control/@INSTALLED_SIZE@/"$(du -sk --apparent-size "$root" | cut -f 1)"}
     echo "$control" >"$root/DEBIAN/control"
     printf '%s\n' /etc/bulkhead/bulkhead.conf /etc/needrestart/conf.d/bulkhead.conf /etc/ufw/applications.d/bulkhead >"$root/DEBIAN/conffiles"
-    install -m 755 -t "$root/DEBIAN" "$packaging"/debian/{postinst,prerm,postrm}
+    install -m 755 -t "$root/DEBIAN" "$packaging"/debian/{preinst,postinst,prerm,postrm}
     (cd "$root" && find lib usr -type f | LC_ALL=C sort | xargs md5sum >DEBIAN/md5sums)
     # gzip unpacks several times faster than xz, which matters on a small server.
     dpkg-deb --root-owner-group -Zgzip "-z$level" --build "$root" "$2" >/dev/null
@@ -110,7 +110,7 @@ build_tarball() {
     (cd "$root" && find bin lib share ! -type d | LC_ALL=C sort >share/bulkhead/manifest)
     install -m 644 "$packaging/bulkhead.conf" "$root/"
     install -D -m 644 -t "$root/firewall" "$packaging"/firewall/*
-    install -m 755 "$packaging"/tarball/{install,uninstall}.sh "$root/"
+    install -m 755 "$packaging"/tarball/{install,uninstall}.sh "$packaging/debian/preinst" "$root/"
     tar -C "$work" --sort=name --owner=0 --group=0 --numeric-owner --mtime="@$SOURCE_DATE_EPOCH" -c "$name" |
         gzip -n "-$level" >"$2"
 }

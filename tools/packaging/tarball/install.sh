@@ -12,6 +12,7 @@ cd "$(dirname "$0")"
 [ "$(id -u)" = 0 ] || fail "the installation needs root; run: sudo $0"
 command -v systemd-sysusers >/dev/null || fail "systemd-sysusers is missing; Bulkhead's units need systemd"
 [ ! -e /usr/bin/bulkhead ] || fail "/usr/bin/bulkhead exists; remove the Bulkhead package first"
+sh ./preinst upgrade
 
 # install(1) replaces a file instead of overwriting it, so running processes are not affected.
 while read -r file; do
@@ -29,12 +30,6 @@ install -D -m 644 -t /usr/lib/firewalld/services firewall/*.xml || echo "install
 
 systemd-sysusers bulkhead.conf
 # Release 0.1 had a backup timer.
-timer=/etc/systemd/system/timers.target.wants/bulkhead-backup.timer
-if [ -L "$timer" ]; then
-    [ ! -d /run/systemd/system ] || systemctl stop bulkhead-backup.timer || true
-    rm -f "$timer" /var/lib/systemd/timers/stamp-bulkhead-backup.timer
-    echo "WARNING: the nightly backups of bulkhead-backup.timer have ended. Replace them: see 'bulkhead backup schedule --help'." >&2
-fi
 rm -f /usr/local/lib/systemd/system/bulkhead-backup.timer /usr/local/lib/systemd/system/bulkhead-backup.service
 if [ -d /run/systemd/system ]; then
     # In a container, the setting is read-only.
