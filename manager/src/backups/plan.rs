@@ -274,6 +274,11 @@ impl<'a> JobPlanner<'a> {
         match (run.operation(), outcome(task)) {
             _ if task.eviction_reason == CANCELED || self.is_outdated(task) => {}
             (BackupOperation::Run, Ok(snapshot)) => {
+                let result = task.status.as_ref().and_then(|status| status.backup.as_ref());
+                // Pruning never removes the latest snapshot.
+                if status.snapshot.is_some() && result.is_some_and(|result| result.omitted == 0) {
+                    status.verify_error = "the repository has lost all earlier snapshots".to_owned();
+                }
                 (status.succeeded_at, status.snapshot, status.failures) = (now_ms, snapshot, 0);
                 status.error.clear();
                 // The backup is at least as new as the assignment of its task.

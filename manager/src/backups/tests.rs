@@ -25,6 +25,8 @@ const LOGS: &str = "logs-backup";
 struct Fixture {
     state: State,
     now_ms: i64,
+    /// What the workers find in the repository.
+    earlier_snapshots: u32,
 }
 
 impl Fixture {
@@ -78,6 +80,7 @@ impl Fixture {
         let mut fixture = Self {
             state: objects::state(all),
             now_ms: 20_000 * 24 * HOUR_MS,
+            earlier_snapshots: 1,
         };
         fixture.join(1);
         fixture.join(2);
@@ -215,7 +218,7 @@ impl Fixture {
             state: state.into(),
             backup: Some(Box::new(BackupResult {
                 snapshots,
-                ..Default::default()
+                omitted: self.earlier_snapshots,
             })),
             ..Default::default()
         };
@@ -243,6 +246,20 @@ fn request(job: &str, operation: BackupOperation) -> RunBackupRequest {
         operation: operation.into(),
         ..Default::default()
     }
+}
+
+#[test]
+fn loss_of_the_earlier_snapshots_is_reported_until_a_verification() {
+    let mut cluster = Fixture::new();
+    for (earlier_snapshots, is_reported) in [(0, false), (1, false), (0, true), (1, true)] {
+        cluster.earlier_snapshots = earlier_snapshots;
+        cluster.wait(HOUR_MS);
+        cluster.end(TaskState::Complete);
+        assert_eq!(cluster.status().verify_error.contains("lost"), is_reported);
+    }
+    cluster.start(BACKUP, BackupOperation::Verify);
+    cluster.end(TaskState::Complete);
+    assert_eq!(cluster.status().verify_error, "");
 }
 
 #[test]

@@ -75,7 +75,7 @@ fn late(observed: &Observation, job: Job<'_>) -> Option<Condition> {
 fn unverified(job: Job<'_>) -> Option<Condition> {
     let error = Some(status::current(job).verify_error).filter(|error| !error.is_empty())?;
     let summary = format!(
-        "the verification of the latest snapshot of {} has failed",
+        "the verification of the snapshots of {} has failed",
         job.spec.name
     );
     Some(

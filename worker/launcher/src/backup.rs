@@ -86,11 +86,13 @@ impl Repository {
                 let size = TreeSize::of(&sources)?;
                 self.check_links(size)?;
                 self.open_or_create()?;
+                omitted = self.list(None)?.len();
                 vec![self.save(&sources, size, None)?]
             }
             BackupAction::SaveStream => {
                 let input = stream::accept()?;
                 self.open_or_create()?;
+                omitted = self.list(None)?.len();
                 let source = ["--stdin", "--stdin-filename", path];
                 vec![self.save(
                     &source,

@@ -68,7 +68,7 @@ pub type BackupOutcome = Result<BackupReport, String>;
 pub struct BackupReport {
     /// The snapshots that were created, listed or restored, oldest first.
     pub snapshots: Vec<SnapshotSummary>,
-    /// The number of older snapshots that a list leaves out.
+    /// The number of older snapshots that a list leaves out, or that a backup has found.
     pub omitted: u32,
 }
 
