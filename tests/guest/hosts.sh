@@ -122,7 +122,9 @@ load_tutorial_images() {
 expect_no_traces() {
     local traces
     traces=$(on "$1" sh <<'END'
-find /etc /run /usr /var /sys/fs/cgroup -iname '*bulkhead*' -prune 2>/dev/null
+# udev deletes its records of a removed device only once it is idle.
+find /etc /run /usr /var /sys/fs/cgroup -path /run/udev -prune -o -iname '*bulkhead*' -prune -print 2>/dev/null
+grep -hs bulkhead /sys/block/dm-*/dm/name
 grep -h bulkhead /etc/passwd /etc/group /proc/mounts
 ps -eo comm | grep -E 'bulkhead|redis-server|httpd'
 systemctl list-units --all --no-legend 'bulkhead*'
