@@ -1,5 +1,5 @@
 //! Reads the host's allowlist: the directories, files, devices, host network and generic resources (such as
-//! GPUs) that tasks may use.
+//! GPUs) that tasks may use, and whether the host may hold copies of replicated volumes.
 //!
 //! Only root can write the file, and no request changes it. An attacker who controls the cluster therefore
 //! gets no more access to a host than its allowlist permits.
@@ -27,12 +27,16 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 const READ_ONLY: &str = "read-only";
 /// The line in the host's allowlist file that lets tasks use the host network.
 const NETWORK: &str = "network";
+/// The line in the host's allowlist file that lets the host hold copies of replicated volumes. Its kernel then parses what
+/// another node sends.
+const REPLICATION: &str = "replication";
 
 /// The parsed allowlist of a host.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct HostAllowlist {
     pub(crate) paths: Vec<AllowedPath>,
     pub(crate) network: bool,
+    pub(crate) replication: bool,
     pub(crate) resources: Vec<GenericHostResource>,
 }
 
@@ -60,7 +64,7 @@ pub enum AllowlistParseError {
     DuplicateResource { line: usize, name: String },
     #[error(
         "line {line}: '{path}' is not a normalized absolute path; valid lines are, for example: \
-         /srv/media {READ_ONLY}, or nfs://nas/uploads, or {NETWORK}, or gpu=2"
+         /srv/media {READ_ONLY}, or nfs://nas/uploads, or {NETWORK}, or {REPLICATION}, or gpu=2"
     )]
     InvalidPath { line: usize, path: String },
     #[error(
@@ -82,7 +86,7 @@ pub struct PathOverlapError {
 }
 
 /// Reads the allowlist. Each line is a path or an NFS export with an optional `read-only` suffix, the word
-/// `network`, or a generic resource such as `gpu=2`. A missing file allows nothing.
+/// `network` or `replication`, or a generic resource such as `gpu=2`. A missing file allows nothing.
 pub(crate) fn read(path: &Path) -> Result<HostAllowlist, AllowlistError> {
     let text = read_root_owned(path)?.unwrap_or_default();
     let allowlist = parse(&text).map_err(|source| AllowlistError::Parse(path.to_owned(), source))?;
@@ -139,6 +143,10 @@ fn parse(text: &str) -> Result<HostAllowlist, AllowlistParseError> {
         }
         if line == NETWORK {
             allowlist.network = true;
+            continue;
+        }
+        if line == REPLICATION {
+            allowlist.replication = true;
             continue;
         }
         if let Some(resource) = parse_resource(line) {
@@ -240,6 +248,7 @@ mod tests {
             amount: 2,
         };
         assert_eq!((parsed.network, &parsed.resources[..]), (true, &[gpus][..]));
+        assert!(!parsed.replication && parse("replication\n").expect("valid").replication);
         let unit = parse_resource("gpu=GPU-45cb").expect("a named unit");
         assert_eq!((unit.name.as_str(), unit.amount), ("gpu=GPU-45cb", 1));
         let expected = [
@@ -261,6 +270,7 @@ mod tests {
             "gpu=left\ngpu=left",
             "gpu=1\ngpu=2",
             "networks",
+            "replication read-only",
             "nfs://nas",
             "nfs://nas/a/",
             "nfs://nas/a?soft",
