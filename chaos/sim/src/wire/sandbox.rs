@@ -123,6 +123,8 @@ impl SimTaskLauncher {
             | Request::MeasureTasks { .. }
             | Request::MeasureVolume { .. }
             | Request::GrowVolume { .. }
+            | Request::ObserveReplica { .. }
+            | Request::ChangeReplica(_)
             | Request::Volumes { .. }
             | Request::Inspect { .. } => {
                 return Err(LauncherError::new(

@@ -15,6 +15,7 @@ use bulkhead_launcher_protocol::message::{
     RequestEnvelope, SandboxProfile, TaskId, TaskMeasurement, TaskSpec, TaskStatus, UnpackedLayerMetadata,
     VolumeId, VolumeSpace,
 };
+use bulkhead_launcher_protocol::replica::ReplicaStatus;
 use bulkhead_platform::sync::lock;
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
@@ -351,6 +352,14 @@ impl LauncherClient {
     pub async fn grow_volume(&self, volume: VolumeId, bytes: u64) -> Result<u64, RuntimeError> {
         match self.call(Request::GrowVolume { volume, bytes }, vec![]).await?.0 {
             LauncherReply::VolumeSize(bytes) => Ok(bytes),
+            _ => Err(RuntimeError::UnexpectedResponse),
+        }
+    }
+
+    /// Returns the state of this node's copy of a volume.
+    pub async fn observe_replica(&self, volume: VolumeId) -> Result<ReplicaStatus, RuntimeError> {
+        match self.call(Request::ObserveReplica { volume }, vec![]).await?.0 {
+            LauncherReply::Replica(status) => Ok(*status),
             _ => Err(RuntimeError::UnexpectedResponse),
         }
     }

@@ -8,6 +8,7 @@ pub mod ipv6;
 pub mod log_file;
 pub mod message;
 pub mod nfs;
+pub mod replica;
 pub mod restic;
 
 pub use connection::take_channel;

@@ -21,6 +21,7 @@ mod spec;
 mod status;
 mod usage;
 
+use crate::replica::{ReplicaChange, ReplicaStatus};
 pub use bulkhead_layer::LayerCompression;
 pub use error::{LauncherError, LauncherErrorCode};
 pub use exec::{CopyOperation, ExecEvent, ExecSpec, WindowSize};
@@ -118,13 +119,24 @@ pub enum Request {
     /// Grows a volume with a size, unless it is large enough. Reply: [`LauncherReply::VolumeSize`], once the capacity is
     /// durable. [`LauncherErrorCode::WrongState`] means that this host cannot grow a volume that is in use. It then grows before
     /// the next start that finds it unused. Only for a launcher with [`HostInfo::lists_volumes`].
+    ///
+    /// Both copies of a replicated volume need this request. The primary's fails until the secondary has grown and is in sync.
     GrowVolume {
         /// The volume's id.
         volume: VolumeId,
         /// The new size.
         bytes: u64,
     },
-    /// Deletes a volume with its content. Reply: [`LauncherReply::Done`], even if the volume does not exist.
+    /// Reads the state of this node's copy of a volume, which starts no process. Reply: [`LauncherReply::Replica`]. Only for a
+    /// launcher with [`HostInfo::replication`].
+    ObserveReplica {
+        /// The volume's id.
+        volume: VolumeId,
+    },
+    /// Changes this node's copy of a volume. Reply: [`LauncherReply::Done`] at the end, or [`LauncherErrorCode::Busy`] while
+    /// another change runs. Only for a launcher with [`HostInfo::replication`].
+    ChangeReplica(ReplicaChange),
+    /// Deletes a volume, or this node's copy of it. Reply: [`LauncherReply::Done`], even if the volume does not exist.
     RemoveVolume {
         /// The volume's id.
         volume: VolumeId,
@@ -339,6 +351,8 @@ pub enum LauncherReply {
         /// Whether another page follows.
         more: bool,
     },
+    /// The reply to `ObserveReplica`.
+    Replica(Box<ReplicaStatus>),
     /// The reply to `MeasureVolume`.
     VolumeSpace(VolumeSpace),
     /// The reply to `GrowVolume`: the size of the volume in bytes.

@@ -75,6 +75,10 @@ pub struct HostInfo {
     /// disconnects a worker that sends them.
     #[serde(default)]
     pub lists_volumes: bool,
+    /// Whether the host can keep copies of replicated volumes, or else why not and what to do. `None` for a launcher that does not
+    /// know the requests for them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replication: Option<Result<(), String>>,
     /// The reason why the launcher could not start a sandbox at startup, and how to fix it. While this is
     /// set, no task can start.
     pub sandbox_error: Option<String>,
