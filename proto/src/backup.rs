@@ -14,8 +14,8 @@ pub use self::credentials::{CREDENTIAL_NAMES, Credentials, CredentialsError};
 pub use self::repository::{Repository, RepositoryError};
 use crate::mount::SLOT_PLACEHOLDER;
 use crate::wire::{
-    BackupJob, BackupKind, BackupOperation, NodeDescription, RestartCondition, RestartPolicy, Schedule,
-    SecretReference, Service, ServiceSpec, Task, VolumeMount, VolumeRestore,
+    BackupJob, BackupKind, BackupOperation, DisasterRecovery, NodeDescription, RestartCondition,
+    RestartPolicy, Schedule, SecretReference, Service, ServiceSpec, Task, VolumeMount, VolumeRestore,
 };
 use crate::{Digest, limits, selector, stack_name};
 
@@ -306,5 +306,16 @@ impl VolumeRestore {
     /// Returns whether the leader still tries to restore the volume.
     pub fn is_active(&self) -> bool {
         self.retry_at != Self::NEVER
+    }
+}
+
+impl DisasterRecovery {
+    /// Time for which a volume waits for the new machines. Otherwise the first one would get every volume.
+    pub const JOIN_GRACE_MS: i64 = 600_000;
+
+    /// Returns whether a cluster with this number of `workers` expects more. A drill often has fewer machines.
+    pub fn awaits_workers(&self, workers: usize, now_ms: i64) -> bool {
+        let is_recent = now_ms.abs_diff(self.at) < Self::JOIN_GRACE_MS.unsigned_abs();
+        is_recent && workers < self.lost_nodes.len() && !self.is_drill
     }
 }

@@ -3,9 +3,6 @@
 //! The lost nodes are removed, so their names are free. They are not distrusted, which would revoke the certificates of
 //! sites. The cluster remembers each lost worker, so that a new machine with its name satisfies the same constraints.
 
-use std::time::Duration;
-
-use bulkhead_platform::environment::millis;
 use bulkhead_proto::NodeId;
 use bulkhead_proto::wire::{Change, DisasterRecovery, Grant, Label, LostNode, Node, Volume, VolumeRestore};
 use bulkhead_raft::state::{State, replace};
@@ -14,8 +11,6 @@ use prost::Message as _;
 use crate::controllers::orchestrator::removal;
 use crate::plan::AtomicChangeSet;
 
-/// Time for which a volume waits for the new machines. Otherwise the first one would get every volume.
-const JOIN_GRACE: Duration = Duration::from_secs(600);
 /// Maximum size of the lost workers in the cluster object, which must fit in a transaction.
 const MAX_REMEMBERED_BYTES: usize = 128 << 10;
 
@@ -141,9 +136,7 @@ pub(crate) fn successor<'a>(state: &'a State, lost_id: &[u8], now_ms: i64) -> Su
         return Successor::Node(node);
     }
     let workers = state.nodes().filter(|node| node.role().runs_tasks()).count();
-    let is_recent = now_ms.abs_diff(recovery.at) < millis(JOIN_GRACE).unsigned_abs();
-    // A drill often has fewer machines.
-    if is_recent && workers < recovery.lost_nodes.len() && !recovery.is_drill {
+    if recovery.awaits_workers(workers, now_ms) {
         Successor::Awaited
     } else {
         Successor::None
@@ -251,7 +244,7 @@ mod tests {
         commit(&mut state, vec![worker(9, "one")]);
         assert_eq!(successor(&state, &[5; 16], NOW), Successor::Awaited);
         assert_eq!(
-            successor(&state, &[5; 16], NOW + millis(JOIN_GRACE)),
+            successor(&state, &[5; 16], NOW + DisasterRecovery::JOIN_GRACE_MS),
             Successor::None
         );
         commit(&mut state, vec![worker(10, "two")]);
