@@ -180,9 +180,7 @@ mod tests {
                 }
                 if path.starts_with("/bulkhead.v1.Control/") {
                     let may = match method {
-                        Method::ControlSetRecoveryKey | Method::ControlResetTrust => {
-                            caller == CallerClass::Local
-                        }
+                        Method::ControlResetTrust => caller == CallerClass::Local,
                         _ => matches!(caller, CallerClass::User | CallerClass::Local),
                     };
                     assert_eq!(method.callers().contains(caller), may, "{path} {caller}");

@@ -54,7 +54,7 @@ deploy() {
     rm -r "$work/shop"
     eventually "the client connects" sql 'CREATE TABLE orders (id serial PRIMARY KEY, at timestamptz DEFAULT now());
         CREATE TABLE total AS SELECT 0 AS orders'
-    quietly bulkhead --socket /var/lib/bulkhead-manager/manager.sock backup key create -o "$work/recovery.key"
+    quietly bulkhead backup key create -o "$work/recovery.key"
     quietly bulkhead secret create backup "$work/backup.env"
     quietly bulkhead backup schedule --repository "$BUCKET/cluster" --secret backup --schedule '0 3 1 1 *' --keep 1d
 }

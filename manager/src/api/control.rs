@@ -320,8 +320,12 @@ impl Service for ControlService {
         &self,
         request: Request<wire::SetRecoveryKeyRequest>,
     ) -> ControlResult<ChangeResponse> {
-        let set =
-            |_: &_, old: &_, request: &_| backup::set_key(old, request, &self.context.key_ring, self.now());
+        let caller = Principal::of(&request)?;
+        self.require_permanent(&caller, LastingAccess::RecoveryKey)?;
+        let set = |state: &_, old: &_, request: &_| {
+            backup::check_may_set_key(state, caller.caller)?;
+            backup::set_key(old, request, &self.context.key_ring, self.now())
+        };
         self.change_cluster(request, set).await
     }
 

@@ -189,8 +189,8 @@ impl Method {
             M::ControlInjectFault => users(ADMIN, B::SCAN),
             M::ControlOperateNode | M::ControlRebootNode => users(ADMIN, B::STREAM),
             M::ControlSyncMachines | M::ControlClaimInstance => users(InCluster(Permission::Provision), B::SCAN),
-            // The holder of the recovery key can read every secret in the next backup, which users must not.
-            M::ControlSetRecoveryKey => only(&[Local], B::MANAGE),
+            // The holder of the recovery key can read every secret in the next backup, so the handler denies most administrators too.
+            M::ControlSetRecoveryKey => users(ADMIN, B::MANAGE),
             // Otherwise an administrator's credential would be enough to discard the key holders' decisions.
             M::ControlResetTrust => only(&[Local], B::MANAGE),
 

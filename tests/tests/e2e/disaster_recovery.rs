@@ -292,7 +292,8 @@ fn backup_requires_recovery_key(cluster: &TestCluster) {
     // for users.
     cluster
         .run("backup key create -o mine.key")
-        .assert_error(2, "BH-E0002");
+        .assert_error(8, "BH-E0045");
+    assert!(!cluster.directory().join("mine.key").exists());
     let socket = format!("--socket {}", cluster.socket("manager-1").display());
     let fingerprint = cluster.ok(&format!("{socket} backup key create -o recovery.key"));
     assert!(cluster.ok("backup key show").starts_with(&fingerprint));

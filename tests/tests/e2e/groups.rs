@@ -234,11 +234,7 @@ fn workers_rejoin_with_their_volumes_after_the_restore_of_a_backup_from_before_a
         nodes("worker", "name"),
         nodes("worker", "id"),
     );
-    let socket = machines.manager_socket(managers.first().expect("a manager"));
-    cluster.ok(&format!(
-        "--socket {} backup key create -o recovery.key",
-        socket.display()
-    ));
+    cluster.ok("backup key create -o recovery.key");
     cluster.ok("backup create -o before.backup");
     let old_root = text(&cluster.json("ca status"), "issuer");
     cluster.ok("ca rotate --yes");

@@ -29,7 +29,7 @@ const ERROR_SUBJECT: &str = "recovery key";
 #[derive(Debug, Subcommand)]
 pub(crate) enum RecoveryKeyCommand {
     /// Generate a recovery key. The private key is written to a file and the public key is stored in the
-    /// cluster. Requires a manager's --socket
+    /// cluster. Requires a manager's --socket, unless node groups own all managers
     Create {
         /// File to create. Keep several copies, separately from the managers
         #[arg(short, long, value_name = "FILE")]
@@ -58,13 +58,7 @@ struct NewRecoveryKey<'a> {
 }
 
 async fn create(path: &Path, replace: bool, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
-    if app.global.socket.is_none() {
-        let reason =
-            "users cannot set the recovery key, because it gives access to every secret in the next backup";
-        let help = "run the command on a manager's host, with --socket DIR/manager.sock";
-        return Err(CliError::new(Code::BadField, "--socket", reason, help));
-    }
-    let mut connection = app.connect_daemon()?;
+    let mut connection = app.connect()?;
     let mut file = create_private(path)?;
     let created = async {
         let mut key =

@@ -225,13 +225,6 @@ impl GroupCluster {
             .expect("the provider starts")
     }
 
-    /// Returns the local socket of the manager on a machine.
-    pub(super) fn manager_socket(&self, name: &str) -> PathBuf {
-        subdirectories(&self.path("m"))[0]
-            .join(name)
-            .join("data/manager/manager.sock")
-    }
-
     /// Runs `change` while requests for the secret are sent, and asserts that none fails. Like a load balancer, the loop
     /// sends them to the workers that have passed their latest health check, and never retries.
     pub(super) fn under_requests(&self, change: impl FnOnce()) {

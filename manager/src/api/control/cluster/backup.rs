@@ -5,9 +5,10 @@ use std::sync::Arc;
 use bulkhead_identity::keys::recovery_key::{self, BackupAuthenticationKey};
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{
-    BackupChunk, ChangeResponse, Cluster, ConfirmBackupRequest, RecoveryKey, Sealed, SetRecoveryKeyRequest,
+    BackupChunk, ChangeResponse, Cluster, ConfirmBackupRequest, Instance, RecoveryKey, Sealed,
+    SetRecoveryKeyRequest,
 };
-use bulkhead_proto::{Code, Digest};
+use bulkhead_proto::{CallerClass, Code, Digest};
 use bulkhead_raft::state::State;
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
@@ -23,6 +24,24 @@ use crate::keys::key_ring::KeyRing;
 use crate::plan::AtomicChangeSet;
 use crate::recovery::backup::{BackupAppendix, create_backup, record_backup};
 use crate::status_error::{failed_precondition, internal};
+
+/// Fails for a user, because the recovery key reveals every secret in the next backup. The exception is a cluster whose managers all
+/// belong to node groups. They have no shell, and an administrator who never expires can log in as the provider that controls them.
+pub(crate) fn check_may_set_key(state: &State, caller: CallerClass) -> Result<(), Status> {
+    let state = state.unrestricted();
+    let mut managers = state.nodes().filter(|node| node.role().is_raft_member());
+    let ungrouped = managers.find(|node| state.all::<Instance>().all(|machine| machine.node_id != node.id));
+    match ungrouped.filter(|_| caller != CallerClass::Local) {
+        None => Ok(()),
+        Some(node) => Err(Code::Denied.to_status(
+            "users cannot set the recovery key, because it gives access to every secret in the next backup",
+            format!(
+                "run the command as root on {}, with --socket DIR/manager.sock",
+                node.name
+            ),
+        )),
+    }
+}
 
 /// Sets the recovery key, to which future backups are encrypted, to the public key in the request. Returns
 /// the updated cluster object.
@@ -142,10 +161,12 @@ pub(crate) async fn confirm(
 mod tests {
     use bulkhead_identity::keys::recovery_key::RecoveryKey as Key;
     use bulkhead_platform::environment::SystemEntropy;
+    use bulkhead_proto::wire::{Group, Object, Role};
+    use bulkhead_raft::state::StateObject as _;
 
     use super::*;
     use crate::api::control::testing::assert_error;
-    use crate::testing::{cluster_of, ring};
+    use crate::testing::{cluster_of, objects, ring};
 
     #[test]
     fn existing_backup_recovery_key_is_overwritten_only_with_the_replace_flag() {
@@ -213,5 +234,35 @@ mod tests {
         assert!(authenticating.backup_authentication_key.is_some());
         let replaced = set(&authenticating, &[]).expect("a key of version 1");
         assert_eq!(replaced.backup_authentication_key, None);
+    }
+
+    #[test]
+    fn user_sets_the_recovery_key_only_if_node_groups_own_all_managers() {
+        for (role, is_allowed) in [(Role::Worker, true), (Role::Manager, false)] {
+            let group = Group {
+                id: vec![3; 16],
+                name: "managers".into(),
+                ..Default::default()
+            };
+            let machine = Instance {
+                id: vec![4; 16],
+                name: "grouped".into(),
+                group_id: vec![3; 16],
+                node_id: vec![1; 16],
+                ..Default::default()
+            };
+            let state = objects::state([
+                objects::node(1, "grouped", Role::Manager),
+                objects::node(2, "server", role),
+                Object {
+                    object: Some(group.into_any()),
+                },
+                Object {
+                    object: Some(machine.into_any()),
+                },
+            ]);
+            assert_eq!(check_may_set_key(&state, CallerClass::User).is_ok(), is_allowed);
+            check_may_set_key(&state, CallerClass::Local).expect("root on a manager");
+        }
     }
 }

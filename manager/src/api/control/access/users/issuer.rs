@@ -27,6 +27,8 @@ pub(crate) enum LastingAccess {
     RootCa,
     /// Reading or changing the key that unlocks the managers' disks.
     UnlockKey,
+    /// Choosing the key that decrypts backups.
+    RecoveryKey,
     /// Having the managers sign new top-level TUF metadata.
     TrustRoot,
     /// Choosing how managers authenticate a registry.
@@ -44,6 +46,7 @@ impl LastingAccess {
             Self::Promotion => "an existing user would keep the role or the later expiry",
             Self::RootCa => "whoever holds the key of the root CA can pose as a manager",
             Self::UnlockKey => "the unlock key decrypts the disks of the managers",
+            Self::RecoveryKey => "the recovery key decrypts every later backup",
             Self::TrustRoot => "whoever holds the top-level signing keys decides what may run",
             Self::RegistryCa => "the CA or plain HTTP would let it pose as the registry",
             Self::Webhook => "the webhook decides who keeps hearing of the cluster's problems",
