@@ -54,6 +54,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // Few of these messages belong to a backup job.
         .boxed(".bulkhead.v1.Task.backup")
         .boxed(".bulkhead.v1.TaskStatus.backup")
+        // Few volumes are replicated.
+        .boxed(".bulkhead.v1.Volume.replication")
         // The dashboard uses requests as keys. Prost omits these traits if a message has a list of messages.
         .message_attribute("bulkhead.v1.LogsRequest", "#[derive(Eq, Hash)]")
         // Messages that may hold secrets have a hand-written, redacted `Debug`.

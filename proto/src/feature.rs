@@ -74,6 +74,9 @@ pub enum GatedFeature {
     LostVolumes,
     /// The field `Volume.growth`, and the leader's creation of the volumes of further replicas.
     VolumeSizes,
+    /// The fields `Volume.replicas`, `replication` and `former_copies`, `NodeDescription.can_replicate` and
+    /// `replication_error`, and the message `CopyOrders`.
+    ReplicatedVolumes,
     /// Changing the priority of a spec version. The scheduler of release 0.1 relies on it being constant.
     PriorityInPlace,
     /// Keeping a `Volume.move` that the leader has given up. Release 0.1 would take it for a pending move.
@@ -198,6 +201,7 @@ impl GatedFeature {
             Self::UnknownVolumes => (2, "storing the volumes that a restored cluster does not know"),
             Self::LostVolumes => (2, "storing which volumes have lost their data"),
             Self::VolumeSizes => (2, "resizing a volume, or sizing a volume for each replica"),
+            Self::ReplicatedVolumes => (2, "replicating a volume"),
             Self::PriorityInPlace => (2, "changing a priority within a spec version"),
             Self::AbandonedMoves => (2, "storing why a volume's move was given up"),
             Self::JointMoves => (2, "moving several volumes together"),

@@ -54,6 +54,10 @@ pub const MAX_HELD_VOLUMES: usize = 4_096;
 pub const MAX_GROWING_VOLUMES: usize = 64;
 /// Maximum length of the reason why a volume has not grown.
 pub const MAX_GROWTH_ERROR_CHARS: usize = 400;
+/// Maximum number of copies of a volume.
+pub const MAX_VOLUME_REPLICAS: u32 = 2;
+/// Maximum number of copies of replicated volumes on one worker, including former copies.
+pub const MAX_COPIES_PER_NODE: usize = 64;
 /// Maximum number of volumes that move together.
 pub const MAX_MOVED_VOLUMES: usize = 256;
 /// Maximum number of one worker's unknown volumes that the managers store.

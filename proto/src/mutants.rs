@@ -20,6 +20,8 @@ pub enum InjectedBugSubsystem {
     Traffic,
     /// The injected bug is in the verification of signed images and services.
     Trust,
+    /// The injected bug is in the replication of volumes.
+    Replication,
 }
 
 macro_rules! bugs {
@@ -238,6 +240,32 @@ bugs! {
         AcceptsMetadataRollback,
         /// Injected bug: the signed definition of a service does not cover its environment variables.
         SkipsSignedField,
+    }
+    Replication {
+        /// Injected bug: a frozen primary resumes before its claim is committed.
+        ResumesWithoutClaim,
+        /// Injected bug: a copy stays a member after it was attached again.
+        TreatsAnyCopyAsMember,
+        /// Injected bug: a copy claims while it is still connected.
+        ClaimsWithoutSeal,
+        /// Injected bug: a sealed copy connects again in the same session.
+        ReturnsToSession,
+        /// Injected bug: the tunnel admits a second connection during a resynchronization.
+        ReconnectsWhileJoining,
+        /// Injected bug: a secondary gives up its data although no running primary asks for it.
+        OffersUnasked,
+        /// Injected bug: a recovering primary is promoted before it has compared its data with its peer.
+        PromotesBeforeHandshake,
+        /// Injected bug: a replaced primary completes its frozen writes while its tasks run.
+        ResumesReplacedPrimary,
+        /// Injected bug: a primary with a hung disk counts as healthy.
+        IgnoresHungDisk,
+        /// Injected bug: a restored cluster keeps the state and the members from its backup.
+        TrustsRestoredRecord,
+        /// Injected bug: a secondary may claim without the leader's request.
+        AcceptsUnaskedClaim,
+        /// Injected bug: a report from an earlier epoch is applied.
+        IgnoresReportEpoch,
     }
 }
 

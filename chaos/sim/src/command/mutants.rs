@@ -38,6 +38,7 @@ enum InjectedBugDetectionCheck {
 /// workspace, the dependencies would get other features and be compiled again.
 const ROTATION_TESTS: &str = "--workspace --features bulkhead-sim/mutants --lib ca::rotation";
 const TRUST_TESTS: &str = "-p bulkhead-trust --features bulkhead-proto/mutants --lib";
+const REPLICATION_TESTS: &str = "-p bulkhead-replication --features bulkhead-proto/mutants --lib";
 /// A scenario in which tasks move between nodes while they receive traffic.
 const SERVICE_TO_SERVICE_SCENARIO: &str =
     concat!(env!("CARGO_MANIFEST_DIR"), "/../scenarios/service-to-service.yml");
@@ -67,6 +68,7 @@ fn detector_for(bug: Bug) -> InjectedBugDetectionCheck {
         _ => match bug.part() {
             InjectedBugSubsystem::Rotation => InjectedBugDetectionCheck::Tests(ROTATION_TESTS),
             InjectedBugSubsystem::Trust => InjectedBugDetectionCheck::Tests(TRUST_TESTS),
+            InjectedBugSubsystem::Replication => InjectedBugDetectionCheck::Tests(REPLICATION_TESTS),
             InjectedBugSubsystem::Tasks => InjectedBugDetectionCheck::Seeds(SimulationScope::Wire),
             InjectedBugSubsystem::Store | InjectedBugSubsystem::Defenses | InjectedBugSubsystem::Traffic => {
                 InjectedBugDetectionCheck::Seeds(SimulationScope::Core)
@@ -115,7 +117,7 @@ impl MutantsArgs {
             "no mutant has this name; valid names: {:?}",
             Bug::ALL
         );
-        for selection in [ROTATION_TESTS, TRUST_TESTS] {
+        for selection in [ROTATION_TESTS, TRUST_TESTS, REPLICATION_TESTS] {
             let needs = |bug: &Bug| matches!(detector_for(*bug), InjectedBugDetectionCheck::Tests(tests) if tests == selection);
             anyhow::ensure!(
                 !bugs.iter().any(needs) || !fails(&mut tests(selection), None, 101)?,
