@@ -9,7 +9,7 @@ SUBNET=192.0.2
 # The package recommends the TPM libraries, and the guests cannot download them.
 : "${GUEST_EXTRAS:=uidmap,busybox-static,redis-tools,libtss2-esys-3.0.2-0,libtss2-mu0,libtss2-rc0,tpm2-tools}"
 GUEST_PACKAGES=systemd,systemd-sysv,udev,dbus,dbus-user-session,libpam-systemd,apparmor,kmod,iproute2,procps,curl
-GUEST_PACKAGES+=,ca-certificates,e2fsprogs,restic,openssh-server,passwd,sudo,$GUEST_EXTRAS
+GUEST_PACKAGES+=,ca-certificates,e2fsprogs,restic,drbd-utils,openssh-server,passwd,sudo,$GUEST_EXTRAS
 # Every wait gives up after this many seconds. The limit only ends a test that hangs.
 WAIT_TIMEOUT=${WAIT_TIMEOUT:-600}
 debian_root=$GUEST_CACHE/$GUEST_RELEASE-$(cksum <<<"$GUEST_PACKAGES" | cut -d ' ' -f 1)
