@@ -3,15 +3,16 @@
 # Usage: tests/guest/hosts.sh PACKAGE-DIRECTORY [PHASE...]
 # Without phases, the script runs all of them and stops the guests. With phases, the guests keep running until the phase `stop`.
 # GUESTS=server1 boots only one guest, which is enough for the phases tarball, monitoring, deployments, ingress, backups, task_limits, tpm and dev_up.
-# The phases slow_network and two_years each need only the phase boot, and end with guests that have no package.
+# The phases failover, slow_network and two_years each need only the phase boot, and end with guests that have no package.
 # With debug binaries or on a busy host, GUEST_QEMU_OPTIONS='-m 1536 -icount shift=0' slows the guests' clocks, so that no request times out.
 set -euo pipefail
 . "$(dirname "$0")/lib.sh"
 . "$(dirname "$0")/debian.sh"
 . "$(dirname "$0")/tpm.sh"
+. "$(dirname "$0")/failover.sh"
 
 PHASES=(boot install form deploy restart upgrade backup replace address proxy_memory signing reboot power_cut remove_node purge
-    bad_input ssh slow_network two_years tarball monitoring deployments ingress backups task_limits tpm dev_up)
+    bad_input ssh failover slow_network two_years tarball monitoring deployments ingress backups task_limits tpm dev_up)
 read -ra GUESTS <<<"${GUESTS:-server1 server2 server3}"
 TUTORIAL=$repository/docs/tutorials/three-servers.md
 MONITORING_GUIDE=$repository/docs/how-to/monitor-a-cluster.md
@@ -88,7 +89,7 @@ without_disruption() {
     pass "$(wc -l <"$state/requests.log") requests succeeded, and no task restarted, during: $*"
 }
 
-# Loads a directory into the cluster as an image, in the format of `docker save`: load_image NAME DIRECTORY CONFIG
+# Loads a directory into the cluster as an image, in the format of `docker save`: load_image 'NAME...' DIRECTORY CONFIG
 load_image() {
     local archive=$2.archive digest
     mkdir -p "$archive"
@@ -96,7 +97,7 @@ load_image() {
     digest=sha256:$(sha256sum "$archive/layer.tar" | cut -d ' ' -f 1)
     jq -n --arg digest "$digest" --argjson config "$3" \
         '{architecture: "amd64", os: "linux", rootfs: {type: "layers", diff_ids: [$digest]}, config: $config}' >"$archive/config.json"
-    jq -n --arg name "$1" '[{Config: "config.json", RepoTags: [$name], Layers: ["layer.tar"]}]' >"$archive/manifest.json"
+    jq -n --arg name "$1" '[{Config: "config.json", RepoTags: ($name / " "), Layers: ["layer.tar"]}]' >"$archive/manifest.json"
     tar -C "$archive" -c manifest.json config.json layer.tar |
         on server1 'cat >/tmp/image.tar && bulkhead image load /tmp/image.tar'
 }

@@ -66,7 +66,7 @@ if [ "${1:-}" = hosts ]; then
     for entry in qemu-system-x86_64:qemu-system-x86 mmdebstrap:mmdebstrap lintian:lintian mke2fs:e2fsprogs ip:iproute2 \
         ssh:openssh-client depmod:kmod cpio:cpio xz:xz-utils pkill:procps curl:curl jq:jq \
         sbverify:sbsigntool osslsigncode:osslsigncode mcopy:mtools openssl:openssl strip:binutils \
-        dnsmasq:dnsmasq-base genisoimage:genisoimage busybox:busybox-static perl:perl swtpm:swtpm rclone:rclone; do
+        dnsmasq:dnsmasq-base genisoimage:genisoimage busybox:busybox-static perl:perl swtpm:swtpm rclone:rclone pebble:pebble; do
         command -v "${entry%:*}" >/dev/null || missing+=("${entry#*:}")
     done
     [ -e /usr/share/OVMF/OVMF_CODE_4M.secboot.fd ] || missing+=(ovmf)
