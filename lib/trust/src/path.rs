@@ -63,6 +63,24 @@ pub fn volume_permit(
     permit: VolumePermit,
 ) -> String {
     let content = archive.map_or_else(|| "any-content".to_owned(), |digest| format!("@{digest}"));
+    permit_path(stack, volume, node, &content, permit)
+}
+
+/// Like [`volume_permit`], for the restic snapshot whose ID starts with `snapshot`. An empty ID allows any content.
+pub fn restore_permit(
+    stack: &str,
+    volume: &str,
+    node: NodeId,
+    snapshot: &str,
+    permit: VolumePermit,
+) -> String {
+    match snapshot {
+        "" => volume_permit(stack, volume, node, None, permit),
+        id => permit_path(stack, volume, node, &format!("snapshot-{id}"), permit),
+    }
+}
+
+fn permit_path(stack: &str, volume: &str, node: NodeId, content: &str, permit: VolumePermit) -> String {
     let (expiry, serial) = (format_time(permit.expires_at), permit.serial);
     format!(
         "{}volumes/{volume}/{content}/once-on-{node}-until-{expiry}-{serial}",

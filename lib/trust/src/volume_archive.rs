@@ -3,7 +3,7 @@
 use std::{fmt, io};
 
 use bulkhead_proto::text::printable;
-use bulkhead_proto::wire::SignedArchive;
+use bulkhead_proto::wire::{SignedArchive, VolumePermit};
 use bulkhead_proto::{Digest, NodeId};
 use ring::digest::{Context, SHA256};
 
@@ -44,6 +44,25 @@ impl SignedContent {
                 Some(_) => format!("bulkhead backup restore FILE --volume {name}"),
                 None => format!("bulkhead volume move {name} NODE"),
             },
+        })
+    }
+
+    /// Returns the TUF target that `node` needs in order to restore `snapshot` to `volume`, or `None` if `stack` or `snapshot` is
+    /// malformed. See [`path::restore_permit`].
+    pub fn of_volume_restore(
+        stack: &str,
+        volume: &str,
+        node: NodeId,
+        snapshot: &str,
+        permit: VolumePermit,
+    ) -> Option<Self> {
+        let path = path::restore_permit(stack, volume, node, snapshot, permit);
+        let name = printable(volume);
+        (path::is_one_segment(stack) && path::is_one_segment(snapshot)).then(|| Self {
+            digest: Digest::of(path.as_bytes()),
+            path,
+            subject: format!("the permit to restore this snapshot to volume {name} on this node"),
+            command: format!("bulkhead backup restore --volume {name}"),
         })
     }
 }

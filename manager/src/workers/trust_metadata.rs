@@ -113,13 +113,13 @@ fn signed_paths(node_tasks: &NodeTasks<'_>) -> BTreeSet<String> {
                 .flat_map(|task| volume_access_paths(group.spec, task.slot)),
         );
         paths.extend(group.tasks.iter().filter_map(|task| {
-            let (permit, job) = (task.backup.as_ref()?.permit?, group.spec.backup.as_ref()?);
-            Some(path::volume_permit(
+            let (run, job) = (task.backup.as_ref()?, group.spec.backup.as_ref()?);
+            Some(path::restore_permit(
                 &group.spec.stack,
                 &job.volume,
                 node_tasks.node,
-                None,
-                permit,
+                &run.snapshot,
+                run.permit?,
             ))
         }));
     }

@@ -173,14 +173,11 @@ impl Repository {
             Some(id) => self.find(id)?,
             None => self.find_latest(&self.list(None)?)?,
         };
-        let mut arguments = vec![
-            "restore",
-            "--no-lock",
-            "--verify",
-            "--target",
-            target,
-            snapshot.id.as_str(),
-        ];
+        // A summary abbreviates the ID, and a permit relies on every digit that it has.
+        let exact_id = id
+            .filter(|id| id.len() > snapshot.id.len())
+            .unwrap_or(&snapshot.id);
+        let mut arguments = vec!["restore", "--no-lock", "--verify", "--target", target, exact_id];
         if self.restic.version()? >= SPARSE_VERSION {
             arguments.push("--sparse");
         }

@@ -318,8 +318,8 @@ impl WorkerTrustStore {
     /// than the session's, so the worker keeps none of it. Returns the digest of the signed target.
     fn check_import(
         &self,
-        archive: &wire::SignedArchive,
-        volume: &str,
+        (stack, volume): (&str, &str),
+        content_for: impl FnOnce(NodeId) -> Option<SignedContent>,
         files: &[wire::TrustMetadataFile],
         now_ms: i64,
     ) -> Result<bulkhead_proto::Digest, TrustDenial> {
@@ -335,9 +335,7 @@ impl WorkerTrustStore {
         if let Some(minimum) = state.host.minimum_level.filter(|minimum| level < *minimum) {
             return Err(TrustDenial::LevelTooLow { level, minimum });
         }
-        let content = state
-            .node
-            .and_then(|node| SignedContent::of_volume_import(archive, volume, node));
+        let content = state.node.and_then(content_for);
         let content = content.ok_or(TrustDenial::VolumeWriteNotAllowed)?;
         let source = (&files, &state.offered);
         let mut repository = current.clone();
@@ -347,13 +345,7 @@ impl WorkerTrustStore {
         }
         let freshness = MetadataFreshness::WithinGrace(now_ms);
         let signed = content.check(&mut repository, &source, freshness)?;
-        check_volume_access(
-            &mut repository,
-            &source,
-            &signed,
-            (archive.stack.as_str(), volume),
-            freshness,
-        )?;
+        check_volume_access(&mut repository, &source, &signed, (stack, volume), freshness)?;
         Ok(content.digest)
     }
 }

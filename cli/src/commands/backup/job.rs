@@ -153,8 +153,10 @@ impl JobOperation {
             self.request.node = current_node(&mut client.connection, &volume).await?;
         }
         let node: Node = client.connection.get(&self.request.node).await?;
-        let signed = Box::pin(signer.sign_restore(app, &self.stack, &self.volume, &volume, &node)).await?;
-        self.request.permit = signed.permit;
+        let snapshot = &self.request.snapshot;
+        let permit =
+            Box::pin(signer.sign_restore(app, &self.stack, &self.volume, &volume, &node, snapshot)).await?;
+        self.request.permit = Some(permit);
         Ok(())
     }
 }

@@ -17,6 +17,8 @@ use crate::trust::{DigestOrigin, SigningSession};
 use crate::{Client, Frontend, text};
 
 const DAY_MS: i64 = 86_400_000;
+/// The length of a complete restic ID, which is a SHA-256 digest.
+const SNAPSHOT_ID_DIGITS: usize = 64;
 
 /// Signs the permit with which a worker fills the new volume of a move or a restore.
 #[derive(Debug)]
@@ -81,10 +83,26 @@ impl VolumePermitSigner {
                 DigestOrigin::Verified("for your move; a manager relays the files, and could change them")
             }
         };
-        Box::pin(self.sign_permit(frontend, &volume.stack, volume, node, archive, origin)).await
+        let signed = SignedArchive {
+            stack: volume.stack.clone(),
+            digest: archive.map_or_else(Vec::new, |digest| digest.as_bytes().to_vec()),
+            permit: Some(permit_for(volume, text::now_ms())),
+        };
+        let statement = statement_for(node, name, |id| {
+            SignedContent::of_volume_import(&signed, name, id)
+        })?;
+        Box::pin(sign_statement(
+            &mut self.0,
+            frontend,
+            &volume.stack,
+            &statement,
+            origin,
+        ))
+        .await?;
+        Ok(signed)
     }
 
-    /// Like [`Self::sign`], for a restore by a backup job of `stack`.
+    /// Like [`Self::sign`], for a restore by a backup job of `stack`. An empty `snapshot` permits any content.
     pub async fn sign_restore(
         mut self,
         frontend: &mut dyn Frontend,
@@ -92,7 +110,8 @@ impl VolumePermitSigner {
         name: &str,
         volume: &Volume,
         node: &Node,
-    ) -> Result<SignedArchive, ClientError> {
+        snapshot: &str,
+    ) -> Result<VolumePermit, ClientError> {
         check_named(name, volume)?;
         // The dry run would reject a restore that takes over from that of a disaster recovery.
         if volume
@@ -102,40 +121,17 @@ impl VolumePermitSigner {
         {
             Box::pin(self.dry_run(&format!("volume {name}"), volume, node, None)).await?;
         }
-        let origin = DigestOrigin::Verified(
-            "for your restore; a manager knows the repository's password, and could change the files",
-        );
-        Box::pin(self.sign_permit(frontend, stack, volume, node, None, origin)).await
-    }
-
-    async fn sign_permit(
-        &mut self,
-        frontend: &mut dyn Frontend,
-        stack: &str,
-        volume: &Volume,
-        node: &Node,
-        archive: Option<Digest>,
-        origin: DigestOrigin,
-    ) -> Result<SignedArchive, ClientError> {
-        let name = volume.name.as_str();
-        let signed = SignedArchive {
-            stack: stack.to_owned(),
-            digest: archive.map_or_else(Vec::new, |digest| digest.as_bytes().to_vec()),
-            permit: Some(permit_for(volume, text::now_ms())),
-        };
-        let node_id = NodeId::try_from(&node.id[..]).ok();
-        let Some(statement) = node_id.and_then(|id| SignedContent::of_volume_import(&signed, name, id))
-        else {
-            let reason = "the manager returned a node without a valid ID";
-            return Err(ClientError::new(
-                Code::UnexpectedResponse,
-                format!("volume {name}"),
-                reason,
-                "try again",
-            ));
-        };
+        let origin = DigestOrigin::Verified(if snapshot.len() == SNAPSHOT_ID_DIGITS {
+            "for your restore of this snapshot"
+        } else {
+            "for your restore; unless --snapshot has all 64 digits, a manager could choose the files"
+        });
+        let permit = permit_for(volume, text::now_ms());
+        let statement = statement_for(node, name, |id| {
+            SignedContent::of_volume_restore(stack, name, id, snapshot, permit)
+        })?;
         Box::pin(sign_statement(&mut self.0, frontend, stack, &statement, origin)).await?;
-        Ok(signed)
+        Ok(permit)
     }
 
     /// Fails if the managers would deny the move with the volumes `moves_with`, or else a restore.
@@ -173,6 +169,26 @@ impl VolumePermitSigner {
         }
         Ok(())
     }
+}
+
+/// Returns the permit that `build` makes for the ID of `node`.
+fn statement_for(
+    node: &Node,
+    volume: &str,
+    build: impl FnOnce(NodeId) -> Option<SignedContent>,
+) -> Result<SignedContent, ClientError> {
+    NodeId::try_from(&node.id[..])
+        .ok()
+        .and_then(build)
+        .ok_or_else(|| {
+            let reason = "the manager returned an invalid node ID or stack name";
+            ClientError::new(
+                Code::UnexpectedResponse,
+                format!("volume {volume}"),
+                reason,
+                "try again",
+            )
+        })
 }
 
 /// Fails unless `name`, by which the user has selected `volume`, is its name.

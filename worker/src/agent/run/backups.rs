@@ -47,6 +47,12 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         ) else {
             return Ok(());
         };
+        let outcome = outcome.and_then(|report| {
+            self.trust
+                .finish_restore(task)
+                .map_err(|denial| denial.message())?;
+            Ok(report)
+        });
         if outcome.is_ok() && assignment.backup_operation() == Some(BackupOperation::Restore) {
             for (name, volume) in assignment.volume_names().into_iter().zip(&assignment.volumes) {
                 let held = HeldVolume {

@@ -1,16 +1,17 @@
 //! The checks for the task of a backup job, which has no image.
 //!
 //! At the level `services`, its definition fixes the volume and the repository. The managers know the repository's password, so they can
-//! put any files into a snapshot. A restore therefore needs the same permit as a move. A disaster may destroy the signing keys too, so
+//! put any files into a snapshot. A restore therefore needs a permit, which can name the snapshot. A disaster may destroy the signing keys too, so
 //! the administrator of a new host can waive that for a day.
 
-use super::services::unrecorded_volume;
+use super::services::{UNVERIFIED_VOLUME, fingerprint, unrecorded_volume};
 use super::{TrustDenial, WorkerTrustStore};
 use crate::agent::{NodeAssignments, TaskAssignment};
 use bulkhead_platform::environment::millis;
 use bulkhead_platform::sync::lock;
-use bulkhead_proto::wire::{BackupOperation, SignedArchive};
-use bulkhead_proto::{Digest, limits};
+use bulkhead_proto::wire::BackupOperation;
+use bulkhead_proto::{Digest, TaskId, limits};
+use bulkhead_trust::SignedContent;
 use std::path::Path;
 
 impl WorkerTrustStore {
@@ -31,13 +32,40 @@ impl WorkerTrustStore {
         self.check_restore(task, now_ms).map(drop)
     }
 
-    /// Like [`Self::record_start`], and uses up the permit of a restore.
+    /// Like [`Self::record_start`], and uses up the permit of a restore. No other task can mount the volume of such a restore
+    /// before [`Self::finish_restore`], because a manager could stop the task after some of the files.
     pub(crate) fn record_backup_start(&self, task: &TaskAssignment, now_ms: i64) -> Result<(), TrustDenial> {
-        if let Some(permit) = self.check_restore(task, now_ms)? {
-            self.with_bindings(|bindings| bindings.use_permit(permit))?
-                .map_err(unrecorded_volume)?;
-        }
-        self.record_start(task)
+        let Some(permit) = self.check_restore(task, now_ms)? else {
+            return self.record_start(task);
+        };
+        self.abandon_restore(task.task)?;
+        self.with_bindings(|bindings| {
+            bindings.use_permit(permit)?;
+            bindings.set_task(task.task, fingerprint(task));
+            let mut volumes = task.volume_names().into_iter().zip(&task.volumes);
+            volumes.try_for_each(|(name, volume)| {
+                bindings.set_volume(volume.id, &format!("{}{name}", restoring_prefix(task.task)))
+            })
+        })?
+        .map_err(unrecorded_volume)
+    }
+
+    /// Lets tasks mount the volume that `task` has restored with a permit, if there is one. Call this once the task has succeeded.
+    pub(crate) fn finish_restore(&self, task: TaskId) -> Result<(), TrustDenial> {
+        self.end_restore(task, |name| name)
+    }
+
+    /// Keeps the success of a new task from counting for an unfinished restore with the same task ID.
+    pub(super) fn abandon_restore(&self, task: TaskId) -> Result<(), TrustDenial> {
+        self.end_restore(task, |_| UNVERIFIED_VOLUME.to_owned())
+    }
+
+    fn end_restore(&self, task: TaskId, rename: impl FnOnce(String) -> String) -> Result<(), TrustDenial> {
+        self.with_bindings(|bindings| match bindings.find_volume(&restoring_prefix(task)) {
+            Some((volume, name)) => bindings.set_volume(volume, &rename(name)),
+            None => Ok(()),
+        })?
+        .map_err(unrecorded_volume)
     }
 
     /// Checks that the cluster's trust level is known, and that the host accepts it.
@@ -79,20 +107,19 @@ impl WorkerTrustStore {
         {
             return Ok(None);
         }
-        let permit = task
-            .backup
-            .as_ref()
-            .and_then(|run| run.permit)
-            .ok_or(TrustDenial::RestoreNotAllowed)?;
-        let archive = SignedArchive {
-            stack: task.spec.stack.clone(),
-            digest: Vec::new(),
-            permit: Some(permit),
-        };
-        let signed = self.check_import(&archive, name, &[], now_ms)?;
+        let run = task.backup.as_ref().ok_or(TrustDenial::RestoreNotAllowed)?;
+        let permit = run.permit.ok_or(TrustDenial::RestoreNotAllowed)?;
+        let stack = task.spec.stack.as_str();
+        let content_for = |node| SignedContent::of_volume_restore(stack, name, node, &run.snapshot, permit);
+        let signed = self.check_import((stack, name.as_str()), content_for, &[], now_ms)?;
         self.check_permit(permit, signed, now_ms)?;
         Ok(Some(signed))
     }
+}
+
+/// Returns what precedes the recorded name of a volume while `task` restores it. No valid name starts with it.
+fn restoring_prefix(task: TaskId) -> String {
+    format!("/restoring/{task}/")
 }
 
 #[cfg(test)]
@@ -101,7 +128,49 @@ mod tests {
     use crate::agent::backup::tests::backup_task;
     use crate::agent::trust::tests::{NOW, TestRepository};
     use bulkhead_proto::{NodeId, VolumeId, wire};
-    use bulkhead_trust::{ContentDigests, ServiceDefinition, SignedContent, Target, TrustLevel, role};
+    use bulkhead_trust::{ContentDigests, ServiceDefinition, Target, TrustLevel, path, role};
+
+    #[test]
+    fn permit_for_a_snapshot_allows_neither_another_one_nor_a_part_of_it() {
+        let (node, snapshot) = (NodeId::from_bytes([4; 16]), "a".repeat(64));
+        let permit = wire::VolumePermit {
+            expires_at: NOW,
+            serial: 1,
+        };
+        let path = path::restore_permit("", "data", node, &snapshot, permit);
+        let mut repository = TestRepository::new(0);
+        repository.set_policy(TrustLevel::Services, &[]);
+        repository.change(|editor| editor.add_target(role::CLUSTER, &path, Target::of(path.as_bytes())));
+        let restore = |snapshot: &str| {
+            let mut task = backup_task(BackupOperation::Restore);
+            let run = task.backup.get_or_insert_default();
+            (run.snapshot, run.permit) = (snapshot.to_owned(), Some(permit));
+            task
+        };
+        for reuses_task_id in [false, true] {
+            let directory = tempfile::tempdir().expect("a directory");
+            let trust = WorkerTrustStore::open(directory.path(), None);
+            trust.expect_node(node);
+            trust.update(repository.wire(), 1);
+            for other in ["", "aaaaaaaa", "b".repeat(64).as_str()] {
+                let started = trust.record_backup_start(&restore(other), NOW);
+                assert!(matches!(started, Err(TrustDenial::Admission(_))), "{other}");
+            }
+            let task = restore(&snapshot);
+            assert_eq!(trust.record_backup_start(&task, NOW), Ok(()));
+
+            let restarted = WorkerTrustStore::open(directory.path(), None);
+            let can_mount = || restarted.bind_volume(task.volumes[0].id, "data").is_ok();
+            assert!(!can_mount());
+            if reuses_task_id {
+                let mut list = backup_task(BackupOperation::List);
+                list.volumes.clear();
+                assert_eq!(restarted.record_backup_start(&list, NOW), Ok(()));
+            }
+            assert_eq!(restarted.finish_restore(task.task), Ok(()));
+            assert_eq!(can_mount(), !reuses_task_id);
+        }
+    }
 
     #[test]
     fn signed_job_cannot_be_redirected_and_restores_once_for_each_permit() {
@@ -116,7 +185,7 @@ mod tests {
             expires_at: NOW,
             serial: 1,
         });
-        let archive = SignedArchive {
+        let archive = wire::SignedArchive {
             permit,
             ..Default::default()
         };

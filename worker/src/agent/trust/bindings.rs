@@ -78,6 +78,14 @@ impl TaskAndVolumeIdBindings {
         self.volumes.get(&volume).map(Vec::as_slice)
     }
 
+    /// Returns a volume whose recorded name starts with `prefix`, and the rest of that name.
+    pub(super) fn find_volume(&self, prefix: &str) -> Option<(VolumeId, String)> {
+        self.volumes.iter().find_map(|(volume, name)| {
+            let rest = name.strip_prefix(prefix.as_bytes())?;
+            Some((*volume, String::from_utf8_lossy(rest).into_owned()))
+        })
+    }
+
     /// Records a volume's name and syncs it to disk, unless that name is already recorded.
     pub(super) fn set_volume(&mut self, volume: VolumeId, name: &str) -> io::Result<()> {
         if self.volume_name(volume) != Some(name.as_bytes()) {

@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 
 /// The recorded name of a volume from the start of a signed import until its archive is verified. It is not a valid
 /// name, so no task can mount the volume, even after a restart of the worker.
-const UNVERIFIED_VOLUME: &str = "/unverified";
+pub(super) const UNVERIFIED_VOLUME: &str = "/unverified";
 
 /// An import that a key holder has signed.
 #[derive(Debug)]
@@ -97,6 +97,7 @@ impl WorkerTrustStore {
     /// Records the spec and the volume names with which a task starts. This happens even if signed specs are
     /// not required, because they may become required while the task runs.
     pub(crate) fn record_start(&self, task: &TaskAssignment) -> Result<(), TrustDenial> {
+        self.abandon_restore(task.task)?;
         for (name, volume) in task.volume_names().iter().zip(&task.volumes) {
             self.bind_volume(volume.id, name)?;
         }
@@ -145,7 +146,8 @@ impl WorkerTrustStore {
             return Err(TrustDenial::VolumeWriteNotAllowed);
         };
         let name = request.volume_name.clone();
-        let signed = self.check_import(archive, &name, &request.trust_files, now_ms)?;
+        let content_for = |node| SignedContent::of_volume_import(archive, &name, node);
+        let signed = self.check_import((&archive.stack, &name), content_for, &request.trust_files, now_ms)?;
         if let Some(permit) = archive.permit {
             self.check_permit(permit, signed, now_ms)?;
         }
@@ -267,12 +269,12 @@ impl WorkerTrustStore {
     }
 
     /// Records a volume's name. If the cluster requires signed specs, fails if the volume was used under
-    /// another name before.
+    /// another name before, or if its files are not verified.
     pub(crate) fn bind_volume(&self, volume: VolumeId, name: &str) -> Result<(), TrustDenial> {
         let is_enforced = self.requires_definitions();
         self.with_bindings(|bindings| {
             let known = bindings.volume_name(volume);
-            if is_enforced && known.is_some_and(|known| known != name.as_bytes()) {
+            if is_enforced && known.is_some_and(|known| known != name.as_bytes() || known.starts_with(b"/")) {
                 return Err(TrustDenial::OtherVolume);
             }
             match bindings.set_volume(volume, name) {
@@ -330,7 +332,7 @@ fn content_of(task: &TaskAssignment, assignments: &NodeAssignments) -> Option<Co
 }
 
 /// Returns the digest of a task's service name, of the signed fields of its spec, and of whether it is a one-off task.
-fn fingerprint(task: &TaskAssignment) -> Digest {
+pub(super) fn fingerprint(task: &TaskAssignment) -> Digest {
     // Routes change while the task runs. `check_routes` verifies them.
     let spec = wire::ServiceSpec {
         ingress: Vec::new(),

@@ -467,7 +467,7 @@ fn worker_enforces_the_tuf_root_and_minimum_level_pinned_by_its_host() {
     assert!(matches!(check(), Err(TrustDenial::Rejected(_))));
     trust.update(repository.wire(), 1);
     assert!(matches!(check(), Err(TrustDenial::LevelTooLow { .. })));
-    let with_request = trust.check_import(&wire::SignedArchive::default(), "data", &repository.wire(), NOW);
+    let with_request = trust.check_import(("", "data"), |_| None, &repository.wire(), NOW);
     assert!(matches!(with_request, Err(TrustDenial::LevelTooLow { .. })));
     repository.set_policy(TrustLevel::Images, &[]);
     trust.update(repository.wire(), 1);
