@@ -8,6 +8,7 @@
 //! | `volumes/NAME/@DIGEST` | the tar archive may fill a new volume of this name |
 //! | `volumes/NAME/CONTENT/TERMS` | one worker may fill one new volume of this name, until a given time |
 //! | `volumes/NAME/stack-STACK` | the key of this stack may sign uses of the volume |
+//! | `volumes/NAME/replicated` | nodes may replicate the volume |
 //! | `os/NAME/@DIGEST` | machines may boot the OS image |
 //! | `os/NAME/@DIGEST/disk.img` | the digest of that image's bootable disk |
 //! | `policy.json` | the [`TrustPolicy`](crate::TrustPolicy), which is never delegated |
@@ -104,6 +105,12 @@ pub(crate) fn permit_expiry_ms(path: &str) -> Option<i64> {
 pub fn volume_access(stack: &str, volume: &str) -> String {
     let owner = stack_name::prefix(volume).unwrap_or_default();
     format!("{}volumes/{volume}/stack-{stack}", prefix(owner))
+}
+
+/// Returns the TUF target path that lets nodes replicate `volume`. It belongs to the stack in the prefix of the volume's name.
+pub fn volume_replication(volume: &str) -> String {
+    let owner = stack_name::prefix(volume).unwrap_or_default();
+    format!("{}volumes/{volume}/replicated", prefix(owner))
 }
 
 /// Returns the stack that `path` gives access to a volume, or `None` if `path` is not the result of [`volume_access`].

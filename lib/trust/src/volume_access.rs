@@ -1,4 +1,4 @@
-//! Decides which volumes the key of a stack may sign a definition or an archive for.
+//! Decides which volumes the key of a stack may sign a definition, an archive or replication for.
 //!
 //! The owner of a volume is the stack in the prefix of its name. A signature covers the name, and a worker records it
 //! with the volume, whereas the owner in the cluster's state is only a manager's word.
@@ -22,6 +22,17 @@ impl SignedContent {
             subject: format!("the access of stack {stack} to volume {volume}"),
             command: format!("bulkhead trust sign --volume {volume} --stack {stack}"),
         }
+    }
+
+    /// Returns the TUF target that lets nodes replicate `volume`, or `None` if that name is malformed. Its content is its path.
+    pub fn of_volume_replication(volume: &str) -> Option<Self> {
+        let path = path::volume_replication(volume);
+        path::is_one_segment(volume).then(|| Self {
+            digest: Digest::of(path.as_bytes()),
+            path,
+            subject: format!("the replication of volume {volume}"),
+            command: "bulkhead trust sign --running".to_owned(),
+        })
     }
 }
 

@@ -9,8 +9,9 @@ use std::sync::{Arc, Mutex};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::mount::volume_names;
 use bulkhead_proto::object::current_spec;
-use bulkhead_proto::wire::{Image, ServiceSpec, TrustFile, TrustMetadataFile};
+use bulkhead_proto::wire::{Image, ServiceSpec, TrustFile, TrustMetadataFile, Volume};
 use bulkhead_raft::state::{State, StateObject as _};
+use bulkhead_replication::copy_holders;
 use bulkhead_trust::{
     MetadataFiles, ServiceDefinition, SignedContent, UnverifiedDelegations, is_foreign_volume, path, role,
 };
@@ -81,7 +82,7 @@ impl SentTrustMetadata {
     }
 }
 
-/// Returns the TUF target paths of the images, service definitions, volumes and permits that a node's tasks use.
+/// Returns the TUF target paths of the images, service definitions, volumes and permits that a node's tasks and copies use.
 fn signed_paths(node_tasks: &NodeTasks<'_>) -> BTreeSet<String> {
     let state = node_tasks.state;
     let specs = node_tasks.groups_with(may_still_run).map(|group| group.spec);
@@ -123,6 +124,9 @@ fn signed_paths(node_tasks: &NodeTasks<'_>) -> BTreeSet<String> {
             ))
         }));
     }
+    let has_copy = |volume: &&Volume| copy_holders(volume).any(|id| id == node_tasks.node.as_bytes());
+    let replicated = state.all::<Volume>().filter(has_copy);
+    paths.extend(replicated.map(|volume| path::volume_replication(&volume.name)));
     paths
 }
 
@@ -234,5 +238,18 @@ mod tests {
         assert_eq!(next(&mut sent, &state, 1), "");
         commit(&mut state, vec![replace(stored("timestamp", b"renewed"))]);
         assert_eq!(next(&mut sent, &state, 1), "timestamp");
+
+        let mut volume = Volume {
+            id: vec![8; 16],
+            name: "db".into(),
+            node_id: vec![1; 16],
+            ..Default::default()
+        };
+        volume.replication.get_or_insert_default().secondary_id = vec![2; 16];
+        commit(&mut state, vec![create(node(2)), create(volume)]);
+        assert_eq!(
+            next(&mut SentTrustMetadata::new(3), &state, 2),
+            "3.root cluster snapshot targets timestamp"
+        );
     }
 }

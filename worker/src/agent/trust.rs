@@ -10,6 +10,7 @@
 mod backups;
 mod bindings;
 mod record;
+mod replication;
 mod services;
 #[cfg(test)]
 pub(super) mod tests;

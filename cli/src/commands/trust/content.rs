@@ -9,8 +9,8 @@ use bulkhead_client::trust::{
     DigestOrigin, SigningSession, TrustChangeOutcome, check_image_not_revoked, image_targets,
     requested_image_targets,
 };
-use bulkhead_client::volume::signing::sign_access;
-use bulkhead_proto::wire::{Image, Service, ServiceSpec, Task};
+use bulkhead_client::volume::signing::{replication_target, sign_access};
+use bulkhead_proto::wire::{Image, Service, ServiceSpec, Task, Volume};
 use bulkhead_proto::{Digest, limits};
 use bulkhead_providers::trust::os_image::{self, image_of, readable_groups};
 use bulkhead_trust::{
@@ -40,7 +40,7 @@ pub(super) struct TrustSignArgs {
     /// Sign the OS image in this directory, which 'os build' wrote; may be repeated
     #[arg(long, value_name = "DIR", conflicts_with_all = ["images", "stack", "running"])]
     os: Vec<PathBuf>,
-    /// Sign the images and definitions of all services, and the OS images of all groups, exactly as the managers report them
+    /// Sign the images and definitions of all services, the replication of volumes, and the OS images of all groups, exactly as the managers report them
     #[arg(long, conflicts_with_all = ["images", "stack"])]
     running: bool,
     /// Let the key of --stack sign services and archives for this volume, whose name lacks that stack's prefix
@@ -179,6 +179,14 @@ pub(super) async fn running_targets(
         targets.extend(image_targets(image, &DigestOrigin::Reported)?);
     }
     if level >= TrustLevel::Services {
+        let volumes: Vec<Volume> = connection.all().await?;
+        for volume in volumes.iter().filter(|volume| volume.replicas > 1) {
+            // A malformed name could stand for another path.
+            if bulkhead_trust::SignedContent::of_volume_replication(&volume.name).is_some() {
+                let (path, target, _) = replication_target(&volume.name);
+                targets.push((path, target, DigestOrigin::Reported));
+            }
+        }
         let definitions = Box::pin(sign_running_services(app, connection)).await?;
         for definition in definitions {
             targets.push((definition.path(), definition.target(), DigestOrigin::Reported));

@@ -30,6 +30,7 @@ use crate::text;
 use crate::trust::settings::VariableValues;
 use crate::trust::uploads::{UploadName, UploadRecord};
 use crate::trust::{DigestOrigin, SigningSession, TargetToSign, check_image_not_revoked, image_targets};
+use crate::volume::signing::replication_target;
 use crate::{Client, Frontend};
 
 /// The digests of a service's image, uploaded files and configs that the client knows without trusting a
@@ -477,6 +478,13 @@ impl ServiceDefinitionSigner {
     pub(crate) fn add_volume_archive(&mut self, stack: &str, volume: &str, archive: Target) {
         let path = path::volume_archive(stack, volume, archive.digest);
         self.targets.push((path, archive, DigestOrigin::LOCAL));
+    }
+
+    /// Adds the replication of `volume` to the targets to sign, if the trust level requires that.
+    pub(crate) fn add_replication(&mut self, volume: &str) {
+        if self.signs_definitions() {
+            self.targets.push(replication_target(volume));
+        }
     }
 
     /// Shows the images and service definitions that are not signed yet, asks for confirmation, and signs

@@ -1,9 +1,10 @@
 //! Signs the images and service definitions of a stack before it is deployed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::Digest;
-use bulkhead_proto::wire::{Service, ServiceSpec, StackProblem};
+use bulkhead_proto::mount::SLOT_PLACEHOLDER;
+use bulkhead_proto::wire::{Service, ServiceSpec, StackProblem, StackVolume};
 
 use super::{LoadedStack, LocalVolume};
 use crate::Frontend;
@@ -14,7 +15,7 @@ use crate::{service, volume};
 
 impl LoadedStack {
     /// Pins each service of the stack to its image's digest, and signs the images and service definitions
-    /// that are not signed yet, and the archives that will fill new volumes.
+    /// that are not signed yet, the archives that will fill new volumes, and the replication of volumes.
     pub(super) async fn sign(
         &mut self,
         frontend: &mut dyn Frontend,
@@ -64,12 +65,57 @@ impl LoadedStack {
                 self.archive_digests.insert(local.name.clone(), archive.digest);
             }
         }
+        for name in replicated_names(&self.specs.volumes, &self.specs.services) {
+            signer.add_replication(&name);
+        }
         signer.sign(frontend, &self.name).await
     }
+}
+
+/// Returns the names of the volumes with two copies. A volume for each replica has one name for each slot.
+fn replicated_names(volumes: &[StackVolume], services: &[ServiceSpec]) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for volume in volumes.iter().filter(|volume| volume.replicas > 1) {
+        let users = services
+            .iter()
+            .filter(|spec| spec.volumes.iter().any(|mount| mount.source == volume.name));
+        let slots = users.map(|spec| spec.replicas).fold(1, u32::max);
+        names.extend((1..=slots).map(|slot| volume.name.replace(SLOT_PLACEHOLDER, &slot.to_string())));
+    }
+    names
 }
 
 /// Returns whether a problem that a dry run has found is only a missing signature, which the real deployment
 /// will add.
 pub(super) fn is_missing_signature(problem: &StackProblem) -> bool {
     Code::parse(&problem.code) == Some(Code::NotSigned)
+}
+
+#[cfg(test)]
+mod tests {
+    use bulkhead_proto::wire::VolumeMount;
+
+    use super::*;
+
+    #[test]
+    fn replication_is_signed_for_each_slot_and_only_for_volumes_with_two_copies() {
+        let volumes =
+            [("logs", 1), ("files", 2), ("db-{{.Task.Slot}}", 2)].map(|(name, replicas)| StackVolume {
+                name: name.into(),
+                size_bytes: 1,
+                replicas,
+            });
+        let service = ServiceSpec {
+            replicas: 2,
+            volumes: vec![VolumeMount {
+                source: volumes[2].name.clone(),
+                ..VolumeMount::default()
+            }],
+            ..ServiceSpec::default()
+        };
+        assert_eq!(
+            Vec::from_iter(replicated_names(&volumes, &[service])),
+            ["db-1", "db-2", "files"]
+        );
+    }
 }

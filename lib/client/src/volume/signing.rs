@@ -8,12 +8,13 @@ use bulkhead_proto::wire::{
     VolumePermit,
 };
 use bulkhead_proto::{Digest, NodeId, stack_name};
-use bulkhead_trust::{SignedContent, Target, TrustLevel};
+use bulkhead_trust::{SignedContent, Target, TrustLevel, path};
 
 use super::replacement_request;
 use crate::connection::Control;
 use crate::error::{ClientError, Code, from_status};
-use crate::trust::{DigestOrigin, SigningSession};
+use crate::service::signing::ServiceDefinitionSigner;
+use crate::trust::{DigestOrigin, SigningSession, TargetToSign};
 use crate::{Client, Frontend, text};
 
 const DAY_MS: i64 = 86_400_000;
@@ -232,6 +233,28 @@ pub async fn sign_access(
     let origin = DigestOrigin::Verified("lets that stack read and write the volume");
     Box::pin(sign_statement(session, frontend, owner, &access, origin)).await?;
     Ok(access.digest)
+}
+
+/// Returns the target that lets nodes replicate `volume`, for a user who has asked for that.
+pub fn replication_target(volume: &str) -> TargetToSign {
+    let path = path::volume_replication(volume);
+    let target = Target::of(path.as_bytes());
+    let origin =
+        DigestOrigin::Verified("for two copies; a compromised manager could then change the volume's files");
+    (path, target, origin)
+}
+
+/// Lets nodes replicate the volume with the name `volume`. Does nothing below the trust level `services`.
+pub async fn sign_replication(
+    client: &Client,
+    frontend: &mut dyn Frontend,
+    volume: &str,
+) -> Result<(), ClientError> {
+    let Some(mut signer) = Box::pin(ServiceDefinitionSigner::open(client)).await? else {
+        return Ok(());
+    };
+    signer.add_replication(volume);
+    Box::pin(signer.sign(frontend, stack_name::prefix(volume).unwrap_or_default())).await
 }
 
 /// Signs a target of `stack` whose content is its path.

@@ -5,7 +5,7 @@
 use bulkhead_proto::mount::SLOT_PLACEHOLDER;
 use bulkhead_proto::spec::task_template;
 use bulkhead_proto::wire::change::Change as Step;
-use bulkhead_proto::wire::{Change, Config, Image, Service, ServiceSpec};
+use bulkhead_proto::wire::{Change, Config, Image, Service, ServiceSpec, Volume};
 use bulkhead_proto::{Code, Digest};
 use bulkhead_raft::state::State;
 use bulkhead_trust::{
@@ -54,7 +54,7 @@ fn check_description(state: &State, spec: &ServiceSpec) -> Result<(), Definition
 }
 
 /// If the trust policy requires signed services, checks the signature of each service for which `changes`
-/// could start a task.
+/// could start a task, and of each volume that they make replicated.
 pub(crate) fn check_signed(state: &State, changes: &[Change], now_ms: i64) -> Result<(), Status> {
     let written = changes.iter().filter_map(|change| match &change.change {
         Some(Step::Create(object) | Step::Replace(object)) => Service::of(object),
@@ -64,7 +64,8 @@ pub(crate) fn check_signed(state: &State, changes: &[Change], now_ms: i64) -> Re
     let mut updates = updates
         .filter(|(old, new)| needs_signature(old.and_then(current_spec), new))
         .peekable();
-    if updates.peek().is_none() {
+    let replicated = newly_replicated(state, changes);
+    if updates.peek().is_none() && replicated.is_empty() {
         return Ok(());
     }
     let Some(mut repository) = trust::open(state).map_err(|error| trust_error_status(&error))? else {
@@ -77,6 +78,20 @@ pub(crate) fn check_signed(state: &State, changes: &[Change], now_ms: i64) -> Re
         < TrustLevel::Services
     {
         return Ok(());
+    }
+    for statement in replicated {
+        let checked = statement.check(
+            &mut repository,
+            &StoredTufMetadata(state),
+            MetadataFreshness::Current(now_ms),
+        );
+        checked.map_err(|denial| match denial {
+            AdmissionDenial::Unsigned { .. } => Code::NotSigned.to_status(
+                denial.to_string(),
+                "repeat the command with the cluster's key, or with the key of the stack in the prefix of the volume's name",
+            ),
+            denial => denial_status(&denial),
+        })?;
     }
     for (old, spec) in updates {
         let definition = ServiceDefinition::of_spec(spec).map_err(|error| unsigned_error(spec, &error))?;
@@ -108,6 +123,22 @@ pub(crate) fn check_signed(state: &State, changes: &[Change], now_ms: i64) -> Re
             .map_err(|denial| denial_status(&denial))?;
     }
     Ok(())
+}
+
+/// Returns the statements that `changes` need for the volumes that get a second copy. A replacement inherits that of its original.
+fn newly_replicated(state: &State, changes: &[Change]) -> Vec<SignedContent> {
+    let is_replicated = |volume: &Volume| volume.replicas > 1;
+    let was_replicated = |name: &str| state.named::<Volume>(name).is_some_and(is_replicated);
+    let written = changes.iter().filter_map(|change| match &change.change {
+        Some(Step::Create(object) | Step::Replace(object)) => Volume::of(object),
+        _ => None,
+    });
+    written
+        .filter(|new| {
+            is_replicated(new) && !new.removing && new.replaces.is_empty() && !was_replicated(&new.name)
+        })
+        .filter_map(|new| SignedContent::of_volume_replication(&new.name))
+        .collect()
 }
 
 /// Checks that the key that has signed the definition of `spec` may use the volumes of all replicas.
@@ -206,6 +237,8 @@ mod tests {
                 let definition = ServiceDefinition::of_spec(&spec(command)).expect("a definition");
                 editor.add_target(role::CLUSTER, &definition.path(), definition.target())?;
             }
+            let replication = path::volume_replication("signed");
+            editor.add_target(role::CLUSTER, &replication, Target::of(replication.as_bytes()))?;
             editor.set_policy(&TrustPolicy {
                 level: TrustLevel::Services,
                 ..TrustPolicy::default()
@@ -227,6 +260,29 @@ mod tests {
         keep_valid(&state, &mut spec, current_spec(&service))?;
         let updated = revision::revise(&service, spec, 0).expect("revised");
         check_signed(&state, &[replace(updated)], now_ms)
+    }
+
+    #[test]
+    fn second_copy_of_a_volume_is_denied_unless_it_is_signed() {
+        let (state, _) = cluster();
+        let check = |name: &str, replicas| {
+            let volume = Volume {
+                id: vec![8; 16],
+                name: name.into(),
+                replicas,
+                ..Volume::default()
+            };
+            check_signed(&state, &[create(volume)], NOW)
+        };
+        check("signed", 2).expect("it is signed");
+        check("other", 1).expect("one copy needs no signature");
+        let status = check("other", 2).expect_err("it is not signed");
+        assert_error(
+            &status,
+            Code::NotSigned,
+            "replication of volume other",
+            "the cluster's key",
+        );
     }
 
     #[test]

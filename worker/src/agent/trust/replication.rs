@@ -1,0 +1,103 @@
+//! Decides whether a volume may exchange data with another node.
+//!
+//! The managers choose the peer and can pose as one, so they decide the content of a replicated volume. At the level `services`, the
+//! volume's owner must therefore have signed its name for replication.
+
+use super::{TrustDenial, WorkerTrustStore};
+use bulkhead_proto::VolumeId;
+use bulkhead_trust::SignedContent;
+
+impl WorkerTrustStore {
+    /// Checks that this node may adopt, offer or connect its copy of a volume. Also records the volume's name, so that a copy which no
+    /// task has used yet cannot be mounted under another name.
+    ///
+    /// The result changes with the metadata. Repeating a successful check does no I/O.
+    pub(crate) fn check_replication(
+        &self,
+        volume: VolumeId,
+        name: &str,
+        now_ms: i64,
+    ) -> Result<(), TrustDenial> {
+        self.level().ok_or(TrustDenial::NoMetadata)?;
+        let statement = SignedContent::of_volume_replication(name).ok_or(TrustDenial::OtherVolume)?;
+        if self.requires_definitions() {
+            self.check(&statement, now_ms)?;
+        }
+        self.bind_volume(volume, name)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::agent::trust::tests::{NOW, TestRepository};
+    use bulkhead_trust::{AdmissionDenial, Target, TrustLevel, path, role};
+
+    const YEAR: i64 = 365 * 86_400_000;
+
+    fn id(number: u8) -> VolumeId {
+        VolumeId::from_bytes([number; 16])
+    }
+
+    fn sign(repository: &mut TestRepository, role: &str, listed: &str) {
+        repository.change(|editor| editor.add_target(role, listed, Target::of(listed.as_bytes())));
+    }
+
+    #[test]
+    fn volume_is_replicated_only_under_its_own_name_and_with_the_signature_of_its_owner() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let trust = WorkerTrustStore::open(directory.path(), None);
+        let check = |number: u8, name: &str| trust.check_replication(id(number), name, NOW);
+        assert_eq!(check(1, "shop_db"), Err(TrustDenial::NoMetadata));
+        let mut repository = TestRepository::new(0);
+        trust.update(repository.wire(), 1);
+        assert_eq!(check(1, "shop_db"), Ok(()), "a lower level needs no signature");
+
+        repository.set_policy(TrustLevel::Services, &[]);
+        repository.change(|editor| {
+            let signers = editor.signers(role::CLUSTER)?.expect("the role exists");
+            editor.delegate("stack-blog", &signers, path::stack_patterns("blog"))
+        });
+        sign(
+            &mut repository,
+            "stack-blog",
+            &path::volume_replication("blog_db"),
+        );
+        sign(
+            &mut repository,
+            "stack-blog",
+            "stacks/blog/volumes/shop_db/replicated",
+        );
+        trust.update(repository.wire(), 1);
+        for number in [1, 2] {
+            assert!(matches!(
+                check(number, "shop_db"),
+                Err(TrustDenial::Admission(AdmissionDenial::Unsigned { .. }))
+            ));
+        }
+        assert_eq!(check(1, "blog_db"), Err(TrustDenial::OtherVolume));
+        assert_eq!(check(2, "blog_db/x"), Err(TrustDenial::OtherVolume));
+        assert_eq!(check(2, "blog_db"), Ok(()));
+        assert_eq!(trust.bind_volume(id(2), "shop_db"), Err(TrustDenial::OtherVolume));
+    }
+
+    #[test]
+    fn replication_outlasts_a_restart_and_expired_metadata_but_not_a_revocation() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let trust = WorkerTrustStore::open(directory.path(), None);
+        let (mut repository, listed) = (TestRepository::new(0), path::volume_replication("db"));
+        repository.set_policy(TrustLevel::Services, &[]);
+        sign(&mut repository, role::CLUSTER, &listed);
+        trust.update(repository.wire(), 1);
+        assert_eq!(trust.check_replication(id(1), "db", NOW), Ok(()));
+
+        let restarted = WorkerTrustStore::open(directory.path(), None);
+        assert_eq!(restarted.check_replication(id(1), "db", NOW + 10 * YEAR), Ok(()));
+        repository.set_policy(TrustLevel::Services, &[listed.as_bytes()]);
+        restarted.update(repository.wire(), 1);
+        assert!(matches!(
+            restarted.check_replication(id(1), "db", NOW),
+            Err(TrustDenial::Admission(AdmissionDenial::Revoked { .. }))
+        ));
+    }
+}
