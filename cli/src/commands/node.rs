@@ -3,6 +3,7 @@
 mod addresses;
 mod age;
 mod boot_report;
+mod copies;
 mod drain;
 mod json;
 mod machine;
@@ -19,7 +20,7 @@ use bulkhead_proto::limits;
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::{
     self, Availability, ClusterStatus, ExposedSecret, GetExposureRequest, JoinToken, Kind, Label,
-    ListRequest, Node, NodeChange, NodeRequest, NodeStatus, RemoveRequest, Secret, UpdateNodeRequest,
+    ListRequest, Node, NodeChange, NodeRequest, NodeStatus, RemoveRequest, Secret, UpdateNodeRequest, Volume,
 };
 use clap::{Args, Subcommand};
 use serde::Serialize;
@@ -85,7 +86,7 @@ pub(crate) enum NodeCommand {
         /// Names or IDs; the first 12 characters of an ID are enough
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
-        /// Also show which secrets the nodes hold or held, and why
+        /// Also show which secrets the nodes hold or held, and why, and with which nodes they replicate volumes
         #[arg(long)]
         exposure: bool,
     },
@@ -222,6 +223,9 @@ struct InspectedMachine {
     /// The secrets that the machine has held. Only with `--exposure`.
     #[serde(skip_serializing_if = "Option::is_none")]
     exposure: Option<Vec<secret::ExposureJson>>,
+    /// The replicated volumes of which the machine has a copy. Only with `--exposure`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    volume_copies: Option<Vec<copies::VolumeCopyJson>>,
 }
 
 pub(crate) async fn run(command: NodeCommand, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
@@ -234,14 +238,23 @@ pub(crate) async fn run(command: NodeCommand, app: &mut CliInvocation<'_>) -> Re
             let status = connection.status().await?;
             let mut found = Vec::new();
             for selector in &nodes {
-                let machine = ClusterHost::get(&mut connection, selector).await?.json(&status);
+                let host = ClusterHost::get(&mut connection, selector).await?;
+                let machine = host.json(&status);
+                let mut volume_copies = None;
                 let exposure = if exposure {
+                    let volumes: Vec<Volume> = connection.all().await?;
+                    let all_nodes: Vec<Node> = connection.all().await?;
+                    volume_copies = Some(copies::on_node(&host.node.id, &volumes, &all_nodes));
                     let held = held_secrets(&mut connection, selector).await?;
                     Some(held.iter().map(secret::exposed_json).collect())
                 } else {
                     None
                 };
-                found.push(InspectedMachine { machine, exposure });
+                found.push(InspectedMachine {
+                    machine,
+                    exposure,
+                    volume_copies,
+                });
             }
             app.inspect(&found)
         }
