@@ -101,6 +101,8 @@ pub struct AssignedTaskVolume {
     pub sized: Option<(u64, SecretId)>,
     /// Whether the volume has been used, and must therefore exist on this node.
     pub has_data: bool,
+    /// Whether the volume has a replication record.
+    pub is_replicated: bool,
 }
 
 /// Returns whether a task gets a named volume for `mount`. In place of a replica's own volume, a one-off task gets one that
@@ -323,6 +325,7 @@ impl TryFrom<wire::AssignedTask> for TaskAssignment {
                     size_bytes,
                     secret_id,
                     has_data,
+                    is_replicated,
                 },
             )| {
                 let sized = match *size_bytes {
@@ -330,8 +333,12 @@ impl TryFrom<wire::AssignedTask> for TaskAssignment {
                     bytes => Some((bytes, id(secret_id)?)),
                 };
                 let id = id(volume)?;
-                let has_data = *has_data;
-                Ok(AssignedTaskVolume { id, sized, has_data })
+                Ok(AssignedTaskVolume {
+                    id,
+                    sized,
+                    has_data: *has_data,
+                    is_replicated: *is_replicated,
+                })
             },
         );
         let mut ports = spec.ports.iter().flat_map(|port| [port.host, port.target]);

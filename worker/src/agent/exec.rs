@@ -22,7 +22,7 @@ use std::time::Duration;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
@@ -31,6 +31,9 @@ const CHUNK_BYTES: usize = 32 << 10;
 /// Maximum time to wait for more output after the process has exited. Buffered output is available immediately,
 /// but child processes may keep the streams open indefinitely.
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+/// Maximum time for which an import or an export waits for a replicated volume.
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(60);
+const PROMOTION_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The reason why an exec command could not start.
 #[derive(Debug, thiserror::Error)]
@@ -59,10 +62,40 @@ pub(crate) enum ExecError {
     ImportRunning,
     #[error("the volume is being exported; try again when that export has ended")]
     ExportRunning,
+    #[error("this node's copy of the replicated volume is not ready; see `bulkhead status`, and try again")]
+    NotPromoted,
     #[error(transparent)]
     KeyPipe(#[from] io::Error),
     #[error(transparent)]
     Launcher(#[from] RuntimeError),
+}
+
+/// Waits until the local copy is promoted, if `request` is about a replicated volume. Before the node has adopted the volume, the
+/// launcher would treat it as an ordinary one.
+pub(crate) async fn await_promotion(
+    runtime: &LauncherClient,
+    request: &wire::ExecRequest,
+) -> Result<(), ExecError> {
+    if !request.volume_is_replicated {
+        return Ok(());
+    }
+    let id: bulkhead_proto::VolumeId = request.volume_id[..].try_into()?;
+    let promoted = async {
+        loop {
+            let status = runtime.observe_replica(assignment::volume(id)).await?;
+            if !status.is_busy
+                && status
+                    .attached
+                    .is_some_and(|copy| copy.is_primary && !copy.is_frozen)
+            {
+                return Ok(());
+            }
+            sleep(PROMOTION_POLL_INTERVAL).await;
+        }
+    };
+    timeout(PROMOTION_TIMEOUT, promoted)
+        .await
+        .unwrap_or(Err(ExecError::NotPromoted))
 }
 
 /// Converts an exec request into a launcher request: either a command in a task, run with the task's

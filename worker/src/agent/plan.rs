@@ -85,6 +85,8 @@ pub struct AgentState {
     pub is_rejected: bool,
     /// The tasks that lack a valid signature. They wait, and start once they have one.
     pub denied: BTreeSet<TaskId>,
+    /// For each copy of a replicated volume on this node, whether it is promoted, so that tasks can mount it.
+    pub replicated: BTreeMap<VolumeId, bool>,
     /// The time at which each task with a short grace period is killed, by this worker's clock.
     pub kill_at_ms: BTreeMap<TaskId, i64>,
     /// Unix time in milliseconds.
@@ -129,6 +131,16 @@ impl AgentState {
         tasks.any(|other| {
             (other.service, other.slot) == (assignment.service, assignment.slot)
                 && other.desired >= DesiredState::Shutdown
+        })
+    }
+
+    /// Returns whether a task mounts a replicated volume whose local copy is not promoted. The assignment and the order for the
+    /// copy arrive separately, and either can be the first to show that the volume is replicated.
+    pub(super) fn awaits_promotion(&self, assignment: &TaskAssignment) -> bool {
+        assignment.volumes.iter().any(|volume| {
+            self.replicated
+                .get(&volume.id)
+                .map_or(volume.is_replicated, |is_promoted| !is_promoted)
         })
     }
 
@@ -436,7 +448,7 @@ fn prepare_layers(agent_state: &AgentState, assignment: &TaskAssignment, plan: &
 }
 
 /// Returns whether the task may start now: its desired state is running, its restart delay has expired, and
-/// its secrets are available. A task that only lacks the managers' permission to start is reported as ready.
+/// its secrets and volumes are available. A task that only lacks the managers' permission to start is reported as ready.
 fn can_start(agent_state: &AgentState, assignment: &TaskAssignment, plan: &mut AgentActionPlan) -> bool {
     // The manager that has just responded may have replaced a restored task.
     let is_unconfirmed = agent_state.assignments.is_restored && !agent_state.managers_unreachable;
@@ -452,7 +464,7 @@ fn can_start(agent_state: &AgentState, assignment: &TaskAssignment, plan: &mut A
     if has_secrets && assignment.desired == DesiredState::Ready {
         plan.events.push((assignment.task, TaskLifecycleEvent::Ready));
     }
-    has_secrets && assignment.desired == DesiredState::Running
+    has_secrets && assignment.desired == DesiredState::Running && !agent_state.awaits_promotion(assignment)
 }
 
 #[cfg(test)]

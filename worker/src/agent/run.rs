@@ -8,6 +8,7 @@ mod backups;
 mod image_gc;
 mod operations;
 mod publish;
+mod replicated;
 mod shares;
 mod start_request;
 pub(crate) mod stored;
@@ -162,6 +163,8 @@ pub struct WorkerAgent<F, N> {
     pub(crate) launcher_lowers_ulimits: bool,
     /// The copy of the assignments on disk. Set it before the agent runs.
     pub(crate) store: Option<stored::AssignmentStore>,
+    /// The source of [`AgentState::replicated`]. Set it before the agent runs.
+    pub(crate) replicated: watch::Receiver<BTreeMap<VolumeId, bool>>,
     reporter: TaskStatusReporter,
     operations: JoinSet<(AgentAction, Result<AgentActionOutcome, AgentActionError>)>,
     shares: StackShares,
@@ -219,6 +222,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             mesh: MeshSupport::Available,
             launcher_lowers_ulimits: false,
             store: None,
+            replicated: watch::channel(BTreeMap::new()).1,
             reporter: TaskStatusReporter::default(),
             operations: JoinSet::new(),
             shares: StackShares::default(),
@@ -297,6 +301,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                     }
                 },
                 Ok(()) = self.port_errors.changed() => {} // the next pass updates the task statuses
+                Ok(()) = self.replicated.changed() => {}
                 () = self.target_ports.changed() => {}
                 () = stored::changed(self.store.as_mut()) => {}
                 () = sleep(wait) => {}
@@ -397,6 +402,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
         self.world.advance_to(now_ms);
         self.admit_tasks()?;
         self.report_missing_secrets()?;
+        self.update_replicated_volumes()?;
         self.probe_target_ports()?;
         self.find_port_problems();
         let mut plan = plan(&self.world);

@@ -58,7 +58,7 @@ impl UsedVolumes {
     }
 
     /// Forgets a volume whose data has been deleted.
-    pub(super) fn forget(&self, volume: VolumeId) {
+    pub(crate) fn forget(&self, volume: VolumeId) {
         if let Err(error) = remove_if_exists(&self.path(volume)) {
             tracing::warn!(%volume, %error, "could not delete the record of a removed volume");
         }
@@ -118,6 +118,7 @@ mod tests {
                 id: VolumeId::from_bytes([number; 16]),
                 sized: None,
                 has_data,
+                is_replicated: false,
             };
             volumes.claim(&volume, name, epoch).is_ok()
         };
@@ -143,6 +144,7 @@ mod tests {
             id: VolumeId::from_bytes([number; 16]),
             sized: None,
             has_data: false,
+            is_replicated: false,
         };
         assert!(volumes.list().is_empty());
         volumes.record_import(&held(2, "moved", true));

@@ -80,6 +80,7 @@ pub(super) async fn serve(
             ExecError::Denied(denial)
         })?;
         let held = (running.admit(&request)?, running.copies.begin(&request)?);
+        exec::await_promotion(&runtime, &request).await?;
         let (to, process) = exec::start(&runtime, exec::launcher_request(request)?).await?;
         Ok((to, process, held, import))
     };

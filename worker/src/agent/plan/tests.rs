@@ -1,7 +1,7 @@
 use super::*;
 use crate::agent::assignments::tests::{complete, wire_image, wire_task};
 use bulkhead_launcher_protocol::message::{ExitCause, ExitRecord};
-use bulkhead_proto::wire::DesiredState as Wanted;
+use bulkhead_proto::wire::{AssignedVolume, DesiredState as Wanted, VolumeMount};
 use proptest::prelude::*;
 
 impl AgentState {
@@ -71,6 +71,44 @@ fn exited() -> TaskState {
         ended_at_ms: 1,
         message: String::new(),
     })
+}
+
+#[test]
+fn task_waits_without_failing_until_the_copy_of_its_volume_is_promoted() {
+    for (is_replicated, is_promoted, starts) in [
+        (false, None, true),
+        (false, Some(false), false),
+        (true, None, false),
+        (true, Some(false), false),
+        (true, Some(true), true),
+    ] {
+        let volume = VolumeId::from_bytes([9; 16]);
+        let mut task = wire_task(1, Wanted::Running);
+        task.task.as_mut().expect("a task").volumes.push(volume.to_wire());
+        task.volumes.push(AssignedVolume {
+            is_replicated,
+            ..Default::default()
+        });
+        task.spec.as_mut().expect("a spec").volumes.push(VolumeMount {
+            source: "db".into(),
+            path: "/db".into(),
+            ..Default::default()
+        });
+        let mut agent_state = AgentState::default();
+        agent_state
+            .assignments
+            .apply(complete(1, vec![task]))
+            .expect("assignments");
+        agent_state
+            .replicated
+            .extend(is_promoted.map(|is_promoted| (volume, is_promoted)));
+        let plan = agent_state.ready().plan();
+        assert_eq!(
+            plan.actions,
+            Vec::from_iter(starts.then_some(AgentAction::Start(id(1))))
+        );
+        assert_eq!(plan.events, []);
+    }
 }
 
 #[test]

@@ -310,6 +310,7 @@ mod tests {
             id: VolumeId::from_bytes([8; 16]),
             sized: None,
             has_data: true,
+            is_replicated: false,
         }];
         let exited = |stopped_by_host| {
             TaskState::Exited(ExitRecord {
