@@ -42,6 +42,10 @@ pub const SSH_PORT: u16 = 22;
 pub const MANAGER_PORT: u16 = 7443;
 /// Default port on which a worker accepts traffic from tasks on other nodes.
 pub const MESH_PORT: u16 = 7444;
+/// The port on which the secondary of a replicated volume accepts its primary.
+pub const REPLICATION_PORT: u16 = 7442;
+/// The loopback ports between DRBD and the replication tunnel. A listener on every address would block them.
+pub const REPLICATION_LOOPBACK_PORTS: [u16; 2] = [290, 291];
 /// The port that replaces port 80 for the sites of a local cluster that runs without root.
 pub const ROOTLESS_HTTP_PORT: u16 = 8880;
 /// The port that replaces port 443 for the sites of a local cluster that runs without root.

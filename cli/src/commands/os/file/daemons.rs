@@ -4,7 +4,7 @@ use bulkhead_compose::YamlField;
 use bulkhead_identity::peers::manager_search::is_name_with_port;
 use bulkhead_os_protocol::system::DaemonSettings;
 use bulkhead_platform::log_sink::LogSink;
-use bulkhead_proto::limits::{MANAGER_PORT, MESH_PORT};
+use bulkhead_proto::limits::{MANAGER_PORT, MESH_PORT, REPLICATION_PORT};
 
 use super::read_image_path;
 
@@ -47,7 +47,8 @@ fn read_manager_name(field: YamlField<'_>) -> Option<String> {
 
 fn read_port(field: YamlField<'_>, taken: Option<u16>) -> Option<u16> {
     let is_free = |port: &u16| {
-        *port >= MIN_PORT && ![Some(MANAGER_PORT), Some(MESH_PORT), taken].contains(&Some(*port))
+        *port >= MIN_PORT
+            && ![Some(MANAGER_PORT), Some(MESH_PORT), Some(REPLICATION_PORT), taken].contains(&Some(*port))
     };
     let expected = format!("a port from {MIN_PORT} to 65535 that the daemons do not use otherwise");
     field.parse(&expected, |text| text.parse().ok().filter(is_free))

@@ -45,7 +45,7 @@ fn nobody_can_publish_the_port_of_ssh_or_of_a_manager() {
         node(2, Role::Manager, "m1.example.com:8443", vec![9443, 9741]),
         node(3, Role::Standby, "192.0.2.3:443", vec![80]),
     ]);
-    for host in [22, 7443, 7444, 8443, 9443, 9741] {
+    for host in [22, 290, 291, 7442, 7443, 7444, 8443, 9443, 9741] {
         let status = publish(&mut cluster.clone(), host, false).expect_err("reserved");
         assert_error(
             &status,
