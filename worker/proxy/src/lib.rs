@@ -8,6 +8,8 @@
 //! `site` serves the HTTPS ingress.
 //! `mesh` holds the state that these modules share, and `daemon` applies the worker's configuration to it.
 //! Every connection counts against the `budget`, and is served by one of the forwarding `threads`.
+//!
+//! `replication` is a separate process of the same binary, which carries the writes to replicated volumes.
 
 mod address;
 mod balancer;
@@ -33,6 +35,7 @@ mod paths;
 mod peer_trust;
 mod queued_chunk;
 mod raw_socket;
+mod replication;
 mod routing_table;
 mod site;
 mod stats;
@@ -50,6 +53,7 @@ pub use inbound::connect::{ClientKind, connect};
 pub use ipc::{IpcChannel, PortErrors};
 #[cfg(feature = "testing")]
 pub use outbound::testing::{ProbedDestination, RoutingProbe};
+pub use replication::run_replication_tunnel;
 pub use routing_table::{DISCOVERY_API, ServiceRoutes, Services, TaskRoutes, parse_services};
 pub use site::hello::client_hello_server_name;
 #[cfg(any(test, feature = "testing"))]

@@ -19,22 +19,29 @@ static ALLOCATOR: CountingAllocator<ZeroAlloc<System>> = CountingAllocator::new(
 #[command(name = "bulkhead-proxy", version)]
 struct ProxyArgs {
     /// Memory limit of the proxy, from which it derives how much memory its connections may use
-    #[arg(long, value_name = "BYTES")]
-    memory_limit: usize,
+    #[arg(long, value_name = "BYTES", required_unless_present = "replication_tunnel")]
+    memory_limit: Option<usize>,
+    /// Carry the writes to replicated volumes instead
+    #[arg(long, conflicts_with = "memory_limit")]
+    replication_tunnel: bool,
 }
 
 fn main() -> ExitCode {
     // Take the launcher's descriptor before opening anything else, so that nothing else can own it.
     let launcher = bulkhead_launcher_protocol::take_channel();
     let arguments = ProxyArgs::parse();
+    let (false, Some(memory_limit)) = (arguments.replication_tunnel, arguments.memory_limit) else {
+        match launcher.map(bulkhead_proxy::run_replication_tunnel) {
+            Some(Err(error)) => eprintln!("the replication tunnel has failed: {error}"),
+            None => eprintln!("this binary must be started by bulkhead-launcher"),
+        }
+        return ExitCode::FAILURE;
+    };
     bulkhead_proxy::retain_freed_buffers();
     let forward_proxy = ForwardProxy::from_environment();
     startup::run(DaemonKind::Proxy, launcher, |launcher| {
-        Box::pin(bulkhead_proxy::run(
-            launcher,
-            forward_proxy,
-            arguments.memory_limit,
-            || ALLOCATOR.buffer_bytes(),
-        ))
+        Box::pin(bulkhead_proxy::run(launcher, forward_proxy, memory_limit, || {
+            ALLOCATOR.buffer_bytes()
+        }))
     })
 }

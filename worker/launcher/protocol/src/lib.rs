@@ -10,5 +10,6 @@ pub mod message;
 pub mod nfs;
 pub mod replica;
 pub mod restic;
+pub mod tunnel;
 
 pub use connection::take_channel;
