@@ -84,6 +84,7 @@ pub fn clean_up(data: &Path, worker_uid: u32, delete: bool) -> Result<(), Daemon
     VolumeStore::open(state.join("volumes"))
         .and_then(release)
         .context("could not release the devices of the volumes")?;
+    crate::tunnel::remove(&data).context("could not stop the replication tunnel")?;
     if delete {
         for directory in [data.join("worker"), state] {
             safe_fs::remove_all(&directory)

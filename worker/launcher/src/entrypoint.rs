@@ -22,6 +22,7 @@ pub fn run_role(name: &OsStr) -> Option<io::Result<()>> {
         b"bulkhead-run-worker" => || drop_privileges_and_exec(CapabilitySet::empty()),
         // The proxy binds published ports.
         b"bulkhead-run-proxy" => || drop_privileges_and_exec(CapabilitySet::NET_BIND_SERVICE),
+        other if other == crate::tunnel::ROLE.as_bytes() => crate::tunnel::prepare_and_exec,
         other if other == backup::NAME.to_bytes() => backup::run,
         // Its signals must stay blocked.
         other if other == init::NAME.to_bytes() => return Some(init::run()),

@@ -20,6 +20,7 @@ use crate::storage::layers::LayerStore;
 use crate::storage::reserve::DiskReserve;
 use crate::storage::volumes::VolumeStore;
 use crate::tasks::{TaskRecord, TaskStore, boot_id};
+use crate::tunnel::TunnelSupervisor;
 use crate::{allowlist, cleanup, foreground, host_info, safe_fs, sandbox_check};
 use clap::Parser;
 use nix::sys::signal::{SigSet, Signal};
@@ -36,6 +37,8 @@ use std::time::Duration;
 const DEFAULT_WORKER_UID: u32 = 0x6fff_ff00;
 /// The proxy's default uid.
 const DEFAULT_PROXY_UID: u32 = DEFAULT_WORKER_UID + 1;
+/// The uid of the replication tunnel, which alone may connect to DRBD. The uid before it belongs to the manager of the OS image.
+pub(crate) const TUNNEL_UID: u32 = DEFAULT_WORKER_UID + 3;
 
 /// Start an unprivileged worker, and unpack images and run sandboxed tasks for it
 #[derive(Debug, Parser)]
@@ -121,6 +124,18 @@ pub fn run(options: &LauncherArgs) -> Result<(), DaemonError> {
     Ok(())
 }
 
+/// Returns the paths of the worker's and the proxy's binaries.
+fn find_binaries(options: &LauncherArgs) -> Result<(PathBuf, PathBuf), DaemonError> {
+    let worker = match &options.worker {
+        Some(worker) => worker.clone(),
+        None => std::env::current_exe()
+            .context("could not find the directory of the launcher binary")?
+            .with_file_name("bulkhead-worker"),
+    };
+    let proxy = worker.with_file_name("bulkhead-proxy");
+    Ok((worker, proxy))
+}
+
 /// Returns the start configuration of the worker and the proxy.
 fn configure_children(
     options: &LauncherArgs,
@@ -129,13 +144,7 @@ fn configure_children(
     cgroups: &[PathBuf],
     proxy_memory_bytes: u64,
 ) -> Result<[ChildDaemon; 3], DaemonError> {
-    let worker = match &options.worker {
-        Some(worker) => worker.clone(),
-        None => std::env::current_exe()
-            .context("could not find the directory of the launcher binary")?
-            .with_file_name("bulkhead-worker"),
-    };
-    let proxy = worker.with_file_name("bulkhead-proxy");
+    let (worker, proxy) = find_binaries(options)?;
     let proxy_uid = match id_map_mode {
         IdMapMode::Root => options.proxy_uid,
         IdMapMode::Rootless => options.worker_uid,
@@ -218,6 +227,9 @@ fn open_server(
         proxy_memory_bytes,
     )?;
     children[ChildDaemonKind::Proxy as usize].cgroups = proxy_cgroups;
+    let (_, proxy_binary) = find_binaries(options)?;
+    let tunnel = TunnelSupervisor::open(data, proxy_binary, supervisor_cgroups.clone())
+        .context("could not read the state of the replication tunnel")?;
     let mut server = LauncherServer {
         roles: HelperProcessSpawner::new()?,
         state: File::open(&state)?.into(),
@@ -243,6 +255,7 @@ fn open_server(
         pauses: Vec::new(),
         faults: crate::server::InjectedFaults::default(),
         children,
+        tunnel,
         handover: ProxyUpgradeDeadlines::new(options.proxy_drain_timeout),
         shutdown_reported: false,
     };

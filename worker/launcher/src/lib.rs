@@ -50,6 +50,7 @@ mod supervisor;
 mod syntax;
 mod systemd;
 mod tasks;
+mod tunnel;
 
 pub use daemon_error::DaemonError;
 #[doc(hidden)]

@@ -19,6 +19,7 @@ use crate::storage::layers::LayerStore;
 use crate::storage::volumes::{self, VolumeStore};
 use crate::supervisor::protocol::{SupervisorMessage, SupervisorStartMessage};
 use crate::tasks::{ProcessId, TaskRecord, TaskStore};
+use crate::tunnel::TunnelSupervisor;
 use crate::unpack::{ImageLayerJob, JobResult};
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::{
@@ -168,6 +169,7 @@ pub(crate) struct LauncherServer {
     pub(crate) faults: InjectedFaults,
     /// The worker and the proxies, in the order of [`ChildDaemonKind::ALL`].
     pub(crate) children: [ChildDaemon; 3],
+    pub(crate) tunnel: TunnelSupervisor,
     pub(crate) handover: ProxyUpgradeDeadlines,
     /// Whether the worker has reported the host's shutdown to the managers.
     pub(crate) shutdown_reported: bool,
@@ -254,11 +256,13 @@ impl LauncherServer {
             start_or_stop,
             self.handover.earliest(),
             self.faults.next_end(),
+            self.tunnel.deadline(),
             self.pauses.iter().filter_map(VolumeWritePause::next_check).min(),
         ];
         let controls = self.tasks.values().filter_map(|task| task.control.as_ref());
         let others = controls.map(AsFd::as_fd).chain(self.jobs.descriptors());
         let others = others.chain(self.pauses.iter().map(AsFd::as_fd));
+        let others = others.chain(self.tunnel.descriptor());
         let mut sources = vec![PollFd::new(signals, PollFlags::IN)];
         sources.extend(self.children.iter().filter_map(ChildDaemon::poll_fd));
         sources.extend(others.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)));
@@ -279,6 +283,7 @@ impl LauncherServer {
         self.start_verified_tasks();
         self.start_jobs();
         self.clean_up();
+        self.tunnel.supervise(&self.roles);
         self.children.iter_mut().for_each(ChildDaemon::flush);
     }
 

@@ -11,6 +11,8 @@ mod netlink;
 mod nftables;
 mod syn_filter;
 
+pub(crate) use nftables::loopback_guard;
+
 pub(crate) use interface::{TaskInterface, bring_up_loopback};
 
 use super::child;

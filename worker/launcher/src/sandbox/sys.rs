@@ -172,6 +172,15 @@ pub(crate) fn close(descriptor: BorrowedFd<'_>) {
     unsafe { libc::close(descriptor.as_raw_fd()) };
 }
 
+/// Marks this process as part of the block I/O path, so that its allocations never wait for writeback. The mark
+/// survives `execve`.
+pub(crate) fn set_io_flusher() -> io::Result<()> {
+    const PR_SET_IO_FLUSHER: libc::c_int = 57;
+    // SAFETY: PR_SET_IO_FLUSHER takes only integers; no memory is read.
+    let result = unsafe { libc::prctl(PR_SET_IO_FLUSHER, 1_usize, 0_usize, 0_usize, 0_usize) };
+    Ok(Errno::result(result).map(drop)?)
+}
+
 /// Replaces the session keyring inherited from the launcher with an empty one.
 pub(crate) fn new_session_keyring() -> io::Result<()> {
     // SAFETY: KEYCTL_JOIN_SESSION_KEYRING with a null name creates an anonymous keyring; no memory is read.

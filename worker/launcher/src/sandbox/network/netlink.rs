@@ -12,7 +12,7 @@ use rustix::net::{
 use std::ffi::CStr;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
-use std::os::fd::{AsRawFd as _, BorrowedFd};
+use std::os::fd::{AsRawFd as _, BorrowedFd, OwnedFd};
 
 /// The size of `struct nlmsghdr`: length, type, flags, sequence number and port id.
 const HEADER_BYTES: usize = 16;
@@ -165,7 +165,7 @@ pub(super) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
 
 /// Sends one netlink request and waits for its acknowledgment.
 fn request(kind: u16, flags: u16, parts: &[Vec<u8>]) -> io::Result<()> {
-    exchange(None, &message(kind, NLM_F_ACK | flags, parts))
+    exchange(None, &message(kind, NLM_F_ACK | flags, parts)).map(drop)
 }
 
 /// Returns a request with its header.
@@ -180,8 +180,8 @@ pub(super) fn message(kind: u16, flags: u16, parts: &[Vec<u8>]) -> Vec<u8> {
     message
 }
 
-/// Sends messages, and returns the result in the first response. The protocol `None` is rtnetlink.
-pub(super) fn exchange(protocol: Option<Protocol>, messages: &[u8]) -> io::Result<()> {
+/// Sends messages, and returns the socket unless the first response is an error. The protocol `None` is rtnetlink.
+pub(super) fn exchange(protocol: Option<Protocol>, messages: &[u8]) -> io::Result<OwnedFd> {
     let flags = SocketFlags::CLOEXEC;
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, flags, protocol)?;
     send(&socket, messages, SendFlags::empty())?;
@@ -192,7 +192,7 @@ pub(super) fn exchange(protocol: Option<Protocol>, messages: &[u8]) -> io::Resul
         .get(HEADER_BYTES..HEADER_BYTES + 4)
         .filter(|_| read >= HEADER_BYTES + 4);
     match code.map(|code| i32::from_ne_bytes(code.try_into().expect("four bytes"))) {
-        Some(0) => Ok(()),
+        Some(0) => Ok(socket),
         Some(code) => Err(io::Error::from_raw_os_error(-code)),
         None => Err(io::ErrorKind::UnexpectedEof.into()),
     }

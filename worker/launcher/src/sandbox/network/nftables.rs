@@ -3,12 +3,15 @@
 //! They choose the same sockets as [`super::bpf`], except that the proxy also receives the denied datagrams. The rules
 //! grant nothing, because the proxy authorizes all traffic. The constants are from `linux/netfilter/nf_tables.h`.
 
+pub(crate) mod loopback_guard;
+
 use super::LISTENER_ADDRESS;
 use super::netlink::{self, NLM_F_ACK, NLM_F_CREATE, attribute};
 use bulkhead_launcher_protocol::ipv6::to_ipv6;
 use std::ffi::CStr;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
+use std::os::fd::OwnedFd;
 
 /// The name of the table, and of its only chain.
 const NAME: &[u8] = c"mesh".to_bytes_with_nul();
@@ -37,6 +40,7 @@ const NFT_CMP_NEQ: u32 = 1;
 const NFT_REG_VERDICT: u32 = 0;
 const NFT_REG_1: u32 = 1;
 const NFT_REG_2: u32 = 2;
+const NFTA_TABLE_NAME: u16 = 1;
 const NFTA_DATA_VALUE: u16 = 1;
 
 /// The number of bytes that all IPv6 addresses of the mesh have in common.
@@ -47,40 +51,57 @@ type Expressions = Vec<u8>;
 
 /// Adds the rules to the current network namespace, in one transaction. The proxy's sockets need `IP_TRANSPARENT`.
 pub(super) fn install(own_address: Ipv4Addr, dns_server: Ipv4Addr) -> io::Result<()> {
-    const NFTA_TABLE_NAME: u16 = 1;
+    const NF_INET_PRE_ROUTING: u32 = 0;
+    commit(new_table(
+        NAME,
+        0,
+        NF_INET_PRE_ROUTING,
+        &rules(own_address, dns_server),
+    ))
+    .map(drop)
+}
+
+/// Runs commands in one transaction, and returns the socket that sent them. Only the last command must ask for an
+/// acknowledgment. The kernel reports errors in any case, so its first response is the result of the whole batch.
+fn commit(commands: Vec<u8>) -> io::Result<OwnedFd> {
+    let delimiter = |kind: u16| netlink::message(kind, 0, &[vec![0, 0, 0, NFNL_SUBSYS_NFTABLES]]);
+    let batch = [
+        delimiter(NFNL_MSG_BATCH_BEGIN),
+        commands,
+        delimiter(NFNL_MSG_BATCH_END),
+    ];
+    netlink::exchange(Some(rustix::net::netlink::NETFILTER), &batch.concat())
+}
+
+fn command(kind: u8, flags: u16, attributes: Vec<u8>) -> Vec<u8> {
+    let kind = u16::from_be_bytes([NFNL_SUBSYS_NFTABLES, kind]);
+    // Each message starts with a struct nfgenmsg: family, version and a 16-bit resource id.
+    netlink::message(kind, flags, &[vec![NFPROTO_INET, 0, 0, 0], attributes])
+}
+
+/// Returns the commands that create a table with one chain of the same name. The last one asks for an acknowledgment.
+fn new_table(name: &[u8], flags: u32, hook: u32, rules: &[Vec<Expressions>]) -> Vec<u8> {
+    const NFTA_TABLE_FLAGS: u16 = 2;
     const NFTA_RULE_TABLE: u16 = 1;
     const NFTA_RULE_CHAIN: u16 = 2;
     const NFTA_RULE_EXPRESSIONS: u16 = 4;
-    // Each message starts with a struct nfgenmsg: family, version and a 16-bit resource id.
-    let delimiter = |kind: u16| netlink::message(kind, 0, &[vec![0, 0, 0, NFNL_SUBSYS_NFTABLES]]);
-    let create = |kind: u8, flags: u16, attributes: Vec<u8>| {
-        let kind = u16::from_be_bytes([NFNL_SUBSYS_NFTABLES, kind]);
-        netlink::message(
-            kind,
-            NLM_F_CREATE | flags,
-            &[vec![NFPROTO_INET, 0, 0, 0], attributes],
-        )
-    };
-    let mut batch = delimiter(NFNL_MSG_BATCH_BEGIN);
-    batch.extend(create(NFT_MSG_NEWTABLE, 0, attribute(NFTA_TABLE_NAME, NAME)));
-    batch.extend(create(NFT_MSG_NEWCHAIN, 0, prerouting_chain()));
-    let rules = rules(own_address, dns_server);
+    let table = [attribute(NFTA_TABLE_NAME, name), number(NFTA_TABLE_FLAGS, flags)];
+    let mut commands = command(NFT_MSG_NEWTABLE, NLM_F_CREATE, table.concat());
+    commands.extend(command(NFT_MSG_NEWCHAIN, NLM_F_CREATE, chain(name, hook)));
     for (index, rule) in rules.iter().enumerate() {
-        // The kernel reports errors in any case, so its first response is the result of the whole batch.
         let acknowledge = if index + 1 == rules.len() { NLM_F_ACK } else { 0 };
         let attributes = [
-            attribute(NFTA_RULE_TABLE, NAME),
-            attribute(NFTA_RULE_CHAIN, NAME),
+            attribute(NFTA_RULE_TABLE, name),
+            attribute(NFTA_RULE_CHAIN, name),
             attribute(NFTA_RULE_EXPRESSIONS, &rule.concat()),
         ];
-        batch.extend(create(
+        commands.extend(command(
             NFT_MSG_NEWRULE,
-            NLM_F_APPEND | acknowledge,
+            NLM_F_CREATE | NLM_F_APPEND | acknowledge,
             attributes.concat(),
         ));
     }
-    batch.extend(delimiter(NFNL_MSG_BATCH_END));
-    netlink::exchange(Some(rustix::net::netlink::NETFILTER), &batch)
+    commands
 }
 
 fn rules(own_address: Ipv4Addr, dns_server: Ipv4Addr) -> Vec<Vec<Expressions>> {
@@ -106,21 +127,17 @@ fn rules(own_address: Ipv4Addr, dns_server: Ipv4Addr) -> Vec<Vec<Expressions>> {
     ]
 }
 
-/// Returns the attributes of `chain { type filter hook prerouting priority 0; }`.
-fn prerouting_chain() -> Vec<u8> {
+/// Returns the attributes of `chain { type filter hook HOOK priority 0; }`.
+fn chain(name: &[u8], hook: u32) -> Vec<u8> {
     const NFTA_CHAIN_TABLE: u16 = 1;
     const NFTA_CHAIN_NAME: u16 = 3;
     const NFTA_CHAIN_HOOK: u16 = 4;
     const NFTA_HOOK_HOOKNUM: u16 = 1;
     const NFTA_HOOK_PRIORITY: u16 = 2;
-    const NF_INET_PRE_ROUTING: u32 = 0;
-    let hook = [
-        number(NFTA_HOOK_HOOKNUM, NF_INET_PRE_ROUTING),
-        number(NFTA_HOOK_PRIORITY, 0),
-    ];
+    let hook = [number(NFTA_HOOK_HOOKNUM, hook), number(NFTA_HOOK_PRIORITY, 0)];
     [
-        attribute(NFTA_CHAIN_TABLE, NAME),
-        attribute(NFTA_CHAIN_NAME, NAME),
+        attribute(NFTA_CHAIN_TABLE, name),
+        attribute(NFTA_CHAIN_NAME, name),
         attribute(NFTA_CHAIN_HOOK, &hook.concat()),
     ]
     .concat()
@@ -189,10 +206,14 @@ fn tproxy(family: u8, address: &[u8]) -> Expressions {
 }
 
 fn accept() -> Expressions {
+    const NF_ACCEPT: u32 = 1;
+    verdict(NF_ACCEPT)
+}
+
+fn verdict(code: u32) -> Expressions {
     const NFTA_DATA_VERDICT: u16 = 2;
     const NFTA_VERDICT_CODE: u16 = 1;
-    const NF_ACCEPT: u32 = 1;
-    let verdict = attribute(NFTA_DATA_VERDICT, &number(NFTA_VERDICT_CODE, NF_ACCEPT));
+    let verdict = attribute(NFTA_DATA_VERDICT, &number(NFTA_VERDICT_CODE, code));
     load_immediate(NFT_REG_VERDICT, &verdict)
 }
 
@@ -204,13 +225,16 @@ fn reset() -> Expressions {
 
 /// Compares one byte of a packet's metadata.
 fn meta(key: u32, operator: u32, expected: u8) -> Expressions {
+    [load_meta(key), compare(operator, &[expected])].concat()
+}
+
+fn load_meta(key: u32) -> Expressions {
     const NFTA_META_DREG: u16 = 1;
     const NFTA_META_KEY: u16 = 2;
-    let load = expression(
+    expression(
         c"meta",
         &[number(NFTA_META_DREG, NFT_REG_1), number(NFTA_META_KEY, key)],
-    );
-    [load, compare(operator, &[expected])].concat()
+    )
 }
 
 fn load_payload(header: u32, offset: u32, length: u32) -> Expressions {
