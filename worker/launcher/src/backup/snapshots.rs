@@ -140,21 +140,9 @@ pub(super) fn expired<'a>(
     Ok(replaced.map(|snapshot| snapshot.id.as_str()).collect())
 }
 
-/// Converts an RFC 3339 time in UTC, the time zone of every task, to milliseconds since the Unix epoch.
+/// Converts an RFC 3339 time to milliseconds since the Unix epoch.
 fn parse_time(text: &str) -> Option<u64> {
-    const DAYS_UNTIL_1970: u64 = 719_469;
-    let text = text.strip_suffix('Z')?;
-    let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
-    let fields = whole
-        .split(['-', 'T', ':'])
-        .map(|field| field.parse::<u16>().ok().map(u64::from));
-    let [year, month, day, hour, minute, second] =
-        <[u64; 6]>::try_from(fields.collect::<Option<Vec<u64>>>()?).ok()?;
-    // A year that starts in March ends with its leap day.
-    let (year, month) = (year.checked_sub(u64::from(month < 3))?, (month + 9) % 12);
-    let days = 365 * year + year / 4 - year / 100 + year / 400 + (153 * month + 2) / 5 + day;
-    let seconds = ((days.checked_sub(DAYS_UNTIL_1970)? * 24 + hour) * 60 + minute) * 60 + second;
-    Some(seconds * 1_000 + format!("{fraction:0<3.3}").parse::<u64>().ok()?)
+    u64::try_from(text.parse::<jiff::Timestamp>().ok()?.as_millisecond()).ok()
 }
 
 #[cfg(test)]
@@ -172,7 +160,7 @@ mod tests {
             path: "/data".into(),
         };
         let listed = [
-            ("2024-03-01T00:00:01.5Z", "h", "volume:a", "/data"),
+            ("2024-03-01T02:00:01.5+02:00", "h", "volume:a", "/data"),
             ("2024-02-29T23:59:59.123456789Z", "h", "volume:a", "/data"),
             ("1970-01-01T00:00:00Z", "h", "volume:a", "/data"),
             ("2025-01-01T00:00:00Z", "h", "volume:ab", "/data"),
