@@ -18,8 +18,8 @@ use bulkhead_proto::Digest;
 use bulkhead_proto::backup::job_name;
 use bulkhead_proto::wire::precondition::Precondition as Condition;
 use bulkhead_proto::wire::{
-    BackupJob, BackupKind, BackupOperation, BackupRun, DesiredState, Precondition, Service, ServiceSpec,
-    Task, Volume,
+    BackupJob, BackupKind, BackupOperation, BackupRun, BackupStatus, DesiredState, Precondition, Service,
+    ServiceSpec, Task, Volume,
 };
 use bulkhead_raft::state::{State, StateObject as _, current_spec};
 
@@ -92,19 +92,25 @@ impl<'a> Job<'a> {
         tasks
     }
 
+    /// Returns the status of the job whose snapshots this one prunes, once it has created one.
+    fn pruned_backups(self) -> Option<BackupStatus> {
+        let source = status::current(Self::backing_up(
+            self.state,
+            &self.spec.stack,
+            &self.settings.volume,
+        )?);
+        let is_pruned =
+            self.settings.kind() == BackupKind::Prune && source.repository == self.settings.repository;
+        (is_pruned && source.succeeded_at != 0).then_some(source)
+    }
+
     /// Returns why the job has nothing to back up or to prune. Its schedule does not apply meanwhile.
     pub(crate) fn idle_reason(self) -> Option<&'static str> {
         if lost_nodes::is_drill(self.state) {
             return Some("this cluster was restored for a drill, and writes to no repository");
         }
-        if self.settings.kind() == BackupKind::Prune {
-            let source =
-                Self::backing_up(self.state, &self.spec.stack, &self.settings.volume).map(status::current);
-            if !source.is_some_and(|source| {
-                source.repository == self.settings.repository && source.succeeded_at != 0
-            }) {
-                return Some("no backup to its repository has succeeded yet");
-            }
+        if self.settings.kind() == BackupKind::Prune && self.pruned_backups().is_none() {
+            return Some("no backup to its repository has succeeded yet");
         }
         match self.volume() {
             _ if self.settings.volume.is_empty() => None,

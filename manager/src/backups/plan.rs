@@ -189,7 +189,10 @@ impl<'a> JobPlanner<'a> {
                 let root = &job.state.cluster().ok_or("there is no cluster")?.root_certificate;
                 assigned.backup.get_or_insert_default().root_digest = Digest::of(root).as_bytes().to_vec();
             }
-            (BackupOperation::Run | BackupOperation::List | BackupOperation::Verify, _) => {}
+            (BackupOperation::Run, _) => {
+                assigned.backup.get_or_insert_default().prune_before = status::prune_before(job, self.now_ms);
+            }
+            (BackupOperation::List | BackupOperation::Verify, _) => {}
         }
         step.unless_changed(job.service);
         step.unless_changed(node);

@@ -212,6 +212,7 @@ impl Fixture {
     fn report(&mut self, task: &Task, state: TaskState, snapshot: &str) {
         let snapshots = vec![BackupSnapshot {
             id: snapshot.into(),
+            at: self.now_ms,
             ..Default::default()
         }];
         let status = TaskStatus {
@@ -260,6 +261,27 @@ fn loss_of_the_earlier_snapshots_is_reported_until_a_verification() {
     cluster.start(BACKUP, BackupOperation::Verify);
     cluster.end(TaskState::Complete);
     assert_eq!(cluster.status().verify_error, "");
+}
+
+#[test]
+fn last_snapshot_before_a_gap_stays_for_keep_after_the_next_backup() {
+    let mut cluster = Fixture::new();
+    let mut back_up_and_prune = |after_ms| {
+        cluster.wait(after_ms);
+        cluster.end(TaskState::Complete);
+        cluster.start(PRUNE, Run);
+        let limit = cluster.only_task().backup.expect("an operation").prune_before;
+        cluster.end(TaskState::Complete);
+        (cluster.now_ms, limit)
+    };
+    let (before_gap, limit) = back_up_and_prune(HOUR_MS);
+    assert_eq!(limit, 0);
+    let (after_gap, limit) = back_up_and_prune(10 * HOUR_MS);
+    assert_eq!(limit, before_gap);
+    assert_eq!(back_up_and_prune(HOUR_MS).1, before_gap);
+    assert_eq!(back_up_and_prune(HOUR_MS).1, after_gap);
+    let status = cluster.get::<Service>(PRUNE).backup.expect("a status");
+    assert_eq!(status.checkpoints.len(), 3);
 }
 
 #[test]

@@ -109,8 +109,8 @@ impl Repository {
                 all.split_off(omitted)
             }
             BackupAction::Restore { snapshot, target } => vec![self.restore(snapshot.as_deref(), target)?],
-            BackupAction::Prune { keep_ms } => {
-                self.prune(*keep_ms)?;
+            BackupAction::Prune { keep_ms, before_ms } => {
+                self.prune(*keep_ms, *before_ms)?;
                 Vec::new()
             }
         };
@@ -197,13 +197,14 @@ impl Repository {
         })
     }
 
-    fn prune(&self, keep_ms: u64) -> Result<(), BackupError> {
+    fn prune(&self, keep_ms: u64, before_ms: u64) -> Result<(), BackupError> {
         self.restic.remove_stale_locks()?;
         let all = self.list(None)?;
         let expired = snapshots::expired(
             &all,
             &self.find_latest(&all)?,
             keep_ms,
+            before_ms,
             clock::wall_ms(),
             |snapshot| self.is_complete(snapshot),
         )?;

@@ -98,9 +98,10 @@ fn request(job: &BackupJob, run: &BackupRun) -> Result<BackupRequest, String> {
         (DATA_PATH, "/", BackupAction::SaveDirectory)
     };
     let action = match operation {
-        BackupOperation::Run if job.kind() == BackupKind::Prune => {
-            BackupAction::Prune { keep_ms: job.keep_ms }
-        }
+        BackupOperation::Run if job.kind() == BackupKind::Prune => BackupAction::Prune {
+            keep_ms: job.keep_ms,
+            before_ms: u64::try_from(run.prune_before).unwrap_or(0),
+        },
         BackupOperation::Run => save,
         BackupOperation::List => BackupAction::List {
             limit: MAX_LISTED_SNAPSHOTS,

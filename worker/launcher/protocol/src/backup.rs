@@ -57,6 +57,8 @@ pub enum BackupAction {
     Prune {
         /// How much older than the latest complete snapshot a remaining one may be.
         keep_ms: u64,
+        /// The date from which all snapshots stay, in milliseconds since the Unix epoch.
+        before_ms: u64,
     },
 }
 

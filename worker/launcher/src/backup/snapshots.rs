@@ -122,11 +122,13 @@ pub(super) fn latest(
 
 /// Returns the ids of the snapshots that a complete one has followed more than `keep_ms` before both `newest` and the present. Neither
 /// a job that has stopped working, nor a forged snapshot, nor one wrong clock makes a snapshot expire within `keep_ms`. The last one
-/// before a long gap stays too, because the next may be that of a new, empty volume.
+/// before a long gap stays too, because the next may be that of a new, empty volume. A forged snapshot can be dated into that gap,
+/// so only those before the leader's `before_ms` expire.
 pub(super) fn expired<'a>(
     all: &'a [SnapshotSummary],
     newest: &SnapshotSummary,
     keep_ms: u64,
+    before_ms: u64,
     now_ms: u64,
     is_complete: impl Fn(&SnapshotSummary) -> Result<bool, BackupError>,
 ) -> Result<Vec<&'a str>, BackupError> {
@@ -136,7 +138,9 @@ pub(super) fn expired<'a>(
         Err(BackupError::NoSnapshot) => return Ok(Vec::new()),
         found => found?,
     };
-    let replaced = old.iter().filter(|snapshot| snapshot.at_ms < kept.at_ms);
+    let replaced = old
+        .iter()
+        .filter(|snapshot| snapshot.at_ms < kept.at_ms.min(before_ms));
     Ok(replaced.map(|snapshot| snapshot.id.as_str()).collect())
 }
 
@@ -180,17 +184,18 @@ mod tests {
         fn pruning_keeps_recent_snapshots_and_the_newest_complete_one(
             history in proptest::collection::btree_map(0..10 * MAX_SKEW_MS, any::<bool>(), 0..8),
             keep_ms in 0..5 * MAX_SKEW_MS,
+            before_ms in 0..20 * MAX_SKEW_MS,
             now_ms in 0..20 * MAX_SKEW_MS,
         ) {
             let snapshot = |at_ms: &u64| SnapshotSummary { id: at_ms.to_string(), at_ms: *at_ms, ..Default::default() };
             let all = Vec::from_iter(history.keys().map(snapshot));
             if let Ok(found) = latest(&all, now_ms, |snapshot| Ok(history[&snapshot.at_ms])) {
                 prop_assert_eq!(history.iter().rfind(|entry| *entry.1), Some((&found.at_ms, &true)));
-                let ids = expired(&all, &found, keep_ms, now_ms, |snapshot| Ok(history[&snapshot.at_ms])).expect("readable");
+                let ids = expired(&all, &found, keep_ms, before_ms, now_ms, |snapshot| Ok(history[&snapshot.at_ms])).expect("readable");
                 for old in &all {
                     let successor = history.range(old.at_ms + 1..).find(|entry| *entry.1);
                     let is_due = successor.is_some_and(|(at_ms, _)| *at_ms + keep_ms < found.at_ms.min(now_ms));
-                    prop_assert_eq!(ids.contains(&old.id.as_str()), is_due);
+                    prop_assert_eq!(ids.contains(&old.id.as_str()), is_due && old.at_ms < before_ms);
                 }
             }
         }
