@@ -145,6 +145,7 @@ impl<'a> Job<'a> {
         let run = BackupRun {
             operation: operation.into(),
             snapshot: snapshot.to_owned(),
+            recovered_at: lost_nodes::latest_recovery(self.state).map_or(0, |recovery| recovery.at),
             ..Default::default()
         };
         let queued = Task {

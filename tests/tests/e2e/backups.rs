@@ -362,6 +362,22 @@ fn cluster_with_signed_images_returns_from_its_repository_after_all_nodes_are_lo
     );
     cluster.run_with_input(&join, token.as_bytes()).success();
     assert!(append(&cluster, &volume, "banana").contains("apple banana"));
+
+    // The second snapshot stands for one of an original that still runs.
+    let run = |command: &str| cluster.run(&format!("backup {command} --volume shop_data --wait-timeout 5m"));
+    let own = run("create").success();
+    restic(
+        &cluster,
+        &format!(
+            "tag --set volume:shop_data,origin:0,entries:2 {}",
+            run("create").success()
+        ),
+    );
+    run("verify").assert_error(4, "BH-E0105").assert_contains(&own);
+    run(&format!("verify --snapshot {own}")).success();
+    run("prune").success();
+    let log = cluster.run("service logs shop_data-prune").describe();
+    assert!(log.contains("removed 0 of 1 snapshots"), "{log}");
 }
 
 #[test]

@@ -142,7 +142,7 @@ impl Repository {
         size: TreeSize,
         input: Option<TcpStream>,
     ) -> Result<SnapshotSummary, BackupError> {
-        let tags = format!("{},{}", self.request.tag, size.to_tags());
+        let tags = snapshots::tags(&self.request, size);
         let mut arguments = vec![
             "backup",
             "--json",
@@ -171,7 +171,12 @@ impl Repository {
         }
         let snapshot = match id {
             Some(id) => self.find(id)?,
-            None => self.find_latest(&self.list(None)?)?,
+            None => {
+                let all = self.list(None)?;
+                let latest = self.find_latest(&all)?;
+                snapshots::check_one_history(&all, &latest, self.request.origin)?;
+                latest
+            }
         };
         // A summary abbreviates the ID, and a permit relies on every digit that it has.
         let exact_id = id
@@ -199,7 +204,12 @@ impl Repository {
 
     fn prune(&self, keep_ms: u64, before_ms: u64) -> Result<(), BackupError> {
         self.restic.remove_stale_locks()?;
-        let all = self.list(None)?;
+        let mut all = self.list(None)?;
+        // The snapshots of one cluster do not replace those of another, whose data may have diverged.
+        all.retain(|snapshot| snapshot.origin == self.request.origin);
+        if all.is_empty() {
+            return Ok(());
+        }
         let expired = snapshots::expired(
             &all,
             &self.find_latest(&all)?,

@@ -115,6 +115,7 @@ fn request(job: &BackupJob, run: &BackupRun) -> Result<BackupRequest, String> {
         action,
         host: SNAPSHOT_HOST.to_owned(),
         tag: job.tag(),
+        origin: run.recovered_at.unsigned_abs(),
         path: path.to_owned(),
     })
 }

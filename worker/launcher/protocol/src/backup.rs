@@ -31,6 +31,8 @@ pub struct BackupRequest {
     pub tag: String,
     /// The only entry in the root directory of each snapshot, as an absolute path.
     pub path: String,
+    /// The time of the cluster's latest disaster recovery, or 0. Its original may still write to the repository, with another value.
+    pub origin: u64,
 }
 
 /// What the task of a backup job does.
@@ -53,7 +55,7 @@ pub enum BackupAction {
         /// The directory under which the request's path is restored. That path must be missing or empty.
         target: String,
     },
-    /// Removes old snapshots and their data.
+    /// Removes the old snapshots of the request's origin, and their data.
     Prune {
         /// How much older than the latest complete snapshot a remaining one may be.
         keep_ms: u64,
@@ -87,4 +89,7 @@ pub struct SnapshotSummary {
     pub entries: u64,
     /// The size of its new data, before compression.
     pub added_bytes: u64,
+    /// The [`BackupRequest::origin`] of its backup. It is not reported.
+    #[serde(skip)]
+    pub origin: u64,
 }

@@ -53,6 +53,11 @@ pub(super) enum BackupError {
     FutureSnapshot(String),
     #[error("a snapshot is unreadable ({0}); run `restic check`, or select another snapshot by its id")]
     UnreadableSnapshot(String),
+    #[error(
+        "a recovered cluster and its original have both written to the repository, last the snapshots {0} and {1}; shut one \
+         cluster down, and choose with --snapshot"
+    )]
+    TwoHistories(String, String),
     #[error("could not read the volume: {0}")]
     UnreadableSource(String),
     #[error(

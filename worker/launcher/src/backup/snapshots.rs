@@ -9,6 +9,7 @@ use std::path::Path;
 
 const ENTRIES_TAG: &str = "entries:";
 const BYTES_TAG: &str = "bytes:";
+const ORIGIN_TAG: &str = "origin:";
 /// The number of digits of an id that are kept. The longest list then fits the smallest log.
 const ID_DIGITS: usize = 16;
 /// How far a snapshot's time may be ahead of this node's clock.
@@ -34,10 +35,6 @@ impl TreeSize {
         Ok(size)
     }
 
-    pub(super) fn to_tags(self) -> String {
-        format!("{ENTRIES_TAG}{},{BYTES_TAG}{}", self.entries, self.bytes)
-    }
-
     /// `PATH_MAX` limits the depth of the recursion, as it does for restic.
     fn add(&mut self, path: &Path) -> io::Result<()> {
         let metadata = path.symlink_metadata()?;
@@ -53,6 +50,13 @@ impl TreeSize {
         }
         Ok(())
     }
+}
+
+/// Returns the tags of a new snapshot, as restic's `--tag` takes them.
+pub(super) fn tags(request: &BackupRequest, size: TreeSize) -> String {
+    let BackupRequest { tag, origin, .. } = request;
+    let TreeSize { entries, bytes, .. } = size;
+    format!("{tag},{ORIGIN_TAG}{origin},{ENTRIES_TAG}{entries},{BYTES_TAG}{bytes}")
 }
 
 /// An element of the output of `restic snapshots --json`.
@@ -95,6 +99,7 @@ pub(super) fn parse(output: &str, request: &BackupRequest) -> Result<Vec<Snapsho
                 size_bytes,
                 entries,
                 added_bytes: 0,
+                origin: number(ORIGIN_TAG).unwrap_or(0),
             });
         }
     }
@@ -118,6 +123,24 @@ pub(super) fn latest(
         }
     }
     Err(BackupError::NoSnapshot)
+}
+
+/// Fails if `latest` is from another cluster than that of `origin`, and its data may have diverged from the wanted data: this cluster has
+/// its own snapshots, or a third has written since that one began. `all` is sorted.
+pub(super) fn check_one_history(
+    all: &[SnapshotSummary],
+    latest: &SnapshotSummary,
+    origin: u64,
+) -> Result<(), BackupError> {
+    if latest.origin == origin {
+        return Ok(());
+    }
+    let own = all.iter().rfind(|snapshot| snapshot.origin == origin);
+    let is_other = |snapshot: &&SnapshotSummary| snapshot.origin != latest.origin;
+    match own.or_else(|| all.iter().skip_while(is_other).filter(is_other).last()) {
+        Some(rival) => Err(BackupError::TwoHistories(rival.id.clone(), latest.id.clone())),
+        None => Ok(()),
+    }
 }
 
 /// Returns the ids of the snapshots that a complete one has followed more than `keep_ms` before both `newest` and the present. Neither
@@ -162,6 +185,7 @@ mod tests {
             host: "h".into(),
             tag: "volume:a".into(),
             path: "/data".into(),
+            origin: 0,
         };
         let listed = [
             ("2024-03-01T02:00:01.5+02:00", "h", "volume:a", "/data"),
@@ -177,6 +201,27 @@ mod tests {
         let own = parse(&serde_json::to_string(&listed).expect("JSON"), &request).expect("valid");
         let times = Vec::from_iter(own.iter().map(|snapshot| snapshot.at_ms));
         assert_eq!(times, [0, 1_709_251_199_123, 1_709_251_201_500]);
+    }
+
+    #[test]
+    fn restore_does_not_choose_between_the_snapshots_of_two_running_clusters() {
+        let cases: [(&[u64], u64, bool); 7] = [
+            (&[0, 0], 1, true),
+            (&[0, 1, 1], 2, true),
+            (&[0, 1, 0], 0, true),
+            (&[0, 1], 0, false),
+            (&[0, 1, 0], 1, false),
+            (&[0, 1, 0], 2, false),
+            (&[0, 1, 0, 1], 2, false),
+        ];
+        for (writers, reader, is_clear) in cases {
+            let all = Vec::from_iter(writers.iter().map(|&origin| SnapshotSummary {
+                origin,
+                ..Default::default()
+            }));
+            let checked = check_one_history(&all, all.last().expect("a snapshot"), reader);
+            assert_eq!(checked.is_ok(), is_clear, "{writers:?} for {reader}");
+        }
     }
 
     proptest! {
