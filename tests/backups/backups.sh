@@ -10,7 +10,7 @@ in_web() { bulkhead exec shop_web -- "$@"; }
 sql() { in_web psql -qAt -c "$1"; }
 # Prints a checksum of the orders up to $last_order. An order that is placed again has another time.
 orders_checksum() { sql "SELECT count(*), md5(string_agg(orders::text, '' ORDER BY id)) FROM orders WHERE id <= $last_order"; }
-uploads_checksum() { in_web sh -c 'cd /uploads && sha256sum *.jpg && stat -c "%n %u %a" *.jpg'; }
+uploads_checksum() { in_web sh -c 'cd /uploads && sha256sum *.jpg && stat -c "%n %u %a %h %.Y" *.jpg'; }
 await_new_orders() { eventually "the application commits" prints t sql "SELECT max(id) > $(sql 'SELECT coalesce(max(id), 0) FROM orders') FROM orders"; }
 add_upload() { in_web sh -c "cd /uploads && head -c $2 /dev/urandom >$1.jpg && chown 999 $1.jpg"; }
 
@@ -72,6 +72,9 @@ check_increment() {
 back_up() {
     step "backing up"
     add_upload large $((16 * MIB))
+    # This file is larger than its volume.
+    add_upload sparse 5000
+    in_web sh -c 'cd /uploads && truncate -s 70M sparse.jpg && echo end >>sparse.jpg && chmod 4440 sparse.jpg && ln sparse.jpg link.jpg'
     quietly bulkhead backup create --volume shop_uploads
     add_upload small $MIB
     remember_data
@@ -86,7 +89,7 @@ back_up() {
 read_with_stock_restic() {
     step "reading the repositories with stock restic"
     quietly stock_restic uploads restore latest --target "$work/restored"
-    expect "$uploads" sh -c "cd $work/restored/data && sha256sum *.jpg && stat -c '%n %u %a' *.jpg"
+    expect "$uploads" sh -c "cd $work/restored/data && sha256sum *.jpg && stat -c '%n %u %a %h %.Y' *.jpg"
     # The worker has the repository's password, so that must reveal neither the state nor the images.
     stock_restic cluster dump latest /cluster.backup >"$work/cluster.backup"
     ! grep -qaF -e shop_db -e PostgreSQL "$work/cluster.backup" || fail "the cluster's backup has plaintext"

@@ -6,6 +6,7 @@
 mod error;
 mod restic;
 mod snapshots;
+mod sparse;
 mod stream;
 
 use crate::clock;
@@ -182,11 +183,7 @@ impl Repository {
         let exact_id = id
             .filter(|id| id.len() > snapshot.id.len())
             .unwrap_or(&snapshot.id);
-        let mut arguments = vec!["restore", "--no-lock", "--verify", "--target", target, exact_id];
-        if self.restic.version()? >= SPARSE_VERSION {
-            arguments.push("--sparse");
-        }
-        self.restic.run(&arguments)?;
+        self.unpack(&snapshot, exact_id, target, &destination)?;
         if has_entries(LEDGER_MOUNT_PATH)? {
             Ledger::open(File::open(LEDGER_MOUNT_PATH)?)?.check_limits()?;
         }
@@ -200,6 +197,26 @@ impl Repository {
             size_bytes: restored.bytes,
             ..snapshot
         })
+    }
+
+    /// Writes the files of `snapshot`, which `id` selects, under `target`. `destination` is their top directory.
+    fn unpack(
+        &self,
+        snapshot: &SnapshotSummary,
+        id: &str,
+        target: &str,
+        destination: &str,
+    ) -> Result<(), BackupError> {
+        let mut arguments = vec!["restore", "--no-lock", "--verify", "--target", target, id];
+        if self.restic.version()? >= SPARSE_VERSION {
+            arguments.push("--sparse");
+        } else if snapshot.hole_bytes > 0 {
+            let space = rustix::fs::statvfs(destination).map_err(io::Error::from)?;
+            if sparse::needs_holes(snapshot, space.f_bavail.saturating_mul(space.f_frsize)) {
+                return sparse::restore(&self.restic, id, snapshot.size_bytes, target);
+            }
+        }
+        self.restic.run(&arguments).map(drop)
     }
 
     fn prune(&self, keep_ms: u64, before_ms: u64) -> Result<(), BackupError> {

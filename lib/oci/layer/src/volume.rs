@@ -319,6 +319,7 @@ pub struct VolumeArchiveReader<R> {
     input: R,
     unread_bytes: u64,
     padding_bytes: u64,
+    ignores_xattrs: bool,
 }
 
 impl<R: Read> VolumeArchiveReader<R> {
@@ -328,6 +329,15 @@ impl<R: Read> VolumeArchiveReader<R> {
             input,
             unread_bytes: 0,
             padding_bytes: 0,
+            ignores_xattrs: false,
+        }
+    }
+
+    /// Returns a reader whose entries have no extended attributes or ACLs, so that it accepts them in any form.
+    pub fn without_xattrs(input: R) -> Self {
+        Self {
+            ignores_xattrs: true,
+            ..Self::new(input)
         }
     }
 
@@ -466,7 +476,11 @@ impl<R: Read> VolumeArchiveReader<R> {
                 Some(time) => parse_time(&time).ok_or_else(|| malformed("mtime"))?,
                 None => i128::from(header.mtime().unwrap_or(0).cast_signed()) * NANOS_PER_SECOND,
             },
-            xattrs: decode_xattrs(records)?,
+            xattrs: if self.ignores_xattrs {
+                Attributes::new()
+            } else {
+                decode_xattrs(records)?
+            },
         })
     }
 

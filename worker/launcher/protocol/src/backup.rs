@@ -89,6 +89,9 @@ pub struct SnapshotSummary {
     pub entries: u64,
     /// The size of its new data, before compression.
     pub added_bytes: u64,
+    /// The part of `size_bytes` that took no space in its source. It is not reported.
+    #[serde(skip)]
+    pub hole_bytes: u64,
     /// The [`BackupRequest::origin`] of its backup. It is not reported.
     #[serde(skip)]
     pub origin: u64,

@@ -7,11 +7,12 @@ use bulkhead_launcher_protocol::backup::{CA_SECRET, CACHE_PATH, ENVIRONMENT_SECR
 use bulkhead_launcher_protocol::restic::{BINARY_PATH, LIBRARY_DIRECTORY};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::cell::Cell;
-use std::io::{self, BufRead as _, BufReader, Read as _};
+use std::io::{self, BufRead as _, BufReader, Read};
 use std::net::TcpStream;
 use std::path::Path;
-use std::process::{Child, ChildStderr, ChildStdin, Command, Stdio};
+use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 use std::{fs, thread};
@@ -26,8 +27,10 @@ const PROGRESS_BYTES: u64 = 64 << 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum size of a command's stdout. It holds a list of more than 100,000 snapshots.
 const MAX_OUTPUT_BYTES: u64 = 128 << 20;
-/// The part of a line on stderr that is kept.
-const MAX_LINE_BYTES: u64 = 512;
+/// The part of a line on stderr that is read. It holds two paths.
+const MAX_LINE_BYTES: u64 = 16 << 10;
+/// The part of a line that is kept.
+const KEPT_LINE_BYTES: usize = 512;
 /// The number of lines at the end of stderr that are searched for the cause of a failure.
 const KEPT_LINES: usize = 64;
 
@@ -38,9 +41,19 @@ pub(super) struct Restic {
     timeout: Cell<Duration>,
 }
 
+/// Whether restic can write to files.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Writes {
+    Allowed,
+    Denied,
+}
+
 enum ProcessEvent {
     ErrorLine(String),
-    ErrorsClosed,
+    /// `is_expected` means that a restore has finished, and that only its denied writes have failed.
+    ErrorsClosed {
+        is_expected: bool,
+    },
     /// The input has failed. The pipe must stay open until restic is dead, because restic takes EOF for the end of the file.
     InputCut(io::Error, ChildStdin),
 }
@@ -90,14 +103,59 @@ impl Restic {
         self.run(&["unlock"]).map(drop)
     }
 
+    /// Runs a command that takes no lock, and passes its stdout to `read`.
+    pub(super) fn run_into<T: Send + 'static>(
+        &self,
+        arguments: &[&str],
+        read: impl FnOnce(ChildStdout) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, BackupError> {
+        let child = self.prepare(arguments).spawn()?;
+        self.supervise(arguments[0], child, None, Writes::Allowed, read)
+    }
+
+    /// Runs a `restore` of restic 0.14 whose files stay empty. That version reports each write that fails, and continues.
+    pub(super) fn run_without_content(&self, arguments: &[&str]) -> Result<(), BackupError> {
+        let mut command = self.prepare(arguments);
+        let limit = getrlimit(Resource::Fsize);
+        setrlimit(
+            Resource::Fsize,
+            Rlimit {
+                current: Some(0),
+                ..limit
+            },
+        )
+        .map_err(io::Error::from)?;
+        let child = command.spawn();
+        setrlimit(Resource::Fsize, limit).map_err(io::Error::from)?;
+        self.supervise(arguments[0], child?, None, Writes::Denied, read_text)
+            .map(drop)
+    }
+
     fn run_with_input(&self, arguments: &[&str], input: Option<TcpStream>) -> Result<String, BackupError> {
+        let mut command = self.prepare(arguments);
+        if input.is_some() {
+            command.stdin(Stdio::piped());
+        }
+        self.supervise(arguments[0], command.spawn()?, input, Writes::Allowed, read_text)
+    }
+
+    /// Logs a command, and returns it.
+    fn prepare(&self, arguments: &[&str]) -> Command {
         eprintln!("restic {}", arguments.join(" "));
-        let stdin = if input.is_some() {
-            Stdio::piped()
-        } else {
-            Stdio::null()
-        };
-        let mut child = self.command().args(arguments).stdin(stdin).spawn()?;
+        let mut command = self.command();
+        command.args(arguments).stdin(Stdio::null());
+        command
+    }
+
+    /// Serves the pipes of `child`, which runs the command `name`, until it has ended.
+    fn supervise<T: Send + 'static>(
+        &self,
+        name: &str,
+        mut child: Child,
+        input: Option<TcpStream>,
+        writes: Writes,
+        read: impl FnOnce(ChildStdout) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, BackupError> {
         let (stdout, stderr) = child
             .stdout
             .take()
@@ -105,8 +163,8 @@ impl Restic {
             .expect("both are pipes");
         let (sender, events) = sync_channel(KEPT_LINES);
         let input_events = sender.clone();
-        let output = thread::spawn(move || io::read_to_string(stdout.take(MAX_OUTPUT_BYTES)));
-        thread::spawn(move || forward_errors(stderr, &sender));
+        let output = thread::spawn(move || read(stdout));
+        thread::spawn(move || forward_errors(stderr, writes, &sender));
         if let Some((input, mut pipe)) = input.zip(child.stdin.take()) {
             thread::spawn(move || {
                 if let Err(error) = stream::receive(input, &mut pipe) {
@@ -114,13 +172,19 @@ impl Restic {
                 }
             });
         }
-        let watched = self.watch(arguments[0], &mut child, &events);
+        let watched = self.watch(name, &mut child, &events);
         // After any other signal, restic may still save a snapshot.
         child.kill()?;
         child.wait()?;
-        watched?;
-        self.timeout.set(STALL_TIMEOUT);
-        Ok(output.join().expect("reading does not panic")?)
+        match (output.join().expect("reading does not panic"), watched) {
+            // A full disk, for example, closes the pipe, which is all that restic would report.
+            (Err(error), _) if error.raw_os_error().is_some() => Err(error.into()),
+            (_, Err(error)) => Err(error),
+            (output, Ok(())) => {
+                self.timeout.set(STALL_TIMEOUT);
+                Ok(output?)
+            }
+        }
     }
 
     fn command(&self) -> Command {
@@ -158,7 +222,8 @@ impl Restic {
                     lines.drain(..lines.len().saturating_sub(KEPT_LINES));
                     lines.push(line);
                 }
-                Ok(ProcessEvent::ErrorsClosed) => break,
+                Ok(ProcessEvent::ErrorsClosed { is_expected: true }) => return Ok(()),
+                Ok(ProcessEvent::ErrorsClosed { is_expected: false }) => break,
                 Ok(ProcessEvent::InputCut(error, _open_pipe)) => {
                     child.kill()?;
                     // Otherwise restic has failed first, and stderr has the reason.
@@ -192,19 +257,34 @@ impl Restic {
     }
 }
 
-fn forward_errors(stderr: ChildStderr, events: &SyncSender<ProcessEvent>) {
+fn read_text(stdout: ChildStdout) -> io::Result<String> {
+    io::read_to_string(stdout.take(MAX_OUTPUT_BYTES))
+}
+
+fn forward_errors(stderr: impl Read, writes: Writes, events: &SyncSender<ProcessEvent>) {
     let (mut reader, mut line) = (BufReader::new(stderr), Vec::new());
+    // An error spans lines if the name of its file does. restic's own count misses concurrent errors.
+    let (mut errors, mut denied_writes, mut has_finished) = (0_u64, 0_u64, false);
     while let Ok(1..) = reader.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line) {
-        let text = String::from_utf8_lossy(&line).trim().to_owned();
-        if !text.is_empty() && events.send(ProcessEvent::ErrorLine(text)).is_err() {
-            return;
+        errors += u64::from(line.starts_with(b"ignoring error for "));
+        let text = String::from_utf8_lossy(&line[..line.len().min(KEPT_LINE_BYTES)])
+            .trim()
+            .to_owned();
+        if writes == Writes::Denied && line.ends_with(b": file too large\n") {
+            denied_writes += 1;
+        } else if !text.is_empty() {
+            has_finished = text.starts_with("Fatal: There were ");
+            if events.send(ProcessEvent::ErrorLine(text)).is_err() {
+                return;
+            }
         }
         if !line.ends_with(b"\n") && reader.skip_until(b'\n').is_err() {
             break;
         }
         line.clear();
     }
-    let _ = events.send(ProcessEvent::ErrorsClosed); // fails only once restic is dead
+    let is_expected = has_finished && denied_writes > 0 && errors == denied_writes;
+    let _ = events.send(ProcessEvent::ErrorsClosed { is_expected }); // fails only once restic is dead
 }
 
 /// Returns how much a process has read and written, on files and sockets.
@@ -215,4 +295,29 @@ fn transferred_bytes(pid: u32) -> Option<u64> {
             .find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok())
     };
     Some(counter("rchar: ")? + counter("wchar: ")?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restore_without_content_succeeds_only_if_nothing_but_its_writes_has_failed() {
+        let denied = "ignoring error for /a\nb: write /a\nb: file too large\n";
+        let other = "ignoring error for /c: lchown /c: invalid argument\n";
+        let end = "Fatal: There were 1 errors\n\n";
+        for (lines, writes, expected) in [
+            ([denied, denied, end], Writes::Denied, true),
+            ([denied, denied, end], Writes::Allowed, false),
+            ([denied, other, end], Writes::Denied, false),
+            ([denied, denied, ""], Writes::Denied, false),
+        ] {
+            let (sender, events) = sync_channel(KEPT_LINES);
+            forward_errors(lines.concat().as_bytes(), writes, &sender);
+            let has_succeeded = events
+                .try_iter()
+                .any(|event| matches!(event, ProcessEvent::ErrorsClosed { is_expected: true }));
+            assert_eq!(has_succeeded, expected, "{lines:?}");
+        }
+    }
 }

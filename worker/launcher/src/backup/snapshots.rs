@@ -4,11 +4,12 @@ use super::error::BackupError;
 use bulkhead_launcher_protocol::backup::{BackupRequest, SnapshotSummary};
 use serde::Deserialize;
 use std::io;
-use std::os::unix::fs::FileTypeExt as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::Path;
 
 const ENTRIES_TAG: &str = "entries:";
 const BYTES_TAG: &str = "bytes:";
+const HOLES_TAG: &str = "holes:";
 const ORIGIN_TAG: &str = "origin:";
 /// The number of digits of an id that are kept. The longest list then fits the smallest log.
 const ID_DIGITS: usize = 16;
@@ -21,6 +22,8 @@ pub(super) struct TreeSize {
     /// The number of entries, including the root. restic ignores sockets.
     pub entries: u64,
     pub bytes: u64,
+    /// The part of `bytes` that takes no space.
+    pub hole_bytes: u64,
     /// Whether the target of a symlink is not UTF-8.
     pub has_binary_link: bool,
 }
@@ -41,6 +44,10 @@ impl TreeSize {
         self.entries += u64::from(!metadata.file_type().is_socket());
         if metadata.is_file() {
             self.bytes = self.bytes.saturating_add(metadata.len());
+            let holes = metadata
+                .len()
+                .saturating_sub(metadata.blocks().saturating_mul(512));
+            self.hole_bytes = self.hole_bytes.saturating_add(holes);
         } else if metadata.is_symlink() {
             self.has_binary_link |= path.read_link()?.to_str().is_none();
         } else if metadata.is_dir() {
@@ -55,8 +62,13 @@ impl TreeSize {
 /// Returns the tags of a new snapshot, as restic's `--tag` takes them.
 pub(super) fn tags(request: &BackupRequest, size: TreeSize) -> String {
     let BackupRequest { tag, origin, .. } = request;
-    let TreeSize { entries, bytes, .. } = size;
-    format!("{tag},{ORIGIN_TAG}{origin},{ENTRIES_TAG}{entries},{BYTES_TAG}{bytes}")
+    let TreeSize {
+        entries,
+        bytes,
+        hole_bytes,
+        ..
+    } = size;
+    format!("{tag},{ORIGIN_TAG}{origin},{ENTRIES_TAG}{entries},{BYTES_TAG}{bytes},{HOLES_TAG}{hole_bytes}")
 }
 
 /// An element of the output of `restic snapshots --json`.
@@ -99,6 +111,7 @@ pub(super) fn parse(output: &str, request: &BackupRequest) -> Result<Vec<Snapsho
                 size_bytes,
                 entries,
                 added_bytes: 0,
+                hole_bytes: number(HOLES_TAG).unwrap_or(0),
                 origin: number(ORIGIN_TAG).unwrap_or(0),
             });
         }
