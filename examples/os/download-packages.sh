@@ -9,4 +9,4 @@ kernel=$(apt-cache depends linux-image-6.12-cloud-amd64 | awk '/Depends: linux-i
 mkdir -p "$directory"
 cd "$directory"
 apt-get -qq download "${kernel:?run apt-get update first}" systemd-boot-efi \
-    e2fsprogs libext2fs2 libcom-err2 libblkid1 libuuid1 libc6 restic ca-certificates
+    e2fsprogs libext2fs2 libcom-err2 libblkid1 libuuid1 libc6 restic ca-certificates drbd-utils

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the images of the other scripts from Debian's packages, and checks reproducibility and size. Run it as root.
-# OUTPUT/signed has a signature for Secure Boot and a health port. OUTPUT/containers has `onboot` steps and a service.
+# OUTPUT/signed has a signature for Secure Boot and a health port. OUTPUT/containers has DRBD, `onboot` steps and a service.
 # Usage: BULKHEAD_BIN=DIRECTORY tests/guest/os-build.sh OUTPUT
 # Needs: ovmf osslsigncode openssl
 set -euo pipefail
@@ -30,8 +30,9 @@ install "${BULKHEAD_BIN:?name the directory of the binaries}"/bulkhead{,-init,-m
 cp -r "$packages" "$work/first/packages"
 cp "$TEST_KEY.pem" "$work/first/db.pem"
 openssl pkey -in "$TEST_KEY.key" -passin pass:snakeoil -out "$work/first/db.key"
+bulkhead os init "$work/first" --name test --packages "$work/first/packages" --replication
+mv "$work/first/os.yml" "$work/first/containers.yml"
 bulkhead os init "$work/first" --name test --packages "$work/first/packages"
-cp "$work/first/os.yml" "$work/first/containers.yml"
 cat >>"$work/first/os.yml" <<EOF
 daemons:
   health_port: 7445

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use bulkhead_client::error::ResultExt as _;
 use bulkhead_client::input::parent_directory;
 use bulkhead_os_builder::{BINARIES, PinnedFile, is_valid_image_name};
-use bulkhead_os_protocol::system::MKE2FS_PATH;
+use bulkhead_os_protocol::system::{ALLOWLIST_PATH, MKE2FS_PATH};
 use clap::Args;
 
 use super::file::NAME_SYNTAX;
@@ -38,6 +38,11 @@ const TOOL_PACKAGES: [(&str, &[&str]); 8] = [
         ],
     ),
 ];
+/// The package that replicated volumes need, and the files to take from it.
+const DRBD_PACKAGE: (&str, &[&str]) = (
+    "drbd-utils_",
+    &["/usr/lib/drbd/drbdsetup-84", "/usr/sbin/drbdmeta"],
+);
 
 #[derive(Debug, Args)]
 pub(crate) struct OsInitArgs {
@@ -54,6 +59,9 @@ pub(crate) struct OsInitArgs {
     /// only in containers
     #[arg(long, value_name = "DIR")]
     packages: Option<PathBuf>,
+    /// Add DRBD, and allow the machines to hold copies of replicated volumes
+    #[arg(long, requires = "packages")]
+    replication: bool,
 }
 
 pub(super) fn write(args: &OsInitArgs, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
@@ -91,12 +99,19 @@ fn render(args: &OsInitArgs) -> Result<String, CliError> {
             pin(&find_package(packages, "systemd-boot-efi_")?, "    ")?
         );
     }
+    if args.replication {
+        text += "  modules: [drbd, nf_tables]\n";
+        text += &format!("files:\n  - path: {ALLOWLIST_PATH}\n    contents: replication\n");
+    }
     text += "init:\n";
     for name in BINARIES {
         text += &format!("  - {}", pin(&binaries.join(name), "    ")?);
     }
     if let Some(packages) = &args.packages {
-        for (prefix, paths) in TOOL_PACKAGES {
+        for (prefix, paths) in TOOL_PACKAGES
+            .into_iter()
+            .chain(args.replication.then_some(DRBD_PACKAGE))
+        {
             text += &format!("  - {}", pin(&find_package(packages, prefix)?, "    ")?);
             text += &format!("    paths: [{}]\n", paths.join(", "));
         }

@@ -28,7 +28,7 @@ const LIBRARY_DIRECTORIES: [&str; 4] = [
     "/usr/lib",
 ];
 /// The paths that a machine mounts over or replaces when it boots.
-const RESERVED_PATHS: [&str; 7] = [
+const RESERVED_PATHS: [&str; 8] = [
     DESCRIPTOR_PATH,
     "/dev",
     "/etc/resolv.conf",
@@ -36,6 +36,7 @@ const RESERVED_PATHS: [&str; 7] = [
     "/run",
     "/sys",
     "/var/lib/bulkhead",
+    "/var/lock",
 ];
 
 /// A root file system under construction. It collects problems, so that one build reports them all.

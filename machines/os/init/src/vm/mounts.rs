@@ -58,6 +58,8 @@ pub(super) fn prepare_root() -> Result<(), InitError> {
     }
     remove_if_present(Path::new("/etc/resolv.conf"))?;
     symlink(RESOLV_CONF_PATH, "/etc/resolv.conf").context("create /etc/resolv.conf")?;
+    // DRBD's programs lock files there.
+    symlink("/run", "/var/lock").context("create /var/lock")?;
     mount_remount("/", NOSUID_NODEV | MountFlags::RDONLY, "").context("make the root read-only")
 }
 
