@@ -10,7 +10,8 @@ use std::time::Duration;
 use bulkhead_client::environment::child_command;
 use bulkhead_identity::tls;
 use bulkhead_launcher_protocol::restic::find_restic;
-use bulkhead_proto::limits::MAX_CLOCK_SKEW;
+use bulkhead_os_protocol::system::ALLOWLIST_PATH;
+use bulkhead_proto::limits::{MAX_CLOCK_SKEW, REPLICATION_PORT};
 use bulkhead_proto::wire::{LocalStatus, Phase};
 use clap::Args;
 use futures::future::join_all;
@@ -207,10 +208,17 @@ async fn check_host(daemons: &[DaemonKind], manager_port: u16) -> Vec<HostCheckR
             }));
         }
     }
-    let ports = Vec::from_iter(daemons.iter().map(|&daemon| match daemon {
+    let mut ports = Vec::from_iter(daemons.iter().map(|&daemon| match daemon {
         DaemonKind::Manager => manager_port,
         DaemonKind::Worker => daemon.port(),
     }));
+    if daemons.contains(&DaemonKind::Worker)
+        && read(ALLOWLIST_PATH)
+            .lines()
+            .any(|line| line.trim() == "replication")
+    {
+        ports.push(REPLICATION_PORT);
+    }
     findings.extend(Box::pin(firewall::check(&ports)).await);
     findings.push(check_time_sync().await);
     findings
