@@ -11,7 +11,7 @@ pub(crate) mod replacement;
 pub(crate) mod unknown;
 
 use bulkhead_platform::environment::Entropy;
-use bulkhead_proto::mount::may_use;
+use bulkhead_proto::mount::{SLOT_PLACEHOLDER, may_use};
 use bulkhead_proto::wire::{Cluster, Node, Secret, Service, ServiceSpec, Task, Volume};
 use bulkhead_proto::{Code, limits, stack_name};
 use bulkhead_raft::state::{State, current_spec};
@@ -127,6 +127,34 @@ pub(crate) fn existing<'a>(state: &'a State, id: &[u8]) -> Result<&'a Volume, St
         let message = format!("volume {} has been removed", id_text(id));
         Code::NotFound.to_status(message, "check `bulkhead volume ls`, and repeat the command")
     })
+}
+
+/// Fails if a rollback from `current` to `earlier` returns to a volume that is gone. A spec has only the volume's name, so the scheduler
+/// would create it without its size, encryption and second copy. Further replicas follow the first.
+pub(crate) fn check_rollback(
+    state: &State,
+    current: &ServiceSpec,
+    earlier: &ServiceSpec,
+) -> Result<(), Status> {
+    for mount in &earlier.volumes {
+        let is_kept = current.volumes.iter().any(|kept| kept.source == mount.source);
+        let is_unused = earlier.replicas == 0 && mount.source.contains(SLOT_PLACEHOLDER);
+        if is_kept || is_unused || mount.source.is_empty() {
+            continue;
+        }
+        let name = mount.source.replace(SLOT_PLACEHOLDER, "1");
+        if state
+            .unrestricted()
+            .named::<Volume>(&name)
+            .is_none_or(|volume| volume.removing)
+        {
+            return Err(Code::NotFound.to_status(
+                format!("the earlier spec of {} mounts volume {name}, which has been removed", earlier.name),
+                format!("deploy the earlier stack file, or first run `bulkhead volume create {name}` with the volume's settings"),
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Fails if a non-terminal task uses the volume. The error names its service only if `state` shows the task.

@@ -415,6 +415,33 @@ fn incomplete_foreign_or_damaged_snapshot_is_never_restored() {
     assert!(append(&cluster, &volume, "cherry").contains("apple banana cherry"));
 }
 
+#[test]
+#[ignore = "the suite `volumes` runs it"]
+fn rollback_does_not_create_a_removed_volume_again() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    cluster.pack("web:1");
+    for name in ["old", "new"] {
+        let stack = format!(
+            "services: {{db: {{image: 'web:1', volumes: ['{name}:/data']}}}}\n\
+             volumes: {{{name}: {{x-size: 16m}}}}"
+        );
+        fs::write(cluster.directory().join("compose.yml"), stack).expect("write the stack file");
+        cluster.ok("stack deploy -y shop");
+    }
+    cluster.ok("volume rm -y --force shop_old");
+    for command in ["service rollback -y shop_db", "stack rollback -y shop"] {
+        let rejected = cluster
+            .run(command)
+            .assert_contains("shop_old, which has been removed");
+        assert_ne!(rejected.code, 0);
+    }
+    cluster.ok("volume create shop_old --size 16m");
+    cluster.ok("service rollback -y shop_db");
+}
+
 /// Writes a backup file that contains the volume `name`, with the layout of release 0.1. It needs `recovery.key`.
 pub(crate) fn write_backup_with_volume(cluster: &TestCluster, file: &str, name: &str) {
     let stdout = |line: &str| {

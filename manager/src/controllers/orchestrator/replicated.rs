@@ -501,7 +501,7 @@ impl<'a> ReconcilePass<'a> {
 }
 
 /// Checks that the leader may replace the spec `current` with `rollback`, which must stay within the limits of its stack,
-/// have no port or host name that now has another owner, and have an image that is still trusted.
+/// have no port or host name that now has another owner, mount no removed volume, and have an image that is still trusted.
 pub(super) fn check_rollback(
     state: &State,
     current: &wire::ServiceSpec,
@@ -510,6 +510,7 @@ pub(super) fn check_rollback(
     if rollback.image_id != current.image_id {
         check_restored_image(state, rollback)?;
     }
+    crate::volumes::check_rollback(state, current, rollback).map_err(|status| status.message().to_owned())?;
     if let Some((port, owner)) = find_taken_port(state, rollback, &current.ports) {
         return Err(format!("its port {port} is now {owner}"));
     }

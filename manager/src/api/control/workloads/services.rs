@@ -61,6 +61,9 @@ pub(crate) fn update(
         return Err(conflict_error(&format!("service {}", label(service))));
     }
     let spec = resolve_one(state, request.spec.as_ref(), current_spec(service))?;
+    if let Some(current) = current_spec(service).filter(|_| request.is_rollback) {
+        crate::volumes::check_rollback(state, current, &spec)?;
+    }
     let mut new = revised(state, service, spec, now_ms).map_err(|error| {
         let name = service.name().unwrap_or_default();
         let hint = format!("`bulkhead service ps {name}` shows its tasks");

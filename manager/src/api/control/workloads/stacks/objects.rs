@@ -63,9 +63,6 @@ pub(super) fn plan<'a>(
         let why = format!("a deployment can store at most {MAX_STACK_OBJECTS} objects besides its services");
         return Err(check::over_limit("stack", &why));
     }
-    if request.rollback_to != 0 {
-        check_volumes_exist(state, request)?;
-    }
     check_unique("secrets", &request.secrets)?;
     check_unique("configs", &request.configs)?;
     let mut objects = PlannedStackObjects {
@@ -331,26 +328,6 @@ fn declared_sizes(state: &State, request: &DeployStackRequest) -> BTreeMap<Strin
         }
     }
     sizes
-}
-
-/// Fails if a rollback would create a volume again. A revision stores no sizes, so that volume would not be encrypted.
-fn check_volumes_exist(state: &State, request: &DeployStackRequest) -> Result<(), Status> {
-    for spec in &request.services {
-        for mount in spec.volumes.iter().filter(|mount| !mount.source.is_empty()) {
-            let name = mount.source.replace(SLOT_PLACEHOLDER, "1");
-            let is_needed = spec.replicas > 0 || name == mount.source;
-            if is_needed && state.named::<Volume>(&name).is_none_or(|volume| volume.removing) {
-                return Err(Code::NotFound.to_status(
-                    format!(
-                        "service {} needs volume {name}, which has been removed",
-                        spec.name
-                    ),
-                    "deploy the stack file of that revision, or first run `bulkhead volume create`",
-                ));
-            }
-        }
-    }
-    Ok(())
 }
 
 fn check_unique(field: &str, values: &[StackValue]) -> Result<(), Status> {

@@ -372,7 +372,10 @@ pub(super) fn rollback_request(
             .iter()
             .rfind(|part| part.number <= number && has_succeeded(part))
         {
-            Some(part) if part.spec.is_some() => specs.extend(part.spec.clone()),
+            Some(StackRevision { spec: Some(spec), .. }) => {
+                crate::volumes::check_rollback(state, current, spec)?;
+                specs.push(spec.clone());
+            }
             None if service.revisions.is_empty() => {}
             _ => {
                 return Err(not_found(format!(
