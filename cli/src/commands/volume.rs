@@ -15,7 +15,9 @@ use bulkhead_client::connection::{ApiConnection, removal};
 use bulkhead_client::copy::{self, CopyRequest};
 use bulkhead_client::error::ResultExt as _;
 use bulkhead_client::trust::{DigestOrigin, SigningSession};
-use bulkhead_client::volume::{VolumeLifetime, create, create_request, find, import_request, replace};
+use bulkhead_client::volume::{
+    VolumeLifetime, create, create_request, find, import_request, recreate, replace,
+};
 use bulkhead_platform::environment::millis;
 use bulkhead_proto::object::StateObject as _;
 use bulkhead_proto::wire::copy_files::Way;
@@ -62,6 +64,9 @@ pub(crate) enum VolumeCommand {
         /// Use the data of a volume on --node that a restored cluster does not know; 'bulkhead status' shows its ID
         #[arg(long, value_name = "ID", requires = "node", conflicts_with = "size")]
         recover: Option<VolumeId>,
+        /// Replace the volume of this full name, whose data is lost, with an empty one that has its settings
+        #[arg(long, conflicts_with_all = ["node", "size", "recover", "label", "stack"])]
+        replace_lost: bool,
         /// Set a label
         #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
         label: Vec<Label>,
@@ -158,9 +163,22 @@ pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> 
     match command {
         VolumeCommand::Create {
             name,
+            replace_lost: true,
+            ..
+        } => {
+            let mut connection = app.connect()?;
+            let lost = find(&mut connection, &name).await?;
+            app.show_name(&ObjectName::new(
+                &recreate(&mut connection, &lost).await?,
+                lost.name,
+            ))
+        }
+        VolumeCommand::Create {
+            name,
             node,
             size,
             recover,
+            replace_lost: false,
             label,
             owner,
         } => {

@@ -57,6 +57,15 @@ pub async fn create(
     Ok(response.id)
 }
 
+/// Replaces a volume whose data is lost with an empty one that has its settings, and returns the new ID.
+pub async fn recreate(connection: &mut ApiConnection, lost: &Volume) -> Result<Vec<u8>, ClientError> {
+    let request = CreateVolumeRequest {
+        lost_id: lost.id.clone(),
+        ..create_request(lost.name.clone(), None)
+    };
+    create(connection, request).await
+}
+
 /// Returns the request that extracts an archive into the volume that `selector` matches. `name` is used in
 /// error messages.
 pub fn import_request(name: &str, selector: String) -> CopyRequest {

@@ -1,4 +1,4 @@
-//! Detects the volumes that have data, but whose directory is gone from their node.
+//! Detects the volumes that have data, but whose directory is gone from their node, and replaces lost volumes on request.
 //!
 //! `Volume.is_lost` only informs. The node itself never creates a volume with `has_data` again. A worker's listing affects
 //! only its own volumes.
@@ -6,9 +6,10 @@
 use std::collections::BTreeSet;
 
 use bulkhead_proto::feature::GatedFeature;
-use bulkhead_proto::wire::StoredVolumes;
-use bulkhead_proto::{NodeId, limits};
+use bulkhead_proto::wire::{CopyHealth, Node, Secret, StoredVolumes, Volume};
+use bulkhead_proto::{Code, NodeId, limits};
 use bulkhead_raft::state::State;
+use tonic::Status;
 
 use crate::plan::AtomicChangeSet;
 use crate::queries;
@@ -55,6 +56,49 @@ impl VolumeLossDetector {
     }
 }
 
+/// Plans to replace `lost` with an empty volume that has `id` and the same settings. Its first task chooses its node, and fills it from the image.
+pub(crate) fn replace_with_empty(
+    state: &State,
+    lost: &Volume,
+    id: &[u8],
+    key: impl Fn() -> Result<Secret, Status>,
+) -> Result<AtomicChangeSet, Status> {
+    if !is_beyond_recovery(state.unrestricted(), lost) {
+        return Err(Code::InUse.to_status(
+            format!("volume {} is not lost, or a node of the cluster may still have a copy", lost.name),
+            "check `bulkhead volume ls`; if a node is gone for good, first remove it with `bulkhead node rm --force`",
+        ));
+    }
+    crate::backups::restore::check_not_held(lost)?;
+    super::check_no_live_tasks(state, lost)?;
+    let empty = Volume {
+        id: id.to_vec(),
+        name: lost.name.clone(),
+        labels: lost.labels.clone(),
+        size_bytes: lost.size_bytes,
+        replicas: lost.replicas,
+        stack: lost.stack.clone(),
+        shared_with: lost.shared_with.clone(),
+        ..Volume::default()
+    };
+    let mut step = super::discard(state, lost);
+    step.append(super::create(state, empty, key)?);
+    Ok(step)
+}
+
+/// Returns whether `volume` has had a node, and no node of the cluster has its data, or a part of it. A node that is down may return.
+fn is_beyond_recovery(state: &State, volume: &Volume) -> bool {
+    let is_member = |id: &[u8]| state.by_id::<Node>(id).is_some();
+    let has_secondary = volume.replication.as_ref().is_some_and(|record| {
+        let status = record.secondary_status.as_ref();
+        is_member(&record.secondary_id) && status.is_none_or(|status| status.health() != CopyHealth::Missing)
+    });
+    let has_copy = has_secondary
+        || volume.former_copies.iter().any(|copy| is_member(&copy.node_id))
+        || super::existing(state, &volume.replacement).is_ok();
+    !has_copy && (volume.is_lost || !(volume.node_id.is_empty() || is_member(&volume.node_id)))
+}
+
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::wire::{Role, Volume};
@@ -94,5 +138,42 @@ mod tests {
         let listings: [&[u8]; 6] = [&[], &[20], &[], &[], &[], &[20]];
         assert_eq!(lost_after(2, &listings), ["", "", "", "data", "data", ""]);
         assert_eq!(lost_after(1, &listings), [""; 6]);
+    }
+
+    #[test]
+    fn volume_is_replaced_with_an_empty_one_only_if_no_copy_or_restore_can_bring_it_back() {
+        use crate::testing::objects;
+        type Edit = fn(&mut Volume);
+        let state = objects::state([objects::node(1, "worker", bulkhead_proto::wire::Role::Worker)]);
+        let cases: [(Edit, bool); 6] = [
+            (|_| {}, true),
+            (|volume| volume.node_id.clear(), false),
+            (|volume| volume.node_id = vec![1; 16], false),
+            (
+                |volume| (volume.node_id, volume.is_lost) = (vec![1; 16], true),
+                true,
+            ),
+            (
+                |volume| volume.restore.get_or_insert_default().keeps_trying = true,
+                false,
+            ),
+            (
+                |volume| volume.replication.get_or_insert_default().secondary_id = vec![1; 16],
+                false,
+            ),
+        ];
+        for (number, (edit, expected)) in cases.into_iter().enumerate() {
+            let mut volume = Volume {
+                id: vec![20; 16],
+                name: "data".into(),
+                node_id: vec![2; 16],
+                ..Volume::default()
+            };
+            edit(&mut volume);
+            let planned = replace_with_empty(&state, &volume, &[21; 16], || {
+                Err(Status::internal("it has no size"))
+            });
+            assert_eq!(planned.is_ok(), expected, "case {number}");
+        }
     }
 }

@@ -173,8 +173,8 @@ filter_reasons! {
     }
     VolumeLost { volume: String } in "volume" {
         reason: format!("volume {volume} was on a node that is no longer in the cluster"),
-        advice: format!("bulkhead volume rm {volume}; a new, empty volume is then created"),
-        fix: node_action(9, format!("bulkhead volume rm {volume} (it is recreated empty)")),
+        advice: format!("restore it from a backup, or start empty: bulkhead volume create {volume} --replace-lost"),
+        fix: node_action(9, format!("bulkhead volume create {volume} --replace-lost (it is recreated empty)")),
     }
     VolumeUnknown { volume: String, holder: String } in "volume" {
         reason: format!("{holder} has data of volume {volume} that the restored cluster does not know"),

@@ -131,7 +131,7 @@ impl VolumeStore {
         }
         Err(LauncherError::invalid(format!(
             "the data of {subject} is missing on this node; restore it with `bulkhead backup restore --volume` or \
-             `bulkhead volume import --replace`, or remove the volume and its services to start again"
+             `bulkhead volume import --replace`, or start empty with `bulkhead volume create --replace-lost`"
         )))
     }
 

@@ -36,6 +36,9 @@ pub(crate) fn create(
     check::file_name(&request.name)?;
     check::labels(&request.labels)?;
     check_size(request.size_bytes)?;
+    if !request.lost_id.is_empty() {
+        return replace_lost(state, request, key);
+    }
     if !request.recover_id.is_empty() {
         let wanted = Volume {
             id: request.recover_id.clone(),
@@ -73,6 +76,29 @@ pub(crate) fn create(
         ..Default::default()
     };
     Ok(PlannedTransaction::about(&volume.id).with_all(volumes::create(state, volume, key)?))
+}
+
+fn replace_lost(
+    state: &State,
+    request: &CreateVolumeRequest,
+    key: impl Fn() -> Result<Secret, Status>,
+) -> Result<PlannedTransaction, Status> {
+    let lost = volumes::existing(state, &request.lost_id)?;
+    let plain = CreateVolumeRequest {
+        request_id: request.request_id.clone(),
+        volume_id: request.volume_id.clone(),
+        name: lost.name.clone(),
+        lost_id: lost.id.clone(),
+        ..Default::default()
+    };
+    if *request != plain {
+        return Err(check::invalid(
+            "lost_id",
+            "the new volume has the name and the settings of the lost one",
+        ));
+    }
+    let replaced = volumes::loss::replace_with_empty(state, lost, &request.volume_id, key)?;
+    Ok(PlannedTransaction::about(&request.volume_id).with_all(replaced))
 }
 
 /// Returns `plan`, which creates the volume of `request`. For a dry run, checks it as its commit would, and plans nothing.
