@@ -4,6 +4,8 @@
 . "$(dirname "$0")/lib.sh"
 
 readonly SOURCE=(--repository "$BUCKET/cluster" --credentials "$work/backup.env" --recovery-key "$work/recovery.key")
+# These services have volumes without a backup. That of shop_web is its image's VOLUME.
+readonly DISPOSABLE=(--start-empty shop_web --start-empty shop_cache)
 readonly MIB=$((1 << 20))
 
 in_web() { bulkhead exec shop_web -- "$@"; }
@@ -124,8 +126,14 @@ drill() {
     new_server drill 19
     quietly bulkhead backup verify "${SOURCE[@]}"
     objects=$(list_objects)
-    quietly bulkhead backup restore "${SOURCE[@]}" --drill --name server2
+    fails_with 'volume shop_cache has no backup' bulkhead backup restore "${SOURCE[@]}" --drill --name server2 --yes --start-empty shop_web
+    expect '' missing_volumes
     check_data
+    expect '' running_on shop_cache
+    [[ $(bulkhead status || true) == *"was on a node"* ]] || fail "the status does not show the lost volume"
+    fails_with 'not lost' bulkhead volume create shop_uploads --replace-lost
+    quietly bulkhead volume create shop_cache --replace-lost
+    expect $((16 * MIB)) jq '.[0].size_bytes' <(bulkhead volume inspect shop_cache --format json)
     fails_with drill bulkhead backup create --volume shop_db-data
     fails_with drill bulkhead backup create --cluster
     fails_with 'already belongs' bulkhead backup restore "${SOURCE[@]}" --all-lost --yes
@@ -137,14 +145,11 @@ drill() {
 recover() {
     step "destroying all servers, and recovering with three commands"
     replace_servers 2 server1 server2 server3
-    quietly bulkhead backup restore "${SOURCE[@]}" --all-lost --yes
-    grep -q 'volume shop_cache has no backup job' "$work/command.log" || fail "no warning: $(cat "$work/command.log")"
+    quietly bulkhead backup restore "${SOURCE[@]}" --all-lost --yes "${DISPOSABLE[@]}"
     join_servers server2 server3
+    expect '' missing_volumes
     check_data
     expect server2 running_on shop_db
-    expect '' running_on shop_cache
-    [[ $(bulkhead status || true) == *"volume shop_cache was on a node"* ]] || fail "the status does not show the lost volume"
-    tar -cT /dev/null | quietly bulkhead volume import shop_cache --replace --node server3
     eventually "the cache starts with an empty volume" prints 1 count_nodes shop_cache
     local server blobs=bulkhead-manager/images/blobs
     for server in server2 server3; do
@@ -163,7 +168,7 @@ recover_without_signing_keys() {
 
     step "destroying all servers with the signing keys, and recovering after interruptions"
     replace_servers 3 new1 server2 new3
-    local restore=(bulkhead backup restore "${SOURCE[@]}" --all-lost --yes)
+    local restore=(bulkhead backup restore "${SOURCE[@]}" --all-lost --yes "${DISPOSABLE[@]}")
     damage cluster/data/
     fails_with 'restic cannot read' "${restore[@]}"
     repair
@@ -171,6 +176,7 @@ recover_without_signing_keys() {
     quietly as_root new1 bash -c 'exec 3< <(exec "$@" 2>&1); grep -q "replacing its keys" <&3 && kill -KILL $!' - "${restore[@]}"
     quietly "${restore[@]}"
     join_servers server2 new3
+    expect '' missing_volumes
     check_data
     fails_with 'does not allow exec' bulkhead exec shop_db -- true
     quietly bulkhead backup create --volume shop_db-data

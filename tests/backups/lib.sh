@@ -114,3 +114,5 @@ join_servers() {
 conditions() { { bulkhead status --format json || true; } | jq -r "[.conditions[] | select(.name == \"$1\") | .code] | join(\" \")"; }
 # Prints the nodes of a service's running tasks: running_on SERVICE
 running_on() { bulkhead service ps "$1" --format json | jq -r '.[] | select(.state == "running") | .node'; }
+# Prints the volumes whose restore has not succeeded.
+missing_volumes() { bulkhead volume ls --format json | jq -r '.[] | select(.restore) | .name'; }

@@ -19,20 +19,18 @@ services:
     init: true
     environment: {PGHOST: db, PGUSER: postgres, PGPASSWORD: example, PGCONNECT_TIMEOUT: 10}
     volumes: ["uploads:/uploads"]
-    tmpfs: [/var/lib/postgresql/data] # the image's VOLUME would have no backup
     x-allow-exec: true
   cache:
     image: postgres:1
     entrypoint: [sleep, infinity]
     init: true
     volumes: ["cache:/cache"]
-    tmpfs: [/var/lib/postgresql/data]
 volumes:
   db-data:
     x-backup: {repository: "s3:https://192.0.2.1:8333/backups/db", secret: backup, schedule: "* * * * *", keep: 1h}
   uploads:
     x-size: 64m
     x-backup: {repository: "s3:https://192.0.2.1:8333/backups/uploads", secret: backup, schedule: "0 3 1 1 *"}
-  cache:
+  cache: {x-size: 16m}
 secrets:
   backup: {file: ./backup.env}

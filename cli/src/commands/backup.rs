@@ -28,11 +28,12 @@ use crate::error::{CliError, Code};
 /// The flags with which the CLI reads a backup itself.
 const SOURCE_FLAGS: [&str; 4] = ["file", "repository", "credentials", "recovery_key"];
 /// The flags of `backup restore` that apply only to a restore of the cluster.
-const MANAGER_FLAGS: [&str; 9] = [
+const MANAGER_FLAGS: [&str; 10] = [
     "repository",
     "credentials",
     "all_lost",
     "drill",
+    "start_empty",
     "listen",
     "advertise",
     "name",

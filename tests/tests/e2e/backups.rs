@@ -361,6 +361,14 @@ fn cluster_with_signed_images_returns_from_its_repository_after_all_nodes_are_lo
         cluster.socket("worker-1").display()
     );
     cluster.run_with_input(&join, token.as_bytes()).success();
+    cluster
+        .run(&restore)
+        .assert_contains("All volumes are back")
+        .success();
+    assert_eq!(
+        text(&cluster.list("volume inspect shop_data")[0], "node"),
+        "worker-1"
+    );
     assert!(append(&cluster, &volume, "banana").contains("apple banana"));
 
     // The second snapshot stands for one of an original that still runs.

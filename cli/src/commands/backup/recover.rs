@@ -2,6 +2,7 @@
 //! quorum.
 
 mod disaster;
+pub(crate) mod volumes;
 
 use std::time::Duration;
 
@@ -40,12 +41,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {
     /// All nodes are lost: make this server the first node, and restore the volumes from their repositories
-    #[arg(long)]
+    #[arg(long, group = "disaster")]
     all_lost: bool,
     /// Like --all-lost, while the original cluster still runs. The copy never creates or prunes backups, and calls no
     /// webhook or ACME authority
-    #[arg(long, conflicts_with = "all_lost")]
+    #[arg(long, group = "disaster")]
     drill: bool,
+    /// Give this service empty volumes in place of those that have no backup, such as its image's VOLUME; may be repeated
+    #[arg(long, value_name = "SERVICE", requires = "disaster")]
+    start_empty: Vec<String>,
     #[command(flatten)]
     addresses: ManagerAddressArgs,
     /// Name of this node [default: that of this server's worker, or the host name]

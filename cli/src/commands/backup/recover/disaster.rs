@@ -6,10 +6,10 @@
 use std::time::Duration;
 
 use bulkhead_client::connection::ApiConnection;
-use bulkhead_proto::wire::{Cluster, DisasterRecovery, Phase, RestoreOptions, Volume};
+use bulkhead_proto::wire::{Cluster, DisasterRecovery, Phase, RestoreOptions};
 use tokio::time::{Instant, sleep};
 
-use super::{POLL_INTERVAL, RestoreArgs, publish_newer_trust_metadata, send_backup};
+use super::{POLL_INTERVAL, RestoreArgs, publish_newer_trust_metadata, send_backup, volumes};
 use crate::app::{CliInvocation, ObjectName};
 use crate::client::daemon;
 use crate::commands::backup::source::BackupSourceArgs;
@@ -112,16 +112,19 @@ pub(super) async fn restore(
     ));
     wait_for_new_keys(&mut manager).await?;
     Box::pin(publish_newer_trust_metadata(app)).await?;
-    describe(recovery, &manager.all::<Volume>().await?, app);
+    describe(recovery, app);
+    Box::pin(volumes::start_empty(&mut manager, &options.start_empty, app)).await?;
     if is_packaged {
-        return Box::pin(setup::finish_first_node(&node, app)).await;
+        Box::pin(setup::finish_first_node(&node, app)).await?;
+    } else {
+        app.info(
+            "next: run 'bulkhead join --restore' on each worker, with a token from 'bulkhead cluster join-token create --role \
+             worker --for-node NAME'. Then repeat this command, which waits for the volumes",
+        );
+        let own = daemon::local_status(&manager).await?;
+        app.show_name(&ObjectName::new(&own.node_id, &own.name))?;
     }
-    app.info(
-        "next: run 'bulkhead join --restore' on each worker, with a token from 'bulkhead cluster join-token create --role \
-         worker --for-node NAME'",
-    );
-    let own = daemon::local_status(&manager).await?;
-    app.show_name(&ObjectName::new(&own.node_id, &own.name))
+    Box::pin(volumes::wait(&mut manager, app)).await
 }
 
 /// Returns the recovery that a repeated command continues. Later, its success would falsely suggest another restore.
@@ -147,27 +150,13 @@ async fn wait_for_new_keys(manager: &mut ApiConnection) -> Result<(), CliError> 
     Ok(())
 }
 
-/// Prints what the cluster still has to do, and what it cannot bring back.
-fn describe(recovery: &DisasterRecovery, volumes: &[Volume], app: &mut CliInvocation<'_>) {
+/// Prints what the administrator must know about the restored nodes and users.
+fn describe(recovery: &DisasterRecovery, app: &mut CliInvocation<'_>) {
     let mut names = Vec::from_iter(recovery.lost_nodes.iter().map(|node| node.name.as_str()));
     names.sort_unstable();
     app.info(&format!(
         "a server with the name of a lost worker gets its labels and volumes: {}",
         names.join(", ")
     ));
-    for volume in volumes
-        .iter()
-        .filter(|volume| !volume.removing && volume.replaces.is_empty())
-    {
-        let name = &volume.name;
-        if volume.restore.is_some() {
-            app.info(&format!("volume {name} will be restored from its latest snapshot; 'bulkhead status' shows the progress"));
-        } else if recovery.lost_nodes.iter().any(|node| node.id == volume.node_id) {
-            app.print_stderr(&format!(
-                "warning: volume {name} has no backup job, so its services stay pending; to start them with an empty \
-                 volume, run 'tar -cT /dev/null | bulkhead volume import {name} --replace --node NODE'"
-            ));
-        }
-    }
     app.info("users that were removed after the backup have access again; check 'bulkhead user ls'");
 }
