@@ -119,15 +119,16 @@ fn volumes_of_replicas_get_the_size_in_their_stack_file_and_grow_with_it() {
         return;
     }
     cluster.pack("web:1");
-    let deploy = |size: &str| {
+    let deploy = |size: &str, replicas: &str| {
         let stack = "
 name: shop
 volumes: {data: {name: 'shop_data{{.Task.Slot}}', x-size: SIZE}}
 services:
-  db: {image: 'web:1', volumes: ['data:/data'], environment: {VERSION: SIZE}}
+  db: {image: 'web:1', volumes: ['data:/data'], environment: {VERSION: SIZE}, deploy: {replicas: COUNT}}
 ";
         let file = cluster.directory().join("stack.yml");
-        std::fs::write(file, stack.replace("SIZE", size)).expect("write the stack file");
+        std::fs::write(file, stack.replace("SIZE", size).replace("COUNT", replicas))
+            .expect("write the stack file");
         cluster.run("stack deploy -c stack.yml")
     };
     let stored_mebibytes = || {
@@ -138,13 +139,18 @@ services:
             .map(|volume| volume.path().join("disk"));
         Vec::from_iter(files.map(|file| file.metadata().expect("it has a size").len() >> 20))
     };
-    deploy("16m").success();
+    deploy("16m", "1").success();
     cluster.ok("service scale shop_db=2");
     assert_eq!(stored_mebibytes(), [16, 16]);
 
-    deploy("32m").success();
-    cluster.ok("stack rollback -y shop");
     // Not every host can grow a volume that is in use.
+    let resized = cluster.run("volume resize shop_data1 24m --wait-timeout 3s");
+    if !stored_mebibytes().contains(&24) {
+        resized.assert_error(4, "BH-E0109");
+    }
+    deploy("32m", "0").success();
+    assert_eq!(stored_mebibytes(), [32, 32]);
+    cluster.ok("stack rollback -y shop");
     cluster.ok("service scale shop_db=0");
     eventually("the worker has confirmed the sizes", || {
         let listed = cluster.ok("volume ls");
@@ -152,7 +158,7 @@ services:
     });
     assert_eq!(stored_mebibytes(), [32, 32]);
     cluster.run("stack export shop").assert_contains("x-size");
-    deploy("16m").assert_contains("cannot shrink");
+    deploy("16m", "1").assert_contains("cannot shrink");
 
     cluster
         .run("volume resize shop_data1 16t")

@@ -13,10 +13,10 @@ use crate::{ClientError, Code, Frontend};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Waits until the volume `name` has the size that was requested for it, or until it is known when it will, and reports which.
+/// Waits until the volume `name` has the size that was requested for it. A volume without data has nothing to wait for.
 ///
 /// # Errors
-/// [`Code::VolumeNotGrown`] if the node has failed, and [`Code::NotConverged`] if it has not answered after `patience`.
+/// [`Code::VolumeNotGrown`] if the node has failed, and [`Code::NotConverged`] if it has not finished after `patience`.
 pub async fn wait(
     connection: &mut ApiConnection,
     name: &str,
@@ -29,6 +29,7 @@ pub async fn wait(
         size_argument(size_bytes),
         Instant::now(),
     );
+    let mut has_explained = false;
     let (code, reason, help) = loop {
         let item = connection.one(Volume::ABOUT, name).await?;
         let volume = item.of::<Volume>().cloned().unwrap_or_default();
@@ -49,12 +50,10 @@ pub async fn wait(
         };
         let error = printable(&growth.error);
         if growth.waits_for_tasks {
-            frontend.warn(&format!(
-                "warning: {subject} has not grown to {size} yet: {error}"
-            ));
-            return Ok(());
-        }
-        if !error.is_empty() {
+            if !std::mem::replace(&mut has_explained, true) {
+                frontend.warn(&format!("waiting for {subject} to grow to {size}: {error}"));
+            }
+        } else if !error.is_empty() {
             let help = "the volume keeps its data, and its node tries again every minute; to give up, specify the previous size";
             break (Code::VolumeNotGrown, error, help);
         }
@@ -67,7 +66,11 @@ pub async fn wait(
             );
         }
         if patience.is_some_and(|patience| started.elapsed() >= patience) {
-            let reason = format!("node {} has not confirmed the size of {size} yet", item.node_name);
+            let reason = if growth.waits_for_tasks {
+                error
+            } else {
+                format!("node {} has not confirmed the size of {size} yet", item.node_name)
+            };
             let help = "the request stays; 'bulkhead volume ls' shows the progress";
             break (Code::NotConverged, reason, help);
         }
