@@ -7,6 +7,7 @@ pub(crate) mod expiry;
 pub(crate) mod growth;
 pub(crate) mod loss;
 pub(crate) mod per_replica;
+pub(crate) mod redundancy;
 pub(crate) mod replacement;
 pub(crate) mod unknown;
 

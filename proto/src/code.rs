@@ -308,6 +308,8 @@ codes! {
     VolumeNotMoved = "BH-E0450", Failed, "volume not moved";
     /// A node could not grow a volume, which keeps its data.
     VolumeNotGrown = "BH-E0451", Failed, "volume not grown";
+    /// The cluster cannot keep two copies of a volume, or its service could not fail over.
+    VolumeNotReplicable = "BH-E0452", Failed, "volume cannot be replicated";
     /// The receiver of a new webhook or heartbeat URL has not accepted the test request.
     WebhookFailed = "BH-E0510", Failed, "webhook failed";
     /// A bug in this binary or in the cluster.

@@ -95,11 +95,13 @@ conditions! {
     AcmeAccountFailing: Cluster, Operators;
     LocalCaReplaced: Cluster, Operators;
 
+    VolumeDegraded: Volume, Anyone;
     VolumeLost: Volume, Anyone;
     VolumeMoveFailed: Volume, Anyone;
     VolumeNotGrown: Volume, Anyone;
     VolumeRestoreFailed: Volume, Anyone;
     VolumeRestoring: Volume, Anyone;
+    VolumeUnavailable: Volume, Anyone;
     VolumeUnknown: Volume, Operators;
 
     RootCertificateExpiring: Cluster, Operators;

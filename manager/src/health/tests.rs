@@ -685,6 +685,8 @@ fn every_code_is_raised_and_reaches_prometheus_without_the_names_of_users() {
         service_tests::with_failing_route(2 * MINUTE_MS),
         volume_tests::with_unknown_volume(false),
         volume_tests::with_failed_growth(),
+        volume_tests::with_replicated_volume(&["w1"]),
+        volume_tests::with_replicated_volume(&["w2"]),
         volume_tests::with_lost_volume(),
         backup_tests::with_troubled_job(),
     ];

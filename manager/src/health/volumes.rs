@@ -8,6 +8,7 @@ use bulkhead_raft::state::State;
 
 use super::{Condition, ConditionCode as Code, updated_at};
 use crate::queries::id_text;
+use crate::volumes::redundancy::{self, Impact};
 use crate::volumes::unknown;
 
 /// Returns the conditions of the volumes in `view`, which is the part of the state that the caller may read.
@@ -15,6 +16,7 @@ pub(super) fn conditions(view: &State) -> Vec<Condition> {
     let mut conditions = Vec::new();
     for volume in view.volumes().filter(|volume| !volume.removing) {
         conditions.extend(lost_data(view, volume));
+        conditions.extend(missing_copy(view, volume));
         conditions.extend(failed_growth(volume));
         conditions.extend(failed_move(view, volume));
     }
@@ -35,6 +37,29 @@ fn lost_data(view: &State, volume: &Volume) -> Option<Condition> {
         .about(&volume.name)
         .because(&format!("its directory is missing on node {}", node.name));
     Some(condition.suggest("help backup restore"))
+}
+
+/// Returns a condition while a replicated volume would not survive the loss of its primary, or accepts no writes.
+fn missing_copy(view: &State, volume: &Volume) -> Option<Condition> {
+    let (name, problem) = (&volume.name, redundancy::problem(view, volume)?);
+    let condition = match problem.impact {
+        Impact::Degraded => Condition::new(
+            Code::VolumeDegraded,
+            Warning,
+            format!("volume {name} has only one copy that is up to date"),
+        ),
+        Impact::Unavailable => Condition::new(
+            Code::VolumeUnavailable,
+            Critical,
+            format!("no copy of volume {name} accepts writes"),
+        ),
+    };
+    Some(
+        condition
+            .about(name)
+            .because(&problem.cause)
+            .suggest(&format!("volume inspect {name}")),
+    )
 }
 
 /// Returns a condition while the node of a volume cannot give it the requested size.

@@ -26,7 +26,7 @@ pub(crate) fn growing_stacks<'a>(state: &State, changes: &'a [Change]) -> BTreeS
     let grows = |new: &&Volume| {
         state
             .by_id::<Volume>(&new.id)
-            .is_none_or(|old| reserved_bytes(new) > reserved_bytes(old))
+            .is_none_or(|old| bytes_of_all_copies(new) > bytes_of_all_copies(old))
     };
     let of_volumes = written::<Volume>(changes)
         .filter(grows)
@@ -34,6 +34,11 @@ pub(crate) fn growing_stacks<'a>(state: &State, changes: &'a [Change]) -> BTreeS
     let new_images = written::<Image>(changes).filter(|image| state.by_id::<Image>(&image.id).is_none());
     let stacks = of_volumes.chain(new_images.map(|image| image.stack.as_str()));
     stacks.filter(|stack| limit_of(state, stack).is_some()).collect()
+}
+
+fn bytes_of_all_copies(volume: &Volume) -> u64 {
+    let has_two = volume.replicas > 1 || volume.replication.is_some();
+    reserved_bytes(volume).saturating_mul(1 + u64::from(has_two))
 }
 
 fn new_volumes<'a>(state: &State, changes: &'a [Change]) -> Vec<&'a Volume> {
@@ -47,7 +52,7 @@ pub(super) fn used_bytes(state: &State, stack: &str, changes: &[Change]) -> u64 
     let volumes = state.volumes().chain(written::<Volume>(changes));
     let mut sizes = BTreeMap::new();
     for volume in volumes.filter(|volume| volume.stack == stack) {
-        sizes.insert(&volume.id, reserved_bytes(volume));
+        sizes.insert(&volume.id, bytes_of_all_copies(volume));
     }
     let images = state.images().chain(written::<Image>(changes));
     let stored: BTreeMap<_, u64> = images

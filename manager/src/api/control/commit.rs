@@ -177,6 +177,7 @@ impl ControlService {
         ownership::check_changes(&state, &caller.access, &plan.changes)?;
         super::images::definitions::check_signed(&state, &plan.changes, self.now())?;
         super::storage::backup_jobs::check_credentials(&state, &plan.changes, &self.context.key_ring)?;
+        super::storage::replicas::check_changes(&state, &caller.access, &plan.changes)?;
         super::workloads::routes::check_changes(
             &state,
             &caller.access,

@@ -12,7 +12,7 @@ use super::access::grants;
 use super::nodes::groups;
 use super::object::{all_from, companion, current_spec, find_any, node_name, resolve_kind};
 use super::workloads::{services, tasks};
-use crate::volumes::mounting_services;
+use crate::volumes::{mounting_services, redundancy};
 
 /// Maximum size of a page: half of the gRPC message size limit, so that one more large object still fits.
 const MAX_PAGE_BYTES: usize = limits::MAX_MESSAGE_BYTES / 2;
@@ -74,6 +74,16 @@ pub(super) fn to_list_item(state: &State, object: &Any, now_ms: i64) -> ListItem
         Any::Node(node) => ListItem {
             machine: Some(machine_view(state, node)),
             ..groups::node_details(state, node)
+        },
+        Any::Volume(volume) => ListItem {
+            secondary_node_name: volume
+                .replication
+                .as_ref()
+                .map_or_else(String::new, |record| node_name(state, &record.secondary_id)),
+            replication_problem: redundancy::problem(state, volume)
+                .map(|problem| problem.cause)
+                .unwrap_or_default(),
+            ..ListItem::default()
         },
         _ => ListItem::default(),
     };

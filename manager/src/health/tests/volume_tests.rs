@@ -82,3 +82,46 @@ fn lost_volume_is_reported() {
         ["VolumeLost"]
     );
 }
+
+/// Returns a cluster whose volume `shop_data` was in sync on `w1` and `w2` when the nodes in `down` failed.
+pub(super) fn with_replicated_volume(down: &[&str]) -> Observation {
+    let mut cluster = with_lost_volume();
+    cluster.edit(&id("data"), |volume: &mut Volume| {
+        volume.is_lost = false;
+        volume.size_bytes = 1 << 30;
+        volume.replicas = 2;
+        volume.replication = Some(Box::new(wire::Replication {
+            state: wire::ReplicationState::InSync.into(),
+            secondary_id: id("w2"),
+            primary_status: Some(wire::CopyStatus {
+                is_serving: true,
+                ..Default::default()
+            }),
+            ..Default::default()
+        }));
+    });
+    for name in ["w1", "w2"] {
+        cluster.edit(&id(name), |node: &mut Node| {
+            node.description.get_or_insert_default().can_replicate = true;
+        });
+    }
+    for name in down {
+        cluster.edit(&id(name), |node: &mut Node| {
+            node.set_status(wire::NodeStatus::Down)
+        });
+    }
+    cluster
+}
+
+#[test]
+fn replicated_volume_on_a_dead_node_is_reported_although_its_record_is_in_sync() {
+    for (down, expected) in [
+        (&[][..], None),
+        (&["w2"], Some("VolumeDegraded")),
+        (&["w1", "w2"], Some("VolumeUnavailable")),
+    ] {
+        let conditions = with_replicated_volume(down).conditions();
+        let found = conditions.iter().find(|found| found.name == "shop_data");
+        assert_eq!(found.map(|found| found.code.as_str()), expected);
+    }
+}

@@ -13,6 +13,7 @@ use bulkhead_proto::{Code, limits, stack_name};
 use bulkhead_raft::state::{State, current_spec};
 use tonic::Status;
 
+use super::replicas;
 use crate::api::control::access::stack_limits;
 use crate::api::control::change::PlannedTransaction;
 use crate::api::control::check;
@@ -36,6 +37,17 @@ pub(crate) fn create(
     check::file_name(&request.name)?;
     check::labels(&request.labels)?;
     check_size(request.size_bytes)?;
+    let replicas = replicas::stored_count(state, request.replicas, request.size_bytes)?;
+    if replicas > 0
+        && [&request.recover_id, &request.replaces, &request.lost_id]
+            .iter()
+            .any(|id| !id.is_empty())
+    {
+        return Err(check::invalid(
+            "replicas",
+            "a recovered or replaced volume keeps its number of copies",
+        ));
+    }
     if !request.lost_id.is_empty() {
         return replace_lost(state, request, key);
     }
@@ -64,6 +76,7 @@ pub(crate) fn create(
         labels: request.labels.clone(),
         node_id: node.map(|node| node.id.clone()).unwrap_or_default(),
         size_bytes: request.size_bytes,
+        replicas,
         replaces: request.replaces.clone(),
         expires_at: if request.provisional
             && GatedFeature::ProvisionalVolumes.is_enabled(queries::feature_version(state))
@@ -261,9 +274,17 @@ fn plan_move(
     let destination = find_if_named::<Node>(state, &request.node)?;
     let mut plan = PlannedTransaction::about(&first.id);
     for (volume, permit) in &moved {
-        let part = plan_volume_move(state, access, volume, destination, *permit)?;
+        access.require(Permission::Deploy, &volume.stack)?;
+        let part = if request.accept_data_loss {
+            replicas::plan_forced_move(state, volume, destination)?
+        } else {
+            plan_volume_move(state, volume, destination, *permit)?
+        };
         plan.preconditions.extend(part.preconditions);
         plan.changes.extend(part.changes);
+    }
+    if request.accept_data_loss {
+        return Ok(plan);
     }
     let moved: Vec<&Volume> = moved.into_iter().map(|(volume, _)| volume).collect();
     if let Some(destination) = destination {
@@ -341,12 +362,10 @@ fn check_nothing_is_separated(state: &State, moved: &[&Volume], destination: &No
 /// Plans the part of a move that concerns one volume.
 fn plan_volume_move(
     state: &State,
-    access: &UserAccess,
     volume: &Volume,
     destination: Option<&Node>,
     permit: Option<VolumePermit>,
 ) -> Result<PlannedTransaction, Status> {
-    access.require(Permission::Deploy, &volume.stack)?;
     if volume_mover::is_moved_by_group(state.unrestricted(), volume) {
         return Err(Code::InUse.to_status(
             format!(
@@ -366,7 +385,17 @@ fn plan_volume_move(
         ));
     }
     volumes::check_node(state, volume, destination)?;
-    volumes::check_no_live_tasks(state, volume)?;
+    if volume.replicas > 1 {
+        // The leader stops the tasks, once the destination has the data.
+        replicas::check_node(state, volume, destination)?;
+    } else if volume.replication.is_some() {
+        return Err(Code::InUse.to_status(
+            format!("the second copy of volume {} is being removed", volume.name),
+            "repeat the command when that has ended",
+        ));
+    } else {
+        volumes::check_no_live_tasks(state, volume)?;
+    }
     volume_mover::check_not_being_restored(state, volume)?;
     if volume.node_id.is_empty() {
         // There is no content to copy.
@@ -534,6 +563,7 @@ mod tests {
             permit: None,
             dry_run: false,
             others: Vec::new(),
+            accept_data_loss: false,
         }
     }
 

@@ -28,7 +28,7 @@ use crate::api::control::access::stack_limits;
 use crate::api::control::change::{PlannedTransaction, conflict_error, request_id};
 use crate::api::control::images::admission;
 use crate::api::control::object::{StateObject, current_spec};
-use crate::api::control::storage::backup_jobs;
+use crate::api::control::storage::{backup_jobs, replicas};
 use crate::api::control::{ControlService, check, ids};
 use crate::auth::authz::{Principal, stale_replica_error};
 use crate::controllers::orchestrator::deployment::with_deferred_settings;
@@ -177,6 +177,7 @@ fn plan_deployment(
             &plan.changes,
             context.ring,
         ))?;
+        with.collect(replicas::check_changes(state, context.access, &plan.changes))?;
         with.collect(super::routes::check_changes(
             state.unrestricted(),
             context.access,

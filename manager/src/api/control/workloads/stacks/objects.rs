@@ -9,7 +9,7 @@ use bulkhead_proto::wire::change::Change as Step;
 use bulkhead_proto::wire::object::Object as Any;
 use bulkhead_proto::wire::{
     Config, CreateConfigRequest, CreateSecretRequest, DeployStackRequest, Image, Kind, Network, ObjectAction,
-    Secret, Service, StackObjectChange, StackValue, Transaction, Volume,
+    Secret, Service, StackObjectChange, StackValue, StackVolume, Transaction, Volume, VolumeMove,
 };
 use bulkhead_proto::{Code, stack_name};
 use bulkhead_raft::state::{FEATURE_VERSION, ObjectKey, State, unchanged};
@@ -21,12 +21,14 @@ use super::super::{configs, networks, secrets};
 use super::DeployContext;
 use crate::api::control::change::{PlannedTransaction, cluster, rejected};
 use crate::api::control::object::{StateObject, id_text};
+use crate::api::control::storage::replicas;
 use crate::api::control::storage::volumes::check_size;
 use crate::api::control::{check, ids, images};
 use crate::auth::visibility;
 use crate::controllers::scheduler::SLOT_PLACEHOLDER;
 use crate::keys::key_ring::KeyRing;
 use crate::ownership;
+use crate::plan::written;
 use crate::queries;
 use crate::stack_limits::desired_spec;
 use crate::status_error::{about, internal};
@@ -56,8 +58,8 @@ pub(super) fn plan<'a>(
     with: &ServiceSpecResolutionContext,
 ) -> Result<PlannedStackObjects<'a>, Status> {
     let (networks, mut volumes) = (missing_networks(state, request), missing_volumes(state, request));
-    let sizes = declared_sizes(state, request);
-    volumes.extend(sizes.keys().map(String::as_str));
+    let declared = declared_volumes(state, request);
+    volumes.extend(declared.keys().map(String::as_str));
     let listed = request.secrets.len() + request.configs.len() + request.staged_image_ids.len();
     if listed + networks.len() + volumes.len().max(request.volumes.len()) > MAX_STACK_OBJECTS {
         let why = format!("a deployment can store at most {MAX_STACK_OBJECTS} objects besides its services");
@@ -120,7 +122,8 @@ pub(super) fn plan<'a>(
     }
     for name in volumes {
         let volume = Volume {
-            size_bytes: sizes.get(name).copied().unwrap_or(0),
+            size_bytes: declared.get(name).map_or(0, |volume| volume.size_bytes),
+            replicas: declared.get(name).map_or(0, |volume| volume.replicas),
             id: objects.new_id(Kind::Volume, name),
             name: name.to_owned(),
             stack: request.stack.clone(),
@@ -165,13 +168,16 @@ impl PlannedStackObjects<'_> {
             Some(old) if old.id() == step.id => ObjectAction::Update,
             Some(_) => ObjectAction::Replace,
         });
-        self.apply(step).map_err(with_subject)?;
-        if T::KIND == Kind::Volume {
-            change.size_bytes = self
-                .state
-                .named::<Volume>(name)
-                .map_or(0, |volume| volume.size_bytes);
+        if let Some(new) = written::<Volume>(&step.changes).next() {
+            let stored = self.state.named::<Volume>(name);
+            if new.growth.is_some() || stored.is_none_or(|stored| stored.size_bytes != new.size_bytes) {
+                change.size_bytes = new.size_bytes;
+            }
+            if stored.map_or(0, |stored| stored.replicas) != new.replicas {
+                change.replicas = new.replicas.max(1);
+            }
         }
+        self.apply(step).map_err(with_subject)?;
         // A service follows a replaced secret or config, but stays pinned to its image.
         if change.action() == ObjectAction::Replace && T::KIND != Kind::Image {
             self.list_restarts(old.and_then(|old| old.key()), &mut change);
@@ -280,36 +286,55 @@ impl PlannedStackObjects<'_> {
     }
 }
 
-/// Plans the creation of a volume, with its key if it has a size. If the name exists, plans to give that volume the size.
+/// Plans the creation of a volume, with its key if it has a size. If the name exists, plans to give that volume the size, and
+/// the number of copies unless that is 0.
 fn plan_volume(
     state: &State,
-    volume: Volume,
+    mut volume: Volume,
     ring: &KeyRing,
     now_ms: i64,
 ) -> Result<PlannedTransaction, Status> {
     check::file_name(&volume.name)?;
     check_size(volume.size_bytes)?;
+    let sets_replicas = volume.replicas != 0;
+    volume.replicas = replicas::stored_count(state, volume.replicas, volume.size_bytes)?;
     if let Some(stored) = state.named::<Volume>(&volume.name) {
         let resized = growth::request(state, stored, volume.size_bytes, now_ms)?;
-        return Ok(PlannedTransaction::about(&stored.id).with_all(resized));
+        let resized = PlannedTransaction::about(&stored.id).with_all(resized);
+        if !sets_replicas || stored.replicas == volume.replicas {
+            return Ok(resized);
+        }
+        if stored.r#move.as_ref().is_some_and(VolumeMove::is_active)
+            || crate::volumes::existing(state, &stored.replacement).is_ok()
+        {
+            return Err(Code::InUse.to_status(
+                "it is being moved or restored",
+                "repeat the command when that has ended",
+            ));
+        }
+        let grown = written::<Volume>(&resized.changes).next().unwrap_or(stored);
+        return Ok(PlannedTransaction::edit(stored, |new| {
+            new.clone_from(grown);
+            new.replicas = volume.replicas;
+        }));
     }
     let (plan, name) = (PlannedTransaction::about(&volume.id), volume.name.clone());
     let key = || NewVolumeEncryptionKey::generate(ring.entropy())?.seal(&name, cluster(state)?, ring);
     Ok(plan.with_all(crate::volumes::create(state, volume, key)?))
 }
 
-/// Returns the size that the stack file declares for each volume that its services mount. That includes the volumes of replicas
+/// Returns what the stack file declares for each volume that its services mount. That includes the volumes of replicas
 /// that a scale-down has removed. Stops once there are more than a deployment can store.
-fn declared_sizes(state: &State, request: &DeployStackRequest) -> BTreeMap<String, u64> {
+fn declared_volumes<'a>(state: &State, request: &'a DeployStackRequest) -> BTreeMap<String, &'a StackVolume> {
     let declared = request
         .volumes
         .iter()
-        .map(|volume| (volume.name.as_str(), volume.size_bytes));
-    let declared: BTreeMap<&str, u64> = declared.collect();
-    let mut sizes = BTreeMap::new();
+        .map(|volume| (volume.name.as_str(), volume));
+    let declared: BTreeMap<&str, &StackVolume> = declared.collect();
+    let mut by_name = BTreeMap::new();
     for spec in &request.services {
         for mount in &spec.volumes {
-            let Some(&size_bytes) = declared.get(mount.source.as_str()) else {
+            let Some(&volume) = declared.get(mount.source.as_str()) else {
                 continue;
             };
             let last_slot = if mount.source.contains(SLOT_PLACEHOLDER) {
@@ -320,14 +345,14 @@ fn declared_sizes(state: &State, request: &DeployStackRequest) -> BTreeMap<Strin
             for slot in 1..=last_slot {
                 let name = mount.source.replace(SLOT_PLACEHOLDER, &slot.to_string());
                 let is_wanted = slot <= spec.replicas.max(1) || state.named::<Volume>(&name).is_some();
-                if !is_wanted || sizes.len() > MAX_STACK_OBJECTS {
+                if !is_wanted || by_name.len() > MAX_STACK_OBJECTS {
                     break;
                 }
-                sizes.insert(name, size_bytes);
+                by_name.insert(name, volume);
             }
         }
     }
-    sizes
+    by_name
 }
 
 fn check_unique(field: &str, values: &[StackValue]) -> Result<(), Status> {

@@ -1,5 +1,6 @@
 mod assigned_ports;
 mod named_networks;
+mod replicated_volumes;
 mod revisions;
 
 use bulkhead_proto::wire::change::Change as Step;
@@ -481,7 +482,11 @@ fn size_in_a_stack_file_is_given_to_new_and_existing_volumes() {
         });
         let name = name.to_owned();
         DeployStackRequest {
-            volumes: vec![bulkhead_proto::wire::StackVolume { name, size_bytes }],
+            volumes: vec![bulkhead_proto::wire::StackVolume {
+                name,
+                size_bytes,
+                replicas: 0,
+            }],
             ..request(id, vec![db])
         }
     };

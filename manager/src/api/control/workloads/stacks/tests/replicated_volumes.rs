@@ -1,0 +1,138 @@
+//! Tests of the requests that ask for two copies of a volume.
+
+use bulkhead_proto::wire::{
+    MoveVolumeRequest, Node, NodeDescription, NodeStatus, Replication, Role, StackVolume,
+};
+
+use super::*;
+use crate::api::control::storage::volumes::request_move;
+
+const GIB: u64 = 1 << 30;
+
+/// Returns a cluster with the workers `w1` to `w3`, of which the first `able` can replicate.
+fn cluster(able: u8, other: Option<Object>) -> State {
+    let worker = |number: u8| {
+        Node {
+            id: vec![40 + number; 16],
+            name: format!("w{number}"),
+            role: Role::Worker.into(),
+            status: NodeStatus::Ready.into(),
+            description: Some(NodeDescription {
+                can_replicate: number <= able,
+                replication_error: if number <= able { "" } else { "no DRBD" }.into(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        }
+        .into_object()
+    };
+    state((1..=3).map(worker).chain([image(1, "web:1")]).chain(other))
+}
+
+/// Returns a request for one service that mounts a volume for each number of copies.
+fn with_copies(id: u8, copies: &[u32]) -> DeployStackRequest {
+    let mut wanted = request(id, vec![spec("db", &[])]);
+    for (index, &replicas) in copies.iter().enumerate() {
+        let name = format!("shop_v{index}");
+        wanted.services[0].volumes.push(VolumeMount {
+            source: name.clone(),
+            path: format!("/v{index}"),
+            ..Default::default()
+        });
+        wanted.volumes.push(StackVolume {
+            name,
+            size_bytes: GIB,
+            replicas,
+        });
+    }
+    wanted
+}
+
+fn problems(state: &State, mut wanted: DeployStackRequest) -> String {
+    wanted.dry_run = true;
+    let planned =
+        deploy_as(&user(UserRole::Deployer), state, &wanted).expect("a dry run collects its errors");
+    planned
+        .problems
+        .into_iter()
+        .map(|problem| problem.message)
+        .collect()
+}
+
+#[test]
+fn plan_says_why_a_volume_cannot_have_two_copies() {
+    for (able, copies, expected) in [
+        (0, &[2][..], "no worker can store one; w1, w2, w3: "),
+        (1, &[2], "only w1 can store one; w2, w3: "),
+        (1, &[2], "no DRBD"),
+        (3, &[3], "1 or 2 copies"),
+        (3, &[2, 1], "its volume at /v1 is on one node"),
+    ] {
+        let found = problems(&cluster(able, None), with_copies(1, copies));
+        assert!(found.contains(expected), "{expected}: {found}");
+    }
+    assert_eq!(problems(&cluster(2, None), with_copies(1, &[2, 2])), "");
+}
+
+#[test]
+fn number_of_copies_changes_only_if_the_file_gives_one() {
+    let mut state = cluster(2, None);
+    for (id, declared, stored) in [(1, 1, 0), (2, 2, 2), (3, 0, 2), (4, 1, 0)] {
+        let mut wanted = with_copies(id, &[declared]);
+        wanted.volumes[0].size_bytes *= u64::from(id);
+        commit(&mut state, &wanted);
+        let volume = find::<Volume>(&state, "shop_v0").expect("created");
+        assert_eq!(
+            (volume.replicas, volume.size_bytes),
+            (stored, GIB * u64::from(id))
+        );
+    }
+}
+
+#[test]
+fn second_copy_counts_toward_the_disk_limit() {
+    let stack = Stack {
+        id: vec![50; 16],
+        name: "shop".into(),
+        limits: Some(StackLimits {
+            disk_bytes: Some(GIB * 3 / 2),
+            ..Default::default()
+        }),
+        ..Default::default()
+    };
+    let mut state = cluster(2, Some(stack.into_object()));
+    commit(&mut state, &with_copies(1, &[1]));
+    assert!(problems(&state, with_copies(2, &[2])).contains("the limit is"));
+}
+
+#[test]
+fn data_loss_is_accepted_only_for_a_node_with_a_copy() {
+    let volume = Volume {
+        id: vec![20; 16],
+        name: "data".into(),
+        node_id: vec![41; 16],
+        size_bytes: GIB,
+        replicas: 2,
+        replication: Some(Box::new(Replication {
+            secondary_id: vec![42; 16],
+            ..Default::default()
+        })),
+        ..Default::default()
+    };
+    let state = cluster(3, Some(volume.into_object()));
+    for (node, is_stored) in [("w1", true), ("w2", true), ("w3", false), ("", false)] {
+        let forced = MoveVolumeRequest {
+            request_id: vec![7; 16],
+            selector: "data".into(),
+            node: node.into(),
+            accept_data_loss: true,
+            ..Default::default()
+        };
+        let planned = request_move(&state, &UserAccess::admin("root"), &forced);
+        assert_eq!(
+            planned.is_ok_and(|plan| plan.changes.len() == 1),
+            is_stored,
+            "{node}"
+        );
+    }
+}
