@@ -2,6 +2,7 @@
 
 mod relocate;
 mod replace;
+mod replication;
 mod resize;
 
 use std::collections::BTreeMap;
@@ -46,7 +47,7 @@ pub(crate) use replace::{RestoreVolumesArgs, current_node, restore};
 /// Subcommands of `volume`.
 #[derive(Debug, Subcommand)]
 #[command(
-    after_help = "A service mounts a volume with --volume NAME:/path. A volume is stored on one node, and the tasks \
+    after_help = "A service mounts a volume with --volume NAME:/path. A volume is used on one node, and the tasks \
      that use it run there. A volume that does not exist yet is created with the first of those tasks."
 )]
 pub(crate) enum VolumeCommand {
@@ -61,11 +62,14 @@ pub(crate) enum VolumeCommand {
         /// Size to reserve on the node's disk, like 10g [default: limited only by the disk]
         #[arg(long, value_parser = size_value)]
         size: Option<u64>,
+        /// Number of copies; with 2, the volume survives the loss of a node [default: 1]
+        #[arg(long, value_name = "1|2", requires = "size", value_parser = clap::value_parser!(u32).range(1..=i64::from(limits::MAX_VOLUME_REPLICAS)))]
+        replicas: Option<u32>,
         /// Use the data of a volume on --node that a restored cluster does not know; 'bulkhead status' shows its ID
         #[arg(long, value_name = "ID", requires = "node", conflicts_with = "size")]
         recover: Option<VolumeId>,
         /// Replace the volume of this full name, whose data is lost, with an empty one that has its settings
-        #[arg(long, conflicts_with_all = ["node", "size", "recover", "label", "stack"])]
+        #[arg(long, conflicts_with_all = ["node", "size", "replicas", "recover", "label", "stack"])]
         replace_lost: bool,
         /// Set a label
         #[arg(short, long, value_name = "KEY=VALUE", value_parser = field::label_value)]
@@ -119,7 +123,7 @@ pub(crate) enum VolumeCommand {
     },
     /// Grow a volume that has a size, while its tasks keep running
     Resize(resize::ResizeVolumeArgs),
-    /// Move a volume that no task uses to another worker. The volume stays on its node until the copy is complete
+    /// Move a volume to another worker. It stays on its node until the copy is complete. Unless it is replicated, no task may use it
     Move(relocate::MoveVolumeArgs),
     /// Old spelling of 'backup restore --volume'
     #[command(hide = true)]
@@ -177,6 +181,7 @@ pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> 
             name,
             node,
             size,
+            replicas,
             recover,
             replace_lost: false,
             label,
@@ -189,9 +194,15 @@ pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> 
                 size_bytes: size.unwrap_or_default(),
                 recover_id: recover.map(VolumeId::to_wire).unwrap_or_default(),
                 labels: label,
+                replicas: replicas.unwrap_or_default(),
                 ..create_request(name.clone(), node)
             };
-            app.show_name(&ObjectName::new(&create(&mut connection, request).await?, name))
+            let id = if request.replicas > 1 {
+                Box::pin(replication::create(app, &mut connection, request)).await?
+            } else {
+                create(&mut connection, request).await?
+            };
+            app.show_name(&ObjectName::new(&id, name))
         }
         VolumeCommand::Export { volume, pause } => export(app, &volume, &pause).await,
         VolumeCommand::Move(args) => Box::pin(relocate::run(app, args)).await,
@@ -374,6 +385,8 @@ pub(crate) struct VolumeJson {
     shared_with: Vec<String>,
     size_bytes: u64,
     growth: Option<VolumeGrowthJson>,
+    replicas: u32,
+    replication: Option<replication::ReplicationJson>,
     node: String,
     node_id: String,
     state: &'static str,
@@ -424,6 +437,7 @@ impl PrintableObject for Volume {
     const KEYS: &'static [&'static str] = &["id", "name", "node", "stack"];
 
     fn cells(&self, list_item: &ListItem, app: &CliInvocation<'_>) -> Vec<String> {
+        let nodes = replication::describe_nodes(self, list_item);
         vec![
             app.id_cell(&text::id(&self.id)),
             self.name.clone(),
@@ -432,7 +446,7 @@ impl PrintableObject for Volume {
                 bytes if self.growth.is_some() => format!("{}, pending", text::bytes(bytes)),
                 bytes => text::bytes(bytes),
             },
-            match (self.node_id.is_empty(), &*list_item.node_name) {
+            match (self.node_id.is_empty(), nodes.as_str()) {
                 (_, node) if is_restoring(self) => text::joined(&[node, "restoring"], ", "),
                 (true, _) => "not used yet".into(),
                 (false, "") => "lost with its node".into(),
@@ -465,6 +479,8 @@ impl PrintableObject for Volume {
                 from_bytes: growth.from_bytes,
                 error: growth.error.clone(),
             }),
+            replicas: self.replicas.max(1),
+            replication: replication::json(self, list_item),
             node: list_item.node_name.clone(),
             node_id: text::id(&self.node_id),
             state: match (
@@ -475,9 +491,10 @@ impl PrintableObject for Volume {
                 (true, ..) => "removing",
                 _ if is_restoring(self) => "restoring",
                 (_, true, _) => "unused",
-                (_, _, true) => "lost",
+                (_, _, true) if self.replication.is_none() => "lost",
                 _ if self.is_lost => "data-lost",
                 _ if self.r#move.as_ref().is_some_and(VolumeMove::is_active) => "moving",
+                _ if !list_item.replication_problem.is_empty() => "degraded",
                 _ => "ready",
             },
             r#move: self.r#move.as_ref().map(|wanted| VolumeMoveJson {

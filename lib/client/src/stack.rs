@@ -169,6 +169,9 @@ impl LoadedStack {
         if !request.volumes.is_empty() {
             Box::pin(connection.require_feature(GatedFeature::DiskLimits, &subject)).await?;
         }
+        if request.volumes.iter().any(|volume| volume.replicas > 1) {
+            Box::pin(connection.require_feature(GatedFeature::ReplicatedVolumes, &subject)).await?;
+        }
         crate::service::require_features(connection, &request.services, &subject).await?;
         connection.change(&subject, request, Control::deploy_stack).await
     }

@@ -3,6 +3,7 @@
 pub mod anonymous;
 pub mod growth;
 mod idle;
+pub mod replication;
 mod seed;
 pub mod signing;
 

@@ -50,7 +50,7 @@ pub fn document(stack: &str, services: &[ServiceSpec], names: &NamesById) -> (Va
     (export.document, omitted)
 }
 
-/// Adds `x-size` to the volumes of an exported `document`. The volumes of replicas get the size of the largest, because none can shrink.
+/// Adds `x-size` and `x-replicas` to the volumes of an exported `document`. The volumes of replicas get the size of the largest, because none can shrink.
 pub fn add_volume_sizes(document: &mut Value, stack: &str, volumes: &[Volume]) {
     let definitions = document.get_mut("volumes").and_then(Value::as_object_mut);
     for (key, definition) in definitions.into_iter().flatten() {
@@ -59,10 +59,15 @@ pub fn add_volume_sizes(document: &mut Value, stack: &str, volumes: &[Volume]) {
             source: name.map_or_else(|| format!("{stack}_{key}"), str::to_owned),
             ..VolumeMount::default()
         };
-        let mounted = volumes.iter().filter(|volume| may_use(&mount, &volume.name));
-        let sizes = Vec::from_iter(mounted.map(|volume| volume.size_bytes));
+        let mut mounted = volumes.iter().filter(|volume| may_use(&mount, &volume.name));
+        let sizes = Vec::from_iter(mounted.clone().map(|volume| volume.size_bytes));
         if let Some(&bytes) = sizes.iter().max().filter(|_| !sizes.contains(&0)) {
             definition["x-size"] = size_argument(bytes).into();
+            if definition["external"] != true
+                && let Some(volume) = mounted.find(|volume| volume.replicas > 1)
+            {
+                definition["x-replicas"] = volume.replicas.into();
+            }
         }
     }
 }

@@ -263,6 +263,9 @@ pub struct ResourceDefinition {
     /// A volume's `x-size`, as the file writes it.
     #[serde(rename = "x-size", skip_serializing_if = "Option::is_none")]
     pub declared_size: Option<String>,
+    /// The number of copies of a volume.
+    #[serde(rename = "x-replicas", skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<u32>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: StringMap,
     /// The path of the file with the secret's or config's content, as the stack file spells it.

@@ -79,7 +79,11 @@ pub fn build_specs(stack: &str, application: &ComposeApplication) -> StackServic
             continue;
         }
         match volume.size().map(quantity::size) {
-            Some(Ok(size_bytes)) => all.volumes.push(StackVolume { name, size_bytes }),
+            Some(Ok(size_bytes)) => all.volumes.push(StackVolume {
+                name,
+                size_bytes,
+                replicas: volume.replicas.unwrap_or_default(),
+            }),
             Some(Err(error)) => all.errors.push(format!("volume {key}: {error}")),
             None => {}
         }

@@ -146,7 +146,7 @@ services:
     // Not every host can grow a volume that is in use.
     let resized = cluster.run("volume resize shop_data1 24m --wait-timeout 3s");
     if !stored_mebibytes().contains(&24) {
-        resized.assert_error(4, "BH-E0109");
+        resized.assert_error(4, "BH-E0100");
     }
     deploy("32m", "0").success();
     assert_eq!(stored_mebibytes(), [32, 32]);
@@ -170,6 +170,32 @@ services:
         .run("volume resize shop_data1 64m")
         .assert_contains("the limit is 80 MiB");
     assert_eq!(stored_mebibytes(), [32, 32]);
+}
+
+#[test]
+fn two_copies_are_refused_if_no_host_allows_replication() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 2);
+    cluster.pack("web:1");
+    let stack = "
+volumes: {data: {x-size: 16m, x-replicas: 2}}
+services: {db: {image: 'web:1', volumes: ['data:/data']}}
+";
+    std::fs::write(cluster.directory().join("stack.yml"), stack).expect("write the stack file");
+    for command in [
+        "stack plan -c stack.yml shop",
+        "stack deploy -c stack.yml shop",
+        "volume create data --size 16m --replicas 2",
+    ] {
+        cluster
+            .run(command)
+            .assert_error(1, "BH-E0452")
+            .assert_contains("no worker can store one; worker-1, worker-2: ");
+    }
+    assert_eq!(cluster.ok("volume ls -q").trim(), "");
+    assert_eq!(cluster.ok("service ls -q").trim(), "");
 }
 
 #[test]

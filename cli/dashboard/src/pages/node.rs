@@ -137,10 +137,13 @@ fn resources(cx: &PageContext<'_>, node: &Node, sample: Option<&GetUsageResponse
         )
     });
     let host = sample.and_then(|response| response.nodes.first());
-    let volumes = cx
-        .cluster
-        .sorted::<Volume>()
-        .filter(|volume| volume.node_id == node.id);
+    let volumes = cx.cluster.sorted::<Volume>().filter(|volume| {
+        volume.node_id == node.id
+            || volume
+                .replication
+                .as_ref()
+                .is_some_and(|record| record.secondary_id == node.id)
+    });
     ui::facts([
         (
             "Reserved CPU",

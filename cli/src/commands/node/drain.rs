@@ -6,8 +6,9 @@ use bulkhead_client::connection::ApiConnection;
 use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_proto::object::current_spec;
 use bulkhead_proto::restart;
+use bulkhead_proto::text::printable;
 use bulkhead_proto::wire::{
-    Availability, Kind, ListItem, ListRequest, Service, ServiceSpec, Task, TaskState,
+    Availability, Kind, ListItem, ListRequest, Node, Service, ServiceSpec, Task, TaskState, Volume,
 };
 
 use super::{NodeChangeArgs, availability_update, update_nodes};
@@ -44,7 +45,8 @@ struct DrainStatus {
     stranded: Vec<String>,
 }
 
-/// Drains the nodes. Succeeds once they have no tasks and each replica that can move runs on another node.
+/// Drains the nodes. Succeeds once they have no tasks, each replica that can move runs on another node, and no replicated
+/// volume needs them.
 pub(super) async fn run(
     app: &mut CliInvocation<'_>,
     NodeChangeArgs { which, waiting }: NodeChangeArgs,
@@ -59,6 +61,15 @@ pub(super) async fn run(
     // List the tasks first, because some stop as soon as their node is drained.
     add_live_tasks(&mut connection, nodes, &mut drained).await?;
     update_nodes(app, nodes, update).await?;
+    let mut node_ids = Vec::new();
+    for selector in nodes {
+        let node: Node = connection.get(selector).await?;
+        node_ids.extend(
+            [node.id, node.companion_id]
+                .into_iter()
+                .filter(|id| !id.is_empty()),
+        );
+    }
     let mut progress = app.progress();
     let mut status = DrainStatus::default();
     let poll = async {
@@ -69,7 +80,12 @@ pub(super) async fn run(
         .start(); // most tasks stop quickly
         loop {
             let left = add_live_tasks(&mut connection, nodes, &mut drained).await?;
+            let volumes = connection.list(ListRequest::of(Kind::Volume)).await?;
             status = poll_replicas(&mut connection, &drained, &mut progress).await?;
+            for (volume, line) in volumes.iter().filter_map(|item| needed_copy(item, &node_ids)) {
+                progress.set(&volume, &line);
+                status.moving.push(format!("{volume}: {line}"));
+            }
             if left == 0 && status.moving.is_empty() && status.queued.is_empty() {
                 return Ok(());
             }
@@ -96,6 +112,24 @@ pub(super) async fn run(
         reason.extend(unfinished.take(MAX_REPLICAS_IN_ERROR));
         CliError::new(Code::NotConverged, "node drain", reason.join("; "), help.as_str())
     })
+}
+
+/// Returns the subject and the progress of a replicated volume that does not have two copies without `nodes` yet.
+fn needed_copy(item: &ListItem, nodes: &[Vec<u8>]) -> Option<(String, String)> {
+    let volume = item.of::<Volume>()?;
+    let record = volume.replication.as_ref()?;
+    let is_being_replaced = !item.replication_problem.is_empty()
+        && volume
+            .former_copies
+            .iter()
+            .any(|copy| nodes.contains(&copy.node_id));
+    let is_needed =
+        is_being_replaced || nodes.contains(&volume.node_id) || nodes.contains(&record.secondary_id);
+    let reason = [&item.replication_problem, &record.waiting_for]
+        .into_iter()
+        .find(|reason| !reason.is_empty());
+    let line = reason.map_or("its copy moves to another node", String::as_str);
+    is_needed.then(|| (format!("volume {}", volume.name), printable(line)))
 }
 
 /// Adds the live tasks of `nodes` to `drained`, and returns their number.
@@ -227,7 +261,7 @@ fn evaluate(spec: &ServiceSpec, old: &Task, attempts: &[(&Task, &ListItem)]) -> 
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::object::IntoObject as _;
-    use bulkhead_proto::wire::{DesiredState, TaskStatus};
+    use bulkhead_proto::wire::{DesiredState, FormerCopy, Replication, TaskStatus};
 
     use super::*;
 
@@ -266,6 +300,40 @@ mod tests {
             &task_in(1, TaskState::Running),
             &attempts.collect::<Vec<_>>(),
         )
+    }
+
+    #[test]
+    fn node_drain_waits_for_a_copy_until_its_replacement_is_in_sync() {
+        let volume = Volume {
+            node_id: vec![1],
+            replication: Some(Box::new(Replication {
+                secondary_id: vec![2],
+                ..Default::default()
+            })),
+            former_copies: vec![FormerCopy {
+                node_id: vec![3],
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        for (node, problem, waits) in [
+            (1, "", true),
+            (2, "", true),
+            (3, "copying", true),
+            (3, "", false),
+            (4, "copying", false),
+        ] {
+            let item = ListItem {
+                object: Some(volume.clone().into_object()),
+                replication_problem: problem.into(),
+                ..Default::default()
+            };
+            assert_eq!(
+                needed_copy(&item, &[vec![node]]).is_some(),
+                waits,
+                "{node} {problem}"
+            );
+        }
     }
 
     #[test]

@@ -240,10 +240,16 @@ fn format_objects(changes: &[ObjectChange], described: &[LocalVolume]) -> Vec<St
             continue;
         }
         let subject = format!("{} {}", change.kind, printable(&change.name));
-        let size = change.size_bytes.map(size_argument).unwrap_or_default();
+        let size = change
+            .size_bytes
+            .map(|bytes| format!("a size of {}", size_argument(bytes)));
+        let copies = change
+            .replicas
+            .map(|count| if count > 1 { "two copies" } else { "only one copy" });
+        let storage = Vec::from_iter(size.as_deref().into_iter().chain(copies)).join(" and ");
         all.push(match change.action {
-            ObjectAction::Create if !size.is_empty() => format!("+ {subject}: has a size of {size}"),
-            ObjectAction::Update if !size.is_empty() => format!("~ {subject}: gets a size of {size}"),
+            ObjectAction::Create if !storage.is_empty() => format!("+ {subject}: has {storage}"),
+            ObjectAction::Update if !storage.is_empty() => format!("~ {subject}: gets {storage}"),
             ObjectAction::Create => format!("+ {subject}"),
             ObjectAction::Replace if change.kind == "image" => {
                 format!("~ {subject}: the name moves to a new image")
@@ -252,6 +258,9 @@ fn format_objects(changes: &[ObjectChange], described: &[LocalVolume]) -> Vec<St
             ObjectAction::Update => format!("~ {subject}: changed, its value stays"),
             ObjectAction::Remove => format!("- {subject}: removed once no task and no rollback needs it"),
         });
+        if change.action == ObjectAction::Update && change.replicas.is_some() {
+            all.push("    the tasks that use it restart".to_owned());
+        }
         let mut restarted = change.restarted_services.clone();
         match change.hidden_services {
             0 => {}

@@ -31,6 +31,9 @@ pub(crate) struct MoveVolumeArgs {
     /// Cancel the volume's move, or clear the error of a move that has failed
     #[arg(long, conflicts_with_all = ["node", "others", "detach", "wait_timeout"])]
     cancel: bool,
+    /// Make the node's copy of a replicated volume the primary, even if it lacks the latest writes. They are then lost
+    #[arg(long, conflicts_with = "cancel")]
+    accept_data_loss: bool,
     #[command(flatten)]
     waiting: WaitOptions,
 }
@@ -44,6 +47,9 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, args: MoveVolumeArgs) -> Re
     };
     let subject = format!("volume {}", volume.name);
     let mut volumes = vec![(args.volume.as_str(), volume.clone())];
+    if args.accept_data_loss {
+        Box::pin(connection.require_feature(GatedFeature::ReplicatedVolumes, &subject)).await?;
+    }
     if !args.others.is_empty() {
         // An older manager would move only the first volume.
         GatedFeature::JointMoves
@@ -59,6 +65,7 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, args: MoveVolumeArgs) -> Re
         permit,
         others,
         dry_run: false,
+        accept_data_loss: args.accept_data_loss,
         request_id: text::new_id().to_vec(),
         selector: text::id(&volume.id),
         node: destination
@@ -70,7 +77,7 @@ pub(super) async fn run(app: &mut CliInvocation<'_>, args: MoveVolumeArgs) -> Re
     let mut id = volume.id.clone();
     match &destination {
         None => app.info(&format!("{subject} stays on its node")),
-        Some(node) if node.id == volume.node_id => {
+        Some(node) if node.id == volume.node_id && !args.accept_data_loss => {
             let is_moving = volume.r#move.as_ref().is_some_and(VolumeMove::is_active);
             let canceled = if is_moving {
                 ", and its move is canceled"
@@ -112,8 +119,9 @@ async fn sign_permits(
         permit: None,
     }));
     for (index, (name, volume)) in volumes.iter().enumerate() {
-        let Some(node) = destination.filter(|node| !volume.node_id.is_empty() && node.id != volume.node_id)
-        else {
+        let is_copied_by_leader =
+            !volume.node_id.is_empty() && volume.replicas < 2 && volume.replication.is_none();
+        let Some(node) = destination.filter(|node| is_copied_by_leader && node.id != volume.node_id) else {
             continue;
         };
         let client = app.client()?;
@@ -128,7 +136,7 @@ async fn sign_permits(
     Ok(entries)
 }
 
-/// Waits until the volume `name` is on the node `destination`. Returns the new ID that the move gives it.
+/// Waits until the volume `name` is on the node `destination`. Returns its ID, which changes unless it is replicated.
 async fn wait_until_moved(
     app: &mut CliInvocation<'_>,
     connection: &mut ApiConnection,
@@ -152,7 +160,12 @@ async fn wait_until_moved(
             }
             found => found?,
         };
-        if volume.node_id == destination {
+        // The copy that a user promotes may be on the recorded primary.
+        let is_forced = volume
+            .r#move
+            .as_ref()
+            .is_some_and(|wanted| wanted.accept_data_loss);
+        if volume.node_id == destination && !is_forced {
             return Ok(volume.id);
         }
         let reason = match volume.r#move.filter(|wanted| wanted.node_id == destination) {

@@ -269,9 +269,12 @@ pub struct ObjectChange {
     pub restarted_services: Vec<String>,
     /// The number of further such services, which the user may not read.
     pub hidden_services: u32,
-    /// The size of a volume after the change, if it has one.
+    /// The size of a volume after the change, if it gets one or grows.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub size_bytes: Option<u64>,
+    /// The number of copies of a volume, if it changes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<u32>,
 }
 
 impl ObjectChange {
@@ -288,6 +291,7 @@ impl ObjectChange {
             restarted_services: change.restarted_services.clone(),
             hidden_services: change.hidden_services,
             size_bytes: Some(change.size_bytes).filter(|bytes| *bytes > 0),
+            replicas: Some(change.replicas).filter(|count| *count > 0),
         }
     }
 }

@@ -35,6 +35,9 @@ pub struct Deployment {
     pub objects: Vec<ObjectChange>,
     /// The changes to services.
     pub services: Vec<ServiceChange>,
+    /// Whether the stack file asks for two copies of a volume.
+    #[serde(skip)]
+    pub(super) replicates_volumes: bool,
 }
 
 impl Deployment {
@@ -114,6 +117,7 @@ impl Client {
         Ok(Deployment {
             services,
             revision: response.revision,
+            replicates_volumes: stack.specs.volumes.iter().any(|volume| volume.replicas > 1),
             jobs: awaited.map(|dependency| dependency.service.clone()).collect(),
             stack: stack.name.clone(),
             index: response.index,
@@ -129,7 +133,8 @@ impl Client {
     }
 
     /// Waits until all services of a deployment run their current spec, its jobs have succeeded, and the pruned services
-    /// are gone, and then for the [growth](volume::growth::wait) of its volumes. See [`service::wait`] for `patience` and the errors.
+    /// are gone, and for the [copies](volume::replication::wait) and the [growth](volume::growth::wait) of the volumes that it changes.
+    /// See [`service::wait`] for `patience` and the errors.
     /// Fails with [`Code::Conflict`] if another deployment supersedes this one.
     pub async fn wait(
         &mut self,
@@ -137,7 +142,28 @@ impl Client {
         patience: Option<Duration>,
         frontend: &mut dyn Frontend,
     ) -> Result<(), ClientError> {
+        // The tasks of such a volume start or restart only after its copies have changed.
+        for change in &deployment.objects {
+            if let Some(count) = change.replicas {
+                Box::pin(volume::replication::wait(
+                    &mut self.connection,
+                    &change.name,
+                    count,
+                    patience,
+                    frontend,
+                ))
+                .await?;
+            }
+        }
         Box::pin(self.wait_for_services(deployment, patience, frontend)).await?;
+        if deployment.replicates_volumes {
+            Box::pin(volume::replication::warn_if_degraded(
+                &mut self.connection,
+                &deployment.stack,
+                frontend,
+            ))
+            .await?;
+        }
         for change in &deployment.objects {
             if let (ObjectAction::Update, Some(bytes)) = (change.action, change.size_bytes) {
                 Box::pin(volume::growth::wait(

@@ -157,6 +157,7 @@ impl VolumePermitSigner {
                 permit: None,
                 dry_run: true,
                 others,
+                accept_data_loss: false,
             };
             connection.change(subject, request, Control::move_volume).await?;
         } else {

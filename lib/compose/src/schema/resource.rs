@@ -1,6 +1,6 @@
 //! Reads the top-level networks, volumes, configs and secrets of a stack file.
 
-use bulkhead_proto::limits::{VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
+use bulkhead_proto::limits::{MAX_VOLUME_REPLICAS, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN};
 
 use crate::finding::StackFileFindingKind;
 use crate::location::SourceLocation;
@@ -56,7 +56,8 @@ pub(crate) const VOLUME: &[SchemaKey<ResourceDefinition>] = &[
         .note("size is the same as x-size; NFS needs a grant; bind mounts and other file systems are denied"),
     SchemaKey::custom("x-size", volume_size)
         .note("reserves this space, and encrypts the volume; a larger value grows it"),
-    SchemaKey::unread("x-replicas").unsupported("remove it: a volume is stored on one node"),
+    SchemaKey::custom("x-replicas", volume_replicas)
+        .note("1 or 2, with x-size; 2 mirrors the volume to a second node"),
     SchemaKey::custom("driver", |reader, node, _| {
         let Some(driver) = reader.text(node) else { return };
         if driver != "local" {
@@ -188,6 +189,33 @@ fn volume_size(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut Resou
         reader.bad_value(&node.location, what, "remove the size from driver_opts");
     } else {
         to.declared_size = Some(text);
+    }
+}
+
+/// Reads `x-replicas`. `external` and the size have been read before it.
+fn volume_replicas(reader: &mut StackFileReader<'_>, node: &YamlNode, to: &mut ResourceDefinition) {
+    let Some(text) = reader.text(node) else { return };
+    let count = text
+        .parse::<u32>()
+        .ok()
+        .filter(|count| (1..=MAX_VOLUME_REPLICAS).contains(count));
+    if count.is_none() {
+        reader.bad_value(
+            &node.location,
+            format!("a volume cannot have '{text}' copies"),
+            "specify 1 or 2",
+        );
+    } else if to.external {
+        let what = "an external volume is used as it is";
+        reader.bad_value(&node.location, what, "remove x-replicas, or 'external'");
+    } else if to.declared_size.is_none() {
+        reader.bad_value(
+            &node.location,
+            "x-replicas needs x-size",
+            "add a size, such as x-size: 10g",
+        );
+    } else {
+        to.replicas = count;
     }
 }
 
@@ -343,6 +371,11 @@ mod tests {
             ("v: {x-szie: 1g}", false),
             ("v: {x-SIZE: 1g}", false),
             ("v: {x-max-size: 1g}", false),
+            ("v: {x-replicas: 2, x-size: 1g}", true),
+            ("v: {x-replicas: 3, x-size: 1g}", false),
+            ("v: {x-replicas: 0, x-size: 1g}", false),
+            ("v: {x-replicas: 2, x-size: 1g, external: true}", false),
+            ("v: {x-replicas: 2}", false),
             ("v: {x-replication: 2}", false),
             ("v: {}, x-size: {}", false),
         ] {
@@ -352,13 +385,14 @@ mod tests {
     }
 
     #[test]
-    fn exported_stack_has_the_sizes_of_its_volumes() {
+    fn exported_stack_has_the_sizes_and_replicas_of_its_volumes() {
         for (name, stored) in [("shop_v", "shop_v"), ("shop_v{{.Task.Slot}}", "shop_v1")] {
-            let text = format!("{SERVICES}\nvolumes: {{v: {{name: '{name}', x-size: 1.5g}}}}");
+            let text = format!("{SERVICES}\nvolumes: {{v: {{name: '{name}', x-size: 1.5g, x-replicas: 2}}}}");
             let specs = build_specs("shop", &read_document(&text));
             let volume = Volume {
                 name: stored.into(),
                 size_bytes: specs.volumes[0].size_bytes,
+                replicas: 2,
                 ..Volume::default()
             };
             let (mut document, _) = export::document("shop", &specs.services, &export::NamesById::new());
