@@ -157,7 +157,8 @@ fn single_point_of_failure(
     let (finding, fix) = match (replicas > 1, service.volumes.is_empty()) {
         (false, false) => (
             format!("{name} has one replica and its volume is on {place}"),
-            "A volume stays on its node, so the service cannot restart elsewhere. If the software replicates its data, \
+            "A volume stays on its node, so the service cannot restart elsewhere, unless the volume has `x-replicas: 2`. \
+             If the software replicates its data, \
              run several replicas with a volume each (`name: \"data-{{.Task.Slot}}\"`) and set \
              `deploy.placement.max_replicas_per_node: 1`. Otherwise, make its clients tolerate the outage.",
         ),
