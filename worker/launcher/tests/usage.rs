@@ -8,8 +8,7 @@ use bulkhead_launcher_protocol::message::{
     VolumeId, VolumeSpace,
 };
 use bulkhead_test_requirements::has_root;
-use std::time::Duration;
-use support::{LayerArchiveBuilder, TestLauncher, rootless};
+use support::{LayerArchiveBuilder, TestLauncher, rootless, wait_until};
 
 const MIB: u64 = 1 << 20;
 
@@ -30,17 +29,6 @@ fn space(node: &mut TestLauncher, volume: &VolumeId) -> Result<VolumeSpace, Laun
         LauncherReply::VolumeSpace(space) => Ok(space),
         other => panic!("{other:?}"),
     }
-}
-
-#[expect(clippy::disallowed_methods, reason = "polls a real process")]
-fn wait_until(mut condition: impl FnMut() -> bool) {
-    for _ in 0..3_000 {
-        if condition() {
-            return;
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    panic!("the condition never held");
 }
 
 #[test]
@@ -74,7 +62,9 @@ fn task_counters_agree_with_its_load_or_name_the_missing_controller() {
         let fields = stat.rsplit(')').next().unwrap().split_whitespace();
         fields.skip(11).take(2).flat_map(str::parse::<u64>).sum::<u64>() * 10_000
     };
-    wait_until(|| !node.log(&spec.task).0.is_empty() && own_cpu_micros() >= 500_000);
+    wait_until("the task has used the CPU", || {
+        !node.log(&spec.task).0.is_empty() && own_cpu_micros() >= 500_000
+    });
     let (before, measured, after) = (own_cpu_micros(), counters(&mut node).unwrap(), own_cpu_micros());
     let expected_cpu = before * 9 / 10..after * 11 / 10;
     assert!(
@@ -86,7 +76,9 @@ fn task_counters_agree_with_its_load_or_name_the_missing_controller() {
         "{measured:?}"
     );
     assert_eq!((measured.pids, measured.oom_kills), (2, 0));
-    wait_until(|| counters(&mut node).unwrap().throttled_periods > 0);
+    wait_until("the task is throttled", || {
+        counters(&mut node).unwrap().throttled_periods > 0
+    });
 }
 
 #[test]

@@ -672,3 +672,15 @@ fn launch(dir: &Path, wrapper: &[&str]) -> (Child, SeqpacketConnection, Vec<Stri
     let (connection, arguments) = accept_worker(&listener);
     (launcher, connection, arguments)
 }
+
+/// Polls `is_done` for up to two minutes.
+#[expect(clippy::disallowed_methods, reason = "the kernel sends no notification")]
+pub fn wait_until(what: &str, mut is_done: impl FnMut() -> bool) {
+    for _ in 0..6_000 {
+        if is_done() {
+            return;
+        }
+        std::thread::sleep(std::time::Duration::from_millis(20));
+    }
+    panic!("timed out waiting until {what}");
+}

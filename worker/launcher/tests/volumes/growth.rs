@@ -1,6 +1,6 @@
 //! Tests that grow and zero volumes with a size.
 
-use super::support::{LayerArchiveBuilder, TestLauncher};
+use super::support::{LayerArchiveBuilder, TestLauncher, wait_until};
 use super::{at, volume};
 use bulkhead_launcher_protocol::message::{
     LauncherError, LauncherErrorCode, LauncherReply, Request, TaskVolumeMount,
@@ -10,7 +10,6 @@ use rustix::thread::{CapabilitySet, capabilities};
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 const MIB: u64 = 1 << 20;
 const WITHOUT_CAPABILITY: [&str; 3] = [
@@ -122,17 +121,6 @@ fn uses_direct_io(file: &Path) -> Option<bool> {
         let read = |name: &str| fs::read_to_string(settings.join(name)).unwrap_or_default();
         (Path::new(read("backing_file").trim()) == file).then(|| read("dio").trim() == "1")
     })
-}
-
-#[expect(clippy::disallowed_methods, reason = "the kernel sends no notification")]
-fn wait_until(what: &str, mut is_done: impl FnMut() -> bool) {
-    for _ in 0..6_000 {
-        if is_done() {
-            return;
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    panic!("timed out waiting until {what}");
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Tests for snapshots and scratch space. A volume with a size gets a dm-snapshot only if the host has device-mapper, as the
 //! guests of `tests/guest/kernel.sh` do.
 
-use super::support::{LayerArchiveBuilder, TestLauncher, image_uid, task};
+use super::support::{LayerArchiveBuilder, TestLauncher, image_uid, task, wait_until};
 use super::{at, volume};
 use bulkhead_launcher_protocol::message::{ExitCause, Request, TaskSignal, TaskSpec, TaskVolumeMount};
 use bulkhead_test_requirements::has_root;
@@ -12,7 +12,6 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, lchown, symlink};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 const SIZE: u64 = 32 << 20;
 
@@ -89,17 +88,6 @@ impl Fixture {
             !files.any(|file| Path::new(&file).starts_with(&prefix))
         });
     }
-}
-
-#[expect(clippy::disallowed_methods, reason = "these tests have no async runtime")]
-fn wait_until(what: &str, mut is_true: impl FnMut() -> bool) {
-    for _ in 0..6_000 {
-        if is_true() {
-            return;
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    panic!("timed out waiting until {what}");
 }
 
 /// Reads the numbers that `probe count` writes.
