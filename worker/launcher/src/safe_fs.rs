@@ -10,6 +10,7 @@ pub(crate) mod tree;
 use rustix::fs::{AtFlags, CWD, FileType, Gid, Mode, OFlags, Uid, chownat, fchmod, fstat, openat};
 use rustix::io::Errno;
 use rustix::path::Arg;
+use rustix::process::{self, Pid, Signal};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::fd::{AsFd, OwnedFd};
@@ -161,7 +162,11 @@ pub(crate) fn write_atomic(path: &Path, content: &[u8]) -> io::Result<()> {
 /// A guard that switches the file system uid and gid until it is dropped, so that new files belong to another
 /// user. It is needed because a launcher in a container may lack permission to call `chown`.
 #[derive(Debug)]
-pub(crate) struct FilesystemUidGuard(());
+pub(crate) struct FilesystemUidGuard {
+    /// The parent-death signal, which the kernel clears with each change of these ids.
+    death_signal: Option<Signal>,
+    parent: Option<Pid>,
+}
 
 impl FilesystemUidGuard {
     /// Creates files as the user and group `id` until dropped.
@@ -173,8 +178,12 @@ impl FilesystemUidGuard {
 
     /// Creates files as the current user and the group `id` until dropped.
     pub(crate) fn become_group(id: u32) -> FilesystemUidGuard {
+        let guard = FilesystemUidGuard {
+            death_signal: process::parent_process_death_signal().ok().flatten(),
+            parent: process::getppid(),
+        };
         nix::unistd::setfsgid(nix::unistd::Gid::from_raw(id));
-        FilesystemUidGuard(())
+        guard
     }
 }
 
@@ -182,6 +191,13 @@ impl Drop for FilesystemUidGuard {
     fn drop(&mut self) {
         nix::unistd::setfsuid(nix::unistd::geteuid());
         nix::unistd::setfsgid(nix::unistd::getegid());
+        if let Some(signal) = self.death_signal {
+            // Neither call fails with a valid signal.
+            let _ = process::set_parent_process_death_signal(Some(signal));
+            if process::getppid() != self.parent {
+                let _ = process::kill_process(process::getpid(), signal);
+            }
+        }
     }
 }
 
@@ -192,6 +208,14 @@ mod tests {
 
     fn mode(path: &Path) -> u32 {
         fs::symlink_metadata(path).expect("the path exists").mode() & 0o7777
+    }
+
+    #[test]
+    fn helper_still_dies_with_the_launcher_after_creating_files_as_another_user() -> io::Result<()> {
+        process::set_parent_process_death_signal(Some(Signal::WINCH))?; // applies only to this thread
+        drop(FilesystemUidGuard::become_id(1));
+        assert_eq!(process::parent_process_death_signal()?, Some(Signal::WINCH));
+        Ok(())
     }
 
     #[test]

@@ -54,17 +54,13 @@ struct Snapshotter {
 /// Receives and runs one job. The attached descriptors are the seccomp filters and two sockets for pauses. For a volume with a
 /// size, its mount and the task's secret stream follow.
 pub(crate) fn run(channel: SeqpacketConnection) -> io::Result<()> {
-    die_with_launcher()?;
+    rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
     rustix::process::setsid()?; // the launcher pauses the process group
     let Some((request, descriptors)) = channel.wait()? else {
         return Ok(());
     };
     let outcome: JobResult = take_snapshot(request, descriptors).map(|()| ImageLayerJobResult::default());
     channel.send(&outcome, &[])
-}
-
-fn die_with_launcher() -> Result<(), Errno> {
-    rustix::process::set_parent_process_death_signal(Some(Signal::KILL))
 }
 
 fn take_snapshot(
@@ -162,7 +158,6 @@ impl Snapshotter {
         };
         let target = enter(&self.target, target_disk)?;
         Ledger::create(Path::new("..")).step(STEP)?;
-        die_with_launcher().step(STEP)?; // a change of the fsuid has undone that
         let ledger = format!("../{LEDGER_DIR}");
         let target_ledger = clone_tree(&ledger).step(STEP)?;
         let source = enter(&self.source, source_disk)?;
