@@ -210,6 +210,7 @@ fn seed_requests() -> Vec<Value> {
         json!({ "Start": spec }),
         json!({ "Exec": { "process": spec, "terminal": { "rows": 24, "columns": 80 }, "copy": null } }),
         json!({ "CopyVolume": { "volume": "v", "bytes": 0, "must_exist": true, "copy": copy, "pause_timeout_ms": 1 } }),
+        json!({ "ChangeReplica": { "volume": "v", "epoch": 1, "operation": "Up" } }),
         json!({ "RemoveLayer": { "diff_id": layer } }),
         json!({ "Signal": { "task": "t", "signal": "Kill" } }),
         json!({ "InjectFault": { "task": "t", "fault": "Pause", "duration_ms": 1, "run_id": 1 } }),

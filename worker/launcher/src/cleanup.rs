@@ -9,6 +9,7 @@ use crate::clock;
 use crate::data_directory::open_data;
 use crate::error::HostOperationErrorContext;
 use crate::id_range::{CLAIMS_DIR, release_claims};
+use crate::replicas::Replicas;
 use crate::rootless;
 use crate::safe_fs;
 use crate::sandbox::cgroup::{CgroupSet, remove_with_members};
@@ -74,6 +75,7 @@ pub fn clean_up(data: &Path, worker_uid: u32, delete: bool) -> Result<(), Daemon
     let (data, _lock) = open_data(data)?;
     let state = data.join("launcher");
     detached_proxy::kill(&state).context("could not stop the proxy")?;
+    let replicas = unfreeze_replicas(&data).context("could not disconnect the replicated volumes")?;
     remove_tasks(&data)?;
     let release = |store: VolumeStore| {
         store
@@ -84,6 +86,9 @@ pub fn clean_up(data: &Path, worker_uid: u32, delete: bool) -> Result<(), Daemon
     VolumeStore::open(state.join("volumes"))
         .and_then(release)
         .context("could not release the devices of the volumes")?;
+    replicas
+        .remove_all()
+        .context("could not detach the replicated volumes")?;
     crate::tunnel::remove(&data).context("could not stop the replication tunnel")?;
     if delete {
         for directory in [data.join("worker"), state] {
@@ -93,6 +98,18 @@ pub fn clean_up(data: &Path, worker_uid: u32, delete: bool) -> Result<(), Daemon
         fs::remove_dir(&data).with_context(|| format!("could not delete {}", data.display()))?;
     }
     Ok(())
+}
+
+/// Disconnects the copies of replicated volumes. It kills the tasks first, so that they acknowledge no frozen write.
+fn unfreeze_replicas(data: &Path) -> io::Result<Replicas> {
+    let mut replicas = Replicas::open(data)?;
+    if !replicas.is_empty() {
+        for record in TaskStore::open(data.join("launcher/tasks"))?.load()? {
+            record.kill()?;
+        }
+        replicas.unfreeze_all()?;
+    }
+    Ok(replicas)
 }
 
 /// Kills the tasks of a data directory that the caller has locked, removes their records and cgroups, and releases their

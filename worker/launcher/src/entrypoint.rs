@@ -1,6 +1,7 @@
 //! Selects the role of a process from the name under which the launcher binary was executed.
 
 use crate::child_daemon::drop_privileges_and_exec;
+use crate::replicas::replicator;
 use crate::sandbox::init;
 use crate::storage::{formatter, snapshotter};
 use crate::{backup, exec, supervisor, unpack};
@@ -19,6 +20,7 @@ pub fn run_role(name: &OsStr) -> Option<io::Result<()>> {
         b"bulkhead-unpacker" => || unpack::run(channel()?),
         b"bulkhead-formatter" => || formatter::run(channel()?),
         b"bulkhead-snapshotter" => || snapshotter::run(channel()?),
+        b"bulkhead-replicator" => || replicator::run(channel()?),
         b"bulkhead-run-worker" => || drop_privileges_and_exec(CapabilitySet::empty()),
         // The proxy binds published ports.
         b"bulkhead-run-proxy" => || drop_privileges_and_exec(CapabilitySet::NET_BIND_SERVICE),

@@ -222,7 +222,7 @@ fn start_copy(
     let _ = rustix::process::nice(COPY_NICE_INCREMENT); // the copy also works at the launcher's priority
     let disk = disk.next().zip(disk.next());
     let disk = disk.map(|(mount, key)| EncryptedDisk::new("root".to_owned(), mount, File::from(key)));
-    let disk = disk.transpose().step("receive the volume's key")?;
+    let disk = disk.transpose().step("open the encrypted volume")?;
     // Use the working directory, because unlike a descriptor it carries over into a new mount namespace.
     rustix::process::fchdir(directory).step("enter the volume's directory")?;
     mounts::enter_volume(disk.as_ref())?;

@@ -60,6 +60,7 @@ pub(crate) fn probe(
         trust_file,
         has_outdated_proxy: false,
         lists_volumes: true,
+        replication: None,
         sandbox_error: None,
     };
     note_fallbacks(&mut host_info, is_root, wants_network);

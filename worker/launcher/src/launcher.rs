@@ -11,6 +11,7 @@ use crate::id_range::{CLAIMS_DIR, IdRangeAllocator, taken_by_accounts};
 use crate::jobs::JobQueue;
 use crate::own_cgroups::{OWN_CGROUPS, find_cgroups};
 use crate::reconcile::reconcile;
+use crate::replicas::Replicas;
 use crate::role::HelperProcessSpawner;
 use crate::rootless::{self, IdMapMode};
 use crate::sandbox::cgroup::{CgroupSet, prepare_leaves};
@@ -230,6 +231,7 @@ fn open_server(
     let (_, proxy_binary) = find_binaries(options)?;
     let tunnel = TunnelSupervisor::open(data, proxy_binary, supervisor_cgroups.clone())
         .context("could not read the state of the replication tunnel")?;
+    let allows_replication = host_allowlist.replication;
     let mut server = LauncherServer {
         roles: HelperProcessSpawner::new()?,
         state: File::open(&state)?.into(),
@@ -247,6 +249,7 @@ fn open_server(
         ids,
         boot_id: boot_id()?,
         tasks: BTreeMap::new(),
+        replicas: Replicas::open(data).context("could not read the states of the replicated volumes")?,
         jobs: JobQueue::default(),
         exec_monitors: crate::server::ExecMonitors::default(),
         pending_starts: Vec::new(),
@@ -259,6 +262,12 @@ fn open_server(
         handover: ProxyUpgradeDeadlines::new(options.proxy_drain_timeout),
         shutdown_reported: false,
     };
+    let replication = server.replicas.check_host(
+        allows_replication,
+        server.host_info.volume_sizes,
+        &server.volumes.path("."),
+    );
+    server.host_info.replication = Some(replication);
     reconcile(&mut server, records).context("could not adopt the tasks that an earlier launcher started")?;
     server.host_info.sandbox_error = sandbox_check::find_error(&server, &state);
     adopt_proxies(&mut server, &state).context("could not stop the proxy of an earlier launcher")?;

@@ -39,6 +39,7 @@ mod jobs;
 mod own_cgroups;
 mod profile;
 mod reconcile;
+mod replicas;
 mod role;
 mod rootless;
 mod safe_fs;

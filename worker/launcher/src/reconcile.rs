@@ -75,6 +75,7 @@ pub(crate) fn reconcile(server: &mut LauncherServer, records: Vec<TaskRecord>) -
         }
         // The previous launcher may have been killed while it created the device.
         if volumes::task_of(&name).is_none()
+            && !server.volumes.is_replica(&name)
             && let Err(error) = server.volumes.release_device(&name)
         {
             tracing::warn!(volume = name.as_str(), %error, "could not release the device of a volume");
@@ -111,6 +112,7 @@ mod tests {
             layers: Vec::new(),
             volumes: Vec::new(),
             read_only_volumes: Vec::new(),
+            snapshot_of: None,
             writes_to_host: false,
             node_had_mesh: true,
             range: IMAGE_RANGE,

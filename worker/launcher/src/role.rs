@@ -1,5 +1,5 @@
-//! The roles in which the launcher binary runs under other names: supervisor, unpacker, formatter, snapshotter, exec
-//! monitor, and first stage of the worker and the proxy.
+//! The roles in which the launcher binary runs under other names: supervisor, unpacker, formatter, snapshotter,
+//! replicator, exec monitor, and first stage of the worker and the proxy.
 //!
 //! The launcher starts each role from a sealed in-memory copy of itself, with an empty environment and one
 //! socket, over which it sends the request.

@@ -12,6 +12,7 @@ use crate::error::HostOperationErrorContext;
 use crate::error::LauncherErrorContext;
 use crate::id_range::{IMAGE_RANGE, IdRange, IdRangeAllocator};
 use crate::jobs::{JobQueue, JobRequest, StorageJobTarget};
+use crate::replicas::Replicas;
 use crate::role::HelperProcessSpawner;
 use crate::sandbox::cgroup::{CgroupSet, SharedCgroupResource};
 use crate::spec;
@@ -54,6 +55,7 @@ mod growth;
 mod handover;
 mod pauses;
 mod pressure;
+mod replicas;
 mod shutdown;
 mod snapshots;
 mod starts;
@@ -91,6 +93,8 @@ pub(crate) struct TrackedTask {
     killed_for: Option<SharedCgroupResource>,
     /// Whether the launcher has killed the task because the volumes of its owner have filled the disk.
     filled_disk: bool,
+    /// Whether the launcher has killed the task to detach its replicated volume.
+    lost_volume: bool,
     /// The CPU weight that this launcher has last set.
     cpu_weight: Option<u32>,
 }
@@ -111,6 +115,7 @@ impl TrackedTask {
             paused: TaskPauseDuration::default(),
             killed_for: None,
             filled_disk: false,
+            lost_volume: false,
             cpu_weight: None,
         }
     }
@@ -159,6 +164,7 @@ pub(crate) struct LauncherServer {
     pub(crate) host_info: HostInfo,
     pub(crate) tasks: BTreeMap<TaskId, TrackedTask>,
     pub(crate) jobs: JobQueue,
+    pub(crate) replicas: Replicas,
     pub(crate) exec_monitors: ExecMonitors,
     pub(crate) pending_starts: Vec<PendingTaskStart>,
     pub(crate) pending_copies: Vec<PendingVolumeCopy>,
@@ -244,15 +250,16 @@ impl LauncherServer {
         let start_or_stop = match phase {
             LauncherPhase::Serving => wanted.filter_map(ChildDaemon::due_at).min(),
             LauncherPhase::StoppingTasks | LauncherPhase::Done => None,
-            LauncherPhase::Reporting { deadline } | LauncherPhase::StoppingWorker { deadline } => {
-                Some(deadline)
-            }
+            LauncherPhase::Reporting { deadline }
+            | LauncherPhase::StoppingWorker { deadline }
+            | LauncherPhase::DetachingCopies { deadline } => Some(deadline),
         };
         let has_pressure_check = self.disk.is_active() || self.tasks.values().any(TrackedTask::is_alive);
         let deadlines = [
             cleanup,
             has_pressure_check.then_some(self.pressure_check_at),
             self.jobs.deadline(),
+            self.replicas.deadline(),
             start_or_stop,
             self.handover.earliest(),
             self.faults.next_end(),
@@ -263,6 +270,7 @@ impl LauncherServer {
         let others = controls.map(AsFd::as_fd).chain(self.jobs.descriptors());
         let others = others.chain(self.pauses.iter().map(AsFd::as_fd));
         let others = others.chain(self.tunnel.descriptor());
+        let others = others.chain(self.replicas.descriptors());
         let mut sources = vec![PollFd::new(signals, PollFlags::IN)];
         sources.extend(self.children.iter().filter_map(ChildDaemon::poll_fd));
         sources.extend(others.map(|fd| PollFd::from_borrowed_fd(fd, PollFlags::IN)));
@@ -278,6 +286,7 @@ impl LauncherServer {
         self.poll_supervisors();
         self.relieve_pressure();
         self.finish_jobs();
+        self.finish_replica_jobs();
         self.advance_pauses();
         self.end_faults(clock::monotonic());
         self.start_verified_tasks();
@@ -345,6 +354,8 @@ impl LauncherServer {
             }
             Request::RemoveLayer { diff_id } => self.remove_layer(requester, diff_id),
             Request::GrowVolume { volume, bytes } => self.grow_volume(requester, &volume, bytes),
+            Request::ObserveReplica { volume } => self.observe_replica(&volume),
+            Request::ChangeReplica(change) => self.change_replica(requester, change),
             Request::RemoveVolume { volume } => self.remove_volume(requester, &volume),
             Request::NameVolume { task, index, volume } => self.name_volume(&task, index, &volume),
             Request::Volumes { after } => self.list_volumes(after.as_ref()),

@@ -181,8 +181,8 @@ fn start(
     let freezer = freezer.transpose().step("open the task's cgroup freezer")?;
     let cgroups = CgroupEntry::open(&record.groups).step("open the task's cgroups")?;
 
-    let disks = receive_disks(&assignment, descriptors, values.as_ref())
-        .step("receive the encryption keys of the task's volumes")?;
+    let disks =
+        receive_disks(&assignment, descriptors, values.as_ref()).step("open the task's encrypted volumes")?;
     let mut host = HostMounts::open(&assignment.allowed_paths, spec, record.range, &state)?;
     let (ids, file_servers) = (host.ids.clone(), std::mem::take(&mut host.file_servers));
     let mounts = TaskMounts {

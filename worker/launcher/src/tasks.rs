@@ -8,7 +8,7 @@ use crate::id_range::IdRange;
 use crate::safe_fs;
 use crate::sandbox::cgroup::CgroupSet;
 use crate::sandbox::process::PidfdProcess;
-use bulkhead_launcher_protocol::message::{DiffId, ExitRecord, TaskId, TaskResourceLimits};
+use bulkhead_launcher_protocol::message::{DiffId, ExitRecord, TaskId, TaskResourceLimits, VolumeId};
 use rustix::fs::{Mode, OFlags, openat};
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, connect, socket_with};
 use rustix::process::Signal;
@@ -37,6 +37,9 @@ pub(crate) struct TaskRecord {
     /// The directory names of the volumes that the task mounts, but cannot write to.
     #[serde(default)]
     pub read_only_volumes: Vec<String>,
+    /// The volume of which the task mounts a snapshot.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub snapshot_of: Option<VolumeId>,
     /// Whether the task has a writable bind mount.
     #[serde(default)]
     pub writes_to_host: bool,
@@ -308,6 +311,7 @@ mod tests {
             layers: Vec::new(),
             volumes: Vec::new(),
             read_only_volumes: Vec::new(),
+            snapshot_of: None,
             writes_to_host: false,
             node_had_mesh: true,
             range: IMAGE_RANGE,

@@ -5,6 +5,8 @@
 mod growth;
 #[path = "volumes/host_access.rs"]
 mod host_access;
+#[path = "volumes/replicas.rs"]
+mod replicas;
 #[path = "volumes/snapshots.rs"]
 mod snapshots;
 mod support;

@@ -27,6 +27,8 @@ pub enum ReplicaOperation {
     Offer {
         /// The minimum size of the copy.
         bytes: u64,
+        /// Whether the copy gets new metadata, so that the primary sends all data.
+        is_full_copy: bool,
     },
     /// Seals the copy and connects it in a session that is higher than all before. For the current session, it only updates the
     /// tunnel's settings.
@@ -37,8 +39,6 @@ pub enum ReplicaOperation {
     GoAlone,
     /// Promotes a connected copy.
     Promote,
-    /// Does `Down`, marks the copy `Consistent` whatever its data is, and attaches it. Fails if it has never received data.
-    AcceptDataLoss,
     /// Makes the primary a secondary, which stays connected. Fails while a task mounts the volume, and kills its other users.
     Demote,
     /// Kills the volume's users, and detaches the copy.
@@ -85,6 +85,12 @@ pub struct ReplicaStatus {
     pub attached: Option<AttachedReplica>,
     /// For how long the node's disk has not completed the periodic flushed write, in milliseconds.
     pub disk_stalled_ms: u64,
+    /// The size of an attached copy's file, without an unfinished growth.
+    pub size_bytes: u64,
+    /// The SHA-256 digest of the key of this node's tunnel, once that has run in this boot.
+    pub tunnel_key_digest: Option<[u8; 32]>,
+    /// The reason why the tunnel cannot carry the copy's traffic.
+    pub tunnel_error: Option<String>,
 }
 
 /// The state of a DRBD device.
@@ -97,6 +103,8 @@ pub struct AttachedReplica {
     pub offered_in_epoch: Option<u64>,
     /// The session, from `Connect` until the copy is `StandAlone`.
     pub session: Option<ReplicaSession>,
+    /// Whether the session has had the one connection that it may have.
+    pub is_spent: bool,
     /// Whether the copy has DRBD's role `Primary`.
     pub is_primary: bool,
     /// Whether the connected peer has that role.

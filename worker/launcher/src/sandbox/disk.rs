@@ -9,6 +9,7 @@
 
 use crate::clock;
 use crate::id_range::IMAGE_RANGE;
+use crate::replicas::{drbd, files};
 use crate::safe_fs::{change_owner, create_file, open_directory};
 use crate::sandbox::device_mapper::MappedDevice;
 use crate::sandbox::mounts::{NOSUID_NODEV, UNINITIALIZED_MODE, new_mount};
@@ -17,7 +18,7 @@ use rustix::fs::{CWD, FallocateFlags, Mode, OFlags, fallocate, fchmod, mkdirat, 
 use rustix::mount::{FsOpenFlags, fsopen};
 use std::fs::{self, File};
 use std::io::{self, Read};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use zeroize::Zeroizing;
@@ -50,13 +51,13 @@ pub(crate) struct EncryptedDisk {
 }
 
 impl EncryptedDisk {
-    /// Wraps `mount`, and reads its key from `keys`.
+    /// Wraps `mount`, which it passes to [`into_mount`], and reads its key from `keys`.
     pub(crate) fn new(directory: String, mount: OwnedFd, mut keys: impl Read) -> io::Result<EncryptedDisk> {
         let mut key = Zeroizing::new([0; KEY_BYTES]);
         keys.read_exact(&mut *key)?;
         Ok(EncryptedDisk {
             directory,
-            mount,
+            mount: into_mount(mount)?,
             key,
         })
     }
@@ -184,7 +185,20 @@ fn run_mke2fs(command: &mut Command) -> io::Result<()> {
 /// Returns a detached mount of the file system in `file`. All mounts of one file share its content.
 pub(crate) fn mount(file: &Path) -> io::Result<OwnedFd> {
     let file = file.canonicalize()?;
+    // Several processes mount a replicated volume, and each would take another's unfinished device for a leftover.
+    let _lock = files::is_replica(&file)
+        .then(|| files::lock(&files::metadata_path(&file)))
+        .transpose()?;
     retry(|| try_mount(&file))
+}
+
+/// Returns the mount for a descriptor from the launcher. That is the mount itself, or the file of a replicated volume. The launcher
+/// does not mount those, because mounting and unmounting block while the volume is frozen.
+pub(crate) fn into_mount(volume: OwnedFd) -> io::Result<OwnedFd> {
+    if rustix::fs::FileType::from_raw_mode(rustix::fs::fstat(&volume)?.st_mode).is_dir() {
+        return Ok(volume);
+    }
+    mount(Path::new(&format!("/proc/self/fd/{}", volume.as_raw_fd())))
 }
 
 fn retry<T>(mount: impl Fn() -> io::Result<T>) -> io::Result<T> {
@@ -199,9 +213,14 @@ fn retry<T>(mount: impl Fn() -> io::Result<T>) -> io::Result<T> {
 
 fn try_mount(file: &Path) -> io::Result<OwnedFd> {
     // Both devices stay open until the mount holds them.
-    let lower = LoopDevice::try_open(file)?;
+    let is_replica = files::is_replica(file);
+    let lower = if is_replica {
+        LowerDevice::open(file)?
+    } else {
+        LoopDevice::try_open(file)?.into()
+    };
     let mut mapped = MappedDevice::open(file)?;
-    if mapped.is_none() && !Path::new(&format!("/sys/fs/ext4/loop{}", lower.number)).exists() {
+    if mapped.is_none() && !Path::new(&lower.path.replace("/dev", "/sys/fs/ext4")).exists() {
         // Without it, snapshots are copies. The kernel lets either ext4 or device-mapper hold the loop device, so no second file
         // system can result, and no write can bypass a snapshot.
         mapped = MappedDevice::create_origin(file, &lower.device).unwrap_or_else(|error| {
@@ -209,15 +228,44 @@ fn try_mount(file: &Path) -> io::Result<OwnedFd> {
             None
         });
     }
-    let bare = format!("/dev/loop{}", lower.number);
-    let source = mapped.as_ref().map_or(&bare, |mapped| &mapped.path);
-    new_mount("ext4", &[("source", source.as_str())], NOSUID_NODEV)
+    let source = mapped.as_ref().map_or(&lower.path, |mapped| &mapped.path);
+    let mut options = vec![("source", source.as_str())];
+    options.extend(is_replica.then_some(("errors", "remount-ro")));
+    new_mount("ext4", &options, NOSUID_NODEV)
+}
+
+/// The open block device with a volume's data: its DRBD device if it is replicated, and otherwise its loop device.
+#[derive(Debug)]
+pub(crate) struct LowerDevice {
+    path: String,
+    pub(crate) device: File,
+}
+
+impl LowerDevice {
+    /// Opens the device of a volume that is mounted, or is a primary copy.
+    pub(crate) fn open(file: &Path) -> io::Result<Self> {
+        let attached = LoopDevice::open_attached(file)?
+            .ok_or_else(|| io::Error::other("the volume's disk is detached"))?;
+        if !files::is_replica(file) {
+            return Ok(attached.into());
+        }
+        drbd::open_above(&attached).map(|(device, path)| Self { path, device })
+    }
+}
+
+impl From<LoopDevice> for LowerDevice {
+    fn from(LoopDevice { number, device }: LoopDevice) -> Self {
+        Self {
+            path: format!("/dev/loop{number}"),
+            device,
+        }
+    }
 }
 
 /// The open loop device of a file.
 #[derive(Debug)]
 pub(crate) struct LoopDevice {
-    number: u32,
+    pub(crate) number: u32,
     pub(crate) device: File,
 }
 

@@ -144,6 +144,8 @@ impl LauncherServer {
                     .volumes
                     .iter()
                     .filter(|name| task.record.can_write_to(name))
+                    // Closing the filler would block the launcher while the volume is frozen.
+                    .filter(|name| !self.volumes.is_replica(name))
                 {
                     if self.faults.fillers.len() >= MAX_FILLERS {
                         return Err(LauncherError::busy(
@@ -164,7 +166,7 @@ impl LauncherServer {
                 if jobs.is_empty() {
                     return Err(unsupported(
                         "the task has no writable volume with a size, and any other would fill the node's disk; \
-                         set `x-size: 256m` on a new volume",
+                         set `x-size: 256m` on a new volume without `x-replicas`",
                     ));
                 }
                 let mut volumes = Vec::new();

@@ -4,6 +4,7 @@ use super::{HandlerResult, LauncherServer, TrackedTask};
 use crate::child_daemon::RequestReplyAddress;
 use crate::error::LauncherErrorContext;
 use crate::jobs::StorageJobTarget;
+use crate::replicas::replicator::ReplicaJob;
 use crate::storage::{growth, volumes};
 use crate::unpack::{ImageLayerJob, JobResult};
 use bulkhead_launcher_protocol::message::{LauncherError, LauncherErrorCode, LauncherReply, VolumeId};
@@ -32,6 +33,9 @@ impl LauncherServer {
             return Err(LauncherError::invalid("only a volume with a size can grow"));
         }
         self.disk.allocate_reserve();
+        if self.volumes.is_replica(name) || self.replicas.has_job(name, ReplicaJob::is_change) {
+            return self.use_replica(id, ReplicaJob::Grow { bytes }, requester);
+        }
         if growth::can_grow_mounted() {
             let mount = self
                 .open_volume(name, bytes)
@@ -66,7 +70,7 @@ impl LauncherServer {
         Err(reply)
     }
 
-    fn has_live_user(&self, name: &str) -> bool {
+    pub(super) fn has_live_user(&self, name: &str) -> bool {
         let uses =
             |task: &TrackedTask| task.is_alive() && task.record.volumes.iter().any(|volume| volume == name);
         self.tasks.values().any(uses)
@@ -116,6 +120,7 @@ impl LauncherServer {
         let target = StorageJobTarget::Volume(name.to_owned());
         if volumes::task_of(name).is_none()
             && self.volumes.disk_file(name).exists()
+            && !self.volumes.is_replica(name)
             && self.has_live_user(name)
             && let Err(error) = self.submit_job(target, ImageLayerJob::Zero, None, None)
         {

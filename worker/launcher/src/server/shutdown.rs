@@ -15,6 +15,10 @@ const WORKER_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Maximum time the worker may take to report the stopped tasks to the managers during a host shutdown. The
 /// worker sends any remaining reports after the next boot.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time into a host shutdown after which the tasks of a frozen volume are killed. Without a quorum, they could never exit.
+const FROZEN_GRACE_PERIOD: Duration = Duration::from_secs(20);
+/// Maximum time for detaching the copies of replicated volumes, which keep the host's file system busy.
+const DETACH_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The phase of the launcher's lifecycle, from serving requests to exiting. The launcher never returns to an
 /// earlier phase.
@@ -30,6 +34,10 @@ pub(super) enum LauncherPhase {
     StoppingWorker {
         deadline: Duration,
     },
+    /// The last phase of a host shutdown.
+    DetachingCopies {
+        deadline: Duration,
+    },
     Done,
 }
 
@@ -40,6 +48,7 @@ impl LauncherServer {
         match (phase, signal) {
             (LauncherPhase::Serving, libc::SIGUSR1) => {
                 tracing::info!("the host is shutting down; stopping all tasks");
+                self.replicas.shutdown_deadline = Some(clock::monotonic() + FROZEN_GRACE_PERIOD);
                 let event = LauncherMessage::Event(LauncherEvent::HostShutdown);
                 self.child(ChildDaemonKind::Worker).enqueue(event, Vec::new());
                 LauncherPhase::StoppingTasks
@@ -59,6 +68,13 @@ impl LauncherServer {
         match phase {
             LauncherPhase::StoppingTasks => {
                 self.terminate_supervisors();
+                if self
+                    .replicas
+                    .shutdown_deadline
+                    .is_some_and(|deadline| now >= deadline)
+                {
+                    self.detach_replicas(true);
+                }
                 if self.tasks.values().any(|task| task.control.is_some()) {
                     return phase;
                 }
@@ -67,7 +83,7 @@ impl LauncherServer {
                 })
             }
             LauncherPhase::Reporting { .. } | LauncherPhase::StoppingWorker { .. } if worker_exited => {
-                LauncherPhase::Done
+                self.finish_shutdown()
             }
             LauncherPhase::Reporting { .. } if self.shutdown_reported => {
                 tracing::info!("the managers have acknowledged the shutdown");
@@ -79,10 +95,16 @@ impl LauncherServer {
                 );
                 self.stop_worker()
             }
-            LauncherPhase::StoppingWorker { deadline } if now >= deadline => LauncherPhase::Done,
+            LauncherPhase::StoppingWorker { deadline } if now >= deadline => self.finish_shutdown(),
+            LauncherPhase::DetachingCopies { deadline }
+                if now >= deadline || self.replicas.jobs.is_empty() =>
+            {
+                LauncherPhase::Done
+            }
             LauncherPhase::Serving
             | LauncherPhase::Reporting { .. }
             | LauncherPhase::StoppingWorker { .. }
+            | LauncherPhase::DetachingCopies { .. }
             | LauncherPhase::Done => phase,
         }
     }
@@ -94,6 +116,16 @@ impl LauncherServer {
                 task.record.terminate_supervisor();
                 task.sigterm_sent = true;
             }
+        }
+    }
+
+    fn finish_shutdown(&mut self) -> LauncherPhase {
+        if self.replicas.shutdown_deadline.is_none() || self.replicas.is_empty() {
+            return LauncherPhase::Done;
+        }
+        self.detach_replicas(false);
+        LauncherPhase::DetachingCopies {
+            deadline: clock::monotonic() + DETACH_TIMEOUT,
         }
     }
 

@@ -150,6 +150,12 @@ impl LauncherServer {
             layers: start.spec.layers.clone(),
             volumes: volumes::names(&start.spec),
             read_only_volumes: volumes::read_only_names(&start.spec),
+            snapshot_of: start
+                .spec
+                .volumes
+                .iter()
+                .find(|mount| mount.snapshot)
+                .and_then(|mount| mount.volume.clone()),
             writes_to_host: start.spec.writes_to_host(),
             node_had_mesh: self.host_info.supports_mesh,
             range,

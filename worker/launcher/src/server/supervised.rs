@@ -3,6 +3,7 @@
 
 use super::*;
 use crate::exec::ExecRequest;
+use crate::sandbox::process::PidfdProcess;
 use bulkhead_launcher_protocol::message::CopyOperation;
 
 impl LauncherServer {
@@ -85,7 +86,11 @@ impl LauncherServer {
         if task.filled_disk {
             exit.message = format!("killed: {}", disk_guard::FILLED_DISK);
         }
-        if (task.killed_for.is_some() || task.filled_disk)
+        if task.lost_volume {
+            exit.stopped_by_host = true;
+            exit.message = replicas::LOST_VOLUME.to_owned();
+        }
+        if (task.killed_for.is_some() || task.filled_disk || task.lost_volume)
             && let Err(error) = self.directories.save_exit(id, &exit)
         {
             tracing::warn!(task.id = %id, %error, "could not record why a task was killed");
@@ -177,7 +182,9 @@ impl LauncherServer {
             spec: Box::new(spec),
             groups: record.groups.clone(),
         };
-        let pid = self.start_exec(&exec_request, id.as_str(), descriptors, vec![task])?;
+        let pid = self
+            .start_exec(&exec_request, id.as_str(), descriptors, vec![task])?
+            .pid;
         self.exec_monitors.insert(pid, monitor);
         Ok(Some(LauncherReply::Done))
     }
@@ -210,20 +217,23 @@ impl LauncherServer {
             copy,
             pauses_tasks: pause.is_some(),
         };
-        self.start_exec(&request, name, descriptors, target)?;
+        let monitor = self.start_exec(&request, name, descriptors, target)?;
+        if self.volumes.is_replica(name) {
+            self.replicas.transfers.push((volume.clone(), monitor));
+        }
         self.pauses.extend(pause);
         Ok(Some(LauncherReply::Done))
     }
 
     /// Starts the helper process that runs and monitors one exec command or file copy. `target` holds the
-    /// descriptors of the task or volume to operate on. Returns the pid of the process.
+    /// descriptors of the task or volume to operate on.
     fn start_exec(
         &self,
         exec_request: &ExecRequest,
         name: &str,
         worker: Vec<OwnedFd>,
         target: Vec<OwnedFd>,
-    ) -> Result<u32, LauncherError> {
+    ) -> Result<PidfdProcess, LauncherError> {
         let Ok([worker]) = <[OwnedFd; 1]>::try_from(worker) else {
             return Err(LauncherError::invalid(
                 "an exec or copy request must have exactly one socket attached",
@@ -235,7 +245,7 @@ impl LauncherServer {
             .roles
             .spawn("bulkhead-exec", Some(name), exec_request, attached);
         spawned
-            .map(|(_, process)| process.pid)
+            .map(|(_, process)| process)
             .step("start the helper process for an exec or copy request")
     }
 

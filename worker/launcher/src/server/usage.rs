@@ -4,6 +4,7 @@ use super::{HandlerResult, LauncherServer, TrackedTask, page};
 use crate::child_daemon::RequestReplyAddress;
 use crate::error::LauncherErrorContext;
 use crate::jobs::StorageJobTarget;
+use crate::replicas::replicator::ReplicaJob;
 use crate::unpack::ImageLayerJob;
 use bulkhead_launcher_protocol::message::{
     LauncherError, LauncherErrorCode, LauncherReply, TaskId, TaskMeasurement, TaskState, VolumeId,
@@ -44,6 +45,9 @@ impl LauncherServer {
         if !self.tasks.values().any(uses) {
             let reason = "no running task uses this volume";
             return Err(LauncherError::new(LauncherErrorCode::WrongState, reason));
+        }
+        if self.volumes.is_replica(name) {
+            return self.use_replica(id, ReplicaJob::Measure, requester);
         }
         let space = self.volumes.file_system_space(name);
         if let Some(space) = space.step_as(LauncherErrorCode::Internal, "measure the volume")? {

@@ -1,6 +1,7 @@
 //! Requests about layers and volumes, and the results of the jobs that work on them.
 
 use super::*;
+use crate::replicas::replicator::ReplicaJob;
 
 /// A request to copy files that waits until its volume has been created or has grown.
 #[derive(Debug)]
@@ -95,13 +96,18 @@ impl LauncherServer {
         let uses = |task: &TrackedTask| {
             task.is_alive() && task.record.volumes.iter().any(|name| name == id.as_str())
         };
-        if self.tasks.values().any(uses) || self.is_snapshot_pending(id) {
+        // The tasks of a frozen copy can exit only once it is detached.
+        let is_frozen = matches!(self.replicas.observe(id), Ok(Some(copy)) if copy.is_frozen);
+        if !is_frozen && (self.tasks.values().any(uses) || self.is_snapshot_pending(id)) {
             return Err(LauncherError::busy("a task uses this volume"));
         }
         if self.jobs.is_formatting(&StorageJobTarget::Volume(id.to_string())) {
             return Err(LauncherError::busy("the volume is being created"));
         }
-        self.discard_volume(id.as_str(), Some(requester))
+        if self.replicas.state(id).minor.is_some() {
+            return self.detach_replica(id, ReplicaJob::Remove, Some(requester));
+        }
+        self.discard_detached(id, Some(requester))
     }
 
     pub(super) fn name_volume(&mut self, id: &TaskId, index: usize, volume: &VolumeId) -> HandlerResult {
@@ -110,6 +116,7 @@ impl LauncherServer {
         };
         let job = StorageJobTarget::Volume(volume.to_string());
         let is_busy = self.tasks.values().any(uses)
+            || self.replicas.state(volume).minor.is_some()
             || self.jobs.is_removing(&job)
             || self.jobs.is_formatting(&job)
             || self.jobs.is_growing_copy(&job);
@@ -193,12 +200,15 @@ impl LauncherServer {
         {
             Err(io::Error::other("a volume that this request needs is growing"))
         } else {
+            self.check_promoted(name)?;
             self.volumes.create_or_open(name, bytes)
         }
     }
 
     /// Has a volume with a size created if it does not exist. Returns whether the volume's users must wait for that.
     pub(super) fn awaits_format(&mut self, volume: &VolumeId, bytes: u64) -> Result<bool, LauncherError> {
+        self.check_promoted(volume.as_str())
+            .step_as(LauncherErrorCode::Busy, "open the volume")?;
         let target = StorageJobTarget::Volume(volume.to_string());
         if self.jobs.is_formatting(&target) {
             return Ok(true);

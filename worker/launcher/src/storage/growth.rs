@@ -33,28 +33,38 @@ pub(crate) fn can_grow_mounted() -> bool {
 
 /// Grows the file `path` to at least `bytes`, and its file system `mount` to the size of the file. Returns that size.
 pub(super) fn grow_mounted(path: &Path, mount: &OwnedFd, bytes: u64) -> io::Result<u64> {
-    let file = File::options().write(true).open(path)?;
+    let bytes = extend(&File::options().write(true).open(path)?, bytes)?;
+    let lower = LoopDevice::open_attached(path)?.ok_or(io::ErrorKind::NotFound)?;
+    sys::resize_loop_device(lower.device.as_fd())?;
+    grow_file_system(path, &lower.device, mount, bytes)?;
+    Ok(bytes)
+}
+
+/// Durably preallocates a file up to at least `bytes`, and returns its size.
+pub(crate) fn extend(file: &File, bytes: u64) -> io::Result<u64> {
     let old_bytes = file.metadata()?.len();
     let bytes = bytes.max(old_bytes);
     if bytes > old_bytes {
         // The length changes only once all space is allocated. Truncating frees what an unfinished attempt has left beyond it.
         file.set_len(old_bytes)?;
-        check_reserve(&fstatvfs(&file)?, bytes - old_bytes)?;
-        let allocated = fallocate(&file, FallocateFlags::KEEP_SIZE, old_bytes, bytes - old_bytes);
+        check_reserve(&fstatvfs(file)?, bytes - old_bytes)?;
+        let allocated = fallocate(file, FallocateFlags::KEEP_SIZE, old_bytes, bytes - old_bytes);
         file.set_len(if allocated.is_ok() { bytes } else { old_bytes })?;
         allocated?;
     }
     // A file system that is larger than its file cannot be mounted.
     file.sync_all()?;
-    let lower = LoopDevice::open_attached(path)?.ok_or(io::ErrorKind::NotFound)?;
-    sys::resize_loop_device(lower.device.as_fd())?;
+    Ok(bytes)
+}
+
+/// Grows the file system `mount` of the file `path` to `bytes`, after the block device `lower` below it has grown.
+pub(crate) fn grow_file_system(path: &Path, lower: &File, mount: &OwnedFd, bytes: u64) -> io::Result<()> {
     if let Some(mapped) = MappedDevice::open(path)? {
-        mapped.adopt_size(&lower.device)?;
+        mapped.adopt_size(lower)?;
     }
     let root = open_directory(mount, ".")?;
     sys::resize_ext4(root.as_fd(), bytes / fstatvfs(&root)?.f_frsize)?;
-    syncfs(&root)?;
-    Ok(bytes)
+    Ok(syncfs(&root)?)
 }
 
 /// Fails unless this node has the tools and the space for [`prepare_copy`].

@@ -12,7 +12,7 @@ use crate::id_range::IMAGE_RANGE;
 use crate::safe_fs::{create_file, ignore_not_found, open_directory, tree};
 use crate::sandbox::archive::{MAX_LINK_TABLE_BYTES, VolumeMirror};
 use crate::sandbox::device_mapper::{CHUNK_BYTES, MappedDevice};
-use crate::sandbox::disk::{self, CONTENT_DIR, EncryptedDisk, KEY_BYTES, LoopDevice};
+use crate::sandbox::disk::{self, CONTENT_DIR, EncryptedDisk, KEY_BYTES, LoopDevice, LowerDevice};
 use crate::sandbox::ledger::Ledger;
 use crate::sandbox::mounts::{UNINITIALIZED_MODE, attach, clone_tree, enter_volume, unshare_mounts};
 use crate::sandbox::namespaces::{TASK_NAMESPACES, map_ids};
@@ -83,6 +83,7 @@ fn take_snapshot(
     let Some(mount) = descriptors.next() else {
         return job.copy_files(None, &filters);
     };
+    let mount = disk::into_mount(mount).step(STEP)?;
     if let Some(origin) = MappedDevice::open(&job.store.disk_file(&job.source)).step(STEP)? {
         return job.map_snapshot(origin, &mount).step(STEP);
     }
@@ -103,7 +104,7 @@ impl Snapshotter {
         check_headroom(&target, bytes)?;
         fallocate(&file, FallocateFlags::empty(), 0, bytes)?;
         check_headroom(&target, 0)?; // another job may have counted on the same space
-        let (lower, store) = (LoopDevice::open(&source)?, LoopDevice::open(&target)?);
+        let (lower, store) = (LowerDevice::open(&source)?, LoopDevice::open(&target)?);
         let root = open_directory(mount, ".")?;
         origin.create_snapshot(&lower.device, (&target, &store.device), |activate| {
             syncfs(&root)?; // this leaves little for the pause

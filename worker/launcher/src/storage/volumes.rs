@@ -7,6 +7,7 @@
 //! never walks files that tasks have written: a confined process removes them.
 
 use crate::id_range::{IDS_PER_TASK, IMAGE_RANGE};
+use crate::replicas::files;
 use crate::safe_fs;
 use crate::sandbox::mounts::UNINITIALIZED_MODE;
 use crate::sandbox::{device_mapper, disk};
@@ -102,6 +103,11 @@ impl VolumeStore {
     /// Returns the path of the file that backs a volume with a size, or a dm-snapshot.
     pub(crate) fn disk_file(&self, name: &str) -> PathBuf {
         self.path(name).join(DISK_FILE)
+    }
+
+    /// Returns whether a volume is a copy of a replicated volume.
+    pub(crate) fn is_replica(&self, name: &str) -> bool {
+        files::is_replica(&self.disk_file(name))
     }
 
     /// Has the kernel remove a volume's device-mapper device once it is unused. The device would keep a deleted file's space.
@@ -210,7 +216,7 @@ impl VolumeStore {
 
     /// Creates a volume if it does not exist. `bytes` is the volume's size limit, and 0 means no limit. A
     /// size-limited volume has its own file system. For such a volume, returns the mount to attach over the
-    /// volume's `root` subdirectory.
+    /// volume's `root` subdirectory. For a replicated volume, returns its file instead: see [`disk::into_mount`].
     pub(crate) fn create_or_open(&self, name: &str, bytes: u64) -> io::Result<Option<OwnedFd>> {
         if !self.exists(name) {
             self.create(name, bytes)?;
@@ -219,6 +225,13 @@ impl VolumeStore {
         if file.exists() != (bytes > 0) {
             let message = "a size cannot be added to an existing volume, or removed from it";
             return Err(io::Error::other(message));
+        }
+        if files::is_replica(&file) {
+            return Ok(Some(rustix::fs::open(
+                &file,
+                OFlags::PATH | OFlags::CLOEXEC,
+                Mode::empty(),
+            )?));
         }
         (bytes > 0).then(|| disk::mount(&file)).transpose()
     }
@@ -258,8 +271,11 @@ impl VolumeStore {
     /// Removes what remains of a volume's directory after its content, in the subdirectory `root`, has been deleted.
     pub(crate) fn remove_emptied(&self, name: &str) -> io::Result<()> {
         let path = self.path(name);
+        // The kernel removes an open device in the background. That of a snapshot can have to wait for a frozen volume.
+        let _device = device_mapper::MappedDevice::open(&path.join(DISK_FILE));
         self.release_device(name)?;
         safe_fs::ignore_not_found(fs::remove_file(path.join(DISK_FILE)))?;
+        files::remove_metadata(&path.join(DISK_FILE))?;
         growth::discard_copy(&path.join(DISK_FILE))?;
         safe_fs::remove_all(&path.join(LEDGER_STAGING_DIR))?;
         self.remove_empty_ledger(name)?;

@@ -8,6 +8,7 @@
 //! The file's unwritten extents are the only state, so the work continues after a crash, a growth or an upgrade.
 
 use crate::clock;
+use crate::replicas::files::is_replica;
 use crate::sandbox::disk::LoopDevice;
 use crate::sandbox::sys;
 use rustix::fs::{Advice, FlockOperation, SeekFrom, fadvise, flock, fstatfs, seek};
@@ -37,6 +38,9 @@ pub(super) fn advance(path: &Path) -> io::Result<u64> {
     let Some(lower) = LoopDevice::open_attached(path)? else {
         return Ok(0);
     };
+    if is_replica(path) {
+        return Ok(0); // it has become one since this job was queued, and must keep direct I/O
+    }
     let (length, deadline) = (file.metadata()?.len(), clock::monotonic() + TURN_DURATION);
     let mut position = 0;
     while position < length {

@@ -50,6 +50,7 @@ impl SupervisorStartMessage {
             layers: Vec::new(),
             volumes: Vec::new(),
             read_only_volumes: Vec::new(),
+            snapshot_of: None,
             writes_to_host: false,
             node_had_mesh: true,
             range,
@@ -97,6 +98,10 @@ impl SupervisorStartMessage {
 
 /// A message from a supervisor to the launcher.
 #[derive(Debug, Serialize, Deserialize)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "each message is handled at once, and never stored"
+)]
 pub(crate) enum SupervisorMessage {
     /// The result of starting the task: the host pid of its main process, or an error. After an error, no
     /// process of the task remains.

@@ -19,7 +19,7 @@ const WITHOUT_CAPABILITY: [&str; 3] = [
 ];
 
 /// Starts a launcher, if this host supports volumes with a size.
-fn launcher(wrapper: &[&str]) -> Option<TestLauncher> {
+pub(super) fn launcher(wrapper: &[&str]) -> Option<TestLauncher> {
     let mut node = (has_root() && has_tool("resize2fs")).then(|| TestLauncher::start_with(wrapper))?;
     has("volumes with a size", node.host_info().volume_sizes).then_some(node)
 }
@@ -35,7 +35,7 @@ fn start(node: &mut TestLauncher, task: &str) -> PathBuf {
 }
 
 /// Creates the volume with the file `kept`. The host's root has no id in the volume, so it can only write to existing files.
-fn create(node: &mut TestLauncher) {
+pub(super) fn create(node: &mut TestLauncher) {
     let mut spec = node.spec(
         "create",
         vec![LayerArchiveBuilder::scratch()],

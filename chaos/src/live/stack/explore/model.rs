@@ -25,7 +25,7 @@ pub(super) struct ServiceModel {
     pub(super) is_replicated: bool,
     /// Whether the restart policy always replaces a killed task.
     pub(super) is_restarted: bool,
-    /// Whether the service writes to a volume with a size.
+    /// Whether the service writes to a volume with a size and one copy.
     pub(super) has_limited_volume: bool,
     /// Whether a probe may reach the service directly, so that no other service can answer for it.
     pub(super) is_entry_point: bool,
@@ -96,7 +96,7 @@ fn is_limited_and_written_by(item: &ListItem, spec: &ServiceSpec) -> bool {
             .volumes
             .iter()
             .any(|mount| mount.read_only && mount.source == volume.name);
-        volume.size_bytes > 0 && item.services.contains(&spec.name) && !is_read_only
+        volume.size_bytes > 0 && volume.replicas < 2 && item.services.contains(&spec.name) && !is_read_only
     })
 }
 

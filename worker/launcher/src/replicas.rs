@@ -1,0 +1,231 @@
+//! This node's copies of replicated volumes (decision 104).
+//!
+//! Any access to a frozen volume blocks, so the launcher's own process never opens, mounts or configures a DRBD device. It reads
+//! `/proc/drbd`, keeps the [state](CopyState) of each copy, and leaves the rest to the [`replicator`].
+
+pub(crate) mod drbd;
+pub(crate) mod files;
+mod probe;
+pub(crate) mod replicator;
+pub(crate) mod state;
+
+use crate::child_daemon::RequestReplyAddress;
+use crate::sandbox::process::PidfdProcess;
+use crate::{clock, safe_fs};
+use bulkhead_launcher_protocol::connection::SeqpacketConnection;
+use bulkhead_launcher_protocol::message::VolumeId;
+use bulkhead_launcher_protocol::replica::{AttachedReplica, MAX_REPLICAS, ReplicaConnection, ReplicaSession};
+use probe::DiskProbe;
+use replicator::{ReplicaJob, ReplicaJobRequest};
+use state::CopyState;
+use std::collections::BTreeMap;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use std::{fs, io};
+
+/// The parent of each launcher's states. A reboot empties it, as it ends every attachment.
+const STATE_DIR: &str = "/run/bulkhead";
+/// Maximum number of states, including those of detached copies.
+const MAX_STATES: usize = 1_024;
+/// The interval at which a host shutdown looks for frozen volumes.
+const SHUTDOWN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The copies on this node, and the processes that work on them.
+#[derive(Debug)]
+pub(crate) struct Replicas {
+    directory: PathBuf,
+    states: BTreeMap<VolumeId, CopyState>,
+    pub(crate) jobs: Vec<RunningReplicaJob>,
+    /// The monitors of imports and exports.
+    pub(crate) transfers: Vec<(VolumeId, PidfdProcess)>,
+    pub(crate) probe: DiskProbe,
+    /// During a host shutdown, the time from which frozen volumes are detached.
+    pub(crate) shutdown_deadline: Option<Duration>,
+}
+
+/// A replicator, and the request that waits for it.
+#[derive(Debug)]
+pub(crate) struct RunningReplicaJob {
+    pub(crate) request: ReplicaJobRequest,
+    pub(crate) requester: Option<RequestReplyAddress>,
+    pub(crate) channel: SeqpacketConnection,
+    pub(crate) process: PidfdProcess,
+    pub(crate) deadline: Option<Duration>,
+}
+
+impl Replicas {
+    /// Loads the states that earlier launchers of the data directory have saved since the host has booted.
+    pub(crate) fn open(data: &Path) -> io::Result<Self> {
+        let directory = Path::new(STATE_DIR).join(crate::launcher::group_name("replicas", data));
+        let mut states = BTreeMap::new();
+        // A rootless launcher cannot see the directory.
+        if directory.exists() {
+            for entry in fs::read_dir(&directory)? {
+                let entry = entry?;
+                if let Ok(volume) = VolumeId::try_from(entry.file_name().to_string_lossy().into_owned()) {
+                    states.insert(volume, serde_json::from_slice(&fs::read(entry.path())?)?);
+                }
+            }
+        }
+        Ok(Self {
+            directory,
+            states,
+            jobs: Vec::new(),
+            transfers: Vec::new(),
+            probe: DiskProbe::default(),
+            shutdown_deadline: None,
+        })
+    }
+
+    /// Returns why this host cannot keep copies in `directory`, and what to do about it.
+    pub(crate) fn check_host(
+        &self,
+        is_allowed: bool,
+        has_sizes: bool,
+        directory: &Path,
+    ) -> Result<(), String> {
+        if !has_sizes {
+            return Err(
+                "it supports no volumes with a size, which need root, ext4, loop devices and mke2fs"
+                    .to_owned(),
+            );
+        }
+        let check = || {
+            if !is_allowed {
+                return Err(io::Error::other(
+                    "its allowlist does not permit replication: add the line 'replication' to /etc/bulkhead/allowlist",
+                ));
+            }
+            files::check_file_system(directory)?;
+            drbd::prepare_host(|minor| self.minors().any(|(_, own)| own == minor))?;
+            if !crate::storage::growth::can_grow_mounted() {
+                return Err(io::Error::other("the launcher lacks CAP_SYS_RESOURCE: grant it"));
+            }
+            crate::tunnel::guard_loopback()
+        };
+        check().map_err(|error| format!("{error}, and restart bulkhead-worker"))
+    }
+
+    pub(crate) fn state(&self, volume: &VolumeId) -> CopyState {
+        self.states.get(volume).cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn save(&mut self, volume: &VolumeId, state: CopyState) -> io::Result<()> {
+        if self.states.len() >= MAX_STATES && !self.states.contains_key(volume) {
+            return Err(io::Error::other("this node has too many copies"));
+        }
+        safe_fs::create_private_dirs(&self.directory)?;
+        safe_fs::write_atomic(
+            &self.directory.join(volume.as_str()),
+            &serde_json::to_vec(&state)?,
+        )?;
+        self.states.insert(volume.clone(), state);
+        Ok(())
+    }
+
+    /// Deletes the state of a detached copy, if it has one.
+    pub(crate) fn forget(&mut self, volume: &VolumeId) -> io::Result<()> {
+        match self.states.remove(volume) {
+            Some(_) => fs::remove_file(self.directory.join(volume.as_str())),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the copies that may have a DRBD device, each with its minor number.
+    pub(crate) fn minors(&self) -> impl Iterator<Item = (&VolumeId, u16)> {
+        self.states
+            .iter()
+            .filter_map(|(volume, state)| Some((volume, state.minor?)))
+    }
+
+    /// Returns whether no copy has a DRBD device.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.minors().next().is_none()
+    }
+
+    /// Returns the sessions that the tunnel must carry, each with its volume and minor number.
+    pub(crate) fn sessions(&self) -> impl Iterator<Item = (&VolumeId, u16, &ReplicaSession)> {
+        self.states
+            .iter()
+            .filter_map(|(volume, state)| Some((volume, state.minor?, state.session.as_ref()?)))
+    }
+
+    pub(crate) fn free_minor(&self) -> io::Result<u16> {
+        let devices = drbd::devices()?;
+        let is_free =
+            |minor: &u16| !devices.contains_key(minor) && self.minors().all(|(_, used)| used != *minor);
+        (0..MAX_REPLICAS)
+            .find(is_free)
+            .ok_or_else(|| io::Error::other(format!("this node already has {MAX_REPLICAS} copies")))
+    }
+
+    /// Returns the state of a copy's device, if the copy has an attachment.
+    pub(crate) fn observe(&self, volume: &VolumeId) -> io::Result<Option<AttachedReplica>> {
+        let state = self.state(volume);
+        let Some((minor, attachment)) = state.minor.zip(state.attachment) else {
+            return Ok(None);
+        };
+        Ok(drbd::devices()?.get(&minor).map(|device| AttachedReplica {
+            attachment,
+            is_spent: false,
+            offered_in_epoch: state.offered_in_epoch,
+            session: state
+                .session
+                .filter(|_| device.connection != ReplicaConnection::StandAlone),
+            is_primary: device.is_primary,
+            is_peer_primary: device.is_peer_primary,
+            is_frozen: device.is_frozen,
+            connection: device.connection,
+            disk: device.disk,
+            peer_disk: device.peer_disk,
+            out_of_sync_bytes: device.out_of_sync_bytes,
+        }))
+    }
+
+    /// Returns whether a job of some kind runs on a volume.
+    pub(crate) fn has_job(&self, volume: &str, is_kind: impl Fn(&ReplicaJob) -> bool) -> bool {
+        self.jobs
+            .iter()
+            .any(|running| running.request.volume.as_str() == volume && is_kind(&running.request.job))
+    }
+
+    /// Returns the descriptors on which the jobs report their results.
+    pub(crate) fn descriptors(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
+        self.jobs.iter().map(|running| running.channel.as_fd())
+    }
+
+    /// Returns the next time at which the launcher's loop must run.
+    pub(crate) fn deadline(&self) -> Option<Duration> {
+        let shutdown = self
+            .shutdown_deadline
+            .map(|_| clock::monotonic() + SHUTDOWN_INTERVAL);
+        self.jobs
+            .iter()
+            .filter_map(|running| running.deadline)
+            .chain(shutdown)
+            .min()
+    }
+
+    /// Lets the frozen writes of killed tasks end, so that the tasks can exit. This blocks.
+    pub(crate) fn unfreeze_all(&mut self) -> io::Result<()> {
+        for (volume, mut state) in self.states.clone() {
+            if let Some(minor) = state.minor {
+                state.end_attachment();
+                self.save(&volume, state)?;
+                drbd::Device::new(minor).abandon_peer()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes all devices, which must be unused, and all states. This blocks.
+    pub(crate) fn remove_all(self) -> io::Result<()> {
+        self.minors()
+            .try_for_each(|(_, minor)| drbd::Device::new(minor).remove())?;
+        if self.directory.exists() {
+            fs::remove_dir_all(&self.directory)?;
+        }
+        Ok(())
+    }
+}
