@@ -340,11 +340,16 @@ objects! {
     }
     Volume "volume" "volume ls" {
         name: |volume| Some(&volume.name),
-        // A volume outlives its node's record, and then reports that its data is lost.
-        refers: |volume| vec![
-            ObjectReference { needed: false, ..strong_reference(Kind::Node, &volume.node_id) },
-            strong_reference(Kind::Secret, &volume.secret_id),
-        ],
+        // A volume outlives the records of its nodes, and then reports that its data is lost.
+        refers: |volume| {
+            let peers = volume.replication.iter().flat_map(|record| [&record.secondary_id, &record.forced_id]);
+            let former = volume.former_copies.iter().map(|copy| &copy.node_id);
+            let nodes = [&volume.node_id].into_iter().chain(peers).chain(former);
+            nodes
+                .map(|id| ObjectReference { needed: false, ..strong_reference(Kind::Node, id) })
+                .chain([strong_reference(Kind::Secret, &volume.secret_id)])
+                .collect::<Vec<_>>()
+        },
         hides: |_| {}
     }
     Registry "registry" "registry ls" {

@@ -64,7 +64,7 @@ pub fn order_for(volume: &Volume, node_id: &[u8]) -> Option<CopyOrder> {
     order.record = Some(Replication {
         primary_status: None,
         secondary_status: None,
-        avoided_node_ids: Vec::new(),
+        stops_tasks: false,
         waiting_for: String::new(),
         ..record.clone()
     });

@@ -66,8 +66,17 @@ pub(super) fn routine_fields(object: &Any) -> impl Iterator<Item = FieldNames> {
             "revisions",
             "backup",
         ],
-        // The placement of tasks, what a node reports about its disk, and the progress of a restore.
-        Any::Volume(_) => &["node_id", "has_data", "is_lost", "growth", "restore"],
+        // The placement of tasks, what a node reports about its disk, and the progress of a restore or of replication.
+        // A new primary or secondary is recorded with a note.
+        Any::Volume(_) => &[
+            "node_id",
+            "has_data",
+            "is_lost",
+            "growth",
+            "restore",
+            "replication",
+            "former_copies",
+        ],
         // The progress of an update, and the backoff after a failure.
         Any::Group(_) => &["update", "failures", "retry_at", "last_error", "waiting_for"],
         // The progress of deliveries.
