@@ -74,6 +74,7 @@ suite_chaos() {
     "$debug/bulkhead-sim" run --seeds "${SEEDS:-1000}"
     "$debug/bulkhead-sim" run --seeds 100 --level wire --report chaos-report/wire
     "$debug/bulkhead-sim" run --seeds "${SEEDS:-1000}" --level life --report chaos-report/life
+    cargo test --offline --locked --workspace --lib -- --ignored tests::model::any_three_faults
     need_root
     ignored_tests e2e health::
     ignored_tests e2e outages::

@@ -168,3 +168,11 @@ pub(crate) fn is_mirrored(copy: &CopyObservation) -> bool {
         && copy.disk() == CopyDisk::UpToDate
         && copy.peer_disk() == CopyDisk::UpToDate
 }
+
+/// Returns whether `copy` has an established connection to its peer.
+pub fn is_connected(copy: &CopyObservation) -> bool {
+    match copy.link() {
+        CopyLink::SyncSource | CopyLink::Syncing | CopyLink::Connected => true,
+        CopyLink::Sealed | CopyLink::Connecting | CopyLink::Spent => false,
+    }
+}

@@ -158,7 +158,11 @@ fn make_transition(
                 .get_or_insert_default()
                 .set_health(CopyHealth::UpToDate);
         }
-        Transition::PeerLost => advance(record, Request::Alone),
+        Transition::PeerLost => {
+            // The primary has not sealed yet, so DRBD has rejected the peer. Only one side notices that.
+            record.needs_full_copy |= record.state() == State::Joining && is_sealed(copy);
+            advance(record, Request::Alone);
+        }
         Transition::Demoted => advance(record, Request::Failover),
         Transition::Decline => {
             advance(record, Request::None);
