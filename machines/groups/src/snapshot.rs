@@ -87,6 +87,9 @@ pub struct VolumeSnapshot {
     pub is_unknown: bool,
     /// Whether a service from release 0.1 uses it without its name. Such a service would not follow a move.
     pub is_anonymous: bool,
+    /// Whether this is a needed copy of a replicated volume. It leaves a drained node without a move, and independently of
+    /// the other volumes. The node of its peer is unsuitable.
+    pub is_replicated: bool,
 }
 
 impl ClusterSnapshot {
@@ -100,7 +103,7 @@ impl ClusterSnapshot {
         self.nodes.get(&instance.node_id)
     }
 
-    /// Returns the volumes whose only copy is on the instance.
+    /// Returns the volumes that need their copy on the instance.
     pub(crate) fn volumes_of(&self, instance: &Instance) -> Vec<&VolumeSnapshot> {
         let volumes = self.volumes.iter();
         volumes

@@ -105,10 +105,19 @@ impl<'a> GroupPass<'a> {
         let Ok(destination) = destination else {
             return;
         };
+        if volumes.iter().all(|volume| volume.is_replicated)
+            && self.has_elapsed(instance.phase_since, REPORT_DELAY_MS)
+        {
+            self.wait_for(format!(
+                "a new copy of {} to replace that on {}",
+                volume_names(&volumes),
+                instance.name
+            ));
+        }
         if node.availability != Availability::Drain {
             self.set_availability(instance, Availability::Drain);
         }
-        for volume in volumes {
+        for volume in volumes.into_iter().filter(|volume| !volume.is_replicated) {
             if volume
                 .pending_move
                 .as_ref()
@@ -167,11 +176,19 @@ impl<'a> GroupPass<'a> {
                     owner.phase() == InstancePhase::Ready
                         && may_receive_volumes(self.goal.group, instance, owner)
                 })
+        });
+        let mut candidates = Vec::from_iter(candidates.map(|(id, _)| id.as_slice()));
+        let suits = |volume: &VolumeSnapshot, id: &[u8]| !volume.unsuitable_nodes.contains(id);
+        let can_all_leave = volumes
+            .iter()
+            .all(|volume| candidates.iter().any(|id| suits(volume, id)));
+        candidates.retain(|id| {
+            can_all_leave
                 && volumes
                     .iter()
-                    .all(|volume| !volume.unsuitable_nodes.contains(*id))
+                    .all(|volume| volume.is_replicated || suits(volume, id))
         });
-        let best = candidates.map(|(id, _)| id.as_slice()).min_by_key(|id| {
+        let best = candidates.into_iter().min_by_key(|id| {
             let owner = owners.get(id);
             let mut moves = volumes.iter().filter_map(|volume| volume.pending_move.as_ref());
             let is_chosen = moves.any(|pending| pending.node_id == *id);

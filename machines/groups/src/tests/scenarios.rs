@@ -204,6 +204,29 @@ fn volume_moves_once_during_an_update() {
 }
 
 #[test]
+fn machine_with_a_replicated_copy_needs_a_spare_and_stays_until_the_copy_is_replaced() {
+    let mut simulation = cluster(1);
+    let holder = simulation.instances(WORKERS).remove(0);
+    simulation.add_volume(&holder.id);
+    simulation.cluster.volumes[0].is_replicated = true;
+    simulation.edit(WORKERS, |spec| spec.size = 0);
+    simulation.run(50);
+    assert!(simulation.cluster.nodes[&holder.id].accepts_tasks());
+    simulation.edit(WORKERS, |spec| (spec.size, spec.template) = (1, template(2)));
+    simulation.run(100);
+    assert!(!simulation.cluster.nodes[&holder.id].accepts_tasks());
+    assert_eq!(simulation.cluster.volumes[0].node_id, holder.id);
+    assert!(
+        simulation
+            .group(WORKERS)
+            .waiting_for
+            .contains("a new copy of volume data-0")
+    );
+    simulation.cluster.volumes.clear();
+    converge(&mut simulation);
+}
+
+#[test]
 fn failing_move_returns_the_instance_to_service_and_is_retried() {
     let mut simulation = cluster(1);
     let holder = simulation.instances(WORKERS).remove(0);
