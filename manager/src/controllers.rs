@@ -12,3 +12,4 @@ pub(crate) mod response_monitor;
 pub(crate) mod root_validity;
 pub(crate) mod scheduler;
 pub(crate) mod volume_mover;
+pub(crate) mod volume_replication;

@@ -1,6 +1,7 @@
 //! The dispatcher sends workers their tasks and receives their reports. Every manager serves workers from its own Raft
 //! replica, as long as that replica is up to date.
 
+mod copies;
 mod session;
 mod standby;
 mod task_certificates;

@@ -122,9 +122,10 @@ fn runs_to_completion(spec: &ServiceSpec) -> bool {
     spec.schedule.is_some() || matches!(restart, RestartCondition::None | RestartCondition::OnFailure)
 }
 
-/// Returns the volumes on a node.
+/// Returns the volumes on a node. A replicated volume counts only on its primary.
 pub fn volumes_of(state: &State, node: NodeId) -> impl Iterator<Item = &Volume> {
-    state.users(ObjectKey::new(Kind::Node, *node.as_bytes()))
+    let all = state.users::<Volume>(ObjectKey::new(Kind::Node, *node.as_bytes()));
+    all.filter(move |volume| volume.node_id == node.as_bytes())
 }
 
 /// Returns whether a rolling update of the service is running or paused. A paused update counts, because new

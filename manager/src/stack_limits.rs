@@ -69,7 +69,7 @@ pub(crate) struct StackLimitViolation {
     /// The name of the service that exceeds the limit, or empty if the stack's total is too high.
     pub(crate) service: String,
     pub(crate) rule: StackLimitRule,
-    detail: String,
+    pub(crate) detail: String,
     /// A value of the limit that would allow the service, if one is known.
     sufficient_value: Option<String>,
 }

@@ -9,6 +9,7 @@ pub(crate) mod loss;
 pub(crate) mod per_replica;
 pub(crate) mod redundancy;
 pub(crate) mod replacement;
+pub(crate) mod replicated;
 pub(crate) mod unknown;
 
 use bulkhead_platform::environment::Entropy;
@@ -61,6 +62,13 @@ pub(crate) fn create(
     }
     if let Some(node) = state.by_id::<Node>(&volume.node_id) {
         check_node(state, &volume, node)?;
+        if let Some(reason) = replicated::missing_support(node).filter(|_| volume.replicas > 1) {
+            return Err(failed_precondition(
+                Code::Invalid,
+                format!("node {} cannot hold a replicated volume: {reason}", node.name),
+                "specify another worker, or run `bulkhead doctor` on that node",
+            ));
+        }
         step.unless_changed(node);
     }
     if volume.size_bytes > 0 {
@@ -110,7 +118,7 @@ pub(crate) fn delete(state: &State, volume: &Volume) -> AtomicChangeSet {
 
 /// Plans the removal of a volume with its content. The volume's name becomes free immediately.
 pub(crate) fn discard(state: &State, volume: &Volume) -> AtomicChangeSet {
-    if state.by_id::<Node>(&volume.node_id).is_none() {
+    if !is_on_a_node(state, volume) {
         return delete(state, volume);
     }
     AtomicChangeSet::editing(volume, |volume| {
@@ -119,6 +127,16 @@ pub(crate) fn discard(state: &State, volume: &Volume) -> AtomicChangeSet {
         volume.r#move = None;
         volume.restore = None;
     })
+}
+
+/// Returns whether a node of the cluster may have data of `volume`.
+pub(crate) fn is_on_a_node(state: &State, volume: &Volume) -> bool {
+    replicated::copy_nodes(volume).any(|id| state.by_id::<Node>(id).is_some())
+}
+
+/// Returns whether only `Volume.node_id` has yet to confirm the removal. The copies of a replicated volume are deleted first.
+pub(crate) fn awaits_deletion(volume: &Volume) -> bool {
+    volume.removing && volume.replication.is_none() && volume.former_copies.is_empty()
 }
 
 /// Returns the volume with this id, unless it is being removed.

@@ -119,7 +119,13 @@ async fn run_session(
                 )));
             }
             Some(Down::Exec(request)) => drop(tokio::spawn(reject_exec(request.stream, client.clone()))),
-            Some(Down::StatusAck(_) | Down::Heartbeat(_) | Down::Published(_) | Down::Identities(_))
+            Some(
+                Down::StatusAck(_)
+                | Down::Heartbeat(_)
+                | Down::Published(_)
+                | Down::Identities(_)
+                | Down::CopyOrders(_),
+            )
             | None => {}
         }
     }

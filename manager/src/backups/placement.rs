@@ -12,7 +12,7 @@ use crate::controllers::scheduler::PlacementRequest;
 use crate::queries::node_name;
 use crate::recovery::lost_nodes::{Successor, successor};
 use crate::stack_limits::disk;
-use crate::volumes::{self, companions, mounting_services};
+use crate::volumes::{self, companions, mounting_services, replicated};
 
 /// Maximum number of nodes whose rejection is explained.
 const MAX_EXPLAINED_NODES: usize = 3;
@@ -34,7 +34,10 @@ pub(super) fn choose<'a>(job: Job<'a>, operation: BackupOperation, now_ms: i64) 
     if job.settings.avoids_volume_node {
         let protected = protected_volumes(job);
         return any_node(job, failures, |node| {
-            if protected.iter().any(|other| other.node_id == node.id) {
+            if protected
+                .iter()
+                .any(|other| replicated::copy_nodes(other).any(|id| id == node.id))
+            {
                 return Err(
                     "it has a volume with this prune_secret, so it must not get that secret".to_owned(),
                 );
@@ -45,6 +48,7 @@ pub(super) fn choose<'a>(job: Job<'a>, operation: BackupOperation, now_ms: i64) 
     let holder = this_node(job, &volume.node_id);
     match job.settings.uses_volume(operation) {
         true if volume.is_lost => Err("the volume's data is lost".to_owned()),
+        true if replicated::holds(job.state, volume) => Err("the volume waits for its copies".to_owned()),
         true => holder,
         false => holder.or_else(|_| any_node(job, failures, |node| check_services(job, volume, node))),
     }
@@ -99,6 +103,9 @@ fn destination<'a>(job: Job<'a>, volume: &'a Volume, now_ms: i64) -> Result<&'a 
         return this_node(job, &node.id);
     }
     let suits = |node: &Node| {
+        if let Some(reason) = replicated::missing_support(node).filter(|_| volume.replicas > 1) {
+            return Err(reason.to_owned());
+        }
         tied.iter()
             .try_for_each(|volume| check_services(job, volume, node))
     };

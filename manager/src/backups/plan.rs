@@ -230,11 +230,10 @@ impl<'a> JobPlanner<'a> {
         };
         if self.is_unwanted(operation) || self.is_outdated(task) {
             Some(CANCELED.to_owned())
-        } else if task
-            .volumes
-            .iter()
-            .any(|id| volumes::existing(job.state, id).is_err())
-        {
+        } else if task.volumes.iter().any(|id| {
+            !volumes::existing(job.state, id)
+                .is_ok_and(|volume| !volumes::replicated::stops_tasks(job.state, volume))
+        }) {
             Some("its volume was moved, replaced or removed".to_owned())
         } else if message.starts_with("denied:") && self.age_ms(task) >= PLACEMENT_TIMEOUT_MS {
             Some(message.to_owned())

@@ -12,6 +12,7 @@ use crate::controllers::orchestrator::removal;
 use crate::plan::AtomicChangeSet;
 use crate::queries;
 use crate::recovery::new_epoch;
+use crate::volumes::replicated;
 
 /// Returns the node that a join token with this role and node name replaces, or `None` if the machine with that
 /// name has no daemon of that role.
@@ -87,11 +88,9 @@ pub(super) fn plan(state: &State, old: &Node, new: NodeId, now_ms: i64) -> Optio
     removal.unless_changed(old);
     let mut transfer = AtomicChangeSet::default();
     for volume in state.users_of::<Volume>(old) {
-        transfer.unless_changed(volume);
-        transfer.replace(Volume {
-            node_id: new.to_wire(),
-            ..volume.clone()
-        });
+        transfer.append(AtomicChangeSet::editing(volume, |volume| {
+            replicated::rename_node(volume, &old.id, new.as_bytes())
+        }));
     }
     for grant in state.users_of::<Grant>(old) {
         transfer.unless_changed(grant);

@@ -122,6 +122,15 @@ fn plan(state: &State, now_ms: i64) -> Vec<AtomicChangeSet> {
             &mut volume.expires_at,
             millis(limits::PROVISIONAL_VOLUME_LIFETIME),
         );
+        if let Some(record) = volume.replication.as_deref_mut() {
+            for status in record
+                .primary_status
+                .iter_mut()
+                .chain(&mut record.secondary_status)
+            {
+                limit(&mut status.failed_since, 0);
+            }
+        }
         if let Some(wanted) = volume.r#move.as_mut().filter(|wanted| wanted.is_active()) {
             limit(&mut wanted.retry_at, MAX_DELAY_MS);
         }

@@ -22,7 +22,7 @@ mod volumes;
 
 pub(crate) use cache::{SchedulerCache, needs_node};
 pub(crate) use deadlock::{find_blocked_by_pruned, find_deadlocked_updates, starts_tasks};
-pub(crate) use explain::explain;
+pub(crate) use explain::{explain, nodes_without_room};
 pub(crate) use filter::{PlacementRequest, is_equivalent_for_scheduling};
 pub(crate) use placement::plan;
 pub(crate) use volumes::{SLOT_PLACEHOLDER, has_volumes, may_use};

@@ -6,6 +6,8 @@
 //! step lets the source delete its data. An attempt does not outlive the leader's term. The loop removes every replacement
 //! that no attempt fills, whether its attempt failed, was canceled, or ran on an earlier leader.
 //!
+//! A replicated volume moves by a handover instead: see [`super::volume_replication`].
+//!
 //! The loop also creates the volumes with a size that [new replicas](per_replica) wait for.
 
 mod copy;

@@ -18,6 +18,7 @@ use crate::ca::external_signer::{self, SignerClient};
 use crate::context::ManagerContext;
 use crate::controllers::{
     clock_offsets, clone_alarms, future_times, groups, leader, raft_membership, root_validity, volume_mover,
+    volume_replication,
 };
 use crate::dispatcher::{self, DispatcherService};
 use crate::enrollment::EnrollmentService;
@@ -215,6 +216,7 @@ impl ManagerComponents {
         tasks.spawn("site certificates", certificates);
         let mover = volume_mover::run(context(), self.peers.clone(), stop());
         tasks.spawn("the volume mover", mover);
+        tasks.spawn("replicated volumes", volume_replication::run(context(), stop()));
         tasks.spawn("backup jobs", crate::backups::controller::run(context(), stop()));
         let collection = images::collect_garbage(self.registry.clone(), context(), stop());
         tasks.spawn("image collection", collection);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bulkhead_identity::x509::bundle::MAX_ROOTS;
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::wire::{
-    Cluster, Heartbeat, Node, NodeDescription, Secret, SessionHello, Volume, WorkerSession,
+    Cluster, CopyReport, Heartbeat, Node, NodeDescription, Secret, SessionHello, Volume, WorkerSession,
 };
 use bulkhead_proto::{Code, KeyId, NodeId, limits};
 use bulkhead_raft::state::State;
@@ -14,6 +14,7 @@ use prost::Message as _;
 use tokio::time::sleep;
 use tonic::Status;
 
+use super::copies::{self, ReplicationSupport};
 use crate::auth::authz::Principal;
 use crate::ca::admission::sanitize_description;
 use crate::ca::clone_detection::ClonedNodeReport;
@@ -159,6 +160,7 @@ impl ConnectedWorker {
         let context = &self.context;
         let caller = &self.caller;
         let node = self.node;
+        let support = ReplicationSupport::of(hello.description.as_ref());
         let description = sanitize_description(hello.description.unwrap_or_default());
         loop {
             let state = context.replica.state();
@@ -186,6 +188,7 @@ impl ConnectedWorker {
                 disk_generation: disk_generations::to_store(&state, record, hello.disk_generation),
                 ..with_trust(context, cluster, record, caller, &hello.trusts)
             };
+            new = support.added_to(&state, &new).unwrap_or(new);
             let mut step = volumes.store(&state, &mut new);
             if new == *record {
                 return Ok(());
@@ -247,6 +250,7 @@ impl ConnectedWorker {
         &self,
         heartbeat: &Heartbeat,
         stacks_over_share: Option<&[String]>,
+        support: &ReplicationSupport,
         volume_losses: &mut VolumeLossDetector,
     ) -> Option<AtomicChangeSet> {
         let (state, now_ms) = (self.context.replica.state(), self.context.now_ms());
@@ -295,6 +299,8 @@ impl ConnectedWorker {
         let with_root =
             crate::trust::with_reported_root(&state, record, &heartbeat.trust_root_digest, now_ms);
         let new = with_root
+            // The feature version may have been raised since the hello.
+            .or_else(|| support.added_to(&state, record))
             .or_else(with_disk)
             .or_else(with_health_port)
             .or_else(with_site_ports)
@@ -318,6 +324,17 @@ impl ConnectedWorker {
         Ok(())
     }
 
+    /// Commits the worker's reports about its copies. If that fails, the worker repeats them.
+    pub(super) async fn commit_copy_reports(self, reports: Vec<CopyReport>) {
+        let (context, actor) = (&self.context, &self.caller.actor);
+        let decide = |state: &State| Ok(copies::plan(state, self.node, &reports, actor, context.now_ms()));
+        if let Some(request) = context.request_id()
+            && let Err(error) = context.change(actor, request, decide).await
+        {
+            tracing::debug!(node = %self.node, %error, "failed to store the state of a worker's copies");
+        }
+    }
+
     /// Deletes the records and keys of the volumes that this node was asked to remove. Other ids are ignored.
     pub(super) async fn delete_removed_volumes(self, ids: Vec<Vec<u8>>) -> Result<(), Status> {
         let context = &self.context;
@@ -326,7 +343,9 @@ impl ConnectedWorker {
             let mut step = AtomicChangeSet::default();
             let named = ids.iter().take(limits::MAX_LIST_ENTRIES);
             let known = named.filter_map(|id| state.by_id::<Volume>(id));
-            for volume in known.filter(|volume| volume.removing && volume.node_id == node.as_bytes()) {
+            for volume in known
+                .filter(|volume| crate::volumes::awaits_deletion(volume) && volume.node_id == node.as_bytes())
+            {
                 step.unless_changed(volume);
                 step.delete(volume);
                 if let Some(key) = state.by_id::<Secret>(&volume.secret_id) {

@@ -297,7 +297,7 @@ impl Observation {
                 node_id: id("w2"),
                 error: "the disk is full".into(),
                 retry_at,
-                permit: None,
+                ..Default::default()
             }),
             ..Default::default()
         })

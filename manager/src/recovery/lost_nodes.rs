@@ -95,6 +95,8 @@ pub(super) fn remove_all(state: &State, now_ms: i64) -> Vec<Change> {
         changes.push(replace(Volume {
             restore,
             r#move: None,
+            replication: None,
+            former_copies: Vec::new(),
             replacement: Vec::new(),
             ..volume.clone()
         }));

@@ -178,6 +178,8 @@ pub(crate) fn start_new_epoch<T: IntoObject>(
     } else {
         let ended = crate::backups::restore::after_new_epoch(&state, options.now_ms);
         apply_all(&mut state, ended)?;
+        let distrusted = crate::volumes::replicated::after_new_epoch(&state, first_index(epoch));
+        apply_all(&mut state, distrusted)?;
     }
     let reenroll_until = options.now_ms.saturating_add(millis(limits::RECOVERY_GRACE));
     // A manager that must stay out may have the root CA's key, with which it could certify itself as any worker.

@@ -37,7 +37,7 @@ pub(crate) fn request(
     }
     let from_bytes = match &volume.growth {
         Some(growth) => growth.from_bytes,
-        None if volume.has_data => volume.size_bytes,
+        None if has_file(volume) => volume.size_bytes,
         None => 0,
     };
     let copy = format!(
@@ -77,12 +77,21 @@ pub(crate) fn request(
     }))
 }
 
+/// Returns whether the node of `volume` must have its file. That of a replicated volume is created before the first task.
+fn has_file(volume: &Volume) -> bool {
+    volume.has_data
+        || volume
+            .replication
+            .as_deref()
+            .is_some_and(|record| !record.may_adopt)
+}
+
 /// Returns what the node of `volume` must do. A volume without data may not exist there yet, so its growth waits.
 fn order(volume: &Volume) -> Option<VolumeGrowthOrder> {
     let growth = volume
         .growth
         .as_ref()
-        .filter(|_| volume.has_data && !volume.removing)?;
+        .filter(|_| has_file(volume) && !volume.removing && bulkhead_replication::may_grow(volume))?;
     Some(VolumeGrowthOrder {
         volume_id: volume.id.clone(),
         requested_at: growth.requested_at,

@@ -1,4 +1,4 @@
-//! The sizes of volumes that exist once for each replica: a new one gets the size of the first replica's.
+//! The sizes of volumes that exist once for each replica: a new one gets the size and the number of copies of the first replica's.
 //!
 //! Such a volume needs an encryption key, which the scheduler cannot generate. Its task waits until the leader has created it.
 
@@ -12,8 +12,11 @@ use crate::ownership::new_owner;
 use crate::queries;
 use crate::stack_limits::disk;
 
-/// Returns the name templates in `spec` whose first volume has a size, with that size.
-fn sized_templates<'a>(state: &'a State, spec: &'a ServiceSpec) -> impl Iterator<Item = (&'a str, u64)> {
+/// Returns the name templates in `spec` whose first volume has a size, with that volume.
+fn sized_templates<'a>(
+    state: &'a State,
+    spec: &'a ServiceSpec,
+) -> impl Iterator<Item = (&'a str, &'a Volume)> {
     let templates = spec
         .volumes
         .iter()
@@ -22,19 +25,20 @@ fn sized_templates<'a>(state: &'a State, spec: &'a ServiceSpec) -> impl Iterator
         let first = state.named::<Volume>(&mount.source.replace(SLOT_PLACEHOLDER, "1"))?;
         let is_inherited =
             first.size_bytes > 0 && GatedFeature::VolumeSizes.is_enabled(queries::feature_version(state));
-        is_inherited.then_some((mount.source.as_str(), first.size_bytes))
+        is_inherited.then_some((mount.source.as_str(), first))
     })
 }
 
 /// Returns the volumes with a size that the replica in `slot` lacks. They have no id yet.
 pub(crate) fn missing(state: &State, spec: &ServiceSpec, slot: u32) -> Vec<Volume> {
-    let lacking = |(template, size_bytes): (&str, u64)| {
+    let lacking = |(template, first): (&str, &Volume)| {
         let name = template.replace(SLOT_PLACEHOLDER, &slot.to_string());
         let is_missing = slot != 0 && state.named::<Volume>(&name).is_none();
         is_missing.then(|| Volume {
             stack: new_owner(state, &spec.stack, &name),
             name,
-            size_bytes,
+            size_bytes: first.size_bytes,
+            replicas: first.replicas,
             ..Volume::default()
         })
     };

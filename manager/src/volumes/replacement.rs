@@ -28,6 +28,17 @@ pub(super) fn begin(state: &State, replacement: &mut Volume) -> Result<AtomicCha
             "repeat the command",
         ));
     }
+    if original.replicas > 1 && replacement.size_bytes == 0 {
+        return Err(Code::Invalid.to_status(
+            format!(
+                "volume {} is replicated, so its replacement needs a size",
+                original.name
+            ),
+            "specify one with --size",
+        ));
+    }
+    // The leader replicates it once it has taken the original's place.
+    replacement.replicas = replacement.replicas.max(original.replicas);
     let mut step = AtomicChangeSet::editing(original, |original| {
         original.replacement.clone_from(&replacement.id);
         // A new copy for a deployment postpones the expiry, and any other content ends it.

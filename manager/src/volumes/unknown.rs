@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::ids::ID_BYTES;
-use bulkhead_proto::wire::{HeldVolume, Instance, Node, Role, Volume};
+use bulkhead_proto::wire::{FormerCopy, HeldVolume, Instance, Node, Role, Volume};
 use bulkhead_proto::{Code, limits, selector, stack_name};
 use bulkhead_raft::state::{IntoObject as _, State};
 use tonic::Status;
@@ -206,6 +206,12 @@ pub(crate) fn recover(state: &State, node: &Node, mut wanted: Volume) -> Result<
     }
     if let Some(listed) = state.by_id::<Volume>(&wanted.id) {
         // The backup is from before the volume's first task, or its node has joined again under another id.
+        if listed.replication.is_some() {
+            return Err(Code::InUse.to_status(
+                format!("this is a copy of the replicated volume {}", listed.name),
+                format!("to use it instead of the other copies, run `bulkhead volume move --accept-data-loss {} {}`", listed.name, node.name),
+            ));
+        }
         if state.by_id::<Node>(&listed.node_id).is_some() {
             return Err(same_id_error(state, listed, node));
         }
@@ -239,7 +245,17 @@ pub(crate) fn recover(state: &State, node: &Node, mut wanted: Volume) -> Result<
 pub(crate) fn remove(state: &State, node: &Node, id: &[u8]) -> Result<AtomicChangeSet, Status> {
     let (_, mut step) = take(node, id)?;
     if let Some(listed) = state.by_id::<Volume>(id) {
-        return Err(same_id_error(state, listed, node));
+        let Some(record) = &listed.replication else {
+            return Err(same_id_error(state, listed, node));
+        };
+        let copy = FormerCopy {
+            node_id: node.id.clone(),
+            epoch: record.epoch,
+        };
+        step.append(AtomicChangeSet::editing(listed, |listed| {
+            listed.former_copies.push(copy)
+        }));
+        return Ok(step);
     }
     step.create(Volume {
         id: id.to_vec(),
@@ -258,7 +274,7 @@ fn instance_of<'a>(state: &'a State, node: &[u8]) -> Option<&'a Instance> {
 
 fn is_listed(state: &State, node: &[u8], id: &[u8]) -> bool {
     let volume = state.unrestricted().by_id::<Volume>(id);
-    volume.is_some_and(|volume| volume.node_id == node)
+    volume.is_some_and(|volume| super::replicated::copy_nodes(volume).any(|id| id == node))
 }
 
 /// Returns a reported volume, and the change that ends its report. Like any change of a node, only an administrator can commit it.

@@ -290,7 +290,7 @@ pub fn plan(node_tasks: &NodeTasks<'_>, sent: &SentAssignments) -> AssignmentUpd
     update.forget = sent.secrets.difference(&update.sent.secrets).copied().collect();
     // The task of a backup job may still be stopping.
     let removing = queries::volumes_of(state, node).filter(|volume| {
-        volume.removing
+        crate::volumes::awaits_deletion(volume)
             && !state
                 .users_of::<Task>(*volume)
                 .any(|task| task.is_live() && task.backup.is_some())
@@ -372,6 +372,8 @@ fn secrets<'a>(
     );
     let keys = volumes(state, task)
         .flatten()
+        // A replaced primary loses the key with the claim, before the leader has given up its tasks.
+        .filter(|volume| volume.replication.is_none() || volume.node_id == task.node_id)
         .map(|volume| (Kind::Secret, &volume.secret_id));
     named
         .chain(keys)
@@ -400,6 +402,7 @@ pub(crate) fn to_assigned_task(state: &State, task: &Task) -> Option<AssignedTas
             size_bytes: stored.size_bytes,
             secret_id: to_assigned_reference(Kind::Secret, &stored.secret_id),
             has_data: stored.has_data,
+            is_replicated: stored.replication.is_some(),
         })
     };
     Some(AssignedTask {

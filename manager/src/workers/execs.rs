@@ -101,6 +101,8 @@ fn build_request(
                 volume_id: volume.id.clone(),
                 volume_bytes: volume.size_bytes,
                 volume_has_data: volume.has_data,
+                volume_is_replicated: volume.replication.is_some()
+                    || crate::volumes::replicated::awaits_record(state, volume),
                 volume_key: match volume.size_bytes {
                     0 => None,
                     _ => Some(load_value(

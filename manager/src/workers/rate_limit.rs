@@ -25,7 +25,7 @@ const BYTES_PER_SECOND: u32 = 128 << 10;
 const REPORT_OVERHEAD_BYTES: usize = 256;
 /// Bytes charged to a worker's rate limit for each commit, because the disk writes whole blocks of the Raft
 /// log and its companion files. In a measurement, 128 KiB/s of single reports caused 2 MiB/s of disk writes.
-const COMMIT_OVERHEAD_BYTES: usize = 32 << 10;
+pub(crate) const COMMIT_OVERHEAD_BYTES: usize = 32 << 10;
 
 /// The rate limiter for the reports of each worker.
 #[derive(Debug)]

@@ -578,10 +578,17 @@ fn affected_workers<'a>(difference: &ChangedObject<'a>) -> Vec<&'a [u8]> {
             (old, new) => old.into_iter().chain(new).map(|task| &task.node_id[..]).collect(),
         };
     }
-    if let Some((old, Some(volume))) = difference.of::<Volume>() {
+    if let Some((old, new)) = difference.of::<Volume>() {
         // The node must delete the volume, or may have to kill a task that has lost it.
-        let is_affected = volume.removing || old.is_some_and(|old| old.shared_with != volume.shared_with);
-        return Vec::from_iter(is_affected.then_some(&volume.node_id[..]));
+        let is_affected = |volume: &&Volume| {
+            volume.removing || old.is_some_and(|old| old.shared_with != volume.shared_with)
+        };
+        let own = new.filter(is_affected).map(|volume| &volume.node_id[..]);
+        let holders = old
+            .into_iter()
+            .chain(new)
+            .flat_map(bulkhead_replication::copy_holders);
+        return holders.chain(own).collect();
     }
     // The node's current session may have changed.
     let node = difference.of::<Node>().and_then(|(old, new)| new.or(old));

@@ -322,7 +322,12 @@ fn remove_record(
             ),
         ));
     }
-    let mut volumes: Vec<String> = state.users_of::<Volume>(node).map(label).collect();
+    let needed = state
+        .users_of::<Volume>(node)
+        .filter(|volume| crate::volumes::replicated::needs_node(state, volume, &node.id));
+    let (replicated, plain): (Vec<&Volume>, Vec<&Volume>) =
+        needed.partition(|volume| volume.replication.is_some());
+    let mut volumes: Vec<String> = plain.into_iter().map(label).collect();
     let remedy = match volumes.is_empty() {
         true => {
             "copy anonymous volumes out of their tasks with `bulkhead cp` and change their services' mounts"
@@ -338,6 +343,12 @@ fn remove_record(
                 volumes.join(", ")
             ),
             format!("{remedy}, or repeat with --force to discard their data"),
+        ));
+    }
+    if let Some(volume) = replicated.first().filter(|_| !request.force) {
+        return Err(Code::InUse.to_status(
+            format!("volume {} still needs its copy on node {}", volume.name, label(node)),
+            "drain the node and wait until `bulkhead volume ls` shows two other copies in sync, or repeat with --force to discard this copy",
         ));
     }
     if !request.force {

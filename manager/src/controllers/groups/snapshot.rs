@@ -14,7 +14,7 @@ use bulkhead_trust::TrustLevel;
 
 use crate::controllers::key_ring_renewal;
 use crate::controllers::scheduler::{PlacementRequest, may_use};
-use crate::volumes::{anonymous, unknown};
+use crate::volumes::{anonymous, replicated, unknown};
 use crate::workers::execs::definition_that_allows_writes;
 use crate::{stack_limits, trust};
 
@@ -109,9 +109,12 @@ fn describe_manager(cluster: &Cluster, raft: &RaftMembership, node: &Node) -> Ma
 }
 
 fn describe_volumes(state: &State) -> Vec<VolumeSnapshot> {
-    let nodes = state
-        .all::<Instance>()
-        .filter_map(|instance| ObjectKey::parse(Kind::Node, &instance.node_id));
+    let nodes = state.all::<Instance>().filter_map(|instance| {
+        Some((
+            &instance.node_id,
+            ObjectKey::parse(Kind::Node, &instance.node_id)?,
+        ))
+    });
     // The workers enforce the policy. If it cannot be read here, the move reports their denial.
     let requires_definitions = LazyCell::new(
         || matches!(trust::stored_policy(state), Ok(Some(policy)) if policy.level >= TrustLevel::Services),
@@ -120,7 +123,12 @@ fn describe_volumes(state: &State) -> Vec<VolumeSnapshot> {
     let specs = state.services().filter_map(current_spec);
     let unnamed = Vec::from_iter(specs.flat_map(|spec| anonymous::mounts(state, spec)));
     let mut snapshots = Vec::new();
-    for volume in nodes.flat_map(|node| state.users::<Volume>(node)) {
+    let copies = nodes.flat_map(|(id, node)| state.users::<Volume>(node).map(move |volume| (id, volume)));
+    for (node_id, volume) in copies.filter(|(id, volume)| replicated::needs_node(state, volume, id)) {
+        if volume.replication.is_some() {
+            snapshots.push(describe_copy(state, volume, node_id));
+            continue;
+        }
         let lacks_sizes = |node: &&Node| node.description.as_ref().is_some_and(|host| host.no_volume_size);
         // The move would be refused, so a drain would stop the services for nothing.
         let source_is_lossy = state
@@ -152,6 +160,7 @@ fn describe_volumes(state: &State) -> Vec<VolumeSnapshot> {
             is_import_denied: *requires_definitions
                 && definition_that_allows_writes(state, &volume.name).is_empty(),
             is_unknown: false,
+            is_replicated: false,
             is_anonymous: unnamed.iter().any(|mount| may_use(mount, &volume.name)),
         });
     }
@@ -175,6 +184,28 @@ fn describe_volumes(state: &State) -> Vec<VolumeSnapshot> {
         }));
     }
     snapshots
+}
+
+/// Describes the copy of a replicated volume on the node with this id.
+fn describe_copy(state: &State, volume: &Volume, node_id: &[u8]) -> VolumeSnapshot {
+    let peer = if volume.node_id == node_id {
+        replicated::secondary_id(volume)
+    } else {
+        volume.node_id.as_slice()
+    };
+    let services = replicated::deciding_services(state, volume);
+    let unsuitable = state
+        .nodes()
+        .filter(|node| node.id == peer || replicated::obstacle(state, volume, &services, node).is_some());
+    VolumeSnapshot {
+        id: volume.id.clone(),
+        name: volume.name.clone(),
+        node_id: node_id.to_vec(),
+        is_temporary: volume.removing,
+        unsuitable_nodes: unsuitable.map(|node| node.id.clone()).collect(),
+        is_replicated: true,
+        ..VolumeSnapshot::default()
+    }
 }
 
 /// Returns the ids of the services that mount a volume. A service counts even if it has no tasks.

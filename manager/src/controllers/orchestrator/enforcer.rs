@@ -4,6 +4,7 @@ use bulkhead_proto::wire::{Availability, DesiredState, Node, Service, Task};
 use bulkhead_raft::state::State;
 
 use crate::controllers::scheduler::PlacementRequest;
+use crate::volumes::replicated::follows_volumes;
 
 /// Whether and how a task must leave its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,7 +44,9 @@ impl<'a> PlacementRules<'a> {
         } else if task.desired() >= DesiredState::Shutdown {
             // The task is already shutting down.
             EvictionDecision::No
-        } else if node.availability() == Availability::Drain || !task.eviction_reason.is_empty() {
+        } else if (node.availability() == Availability::Drain && !follows_volumes(state, task))
+            || !task.eviction_reason.is_empty()
+        {
             EvictionDecision::Graceful
         } else {
             EvictionDecision::No

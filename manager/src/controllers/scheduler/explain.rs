@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bulkhead_proto::wire::{self, Node, NodeVerdict, Placement};
-use bulkhead_raft::state::State;
+use bulkhead_raft::state::{State, current_spec};
 
 use super::filter::filter_reasons;
 use super::filter_reason::NodeRejectionReason;
@@ -62,6 +62,21 @@ pub(crate) fn explain(
         schedulable_when_empty: infos.iter().any(fits_when_empty),
         groups,
     })
+}
+
+/// Returns the ids of the workers that could not take another task of `service` now, even if they had its volumes.
+pub(crate) fn nodes_without_room(cache: &SchedulerCache, service: &wire::Service) -> Vec<Vec<u8>> {
+    let Some(request) =
+        current_spec(service).and_then(|spec| PlacementRequest::new(cache.state(), &service.id, spec))
+    else {
+        return Vec::new();
+    };
+    let mut reservations = UncommittedReservations::of(&cache.nodes);
+    let infos = reservations.node_infos();
+    let rejected = infos
+        .iter()
+        .filter(|info| filter_reasons(info, &request).next().is_some());
+    rejected.map(|info| info.node().id.clone()).collect()
 }
 
 impl PendingTaskExplanation {

@@ -349,6 +349,7 @@ fn check_volume(constraint: &VolumeConstraint, node: &wire::Node) -> Option<Node
         }
         _ if constraint.removing => Some(NodeRejectionReason::VolumeRemoving { volume }),
         _ if constraint.is_restoring => Some(NodeRejectionReason::VolumeRestoring { volume }),
+        _ if constraint.awaits_copies => Some(NodeRejectionReason::VolumeReplicating { volume }),
         _ if constraint.node == node.id => None,
         _ if constraint.node.is_empty() => {
             let lacks_size_limits = node

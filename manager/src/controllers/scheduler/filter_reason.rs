@@ -156,6 +156,11 @@ filter_reasons! {
         advice: format!("install restic on {node}, and restart its launcher and worker"),
         fix: node_action(6, format!("restic is installed on {node}, and its launcher and worker are restarted")),
     }
+    VolumeReplicating { volume: String } in "volume" {
+        reason: format!("volume {volume} waits for its copies"),
+        advice: "bulkhead volume ls shows the state of the copies",
+        fix: node_action(0, format!("the copies of volume {volume} are ready")),
+    }
     VolumeRestoring { volume: String } in "volume" {
         reason: format!("volume {volume} waits for its restore"),
         advice: "bulkhead status shows the state of the restore",
@@ -241,7 +246,7 @@ impl NodeRejectionReason {
         match self {
             Self::NotReady | Self::Paused | Self::Draining | Self::VolumeRemoving { .. } => true,
             Self::VolumeMissing { .. } => true,
-            Self::VolumeRestoring { .. } => true,
+            Self::VolumeRestoring { .. } | Self::VolumeReplicating { .. } => true,
             Self::Cpu { .. } | Self::Memory { .. } | Self::Resource { .. } | Self::TaskShare => false,
             Self::Constraint { .. } | Self::SelfReported { .. } | Self::ReplicaLimit { .. } => false,
             Self::HostPort { .. } | Self::LowPort { .. } | Self::NoLimit { .. } | Self::NoMesh => false,

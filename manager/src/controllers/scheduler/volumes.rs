@@ -13,7 +13,7 @@ use crate::backups::restore;
 use crate::ownership::new_owner;
 use crate::plan::AtomicChangeSet;
 use crate::stack_limits::disk;
-use crate::volumes::{anonymous, per_replica, unknown};
+use crate::volumes::{anonymous, per_replica, replicated, unknown};
 
 /// A volume that restricts where its tasks can run.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,6 +29,8 @@ pub(crate) struct VolumeConstraint {
     pub(crate) removing: bool,
     /// Whether the volume waits for its restore. No new task may use it.
     pub(crate) is_restoring: bool,
+    /// Whether the volume is getting its first copies, or they change roles. No new task may use it.
+    pub(crate) awaits_copies: bool,
     /// The name of a worker that has [`unknown`] data of this name, while the volume has none. No new task may use it.
     pub(crate) unknown_on: Option<String>,
 }
@@ -88,6 +90,7 @@ impl<'a> VolumePlacements<'a> {
                 node_name: node.map(|node| node.name.clone()),
                 removing: volume.removing,
                 is_restoring: restore::holds(volume),
+                awaits_copies: replicated::holds(self.state, volume),
                 unknown_on: None,
             }
         });
@@ -106,6 +109,7 @@ impl<'a> VolumePlacements<'a> {
                 node_name: None,
                 removing: true,
                 is_restoring: false,
+                awaits_copies: false,
                 unknown_on: None,
             });
         let hiding = volume_names(spec, slot).filter_map(|name| {
@@ -116,6 +120,7 @@ impl<'a> VolumePlacements<'a> {
                 node_name: None,
                 removing: false,
                 is_restoring: false,
+                awaits_copies: false,
                 unknown_on: Some(holder.to_owned()),
             })
         });
@@ -128,6 +133,7 @@ impl<'a> VolumePlacements<'a> {
             node_name: Some(node.name.clone()),
             removing: false,
             is_restoring: false,
+            awaits_copies: false,
             unknown_on: None,
         });
         constraints.chain(missing).chain(hiding).chain(held).collect()

@@ -92,6 +92,7 @@ pub(super) fn due_volumes<'a>(state: &'a State, running: &[&MoveAttempt], now_ms
             .as_ref()
             .is_some_and(|wanted| wanted.retry_at <= now_ms && wanted.node_id != volume.node_id)
             && !volume.removing
+            && volume.replication.is_none()
             // A user's move fails instead of waiting, because nothing is stopping the tasks.
             && (volumes::live_tasks(state, volume).next().is_none() || !is_moved_by_group(state, volume))
     };
@@ -109,7 +110,7 @@ pub(super) fn batch_of<'a>(state: &'a State, volume: &'a Volume) -> Vec<&'a Volu
         wanted.map(|wanted| &wanted.node_id)
     };
     let mut batch = tied_volumes(state, volume);
-    batch.retain(|&other| destination(other) == destination(volume));
+    batch.retain(|&other| other.replication.is_none() && destination(other) == destination(volume));
     batch
 }
 
@@ -280,6 +281,7 @@ pub(super) fn record_failure(
         error: printable(reason).chars().take(MAX_ERROR_CHARS).collect(),
         retry_at,
         permit: volume.r#move.as_ref().and_then(|wanted| wanted.permit),
+        accept_data_loss: false,
     };
     AtomicChangeSet::editing(volume, |volume| volume.r#move = Some(failed))
 }

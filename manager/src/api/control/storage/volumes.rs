@@ -432,7 +432,7 @@ pub(crate) fn remove(state: &State, volume: &Volume, force: bool) -> Result<Plan
     if !users.is_empty() {
         return Err(in_use(&format!("volume {}", label(volume)), &users));
     }
-    if force || state.by_id::<Node>(&volume.node_id).is_none() {
+    if force || !volumes::is_on_a_node(state, volume) {
         return Ok(PlannedTransaction::about(&volume.id).with_all(volumes::delete(state, volume)));
     }
     Ok(PlannedTransaction::edit(volume, |volume| volume.removing = true))

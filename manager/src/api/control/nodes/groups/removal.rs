@@ -8,6 +8,7 @@ use tonic::Status;
 
 use super::has_managers;
 use crate::api::control::change::PlannedTransaction;
+use crate::volumes::replicated::needs_node;
 
 /// Marks the group as being removed. Fails if the leader could never finish, because a removal cannot be undone.
 pub(crate) fn remove(state: &State, group: &Group) -> Result<PlannedTransaction, Status> {
@@ -44,7 +45,11 @@ pub(crate) fn remove(state: &State, group: &Group) -> Result<PlannedTransaction,
         .users_of::<Instance>(group)
         .filter(is_stranded)
         .filter_map(|instance| state.by_id::<Node>(&instance.node_id))
-        .flat_map(|node| state.users_of::<Volume>(node));
+        .flat_map(|node| {
+            state
+                .users_of::<Volume>(node)
+                .filter(move |volume| needs_node(state, volume, &node.id))
+        });
     if let Some(volume) = volumes.next() {
         return Err(Code::InUse.to_status(
             format!(

@@ -1,0 +1,309 @@
+//! Decides the next step of each replicated volume, as a pure function of the state and the time.
+
+use std::collections::BTreeMap;
+
+use bulkhead_proto::limits;
+use bulkhead_proto::wire::{
+    CopyHealth, DesiredState, Node, Replication, ReplicationRequest as Request, Task, Volume, VolumeMove,
+};
+use bulkhead_raft::state::State;
+use bulkhead_replication::leader::{self, Situation};
+use bulkhead_replication::{copy_holders, is_in_sync};
+
+use super::placement::{CopyPlacer, NodePair, VolumeSet};
+use crate::controllers::orchestrator::task;
+use crate::plan::AtomicChangeSet;
+use crate::queries::node_name;
+use crate::volumes;
+use crate::volumes::replicated::{self, awaits_record, is_serving, is_up, secondary_id};
+use crate::wall_clock::ObservedTime;
+
+/// Returns whether `volume` is replicated, is about to be, or has copies left.
+pub(super) fn is_managed(volume: &Volume) -> bool {
+    volume.replicas > 1 || copy_holders(volume).next().is_some()
+}
+
+/// Returns the next steps, which can be committed in any order. `actor` is the leader's name in the audit log.
+pub(super) fn plan(state: &State, time: ObservedTime, actor: &str) -> Vec<AtomicChangeSet> {
+    let managed = Vec::from_iter(state.volumes().filter(|volume| is_managed(volume)));
+    let mut steps = end_tasks(state, &managed, time.now_ms);
+    let (paired, others): (Vec<&Volume>, Vec<&Volume>) =
+        managed.into_iter().partition(|volume| needs_pair(state, volume));
+    let mut placer = CopyPlacer::new(state, time);
+    for set in VolumeSet::partition(state, &paired) {
+        let Some(goal) = SetGoal::of(state, &mut placer, &set) else {
+            continue;
+        };
+        for volume in set.volumes {
+            steps.push(edit(state, volume, actor, |volume| goal.pursue(volume)));
+        }
+    }
+    for volume in others {
+        steps.push(match volume.removing && !volumes::is_on_a_node(state, volume) {
+            true => volumes::delete(state, volume),
+            false => edit(state, volume, actor, |volume| wind_down(state, volume)),
+        });
+    }
+    steps.retain(|step| !step.changes.is_empty());
+    steps
+}
+
+fn needs_pair(state: &State, volume: &Volume) -> bool {
+    match volume.replication.as_deref() {
+        Some(record) => volume.replicas > 1 && !volume.removing && record.request() != Request::Dissolve,
+        None => awaits_record(state, volume),
+    }
+}
+
+fn edit(state: &State, old: &Volume, actor: &str, change: impl FnOnce(&mut Volume)) -> AtomicChangeSet {
+    let mut new = old.clone();
+    change(&mut new);
+    new.former_copies
+        .retain(|copy| state.by_id::<Node>(&copy.node_id).is_some());
+    replicated::store(state, old, new, actor)
+}
+
+/// Plans to give up the tasks of replaced primaries, and to stop those that a volume waits for. The former can no longer
+/// complete a write, so their successors need not wait for them.
+fn end_tasks(state: &State, managed: &[&Volume], now_ms: i64) -> Vec<AtomicChangeSet> {
+    let mut steps = BTreeMap::new();
+    for &volume in managed {
+        for old in state.users_of::<Task>(volume).filter(|task| task.is_live()) {
+            if old.node_id != volume.node_id {
+                let reason = format!(
+                    "its volume has failed over to node {}",
+                    node_name(state, &volume.node_id)
+                );
+                steps.insert(
+                    &old.id,
+                    AtomicChangeSet::replacing(old, task::lost(old, &reason, now_ms)),
+                );
+            } else if old.desired() < DesiredState::Shutdown
+                && old.backup.is_none()
+                && replicated::stops_tasks(state, volume)
+            {
+                let stopped = task::with_desired_state(old, DesiredState::Shutdown, now_ms);
+                steps
+                    .entry(&old.id)
+                    .or_insert_with(|| AtomicChangeSet::replacing(old, stopped));
+            }
+        }
+    }
+    steps.into_values().collect()
+}
+
+/// Returns whether `volume` has no tasks, and cannot get one before it changes.
+fn is_quiet(state: &State, volume: &Volume) -> bool {
+    (volume.removing || replicated::stops_tasks(state, volume))
+        && !state.users_of::<Task>(volume).any(Task::is_live)
+}
+
+/// What the volumes of one set work toward.
+struct SetGoal<'a> {
+    state: &'a State,
+    pair: NodePair<'a>,
+    /// Whether every volume has its primary on the right node.
+    has_arrived: bool,
+    /// Whether all other volumes can hand over now. The tasks keep running until then.
+    can_hand_over: bool,
+    /// Why a user's move is impossible.
+    move_error: Option<String>,
+}
+
+impl<'a> SetGoal<'a> {
+    fn of(state: &'a State, placer: &mut CopyPlacer<'a>, set: &VolumeSet<'a>) -> Option<Self> {
+        let mut moves = set.volumes.iter().filter_map(|&volume| active_move(volume));
+        let requested = moves
+            .find(|wanted| !wanted.accept_data_loss)
+            .map(|wanted| wanted.node_id.as_slice());
+        let move_error = requested.and_then(|id| {
+            let reason = placer
+                .obstacle(set, id)
+                .or_else(|| placer.lasting_failure(set, id));
+            let reason = reason.or_else(|| (!is_up(state, id)).then(|| "it is down".to_owned()))?;
+            Some(format!("the destination cannot take the volume: {reason}"))
+        });
+        let requested = requested.filter(|_| move_error.is_none());
+        let pair = placer.choose(set, requested)?;
+        let away = Vec::from_iter(set.volumes.iter().filter(|volume| volume.node_id != pair.primary));
+        let can_hand_over = !away.is_empty()
+            && away.iter().all(|volume| {
+                is_in_sync(volume) && secondary_id(volume) == pair.primary && is_up(state, &volume.node_id)
+            })
+            && (requested.is_some() || placer.accepts_tasks(set, pair.primary));
+        Some(Self {
+            state,
+            pair,
+            has_arrived: away.is_empty(),
+            can_hand_over,
+            move_error,
+        })
+    }
+
+    fn pursue(&self, volume: &mut Volume) {
+        let state = self.state;
+        if volume.replication.is_none() {
+            return self.start(volume);
+        }
+        self.conclude_move(volume);
+        let is_away = volume.node_id != self.pair.primary;
+        let hands_over = is_away && self.can_hand_over;
+        let secondary = if is_away {
+            Ok(self.pair.primary)
+        } else {
+            self.pair.secondary.clone()
+        };
+        // Without a working primary, the present secondary is the best hope.
+        if !arbitrate(state, volume, hands_over) && is_serving(state, volume) {
+            match secondary {
+                Ok(id) if is_up(state, id) => leader::set_secondary(volume, id),
+                _ if is_excluded(state, secondary_id(volume)) => leader::set_secondary(volume, &[]),
+                // A copy on an unsuitable node is better than none.
+                Ok(_) | Err(_) => {}
+            }
+        }
+        let waiting_for = failover_obstacle(state, volume)
+            .map(str::to_owned)
+            .or(secondary.err());
+        if let Some(record) = volume.replication.as_deref_mut() {
+            record.stops_tasks = hands_over;
+            record.waiting_for = shortened(&waiting_for.unwrap_or_default());
+        }
+    }
+
+    fn start(&self, volume: &mut Volume) {
+        let state = self.state;
+        if volume.node_id.is_empty() && is_up(state, self.pair.primary) {
+            volume.node_id = self.pair.primary.to_vec();
+        }
+        if is_quiet(state, volume) {
+            leader::start(volume, state.index());
+            // The cluster was restored from before the volume was replicated, and the other copy may be the newer one.
+            if state
+                .nodes()
+                .any(|node| replicated::has_unknown_copy(state, volume, node))
+            {
+                leader::after_restore(volume, state.index());
+            }
+        }
+    }
+
+    fn conclude_move(&self, volume: &mut Volume) {
+        let Some(wanted) = active_move(volume).filter(|wanted| !wanted.accept_data_loss) else {
+            return;
+        };
+        if let Some(error) = &self.move_error {
+            give_up_move(volume, error);
+        } else if wanted.node_id != self.pair.primary {
+            give_up_move(
+                volume,
+                "a task mounts it together with a volume that moves to another node",
+            );
+        } else if self.has_arrived && is_serving(self.state, volume) {
+            volume.r#move = None;
+        } else if !is_up(self.state, &volume.node_id) && failover_obstacle(self.state, volume).is_some() {
+            give_up_move(
+                volume,
+                "the primary is unavailable, and the volume cannot fail over",
+            );
+        }
+    }
+}
+
+/// Takes the next step for a volume that needs no pair of nodes: it is removed, or returns to one copy.
+fn wind_down(state: &State, volume: &mut Volume) {
+    if volume.removing {
+        if is_quiet(state, volume) {
+            leader::delete_copies(volume);
+        }
+        return;
+    }
+    if volume.replication.is_some() && active_move(volume).is_some_and(|wanted| !wanted.accept_data_loss) {
+        give_up_move(volume, "the volume is returning to one copy");
+    }
+    let Some(record) = volume.replication.as_deref() else {
+        return;
+    };
+    // Until the primary works, a failover may still be needed.
+    let can_dissolve = record.request() == Request::Dissolve
+        || is_serving(state, volume)
+        || (record.may_adopt && is_up(state, &volume.node_id));
+    if !arbitrate(state, volume, false) && can_dissolve && is_quiet(state, volume) {
+        leader::dissolve(volume);
+    }
+    if let Some(record) = volume.replication.as_deref_mut() {
+        // The primary freezes for a moment when it leaves its peer, which must not start the tasks again.
+        record.stops_tasks |= can_dissolve;
+    }
+}
+
+/// Makes or withdraws a request for another primary, and returns whether that has started a new epoch.
+fn arbitrate(state: &State, volume: &mut Volume, hands_over: bool) -> bool {
+    let epoch = |volume: &Volume| volume.replication.as_deref().map(|record| record.epoch);
+    let before = epoch(volume);
+    let forced = active_move(volume).filter(|wanted| wanted.accept_data_loss);
+    let mut forced_id = forced.map(|wanted| wanted.node_id.clone()).unwrap_or_default();
+    if !forced_id.is_empty() && !is_up(state, &forced_id) {
+        give_up_move(
+            volume,
+            "the destination is down, quarantined or unable to replicate",
+        );
+        forced_id.clear();
+    }
+    leader::accept_data_loss(volume, &forced_id);
+    if epoch(volume) == before {
+        let situation = Situation {
+            is_primary_up: is_up(state, &volume.node_id),
+            is_secondary_up: is_up(state, secondary_id(volume)),
+            may_fail_over: !is_quarantined(state, &volume.node_id)
+                && !is_quarantined(state, secondary_id(volume)),
+            wants_handover: hands_over && is_quiet(state, volume),
+        };
+        leader::arbitrate(volume, situation);
+    }
+    epoch(volume) != before
+}
+
+/// Returns why the secondary does not take over from a primary that is unavailable.
+fn failover_obstacle(state: &State, volume: &Volume) -> Option<&'static str> {
+    let request = volume.replication.as_deref().map(Replication::request)?;
+    if is_up(state, &volume.node_id) || [Request::Failover, Request::Force].contains(&request) {
+        None
+    } else if is_quarantined(state, &volume.node_id) {
+        Some("the primary is quarantined, and may have corrupted both copies")
+    } else if !is_in_sync(volume) {
+        Some("only the primary is known to have all writes")
+    } else if !is_up(state, secondary_id(volume)) {
+        Some("the secondary is unavailable too")
+    } else {
+        let record = volume.replication.as_deref()?;
+        let is_current = record.secondary_status.as_ref()?.health() == CopyHealth::UpToDate;
+        (!is_current).then_some("the secondary has restarted or lost its disk, so it may lack writes")
+    }
+}
+
+fn is_quarantined(state: &State, node_id: &[u8]) -> bool {
+    state
+        .by_id::<Node>(node_id)
+        .is_some_and(|node| node.quarantined_at != 0)
+}
+
+/// Returns whether the node with this id must get no more data.
+fn is_excluded(state: &State, node_id: &[u8]) -> bool {
+    state.by_id::<Node>(node_id).is_none() || is_quarantined(state, node_id)
+}
+
+fn active_move(volume: &Volume) -> Option<&VolumeMove> {
+    volume.r#move.as_ref().filter(|wanted| wanted.is_active())
+}
+
+fn give_up_move(volume: &mut Volume, reason: &str) {
+    if let Some(wanted) = &mut volume.r#move {
+        wanted.error = shortened(reason);
+        wanted.retry_at = VolumeMove::NEVER;
+    }
+}
+
+fn shortened(reason: &str) -> String {
+    reason.chars().take(limits::MAX_REASON_CHARS).collect()
+}
