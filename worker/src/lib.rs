@@ -14,5 +14,6 @@ mod host;
 pub mod images;
 pub mod logs;
 mod metrics;
+mod replication;
 pub mod session;
 mod usage;

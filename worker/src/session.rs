@@ -192,6 +192,10 @@ pub struct ManagerSession {
     pub growth_orders: watch::Sender<Vec<wire::VolumeGrowthOrder>>,
     /// The results of those orders, for the heartbeats.
     pub growth_reports: watch::Receiver<Vec<wire::VolumeGrowthReport>>,
+    /// Publishes the orders for this node's copies of replicated volumes.
+    pub copy_orders: watch::Sender<Vec<wire::CopyOrder>>,
+    /// The reports about those copies.
+    pub copy_reports: mpsc::Receiver<wire::CopyReport>,
     /// The client of `bulkhead-init`, if the worker runs under it.
     pub init: Option<InitClient>,
     /// Sends requests for this node's traffic statistics.
@@ -419,6 +423,7 @@ impl ManagerSession {
         let channel = stream.channel;
         let welcome = stream.welcome;
         while self.outputs.try_recv().is_ok() {} // discard output from an earlier session
+        while self.copy_reports.try_recv().is_ok() {}
         tracing::info!(
             manager,
             node.name = welcome.name,
@@ -498,6 +503,7 @@ impl ManagerSession {
                     }
                     last_received = Instant::now(); // the delay was on this side
                 }
+                Ok((permit, report)) = next_output(&up, &mut self.copy_reports) => permit.send(message(Up::CopyReport(report))),
                 output = next_output(&up, &mut self.outputs) => {
                     let (permit, output) = output?;
                     permit.send(message(output?));
@@ -535,6 +541,7 @@ impl ManagerSession {
                             }
                             pending = Some(AgentMessage::Published(list));
                         }
+                        Some(Down::CopyOrders(list)) => drop(self.copy_orders.send_replace(list.orders)),
                         Some(Down::Identities(update)) => self.identities.send_modify(|list| list.get_or_insert_default().apply(&update)),
                         Some(Down::Logs(request)) => spawn_stream(&mut log_streams, request.stream, |others| {
                             logs.clone().serve(request, others, channel.clone())
@@ -635,11 +642,11 @@ async fn host_shutdown(summary: &mut watch::Receiver<AgentStateSummary>) -> bool
         .is_ok()
 }
 
-/// Waits for capacity in the send queue, and only then receives the agent's next message.
-async fn next_output<'a>(
+/// Waits for capacity in the send queue, and only then receives the next message to send.
+async fn next_output<'a, T>(
     up: &'a mpsc::Sender<wire::SessionUp>,
-    outputs: &mut mpsc::Receiver<AgentOutput>,
-) -> Result<(mpsc::Permit<'a, wire::SessionUp>, AgentOutput), SessionError> {
+    outputs: &mut mpsc::Receiver<T>,
+) -> Result<(mpsc::Permit<'a, wire::SessionUp>, T), SessionError> {
     let permit = up.reserve().await.map_err(|_| SessionError::Closed)?;
     let output = outputs.recv().await.ok_or(SessionError::AgentExited)?;
     Ok((permit, output))

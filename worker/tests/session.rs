@@ -104,6 +104,8 @@ impl WorkerUnderTest {
             stored_volumes: watch::channel(wire::StoredVolumes::default()).1,
             growth_orders: watch::Sender::default(),
             growth_reports: watch::channel(Vec::new()).1,
+            copy_orders: watch::Sender::default(),
+            copy_reports: mpsc::channel(1).1,
             init: None,
             stats_requests: mpsc::channel(1).0,
             unreachable_addresses: watch::channel(Vec::new()).1,

@@ -18,6 +18,7 @@ use crate::daemon::proxy_watchdog::ProxyWatchdog;
 use crate::daemon::{NodeContext, WorkerError, reject_commands, rejoin, remove_all_tasks, stop_serving};
 use crate::images::BlobStore;
 use crate::logs::forward;
+use crate::replication::Replicator;
 use crate::session::{
     ManagerBlobFetcher, ManagerConnection, ManagerSession, SessionVerdict, grow_volumes, list_stored_volumes,
 };
@@ -284,6 +285,19 @@ async fn spawn_components(
     let (listings, stored_volumes) = watch::channel(bulkhead_proto::wire::StoredVolumes::default());
     let (growth_orders, ordered_growths) = watch::channel(Vec::new());
     let (finished_growths, growth_reports) = watch::channel(Vec::new());
+    let (copy_orders, ordered_copies) = watch::channel(Vec::new());
+    let (reports, copy_reports) = mpsc::channel(bulkhead_proto::limits::MAX_COPIES_PER_NODE);
+    let replicator = Replicator {
+        node_id: member.key_store.identity.subject().node.to_wire(),
+        listen_address: node.config.publish_address,
+        runtime: node.runtime.clone(),
+        trust: trust.clone(),
+        used_volumes: UsedVolumes::new(&node.config.records()),
+        clock: node.clock.clone(),
+        reports,
+        mountable: watch::Sender::default(),
+    };
+    agent.replicated = replicator.mountable.subscribe();
     let session = ManagerSession {
         identity: member.key_store.identity.clone(),
         description: node.description.clone(),
@@ -301,6 +315,8 @@ async fn spawn_components(
         stored_volumes,
         growth_orders,
         growth_reports,
+        copy_orders,
+        copy_reports,
         init: node.init.clone(),
         stats_requests: count,
         unreachable_addresses: member.unreachable_addresses.subscribe(),
@@ -361,6 +377,7 @@ async fn spawn_components(
     components.spawn(reporter.serve_queries(pending_queries).map(Ok));
     components.spawn(list_stored_volumes(node.runtime.clone(), listings).map(Ok));
     components.spawn(grow_volumes(node.runtime.clone(), ordered_growths, finished_growths).map(Ok));
+    components.spawn(replicator.run(ordered_copies).map(Ok));
     components.spawn(session.run(seed).map(Ok));
     let raising = clones::raise_generation(node.config.data.clone(), generation, member.verdict.subscribe());
     components.spawn(raising.map(Ok));

@@ -22,6 +22,12 @@ pub(crate) fn describe_node(facts: &HostInfo) -> wire::NodeDescription {
         no_memory_limit: !has("memory"),
         no_pids_limit: !has("pids"),
         no_volume_size: !facts.volume_sizes,
+        can_replicate: facts.replication == Some(Ok(())),
+        replication_error: facts
+            .replication
+            .clone()
+            .and_then(Result::err)
+            .unwrap_or_default(),
         no_mesh: !facts.supports_mesh,
         allowed_paths: facts.allowed_paths.iter().map(allowlist_entry).collect(),
         allows_host_network: facts.allows_host_network,
