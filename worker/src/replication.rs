@@ -5,6 +5,7 @@
 
 mod copy;
 mod launcher;
+mod revocation;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -67,6 +68,9 @@ impl Replicator {
         }
         let mut copies: BTreeMap<VolumeId, watch::Sender<CopyOrder>> = BTreeMap::new();
         let mut loops = FuturesUnordered::new();
+        if support.is_ok() {
+            loops.push(self.seal_unsigned_copies().boxed());
+        }
         loop {
             tokio::select! {
                 biased;

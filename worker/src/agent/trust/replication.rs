@@ -25,6 +25,13 @@ impl WorkerTrustStore {
         }
         self.bind_volume(volume, name)
     }
+
+    /// Repeats [`Self::check_replication`] with the name that it has recorded.
+    pub(crate) fn recheck_replication(&self, volume: VolumeId, now_ms: i64) -> Result<(), TrustDenial> {
+        let name = self.with_bindings(|bindings| bindings.volume_name(volume).map(<[u8]>::to_vec))?;
+        let name = name.ok_or(TrustDenial::OtherVolume)?;
+        self.check_replication(volume, &String::from_utf8_lossy(&name), now_ms)
+    }
 }
 
 #[cfg(test)]
@@ -92,11 +99,11 @@ mod tests {
         assert_eq!(trust.check_replication(id(1), "db", NOW), Ok(()));
 
         let restarted = WorkerTrustStore::open(directory.path(), None);
-        assert_eq!(restarted.check_replication(id(1), "db", NOW + 10 * YEAR), Ok(()));
+        assert_eq!(restarted.recheck_replication(id(1), NOW + 10 * YEAR), Ok(()));
         repository.set_policy(TrustLevel::Services, &[listed.as_bytes()]);
         restarted.update(repository.wire(), 1);
         assert!(matches!(
-            restarted.check_replication(id(1), "db", NOW),
+            restarted.recheck_replication(id(1), NOW),
             Err(TrustDenial::Admission(AdmissionDenial::Revoked { .. }))
         ));
     }
