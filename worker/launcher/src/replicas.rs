@@ -14,7 +14,8 @@ use crate::sandbox::process::PidfdProcess;
 use crate::{clock, safe_fs};
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
 use bulkhead_launcher_protocol::message::VolumeId;
-use bulkhead_launcher_protocol::replica::{AttachedReplica, MAX_REPLICAS, ReplicaConnection, ReplicaSession};
+use bulkhead_launcher_protocol::replica::{AttachedReplica, MAX_REPLICAS, ReplicaConnection};
+use bulkhead_launcher_protocol::tunnel::TunnelRoute;
 use probe::DiskProbe;
 use replicator::{ReplicaJob, ReplicaJobRequest};
 use state::CopyState;
@@ -144,11 +145,19 @@ impl Replicas {
         self.minors().next().is_none()
     }
 
-    /// Returns the sessions that the tunnel must carry, each with its volume and minor number.
-    pub(crate) fn sessions(&self) -> impl Iterator<Item = (&VolumeId, u16, &ReplicaSession)> {
-        self.states
-            .iter()
-            .filter_map(|(volume, state)| Some((volume, state.minor?, state.session.as_ref()?)))
+    /// Returns the routes that the tunnel must carry, or `None` if no copy needs a tunnel.
+    pub(crate) fn tunnel_routes(&self) -> Option<Vec<TunnelRoute>> {
+        let routes = self.states.iter().filter_map(|(volume, state)| {
+            let session = state.session.as_ref()?;
+            Some(TunnelRoute {
+                minor: state.minor?.into(),
+                session: format!("{volume}-{}", session.number),
+                peer_key: session.peer_key_digest,
+                side: session.side,
+                may_reconnect: session.may_reconnect,
+            })
+        });
+        (!self.is_empty()).then(|| routes.collect())
     }
 
     pub(crate) fn free_minor(&self) -> io::Result<u16> {

@@ -292,7 +292,7 @@ impl LauncherServer {
         self.start_verified_tasks();
         self.start_jobs();
         self.clean_up();
-        self.tunnel.supervise(&self.roles);
+        self.tunnel.supervise(self.replicas.tunnel_routes(), &self.roles);
         self.children.iter_mut().for_each(ChildDaemon::flush);
     }
 

@@ -16,9 +16,7 @@ use crate::sandbox::process::PidfdProcess;
 use crate::sandbox::sys;
 use crate::{clock, safe_fs};
 use bulkhead_launcher_protocol::connection::SeqpacketConnection;
-use bulkhead_launcher_protocol::tunnel::{
-    MAX_ROUTES, TUNNEL_FLAG, TunnelConfig, TunnelKey, TunnelRoute, TunnelStatus,
-};
+use bulkhead_launcher_protocol::tunnel::{TUNNEL_FLAG, TunnelConfig, TunnelKey, TunnelRoute, TunnelStatus};
 use rustix::process::{Resource, Rlimit, Signal, setrlimit};
 use rustix::thread::CapabilitySet;
 use serde::{Deserialize, Serialize};
@@ -107,20 +105,15 @@ impl TunnelSupervisor {
         })
     }
 
-    /// Sets all routes, which the next [`Self::supervise`] applies. `None` stops the tunnel.
-    pub(crate) fn configure(&mut self, routes: Option<Vec<TunnelRoute>>) {
-        self.routes = routes;
-    }
-
     /// Returns the digest of this boot's public key, once a tunnel has run.
     pub(crate) fn key_digest(&self) -> Option<[u8; 32]> {
         self.stored.key_digest
     }
 
-    /// Returns whether a session has had the one connection that its route permits.
-    pub(crate) fn is_spent(&self, minor: u32, session: &str) -> bool {
+    /// Returns whether the session of a device has had the one connection that its route permits.
+    pub(crate) fn is_spent(&self, minor: u32) -> bool {
         self.route(minor)
-            .is_some_and(|route| route.session == session && self.stored.sessions.is_spent(route))
+            .is_some_and(|route| self.stored.sessions.is_spent(route))
     }
 
     /// Returns the reason why the tunnel cannot carry the traffic of a device, if it knows one.
@@ -148,8 +141,9 @@ impl TunnelSupervisor {
         }
     }
 
-    /// Starts, configures or stops the tunnel as needed. After any failure, it replaces the process.
-    pub(crate) fn supervise(&mut self, roles: &HelperProcessSpawner) {
+    /// Makes the tunnel carry `routes`, or stops it for `None`. After any failure, it replaces the process.
+    pub(crate) fn supervise(&mut self, routes: Option<Vec<TunnelRoute>>, roles: &HelperProcessSpawner) {
+        self.routes = routes;
         if let Err(error) = self.advance(roles) {
             let error = error_chain(&error);
             if self.failure.as_ref() != Some(&error) {
@@ -251,11 +245,6 @@ impl TunnelSupervisor {
         // One configuration at a time cannot fill the socket.
         if running.respond_by.is_some() || running.sent_routes.as_ref() == Some(wanted) {
             return Ok(());
-        }
-        if wanted.len() > MAX_ROUTES {
-            return Err(io::Error::other(format!(
-                "a node can replicate at most {MAX_ROUTES} volumes"
-            )));
         }
         let config = TunnelConfig {
             key: self.stored.key.clone(),

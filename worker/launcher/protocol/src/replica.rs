@@ -3,8 +3,8 @@
 //! The worker decides, and the launcher only executes. Every operation can be interrupted at any point, and be repeated.
 
 use crate::message::VolumeId;
+use crate::tunnel::TunnelSide;
 use serde::{Deserialize, Serialize};
-use std::net::SocketAddr;
 
 /// Maximum number of attached copies on one node.
 pub const MAX_REPLICAS: u16 = 64;
@@ -55,12 +55,9 @@ pub struct ReplicaSession {
     pub number: u64,
     /// The recorded attachment of this copy. Any other does not connect.
     pub attachment: u64,
-    /// The address of the peer's tunnel.
-    pub peer_address: SocketAddr,
+    pub side: TunnelSide,
     /// The SHA-256 digest of the key of the peer's tunnel.
     pub peer_key_digest: [u8; 32],
-    /// Whether this node's tunnel dials. That is true for exactly one side.
-    pub dials: bool,
     /// Whether the tunnel admits new streams after an established connection has ended (invariant 4).
     pub may_reconnect: bool,
 }

@@ -11,7 +11,7 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 /// The flag with which `bulkhead-proxy` runs as the tunnel.
 pub const TUNNEL_FLAG: &str = "--replication-tunnel";
 /// Maximum number of routes of one tunnel.
-pub const MAX_ROUTES: usize = 128;
+pub const MAX_ROUTES: usize = crate::replica::MAX_REPLICAS as usize;
 /// The first two bytes of the loopback addresses. The other two are the minor number of the DRBD device.
 pub const LOOPBACK_PREFIX: [u8; 2] = [127, 147];
 /// The loopback port of DRBD. It is privileged, unassigned, and below the ports that NFS clients bind.

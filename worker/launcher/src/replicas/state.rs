@@ -68,14 +68,14 @@ impl CopyState {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use bulkhead_launcher_protocol::tunnel::TunnelSide;
 
     fn session(number: u64, attachment: u64) -> ReplicaSession {
         ReplicaSession {
             number,
             attachment,
-            peer_address: ([127, 0, 0, 1], 1).into(),
+            side: TunnelSide::Dial(([127, 0, 0, 1], 1).into()),
             peer_key_digest: [0; 32],
-            dials: true,
             may_reconnect: false,
         }
     }

@@ -13,18 +13,14 @@ const SAVE_STEP: &str = "record the state of the volume's copy";
 impl LauncherServer {
     pub(super) fn observe_replica(&mut self, volume: &VolumeId) -> HandlerResult {
         let (name, state) = (volume.as_str(), self.replicas.state(volume));
-        let attached = self
+        let mut attached = self
             .replicas
             .observe(volume)
             .step_as(LauncherErrorCode::Internal, "read the state of DRBD")?;
         if let Some((attached, minor)) = attached.as_mut().zip(state.minor) {
             attached.is_spent = self.tunnel.is_spent(minor.into());
         }
-        let stalled = if self.replicas.is_empty() {
-            Duration::ZERO
-        } else {
-            self.replicas.probe.poll(self.volumes.path("."))
-        };
+        let stalled = self.replicas.probe.poll(self.volumes.path("."));
         // An offer creates the metadata first.
         let has_data = || {
             self.volumes

@@ -22,7 +22,7 @@ use tokio::task::{JoinSet, yield_now};
 use tokio::time::sleep;
 
 /// Maximum number of connections that have not named a session, and of those in a TLS handshake.
-pub(super) const MAX_PENDING: usize = MAX_ROUTES;
+pub(super) const MAX_PENDING: usize = 2 * MAX_ROUTES;
 
 type Sessions = watch::Receiver<Vec<Arc<Session>>>;
 
