@@ -319,6 +319,34 @@ fn backup_outlives_the_leader_and_restore_outlives_the_leader_and_its_worker() {
 
 #[test]
 #[ignore = "the suite `volumes` runs it"]
+fn restore_is_canceled_while_its_server_does_not_respond() {
+    if !has_requirements() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    let server = RestServer::start(&cluster);
+    cluster.pack("web:1");
+    let volume = format!("x-size: 64m, {}", server.backup_key(&distant_schedule()));
+    append(&cluster, &volume, "apple");
+    kill(Pid::from_raw(server.process.id().cast_signed()), Signal::SIGSTOP).expect("the server runs");
+    let await_tasks = |count: usize| {
+        eventually("the restore has started or stopped", || {
+            let tasks = cluster.list("service ps shop_data-backup");
+            let running = tasks.iter().filter(|task| task["state"] == "running");
+            (running.count() == count)
+                .then_some(())
+                .ok_or(format!("{tasks:?}"))
+        });
+    };
+    cluster.ok("backup restore -y --volume shop_data --detach");
+    await_tasks(1);
+    cluster.ok("backup restore --volume shop_data --cancel");
+    await_tasks(0);
+    assert!(append(&cluster, &volume, "banana").contains("apple banana"));
+}
+
+#[test]
+#[ignore = "the suite `volumes` runs it"]
 fn cluster_with_signed_images_returns_from_its_repository_after_all_nodes_are_lost() {
     if !has_requirements() {
         return;
