@@ -19,6 +19,7 @@ pub(crate) mod node_query;
 pub mod node_tasks;
 pub(crate) mod ownership;
 pub(crate) mod paths;
+mod prefetch;
 pub(crate) mod published;
 pub(crate) mod rate_limit;
 pub mod reports;

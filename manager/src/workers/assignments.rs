@@ -2,7 +2,7 @@
 //! sent already.
 //!
 //! Does no I/O. A worker receives an object only if one of its tasks needs it, and is told to discard it when
-//! the last such task stops.
+//! the last such task stops. The only exceptions are the images that a secondary prefetches.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,6 +37,8 @@ pub struct SentAssignments {
     /// The manifest digest of each image that was sent. A digest changes if the node is replaced by a machine
     /// with another architecture.
     images: BTreeMap<ImageId, Vec<u8>>,
+    /// The ids of the images that the worker keeps without a task.
+    prefetched: Vec<Vec<u8>>,
     dropped_volumes: BTreeSet<VolumeId>,
     upstreams: UpstreamServices,
 }
@@ -85,6 +87,9 @@ pub struct AssignmentUpdate {
     pub stacks_over_share: Vec<String>,
     /// Whether the worker can receive `upstreams` in several messages.
     splits_upstreams: bool,
+    /// The images that the worker keeps without a task. It does so until the next update, so each one repeats them.
+    prefetched: Vec<Image>,
+    has_prefetch_changed: bool,
 }
 
 impl AssignmentUpdate {
@@ -97,6 +102,7 @@ impl AssignmentUpdate {
             && self.trust_files.is_empty()
             && self.site_keys == SiteKeyUpdate::default()
             && self.images.is_empty()
+            && !self.has_prefetch_changed
             && self.drop.is_empty()
             && self.upstreams.is_none()
     }
@@ -127,7 +133,7 @@ impl AssignmentUpdate {
         for task in self.remove {
             parts.message_for(ID_BYTES).remove.push(task.to_wire());
         }
-        for image in self.images {
+        for image in self.images.into_iter().chain(self.prefetched) {
             parts.message_for(image.encoded_len()).images.push(image);
         }
         for file in self.trust_files {
@@ -284,6 +290,13 @@ pub fn plan(node_tasks: &NodeTasks<'_>, sent: &SentAssignments) -> AssignmentUpd
     update.images = new_images
         .map(|(_, image)| to_assigned_image(state, image))
         .collect();
+    for image in super::prefetch::images(state, node) {
+        if images.values().all(|used| used.id != image.id) {
+            update.sent.prefetched.push(image.id.clone());
+            update.prefetched.push(to_assigned_image(state, image));
+        }
+    }
+    update.has_prefetch_changed = update.sent.prefetched != sent.prefetched;
     let removed = sent.tasks.keys().filter(|id| !update.sent.tasks.contains_key(id));
     update.remove = removed.copied().collect();
     update.secrets = update.sent.secrets.difference(&sent.secrets).copied().collect();
@@ -512,11 +525,14 @@ pub fn may_still_run(task: &Task) -> bool {
     task_intent(task).desired < i32::from(DesiredState::Shutdown)
 }
 
-/// Returns whether the blob belongs to the image of a task on this node that may still run. The blobs of the
-/// image's other platforms do not count.
+/// Returns whether the blob belongs to the image of a task on this node that may still run, or to one that
+/// it prefetches. The blobs of the image's other platforms do not count.
 pub fn needs_blob(state: &State, node: NodeId, digest: &Digest) -> bool {
-    let mut images = runnable_tasks(state, node).flat_map(|(_, spec)| images_of(state, node, spec));
-    images.any(|(_, image)| {
+    let used = runnable_tasks(state, node).flat_map(|(_, spec)| images_of(state, node, spec));
+    let mut images = used
+        .map(|(_, image)| image)
+        .chain(super::prefetch::images(state, node));
+    images.any(|image| {
         let layers = image.layers.iter().map(|layer| &layer.digest);
         let whole = state.by_id::<Image>(&image.id).unwrap_or(image);
         let indexes = whole.nested_indexes.iter().map(|index| &index.digest);

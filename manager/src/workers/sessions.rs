@@ -515,6 +515,9 @@ impl WorkerSessionTable {
             workers
                 .filter_map(|node| NodeId::try_from(node).ok())
                 .for_each(|node| wake(&node));
+            if let Some((_, Some(task))) = difference.of::<Task>() {
+                super::prefetch::nodes_for(state, task).for_each(|node| wake(&node));
+            }
             affected.extend(endpoints::affected_services(state, &difference));
             affected.extend(super::host_ports::affected_services(state, &difference));
             affected.extend(super::declared_ports::affected_services(state, &difference));

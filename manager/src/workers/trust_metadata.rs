@@ -124,8 +124,18 @@ fn signed_paths(node_tasks: &NodeTasks<'_>) -> BTreeSet<String> {
             ))
         }));
     }
+    for platform in super::prefetch::images(state, node_tasks.node) {
+        let image = state
+            .by_id::<Image>(&platform.id)
+            .and_then(|image| SignedContent::of_image(image).ok());
+        paths.extend(image.map(|image| image.path));
+    }
     let has_copy = |volume: &&Volume| copy_holders(volume).any(|id| id == node_tasks.node.as_bytes());
-    let replicated = state.all::<Volume>().filter(has_copy);
+    let replicated = state
+        .node(node_tasks.node)
+        .into_iter()
+        .flat_map(|node| state.users_of::<Volume>(node))
+        .filter(has_copy);
     paths.extend(replicated.map(|volume| path::volume_replication(&volume.name)));
     paths
 }

@@ -10,10 +10,10 @@ use super::task_state::State;
 use super::trust::{TrustDenial, WorkerTrustStore};
 use bulkhead_platform::backoff::BackoffPolicy;
 use bulkhead_platform::environment::millis;
-use bulkhead_proto::TaskId;
 use bulkhead_proto::wire::DesiredState;
+use bulkhead_proto::{ImageId, TaskId};
 use bulkhead_trust::SignedContent;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// The delays after which a worker switches to another manager while the signed metadata does not allow one
@@ -37,6 +37,15 @@ pub(super) fn denied_tasks(world: &AgentState, trust: &WorkerTrustStore) -> BTre
         ))
     };
     waiting.filter_map(denial).collect()
+}
+
+/// Returns the images that may be prefetched. Like that of a task, an unsigned image never reaches the unpacker.
+pub(super) fn prefetchable_images(world: &AgentState, trust: &WorkerTrustStore) -> BTreeSet<ImageId> {
+    let signed = world.assignments.prefetched_images().filter(|image| {
+        SignedContent::of_image(&image.identity())
+            .is_ok_and(|content| trust.check(&content, world.now_ms).is_ok())
+    });
+    signed.map(|image| image.id).collect()
 }
 
 /// Checks that the cluster's signed TUF metadata allows a task to start.
@@ -124,6 +133,49 @@ mod tests {
         assert!(denied_tasks(&world(b"web", b"web"), &trust).is_empty());
         assert_eq!(denied_tasks(&world(b"bad", b"bad"), &trust).len(), 1);
         assert_eq!(denied_tasks(&world(b"web", b"bad"), &trust).len(), 1);
+    }
+
+    #[test]
+    fn image_without_a_task_is_prefetched_only_while_it_is_signed_listed_and_usable() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let trust = WorkerTrustStore::open(directory.path(), None);
+        let mut repository = TestRepository::new(0);
+        repository.sign(b"web");
+        trust.update(repository.wire(), 1);
+        let mut world = AgentState {
+            now_ms: NOW,
+            ..AgentState::default()
+        };
+        let mut sequence = 0;
+        let mut actions_after = |world: &mut AgentState, manifest: Option<&[u8; 3]>| {
+            let image = manifest.map(|manifest| wire::Image {
+                manifest_digest: Digest::of(manifest).as_bytes().to_vec(),
+                ..wire_image()
+            });
+            sequence += 1;
+            let update = wire::Assignments {
+                sequence,
+                complete: sequence == 1,
+                images: Vec::from_iter(image),
+                ..Default::default()
+            };
+            world.assignments.apply(update).expect("a valid update");
+            world.prefetchable = prefetchable_images(world, &trust);
+            plan(world).actions
+        };
+        assert!(actions_after(&mut world, Some(b"bad")).is_empty());
+        assert_eq!(
+            actions_after(&mut world, Some(b"web")),
+            [AgentAction::Derive(Digest::of(b"web"))]
+        );
+        world.assignments.set_derived(Digest::of(b"web"), wire_image());
+        assert!(actions_after(&mut world, None).is_empty());
+        let fetch = actions_after(&mut world, Some(b"web")).remove(0);
+        assert!(matches!(fetch, AgentAction::Fetch(_)));
+        world
+            .assignments
+            .give_up_prefetching(|image| fetch.prepares(image));
+        assert!(actions_after(&mut world, Some(b"web")).is_empty());
     }
 
     #[test]

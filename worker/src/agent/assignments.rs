@@ -65,6 +65,10 @@ pub enum AssignmentError {
 pub struct NodeAssignments {
     tasks: BTreeMap<TaskId, TaskAssignment>,
     images: BTreeMap<ImageId, AssignedImage>,
+    /// The images in the latest update that no task needs. They are kept unpacked for tasks that may fail over to this node.
+    prefetched: BTreeSet<ImageId>,
+    /// Those of `prefetched` that cannot be unpacked.
+    unusable: BTreeSet<ImageId>,
     /// The content of `tasks` and `images`, in the managers' wire format.
     wire_tasks: BTreeMap<TaskId, wire::AssignedTask>,
     wire_images: BTreeMap<ImageId, wire::Image>,
@@ -179,6 +183,17 @@ impl NodeAssignments {
         self.wire_images
             .extend(images.iter().map(|image| image.id).zip(update.images));
         self.tasks.extend(put.into_iter().map(|a| (a.task, a)));
+        self.prefetched = images.iter().map(|image| image.id).collect();
+        for task in self
+            .tasks
+            .values()
+            .filter(|task| task.desired < wire::DesiredState::Shutdown)
+        {
+            for image in [task.image, task.files].into_iter().flatten() {
+                self.prefetched.remove(&image);
+            }
+        }
+        self.unusable.retain(|image| self.prefetched.contains(image));
         self.images
             .extend(images.into_iter().map(|image| (image.id, image)));
         self.dropped.extend(dropped);
@@ -255,6 +270,7 @@ impl NodeAssignments {
         let mut restored = Self::default();
         restored.apply(stored)?;
         restored.tasks.retain(|_, task| keep(task));
+        restored.prefetched.clear();
         restored.drop_unused();
         *self = Self {
             seen: self.seen,
@@ -285,6 +301,26 @@ impl NodeAssignments {
     /// Returns an image by id.
     pub fn image(&self, image: ImageId) -> Option<&AssignedImage> {
         self.images.get(&image)
+    }
+
+    /// Returns the images to keep unpacked although no task needs them yet.
+    pub(super) fn prefetched_images(&self) -> impl Iterator<Item = &AssignedImage> {
+        let ids = self
+            .prefetched
+            .difference(&self.unusable)
+            .take(limits::MAX_COPIES_PER_NODE);
+        ids.filter_map(|id| self.image(*id))
+    }
+
+    /// Stops prefetching the images for which `has_failed` is true, and returns their number.
+    pub(super) fn give_up_prefetching(&mut self, has_failed: impl Fn(&AssignedImage) -> bool) -> usize {
+        let failed = Vec::from_iter(
+            self.prefetched_images()
+                .filter(|image| has_failed(image))
+                .map(|image| image.id),
+        );
+        self.unusable.extend(&failed);
+        failed.len()
     }
 
     /// Returns a task's image, without its uploaded files.
@@ -349,7 +385,7 @@ impl NodeAssignments {
     /// update's `forget` field.
     fn drop_unused(&mut self) {
         let images = self.tasks().flat_map(|task| [task.image, task.files]);
-        let images: BTreeSet<_> = images.flatten().collect();
+        let images: BTreeSet<_> = images.flatten().chain(self.prefetched.iter().copied()).collect();
         self.images.retain(|id, _| images.contains(id));
         self.wire_images.retain(|id, _| self.images.contains_key(id));
         self.wire_tasks.retain(|id, _| self.tasks.contains_key(id));

@@ -5,7 +5,7 @@
 //! epoch of its assignment is observed as running. Any other task is an orphan, and is killed and removed
 //! before anything is started.
 
-use super::assignment::{AssignedImageLayer, TaskAssignment};
+use super::assignment::{AssignedImage, AssignedImageLayer, TaskAssignment};
 use super::assignments::NodeAssignments;
 use super::health::{HealthCheckConfig, TaskHealthState};
 use super::restart;
@@ -56,6 +56,17 @@ pub enum AgentAction {
     ReadOutcome(TaskId),
 }
 
+impl AgentAction {
+    /// Returns whether this action downloads or unpacks a part of `image`.
+    pub(super) fn prepares(&self, image: &AssignedImage) -> bool {
+        match self {
+            Self::Derive(digest) => image.digest == *digest,
+            Self::Fetch(layer) | Self::Unpack(layer) => image.layers.contains(layer),
+            _ => false,
+        }
+    }
+}
+
 /// The desired and the observed state of this node's tasks, from which [`plan`] decides what to do.
 #[derive(Debug, Default)]
 pub struct AgentState {
@@ -85,6 +96,8 @@ pub struct AgentState {
     pub is_rejected: bool,
     /// The tasks that lack a valid signature. They wait, and start once they have one.
     pub denied: BTreeSet<TaskId>,
+    /// The images to prefetch that have a valid signature.
+    pub prefetchable: BTreeSet<ImageId>,
     /// For each copy of a replicated volume on this node, whether it is promoted, so that tasks can mount it.
     pub replicated: BTreeMap<VolumeId, bool>,
     /// The time at which each task with a short grace period is killed, by this worker's clock.
@@ -210,6 +223,7 @@ pub fn plan(agent_state: &AgentState) -> AgentActionPlan {
             None => plan_absent_task(agent_state, assignment, has_orphans, &mut plan),
         }
     }
+    plan_prefetch(agent_state, &mut plan);
     plan_early_removals(agent_state, MAX_KEPT_TASKS, &mut plan);
     let dropped = agent_state.assignments.dropped.iter().copied();
     plan.actions.extend(dropped.map(AgentAction::DropVolume));
@@ -428,6 +442,15 @@ fn prepare_layers(agent_state: &AgentState, assignment: &TaskAssignment, plan: &
             .push((assignment.task, TaskLifecycleEvent::Rejected { reason }));
         return false;
     };
+    let ready = unpack_image(agent_state, &image, plan);
+    if !ready {
+        plan.events.push((assignment.task, TaskLifecycleEvent::Preparing));
+    }
+    ready
+}
+
+/// Plans the next action for each missing layer of `image`. Returns whether there is none.
+fn unpack_image(agent_state: &AgentState, image: &AssignedImage, plan: &mut AgentActionPlan) -> bool {
     let mut ready = true;
     for layer in image
         .layers
@@ -441,10 +464,22 @@ fn prepare_layers(agent_state: &AgentState, assignment: &TaskAssignment, plan: &
             AgentAction::Fetch(*layer)
         });
     }
-    if !ready {
-        plan.events.push((assignment.task, TaskLifecycleEvent::Preparing));
-    }
     ready
+}
+
+/// Plans to unpack the images of the tasks that may fail over to this node.
+fn plan_prefetch(agent_state: &AgentState, plan: &mut AgentActionPlan) {
+    for image in agent_state
+        .prefetchable
+        .iter()
+        .filter_map(|id| agent_state.assignments.image(*id))
+    {
+        if image.is_derived {
+            unpack_image(agent_state, image, plan);
+        } else {
+            plan.actions.push(AgentAction::Derive(image.digest));
+        }
+    }
 }
 
 /// Returns whether the task may start now: its desired state is running, its restart delay has expired, and

@@ -14,7 +14,7 @@ mod start_request;
 pub(crate) mod stored;
 mod target_ports;
 
-use super::admission::{ManagerSwitchBackoff, denied_tasks};
+use super::admission::{ManagerSwitchBackoff, denied_tasks, prefetchable_images};
 use super::assignment::{diff_id, volume};
 use super::assignments::{AssignmentError, EpochAndCommitIndex, NodeAssignments};
 use super::health::probe::run_probe;
@@ -433,6 +433,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
     fn admit_tasks(&mut self) -> io::Result<()> {
         let denied = denied_tasks(&self.world, &self.trust);
         self.world.denied = denied.keys().copied().collect();
+        self.world.prefetchable = prefetchable_images(&self.world, &self.trust);
         let may_lack_metadata = denied.values().any(|denial| denial.may_be_outdated());
         self.manager_switch.observe(may_lack_metadata, self.world.now_ms);
         denied.iter().try_for_each(|(task, denial)| {
@@ -562,7 +563,11 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             AgentAction::Derive(digest) => {
                 let assignments = &self.world.assignments;
                 let images = assignments.tasks().flat_map(|task| assignments.images_of(task));
-                blobs.documents.prune(images.map(|image| image.digest));
+                blobs.documents.prune(
+                    images
+                        .chain(assignments.prefetched_images())
+                        .map(|image| image.digest),
+                );
                 derive_image(self.fetch.clone(), blobs.documents, digest).boxed()
             }
             AgentAction::Fetch(layer) => fetch_blob(blobs, self.fetch.clone(), layer).boxed(),
@@ -657,11 +662,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             self.world
                 .assignments
                 .images_of(assignment)
-                .any(|image| match action {
-                    AgentAction::Derive(digest) => image.digest == *digest,
-                    AgentAction::Fetch(layer) | AgentAction::Unpack(layer) => image.layers.contains(layer),
-                    _ => false,
-                })
+                .any(|image| action.prepares(image))
         };
         // A task that is already running is not affected if its layer cannot be unpacked again.
         let waits = |task| self.world.state_of(task) < State::Starting;
@@ -680,6 +681,18 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
             (Err(AgentActionError::Transient(reason)), _) => return self.schedule_retry(action, &reason),
             (Ok(AgentActionOutcome::Done), AgentAction::Stop(_) | AgentAction::Kill(_)) => return Ok(()), // in flight until the task exits
             (Err(AgentActionError::Permanent(reason)), _) => {
+                if self
+                    .world
+                    .assignments
+                    .give_up_prefetching(|image| action.prepares(image))
+                    > 0
+                {
+                    tracing::warn!(
+                        ?action,
+                        reason,
+                        "could not prefetch an image, so a failover will take longer"
+                    );
+                }
                 for task in self.waiting_for(action) {
                     let reason = reason.clone();
                     self.observe(task, &TaskLifecycleEvent::Rejected { reason })?;

@@ -148,8 +148,8 @@ impl ImageGarbageCollector {
     }
 }
 
-/// Returns the image layers of the tasks that run or may start. A stopped task that is kept only for its log
-/// needs no layers.
+/// Returns the image layers of the tasks that run, may start or may fail over to this node. A stopped task that is
+/// kept only for its log needs no layers.
 fn needed_layers(world: &AgentState) -> BTreeSet<AssignedImageLayer> {
     let tasks = world.assignments.tasks().filter(|assignment| {
         assignment.desired < DesiredState::Shutdown || world.state_of(assignment.task) < State::Complete
@@ -157,6 +157,7 @@ fn needed_layers(world: &AgentState) -> BTreeSet<AssignedImageLayer> {
     let images: BTreeSet<_> = tasks
         .flat_map(|task| [task.image, task.files])
         .flatten()
+        .chain(world.prefetchable.iter().copied())
         .collect();
     let images = images.into_iter().filter_map(|id| world.assignments.image(id));
     images.flat_map(|image| &image.layers).copied().collect()

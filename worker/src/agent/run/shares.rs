@@ -124,22 +124,33 @@ impl StackShares {
 /// Returns the stacks whose tasks may need each action.
 fn stacks_by_action(assignments: &NodeAssignments) -> BTreeMap<AgentAction, BTreeSet<&str>> {
     let mut stacks: BTreeMap<AgentAction, BTreeSet<&str>> = BTreeMap::new();
-    let mut seen = BTreeSet::new();
+    let mut images = BTreeMap::new();
     for task in assignments
         .tasks()
         .filter(|task| task.desired < DesiredState::Shutdown)
     {
         let stack = task.spec.stack.as_str();
-        let mut actions = vec![AgentAction::Start(task.task)];
-        for image in assignments
-            .images_of(task)
-            .filter(|image| seen.insert((stack, image.id)))
-        {
-            actions.push(AgentAction::Derive(image.digest));
-            actions.extend(image.layers.iter().copied().map(AgentAction::Fetch));
-            actions.extend(image.layers.iter().copied().map(AgentAction::Unpack));
-        }
-        for action in actions {
+        stacks
+            .entry(AgentAction::Start(task.task))
+            .or_default()
+            .insert(stack);
+        images.extend(
+            assignments
+                .images_of(task)
+                .map(|image| ((stack, image.id), image)),
+        );
+    }
+    images.extend(
+        assignments
+            .prefetched_images()
+            .map(|image| ((image.stack.as_str(), image.id), image)),
+    );
+    for ((stack, _), image) in images {
+        let layers = image
+            .layers
+            .iter()
+            .flat_map(|&layer| [AgentAction::Fetch(layer), AgentAction::Unpack(layer)]);
+        for action in layers.chain([AgentAction::Derive(image.digest)]) {
             stacks.entry(action).or_default().insert(stack);
         }
     }
