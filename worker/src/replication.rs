@@ -17,7 +17,7 @@ use bulkhead_launcher_protocol::message::Request;
 use bulkhead_launcher_protocol::replica::ReplicaChange;
 use bulkhead_platform::environment::Clock;
 use bulkhead_proto::VolumeId;
-use bulkhead_proto::wire::{CopyOrder, CopyReport};
+use bulkhead_proto::wire::{CopyOrder, CopyReport, HeldVolume};
 use bulkhead_replication::Step;
 use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::FuturesUnordered;
@@ -169,6 +169,14 @@ impl Replicator {
                 .await?;
             self.used_volumes.forget(id);
             return Ok(());
+        }
+        if matches!(step, Step::Connect { .. }) {
+            // A restored cluster must learn of this copy, even if no task ever uses it.
+            self.used_volumes.record_import(&HeldVolume {
+                id: id.to_wire(),
+                name: order.name.clone(),
+                has_size: true,
+            });
         }
         let change = ReplicaChange {
             volume: volume(id),

@@ -84,6 +84,18 @@ fn unknown_volume(view: &State, node: &Node, volume: &HeldVolume) -> Condition {
             ),
             format!("volume rm --node {node} {id}"),
         )
+    } else if let Some(listed) = view
+        .by_id::<Volume>(&volume.id)
+        .filter(|listed| listed.replication.is_some())
+    {
+        (
+            format!(
+                "it is a copy of {}, and may be the newest; promote it with `bulkhead volume move --accept-data-loss`, or discard it \
+                 with `bulkhead volume rm --node {node} {id}`",
+                listed.name
+            ),
+            format!("volume inspect {}", listed.name),
+        )
     } else {
         // The stack may be newer than the backup too, and then does not reserve its prefix.
         let stack = stack_name::prefix(name).map_or_else(String::new, |stack| format!(" --stack {stack}"));

@@ -40,7 +40,9 @@ pub(crate) fn problem(state: &State, volume: &Volume) -> Option<RedundancyProble
         });
     };
     let (impact, mut cause) = diagnose(state.unrestricted(), volume, record)?;
-    if !record.waiting_for.is_empty() {
+    if let Some(obstacle) = replicated::recovery_obstacle(state.unrestricted(), volume) {
+        cause = format!("{cause}; {obstacle}");
+    } else if !record.waiting_for.is_empty() {
         cause = format!("{cause}; {}", record.waiting_for);
     }
     Some(RedundancyProblem {

@@ -5,8 +5,8 @@
 
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
-    AuditAction, AuditNote, Availability, Change, Node, NodeStatus, ReplicationRequest, Service, Task,
-    Volume, change::Change as Step,
+    AuditAction, AuditNote, Availability, Change, Node, NodeStatus, ReplicationRequest, ReplicationState,
+    Service, Task, Volume, change::Change as Step,
 };
 use bulkhead_raft::state::{State, StateObject as _, current_spec};
 use bulkhead_replication::{copy_holders, is_in_sync, leader};
@@ -16,6 +16,7 @@ use crate::backups::restore;
 use crate::controllers::scheduler::PlacementRequest;
 use crate::plan::AtomicChangeSet;
 use crate::queries::node_name;
+use crate::recovery::new_epoch::first_index;
 use crate::stack_limits;
 
 /// Returns the ids of the nodes that may have data of `volume`, whether it is replicated or not. An id may occur twice.
@@ -100,6 +101,42 @@ pub(crate) fn missing_support(node: &Node) -> Option<&str> {
 /// Returns whether `node` reports data of `volume`, although the volume does not list it.
 pub(crate) fn has_unknown_copy(state: &State, volume: &Volume, node: &Node) -> bool {
     unknown::of_node(state, node).any(|held| held.id == volume.id)
+}
+
+/// Returns why the copies in a restored record must not recover yet. DRBD compares only those two, and the volume may have failed
+/// over to a third node since the backup.
+pub(crate) fn recovery_obstacle(state: &State, volume: &Volume) -> Option<String> {
+    let record = volume.replication.as_deref()?;
+    if record.state() != ReplicationState::Joining || record.primary_member.is_some() {
+        return None;
+    }
+    let mut trusted = state.nodes().filter(|node| node.quarantined_at == 0);
+    match trusted.find(|node| has_unknown_copy(state, volume, node)) {
+        Some(node) => Some(format!(
+            "node {} has a copy that the restored cluster does not know, which may be newer",
+            node.name
+        )),
+        None => missing_report(state, volume),
+    }
+}
+
+/// Names a worker that may have an unknown copy of `volume`, and has not listed its volumes since the cluster was restored.
+pub(crate) fn missing_report(state: &State, volume: &Volume) -> Option<String> {
+    let epoch = state.cluster()?.epoch;
+    if epoch <= 1 || volume.meta.as_ref()?.created_index >= first_index(epoch) {
+        return None;
+    }
+    // A worker may have become able to replicate after the backup.
+    let silent = state.nodes().find(|node| {
+        node.role().runs_tasks()
+            && node.quarantined_at == 0
+            && node.volumes_reported_epoch != epoch
+            && copy_nodes(volume).all(|id| id != node.id)
+    })?;
+    Some(format!(
+        "node {} may have a newer copy, and has not listed its volumes since the cluster was restored: start it or remove it",
+        silent.name
+    ))
 }
 
 /// Returns whether the node with this id can be expected to act on its orders.

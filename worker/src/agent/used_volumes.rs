@@ -48,7 +48,7 @@ impl UsedVolumes {
         Ok(())
     }
 
-    /// Records that files have been imported into a volume.
+    /// Records that files have been imported or replicated into a volume.
     pub(crate) fn record_import(&self, volume: &HeldVolume) {
         if let Ok(id) = VolumeId::try_from(&volume.id[..])
             && !self.path(id).exists()

@@ -18,7 +18,7 @@ use crate::api::control::check;
 use crate::plan::written;
 use crate::queries;
 use crate::stack_limits::desired_spec;
-use crate::volumes::replicated::{copy_nodes, has_unknown_copy, why_ineligible};
+use crate::volumes::replicated::{copy_nodes, has_unknown_copy, missing_report, why_ineligible};
 use crate::volumes::{anonymous, mounting_services};
 
 /// Maximum number of reasons in an error, and of nodes for each reason.
@@ -170,10 +170,20 @@ fn check_can_fail_over(
 
 /// Fails unless two workers can store a copy of `volume`. The node of a volume that is not replicated yet must be one of them.
 fn check_workers(state: &State, volume: &Volume) -> Result<(), Status> {
+    if volume.replication.is_none()
+        && volume.has_data
+        && let Some(reason) = missing_report(state, volume)
+    {
+        return Err(Code::VolumeNotReplicable.to_status(
+            format!("volume {}: {reason}", volume.name),
+            "then repeat the command",
+        ));
+    }
     let mut rejected: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     let mut eligible = Vec::new();
     for node in state.nodes().filter(|node| node.role().runs_tasks()) {
-        match why_ineligible(state, volume, node) {
+        // After the restore of a backup with one copy, only a new record lets an administrator choose between the two.
+        match why_ineligible(state, volume, node).filter(|_| !has_unknown_copy(state, volume, node)) {
             Some(reason) => rejected.entry(reason).or_default().push(&node.name),
             None => eligible.push(&node.name),
         }
@@ -220,6 +230,7 @@ pub(super) fn check_node(state: &State, volume: &Volume, node: &Node) -> Result<
 /// Plans to promote the copy on `node`, although it may lack acknowledged writes.
 pub(super) fn plan_forced_move(
     state: &State,
+    access: &UserAccess,
     volume: &Volume,
     node: Option<&Node>,
 ) -> Result<PlannedTransaction, Status> {
@@ -230,8 +241,12 @@ pub(super) fn plan_forced_move(
             "it needs a replicated volume, and the node of one of its copies",
         ));
     };
-    let has_copy =
-        copy_nodes(volume).any(|id| id == node.id) || has_unknown_copy(state.unrestricted(), volume, node);
+    let is_unknown = has_unknown_copy(state.unrestricted(), volume, node);
+    if is_unknown {
+        // Any worker can claim such a copy, and would get the volume's key.
+        access.require(Permission::Admin, "")?;
+    }
+    let has_copy = is_unknown || copy_nodes(volume).any(|id| id == node.id);
     let obstacle = if node.quarantined_at != 0 {
         "is quarantined"
     } else if node.status() == NodeStatus::Down {

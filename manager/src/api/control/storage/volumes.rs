@@ -276,7 +276,7 @@ fn plan_move(
     for (volume, permit) in &moved {
         access.require(Permission::Deploy, &volume.stack)?;
         let part = if request.accept_data_loss {
-            replicas::plan_forced_move(state, volume, destination)?
+            replicas::plan_forced_move(state, access, volume, destination)?
         } else {
             plan_volume_move(state, volume, destination, *permit)?
         };

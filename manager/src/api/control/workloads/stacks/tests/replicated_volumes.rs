@@ -1,7 +1,7 @@
 //! Tests of the requests that ask for two copies of a volume.
 
 use bulkhead_proto::wire::{
-    MoveVolumeRequest, Node, NodeDescription, NodeStatus, Replication, Role, StackVolume,
+    HeldVolume, MoveVolumeRequest, Node, NodeDescription, NodeStatus, Replication, Role, StackVolume,
 };
 
 use super::*;
@@ -132,6 +132,51 @@ fn data_loss_is_accepted_only_for_a_node_with_a_copy() {
         assert_eq!(
             planned.is_ok_and(|plan| plan.changes.len() == 1),
             is_stored,
+            "{node}"
+        );
+    }
+}
+
+/// Gives `shop_v0` a record without a secondary, with `w1` as its primary.
+fn start_replication(state: &mut State) {
+    let volume = find::<Volume>(state, "shop_v0").expect("created");
+    let step = crate::plan::AtomicChangeSet::editing(volume, |volume| {
+        volume.node_id = vec![41; 16];
+        bulkhead_replication::leader::start(volume, 1);
+    });
+    crate::testing::objects::apply_changes(state, &[90; 16], step);
+}
+
+#[test]
+fn unknown_copy_counts_as_the_second_one_and_only_an_administrator_promotes_it() {
+    let mut state = cluster(2, None);
+    commit(&mut state, &with_copies(1, &[1]));
+    let held = HeldVolume {
+        id: find::<Volume>(&state, "shop_v0").expect("created").id.clone(),
+        ..Default::default()
+    };
+    let holder = find::<Node>(&state, "w2").expect("created");
+    let step = crate::plan::AtomicChangeSet::editing(holder, |node| node.unknown_volumes = vec![held]);
+    crate::testing::objects::apply_changes(&mut state, &[91; 16], step);
+    assert_eq!(problems(&state, with_copies(2, &[2])), "");
+
+    start_replication(&mut state);
+    let (admin, deployer) = (UserAccess::admin("root"), user(UserRole::Deployer));
+    for (access, node, is_allowed) in [
+        (&deployer, "w1", true),
+        (&deployer, "w2", false),
+        (&admin, "w2", true),
+    ] {
+        let forced = MoveVolumeRequest {
+            request_id: vec![7; 16],
+            selector: "shop_v0".into(),
+            node: node.into(),
+            accept_data_loss: true,
+            ..Default::default()
+        };
+        assert_eq!(
+            request_move(&state, access, &forced).is_ok(),
+            is_allowed,
             "{node}"
         );
     }
