@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use bulkhead_proto::feature::GatedFeature;
-use bulkhead_proto::wire::{CopyOrders, CopyReport, CopyTransition, Node, NodeDescription, Volume};
+use bulkhead_proto::wire::{
+    CopyOrder, CopyOrders, CopyReport, CopyRole, CopyTransition, Node, NodeDescription, Volume,
+};
 use bulkhead_proto::{NodeId, limits, text};
 use bulkhead_raft::state::State;
 use bulkhead_replication::{Reporter, apply_report, order_for};
@@ -33,7 +35,7 @@ impl CopyChannel {
         let record = state.node(node)?;
         let orders = state
             .users_of::<Volume>(record)
-            .filter_map(|volume| order_for(volume, &record.id));
+            .filter_map(|volume| order(state, volume, &record.id));
         let orders = CopyOrders {
             orders: orders.collect(),
         };
@@ -78,6 +80,18 @@ impl CopyChannel {
         }
         (batch, bytes)
     }
+}
+
+/// Returns a node's order. A record stays `InSync` when both of its nodes die, and a former copy is then the last one.
+fn order(state: &State, volume: &Volume, node_id: &[u8]) -> Option<CopyOrder> {
+    let mut order = order_for(volume, node_id)?;
+    if order.role() == CopyRole::Obsolete
+        && volume.replication.is_some()
+        && !replicated::is_serving(state, volume)
+    {
+        order.set_role(CopyRole::Former);
+    }
+    Some(order)
 }
 
 /// Plans to store the `reports` of `node`, which concern different volumes.
@@ -158,7 +172,9 @@ impl ReplicationSupport {
 
 #[cfg(test)]
 mod tests {
-    use bulkhead_proto::wire::{CopyDisk, CopyObservation, HeldVolume, Role};
+    use bulkhead_proto::wire::{
+        CopyDisk, CopyObservation, FormerCopy, HeldVolume, NodeStatus, ReplicationState, Role,
+    };
 
     use super::*;
     use crate::testing::objects::{apply_changes, node, state, state_at_version, volume};
@@ -272,6 +288,30 @@ mod tests {
                 recovers,
                 "{reported_epoch} {held_id}"
             );
+        }
+    }
+
+    #[test]
+    fn former_copy_is_deleted_only_while_the_primary_serves() {
+        for (status, expected) in [
+            (NodeStatus::Ready, CopyRole::Obsolete),
+            (NodeStatus::Down, CopyRole::Former),
+        ] {
+            let mut state = state([node(1, "a", Role::Worker), volume(9, "data", 1)]);
+            let step = AtomicChangeSet::editing(state.by_id::<Node>(&[1; 16]).expect("created"), |node| {
+                node.set_status(status);
+                node.description.get_or_insert_default().can_replicate = true;
+            });
+            apply_changes(&mut state, &[1; 16], step);
+            let mut data = state.named::<Volume>("data").expect("created").clone();
+            data.former_copies.push(FormerCopy {
+                node_id: vec![3; 16],
+                epoch: 0,
+            });
+            let record = data.replication.get_or_insert_default();
+            record.set_state(ReplicationState::InSync);
+            record.primary_status.get_or_insert_default().is_serving = true;
+            assert_eq!(order(&state, &data, &[3; 16]).expect("an order").role(), expected);
         }
     }
 }
