@@ -16,6 +16,9 @@ use super::{DeployPermissionScope, StackLimitRule, StackLimitViolation, desired_
 use crate::plan::written;
 use crate::volumes::growth::reserved_bytes;
 
+/// Maximum number of replicated volumes of a stack with a disk limit. Small ones could otherwise take all DRBD devices of a node.
+const MAX_REPLICATED_VOLUMES: usize = bulkhead_proto::limits::MAX_COPIES_PER_NODE / 4;
+
 /// Returns the disk limit of `stack`. `state` must be unfiltered, here and in the rest of this module.
 pub(crate) fn limit_of(state: &State, stack: &str) -> Option<u64> {
     limits_of(state, stack)?.disk_bytes
@@ -39,6 +42,13 @@ pub(crate) fn growing_stacks<'a>(state: &State, changes: &'a [Change]) -> BTreeS
 fn bytes_of_all_copies(volume: &Volume) -> u64 {
     let has_two = volume.replicas > 1 || volume.replication.is_some();
     reserved_bytes(volume).saturating_mul(1 + u64::from(has_two))
+}
+
+fn count_replicated(state: &State, stack: &str, changes: &[Change]) -> usize {
+    let volumes = state.volumes().chain(written::<Volume>(changes));
+    let own = volumes.filter(|volume| volume.stack == stack && volume.replaces.is_empty());
+    let replicated = own.filter(|volume| volume.replicas > 1 || volume.replication.is_some());
+    BTreeSet::from_iter(replicated.map(|volume| &volume.id)).len()
 }
 
 fn new_volumes<'a>(state: &State, changes: &'a [Change]) -> Vec<&'a Volume> {
@@ -80,6 +90,14 @@ pub(crate) fn check(
         }
     }
     for stack in growing_stacks(state, changes) {
+        if count_replicated(state, stack, changes)
+            > count_replicated(state, stack, &[]).max(MAX_REPLICATED_VOLUMES)
+        {
+            let detail = format!(
+                "a stack with a disk limit can have at most {MAX_REPLICATED_VOLUMES} replicated volumes"
+            );
+            add(stack, violation("", detail));
+        }
         let used = used_bytes(state, stack, changes);
         if used > used_bytes(state, stack, &[])
             && let Some(found) = total_violation(state, stack, used)

@@ -64,6 +64,13 @@ pub(crate) fn request(
             "repeat the command when that has ended",
         ));
     }
+    // The secondary grows first and never shrinks, so its space would no longer count toward the stack's limit.
+    if size_bytes < volume.size_bytes && may_secondary_be_growing(state, volume) {
+        return Err(Code::InUse.to_status(
+            "its second copy may already have the larger size",
+            "keep that size; the growth of a replicated volume can be withdrawn only after it has failed",
+        ));
+    }
     let earlier = volume.growth.as_ref().map_or(0, |growth| growth.requested_at);
     let growth = VolumeGrowth {
         requested_at: now_ms.max(earlier.saturating_add(1)),
@@ -75,6 +82,18 @@ pub(crate) fn request(
         volume.size_bytes = size_bytes;
         volume.growth = (!volume.node_id.is_empty()).then_some(growth);
     }))
+}
+
+fn may_secondary_be_growing(state: &State, volume: &Volume) -> bool {
+    let (Some(growth), Some(record)) = (&volume.growth, &volume.replication) else {
+        return false;
+    };
+    growth.error.is_empty()
+        && record
+            .secondary_status
+            .as_ref()
+            .is_some_and(|status| status.error.is_empty())
+        && super::replicated::is_up(state.unrestricted(), &record.secondary_id)
 }
 
 /// Returns whether the node of `volume` must have its file. That of a replicated volume is created before the first task.

@@ -432,6 +432,14 @@ pub(crate) fn remove(state: &State, volume: &Volume, force: bool) -> Result<Plan
     if !users.is_empty() {
         return Err(in_use(&format!("volume {}", label(volume)), &users));
     }
+    // An abandoned copy would stay attached, and keep one of its node's DRBD devices.
+    let is_up = |id: &[u8]| volumes::replicated::is_up(state.unrestricted(), id);
+    if force && bulkhead_replication::copy_holders(volume).any(is_up) {
+        return Err(Code::InUse.to_status(
+            format!("volume {} has a copy on a node that can delete it", label(volume)),
+            "remove it without --force first",
+        ));
+    }
     if force || !volumes::is_on_a_node(state, volume) {
         return Ok(PlannedTransaction::about(&volume.id).with_all(volumes::delete(state, volume)));
     }

@@ -103,6 +103,10 @@ fn second_copy_counts_toward_the_disk_limit() {
     let mut state = cluster(2, Some(stack.into_object()));
     commit(&mut state, &with_copies(1, &[1]));
     assert!(problems(&state, with_copies(2, &[2])).contains("the limit is"));
+    for (count, is_rejected) in [(16, false), (17, true)] {
+        let found = problems(&state, with_copies(3, &vec![2; count]));
+        assert_eq!(found.contains("16 replicated volumes"), is_rejected, "{found}");
+    }
 }
 
 #[test]
@@ -180,4 +184,27 @@ fn unknown_copy_counts_as_the_second_one_and_only_an_administrator_promotes_it()
             "{node}"
         );
     }
+}
+
+#[test]
+fn space_of_a_working_copy_cannot_be_abandoned() {
+    use crate::api::control::storage::volumes::remove;
+    let mut volume = Volume {
+        id: vec![20; 16],
+        name: "data".into(),
+        node_id: vec![41; 16],
+        size_bytes: 2 * GIB,
+        ..Default::default()
+    };
+    volume.growth.get_or_insert_default().from_bytes = GIB;
+    let record = volume.replication.get_or_insert_default();
+    record.secondary_id = vec![42; 16];
+    record.secondary_status.get_or_insert_default();
+    let state = cluster(2, Some(volume.clone().into_object()));
+    assert!(remove(&state, &volume, true).is_err());
+    assert!(remove(&state, &volume, false).is_ok());
+
+    assert!(crate::volumes::growth::request(&state, &volume, GIB, 1).is_err());
+    volume.growth.get_or_insert_default().error = "no space".into();
+    assert!(crate::volumes::growth::request(&state, &volume, GIB, 1).is_ok());
 }
