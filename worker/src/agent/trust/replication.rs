@@ -4,6 +4,7 @@
 //! volume's owner must therefore have signed its name for replication.
 
 use super::{TrustDenial, WorkerTrustStore};
+use bulkhead_platform::sync::lock;
 use bulkhead_proto::VolumeId;
 use bulkhead_trust::SignedContent;
 
@@ -21,7 +22,16 @@ impl WorkerTrustStore {
         self.level().ok_or(TrustDenial::NoMetadata)?;
         let statement = SignedContent::of_volume_replication(name).ok_or(TrustDenial::OtherVolume)?;
         if self.requires_definitions() {
-            self.check(&statement, now_ms)?;
+            let was_allowed = || {
+                lock(&self.state)
+                    .as_ref()
+                    .is_ok_and(|state| state.record.has_admitted(&statement.path))
+            };
+            match self.check(&statement, now_ms) {
+                // The signature is valid, but a full disk cannot store renewed metadata. A copy needs no further space.
+                Err(TrustDenial::Unusable(_)) if was_allowed() => {}
+                checked => checked?,
+            }
         }
         self.bind_volume(volume, name)
     }
@@ -105,6 +115,26 @@ mod tests {
         assert!(matches!(
             restarted.recheck_replication(id(1), NOW),
             Err(TrustDenial::Admission(AdmissionDenial::Revoked { .. }))
+        ));
+    }
+
+    #[test]
+    fn metadata_that_cannot_be_stored_denies_only_new_copies() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let trust = WorkerTrustStore::open(directory.path(), None);
+        let mut repository = TestRepository::new(0);
+        repository.set_policy(TrustLevel::Services, &[]);
+        sign(&mut repository, role::CLUSTER, &path::volume_replication("db"));
+        trust.update(repository.wire(), 1);
+        assert_eq!(trust.check_replication(id(1), "db", NOW), Ok(()));
+
+        std::fs::create_dir(directory.path().join("trust.new")).expect("it blocks the temporary file");
+        sign(&mut repository, role::CLUSTER, &path::volume_replication("new"));
+        trust.update(repository.wire(), 1);
+        assert_eq!(trust.check_replication(id(1), "db", NOW), Ok(()));
+        assert!(matches!(
+            trust.check_replication(id(2), "new", NOW),
+            Err(TrustDenial::Unusable(_))
         ));
     }
 }
