@@ -179,11 +179,7 @@ impl Repository {
                 latest
             }
         };
-        // A summary abbreviates the ID, and a permit relies on every digit that it has.
-        let exact_id = id
-            .filter(|id| id.len() > snapshot.id.len())
-            .unwrap_or(&snapshot.id);
-        self.unpack(&snapshot, exact_id, target, &destination)?;
+        self.unpack(&snapshot, target, &destination)?;
         if has_entries(LEDGER_MOUNT_PATH)? {
             Ledger::open(File::open(LEDGER_MOUNT_PATH)?)?.check_limits()?;
         }
@@ -199,14 +195,9 @@ impl Repository {
         })
     }
 
-    /// Writes the files of `snapshot`, which `id` selects, under `target`. `destination` is their top directory.
-    fn unpack(
-        &self,
-        snapshot: &SnapshotSummary,
-        id: &str,
-        target: &str,
-        destination: &str,
-    ) -> Result<(), BackupError> {
+    /// Writes the files of `snapshot` under `target`. `destination` is their top directory.
+    fn unpack(&self, snapshot: &SnapshotSummary, target: &str, destination: &str) -> Result<(), BackupError> {
+        let id = snapshot.id.as_str();
         let mut arguments = vec!["restore", "--no-lock", "--verify", "--target", target, id];
         if self.restic.version()? >= SPARSE_VERSION {
             arguments.push("--sparse");
@@ -258,7 +249,11 @@ impl Repository {
     }
 
     fn find(&self, id: &str) -> Result<SnapshotSummary, BackupError> {
-        match self.list(Some(id))?.pop() {
+        match self
+            .list(Some(id))?
+            .pop()
+            .filter(|found| found.id.starts_with(id))
+        {
             Some(snapshot) if self.is_complete(&snapshot)? => Ok(snapshot),
             Some(snapshot) => Err(BackupError::Incomplete(snapshot.id)),
             None => Err(BackupError::UnknownSnapshot),

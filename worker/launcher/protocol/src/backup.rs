@@ -79,7 +79,7 @@ pub struct BackupReport {
 /// A snapshot in a repository. An unknown number is 0.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotSummary {
-    /// A prefix of restic's id.
+    /// restic's id.
     pub id: String,
     /// The start of the backup, in milliseconds since the Unix epoch.
     pub at_ms: u64,

@@ -11,8 +11,8 @@ const ENTRIES_TAG: &str = "entries:";
 const BYTES_TAG: &str = "bytes:";
 const HOLES_TAG: &str = "holes:";
 const ORIGIN_TAG: &str = "origin:";
-/// The number of digits of an id that are kept. The longest list then fits the smallest log.
-const ID_DIGITS: usize = 16;
+/// The length of restic's ids. The permit of a restore relies on every digit.
+const ID_DIGITS: usize = 64;
 /// How far a snapshot's time may be ahead of this node's clock.
 const MAX_SKEW_MS: u64 = 3_600_000;
 
@@ -209,11 +209,12 @@ mod tests {
             ("2025-01-01T00:00:00Z", "h", "volume:a", "/tmp"),
         ]
         .map(|(time, host, tag, path)| {
-            serde_json::json!({"id": "0", "time": time, "hostname": host, "tags": [tag, "entries:1"], "paths": [path]})
+            serde_json::json!({"id": "0".repeat(64), "time": time, "hostname": host, "tags": [tag, "entries:1"], "paths": [path]})
         });
         let own = parse(&serde_json::to_string(&listed).expect("JSON"), &request).expect("valid");
         let times = Vec::from_iter(own.iter().map(|snapshot| snapshot.at_ms));
         assert_eq!(times, [0, 1_709_251_199_123, 1_709_251_201_500]);
+        assert_eq!(own[0].id.len(), 64);
     }
 
     #[test]
