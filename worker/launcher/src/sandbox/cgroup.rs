@@ -135,8 +135,10 @@ impl CgroupSet {
         for group in &self.0 {
             create_cgroup(&group.directory, &group.controllers)?;
             for setting in settings(group.version, &group.controllers, limits) {
-                match fs::write(group.directory.join(setting.file), &setting.value) {
-                    Err(error) if setting.optional && error.kind() == io::ErrorKind::NotFound => {}
+                let file = group.directory.join(setting.file);
+                match fs::write(&file, &setting.value) {
+                    // The attempt to create a missing file fails with EACCES.
+                    Err(_) if setting.optional && !file.try_exists()? => {}
                     result => result?,
                 }
             }
