@@ -13,12 +13,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bulkhead_launcher_client::{LauncherClient, RuntimeError};
-use bulkhead_launcher_protocol::message::Request;
+use bulkhead_launcher_protocol::message::{LauncherError, Request};
 use bulkhead_launcher_protocol::replica::ReplicaChange;
 use bulkhead_platform::environment::Clock;
 use bulkhead_proto::VolumeId;
 use bulkhead_proto::wire::{CopyOrder, CopyReport, HeldVolume};
-use bulkhead_replication::Step;
+use bulkhead_replication::{Step, is_restored};
 use futures::future::{BoxFuture, OptionFuture};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
@@ -127,14 +127,15 @@ impl Replicator {
             if orders.has_changed().is_err() {
                 return;
             }
+            let mut status = status.ok().and_then(Result::ok);
+            if let Some(status) = &mut status
+                && order.record.as_ref().is_some_and(is_restored)
+            {
+                status.last_session = self.used_volumes.last_session(id);
+            }
             let permission = self.trust.check_replication(id, &order.name, self.clock.now_ms());
             let denial = permission.err().map(|denial| denial.message());
-            let actions = driver.decide(
-                &order,
-                status.ok().and_then(Result::ok).as_ref(),
-                denial,
-                Instant::now(),
-            );
+            let actions = driver.decide(&order, status.as_ref(), denial, Instant::now());
             self.set_mountable(id, actions.is_mountable);
             if let Some(report) = actions.report {
                 drop(self.reports.try_send(report));
@@ -171,12 +172,9 @@ impl Replicator {
             return Ok(());
         }
         if matches!(step, Step::Connect { .. }) {
-            // A restored cluster must learn of this copy, even if no task ever uses it.
-            self.used_volumes.record_import(&HeldVolume {
-                id: id.to_wire(),
-                name: order.name.clone(),
-                has_size: true,
-            });
+            self.note_session(id, &order).await.map_err(|error| {
+                LauncherError::busy(format!("could not note the copy's session: {error}"))
+            })?;
         }
         let change = ReplicaChange {
             volume: volume(id),
@@ -184,6 +182,22 @@ impl Replicator {
             operation: launcher::operation(step, &order, self.listen_address)?,
         };
         self.runtime.execute(Request::ChangeReplica(change)).await
+    }
+
+    /// Records what a restored cluster must learn about a copy, even if no task ever uses it.
+    async fn note_session(&self, id: VolumeId, order: &CopyOrder) -> std::io::Result<()> {
+        let used_volumes = self.used_volumes.clone();
+        let session = order.record.as_ref().map_or(0, |record| record.session);
+        let held = HeldVolume {
+            id: id.to_wire(),
+            name: order.name.clone(),
+            has_size: true,
+        };
+        let write = move || {
+            used_volumes.record_import(&held);
+            used_volumes.note_session(id, session)
+        };
+        tokio::task::spawn_blocking(write).await?
     }
 }
 

@@ -17,5 +17,7 @@ mod report;
 mod tests;
 
 pub use plan::{LocalCopy, Step, next_step};
-pub use record::{copy_holders, is_connected, is_in_sync, may_grow, order_for};
+pub use record::{
+    copy_holders, is_connected, is_in_sync, is_restored, may_be_superseded, may_grow, order_for,
+};
 pub use report::{Reporter, apply_report};

@@ -129,6 +129,21 @@ pub(crate) fn delete_record(volume: &mut Volume) {
     }
 }
 
+/// Returns whether `record` is from a backup, and its copies have not met since.
+///
+/// Each worker then reports the last session that its copy has ever entered, and the record's `session` is that of the offer.
+pub fn is_restored(record: &Replication) -> bool {
+    record.state() == ReplicationState::Joining && record.primary_member.is_none()
+}
+
+/// Returns whether a third node may have newer data than both copies of a restored record. It can have received the volume
+/// only in a session with one of them, and then their last sessions differ (invariant 10).
+pub fn may_be_superseded(record: &Replication, primary: &CopyObservation) -> bool {
+    is_restored(record)
+        && record.offer.is_some()
+        && (primary.session == 0 || primary.session != record.session)
+}
+
 /// Returns whether `copy` has the attachment that is recorded for `role`.
 pub(crate) fn is_member(record: &Replication, role: CopyRole, copy: &CopyObservation) -> bool {
     let member = match role {

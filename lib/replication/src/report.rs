@@ -11,8 +11,8 @@ use bulkhead_proto::wire::{
 use bulkhead_proto::{limits, text};
 
 use crate::record::{
-    advance, delete_record, deletion_epoch, has_all_writes, is_consistent, is_member, is_mirrored, is_sealed,
-    replace_secondary, role_of,
+    advance, delete_record, deletion_epoch, has_all_writes, is_consistent, is_member, is_mirrored,
+    is_restored, is_sealed, may_be_superseded, replace_secondary, role_of,
 };
 
 const ATTACHMENT_ID_BYTES: usize = 8;
@@ -100,6 +100,7 @@ fn is_allowed(
                 && (state != State::Alone || is_target)
         }
         Transition::Join => state == State::Alone && can_pair && is_serving,
+        Transition::Recover if may_be_superseded(record, copy) => false,
         Transition::Recover => {
             state != State::Alone && can_pair && !copy.is_promoted && request != Request::Failover
         }
@@ -134,7 +135,12 @@ fn make_transition(
         Transition::None => {}
         Transition::Claim => claim(volume, reporter.node_id, copy),
         // The epoch stays, so that a secondary cannot keep invalidating the primary's claim.
-        Transition::Offer => record.offer = Some(attachment()),
+        Transition::Offer => {
+            record.offer = Some(attachment());
+            if is_restored(record) {
+                record.session = copy.session;
+            }
+        }
         Transition::Join | Transition::Recover => {
             record.primary_member = Some(attachment());
             record.secondary_member = record.offer.take();

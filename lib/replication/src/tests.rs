@@ -231,6 +231,31 @@ fn restored_record_of_a_dissolved_volume_adopts_the_plain_volume_with_consent() 
 }
 
 #[test]
+fn restored_copies_recover_only_if_no_third_node_has_received_the_volume() {
+    for (survivor, has_moved_on) in [(0, false), (1, false), (0, true), (1, true)] {
+        let mut cluster = in_sync();
+        let backup = cluster.record.clone();
+        cluster.apply(Event::PowerCut(1 - survivor));
+        run(&mut cluster, &[survivor]);
+        if has_moved_on {
+            cluster.apply(Event::SetSecondary(2));
+            run(&mut cluster, &[survivor, 2]);
+            cluster.apply(Event::PowerCut(survivor));
+            run(&mut cluster, &[2]);
+        }
+        assert_eq!(cluster.hosts.write(), Ok(()));
+        for &node in ALL {
+            cluster.apply(Event::PowerCut(node));
+        }
+        (cluster.primary, cluster.record) = (0, backup);
+        cluster.edit(|volume| leader::after_restore(volume, 100));
+        run(&mut cluster, &[0, 1]);
+        assert_eq!(cluster.hosts.write(), Ok(()));
+        assert_eq!(writers(&cluster), [!has_moved_on, false, false]);
+    }
+}
+
+#[test]
 fn node_without_a_copy_declines_a_forced_claim() {
     let mut cluster = in_sync();
     cluster.edit(|volume| leader::accept_data_loss(volume, IDS[2]));

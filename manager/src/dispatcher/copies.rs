@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use bulkhead_proto::feature::GatedFeature;
-use bulkhead_proto::wire::{
-    CopyOrder, CopyOrders, CopyReport, CopyRole, CopyTransition, Node, NodeDescription, Volume,
-};
+use bulkhead_proto::wire::{CopyOrder, CopyOrders, CopyReport, CopyRole, Node, NodeDescription, Volume};
 use bulkhead_proto::{NodeId, limits, text};
 use bulkhead_raft::state::State;
 use bulkhead_replication::{Reporter, apply_report, order_for};
@@ -121,9 +119,6 @@ fn apply<'a>(
 ) -> Option<(&'a Volume, Volume)> {
     let node = state.node(node).filter(|node| node.quarantined_at == 0)?;
     let old = state.by_id::<Volume>(&report.volume_id)?;
-    if report.transition() == CopyTransition::Recover && replicated::recovery_obstacle(state, old).is_some() {
-        return None;
-    }
     // A node without an address can still claim.
     let ip = node.address.parse().unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
     let reporter = Reporter {
@@ -173,7 +168,7 @@ impl ReplicationSupport {
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::wire::{
-        CopyDisk, CopyObservation, FormerCopy, HeldVolume, NodeStatus, ReplicationState, Role,
+        CopyDisk, CopyObservation, CopyTransition, FormerCopy, NodeStatus, ReplicationState, Role,
     };
 
     use super::*;
@@ -234,61 +229,6 @@ mod tests {
         assert_eq!(support.added_to(&state_at_version(1, []), &node), None);
         let able = support.added_to(&state([]), &node).expect("a change");
         assert_eq!(support.added_to(&state([]), &able), None);
-    }
-
-    /// Returns a restored cluster whose volume has copies on the nodes 1 and 2, and the primary's request to recover.
-    fn restored() -> (State, CopyReport) {
-        let workers = [(1, "a"), (2, "b"), (3, "c")].map(|(id, name)| node(id, name, Role::Worker));
-        let mut state = state(workers.into_iter().chain([volume(9, "data", 1)]));
-        let mut step =
-            AtomicChangeSet::editing(state.cluster().expect("created"), |cluster| cluster.epoch = 2);
-        step.append(AtomicChangeSet::editing(
-            state.named::<Volume>("data").expect("created"),
-            |volume| {
-                volume.replication.get_or_insert_default().secondary_id = vec![2; 16];
-                bulkhead_replication::leader::after_restore(volume, 5);
-                volume
-                    .replication
-                    .get_or_insert_default()
-                    .offer
-                    .get_or_insert_default();
-            },
-        ));
-        apply_changes(&mut state, &[1; 16], step);
-        let report = CopyReport {
-            volume_id: vec![9; 16],
-            epoch: 5,
-            transition: CopyTransition::Recover.into(),
-            observation: Some(CopyObservation {
-                attachment_id: vec![7; 8],
-                tunnel_key_digest: vec![7; 32],
-                ..Default::default()
-            }),
-            ..Default::default()
-        };
-        (state, report)
-    }
-
-    #[test]
-    fn restored_copies_recover_only_if_no_other_worker_can_have_a_newer_one() {
-        for (reported_epoch, held_id, recovers) in [(0, 8, false), (2, 9, false), (2, 8, true)] {
-            let (mut state, report) = restored();
-            let step = AtomicChangeSet::editing(state.by_id::<Node>(&[3; 16]).expect("created"), |node| {
-                node.volumes_reported_epoch = reported_epoch;
-                node.unknown_volumes = vec![HeldVolume {
-                    id: vec![held_id; 16],
-                    ..Default::default()
-                }];
-            });
-            apply_changes(&mut state, &[2; 16], step);
-            let record =
-                apply(&state, NodeId::from_bytes([1; 16]), &report, 1).and_then(|(_, new)| new.replication);
-            assert_eq!(
-                record.is_some_and(|record| record.session != 0),
-                recovers,
-                "{reported_epoch} {held_id}"
-            );
-        }
     }
 
     #[test]

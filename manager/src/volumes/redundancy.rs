@@ -40,9 +40,7 @@ pub(crate) fn problem(state: &State, volume: &Volume) -> Option<RedundancyProble
         });
     };
     let (impact, mut cause) = diagnose(state.unrestricted(), volume, record)?;
-    if let Some(obstacle) = replicated::recovery_obstacle(state.unrestricted(), volume) {
-        cause = format!("{cause}; {obstacle}");
-    } else if !record.waiting_for.is_empty() {
+    if !record.waiting_for.is_empty() {
         cause = format!("{cause}; {}", record.waiting_for);
     }
     Some(RedundancyProblem {

@@ -5,8 +5,8 @@
 
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
-    AuditAction, AuditNote, Availability, Change, Node, NodeStatus, ReplicationRequest, ReplicationState,
-    Service, Task, Volume, change::Change as Step,
+    AuditAction, AuditNote, Availability, Change, Node, NodeStatus, ReplicationRequest, Service, Task,
+    Volume, change::Change as Step,
 };
 use bulkhead_raft::state::{State, StateObject as _, current_spec};
 use bulkhead_replication::{copy_holders, is_in_sync, leader};
@@ -101,23 +101,6 @@ pub(crate) fn missing_support(node: &Node) -> Option<&str> {
 /// Returns whether `node` reports data of `volume`, although the volume does not list it.
 pub(crate) fn has_unknown_copy(state: &State, volume: &Volume, node: &Node) -> bool {
     unknown::of_node(state, node).any(|held| held.id == volume.id)
-}
-
-/// Returns why the copies in a restored record must not recover yet. DRBD compares only those two, and the volume may have failed
-/// over to a third node since the backup.
-pub(crate) fn recovery_obstacle(state: &State, volume: &Volume) -> Option<String> {
-    let record = volume.replication.as_deref()?;
-    if record.state() != ReplicationState::Joining || record.primary_member.is_some() {
-        return None;
-    }
-    let mut trusted = state.nodes().filter(|node| node.quarantined_at == 0);
-    match trusted.find(|node| has_unknown_copy(state, volume, node)) {
-        Some(node) => Some(format!(
-            "node {} has a copy that the restored cluster does not know, which may be newer",
-            node.name
-        )),
-        None => missing_report(state, volume),
-    }
 }
 
 /// Names a worker that may have an unknown copy of `volume`, and has not listed its volumes since the cluster was restored.

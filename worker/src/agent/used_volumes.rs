@@ -57,9 +57,34 @@ impl UsedVolumes {
         }
     }
 
+    /// Durably notes the session that this node's copy of a replicated volume is about to enter. On a full disk, it deletes
+    /// the previous note instead: a restored cluster then waits for an administrator.
+    pub(crate) fn note_session(&self, volume: VolumeId, session: u64) -> std::io::Result<()> {
+        let path = self.session_path(volume);
+        if self.last_session(volume) != session
+            && fs::create_dir_all(&self.0)
+                .and_then(|()| replace(&path, session.to_string().as_bytes()))
+                .is_err()
+        {
+            remove_if_exists(&path)?;
+        }
+        fs::File::open(&self.0)?.sync_all()
+    }
+
+    /// Returns the noted session, or 0 if it is unknown.
+    pub(crate) fn last_session(&self, volume: VolumeId) -> u64 {
+        fs::read_to_string(self.session_path(volume)).map_or(0, |text| text.parse().unwrap_or(0))
+    }
+
+    fn session_path(&self, volume: VolumeId) -> PathBuf {
+        self.path(volume).with_extension("session")
+    }
+
     /// Forgets a volume whose data has been deleted.
     pub(crate) fn forget(&self, volume: VolumeId) {
-        if let Err(error) = remove_if_exists(&self.path(volume)) {
+        if let Err(error) =
+            remove_if_exists(&self.path(volume)).and(remove_if_exists(&self.session_path(volume)))
+        {
             tracing::warn!(%volume, %error, "could not delete the record of a removed volume");
         }
     }
@@ -108,6 +133,19 @@ impl UsedVolumes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn noted_session_lasts_until_the_volume_is_forgotten() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let (used, volume) = (UsedVolumes::new(directory.path()), VolumeId::from_bytes([1; 16]));
+        for session in [5, 9] {
+            used.note_session(volume, session).expect("noted");
+            assert_eq!(used.last_session(volume), session);
+        }
+        assert!(used.list().is_empty());
+        used.forget(volume);
+        assert_eq!(used.last_session(volume), 0);
+    }
 
     #[test]
     fn new_volume_is_denied_after_a_restore_while_the_node_has_unknown_data_with_its_name() {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bulkhead_launcher_protocol::replica::ReplicaStatus;
 use bulkhead_proto::wire::{CopyLink, CopyObservation, CopyOrder, CopyReport, CopyTransition, Replication};
-use bulkhead_replication::{LocalCopy, Step, is_connected, next_step};
+use bulkhead_replication::{LocalCopy, Step, is_connected, may_be_superseded, next_step};
 use tokio::time::Instant;
 
 use super::launcher;
@@ -21,6 +21,8 @@ const GROWTH_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// The interval at which an unchanged report without a request is repeated.
 const REPORT_INTERVAL: Duration = Duration::from_secs(3);
 
+const SUPERSEDED: &str = "the cluster was restored, and a third node may have newer data than both copies; promote the latest \
+    primary with `bulkhead volume move --accept-data-loss`";
 const REJECTED: &str = "DRBD has rejected the other copy, whose data may have diverged; see the kernel's log";
 
 /// What the loop of a copy does next.
@@ -135,6 +137,7 @@ impl CopyDriver {
             .clone()
             .filter(|_| !record.secondary_id.is_empty());
         let errors = [
+            may_be_superseded(record, &copy).then(|| SUPERSEDED.to_owned()),
             self.attempt.error.clone(),
             denial,
             link_error,

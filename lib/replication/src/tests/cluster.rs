@@ -9,7 +9,7 @@ use bulkhead_proto::wire::{
 
 use super::drbd::Hosts;
 use crate::leader::{self, Situation};
-use crate::{LocalCopy, Reporter, Step, apply_report, next_step, order_for};
+use crate::{LocalCopy, Reporter, Step, apply_report, is_restored, next_step, order_for};
 
 pub(super) const IDS: [&[u8]; 3] = [&[0], &[1], &[2]];
 pub(super) const CALM: Situation = Situation {
@@ -84,6 +84,12 @@ impl Cluster {
             && host.has_writes
             && self.hosts.0[self.secondary()].has_writes
             && self.former_copies.is_empty()
+    }
+
+    /// Returns whether the cluster was restored, and its copies have not entered the same session last.
+    pub(super) fn awaits_administrator(&self) -> bool {
+        let [own, other] = [self.primary, self.secondary()].map(|node| self.hosts.0[node].noted_session);
+        is_restored(self.record()) && (own == 0 || own != other)
     }
 
     pub(super) fn edit<T>(&mut self, change: impl FnOnce(&mut Volume) -> T) -> T {
@@ -183,9 +189,13 @@ impl Cluster {
     }
 
     pub(super) fn report(&self, node: usize, transition: CopyTransition) -> CopyReport {
+        let mut copy = self.hosts.0[node].observe();
+        if self.view(node).is_some_and(is_restored) {
+            copy.session = self.hosts.0[node].noted_session;
+        }
         CopyReport {
             epoch: self.view(node).map_or(0, |record| record.epoch),
-            observation: Some(self.hosts.0[node].observe()),
+            observation: Some(copy),
             transition: transition.into(),
             ..CopyReport::default()
         }
@@ -228,6 +238,7 @@ impl Cluster {
         for (node, (host, order)) in self.hosts.0.iter_mut().zip(&mut self.orders).enumerate() {
             visit(node, &mut host.attachment);
             visit(EPOCHS, &mut host.session);
+            visit(EPOCHS, &mut host.noted_session);
             if let Some(epoch) = &mut host.offered_epoch {
                 visit(EPOCHS, epoch);
             }

@@ -16,6 +16,8 @@ pub(super) struct Host {
     /// 0: the copy is down.
     pub(super) attachment: u64,
     pub(super) session: u64,
+    /// The last session, as noted on the disk.
+    pub(super) noted_session: u64,
     pub(super) offered_epoch: Option<u64>,
     pub(super) may_reconnect: bool,
     pub(super) is_promoted: bool,
@@ -88,6 +90,7 @@ impl Hosts {
             Step::Offer { .. } => {
                 *host = Host {
                     offered_epoch: Some(record.epoch),
+                    noted_session: host.noted_session,
                     ..Host::default()
                 };
                 host.attach();
@@ -97,6 +100,7 @@ impl Hosts {
                     host.link = Link::Connecting;
                 }
                 host.session = record.session;
+                host.noted_session = record.session;
                 host.may_reconnect = may_reconnect;
                 host.offered_epoch = None;
             }
@@ -126,12 +130,14 @@ impl Hosts {
             has_metadata,
             is_consistent,
             has_writes,
+            noted_session,
             ..
         } = self.0[node];
         self.0[node] = Host {
             has_metadata,
             is_consistent,
             has_writes,
+            noted_session,
             ..Host::default()
         };
     }

@@ -1,7 +1,7 @@
 //! Explores every order of events, up to a number of faults.
 //!
 //! Safety: no acknowledged write is lost, and two primaries never both acknowledge. Liveness: from each state, events other
-//! than faults lead back to a writable primary with two copies.
+//! than faults lead back to a writable primary with two copies, unless a restored cluster cannot rule out a newer copy.
 
 use std::collections::HashMap;
 use std::rc::Rc;
@@ -137,7 +137,11 @@ impl Graph {
     }
 
     fn first_stuck_state(&self) -> Option<usize> {
-        let mut heals = Vec::from_iter(self.vertices.iter().map(|vertex| vertex.cluster.is_healthy()));
+        let mut heals = Vec::from_iter(
+            self.vertices
+                .iter()
+                .map(|vertex| vertex.cluster.is_healthy() || vertex.cluster.awaits_administrator()),
+        );
         let mut pending = Vec::from_iter((0..heals.len()).filter(|&index| heals[index]));
         while let Some(index) = pending.pop() {
             let predecessors = self.vertices[index].predecessors.iter().copied();
