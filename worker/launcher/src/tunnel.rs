@@ -44,6 +44,8 @@ pub(crate) struct TunnelSupervisor {
     /// The routes to carry, or `None` if no tunnel should run.
     routes: Option<Vec<TunnelRoute>>,
     running: Option<RunningTunnel>,
+    /// The socket that owns the nftables rules. The launcher keeps it open too, because DRBD listens when the tunnel has exited.
+    guard: Option<OwnedFd>,
     /// Whether the process of an earlier launcher may still run.
     may_adopt: bool,
     start_at: Duration,
@@ -63,8 +65,8 @@ struct StoredTunnelState {
 struct RunningTunnel {
     connection: SeqpacketConnection,
     process: PidfdProcess,
-    /// The socket that owns the nftables rules, until it is passed to the process.
-    guard: Option<OwnedFd>,
+    /// Whether the process holds a socket that owns the nftables rules.
+    has_guard: bool,
     sent_routes: Option<Vec<TunnelRoute>>,
     respond_by: Option<Duration>,
     status: TunnelStatus,
@@ -99,6 +101,7 @@ impl TunnelSupervisor {
             stored,
             routes: None,
             running: None,
+            guard: None,
             may_adopt,
             start_at: Duration::ZERO,
             failure: None,
@@ -155,6 +158,10 @@ impl TunnelSupervisor {
     }
 
     fn advance(&mut self, roles: &HelperProcessSpawner) -> Result<(), HostOperationError> {
+        if self.routes.is_some() && self.guard.is_none() {
+            self.guard =
+                Some(loopback_guard::install_owned(TUNNEL_UID).context("could not add nftables rules")?);
+        }
         if std::mem::take(&mut self.may_adopt) {
             let found = self
                 .detached
@@ -162,13 +169,14 @@ impl TunnelSupervisor {
                 .context("could not adopt the replication tunnel")?;
             for tunnel in found {
                 if tunnel.kind == ChildDaemonKind::Proxy {
-                    self.running = Some(RunningTunnel::new(tunnel.connection, tunnel.process, None));
+                    self.running = Some(RunningTunnel::new(tunnel.connection, tunnel.process, true));
                 } else {
                     tunnel.process.signal(Signal::KILL); // its binary is outdated
                 }
             }
         }
         if self.routes.is_none() {
+            self.guard = None;
             self.stop();
             return Ok(());
         }
@@ -193,7 +201,6 @@ impl TunnelSupervisor {
         safe_fs::create_private_dirs(&self.detached.state)?;
         self.stored.save(&self.detached.state)?;
         guard_loopback()?;
-        let guard = loopback_guard::install_owned(TUNNEL_UID)?;
         let mut command = roles.command(ROLE);
         command
             .arg(TUNNEL_UID.to_string())
@@ -202,7 +209,7 @@ impl TunnelSupervisor {
             .stdout(Stdio::null());
         let (connection, process) = self.detached.start(command)?;
         tracing::info!(pid = process.pid, "started the replication tunnel");
-        self.running = Some(RunningTunnel::new(connection, process, Some(guard)));
+        self.running = Some(RunningTunnel::new(connection, process, false));
         Ok(())
     }
 
@@ -252,10 +259,11 @@ impl TunnelSupervisor {
         };
         // A session is saved before any process can connect it.
         self.stored.save(&self.detached.state)?;
-        let guard = running.guard.take();
+        let guard = self.guard.as_ref().filter(|_| !running.has_guard);
+        running.has_guard = true;
         running
             .connection
-            .send(&config, guard.as_ref().map(AsFd::as_fd).as_slice())?;
+            .send(&config, guard.map(AsFd::as_fd).as_slice())?;
         running.sent_routes = Some(wanted.clone());
         running.respond_by = Some(clock::monotonic() + RESPONSE_TIMEOUT);
         Ok(())
@@ -269,11 +277,11 @@ impl StoredTunnelState {
 }
 
 impl RunningTunnel {
-    fn new(connection: SeqpacketConnection, process: PidfdProcess, guard: Option<OwnedFd>) -> Self {
+    fn new(connection: SeqpacketConnection, process: PidfdProcess, has_guard: bool) -> Self {
         Self {
             connection,
             process,
-            guard,
+            has_guard,
             sent_routes: None,
             respond_by: None,
             status: TunnelStatus::default(),

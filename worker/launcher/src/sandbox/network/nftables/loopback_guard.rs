@@ -1,7 +1,8 @@
 //! The nftables rules that keep local users away from the loopback addresses of DRBD and the replication tunnel.
 //!
 //! DRBD uses only the host's network namespace, and accepts any client. Two tables have the same rules: one stays while
-//! no tunnel runs, and one is owned by a socket in the tunnel, which exempts it from a firewall's `flush ruleset`.
+//! no daemon runs, and one is owned by a socket that the launcher and the tunnel share, which exempts it from
+//! a firewall's `flush ruleset`.
 
 use super::{
     Expressions, IPPROTO_TCP, NFPROTO_IPV4, NFT_CMP_EQ, NFT_CMP_NEQ, NFT_META_L4PROTO, NFT_MSG_NEWTABLE,
