@@ -29,7 +29,7 @@ pub fn start(volume: &mut Volume, epoch: u64) {
         volume.replication = Some(Box::new(Replication {
             epoch: former_epochs.fold(epoch, u64::max),
             may_adopt: true,
-            awaits_first_sync: !volume.has_data,
+            awaits_first_sync: true,
             ..Replication::default()
         }));
     }

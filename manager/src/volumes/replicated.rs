@@ -170,11 +170,11 @@ pub(crate) fn stops_tasks(state: &State, volume: &Volume) -> bool {
 
 /// Returns whether no new task may use `volume`. A new volume gets no data before it has both copies.
 pub(crate) fn holds(state: &State, volume: &Volume) -> bool {
-    let is_new = match volume.replication.as_deref() {
+    let lacks_copy = match volume.replication.as_deref() {
         Some(record) => record.awaits_first_sync,
-        None => volume.replicas > 1 && !volume.has_data,
+        None => volume.replicas > 1,
     };
-    is_new || stops_tasks(state, volume)
+    (lacks_copy && !volume.has_data) || stops_tasks(state, volume)
 }
 
 /// Returns whether `task` leaves a drained node together with its volumes. It keeps running until they are ready for that.

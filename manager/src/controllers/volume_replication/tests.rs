@@ -167,6 +167,11 @@ fn volume_in_use_gets_and_loses_its_second_copy() {
     let mut cluster = TestCluster::new(2, 1);
     cluster.settle();
     cluster.edit_volumes(|volume| volume.replicas = 2);
+    cluster.is_sync_stalled = true;
+    cluster.settle();
+    let record = cluster.volume("data").replication.as_deref().expect("a record");
+    assert!(record.awaits_first_sync && cluster.running_tasks().len() == 1);
+    cluster.is_sync_stalled = false;
     let (primary, _) = cluster.settle_in_sync();
     cluster.edit_volumes(|volume| volume.replicas = 1);
     cluster.settle();
