@@ -105,6 +105,22 @@ fn definition_is_not_signed_if_the_managers_would_deny_its_image() {
 }
 
 #[test]
+fn signature_for_replication_is_withdrawn_if_no_volume_needs_it() {
+    if !has_root() {
+        return;
+    }
+    let cluster = TestCluster::up(1, 1);
+    sign(&cluster, "trust init -y");
+    // The second attempt has to sign again.
+    for _ in 0..2 {
+        let mut create = cluster.command("volume create -y data --size 16m --replicas 2");
+        CommandOutput::run(create.env("BULKHEAD_PASSPHRASE", "correct horse"), b"")
+            .assert_error(1, "BH-E0452")
+            .assert_contains("for two copies");
+    }
+}
+
+#[test]
 fn pipeline_fills_a_volume_and_signs_its_own_image_but_not_that_of_another_deployer() {
     if !has_root() {
         return;

@@ -1,5 +1,6 @@
 //! Creates and describes replicated volumes.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bulkhead_client::connection::ApiConnection;
@@ -10,7 +11,7 @@ use serde::Serialize;
 
 use crate::app::CliInvocation;
 use crate::client::wait;
-use crate::error::CliError;
+use crate::error::{CliError, Code};
 use crate::output::text;
 
 /// How long `volume create` waits without progress. A node reports none while it zeroes a new file.
@@ -28,7 +29,14 @@ pub(super) async fn create(
     Box::pin(connection.require_feature(GatedFeature::ReplicatedVolumes, &subject)).await?;
     let client = app.client()?;
     Box::pin(volume::signing::sign_replication(&client, app, &name)).await?;
-    let id = volume::create(connection, request).await?;
+    let created = volume::create(connection, request).await;
+    if created
+        .as_ref()
+        .is_err_and(|error| error.code() != Code::OutcomeUnknown)
+    {
+        Box::pin(withdraw_removed(app, [name.clone()].into())).await?;
+    }
+    let id = created?;
     let synchronized = volume::replication::wait(connection, &name, replicas, Some(CREATE_PATIENCE), app);
     wait::until_interrupted(
         &subject,
@@ -37,6 +45,30 @@ pub(super) async fn create(
     )
     .await?;
     Ok(id)
+}
+
+/// Returns the names of the volumes that ask for two copies, and are not being removed.
+pub(super) async fn replicated_names(app: &mut CliInvocation<'_>) -> Result<BTreeSet<String>, CliError> {
+    let volumes: Vec<Volume> = app.connect()?.all().await?;
+    let replicated = volumes
+        .into_iter()
+        .filter(|volume| volume.replicas > 1 && !volume.removing);
+    Ok(replicated.map(|volume| volume.name).collect())
+}
+
+/// Removes the signatures for the replication of those volumes in `before` that are not replicated now. They would apply to a new volume
+/// of the same name.
+pub(super) async fn withdraw_removed(
+    app: &mut CliInvocation<'_>,
+    before: BTreeSet<String>,
+) -> Result<(), CliError> {
+    if !before.is_empty() {
+        let (after, client) = (replicated_names(app).await?, app.client()?);
+        for name in before.difference(&after) {
+            Box::pin(volume::signing::withdraw_replication(&client, app, name)).await;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the name of the volume's node. For a replicated volume, the secondary and the state follow.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bulkhead_proto::spec::task_template;
-use bulkhead_proto::wire::{DependencyState, Service, UpdateState};
+use bulkhead_proto::wire::{DependencyState, Service, UpdateState, Volume};
 use serde::Serialize;
 
 use super::plan::{PlanSteps, PlannedPull, image_conflict};
@@ -35,9 +35,9 @@ pub struct Deployment {
     pub objects: Vec<ObjectChange>,
     /// The changes to services.
     pub services: Vec<ServiceChange>,
-    /// Whether the stack file asks for two copies of a volume.
+    /// The number of copies of each volume for which the stack file gives one.
     #[serde(skip)]
-    pub(super) replicates_volumes: bool,
+    pub(super) copies: BTreeMap<String, u32>,
 }
 
 impl Deployment {
@@ -112,12 +112,26 @@ impl Client {
             ));
             response.changes.iter().map(ServiceChange::of).collect()
         });
+        let mut copies = super::signing::declared_copies(&stack.specs.volumes, &stack.specs.services);
+        // The managers also change the volumes of replicas that are scaled away.
+        for change in response
+            .object_changes
+            .iter()
+            .filter(|change| change.replicas > 0)
+        {
+            copies.entry(change.name.clone()).or_insert(change.replicas);
+        }
+        for (name, count) in &copies {
+            if *count == 1 {
+                Box::pin(volume::signing::withdraw_replication(self, frontend, name)).await;
+            }
+        }
         let dependencies = stack.specs.services.iter().flat_map(|spec| &spec.depends_on);
         let awaited = dependencies.filter(|dependency| dependency.state() == DependencyState::Completed);
         Ok(Deployment {
             services,
             revision: response.revision,
-            replicates_volumes: stack.specs.volumes.iter().any(|volume| volume.replicas > 1),
+            copies,
             jobs: awaited.map(|dependency| dependency.service.clone()).collect(),
             stack: stack.name.clone(),
             index: response.index,
@@ -143,11 +157,21 @@ impl Client {
         frontend: &mut dyn Frontend,
     ) -> Result<(), ClientError> {
         // The tasks of such a volume start or restart only after its copies have changed.
-        for change in &deployment.objects {
-            if let Some(count) = change.replicas {
+        for (name, &count) in &deployment.copies {
+            let is_changed = deployment
+                .objects
+                .iter()
+                .any(|change| change.name == *name && change.replicas.is_some());
+            // An earlier deployment may have given up waiting.
+            let is_awaited = is_changed
+                || match self.connection.get::<Volume>(name).await {
+                    Err(error) if error.code() == Code::NotFound => false, // no service mounts it
+                    found => volume::replication::is_changing(&found?),
+                };
+            if is_awaited {
                 Box::pin(volume::replication::wait(
                     &mut self.connection,
-                    &change.name,
+                    name,
                     count,
                     patience,
                     frontend,
@@ -156,7 +180,7 @@ impl Client {
             }
         }
         Box::pin(self.wait_for_services(deployment, patience, frontend)).await?;
-        if deployment.replicates_volumes {
+        if deployment.copies.values().any(|count| *count > 1) {
             Box::pin(volume::replication::warn_if_degraded(
                 &mut self.connection,
                 &deployment.stack,

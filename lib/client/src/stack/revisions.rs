@@ -148,7 +148,7 @@ impl Client {
         let restored = specs.filter(|spec| spec.stack == stack && !kept.contains(&&spec.name));
         let service_names = restored.map(|spec| spec.name).collect();
         Ok(Deployment {
-            replicates_volumes: false,
+            copies: Default::default(),
             stack: stack.to_owned(),
             index: response.index,
             revision: response.revision,

@@ -1,6 +1,6 @@
 //! Signs the images and service definitions of a stack before it is deployed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bulkhead_proto::Digest;
 use bulkhead_proto::mount::SLOT_PLACEHOLDER;
@@ -65,22 +65,29 @@ impl LoadedStack {
                 self.archive_digests.insert(local.name.clone(), archive.digest);
             }
         }
-        for name in replicated_names(&self.specs.volumes, &self.specs.services) {
-            signer.add_replication(&name);
+        for (name, count) in declared_copies(&self.specs.volumes, &self.specs.services) {
+            if count > 1 {
+                signer.add_replication(&name);
+            }
         }
         signer.sign(frontend, &self.name).await
     }
 }
 
-/// Returns the names of the volumes with two copies. A volume for each replica has one name for each slot.
-fn replicated_names(volumes: &[StackVolume], services: &[ServiceSpec]) -> BTreeSet<String> {
-    let mut names = BTreeSet::new();
-    for volume in volumes.iter().filter(|volume| volume.replicas > 1) {
+/// Returns the number of copies of each volume that declares one. A volume for each replica has one name for each slot.
+pub(super) fn declared_copies(volumes: &[StackVolume], services: &[ServiceSpec]) -> BTreeMap<String, u32> {
+    let mut names = BTreeMap::new();
+    for volume in volumes.iter().filter(|volume| volume.replicas > 0) {
         let users = services
             .iter()
             .filter(|spec| spec.volumes.iter().any(|mount| mount.source == volume.name));
         let slots = users.map(|spec| spec.replicas).fold(1, u32::max);
-        names.extend((1..=slots).map(|slot| volume.name.replace(SLOT_PLACEHOLDER, &slot.to_string())));
+        names.extend((1..=slots).map(|slot| {
+            (
+                volume.name.replace(SLOT_PLACEHOLDER, &slot.to_string()),
+                volume.replicas,
+            )
+        }));
     }
     names
 }
@@ -98,9 +105,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replication_is_signed_for_each_slot_and_only_for_volumes_with_two_copies() {
+    fn copies_are_declared_for_each_slot_and_only_if_the_file_gives_a_number() {
         let volumes =
-            [("logs", 1), ("files", 2), ("db-{{.Task.Slot}}", 2)].map(|(name, replicas)| StackVolume {
+            [("logs", 1), ("files", 0), ("db-{{.Task.Slot}}", 2)].map(|(name, replicas)| StackVolume {
                 name: name.into(),
                 size_bytes: 1,
                 replicas,
@@ -114,8 +121,8 @@ mod tests {
             ..ServiceSpec::default()
         };
         assert_eq!(
-            Vec::from_iter(replicated_names(&volumes, &[service])),
-            ["db-1", "db-2", "files"]
+            Vec::from_iter(declared_copies(&volumes, &[service])),
+            [("db-1", 2), ("db-2", 2), ("logs", 1)].map(|(name, count)| (name.to_owned(), count))
         );
     }
 }

@@ -291,6 +291,42 @@ impl SigningSession {
         }
     }
 
+    /// Removes the TUF target `path` of `stack`, if it is signed. Fails unless this machine's keys are enough for that.
+    pub(crate) async fn withdraw_target(
+        &mut self,
+        frontend: &mut dyn Frontend,
+        stack: &str,
+        path: &str,
+    ) -> Result<(), ClientError> {
+        if self.find_own(stack, path).await?.is_none() {
+            return Ok(());
+        }
+        let mut roles = Vec::new();
+        for name in [role::for_stack(stack), role::CLUSTER.to_owned()] {
+            if self.holds_key_of(&name)? {
+                roles.push(name);
+            }
+        }
+        let remove = |editor: &mut RepositoryEditor<'_>| {
+            roles
+                .iter()
+                .try_for_each(|name| editor.remove_target(name, path).map(drop))
+        };
+        if !roles.is_empty() {
+            Box::pin(self.submit(frontend, &format!("withdraw {path}"), remove)).await?;
+        }
+        if self.find_own(stack, path).await?.is_none() {
+            return Ok(());
+        }
+        let reason = "this machine's keys are not enough to remove the signature";
+        Err(ClientError::new(
+            Code::SignaturesMissing,
+            path,
+            reason,
+            "ask another key holder",
+        ))
+    }
+
     /// Returns whether [`Self::sign_targets`] skips `path`, because the user of one stack cannot sign it.
     pub(crate) fn leaves_to_others(&mut self, stack: &str, path: &str) -> Result<bool, ClientError> {
         if !self.has_hidden_roles {

@@ -65,6 +65,14 @@ pub async fn wait(
     }
 }
 
+/// Returns whether `volume` has yet to reach its requested number of copies for the first time.
+pub(crate) fn is_changing(volume: &Volume) -> bool {
+    match &volume.replication {
+        Some(record) => record.awaits_first_sync || volume.replicas < 2,
+        None => volume.replicas > 1,
+    }
+}
+
 /// Warns about each volume of `stack` that lacks a copy.
 pub(crate) async fn warn_if_degraded(
     connection: &mut ApiConnection,
@@ -83,4 +91,30 @@ pub(crate) async fn warn_if_degraded(
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn volume_is_changing_until_its_first_sync_but_not_after_a_later_failure() {
+        for (replicas, awaits_first_sync, expected) in [
+            (0, None, false),
+            (2, None, true),
+            (2, Some(true), true),
+            (2, Some(false), false),
+            (0, Some(false), true),
+        ] {
+            let mut volume = Volume {
+                replicas,
+                has_data: true,
+                ..Volume::default()
+            };
+            if let Some(awaits) = awaits_first_sync {
+                volume.replication.get_or_insert_default().awaits_first_sync = awaits;
+            }
+            assert_eq!(is_changing(&volume), expected, "{volume:?}");
+        }
+    }
 }

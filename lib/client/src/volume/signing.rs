@@ -258,6 +258,27 @@ pub async fn sign_replication(
     Box::pin(signer.sign(frontend, stack_name::prefix(volume).unwrap_or_default())).await
 }
 
+/// Removes the signature for the replication of `volume`, if there is one. The volume has already been changed or removed, so
+/// a failure is a warning that names the remedy.
+pub async fn withdraw_replication(client: &Client, frontend: &mut dyn Frontend, volume: &str) {
+    let (path, target, _) = replication_target(volume);
+    let stack = stack_name::prefix(volume).unwrap_or_default();
+    let withdrawn = match Box::pin(SigningSession::open(client)).await {
+        Ok(mut session) => Box::pin(session.withdraw_target(frontend, stack, &path)).await,
+        Err(error) if error.code() == Code::NotReady => Ok(()),
+        Err(error) => Err(error),
+    };
+    if let Err(error) = withdrawn {
+        frontend.warn(&format!(
+            "warning: a compromised manager may still be able to replicate and change a volume named {}: {}; \
+             have a key holder run 'bulkhead trust revoke {}'",
+            bulkhead_proto::text::printable(volume),
+            error.reason(),
+            target.digest
+        ));
+    }
+}
+
 /// Signs a target of `stack` whose content is its path.
 async fn sign_statement(
     session: &mut SigningSession,
