@@ -153,8 +153,18 @@ impl<'a> SetGoal<'a> {
         } else {
             self.pair.secondary.clone()
         };
+        let mut arbitrated = volume.clone();
+        let has_new_request = arbitrate(state, &mut arbitrated, hands_over);
+        // An offer would spoil a copy that is about to be replaced, and that stays the last resort until then.
+        let is_needless = arbitrated.replication.as_deref().map(Replication::request) == Some(Request::Offer)
+            && secondary
+                .as_ref()
+                .is_ok_and(|&id| id != secondary_id(volume) && is_up(state, id));
+        if !is_needless {
+            *volume = arbitrated;
+        }
         // Without a working primary, the present secondary is the best hope.
-        if !arbitrate(state, volume, hands_over) && is_serving(state, volume) {
+        if (is_needless || !has_new_request) && is_serving(state, volume) {
             match secondary {
                 Ok(id) if is_up(state, id) => leader::set_secondary(volume, id),
                 _ if is_excluded(state, secondary_id(volume)) => leader::set_secondary(volume, &[]),

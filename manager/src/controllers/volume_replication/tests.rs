@@ -119,6 +119,20 @@ fn drain_keeps_the_task_running_until_the_destination_is_in_sync() {
 }
 
 #[test]
+fn copy_that_is_about_to_be_replaced_is_not_asked_for_an_offer() {
+    let mut cluster = TestCluster::running(3);
+    cluster.edit_node(2, |node| node.set_availability(Availability::Drain));
+    for _ in 0..10 {
+        cluster.plan_volumes();
+        let record = cluster.volume("data").replication.as_deref().expect("a record");
+        let is_asked = record.request() == bulkhead_proto::wire::ReplicationRequest::Offer;
+        assert!(!is_asked || record.secondary_id == [3; 16]);
+        cluster.run_worker(1);
+    }
+    assert_eq!(cluster.settle_in_sync(), (1, 3));
+}
+
+#[test]
 fn drained_node_keeps_its_copy_if_no_other_can_take_it() {
     let mut cluster = TestCluster::running(2);
     cluster.edit_node(1, |node| node.set_availability(Availability::Drain));
