@@ -38,6 +38,8 @@ pub enum Step {
     Up,
     /// Attaches the copy again as `Inconsistent`, with new metadata if `is_full_copy`.
     Offer { is_full_copy: bool },
+    /// Undoes `Offer` if the copy has received no data. Instead of repeating this step, the worker requests `Decline`.
+    WithdrawOffer,
     /// Enters the record's session, or updates the tunnel's setting for it.
     Connect { may_reconnect: bool },
     /// Leaves the session forever.
@@ -94,6 +96,7 @@ fn plan_forced(record: &Replication, role: CopyRole, local: LocalCopy<'_>) -> St
     }
     match copy.disk() {
         CopyDisk::Unknown => when(copy.attachment_id.is_empty(), Step::Up),
+        CopyDisk::Inconsistent if !is_connected(copy) => Step::WithdrawOffer,
         CopyDisk::Failed | CopyDisk::Inconsistent => Step::Request(Transition::Decline),
         CopyDisk::Consistent | CopyDisk::UpToDate => seal_then(copy, Step::Request(Transition::Claim)),
     }

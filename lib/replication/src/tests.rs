@@ -256,6 +256,20 @@ fn restored_copies_recover_only_if_no_third_node_has_received_the_volume() {
 }
 
 #[test]
+fn offered_copy_that_never_reached_its_peer_is_promoted_with_consent() {
+    let mut cluster = with_stale_secondary();
+    run_until(&mut cluster, ALL, |cluster| {
+        cluster.record().state() == ReplicationState::Joining
+    });
+    cluster.apply(Event::PowerCut(0));
+    run(&mut cluster, &[1]);
+    assert_eq!(writers(&cluster), [false; 3]);
+    cluster.edit(|volume| leader::accept_data_loss(volume, IDS[1]));
+    run(&mut cluster, &[1]);
+    assert_eq!(writers(&cluster), [false, true, false]);
+}
+
+#[test]
 fn node_without_a_copy_declines_a_forced_claim() {
     let mut cluster = in_sync();
     cluster.edit(|volume| leader::accept_data_loss(volume, IDS[2]));

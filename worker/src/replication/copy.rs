@@ -201,6 +201,7 @@ impl CopyDriver {
                 }
                 step
             }
+            Step::WithdrawOffer if is_repeated => Step::Request(CopyTransition::Decline),
             Step::Release | Step::Delete if is_repeated && self.attempt.error.is_none() => {
                 Step::Request(CopyTransition::Deleted)
             }

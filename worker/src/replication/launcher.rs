@@ -74,6 +74,7 @@ pub(super) fn operation(
             must_exist: order.has_data,
         }),
         Step::Up => Some(ReplicaOperation::Up),
+        Step::WithdrawOffer => Some(ReplicaOperation::WithdrawOffer),
         Step::Offer { is_full_copy } => Some(ReplicaOperation::Offer { bytes, is_full_copy }),
         Step::Connect { may_reconnect } => {
             session(order, listen_address, may_reconnect).map(ReplicaOperation::Connect)

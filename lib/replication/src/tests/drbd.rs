@@ -74,7 +74,9 @@ pub(super) struct Hosts(pub(super) [Host; 3]);
 impl Hosts {
     pub(super) fn execute(&mut self, node: usize, step: Step, record: &Replication) {
         match step {
-            Step::Down | Step::Offer { .. } | Step::Release | Step::Delete => self.detach(node),
+            Step::Down | Step::Offer { .. } | Step::WithdrawOffer | Step::Release | Step::Delete => {
+                self.detach(node)
+            }
             Step::Seal => self.disconnect(node),
             Step::Connect { .. } if self.0[node].session != record.session => self.disconnect(node),
             _ => {}
@@ -83,7 +85,8 @@ impl Hosts {
         match step {
             Step::Wait | Step::Request(_) | Step::Down => {}
             Step::Up => host.attach(),
-            Step::Adopt => {
+            // Only a scenario in which the copy has received no data withdraws an offer.
+            Step::Adopt | Step::WithdrawOffer => {
                 host.is_consistent = true;
                 host.attach();
             }

@@ -30,6 +30,8 @@ pub enum ReplicaOperation {
         /// Whether the copy gets new metadata, so that the primary sends all data.
         is_full_copy: bool,
     },
+    /// Does `Down` and `Up`. In between, marks an offered copy `Consistent` again if nothing has been written to it.
+    WithdrawOffer,
     /// Seals the copy and connects it in a session that is higher than all before. For the current session, it only updates the
     /// tunnel's settings.
     Connect(ReplicaSession),

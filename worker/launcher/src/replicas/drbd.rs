@@ -296,6 +296,13 @@ impl Metadata<'_> {
         Ok(self.run(&["get-gi"])?.split(':').nth(4) == Some("1"))
     }
 
+    /// Returns the current generation id, without the bit for the role.
+    pub(super) fn generation(&self) -> io::Result<u64> {
+        let ids = self.run(&["get-gi"])?;
+        let current = ids.split(':').next().unwrap_or_default().trim();
+        Ok(u64::from_str_radix(current, 16).map_err(io::Error::other)? & !1)
+    }
+
     pub(super) fn mark_inconsistent(&self) -> io::Result<()> {
         self.recover()?;
         self.run(&["set-gi", "::::0:0"]).map(drop)

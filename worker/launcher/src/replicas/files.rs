@@ -26,12 +26,18 @@ pub(super) fn metadata_draft_path(disk: &Path) -> PathBuf {
     disk.with_extension("drbd-draft")
 }
 
+/// Returns the path of the fingerprint that a consistent copy had when it was offered.
+pub(super) fn offer_note_path(disk: &Path) -> PathBuf {
+    disk.with_extension("drbd-offer")
+}
+
 /// Returns whether only DRBD may access `disk`. That is also assumed if the directory cannot be read.
 pub(crate) fn is_replica(disk: &Path) -> bool {
     metadata_path(disk).try_exists().unwrap_or(true)
 }
 
 pub(crate) fn remove_metadata(disk: &Path) -> io::Result<()> {
+    ignore_not_found(fs::remove_file(offer_note_path(disk)))?;
     ignore_not_found(fs::remove_file(metadata_draft_path(disk)))?;
     ignore_not_found(fs::remove_file(metadata_path(disk))).map(drop)
 }

@@ -18,6 +18,7 @@ use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -137,6 +138,7 @@ impl Replicator {
         match operation {
             ReplicaOperation::Adopt { bytes, .. } => self.reattach(|this| this.adopt(bytes))?,
             ReplicaOperation::Up => self.reattach(|this| this.device.metadata(&this.metadata).recover())?,
+            ReplicaOperation::WithdrawOffer => self.reattach(|this| this.withdraw_offer())?,
             ReplicaOperation::Offer { bytes, is_full_copy } => {
                 self.reattach(|this| this.offer(bytes, is_full_copy))?
             }
@@ -219,13 +221,48 @@ impl Replicator {
         let old_bytes = ignore_not_found(self.disk.metadata())?.map_or(0, |file| file.len());
         let bytes = bytes.max(old_bytes);
         let metadata = self.device.metadata(&self.metadata);
+        let is_intact = old_bytes > 0 && self.is_intact().unwrap_or(false);
         // Metadata that is missing or damaged is replaced too.
         if is_full_copy || old_bytes == 0 || metadata.mark_inconsistent().is_err() {
             self.create_metadata(bytes, None)?;
         }
         self.state.offered_in_epoch = Some(self.state.epoch);
         files::allocate(&self.metadata, Metadata::size_for(bytes))?;
-        files::allocate(&self.disk, bytes)
+        files::allocate(&self.disk, bytes)?;
+        let note = files::offer_note_path(&self.disk);
+        if is_intact {
+            // A full disk must not prevent the resynchronization.
+            let _ = fs::write(&note, self.fingerprint()?).and_then(|()| File::open(&note)?.sync_all());
+        } else {
+            ignore_not_found(fs::remove_file(&note))?;
+        }
+        files::sync_parent(&note)
+    }
+
+    /// Returns a text that changes when the copy receives data. DRBD stores a new generation id when a resynchronization starts,
+    /// and the modification time covers the writes that overtake it.
+    fn fingerprint(&self) -> io::Result<String> {
+        let (generation, file) = (
+            self.device.metadata(&self.metadata).generation()?,
+            self.disk.metadata()?,
+        );
+        Ok(format!("{generation:x} {} {}", file.mtime(), file.mtime_nsec()))
+    }
+
+    /// Returns whether the data is consistent, even if an offer has marked it otherwise.
+    fn is_intact(&self) -> io::Result<bool> {
+        Ok(self.device.metadata(&self.metadata).is_consistent()?
+            || fs::read_to_string(files::offer_note_path(&self.disk)).ok() == Some(self.fingerprint()?))
+    }
+
+    /// Gives an intact copy a generation that is unrelated to its peer's, so that DRBD can never take it for the newer one.
+    fn withdraw_offer(&self) -> io::Result<()> {
+        if self.is_intact()? {
+            self.device
+                .metadata(&self.metadata)
+                .start_generation(random_id()?)?;
+        }
+        Ok(())
     }
 
     /// Atomically replaces the metadata. Without a generation id, the copy is `Inconsistent`.

@@ -33,9 +33,10 @@ impl CopyState {
         match operation {
             ReplicaOperation::Adopt { .. } | ReplicaOperation::Up => return Ok(self.attachment.is_none()),
             ReplicaOperation::Down if self.minor.is_none() => return Ok(false),
-            ReplicaOperation::Offer { .. } | ReplicaOperation::Down | ReplicaOperation::Release => {
-                self.end_attachment()
-            }
+            ReplicaOperation::Offer { .. }
+            | ReplicaOperation::WithdrawOffer
+            | ReplicaOperation::Down
+            | ReplicaOperation::Release => self.end_attachment(),
             _ if self.attachment.is_none() => return reject("the copy is not attached"),
             ReplicaOperation::Connect(session) => {
                 if self.attachment != Some(session.attachment) {

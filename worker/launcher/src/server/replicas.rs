@@ -20,7 +20,11 @@ impl LauncherServer {
         if let Some((attached, minor)) = attached.as_mut().zip(state.minor) {
             attached.is_spent = self.tunnel.is_spent(minor.into());
         }
-        let stalled = self.replicas.probe.poll(self.volumes.path("."));
+        let stalled = if self.replicas.is_empty() {
+            Duration::ZERO
+        } else {
+            self.replicas.probe.poll(self.volumes.path("."))
+        };
         // An offer creates the metadata first.
         let has_data = || {
             self.volumes
