@@ -6,7 +6,7 @@
 # `package` adds the tools for `make package`, and `lint` rustfmt and clippy.
 # `hosts`, `applications`, `monitoring`, `dashboard`, `interop`, `rotation`, `docker-api`, `tuf`, `templates` and `fuzz` add the tools for those suites of `make test-full`,
 # without starting Prometheus as a service. `applications` also updates the package index from which its images are built.
-# `deployments`, `wordpress`, `ingress` and `backups` do the same for their suites. `programs` adds mmdebstrap, which builds the image of that suite.
+# `deployments`, `wordpress`, `ingress`, `backups` and `replication` do the same for their suites. `programs` adds mmdebstrap, which builds the image of that suite.
 # `differential` adds musl for its suite.
 # `bench` adds the load generators and peers for `make bench`, without starting their services. Debian does not package Nomad and Traefik.
 set -eu
@@ -111,6 +111,13 @@ if [ "${1:-}" = backups ]; then
     for entry in curl:curl restic:restic pgrep:procps; do
         command -v "${entry%:*}" >/dev/null || missing+=("${entry#*:}")
     done
+fi
+if [ "${1:-}" = replication ]; then # PostgreSQL and drbd-utils are only unpacked
+    apt-get update -qq || fail "cannot update the package index"
+    for entry in nbdkit:nbdkit pgrep:procps bc:bc bison:bison flex:flex; do # the last three build User-mode Linux
+        command -v "${entry%:*}" >/dev/null || missing+=("${entry#*:}")
+    done
+    /usr/bin/python3 -c 'import psycopg2' 2>/dev/null || missing+=(python3-psycopg2)
 fi
 if [ "${1:-}" = monitoring ]; then
     command -v strip >/dev/null || missing+=(binutils)

@@ -7,7 +7,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 # The suites with debug binaries come first, because the optimized build takes half an hour on two CPUs.
-SUITES=(test lint upgrade rotation commands volumes chaos scenarios explore groups interop docker-api tuf templates applications programs deployments wordpress ingress backups monitoring dashboard kernels differential nfs mutants fuzz compose compose-v2 hosts os soak)
+SUITES=(test lint upgrade rotation commands volumes chaos scenarios explore groups interop docker-api tuf templates applications programs deployments wordpress ingress backups monitoring dashboard kernels differential nfs replication mutants fuzz compose compose-v2 hosts os soak)
 # The exit code of a suite that cannot run, as in Automake.
 SKIPPED=77
 
@@ -249,6 +249,18 @@ suite_nfs() {
     setup guest
     build
     bash tests/guest/nfs.sh "$debug"
+}
+
+suite_replication() {
+    need_root
+    need_amd64
+    setup networks guest replication
+    build
+    local phases=${PHASES:-}
+    export BULKHEAD_BIN=$debug APPLICATION_CACHE=$target/applications
+    # shellcheck disable=SC2086 # a list of phases
+    REPORTS=$directory/replication bash tests/replication/run.sh ${phases//,/ }
+    [ -n "$phases${QEMU_KERNEL:-}" ] || QEMU_KERNEL=6.1 REPORTS=$directory/replication-qemu bash tests/replication/run.sh
 }
 
 suite_mutants() {

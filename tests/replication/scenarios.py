@@ -1,0 +1,231 @@
+"""The life of a replicated volume. Each scenario between `create` and `remove` starts and ends with a volume that is in sync."""
+
+import os
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import cluster
+import database
+from checks import check_all, check_commits, check_database, different_blocks, read_block
+from cluster import GUESTS, MANAGERS, WORKER_FLAGS, Partition, await_pair
+from database import SERVICE, VOLUME, Ledger
+from guest import BLOCK_BYTES, DATA_DIRECTORY, USES_QEMU, Guest
+from harness import STATE, Daemon, eventually, run, step
+
+FAILOVER_LIMIT_SECONDS = cluster.NODE_TIMEOUT_SECONDS + 15
+
+
+def create(ledger: Ledger) -> None:
+    cluster.deploy("shop", database.stack())
+    assert cluster.pair_of(VOLUME), "the deployment has ended before the volume was in sync"
+    check_all(ledger)
+
+
+def controls(ledger: Ledger) -> None:
+    """Shows that a power cut loses unflushed writes, and that the comparison notices a different block."""
+    pair = await_pair(VOLUME)
+    write = f"dd if=/dev/urandom of=/var/lib/control bs={BLOCK_BYTES} count=1 oflag=direct"
+    # A daemon could flush the disk.
+    pair.spare.run(f"kill -STOP $(pgrep bulkhead); head -c {2 * BLOCK_BYTES} /dev/zero >/var/lib/control; sync")
+    flushed, unflushed = pair.spare.blocks_of_file("/var/lib/control")
+    pair.spare.run(f"{write} conv=notrunc,fsync; {write} conv=notrunc seek=1")
+    pair.spare.power_off()
+    with open(pair.spare.disk, "rb") as disk:
+        assert any(read_block(disk.fileno(), flushed)), "a flushed write is lost"
+        assert not any(read_block(disk.fileno(), unflushed)), "an unflushed write has survived"
+    pair.spare.power_on()
+
+    blocks = pair.secondary.blocks_of(pair.volume_id)
+    index = len(blocks) - 100
+    with open(pair.secondary.disk, "r+b") as copy:
+        intact = read_block(copy.fileno(), blocks[index])
+        os.pwrite(copy.fileno(), os.urandom(BLOCK_BYTES), blocks[index] * BLOCK_BYTES)
+        assert different_blocks(pair) == [index]
+        os.pwrite(copy.fileno(), intact, blocks[index] * BLOCK_BYTES)
+    check_all(ledger)
+
+
+def failover(ledger: Ledger) -> None:
+    """Cuts the power of each node in turn. The first failover is to a node that has never run the image."""
+    delays = []
+    for _ in range(2):
+        cluster.await_workers()
+        pair = await_pair(VOLUME)
+        eventually("the secondary has the image", lambda: pair.secondary.run(f"find {DATA_DIRECTORY} -name pg_basebackup"))
+        pair.secondary.run("sync")
+        pair.primary.power_off()
+        cut_at = time.monotonic()
+        step(f"{pair.primary} is off")
+        outage = ledger.await_commit(pair.secondary).acknowledged_at - cut_at
+        eventually("the volume has a condition", lambda: cluster.conditions(VOLUME))
+        pair.primary.power_on()
+        recovery = database.last_recovery_seconds()
+        delays.append(outage - recovery)
+        step(f"{pair.secondary} committed after {outage:.1f} s, of which PostgreSQL's recovery took {recovery:.1f} s")
+        check_all(ledger)
+        eventually("the condition ends", lambda: not cluster.conditions(VOLUME))
+    # An emulated CPU needs longer than the limit to start any task.
+    assert USES_QEMU or max(delays) <= FAILOVER_LIMIT_SECONDS, f"the failovers took {delays} s, and the limit is {FAILOVER_LIMIT_SECONDS} s"
+
+
+def isolate(ledger: Ledger) -> None:
+    """The old primary keeps running, and its client keeps waiting for a commit."""
+    pair = await_pair(VOLUME)
+    partition = Partition(pair.primary, [*MANAGERS, *GUESTS])
+    ledger.await_commit(pair.secondary)
+    partition.heal()
+    check_all(ledger)
+
+
+def no_quorum(ledger: Ledger) -> None:
+    """Commits continue without any manager, even if the tunnels restart."""
+    pair = check_all(ledger)
+    for manager in MANAGERS:
+        manager.kill()
+    time.sleep(cluster.NODE_TIMEOUT_SECONDS)
+    for guest in pair.primary, pair.secondary:
+        guest.run("kill -KILL $(pgrep -f replication-tunnel)")
+        ledger.await_commit(pair.primary)
+    for manager in MANAGERS:
+        manager.power_on()
+    check_all(ledger)
+
+
+def replace(ledger: Ledger) -> None:
+    """The third node replaces a secondary that stays down."""
+    pair = await_pair(VOLUME)
+    pair.secondary.power_off()
+    assert check_all(ledger).secondary == pair.spare
+    pair.secondary.power_on()
+    await_deletion(pair.volume_id, pair.secondary)
+
+
+def move(ledger: Ledger) -> None:
+    pair = await_pair(VOLUME)
+    for destination in pair.secondary, pair.spare:
+        run(f"bulkhead volume move {VOLUME} {destination}")
+        assert check_all(ledger).primary == destination
+
+
+def drain(ledger: Ledger) -> None:
+    pair = await_pair(VOLUME)
+    run(f"bulkhead node drain {pair.primary}")
+    drained = cluster.pair_of(VOLUME)
+    assert drained and drained.spare == pair.primary, f"the drain has ended with {drained}"
+    await_deletion(pair.volume_id, pair.primary)
+    run(f"bulkhead node activate {pair.primary}")
+    check_all(ledger)
+
+
+def replicas(ledger: Ledger) -> None:
+    """Goes from two copies to one, and back."""
+    pair = await_pair(VOLUME)
+    cluster.deploy("shop", database.stack(replicas=1))
+    await_deletion(pair.volume_id, pair.secondary)
+    eventually("the primary has left DRBD", lambda: "ds:" not in pair.primary.run("cat /proc/drbd"))
+    check_commits(ledger)
+    create(ledger)
+
+
+def accept_data_loss(ledger: Ledger) -> None:
+    """Promotes a stale copy. This is also the control for the checks of the commits, which must notice the loss."""
+    pair = await_pair(VOLUME)
+    shared = ledger.await_commit()
+    partition = Partition(pair.primary, [*GUESTS])
+    for _ in range(5):
+        unreplicated = ledger.await_commit(pair.primary)
+    pair.primary.power_off()
+    partition.heal()
+    time.sleep(FAILOVER_LIMIT_SECONDS)
+    assert cluster.inspect_volume(VOLUME)["replication"]["primary"] == pair.primary.name, "a stale copy was promoted"
+    assert cluster.conditions(VOLUME), "the outage has no condition"
+    run(f"bulkhead volume move {VOLUME} {pair.secondary} --accept-data-loss --yes")
+    lost = ledger.lost()
+    assert unreplicated in lost and lost[0].position > shared.position, f"the lost commits are {lost}"
+    eventually("the check notices the second history", ledger.forked)
+    step(f"the checks have found {len(lost)} lost commits")
+    ledger.forget(lost)
+    pair.primary.power_on()
+    check_all(ledger)
+
+
+def export(ledger: Ledger) -> None:
+    """Exports the volume while it is in use, and imports the archive."""
+    saved = ledger.await_commit()
+    run(f"bulkhead volume export {VOLUME} >{STATE}/volume.tar")
+    with rolled_back(ledger, saved):
+        run(f"bulkhead volume import {VOLUME} --replace <{STATE}/volume.tar")
+
+
+def backup(ledger: Ledger) -> None:
+    """Backs the volume up while it is in use, and restores the snapshot."""
+    server = Daemon("repository")
+    server.start(f"rclone serve restic --addr 192.0.2.1:8000 {STATE}/repository")
+    (STATE / "backup.env").write_text("RESTIC_PASSWORD=example\n")
+    stack = database.stack() | {"secrets": {"backup": {"file": "backup.env"}}}
+    stack["volumes"]["data"]["x-backup"] = {"repository": "rest:http://192.0.2.1:8000/db", "secret": "backup", "schedule": "0 3 1 7 *"}
+    cluster.deploy("shop", stack)
+    saved = ledger.await_commit()
+    run(f"bulkhead backup create --volume {VOLUME}")
+    with rolled_back(ledger, saved):
+        run(f"bulkhead backup restore --volume {VOLUME} --yes")
+    server.kill()
+
+
+def grow(ledger: Ledger) -> None:
+    run(f"bulkhead volume resize {VOLUME} 80m")
+    pair = check_all(ledger)
+    assert len(pair.secondary.blocks_of(pair.volume_id)) * BLOCK_BYTES >= 80 << 20
+    pair.primary.power_off()
+    ledger.await_commit(pair.secondary)
+    pair.primary.power_on()
+    blocks, block_bytes = map(int, pair.secondary.run("stat -f -c '%b %S' /proc/$(pgrep -o postgres)/cwd/").split())
+    assert blocks * block_bytes > 64 << 20, "the file system has not grown"
+    check_all(ledger)
+
+
+def restore_cluster(ledger: Ledger) -> None:
+    """Restores the managers from a backup whose primary has the older data by now."""
+    pair, first = await_pair(VOLUME), MANAGERS[0]
+    run(f"bulkhead --socket {first.socket} backup key create -o {STATE}/recovery.key; bulkhead backup create -o {STATE}/cluster.backup")
+    pair.primary.power_off()
+    ledger.await_commit(pair.secondary)
+    for manager in MANAGERS:
+        manager.kill()
+    for manager in MANAGERS:
+        manager.install()
+    pair.primary.power_on()
+    run(f"bulkhead backup restore {STATE}/cluster.backup --recovery-key {STATE}/recovery.key {first.flags} --context restored")
+    run("bulkhead context use restored")
+    cluster.load_image()
+    # A worker that has restarted since it lost its managers must be told about the new one.
+    eventually("the worker responds", lambda: pair.primary.run(f"bulkhead node update {pair.primary} --manager {first.address}:7443 {WORKER_FLAGS}"))
+    check_all(ledger)
+
+
+def remove(_ledger: Ledger) -> None:
+    pair = await_pair(VOLUME)
+    cluster.remove("shop")
+    for guest in GUESTS:
+        await_deletion(pair.volume_id, guest)
+        leftovers = "grep ds: /proc/drbd || losetup -a | grep . || pgrep -f replication-tunnel || true"
+        eventually(f"{guest} has no device and no tunnel", lambda: not guest.run(leftovers))
+
+
+def await_deletion(volume_id: str, guest: Guest) -> None:
+    eventually(f"{guest} has deleted its copy", lambda: not guest.files_of(volume_id))
+
+
+@contextmanager
+def rolled_back(ledger: Ledger, saved: database.Commit) -> Iterator[None]:
+    """Stops the database while the caller replaces the volume's content, which must have all commits up to `saved`."""
+    unsaved = ledger.await_commit()
+    run(f"bulkhead service scale {SERVICE}=0")
+    yield
+    run(f"bulkhead service scale {SERVICE}=1")
+    lost = ledger.lost()
+    assert unsaved in lost and lost[0].position > saved.position, f"saved {saved}, but the lost commits start with {lost[:1]}"
+    ledger.forget(lost)
+    check_all(ledger)
+    check_database(ledger)
