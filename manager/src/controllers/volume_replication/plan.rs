@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
-    CopyHealth, DesiredState, Node, Replication, ReplicationRequest as Request, Task, Volume, VolumeMove,
+    CopyHealth, DesiredState, Node, Replication, ReplicationRequest as Request, ReplicationState, Task,
+    Volume, VolumeMove,
 };
 use bulkhead_raft::state::State;
 use bulkhead_replication::leader::{self, Situation};
@@ -153,24 +154,15 @@ impl<'a> SetGoal<'a> {
         } else {
             self.pair.secondary.clone()
         };
-        let mut arbitrated = volume.clone();
-        let has_new_request = arbitrate(state, &mut arbitrated, hands_over);
-        // An offer would spoil a copy that is about to be replaced, and that stays the last resort until then.
-        let is_needless = arbitrated.replication.as_deref().map(Replication::request) == Some(Request::Offer)
-            && secondary
-                .as_ref()
-                .is_ok_and(|&id| id != secondary_id(volume) && is_up(state, id));
-        if !is_needless {
-            *volume = arbitrated;
-        }
+        let wanted_id = match secondary {
+            Ok(id) if is_up(state, id) => id.to_vec(),
+            _ if is_excluded(state, secondary_id(volume)) => Vec::new(),
+            // A copy on an unsuitable node is better than none.
+            Ok(_) | Err(_) => secondary_id(volume).to_vec(),
+        };
         // Without a working primary, the present secondary is the best hope.
-        if (is_needless || !has_new_request) && is_serving(state, volume) {
-            match secondary {
-                Ok(id) if is_up(state, id) => leader::set_secondary(volume, id),
-                _ if is_excluded(state, secondary_id(volume)) => leader::set_secondary(volume, &[]),
-                // A copy on an unsuitable node is better than none.
-                Ok(_) | Err(_) => {}
-            }
+        if !arbitrate(state, volume, &wanted_id, hands_over) && is_serving(state, volume) {
+            leader::set_secondary(volume, &wanted_id);
         }
         let waiting_for = failover_obstacle(state, volume)
             .map(str::to_owned)
@@ -238,7 +230,7 @@ fn wind_down(state: &State, volume: &mut Volume) {
     let can_dissolve = record.request() == Request::Dissolve
         || is_serving(state, volume)
         || (record.may_adopt && is_up(state, &volume.node_id));
-    if !arbitrate(state, volume, false) && can_dissolve && is_quiet(state, volume) {
+    if !arbitrate(state, volume, &[], false) && can_dissolve && is_quiet(state, volume) {
         leader::dissolve(volume);
     }
     if let Some(record) = volume.replication.as_deref_mut() {
@@ -248,7 +240,10 @@ fn wind_down(state: &State, volume: &mut Volume) {
 }
 
 /// Makes or withdraws a request for another primary, and returns whether that has started a new epoch.
-fn arbitrate(state: &State, volume: &mut Volume, hands_over: bool) -> bool {
+///
+/// A secondary other than `wanted_id` is not asked for an offer. That would spoil a copy which stays the last resort, and
+/// which could join again each time before it is replaced.
+fn arbitrate(state: &State, volume: &mut Volume, wanted_id: &[u8], hands_over: bool) -> bool {
     let epoch = |volume: &Volume| volume.replication.as_deref().map(|record| record.epoch);
     let before = epoch(volume);
     let forced = active_move(volume).filter(|wanted| wanted.accept_data_loss);
@@ -262,9 +257,12 @@ fn arbitrate(state: &State, volume: &mut Volume, hands_over: bool) -> bool {
     }
     leader::accept_data_loss(volume, &forced_id);
     if epoch(volume) == before {
+        let record = volume.replication.as_deref();
+        let is_alone = record.is_some_and(|record| record.state() == ReplicationState::Alone);
+        let is_leaving = is_alone && secondary_id(volume) != wanted_id;
         let situation = Situation {
             is_primary_up: is_up(state, &volume.node_id),
-            is_secondary_up: is_up(state, secondary_id(volume)),
+            is_secondary_up: !is_leaving && is_up(state, secondary_id(volume)),
             may_fail_over: !is_quarantined(state, &volume.node_id)
                 && !is_quarantined(state, secondary_id(volume)),
             wants_handover: hands_over && is_quiet(state, volume),

@@ -247,6 +247,17 @@ fn reinstalled_secondary_does_not_become_the_primary() {
     assert_eq!((volume.node_id[0], secondary_id(&volume)[0]), (1, 7));
 }
 
+#[test]
+fn leaving_secondary_does_not_join_again() {
+    let mut cluster = TestCluster::running(2);
+    // The workers run in order, so node 1 can then offer and join between two passes of the leader.
+    request_move(&mut cluster, 2, false);
+    assert_eq!(cluster.settle_in_sync(), (2, 1));
+    cluster.edit_volumes(|volume| volume.replicas = 1);
+    cluster.settle();
+    assert_eq!(cluster.volume("data").replication, None);
+}
+
 const NODES: u8 = 4;
 
 #[derive(Debug, Clone)]
