@@ -99,6 +99,7 @@ impl Replicas {
                 ));
             }
             files::check_file_system(directory)?;
+            files::check_direct_io(directory)?;
             drbd::prepare_host(|minor| self.minors().any(|(_, own)| own == minor))?;
             if !crate::storage::growth::can_grow_mounted() {
                 return Err(io::Error::other("the launcher lacks CAP_SYS_RESOURCE: grant it"));

@@ -5,7 +5,8 @@ use crate::sandbox::disk::LoopDevice;
 use crate::sandbox::sys;
 use crate::storage::growth;
 use rustix::fs::{
-    Advice, FlockOperation, IFlags, SeekFrom, fadvise, flock, ioctl_getflags, ioctl_setflags, seek, statfs,
+    Advice, AtFlags, FlockOperation, IFlags, SeekFrom, StatxFlags, fadvise, flock, ioctl_getflags,
+    ioctl_setflags, seek, statfs, statx,
 };
 use rustix::io::Errno;
 use std::fs::{self, File};
@@ -47,6 +48,26 @@ pub(super) fn check_file_system(directory: &Path) -> io::Result<()> {
     if statfs(directory)?.f_type != libc::EXT4_SUPER_MAGIC {
         return Err(io::Error::other(
             "its data directory is not on ext4: move it to such a file system",
+        ));
+    }
+    Ok(())
+}
+
+/// Fails if files in `directory` do not support the direct I/O of [`attach_synchronous`]. Before Linux 6.1, or if no file can
+/// be created, only that function finds out.
+pub(super) fn check_direct_io(directory: &Path) -> io::Result<()> {
+    let Ok(file) = File::options()
+        .write(true)
+        .custom_flags(libc::O_TMPFILE)
+        .open(directory)
+    else {
+        return Ok(());
+    };
+    let status = statx(&file, "", AtFlags::EMPTY_PATH, StatxFlags::DIOALIGN)?;
+    let is_known = StatxFlags::from_bits_retain(status.stx_mask).contains(StatxFlags::DIOALIGN);
+    if is_known && !(1..=512).contains(&status.stx_dio_offset_align) {
+        return Err(io::Error::other(
+            "its data directory does not support direct I/O with 512-byte sectors: move it to a disk that does",
         ));
     }
     Ok(())
