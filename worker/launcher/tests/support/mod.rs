@@ -399,8 +399,11 @@ impl TestLauncher {
             let sized = spec.volumes.iter().filter(|volume| volume.bytes > 0).count();
             let (mut ours, theirs) = UnixStream::pair().unwrap();
             let id = self.send(Request::Start(Box::new(spec)), &[&theirs.into()]);
-            (0..sized).for_each(|_| ours.write_all(&[self.volume_key; 64]).unwrap());
-            values.iter().for_each(|value| ours.write_all(value).unwrap());
+            let bytes = [vec![self.volume_key; 64 * sized], values.concat()].concat();
+            // A launcher that rejects the task may already have closed the stream. Its reply says why.
+            if let Err(error) = ours.write_all(&bytes) {
+                assert_eq!(error.kind(), std::io::ErrorKind::BrokenPipe);
+            }
             id
         };
         match self.reply(id)?.0 {
