@@ -65,6 +65,7 @@ fn needed_request(record: &Replication, situation: Situation) -> Request {
         State::InSync if is_secondary_fit && has_primary_failed(record) => Request::Recover,
         _ if current == Request::Alone => current,
         State::InSync if can_swap && situation.wants_handover => Request::Handover,
+        State::Joining if current == Request::Recover && !is_serving => current,
         // A primary that has never reached its peer does not notice that the peer is gone.
         State::Joining if is_serving && (!has_secondary || has_failed(record.secondary_status.as_ref())) => {
             Request::Alone

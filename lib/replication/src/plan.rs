@@ -6,7 +6,9 @@ use bulkhead_proto::wire::{
     ReplicationRequest as Request, ReplicationState as State,
 };
 
-use crate::record::{has_all_writes, is_connected, is_consistent, is_member, is_mirrored, is_sealed};
+use crate::record::{
+    has_all_writes, is_connected, is_consistent, is_member, is_mirrored, is_sealed, may_decline_recovery,
+};
 
 /// What a worker knows about its copy.
 #[derive(Debug, Clone, Copy)]
@@ -232,6 +234,9 @@ fn plan_secondary(record: &Replication, local: LocalCopy<'_>) -> Step {
     }
     if !is_member(record, CopyRole::Secondary, copy) {
         return seal_then(copy, Step::Request(Transition::Offer));
+    }
+    if may_decline_recovery(record, CopyRole::Secondary, copy) {
+        return Step::Request(Transition::Decline);
     }
     let is_complete = has_all_writes(record, CopyRole::Secondary, copy);
     if is_complete && request == Request::Failover {

@@ -177,6 +177,16 @@ pub(crate) fn has_all_writes(record: &Replication, role: CopyRole, copy: &CopyOb
     }
 }
 
+/// Returns whether a recovery waits for a secondary that can only become its target. That one never enters the session, and
+/// the primary needs no connection.
+pub(crate) fn may_decline_recovery(record: &Replication, role: CopyRole, copy: &CopyObservation) -> bool {
+    (record.state(), record.request()) == (ReplicationState::Joining, ReplicationRequest::Recover)
+        && role == CopyRole::Secondary
+        && is_member(record, role, copy)
+        && copy.disk() == CopyDisk::Inconsistent
+        && copy.session < record.session
+}
+
 /// Returns whether `copy` is connected to a peer with the same data.
 pub(crate) fn is_mirrored(copy: &CopyObservation) -> bool {
     copy.link() == CopyLink::Connected

@@ -12,7 +12,7 @@ use bulkhead_proto::{limits, text};
 
 use crate::record::{
     advance, delete_record, deletion_epoch, has_all_writes, is_consistent, is_member, is_mirrored,
-    is_restored, is_sealed, may_be_superseded, replace_secondary, role_of,
+    is_restored, is_sealed, may_be_superseded, may_decline_recovery, replace_secondary, role_of,
 };
 
 const ATTACHMENT_ID_BYTES: usize = 8;
@@ -81,7 +81,7 @@ fn is_allowed(
     match transition {
         Transition::None => false,
         Transition::Deleted => is_primary && request == Request::Dissolve,
-        Transition::Decline => is_forced,
+        Transition::Decline => is_forced || may_decline_recovery(record, role, copy),
         Transition::Claim if is_forced => is_attached && is_sealed(copy) && is_consistent(copy),
         _ if [Request::Force, Request::Dissolve].contains(&request) => false,
         Transition::Claim => {
@@ -144,11 +144,19 @@ fn make_transition(
         Transition::Join | Transition::Recover => {
             record.primary_member = Some(attachment());
             record.secondary_member = record.offer.take();
-            advance(record, Request::None);
+            let is_recovery = transition == Transition::Recover;
+            advance(
+                record,
+                if is_recovery {
+                    Request::Recover
+                } else {
+                    Request::None
+                },
+            );
             record.set_state(State::Joining);
             record.session = record.epoch;
             record.may_adopt = false;
-            record.needs_full_copy &= transition == Transition::Recover;
+            record.needs_full_copy &= is_recovery;
             record
                 .secondary_status
                 .get_or_insert_default()
@@ -170,6 +178,7 @@ fn make_transition(
             advance(record, Request::Alone);
         }
         Transition::Demoted => advance(record, Request::Failover),
+        Transition::Decline if record.request() == Request::Recover => end_session(record),
         Transition::Decline => {
             advance(record, Request::None);
             if let Some(forced) = &mut volume.r#move {
@@ -191,7 +200,6 @@ fn claim(volume: &mut Volume, node_id: &[u8], copy: &CopyObservation) {
         // The consent covers one claim.
         volume.r#move = None;
     }
-    advance(record, Request::None);
     if record.secondary_id == node_id {
         std::mem::swap(&mut volume.node_id, &mut record.secondary_id);
         std::mem::swap(&mut record.primary_status, &mut record.secondary_status);
@@ -201,13 +209,20 @@ fn claim(volume: &mut Volume, node_id: &[u8], copy: &CopyObservation) {
         volume.former_copies.retain(|former| former.node_id != node_id);
     }
     volume.is_lost = false;
-    record.set_state(State::Alone);
-    record.session = 0;
+    end_session(record);
     record.may_adopt = false;
     record.primary_member = Some(CopyAttachment {
         id: copy.attachment_id.clone(),
         ..CopyAttachment::default()
     });
+}
+
+/// Starts an epoch in the state `Alone`, without members.
+fn end_session(record: &mut Replication) {
+    advance(record, Request::None);
+    record.set_state(State::Alone);
+    record.session = 0;
+    record.primary_member = None;
     record.secondary_member = None;
     if let Some(status) = &mut record.secondary_status {
         status.set_health(CopyHealth::NoMember);

@@ -98,6 +98,31 @@ fn primary_that_reboots_or_loses_its_disk_is_replaced() {
 }
 
 #[test]
+fn primary_that_reboots_before_its_secondary_has_caught_up_needs_no_link() {
+    for has_connected in [false, true] {
+        let mut cluster = with_stale_secondary();
+        run_until(&mut cluster, ALL, |cluster| {
+            cluster.record().state() == ReplicationState::Joining
+                && cluster.hosts.0[0].peer.is_some() == has_connected
+        });
+        cluster.apply(Event::PowerCut(0));
+        for node in [0, 1].repeat(10) {
+            for event in [Event::Arbitrate(CALM), Event::Learn(node), Event::Act(node)] {
+                cluster.apply(event);
+                cluster.renumber();
+                assert_ne!(
+                    cluster.plan(1),
+                    Step::Seal,
+                    "a sealed target would get a full copy"
+                );
+            }
+        }
+        assert_eq!(writers(&cluster), [true, false, false]);
+        assert_eq!(cluster.hosts.write(), Ok(()));
+    }
+}
+
+#[test]
 fn hung_disk_causes_a_failover() {
     let mut cluster = in_sync();
     let mut report = cluster.report(0, CopyTransition::None);
