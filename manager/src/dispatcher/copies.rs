@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use bulkhead_proto::feature::GatedFeature;
-use bulkhead_proto::wire::{CopyOrder, CopyOrders, CopyReport, CopyRole, Node, NodeDescription, Volume};
+use bulkhead_proto::wire::{
+    CopyOrder, CopyOrders, CopyReport, CopyRole, CopyTransition, Node, NodeDescription, Volume,
+};
 use bulkhead_proto::{NodeId, limits, text};
 use bulkhead_raft::state::State;
 use bulkhead_replication::{Reporter, apply_report, order_for};
@@ -125,8 +127,11 @@ fn apply<'a>(
         node_id: &node.id,
         tunnel_address: SocketAddr::new(ip, limits::REPLICATION_PORT),
     };
-    let mut new = old.clone();
-    apply_report(&mut new, reporter, report, now_ms);
+    let (mut new, mut report) = (old.clone(), report.clone());
+    if report.transition() == CopyTransition::Recover && replicated::recovery_obstacle(state, old).is_some() {
+        report.set_transition(CopyTransition::None);
+    }
+    apply_report(&mut new, reporter, &report, now_ms);
     (new != *old).then_some((old, new))
 }
 
@@ -168,7 +173,7 @@ impl ReplicationSupport {
 #[cfg(test)]
 mod tests {
     use bulkhead_proto::wire::{
-        CopyDisk, CopyObservation, CopyTransition, FormerCopy, NodeStatus, ReplicationState, Role,
+        CopyAttachment, CopyDisk, CopyObservation, FormerCopy, HeldVolume, NodeStatus, ReplicationState, Role,
     };
 
     use super::*;
@@ -214,6 +219,50 @@ mod tests {
         assert!(channel.next_orders(&state, holder).is_some());
         channel.receive(claim);
         assert_eq!(channel.take_reports(&state, holder, 1), (Vec::new(), 0));
+    }
+
+    #[test]
+    fn restored_copies_do_not_recover_while_a_third_node_has_the_volume() {
+        for (held_id, expected) in [(9, false), (8, true)] {
+            let mut state = state([
+                node(1, "a", Role::Worker),
+                node(3, "c", Role::Worker),
+                volume(9, "data", 1),
+            ]);
+            let mut step =
+                AtomicChangeSet::editing(state.named::<Volume>("data").expect("created"), |volume| {
+                    let record = volume.replication.get_or_insert_default();
+                    record.set_state(ReplicationState::Joining);
+                    record.session = 4;
+                    record.offer = Some(CopyAttachment::default());
+                });
+            step.append(AtomicChangeSet::editing(
+                state.by_id::<Node>(&[3; 16]).expect("created"),
+                |node| {
+                    node.unknown_volumes.push(HeldVolume {
+                        id: vec![held_id; 16],
+                        ..Default::default()
+                    });
+                },
+            ));
+            apply_changes(&mut state, &[1; 16], step);
+            let recover = CopyReport {
+                volume_id: vec![9; 16],
+                transition: CopyTransition::Recover.into(),
+                observation: Some(CopyObservation {
+                    attachment_id: vec![7; 8],
+                    tunnel_key_digest: vec![7; 32],
+                    session: 4,
+                    ..Default::default()
+                }),
+                ..Default::default()
+            };
+            let (_, new) = apply(&state, NodeId::from_bytes([1; 16]), &recover, 1).expect("a new status");
+            assert_eq!(
+                new.replication.expect("a record").primary_member.is_some(),
+                expected
+            );
+        }
     }
 
     #[test]

@@ -92,7 +92,11 @@ fn diagnose(state: &State, volume: &Volume, record: &Replication) -> Option<(Imp
         return Some((impact, cause));
     }
     if !is_serving {
-        return Some((impact, format!("the primary {first} does not accept writes yet")));
+        let cause = replicated::recovery_obstacle(state, volume);
+        return Some((
+            impact,
+            cause.unwrap_or_else(|| format!("the primary {first} does not accept writes yet")),
+        ));
     }
     let percent = primary.map_or(0, |status| status.synced_percent);
     let progress = match record.state() {

@@ -9,7 +9,7 @@ use bulkhead_proto::wire::{
     Volume, change::Change as Step,
 };
 use bulkhead_raft::state::{State, StateObject as _, current_spec};
-use bulkhead_replication::{copy_holders, is_in_sync, leader};
+use bulkhead_replication::{copy_holders, is_in_sync, is_restored, leader};
 
 use super::{mounting_services, unknown};
 use crate::backups::restore;
@@ -120,6 +120,22 @@ pub(crate) fn missing_report(state: &State, volume: &Volume) -> Option<String> {
         "node {} may have a newer copy, and has not listed its volumes since the cluster was restored: start it or remove it",
         silent.name
     ))
+}
+
+/// Returns why the two copies of a restored record must not recover yet. A user may have promoted a third copy after the
+/// backup, which leaves no trace on them.
+pub(crate) fn recovery_obstacle(state: &State, volume: &Volume) -> Option<String> {
+    volume
+        .replication
+        .as_deref()
+        .filter(|record| is_restored(record))?;
+    match state.nodes().find(|node| has_unknown_copy(state, volume, node)) {
+        Some(node) => Some(format!(
+            "node {} has a copy that the restored cluster does not know: promote it if it is newer, or else remove it",
+            node.name
+        )),
+        None => missing_report(state, volume),
+    }
 }
 
 /// Returns whether the node with this id can be expected to act on its orders.
