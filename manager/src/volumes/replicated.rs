@@ -5,8 +5,8 @@
 
 use bulkhead_proto::limits;
 use bulkhead_proto::wire::{
-    AuditAction, AuditNote, Availability, Change, Node, NodeStatus, ReplicationRequest, Service, Task,
-    Volume, change::Change as Step,
+    AuditAction, AuditNote, Availability, Change, Node, NodeStatus, ReplicationRequest, ReplicationState,
+    Service, Task, Volume, change::Change as Step,
 };
 use bulkhead_raft::state::{State, StateObject as _, current_spec};
 use bulkhead_replication::{copy_holders, is_in_sync, is_restored, leader};
@@ -157,13 +157,19 @@ pub(crate) fn is_serving(state: &State, volume: &Volume) -> bool {
 }
 
 /// Returns whether `volume` depends on the node with this id. A replaced copy is needed until its successor is complete, and
-/// one that is down only while the primary has failed too.
+/// one that is down until the primary serves without it.
 pub(crate) fn needs_node(state: &State, volume: &Volume, node_id: &[u8]) -> bool {
-    let is_spare = volume.replication.is_some()
-        && copy_holders(volume).any(|id| id == node_id)
-        && (secondary_id(volume) == node_id || !is_in_sync(volume))
+    let Some(record) = volume.replication.as_deref() else {
+        return volume.node_id == node_id;
+    };
+    let is_secondary = record.secondary_id == node_id;
+    let is_spare = copy_holders(volume).any(|id| id == node_id)
+        && (is_secondary || !is_in_sync(volume))
         && state.by_id::<Node>(node_id).is_some();
-    volume.node_id == node_id || (is_spare && (is_up(state, node_id) || !is_serving(state, volume)))
+    // The primary's status may predate a failure of both nodes. Only its claim proves that it has every write.
+    let is_paired = is_secondary && record.state() != ReplicationState::Alone;
+    volume.node_id == node_id
+        || (is_spare && (is_paired || is_up(state, node_id) || !is_serving(state, volume)))
 }
 
 /// Returns whether `volume` should get a record as soon as it has a node and no tasks.

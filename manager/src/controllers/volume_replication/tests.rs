@@ -71,6 +71,16 @@ fn failover_takes_no_time_and_the_old_primary_returns_as_the_secondary() {
 }
 
 #[test]
+fn dead_secondary_is_needed_until_the_primary_has_claimed_the_volume() {
+    let mut cluster = TestCluster::running(2);
+    cluster.set_status(2, NodeStatus::Down);
+    cluster.plan_volumes();
+    assert!(needs_node(&cluster.state, cluster.volume("data"), &[2; 16]));
+    cluster.settle();
+    assert!(!needs_node(&cluster.state, cluster.volume("data"), &[2; 16]));
+}
+
+#[test]
 fn removal_of_the_primarys_node_fails_over() {
     let mut cluster = TestCluster::running(3);
     remove_node(&mut cluster, 1);
