@@ -9,7 +9,7 @@ mod file;
 mod job;
 pub(crate) mod list;
 pub(crate) mod parts;
-pub(crate) mod recover;
+mod recover;
 pub(crate) mod recovery_key;
 mod schedule;
 mod source;

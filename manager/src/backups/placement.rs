@@ -4,10 +4,10 @@
 //! otherwise on one that could run the volume's services. Only a pruning job with its own secret avoids that node.
 
 use bulkhead_proto::limits;
-use bulkhead_proto::wire::{Availability, BackupOperation, Node, NodeStatus, Volume};
+use bulkhead_proto::wire::{Availability, BackupOperation, DisasterRecovery, Node, NodeStatus, Volume};
 use bulkhead_raft::state::{State, current_spec};
 
-use super::{Job, restore, status};
+use super::{Job, MINUTE_MS, restore, status};
 use crate::controllers::scheduler::PlacementRequest;
 use crate::queries::node_name;
 use crate::recovery::lost_nodes::{Successor, successor};
@@ -110,9 +110,10 @@ fn destination<'a>(job: Job<'a>, volume: &'a Volume, now_ms: i64) -> Result<&'a 
             .try_for_each(|volume| check_services(job, volume, node))
     };
     match successor(state, &volume.node_id, now_ms) {
-        Successor::Awaited => {
-            Err("the machine that replaces the volume's node has not joined yet".to_owned())
-        }
+        Successor::Awaited => Err(format!(
+            "the machine that replaces its node has {} minutes to join, and then any worker may take it",
+            DisasterRecovery::JOIN_GRACE_MS / MINUTE_MS
+        )),
         // A node describes itself only in its first session.
         Successor::Node(node)
             if surviving_node(state, &node.id).is_some()

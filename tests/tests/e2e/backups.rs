@@ -1,8 +1,9 @@
 //! Scheduled backups, with the host's restic and a real REST server in a network namespace.
 
 use std::fs;
+use std::io::{BufRead as _, BufReader};
 use std::net::TcpStream;
-use std::process::{Child, Command};
+use std::process::{Child, Command, Stdio};
 
 use bulkhead_identity::backup::{BackupDecryptor, BackupEncryptor};
 use bulkhead_identity::keys::recovery_key::RecoveryKey;
@@ -378,25 +379,30 @@ fn cluster_with_signed_images_returns_from_its_repository_after_all_nodes_are_lo
          --context restored --listen {}:7443",
         cluster.address("manager-1")
     );
-    cluster.ok(&restore);
-    cluster
-        .run(&restore)
-        .assert_contains("has already been restored")
-        .success();
+    let mut recovery = cluster
+        .command(&restore)
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("it starts");
+    // The command prints the node's name once workers can join.
+    let mut output = BufReader::new(recovery.stdout.take().expect("a pipe"));
+    output.read_line(&mut String::new()).expect("a line");
     let token = cluster.ok("cluster join-token create -q --role worker --for-node worker-1");
     let join = format!(
         "--socket {} join --token-file -",
         cluster.socket("worker-1").display()
     );
     cluster.run_with_input(&join, token.as_bytes()).success();
-    cluster
-        .run(&restore)
-        .assert_contains("All volumes are back")
-        .success();
+    assert!(recovery.wait().expect("it ends").success());
     assert_eq!(
         text(&cluster.list("volume inspect shop_data")[0], "node"),
         "worker-1"
     );
+    cluster
+        .run(&restore)
+        .assert_contains("has already been restored")
+        .assert_contains("All volumes are back")
+        .success();
     assert!(append(&cluster, &volume, "banana").contains("apple banana"));
 
     // The second snapshot stands for one of an original that still runs.

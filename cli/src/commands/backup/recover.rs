@@ -2,7 +2,7 @@
 //! quorum.
 
 mod disaster;
-pub(crate) mod volumes;
+mod volumes;
 
 use std::time::Duration;
 
@@ -40,7 +40,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The settings of the manager that restores a backup.
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {
-    /// All nodes are lost: make this server the first node, and restore the volumes from their repositories
+    /// All nodes are lost: make this server the first node, and restore the volumes from their repositories. The command
+    /// waits for them while you join the other servers
     #[arg(long, group = "disaster")]
     all_lost: bool,
     /// Like --all-lost, while the original cluster still runs. The copy never creates or prunes backups, and calls no

@@ -22,7 +22,6 @@ use crate::app::CliInvocation;
 use crate::client::addresses::RepeatedJoin;
 use crate::client::daemon::{DaemonKind, READY_TIMEOUT};
 use crate::client::{addresses, join};
-use crate::commands::backup::recover;
 use crate::commands::cluster::join_token::CreateJoinTokenArgs;
 use crate::commands::cluster::{self, ManagerAddressArgs, join_token, read_join_token};
 use crate::error::{CliError, Code};
@@ -95,8 +94,7 @@ pub(crate) struct HostJoinArgs {
     /// File with the join token; '-' reads it from stdin. This keeps the token out of the shell's history and sudo's log
     #[arg(long, value_name = "FILE")]
     token_file: PathBuf,
-    /// After 'backup restore --all-lost': for 24 hours, let the cluster restore volumes here without a key holder's permit. On a
-    /// manager, also wait for them
+    /// After 'backup restore --all-lost': for 24 hours, let the cluster restore volumes here without a key holder's permit
     #[arg(long, conflicts_with = "no_worker")]
     restore: bool,
     #[command(flatten)]
@@ -425,12 +423,7 @@ async fn join_host(options: HostJoinArgs, app: &mut CliInvocation<'_>) -> Result
     };
     app.info(&format!("Node {name} is ready."));
     if node.accepts_restores {
-        match first {
-            DaemonKind::Manager => Box::pin(recover::volumes::wait(&mut first.connect(), app)).await?,
-            DaemonKind::Worker => app.print_stderr(
-                "warning: a worker cannot tell whether the volumes are back; repeat 'backup restore' on the first server to wait for them",
-            ),
-        }
+        app.info("This command does not wait for the volumes. 'backup restore' on the first server reports when they are back.");
     }
     Ok(())
 }

@@ -119,7 +119,7 @@ pub(super) async fn restore(
     } else {
         app.info(
             "next: run 'bulkhead join --restore' on each worker, with a token from 'bulkhead cluster join-token create --role \
-             worker --for-node NAME'. Then repeat this command, which waits for the volumes",
+             worker --for-node NAME'",
         );
         let own = daemon::local_status(&manager).await?;
         app.show_name(&ObjectName::new(&own.node_id, &own.name))?;

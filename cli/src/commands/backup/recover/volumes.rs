@@ -1,13 +1,13 @@
-//! The last step of `backup restore --all-lost` and `join --restore`, which brings the volumes back.
+//! The last step of `backup restore --all-lost`, which brings the volumes back.
 //!
-//! The servers are set up one after the other, so a command cannot wait for a volume that needs a later one. The command that
-//! completes the cluster succeeds only once every volume is back.
+//! The command keeps running while the other servers join, and succeeds only once every volume is back. A `join` could not report
+//! that: it does not know whether it is the last one, and a worker cannot read the cluster's state.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bulkhead_client::connection::ApiConnection;
-use bulkhead_client::volume::recreate;
+use bulkhead_client::volume::{recreate, replication};
 use bulkhead_proto::mount::may_use;
 use bulkhead_proto::object::current_spec;
 use bulkhead_proto::wire::{Cluster, DisasterRecovery, Node, Service, Volume};
@@ -20,6 +20,8 @@ use crate::output::text;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for which no restore may be able to start. A node that has just joined needs a moment.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time for which the second copy of a volume may make no progress. Its server may have yet to join.
+const COPY_PATIENCE: Duration = Duration::from_millis(DisasterRecovery::JOIN_GRACE_MS.unsigned_abs());
 /// Number of failed attempts after which a command stops waiting for a restore. The leader keeps trying.
 const MAX_FAILURES: u32 = 3;
 
@@ -27,7 +29,6 @@ const MAX_FAILURES: u32 = 3;
 #[derive(Debug, PartialEq, Eq)]
 enum Missing {
     Restoring,
-    AwaitsServer,
     Blocked(String),
     Failed(String),
     NoBackup,
@@ -37,7 +38,6 @@ impl Missing {
     fn describe(&self, name: &str) -> String {
         match self {
             Self::Restoring => format!("volume {name} is being restored"),
-            Self::AwaitsServer => format!("volume {name} waits for another server"),
             Self::Blocked(reason) => format!("the restore of volume {name} waits: {reason}"),
             Self::Failed(error) => format!("the restore of volume {name} has failed: {error}"),
             Self::NoBackup => format!("volume {name} has no backup, so its services stay pending"),
@@ -48,7 +48,7 @@ impl Missing {
 /// The objects that tell how far a recovery is.
 #[derive(Default)]
 struct RecoveryView {
-    recovery: DisasterRecovery,
+    is_drill: bool,
     nodes: Vec<Node>,
     services: Vec<Service>,
     volumes: Vec<Volume>,
@@ -67,7 +67,7 @@ impl RecoveryView {
         Ok(Self {
             services: manager.all().await?,
             awaits_servers: workers == 0 || recovery.awaits_workers(workers, text::now_ms()),
-            recovery,
+            is_drill: recovery.is_drill,
             nodes,
             volumes,
         })
@@ -88,25 +88,32 @@ impl RecoveryView {
             .collect()
     }
 
+    fn is_lost(&self, volume: &Volume) -> bool {
+        !volume.node_id.is_empty() && self.nodes.iter().all(|node| node.id != volume.node_id)
+    }
+
     /// Returns `None` if `volume` is usable, or has neither a backup nor a service.
     fn missing(&self, volume: &Volume) -> Option<Missing> {
         let Some(restore) = &volume.restore else {
-            let is_lost =
-                !volume.node_id.is_empty() && self.nodes.iter().all(|node| node.id != volume.node_id);
-            return (is_lost && !self.users(volume).is_empty()).then_some(Missing::NoBackup);
+            return (self.is_lost(volume) && !self.users(volume).is_empty()).then_some(Missing::NoBackup);
         };
-        let mut lost_nodes = self.recovery.lost_nodes.iter();
-        let has_successor = lost_nodes.any(|lost| lost.id == volume.node_id && !lost.successor_id.is_empty());
         Some(if !volume.replacement.is_empty() {
             Missing::Restoring
         } else if !restore.is_active() || restore.failures >= MAX_FAILURES {
             Missing::Failed(restore.error.clone())
-        } else if self.awaits_servers && !has_successor {
-            Missing::AwaitsServer
         } else if restore.waiting_for.is_empty() {
             Missing::Restoring
         } else {
             Missing::Blocked(restore.waiting_for.clone())
+        })
+    }
+
+    /// Returns whether a restore is running, or may start once an expected server has joined.
+    fn expects_progress(&self) -> bool {
+        self.volumes.iter().any(|volume| match self.missing(volume) {
+            Some(Missing::Restoring) => true,
+            Some(Missing::Blocked(_)) => self.awaits_servers,
+            Some(Missing::Failed(_) | Missing::NoBackup) | None => false,
         })
     }
 }
@@ -157,11 +164,35 @@ pub(super) async fn start_empty(
     Ok(())
 }
 
-/// Waits for the restores that the present servers can carry out.
+/// Waits until every volume has its data and its copies.
 ///
 /// # Errors
-/// Fails if one of them fails repeatedly, or if a volume is missing although no further server is expected.
-pub(crate) async fn wait(manager: &mut ApiConnection, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+/// Fails if a restore fails repeatedly, or if a volume or a copy is missing although no further server is expected.
+pub(super) async fn wait(manager: &mut ApiConnection, app: &mut CliInvocation<'_>) -> Result<(), CliError> {
+    app.info("Waiting for the volumes. Leave this command running, and join the other servers now.");
+    let view = Box::pin(wait_for_restores(manager, app)).await?;
+    for volume in &view.volumes {
+        // A drill often has only one server.
+        if volume.replicas > 1 && !view.is_lost(volume) && !view.is_drill {
+            Box::pin(replication::wait(
+                manager,
+                &volume.name,
+                volume.replicas,
+                Some(COPY_PATIENCE),
+                app,
+            ))
+            .await?;
+        }
+    }
+    app.info("All volumes are back.");
+    Ok(())
+}
+
+/// Returns the first view in which no volume is missing.
+async fn wait_for_restores(
+    manager: &mut ApiConnection,
+    app: &mut CliInvocation<'_>,
+) -> Result<RecoveryView, CliError> {
     let (mut reported, mut active_at) = (BTreeMap::new(), Instant::now());
     loop {
         let view = match Box::pin(RecoveryView::read(manager)).await {
@@ -178,42 +209,30 @@ pub(crate) async fn wait(manager: &mut ApiConnection, app: &mut CliInvocation<'_
                 .iter()
                 .filter_map(|volume| Some((volume.name.clone(), view.missing(volume)?))),
         );
+        if missing.is_empty() {
+            return Ok(view);
+        }
         for (name, why) in &missing {
             if reported.get(name) != Some(why) {
                 app.info(&why.describe(name));
             }
         }
         let is_blocked = missing.values().any(|why| matches!(why, Missing::Blocked(_)));
-        if missing.values().any(|why| *why == Missing::Restoring) {
+        if view.expects_progress() {
             active_at = Instant::now();
         } else if !is_blocked || active_at.elapsed() >= BLOCKED_TIMEOUT {
-            app.info(conclude(&missing, view.awaits_servers)?);
-            return Ok(());
+            return Err(incomplete_error(&missing));
         }
         reported = missing;
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Returns the last line of a command that has nothing left to wait for.
-fn conclude(missing: &BTreeMap<String, Missing>, awaits_servers: bool) -> Result<&'static str, CliError> {
-    if missing.is_empty() {
-        return Ok("All volumes are back.");
-    }
-    if awaits_servers && !missing.values().any(|why| matches!(why, Missing::Failed(_))) {
-        return Ok(
-            "The recovery is not complete: join the other servers. If there are no more, repeat this command in 10 minutes.",
-        );
-    }
+fn incomplete_error(missing: &BTreeMap<String, Missing>) -> CliError {
     let reasons = Vec::from_iter(missing.iter().map(|(name, why)| why.describe(name)));
     let help = "this server is set up, and the leader keeps trying each restore; fix the cause, and repeat the command. 'bulkhead volume \
                 create NAME --replace-lost' replaces a volume without a backup with an empty one";
-    Err(CliError::new(
-        Code::CrashLoop,
-        "recovery",
-        reasons.join("; "),
-        help,
-    ))
+    CliError::new(Code::CrashLoop, "recovery", reasons.join("; "), help)
 }
 
 #[cfg(test)]
@@ -223,28 +242,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn command_succeeds_without_a_volume_only_while_another_server_may_restore_it() {
-        for (awaits_servers, failures, expected, succeeds) in [
-            (true, 0, Missing::AwaitsServer, true),
+    fn blocked_restore_is_awaited_for_as_long_as_another_server_is_expected() {
+        for (awaits_servers, failures, expected, expects_progress) in [
+            (true, 0, Missing::Blocked("no node".into()), true),
             (false, 0, Missing::Blocked("no node".into()), false),
             (true, MAX_FAILURES, Missing::Failed(String::new()), false),
         ] {
-            let view = RecoveryView {
-                awaits_servers,
-                ..Default::default()
-            };
             let restore = VolumeRestore {
                 failures,
                 waiting_for: "no node".into(),
                 ..Default::default()
             };
-            let volume = Volume {
-                restore: Some(restore),
+            let view = RecoveryView {
+                awaits_servers,
+                volumes: vec![Volume {
+                    restore: Some(restore),
+                    ..Default::default()
+                }],
                 ..Default::default()
             };
-            assert_eq!(view.missing(&volume).as_ref(), Some(&expected));
-            let missing = BTreeMap::from([("data".to_owned(), expected)]);
-            assert_eq!(conclude(&missing, awaits_servers).is_ok(), succeeds);
+            assert_eq!(view.missing(&view.volumes[0]), Some(expected));
+            assert_eq!(view.expects_progress(), expects_progress);
         }
     }
 }
