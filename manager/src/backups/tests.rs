@@ -16,6 +16,7 @@ use super::*;
 use crate::api::control::storage::backup_jobs;
 use crate::controllers::leader::WorkQueue;
 use crate::testing::objects;
+use crate::volumes::replicated;
 
 const BACKUP: &str = "data-backup";
 const PRUNE: &str = "data-prune";
@@ -143,9 +144,15 @@ impl Fixture {
     /// Advances the time, and runs all controllers until they are idle. A new leader plans each step.
     fn wait(&mut self, duration_ms: i64) {
         self.now_ms += duration_ms;
-        let key = |_: &str| -> Result<Secret, Status> { Err(Status::internal("no volume has a size")) };
         for _ in 0..200 {
             let (state, now_ms) = (self.state.clone(), self.now_ms);
+            let key = |_: &str| -> Result<Secret, Status> {
+                Ok(Secret {
+                    id: u128::from(state.index()).to_be_bytes().to_vec(),
+                    name: format!("key-{}", state.index()),
+                    ..Default::default()
+                })
+            };
             let mut queue = WorkQueue::new(&state);
             let step = queue
                 .plan(now_ms)
@@ -448,6 +455,37 @@ fn volumes_of_a_lost_node_wait_for_one_that_suits_their_service_and_stay_togethe
         task.volumes,
         ["data", "logs"].map(|name| cluster.get::<Volume>(name).id)
     );
+}
+
+#[test]
+fn replicated_volumes_return_after_a_disaster_once_a_new_server_can_replicate() {
+    let mut cluster = Fixture::new();
+    for name in ["data", "logs"] {
+        cluster.edit(name, |volume: &mut Volume| {
+            (volume.replicas, volume.size_bytes) = (2, 1 << 30);
+            volume.replication.get_or_insert_default().secondary_id = vec![2; 16];
+        });
+    }
+    cluster.commit(lost_nodes::remove_all(&cluster.state, cluster.now_ms));
+    cluster.edit_spec("db", |spec| spec.replicas = 1);
+    cluster.join(3);
+    cluster.join(4);
+    cluster.wait(5 * HOUR_MS);
+    assert!(cluster.running().is_empty());
+    let wanted = cluster.get::<Volume>("data").restore.expect("it waits");
+    assert!(wanted.waiting_for.contains("can replicate"), "{wanted:?}");
+
+    cluster.edit("w4", |node: &mut Node| {
+        node.description.get_or_insert_default().can_replicate = true
+    });
+    cluster.end(TaskState::Complete);
+    cluster.end(TaskState::Complete);
+    assert_eq!(cluster.state.volumes().count(), 2);
+    for volume in cluster.state.volumes() {
+        assert_eq!(Vec::from_iter(replicated::copy_nodes(volume)), [&[4_u8; 16][..]]);
+        assert!(volume.has_data && replicated::awaits_record(&cluster.state, volume));
+    }
+    assert!(cluster.running().is_empty(), "no task mounts the plain files");
 }
 
 #[test]

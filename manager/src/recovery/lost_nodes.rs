@@ -77,7 +77,7 @@ pub(crate) fn lost_workers(state: &State) -> Vec<LostNode> {
 /// Returns the changes that remove the remaining nodes, and make the leader restore each volume that has a backup job.
 ///
 /// Every volume keeps the ID of its lost node, so no task starts on an empty one.
-pub(super) fn remove_all(state: &State, now_ms: i64) -> Vec<Change> {
+pub(crate) fn remove_all(state: &State, now_ms: i64) -> Vec<Change> {
     let nodes = state
         .nodes()
         .filter_map(|node| NodeId::try_from(node.id.as_slice()).ok());
