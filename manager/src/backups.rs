@@ -114,7 +114,7 @@ impl<'a> Job<'a> {
         }
         match self.volume() {
             _ if self.settings.volume.is_empty() => None,
-            Some(volume) if restore::holds(volume) => Some("its volume is being restored"),
+            Some(volume) if restore::holds(volume) => Some("its volume has an unfinished restore"),
             Some(volume) if volume.has_data => None,
             Some(_) | None => Some("its volume has no data yet"),
         }

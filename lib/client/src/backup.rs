@@ -123,7 +123,7 @@ pub async fn wait_for_restore(
     frontend: &mut dyn Frontend,
 ) -> Result<Vec<u8>, ClientError> {
     let failed = |reason: &str| {
-        let help = "the volume is unchanged; fix the cause, and repeat the command";
+        let help = "the volume is unchanged; after a failure, its tasks wait until you repeat the command, or run it with --cancel";
         ClientError::new(Code::CrashLoop, format!("volume {name}"), reason, help)
     };
     let mut reported = String::new();

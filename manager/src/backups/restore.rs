@@ -30,12 +30,10 @@ const MAX_ATTEMPTS: u32 = 3;
 /// The label of a replacement that a backup job fills. A finished replacement has the labels of its original instead.
 const RESTORE_LABEL: &str = "restored-by-leader";
 
-/// Returns whether no new task may use `volume`. After a failed restore, that still applies to a volume that would be empty.
+/// Returns whether no new task may use `volume`. That still applies after a failed restore, until a user repeats or cancels it.
+/// A service would otherwise start with the content that the user wanted to replace, possibly next to restored volumes.
 pub(crate) fn holds(volume: &Volume) -> bool {
-    volume
-        .restore
-        .as_ref()
-        .is_some_and(|wanted| wanted.is_active() || !volume.has_data)
+    volume.restore.is_some()
 }
 
 /// Fails if a restore [`holds`] `volume`.
@@ -44,8 +42,8 @@ pub(crate) fn check_not_held(volume: &Volume) -> Result<(), Status> {
         return Ok(());
     }
     Err(Code::InUse.to_status(
-        format!("volume {} is being restored", volume.name),
-        "wait for the restore, or cancel it as `bulkhead help backup restore` shows",
+        format!("volume {} has an unfinished restore", volume.name),
+        "`bulkhead status` shows its state, and `bulkhead help backup restore` how to repeat or cancel it",
     ))
 }
 

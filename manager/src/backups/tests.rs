@@ -489,6 +489,26 @@ fn replicated_volumes_return_after_a_disaster_once_a_new_server_can_replicate() 
 }
 
 #[test]
+fn service_waits_after_a_failed_restore_until_a_user_cancels_it() {
+    let mut cluster = Fixture::new();
+    cluster.start(BACKUP, Restore);
+    cluster.start(LOGS, Restore);
+    cluster.edit_spec("db", |spec| spec.replicas = 1);
+    cluster.end(TaskState::Complete);
+    for _ in 0..3 {
+        cluster.end(TaskState::Failed);
+        cluster.wait(MINUTE_MS);
+    }
+    assert!(cluster.running().is_empty());
+    let cancel = RunBackupRequest {
+        cancel: true,
+        ..request(LOGS, Restore)
+    };
+    cluster.send(&UserAccess::admin(""), &cancel).expect("accepted");
+    assert_eq!(cluster.only_task().service_id, [9; 16]);
+}
+
+#[test]
 fn restored_cluster_neither_repeats_a_restore_nor_deletes_its_replacement() {
     let mut cluster = Fixture::new();
     cluster.start(BACKUP, Restore);

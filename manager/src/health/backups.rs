@@ -6,7 +6,7 @@ use bulkhead_proto::wire::{BackupOperation, Volume};
 use bulkhead_raft::state::State;
 
 use super::{Condition, ConditionCode as Code, DAY_MS, MINUTE_MS, Observation, updated_at};
-use crate::backups::{Job, restore, status};
+use crate::backups::{Job, status};
 
 /// Time for which a restore may wait for a node or for its repository without a warning.
 const RESTORE_WAIT_MS: i64 = 15 * MINUTE_MS;
@@ -99,15 +99,14 @@ fn restoring(observed: &Observation, volume: &Volume) -> Option<Condition> {
         )
         .because(&wanted.waiting_for)
     } else {
-        let severity = if restore::holds(volume) { Critical } else { Warning };
         let next = if wanted.is_active() {
             ", and is tried again"
         } else {
-            ""
+            "; repeat or cancel it"
         };
         Condition::new(
             Code::VolumeRestoreFailed,
-            severity,
+            Critical,
             format!("the restore of volume {name} has failed{next}"),
         )
         .because(&wanted.error)

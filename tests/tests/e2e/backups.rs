@@ -454,6 +454,7 @@ fn incomplete_foreign_or_damaged_snapshot_is_never_restored() {
     }
     run("verify").assert_error(4, "BH-E0105");
     run("restore -y").assert_error(4, "BH-E0105");
+    cluster.ok("backup restore --volume shop_data --cancel");
     assert!(append(&cluster, &volume, "cherry").contains("apple banana cherry"));
 }
 

@@ -114,11 +114,11 @@ impl VolumePermitSigner {
         snapshot: &str,
     ) -> Result<VolumePermit, ClientError> {
         check_named(name, volume)?;
-        // The dry run would reject a restore that takes over from that of a disaster recovery.
+        // The dry run would reject a restore that takes over from a failed one, or from that of a disaster recovery.
         if volume
             .restore
             .as_ref()
-            .is_none_or(|restore| !restore.keeps_trying)
+            .is_none_or(|restore| restore.is_active() && !restore.keeps_trying)
         {
             Box::pin(self.dry_run(&format!("volume {name}"), volume, node, None)).await?;
         }

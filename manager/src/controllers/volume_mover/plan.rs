@@ -211,7 +211,7 @@ pub(super) fn begin(
 /// Fails if a user or a backup job is filling a replacement of `volume`.
 pub(crate) fn check_not_being_restored(state: &State, volume: &Volume) -> Result<(), Status> {
     if crate::backups::restore::holds(volume) {
-        return Err(obstacle("the volume is being restored from a backup".to_owned()));
+        return Err(obstacle("the volume has an unfinished restore".to_owned()));
     }
     if let Some(other) = state.by_id::<Volume>(&volume.replacement)
         && !other.removing
