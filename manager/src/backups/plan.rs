@@ -307,6 +307,10 @@ impl<'a> JobPlanner<'a> {
                 status.verify_error = error
             }
             (BackupOperation::Restore, outcome) => {
+                // A restored cluster may be older than the volume's first backup.
+                if let (0, Ok(Some(snapshot))) = (status.succeeded_at, &outcome) {
+                    status.succeeded_at = snapshot.at.min(now_ms);
+                }
                 step.append(restore::conclude(job, task, outcome, self.actor, now_ms))
             }
             (BackupOperation::List | BackupOperation::Verify, _) => {}

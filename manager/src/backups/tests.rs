@@ -509,6 +509,18 @@ fn service_waits_after_a_failed_restore_until_a_user_cancels_it() {
 }
 
 #[test]
+fn restored_snapshot_is_the_last_backup_of_a_job_that_knows_none() {
+    let mut cluster = Fixture::new();
+    let first_at = cluster.now_ms;
+    for _ in 0..2 {
+        cluster.start(BACKUP, Restore);
+        cluster.end(TaskState::Complete);
+        cluster.wait(MINUTE_MS);
+        assert_eq!(cluster.status().succeeded_at, first_at);
+    }
+}
+
+#[test]
 fn restored_cluster_neither_repeats_a_restore_nor_deletes_its_replacement() {
     let mut cluster = Fixture::new();
     cluster.start(BACKUP, Restore);
