@@ -6,11 +6,12 @@ use bulkhead_proto::describe::{self, relative_time};
 use bulkhead_proto::feature::GatedFeature;
 use bulkhead_proto::permission::UserAccess;
 use bulkhead_proto::wire::Severity::{Advice, Critical, Notice, Warning};
-use bulkhead_proto::wire::{Cluster, MemberStatus, NodeStatus, PendingTrustChange, User};
+use bulkhead_proto::wire::{BackupKind, Cluster, MemberStatus, NodeStatus, PendingTrustChange, User};
 use bulkhead_proto::{Digest, limits};
 
 use super::{Condition, ConditionCode as Code, DAY_MS, HOUR_MS, MINUTE_MS, Observation, created_at};
 use crate::auth::{users, visibility};
+use crate::backups::Job;
 use crate::ca::schedule::{RootSchedule, RotationObstacle, describe_wait};
 use crate::controllers::key_ring_renewal;
 use crate::keys::autolock;
@@ -44,7 +45,7 @@ pub(super) fn conditions(observed: &Observation, access: &UserAccess) -> Vec<Con
         disabled_autolock(observed, cluster),
         incomplete_autolock(observed, cluster),
         backup(observed, cluster),
-        outdated_backup(cluster),
+        outdated_backup(observed, cluster),
         unauthenticated_backups(cluster),
     ];
     let mut conditions = Vec::from_iter(found.into_iter().flatten());
@@ -303,7 +304,7 @@ fn backup(observed: &Observation, cluster: &Cluster) -> Option<Condition> {
 }
 
 /// Returns a warning if the latest backup needs an earlier recovery key, or has a root CA that the workers have retired.
-fn outdated_backup(cluster: &Cluster) -> Option<Condition> {
+fn outdated_backup(observed: &Observation, cluster: &Cluster) -> Option<Condition> {
     let key = cluster
         .recovery_key
         .as_ref()
@@ -312,14 +313,20 @@ fn outdated_backup(cluster: &Cluster) -> Option<Condition> {
         && cluster.last_backup_root != Digest::of(&cluster.root_certificate).as_bytes();
     // The end of a rotation would make a new backup outdated again.
     let cause = if has_other_root && cluster.rotation.is_none() {
-        "the root CA was rotated after the latest backup; after its restore, each worker would have to join again"
+        "the cluster's latest backup has an earlier root CA; if you had to restore it, each worker would have to join again"
     } else if key.since > cluster.last_backup_at {
         "the recovery key was replaced after the latest backup, and cannot decrypt it"
     } else {
         return None;
     };
     let condition = Condition::new(Code::BackupOutdated, Warning, "a new backup is needed");
-    Some(condition.because(cause).suggest("help backup create"))
+    let has_job = Job::all(&observed.state).any(|job| job.settings.kind() == BackupKind::Cluster);
+    let command = if has_job {
+        "backup create --cluster"
+    } else {
+        "help backup create"
+    };
+    Some(condition.because(cause).suggest(command))
 }
 
 fn unauthenticated_backups(cluster: &Cluster) -> Option<Condition> {

@@ -30,6 +30,24 @@ fn backup_is_outdated_after_the_recovery_key_has_changed() {
 }
 
 #[test]
+fn outdated_backup_suggests_the_job_of_the_cluster() {
+    let mut cluster = Observation::healthy();
+    cluster
+        .wait(MINUTE_MS)
+        .edit_cluster(|cluster| cluster.recovery_key.get_or_insert_default().since = START_MS + 1)
+        .service("cluster-backup", 1, |spec| {
+            spec.backup
+                .get_or_insert_default()
+                .set_kind(wire::BackupKind::Cluster);
+            spec.schedule.get_or_insert_default().cron = "0 * * * *".into();
+        });
+    assert_eq!(
+        cluster.conditions()[0].command,
+        "bulkhead backup create --cluster"
+    );
+}
+
+#[test]
 fn worker_that_has_not_returned_since_a_restore_is_shown_with_the_command_that_rejoins_it() {
     let mut cluster = Observation::healthy();
     cluster
