@@ -9,7 +9,7 @@ mod file;
 mod job;
 pub(crate) mod list;
 pub(crate) mod parts;
-mod recover;
+pub(crate) mod recover;
 pub(crate) mod recovery_key;
 mod schedule;
 mod source;

@@ -98,8 +98,8 @@ pub(crate) struct ManagerAddressArgs {
     /// IP:PORT on which this manager listens [default: port 7443 of all addresses]
     #[arg(long, value_name = "ADDRESS", value_parser = parse_listen_address)]
     pub(crate) listen: Option<String>,
-    /// HOST:PORT at which other nodes reach this manager; required if --listen is a wildcard address. A worker
-    /// takes an IP address
+    /// HOST:PORT at which other nodes reach this manager. --all-lost and --drill detect it, except with --socket. Otherwise it
+    /// is required if --listen is a wildcard address
     #[arg(long, value_name = "ADDRESS", value_parser = parse_advertise_address)]
     pub(crate) advertise: Option<String>,
 }
