@@ -145,9 +145,9 @@ drill() {
 recover() {
     step "destroying all servers, and recovering with three commands"
     replace_servers 2 server1 server2 server3
-    quietly bulkhead backup restore "${SOURCE[@]}" --all-lost --yes "${DISPOSABLE[@]}"
+    start_recovery bulkhead backup restore "${SOURCE[@]}" --all-lost --yes "${DISPOSABLE[@]}"
     join_servers server2 server3
-    expect '' missing_volumes
+    finish_recovery
     check_data
     expect server2 running_on shop_db
     eventually "the cache starts with an empty volume" prints 1 count_nodes shop_cache
@@ -174,9 +174,14 @@ recover_without_signing_keys() {
     repair
     # shellcheck disable=SC2016 # the server's shell expands these
     quietly as_root new1 bash -c 'exec 3< <(exec "$@" 2>&1); grep -q "replacing its keys" <&3 && kill -KILL $!' - "${restore[@]}"
-    quietly "${restore[@]}"
-    join_servers server2 new3
-    expect '' missing_volumes
+    start_recovery "${restore[@]}"
+    join_servers new3
+    await_recovery_output 'the restore of volume shop_db-data waits'
+    kill -0 "$recovery" || fail "the recovery has ended without the database's server: $(cat "$work/recovery.log")"
+    # That server is only a worker this time.
+    bulkhead cluster join-token create --role worker --for-node server2 -q >"$work/token"
+    console=server2 quietly bulkhead join --restore --token-file - <"$work/token"
+    finish_recovery
     check_data
     fails_with 'does not allow exec' bulkhead exec shop_db -- true
     quietly bulkhead backup create --volume shop_db-data

@@ -110,6 +110,21 @@ join_servers() {
     for server; do quietly as_root "$server" "${words[@]:1}"; done
 }
 
+# Starts a recovery in the background, and waits for the line that `join_servers` runs: start_recovery COMMAND...
+start_recovery() {
+    : >"$work/recovery.log"
+    "$@" >>"$work/recovery.log" 2>&1 &
+    recovery=$!
+    await_recovery_output '^sudo bulkhead join'
+    cp "$work/recovery.log" "$work/command.log"
+}
+await_recovery_output() { eventually "the recovery prints '$1'" awk "{ print } /$1/ { found = 1 } END { exit !found }" "$work/recovery.log"; }
+finish_recovery() {
+    await_recovery_output '^(All volumes are back|error)'
+    wait "$recovery" || fail "the recovery has failed: $(cat "$work/recovery.log")"
+    expect '' missing_volumes
+}
+
 # Prints the codes of an object's conditions: conditions NAME
 conditions() { { bulkhead status --format json || true; } | jq -r "[.conditions[] | select(.name == \"$1\") | .code] | join(\" \")"; }
 # Prints the nodes of a service's running tasks: running_on SERVICE
