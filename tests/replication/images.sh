@@ -25,18 +25,23 @@ copy_libraries() {
 
 # Debian's own build of User-mode Linux lacks fscrypt, parts of nftables and the detector of hung tasks.
 build_uml_kernel() {
-    local source=$work/linux kernel
+    local source=$GUEST_CACHE/uml-build kernel
     # shellcheck disable=SC2046 # one argument per option
     printf 'CONFIG_%s=y\n' $(grep -v '^#' "$suite/uml.options") >"$work/options"
     kernel=$GUEST_CACHE/uml-$(sha256sum <"$work/options" | cut -c 1-16)
     if [ ! -e "$kernel" ]; then
         unpack_package linux-source-6.12 "$GUEST_CACHE/linux-source-6.12"
-        mkdir "$source"
-        tar -C "$source" --strip-components 1 -xf "$GUEST_CACHE/linux-source-6.12/usr/src/linux-source-6.12.tar.xz"
+        # A build that has failed or was interrupted continues with its objects.
+        if [ ! -d "$source" ]; then
+            mkdir -p "$source.partial"
+            tar -C "$source.partial" --strip-components 1 -xf "$GUEST_CACHE/linux-source-6.12/usr/src/linux-source-6.12.tar.xz"
+            mv "$source.partial" "$source"
+        fi
         quietly make -C "$source" ARCH=um KCONFIG_ALLCONFIG="$work/options" allnoconfig
         ! grep -vxFf "$source/.config" "$work/options" || fail "the kernel's configuration lacks these options"
         quietly make -C "$source" ARCH=um -j "$(nproc)" linux
         mv "$source/linux" "$kernel"
+        rm -rf "$source"
     fi
     install "$kernel" "$output/linux"
 }
