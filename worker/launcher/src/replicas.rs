@@ -5,6 +5,7 @@
 
 pub(crate) mod drbd;
 pub(crate) mod files;
+mod pacing;
 mod probe;
 pub(crate) mod replicator;
 pub(crate) mod state;
@@ -189,8 +190,20 @@ impl Replicas {
             connection: device.connection,
             disk: device.disk,
             peer_disk: device.peer_disk,
-            out_of_sync_bytes: device.out_of_sync_bytes,
+            out_of_sync_bytes: device.resync.remaining_bytes,
         }))
+    }
+
+    /// Returns whether a job must start to [pace](pacing) the resynchronization of a copy.
+    pub(crate) fn lacks_pacing(&self, volume: &VolumeId) -> bool {
+        let device = self
+            .state(volume)
+            .minor
+            .and_then(|minor| drbd::devices().ok()?.remove(&minor));
+        device.is_some_and(|device| device.needs_pacing())
+            && !self.has_job(volume.as_str(), |job| {
+                job.is_exclusive() || *job == ReplicaJob::Pace
+            })
     }
 
     /// Returns whether a job of some kind runs on a volume.

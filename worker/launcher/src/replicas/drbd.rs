@@ -19,9 +19,10 @@ const STATUS_FILE: &str = "/proc/drbd";
 const HANDLER_PARAMETER: &str = "/sys/module/drbd/parameters/usermode_helper";
 /// A primary that loses its peer freezes.
 const FENCING: &str = "--fencing=resource-and-stonith";
-/// A resynchronization aims for 1 MiB in flight, because writes queue behind that. It slows to 20 MiB/s while tasks do I/O.
+/// A resynchronization starts with 256 KiB in flight and aims for that, because writes queue behind it. It slows to 20 MiB/s
+/// while tasks do I/O.
 const RESYNC_OPTIONS: &str =
-    "--c-plan-ahead=10 --c-fill-target=2048s --resync-rate=20480k --c-min-rate=20480k --c-max-rate=409600k";
+    "--c-plan-ahead=3 --c-fill-target=512s --resync-rate=2560k --c-min-rate=20480k --c-max-rate=409600k";
 /// A silent peer is dropped after 4 s, and one whose disk hangs after 10 s. The timeouts are in tenths of a second.
 const NETWORK_OPTIONS: &str = "--protocol=C --connect-int=1 --ping-int=1 --ping-timeout=30 --socket-check-timeout=5 --timeout=50 \
     --ko-count=2 --max-buffers=4096 --cram-hmac-alg=sha256";
@@ -62,7 +63,25 @@ pub(crate) struct DeviceStatus {
     pub(crate) connection: ReplicaConnection,
     pub(crate) disk: ReplicaDisk,
     pub(crate) peer_disk: ReplicaDisk,
-    pub(crate) out_of_sync_bytes: u64,
+    pub(super) resync: ResyncStatus,
+}
+
+impl DeviceStatus {
+    /// Returns whether the device is the source of a resynchronization, or would keep the next one paused.
+    pub(super) fn needs_pacing(&self) -> bool {
+        self.connection == ReplicaConnection::SyncSource || self.resync.is_paused
+    }
+}
+
+/// The progress of a resynchronization, and the I/O that competes with it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct ResyncStatus {
+    pub(super) remaining_bytes: u64,
+    /// Whether this node has paused it. That outlasts the connection.
+    pub(super) is_paused: bool,
+    pub(super) has_task_requests: bool,
+    /// A counter that wraps around.
+    pub(super) task_written_kib: u64,
 }
 
 /// Returns the host's devices by minor number. This waits for no I/O and for no running command.
@@ -86,11 +105,16 @@ fn parse_device(line: &str, counters: &str) -> Option<(u16, DeviceStatus)> {
     // A sealed secondary without a disk is shown as `Unconfigured`, without further fields.
     let (role, peer_role) = pair("ro:").unwrap_or_default();
     let (disk, peer_disk) = pair("ds:").unwrap_or(("Diskless", ""));
-    let out_of_sync_kib = field(counters, "oos:").and_then(|number| number.parse::<u64>().ok());
+    let counter = |name: &str| {
+        field(counters, name)
+            .and_then(|number| number.parse::<u64>().ok())
+            .unwrap_or(0)
+    };
+    let flags = line.split_whitespace().next_back()?;
     let status = DeviceStatus {
         is_primary: role == "Primary",
         is_peer_primary: peer_role == "Primary",
-        is_frozen: line.split_whitespace().next_back()?.starts_with('s'),
+        is_frozen: flags.starts_with('s'),
         connection: match field(line, "cs:")? {
             "StandAlone" | "Unconfigured" => ReplicaConnection::StandAlone,
             "Connected" | "VerifyS" | "VerifyT" => ReplicaConnection::Connected,
@@ -103,7 +127,12 @@ fn parse_device(line: &str, counters: &str) -> Option<(u16, DeviceStatus)> {
         },
         disk: parse_disk(disk),
         peer_disk: parse_disk(peer_disk),
-        out_of_sync_bytes: out_of_sync_kib.unwrap_or(0) << 10,
+        resync: ResyncStatus {
+            remaining_bytes: counter("oos:") << 10,
+            is_paused: flags.get(3..4) == Some("u"),
+            has_task_requests: counter("ap:") > 0,
+            task_written_kib: counter("dw:"),
+        },
     };
     Some((minor, status))
 }
@@ -216,6 +245,14 @@ impl Device {
 
     pub(super) fn promote(&self) -> io::Result<()> {
         setup(&format!("primary {}", self.minor))
+    }
+
+    pub(super) fn pause_resync(&self) -> io::Result<()> {
+        setup(&format!("pause-sync {}", self.minor))
+    }
+
+    pub(super) fn resume_resync(&self) -> io::Result<()> {
+        setup(&format!("resume-sync {}", self.minor))
     }
 
     /// Waits until the volume is unmounted, and demotes the device. Calls `on_freeze` if the unmount cannot proceed.
@@ -366,7 +403,7 @@ mod tests {
             "version: 8.4.11 (api:1/proto:86-101)
  0: cs:StandAlone ro:Secondary/Unknown ds:Consistent/DUnknown   r----s
     ns:0 nr:0 dw:0 dr:0 al:0 bm:0 lo:0 pe:0 ua:0 ap:0 ep:1 wo:f oos:19532
- 1: cs:WFConnection ro:Primary/Unknown ds:UpToDate/DUnknown C s-----
+ 1: cs:WFConnection ro:Primary/Unknown ds:UpToDate/DUnknown C s--u--
     ns:0 nr:0 dw:0 dr:0 al:0 bm:0 lo:0 pe:0 ua:0 ap:0 ep:1 wo:f oos:0
  2: cs:SyncTarget ro:Secondary/Primary ds:Inconsistent/UpToDate C r-----
     ns:0 nr:0 dw:0 dr:0 al:0 bm:0 lo:0 pe:0 ua:0 ap:0 ep:1 wo:f oos:8
@@ -388,6 +425,11 @@ mod tests {
             ]
         );
         assert!(devices[&1].is_primary && !devices[&2].is_primary && devices[&2].is_peer_primary);
-        assert_eq!(devices[&2].out_of_sync_bytes, 8_192);
+        assert_eq!(devices[&2].resync.remaining_bytes, 8_192);
+        assert!(
+            devices
+                .iter()
+                .all(|(minor, it)| it.needs_pacing() == (*minor == 1))
+        );
     }
 }

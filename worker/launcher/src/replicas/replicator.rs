@@ -1,8 +1,8 @@
 //! The *replicator*, a helper process that runs one job on a copy of a replicated volume.
 
 use super::drbd::{Device, Metadata};
-use super::files;
 use super::state::CopyState;
+use super::{files, pacing};
 use crate::clock;
 use crate::error::LauncherErrorContext;
 use crate::safe_fs::ignore_not_found;
@@ -31,7 +31,7 @@ const RESIZE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The unit in which DRBD tracks changes.
 const BLOCK_BYTES: u64 = 4_096;
 
-/// The work of a replicator. A copy has one change at a time, which never waits for a growth or a measurement.
+/// The work of a replicator. A copy has one change at a time, which never waits for a job of another kind.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ReplicaJob {
     Change(ReplicaOperation),
@@ -41,13 +41,15 @@ pub(crate) enum ReplicaJob {
         bytes: u64,
     },
     Measure,
+    /// Runs for as long as the copy is the source of a resynchronization.
+    Pace,
 }
 
 impl ReplicaJob {
     pub(crate) fn is_change(&self) -> bool {
         match self {
             Self::Change(_) | Self::Remove => true,
-            Self::Grow { .. } | Self::Measure => false,
+            Self::Grow { .. } | Self::Measure | Self::Pace => false,
         }
     }
 
@@ -57,14 +59,19 @@ impl ReplicaJob {
         match self {
             Self::Change(Adopt { .. } | Up | Offer { .. } | WithdrawOffer | Demote | Down | Release)
             | Self::Remove => true,
-            Self::Change(Connect(_) | Seal | GoAlone | Promote) | Self::Grow { .. } | Self::Measure => false,
+            Self::Change(Connect(_) | Seal | GoAlone | Promote)
+            | Self::Grow { .. }
+            | Self::Measure
+            | Self::Pace => false,
         }
     }
 
     /// Returns the time limit. A blocked measurement cannot be killed, so a limit would only let another one start.
     pub(crate) fn timeout(&self) -> Option<Duration> {
         match self {
-            Self::Change(ReplicaOperation::Adopt { .. }) | Self::Grow { .. } | Self::Measure => None,
+            Self::Change(ReplicaOperation::Adopt { .. }) | Self::Grow { .. } | Self::Measure | Self::Pace => {
+                None
+            }
             Self::Change(_) | Self::Remove => Some(JOB_TIMEOUT),
         }
     }
@@ -108,6 +115,10 @@ pub(crate) fn run(channel: SeqpacketConnection) -> io::Result<()> {
             "grow the volume",
         ),
         ReplicaJob::Measure => (replicator.measure(), "measure the volume"),
+        ReplicaJob::Pace => (
+            pacing::run(&replicator.device).map(|()| LauncherReply::Done),
+            "pace the resynchronization",
+        ),
     };
     let code = match result.as_ref().map_err(io::Error::kind) {
         Err(io::ErrorKind::TimedOut | io::ErrorKind::ResourceBusy) => LauncherErrorCode::Busy,

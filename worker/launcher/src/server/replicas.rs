@@ -20,6 +20,11 @@ impl LauncherServer {
         if let Some((attached, minor)) = attached.as_mut().zip(state.minor) {
             attached.is_spent = self.tunnel.is_spent(minor.into());
         }
+        if self.replicas.lacks_pacing(volume)
+            && let Err(error) = self.spawn_replicator(volume, ReplicaJob::Pace, None)
+        {
+            tracing::warn!(%volume, %error, "could not pace the resynchronization of a volume");
+        }
         let stalled = if self.replicas.is_empty() {
             Duration::ZERO
         } else {
@@ -344,7 +349,10 @@ impl LauncherServer {
                 self.finish_replica_job(&running, outcome).transpose(),
             ) {
                 (Some(requester), Some(result)) => self.send_reply(requester, result, Vec::new()),
-                (None, Some(Err(error))) => tracing::warn!(%error, "could not detach the copy of a volume"),
+                (None, Some(Err(error))) => {
+                    let ReplicaJobRequest { volume, job, .. } = &running.request;
+                    tracing::warn!(%volume, ?job, %error, "a job on the copy of a volume has failed");
+                }
                 _ => {}
             }
         }
@@ -365,7 +373,7 @@ impl LauncherServer {
                 state.size_bytes = state.size_bytes.max(bytes);
                 self.replicas.save(volume, state).step_as(code, SAVE_STEP)?;
             }
-            ReplicaJob::Measure => {}
+            ReplicaJob::Measure | ReplicaJob::Pace => {}
         }
         Ok(Some(reply))
     }
