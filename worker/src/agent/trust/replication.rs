@@ -6,7 +6,7 @@
 use super::{TrustDenial, WorkerTrustStore};
 use bulkhead_platform::sync::lock;
 use bulkhead_proto::VolumeId;
-use bulkhead_trust::SignedContent;
+use bulkhead_trust::{AdmissionDenial, SignedContent};
 
 impl WorkerTrustStore {
     /// Checks that this node may adopt, offer or connect its copy of a volume. Also records the volume's name, so that a copy which no
@@ -30,10 +30,25 @@ impl WorkerTrustStore {
             match self.check(&statement, now_ms) {
                 // The signature is valid, but a full disk cannot store renewed metadata. A copy needs no further space.
                 Err(TrustDenial::Unusable(_)) if was_allowed() => {}
+                Err(denial @ TrustDenial::Admission(AdmissionDenial::Unsigned { .. })) => {
+                    self.record_withdrawal(&statement.path);
+                    return Err(denial);
+                }
                 checked => checked?,
             }
         }
         self.bind_volume(volume, name)
+    }
+
+    /// Keeps a manager from bringing back the signature at `path`, by withholding its role or by sending an older version of it.
+    fn record_withdrawal(&self, path: &str) {
+        if let Ok(state) = &mut *lock(&self.state)
+            && let Some(repository) = &state.repository
+        {
+            state.record.retain_admitted(|admitted| admitted != path);
+            // If this fails, `check` tries again before it allows anything.
+            let _ = state.record.store(repository, state.epoch);
+        }
     }
 
     /// Repeats [`Self::check_replication`] with the name that it has recorded.
@@ -48,7 +63,7 @@ impl WorkerTrustStore {
 mod tests {
     use super::*;
     use crate::agent::trust::tests::{NOW, TestRepository};
-    use bulkhead_trust::{AdmissionDenial, Target, TrustLevel, path, role};
+    use bulkhead_trust::{Target, TrustLevel, path, role};
 
     const YEAR: i64 = 365 * 86_400_000;
 
@@ -116,6 +131,34 @@ mod tests {
             restarted.recheck_replication(id(1), NOW),
             Err(TrustDenial::Admission(AdmissionDenial::Revoked { .. }))
         ));
+    }
+
+    #[test]
+    fn withdrawn_signature_does_not_return_with_a_withheld_or_older_role() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let trust = WorkerTrustStore::open(directory.path(), None);
+        let (mut repository, listed) = (TestRepository::new(0), path::volume_replication("db"));
+        repository.set_policy(TrustLevel::Services, &[]);
+        sign(&mut repository, role::CLUSTER, &listed);
+        let older = repository.wire();
+        trust.update(older.clone(), 1);
+        assert_eq!(trust.check_replication(id(1), "db", NOW), Ok(()));
+        repository.change(|editor| editor.remove_target(role::CLUSTER, &listed).map(drop));
+        trust.update(repository.wire(), 1);
+        assert!(trust.recheck_replication(id(1), NOW).is_err());
+
+        sign(&mut repository, role::CLUSTER, &path::volume_replication("other"));
+        let mut withheld = repository.wire();
+        withheld.retain(|file| role::without_hash_bin(&file.name) != role::CLUSTER);
+        // A higher epoch claims that the cluster was restored.
+        for (files, epoch) in [(withheld, 1), (older, 2)] {
+            let restarted = WorkerTrustStore::open(directory.path(), None);
+            restarted.update(files, epoch);
+            assert!(
+                restarted.recheck_replication(id(1), NOW).is_err(),
+                "epoch {epoch}"
+            );
+        }
     }
 
     #[test]
