@@ -13,7 +13,7 @@ mod record;
 mod replication;
 mod services;
 #[cfg(test)]
-pub(super) mod tests;
+pub(crate) mod tests;
 mod volumes;
 
 use super::used_volumes::USED_VOLUMES_DIRECTORY;

@@ -43,7 +43,7 @@ impl TestRepository {
         }
     }
 
-    pub(super) fn change(&mut self, edit: impl FnOnce(&mut RepositoryEditor<'_>) -> Result<(), TrustError>) {
+    pub(crate) fn change(&mut self, edit: impl FnOnce(&mut RepositoryEditor<'_>) -> Result<(), TrustError>) {
         self.change_with(self.key, edit);
     }
 
@@ -79,7 +79,7 @@ impl TestRepository {
         self.change(|editor| editor.add_target(role::CLUSTER, &image(manifest).path, Target::of(manifest)));
     }
 
-    pub(super) fn set_policy(&mut self, level: TrustLevel, revoked: &[&[u8]]) {
+    pub(crate) fn set_policy(&mut self, level: TrustLevel, revoked: &[&[u8]]) {
         let policy = TrustPolicy {
             level,
             revoked: revoked
