@@ -3,9 +3,10 @@
 use std::marker::PhantomData;
 
 use bulkhead_client::connection::{ApiConnection, removal};
+use bulkhead_client::volume::signing::withdraw_replication;
 use bulkhead_proto::object::{ObjectKindInfo, StateObject};
 use bulkhead_proto::permission::Permission;
-use bulkhead_proto::wire::{ListItem, ListRequest, RemoveRequest, object::Object as Any};
+use bulkhead_proto::wire::{Kind, ListItem, ListRequest, RemoveRequest, object::Object as Any};
 use clap::Args;
 use serde::Serialize;
 
@@ -169,10 +170,32 @@ pub(crate) async fn rm(
             ..removal(what.kind, object.id())
         };
         let subject = format!("{} {selector}", what.noun);
-        connection.remove(&subject, request).await?;
-        app.show_item_name(&ObjectName::new(object.id(), object.name().unwrap_or_default()))?;
+        let name = object.name().unwrap_or_default();
+        Box::pin(remove(app, &mut connection, &subject, request, name)).await?;
+        app.show_item_name(&ObjectName::new(object.id(), name))?;
     }
     Ok(())
+}
+
+/// Removes the object `name`. If only the signature for a volume's replication prevents that, removes the signature first.
+async fn remove(
+    app: &mut CliInvocation<'_>,
+    connection: &mut ApiConnection,
+    subject: &str,
+    request: RemoveRequest,
+    name: &str,
+) -> Result<(), CliError> {
+    match connection.remove(subject, request.clone()).await {
+        Err(error) if error.code() == Code::TrustDenied && request.kind() == Kind::Volume => {}
+        removed => return removed,
+    }
+    let client = app.client()?;
+    Box::pin(withdraw_replication(&client, app, name)).await;
+    let repeated = RemoveRequest {
+        request_id: text::new_id().to_vec(),
+        ..request
+    };
+    connection.remove(subject, repeated).await
 }
 
 /// Returns the name of an object that the command has just changed. The change has succeeded, so if the object cannot be
@@ -209,7 +232,8 @@ pub(crate) async fn prune<T: StateObject>(
     app.confirm(&format!("Remove {}{also}?", names.join(", ")))?;
     for (object, name) in unused.iter().zip(names) {
         let subject = format!("{noun} {name}");
-        match connection.remove(&subject, removal(T::KIND, object.id())).await {
+        let request = removal(T::KIND, object.id());
+        match Box::pin(remove(app, connection, &subject, request, name)).await {
             Ok(()) => app.show_item_name(&ObjectName::of(object))?,
             // A stopping task or an older spec still uses the object, or it was removed concurrently.
             Err(kept) if matches!(kept.code(), Code::InUse | Code::NotFound) => app.info(&kept.to_string()),

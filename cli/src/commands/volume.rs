@@ -227,24 +227,14 @@ pub(crate) async fn run(command: VolumeCommand, app: &mut CliInvocation<'_>) -> 
         }
         VolumeCommand::Rm { volumes, force, node } => match node {
             Some(node) => Box::pin(remove_unknown(app, &node, &volumes)).await,
-            None => {
-                let before = Box::pin(replication::replicated_names(app)).await?;
-                let removed = resource::rm(app, Volume::ABOUT, &volumes, force).await;
-                removed.and(Box::pin(replication::withdraw_removed(app, before)).await)
-            }
+            None => resource::rm(app, Volume::ABOUT, &volumes, force).await,
         },
         VolumeCommand::Prune => {
             let mut connection = app.connect()?;
             let mut unused = resource::unused::<Volume>(&mut connection, |volume| &volume.stack).await?;
             unused.retain(|volume| !volume.removing);
             unused.sort_by_key(|volume| volume.name.clone());
-            let before = unused
-                .iter()
-                .filter(|volume| volume.replicas > 1)
-                .map(|volume| volume.name.clone())
-                .collect();
-            let removed = resource::prune(app, &mut connection, &unused, " and all their data").await;
-            removed.and(Box::pin(replication::withdraw_removed(app, before)).await)
+            resource::prune(app, &mut connection, &unused, " and all their data").await
         }
     }
 }

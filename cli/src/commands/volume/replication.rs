@@ -1,6 +1,5 @@
 //! Creates and describes replicated volumes.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bulkhead_client::connection::ApiConnection;
@@ -27,14 +26,19 @@ pub(super) async fn create(
     let subject = format!("volume {name}");
     // An older manager would create one copy.
     Box::pin(connection.require_feature(GatedFeature::ReplicatedVolumes, &subject)).await?;
-    let client = app.client()?;
+    let mut client = app.client()?;
     Box::pin(volume::signing::sign_replication(&client, app, &name)).await?;
     let created = volume::create(connection, request).await;
     if created
         .as_ref()
         .is_err_and(|error| error.code() != Code::OutcomeUnknown)
     {
-        Box::pin(withdraw_removed(app, [name.clone()].into())).await?;
+        Box::pin(volume::signing::withdraw_unused_replication(
+            &mut client,
+            app,
+            &name,
+        ))
+        .await;
     }
     let id = created?;
     let synchronized = volume::replication::wait(connection, &name, replicas, Some(CREATE_PATIENCE), app);
@@ -45,30 +49,6 @@ pub(super) async fn create(
     )
     .await?;
     Ok(id)
-}
-
-/// Returns the names of the volumes that ask for two copies, and are not being removed.
-pub(super) async fn replicated_names(app: &mut CliInvocation<'_>) -> Result<BTreeSet<String>, CliError> {
-    let volumes: Vec<Volume> = app.connect()?.all().await?;
-    let replicated = volumes
-        .into_iter()
-        .filter(|volume| volume.replicas > 1 && !volume.removing);
-    Ok(replicated.map(|volume| volume.name).collect())
-}
-
-/// Removes the signatures for the replication of those volumes in `before` that are not replicated now. They would apply to a new volume
-/// of the same name.
-pub(super) async fn withdraw_removed(
-    app: &mut CliInvocation<'_>,
-    before: BTreeSet<String>,
-) -> Result<(), CliError> {
-    if !before.is_empty() {
-        let (after, client) = (replicated_names(app).await?, app.client()?);
-        for name in before.difference(&after) {
-            Box::pin(volume::signing::withdraw_replication(&client, app, name)).await;
-        }
-    }
-    Ok(())
 }
 
 /// Returns the name of the volume's node. For a replicated volume, the secondary and the state follow.

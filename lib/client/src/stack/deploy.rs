@@ -77,6 +77,14 @@ impl Client {
         Box::pin(stack.pull_images(frontend, connection, pulls)).await?;
         Box::pin(stack.stage_uploads(frontend, connection)).await?;
         Box::pin(stack.keep_anonymous_volumes(connection, options)).await?;
+        let mut copies = super::signing::declared_copies(&stack.specs.volumes, &stack.specs.services);
+        // The managers also change the volumes of replicas that are scaled away.
+        for change in &plan.objects {
+            if let Some(count) = change.replicas {
+                copies.entry(change.name.clone()).or_insert(count);
+            }
+        }
+        let signs_replication = signer.as_ref().is_some_and(|signer| signer.signs_definitions());
         if let Some(signer) = signer.take() {
             Box::pin(stack.sign(frontend, connection, signer, volumes)).await?;
         }
@@ -90,16 +98,29 @@ impl Client {
             &mut created_volumes,
         );
         let response = match Box::pin(seeded).await {
-            Ok(()) => stack.send_deploy(connection, options, false).await,
+            Ok(()) => {
+                for (name, &count) in &copies {
+                    if count == 1 {
+                        Box::pin(volume::signing::withdraw_replication(self, frontend, name)).await;
+                    }
+                }
+                stack.send_deploy(&mut self.connection, options, false).await
+            }
             Err(error) => Err(error),
         };
         if response
             .as_ref()
             .is_err_and(|error| error.code() != Code::OutcomeUnknown)
         {
-            storage::remove_volumes(frontend, connection, &created_volumes).await;
+            storage::remove_volumes(frontend, &mut self.connection, &created_volumes).await;
+            for (name, &count) in &copies {
+                if signs_replication && count > 1 {
+                    Box::pin(volume::signing::withdraw_unused_replication(self, frontend, name)).await;
+                }
+            }
         }
         let response = response?;
+        let connection = &mut self.connection;
         image::report_admitted(frontend, &response.admitted_images);
         // The configuration directory may be read-only. Without the record, the next deployment asks for the name.
         drop(Box::pin(stack.record_project(connection, &self.config)).await);
@@ -112,20 +133,6 @@ impl Client {
             ));
             response.changes.iter().map(ServiceChange::of).collect()
         });
-        let mut copies = super::signing::declared_copies(&stack.specs.volumes, &stack.specs.services);
-        // The managers also change the volumes of replicas that are scaled away.
-        for change in response
-            .object_changes
-            .iter()
-            .filter(|change| change.replicas > 0)
-        {
-            copies.entry(change.name.clone()).or_insert(change.replicas);
-        }
-        for (name, count) in &copies {
-            if *count == 1 {
-                Box::pin(volume::signing::withdraw_replication(self, frontend, name)).await;
-            }
-        }
         let dependencies = stack.specs.services.iter().flat_map(|spec| &spec.depends_on);
         let awaited = dependencies.filter(|dependency| dependency.state() == DependencyState::Completed);
         Ok(Deployment {
@@ -165,7 +172,7 @@ impl Client {
             // An earlier deployment may have given up waiting.
             let is_awaited = is_changed
                 || match self.connection.get::<Volume>(name).await {
-                    Err(error) if error.code() == Code::NotFound => false, // no service mounts it
+                    Err(error) if error.code() == Code::NotFound => false, // it was removed meanwhile
                     found => volume::replication::is_changing(&found?),
                 };
             if is_awaited {

@@ -74,14 +74,14 @@ impl LoadedStack {
     }
 }
 
-/// Returns the number of copies of each volume that declares one. A volume for each replica has one name for each slot.
+/// Returns the number of copies of each mounted volume that declares one. A volume for each replica has one name for each slot.
 pub(super) fn declared_copies(volumes: &[StackVolume], services: &[ServiceSpec]) -> BTreeMap<String, u32> {
     let mut names = BTreeMap::new();
     for volume in volumes.iter().filter(|volume| volume.replicas > 0) {
         let users = services
             .iter()
             .filter(|spec| spec.volumes.iter().any(|mount| mount.source == volume.name));
-        let slots = users.map(|spec| spec.replicas).fold(1, u32::max);
+        let slots = users.map(|spec| spec.replicas.max(1)).fold(0, u32::max);
         names.extend((1..=slots).map(|slot| {
             (
                 volume.name.replace(SLOT_PLACEHOLDER, &slot.to_string()),
@@ -106,18 +106,23 @@ mod tests {
 
     #[test]
     fn copies_are_declared_for_each_slot_and_only_if_the_file_gives_a_number() {
-        let volumes =
-            [("logs", 1), ("files", 0), ("db-{{.Task.Slot}}", 2)].map(|(name, replicas)| StackVolume {
-                name: name.into(),
-                size_bytes: 1,
-                replicas,
-            });
+        let volumes = [
+            ("unmounted", 2),
+            ("logs", 1),
+            ("files", 0),
+            ("db-{{.Task.Slot}}", 2),
+        ]
+        .map(|(name, replicas)| StackVolume {
+            name: name.into(),
+            size_bytes: 1,
+            replicas,
+        });
         let service = ServiceSpec {
             replicas: 2,
-            volumes: vec![VolumeMount {
-                source: volumes[2].name.clone(),
+            volumes: Vec::from_iter(volumes[1..].iter().map(|volume| VolumeMount {
+                source: volume.name.clone(),
                 ..VolumeMount::default()
-            }],
+            })),
             ..ServiceSpec::default()
         };
         assert_eq!(

@@ -258,10 +258,10 @@ pub async fn sign_replication(
     Box::pin(signer.sign(frontend, stack_name::prefix(volume).unwrap_or_default())).await
 }
 
-/// Removes the signature for the replication of `volume`, if there is one. The volume has already been changed or removed, so
-/// a failure is a warning that names the remedy.
+/// Removes the signature for the replication of `volume`, if there is one. A failure is only a warning, because the managers deny the
+/// end of a replication that is still signed.
 pub async fn withdraw_replication(client: &Client, frontend: &mut dyn Frontend, volume: &str) {
-    let (path, target, _) = replication_target(volume);
+    let path = path::volume_replication(volume);
     let stack = stack_name::prefix(volume).unwrap_or_default();
     let withdrawn = match Box::pin(SigningSession::open(client)).await {
         Ok(mut session) => Box::pin(session.withdraw_target(frontend, stack, &path)).await,
@@ -269,14 +269,26 @@ pub async fn withdraw_replication(client: &Client, frontend: &mut dyn Frontend, 
         Err(error) => Err(error),
     };
     if let Err(error) = withdrawn {
-        frontend.warn(&format!(
-            "warning: a compromised manager may still be able to replicate and change a volume named {}: {}; \
-             have a key holder run 'bulkhead trust revoke {}'",
-            bulkhead_proto::text::printable(volume),
-            error.reason(),
-            target.digest
-        ));
+        warn_still_signed(frontend, volume, &error);
     }
+}
+
+/// Like [`withdraw_replication`], after a request for two copies was rejected. A volume that has them keeps its signature.
+pub async fn withdraw_unused_replication(client: &mut Client, frontend: &mut dyn Frontend, volume: &str) {
+    match Box::pin(super::find(&mut client.connection, volume)).await {
+        Ok(found) if found.replicas > 1 && !found.removing => {}
+        Err(error) if error.code() != Code::NotFound => warn_still_signed(frontend, volume, &error),
+        Ok(_) | Err(_) => Box::pin(withdraw_replication(client, frontend, volume)).await,
+    }
+}
+
+fn warn_still_signed(frontend: &mut dyn Frontend, volume: &str, error: &ClientError) {
+    frontend.warn(&format!(
+        "warning: the replication of volume {} may still be signed: {}; 'bulkhead trust check' lists a volume with one copy \
+         that has such a signature",
+        bulkhead_proto::text::printable(volume),
+        error.reason()
+    ));
 }
 
 /// Signs a target of `stack` whose content is its path.

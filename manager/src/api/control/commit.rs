@@ -187,6 +187,8 @@ impl ControlService {
         )?;
         let plan = super::access::stack_limits::enforce(&state, &caller.access, plan)?;
         Box::pin(self.check_new_ports(&state, &plan.changes)).await?;
+        // This comes last, because a client responds by removing the signature, which disconnects the copies.
+        super::images::definitions::check_replication_withdrawn(&state, &plan.changes)?;
         drop(state);
         let (outcome, admitted) =
             Box::pin(self.propose_with_signatures(caller, request, kind, &plan)).await?;

@@ -5,7 +5,7 @@
 use bulkhead_proto::mount::SLOT_PLACEHOLDER;
 use bulkhead_proto::spec::task_template;
 use bulkhead_proto::wire::change::Change as Step;
-use bulkhead_proto::wire::{Change, Config, Image, Service, ServiceSpec, Volume};
+use bulkhead_proto::wire::{Change, Config, Image, Kind, Service, ServiceSpec, Volume};
 use bulkhead_proto::{Code, Digest};
 use bulkhead_raft::state::State;
 use bulkhead_trust::{
@@ -16,6 +16,7 @@ use tonic::Status;
 
 use super::admission::denial_status;
 use crate::api::control::object::{StateObject as _, current_spec};
+use crate::plan::written;
 use crate::stack_limits::desired_spec;
 use crate::trust::{self, StoredTufMetadata, trust_error_status};
 
@@ -56,11 +57,8 @@ fn check_description(state: &State, spec: &ServiceSpec) -> Result<(), Definition
 /// If the trust policy requires signed services, checks the signature of each service for which `changes`
 /// could start a task, and of each volume that they make replicated.
 pub(crate) fn check_signed(state: &State, changes: &[Change], now_ms: i64) -> Result<(), Status> {
-    let written = changes.iter().filter_map(|change| match &change.change {
-        Some(Step::Create(object) | Step::Replace(object)) => Service::of(object),
-        _ => None,
-    });
-    let updates = written.filter_map(|new| Some((state.by_id::<Service>(&new.id), desired_spec(new)?)));
+    let updates = written::<Service>(changes)
+        .filter_map(|new| Some((state.by_id::<Service>(&new.id), desired_spec(new)?)));
     let mut updates = updates
         .filter(|(old, new)| needs_signature(old.and_then(current_spec), new))
         .peekable();
@@ -127,18 +125,45 @@ pub(crate) fn check_signed(state: &State, changes: &[Change], now_ms: i64) -> Re
 
 /// Returns the statements that `changes` need for the volumes that get a second copy. A replacement inherits that of its original.
 fn newly_replicated(state: &State, changes: &[Change]) -> Vec<SignedContent> {
-    let is_replicated = |volume: &Volume| volume.replicas > 1;
     let was_replicated = |name: &str| state.named::<Volume>(name).is_some_and(is_replicated);
-    let written = changes.iter().filter_map(|change| match &change.change {
-        Some(Step::Create(object) | Step::Replace(object)) => Volume::of(object),
-        _ => None,
-    });
-    written
-        .filter(|new| {
-            is_replicated(new) && !new.removing && new.replaces.is_empty() && !was_replicated(&new.name)
-        })
+    written::<Volume>(changes)
+        .filter(|new| is_replicated(new) && !was_replicated(&new.name))
         .filter_map(|new| SignedContent::of_volume_replication(&new.name))
         .collect()
+}
+
+/// Fails if `changes` remove a replicated volume or its second copy while its name is signed for replication. A manager that is
+/// compromised later could use that signature. This applies at every trust level, because the level can be raised again.
+pub(crate) fn check_replication_withdrawn(state: &State, changes: &[Change]) -> Result<(), Status> {
+    let changed = changes.iter().filter_map(|change| match change.change.as_ref()? {
+        Step::Replace(object) => state.by_id::<Volume>(&Volume::of(object)?.id),
+        Step::Delete(key) if key.kind() == Kind::Volume => state.by_id::<Volume>(&key.id),
+        _ => None,
+    });
+    let stays_replicated =
+        |name: &str| written::<Volume>(changes).any(|new| new.name == name && is_replicated(new));
+    let ended = changed.filter(|old| is_replicated(old) && !stays_replicated(&old.name));
+    for statement in ended.filter_map(|old| SignedContent::of_volume_replication(&old.name)) {
+        let Some(mut repository) = trust::open(state).map_err(|error| trust_error_status(&error))? else {
+            return Ok(());
+        };
+        match statement.check(&mut repository, &StoredTufMetadata(state), MetadataFreshness::Any) {
+            Err(AdmissionDenial::Unsigned { .. } | AdmissionDenial::Revoked { .. }) => {}
+            Err(denial) => return Err(denial_status(&denial)),
+            Ok(signed) => {
+                return Err(Code::TrustDenied.to_status(
+                    format!("{} is still signed in role {}", statement.subject, signed.role),
+                    "have a holder of that role's key run `bulkhead volume rm`, or `bulkhead stack deploy` with x-replicas: 1, \
+                     which remove the signature",
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn is_replicated(volume: &Volume) -> bool {
+    volume.replicas > 1 && !volume.removing && volume.replaces.is_empty()
 }
 
 /// Checks that the key that has signed the definition of `spec` may use the volumes of all replicas.
@@ -194,14 +219,14 @@ mod tests {
         ConfigReference, DesiredState, FailureAction, RevisionState, StackRevision, Task, TaskState,
         TaskStatus, UpdatePolicy, UpdateState, UpdateStatus, VolumeMount,
     };
-    use bulkhead_raft::state::{create, replace};
+    use bulkhead_raft::state::{create, delete, replace};
     use bulkhead_trust::{RepositoryEditor, Target, TrustError, TrustPolicy, path, role};
 
     use super::*;
     use crate::api::control::testing::assert_error;
     use crate::controllers::orchestrator::{self, ReplicaSlotsToReconcile, deployment, revision};
     use crate::controllers::scheduler::SchedulerCache;
-    use crate::plan::{ControllerPlan, written};
+    use crate::plan::ControllerPlan;
     use crate::testing::{self, InitialCluster};
     use crate::trust::ManagerSigningKeys;
     use crate::wall_clock::ObservedTime;
@@ -283,6 +308,43 @@ mod tests {
             "replication of volume other",
             "the cluster's key",
         );
+    }
+
+    fn replicated_volume(id: u8, name: &str) -> Volume {
+        Volume {
+            id: vec![id; 16],
+            name: name.into(),
+            size_bytes: 1 << 30,
+            replicas: 2,
+            ..Volume::default()
+        }
+    }
+
+    #[test]
+    fn replication_cannot_end_while_it_is_signed() {
+        for (name, is_signed) in [("signed", true), ("withdrawn", false)] {
+            let (mut state, _) = cluster();
+            let volume = replicated_volume(8, name);
+            testing::commit(&mut state, vec![create(volume.clone())]);
+            let edited = |edit: fn(&mut Volume)| {
+                let mut new = volume.clone();
+                edit(&mut new);
+                vec![replace(new)]
+            };
+            for (changes, ends) in [
+                (edited(|new| new.replicas = 0), true),
+                (edited(|new| new.removing = true), true),
+                (vec![delete(&volume)], true),
+                (edited(|new| new.size_bytes *= 2), false),
+                (vec![delete(&volume), create(replicated_volume(9, name))], false),
+            ] {
+                let checked = check_replication_withdrawn(&state, &changes);
+                assert_eq!(checked.is_err(), is_signed && ends, "{changes:?}");
+                if let Err(status) = checked {
+                    assert_error(&status, Code::TrustDenied, "still signed", "volume rm");
+                }
+            }
+        }
     }
 
     #[test]
