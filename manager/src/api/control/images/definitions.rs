@@ -19,6 +19,7 @@ use crate::api::control::object::{StateObject as _, current_spec};
 use crate::plan::written;
 use crate::stack_limits::desired_spec;
 use crate::trust::{self, StoredTufMetadata, trust_error_status};
+use crate::volumes::per_replica;
 
 /// Ensures that the signed definition in a service spec matches the spec, or that the spec has no definition.
 /// A spec without a new definition keeps that of `current` if no signed field has changed. Any client can
@@ -86,7 +87,8 @@ pub(crate) fn check_signed(state: &State, changes: &[Change], now_ms: i64) -> Re
         checked.map_err(|denial| match denial {
             AdmissionDenial::Unsigned { .. } => Code::NotSigned.to_status(
                 denial.to_string(),
-                "repeat the command with the cluster's key, or with the key of the stack in the prefix of the volume's name",
+                "ask for two copies with `bulkhead stack deploy` or `volume create`, and with the cluster's key or \
+                 the key of the stack in the prefix of the volume's name",
             ),
             denial => denial_status(&denial),
         })?;
@@ -126,7 +128,18 @@ pub(crate) fn check_signed(state: &State, changes: &[Change], now_ms: i64) -> Re
 /// Returns the statements that `changes` need for the volumes that get a second copy. A replacement inherits that of its original.
 fn newly_replicated(state: &State, changes: &[Change]) -> Vec<SignedContent> {
     let was_replicated = |name: &str| state.named::<Volume>(name).is_some_and(is_replicated);
+    // The leader creates the volumes of added replicas later.
+    let mut inherited = Vec::new();
+    for service in written::<Service>(changes) {
+        let old = state.by_id::<Service>(&service.id).and_then(desired_spec);
+        if let Some(spec) = desired_spec(service) {
+            let added = old.map_or(0, |old| old.replicas) + 1..=spec.replicas;
+            inherited.extend(added.flat_map(|slot| per_replica::missing(state, spec, slot)));
+        }
+    }
+    inherited.retain(|volume| written::<Volume>(changes).all(|new| new.name != volume.name));
     written::<Volume>(changes)
+        .chain(&inherited)
         .filter(|new| is_replicated(new) && !was_replicated(&new.name))
         .filter_map(|new| SignedContent::of_volume_replication(&new.name))
         .collect()
@@ -318,6 +331,35 @@ mod tests {
             replicas: 2,
             ..Volume::default()
         }
+    }
+
+    #[test]
+    fn added_replica_needs_the_signature_for_the_replication_of_its_volume() {
+        let (mut state, _) = cluster();
+        let scaled = |replicas| {
+            let mut spec = ServiceSpec {
+                name: "db".into(),
+                replicas,
+                ..ServiceSpec::default()
+            };
+            spec.volumes.push(VolumeMount {
+                source: format!("db-{SLOT_PLACEHOLDER}"),
+                ..VolumeMount::default()
+            });
+            revision::create(ServiceId::from_bytes([6; 16]), spec, 0)
+        };
+        testing::commit(
+            &mut state,
+            vec![create(replicated_volume(8, "db-1")), create(scaled(1))],
+        );
+        check_signed(&state, &[replace(scaled(1))], NOW).expect("no replica is added");
+        let status = check_signed(&state, &[replace(scaled(2))], NOW).expect_err("it is not signed");
+        assert_error(
+            &status,
+            Code::NotSigned,
+            "replication of volume db-2",
+            "stack deploy",
+        );
     }
 
     #[test]
