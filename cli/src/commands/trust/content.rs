@@ -413,7 +413,7 @@ fn definition_path(name: &str, definition: &[u8]) -> Option<String> {
 /// The reason why a service may not run at a trust level.
 #[derive(Serialize)]
 struct TrustProblemJson<'a> {
-    /// The name of the service.
+    /// The name of the service or the volume.
     name: &'a str,
     problem: &'a str,
 }
@@ -422,7 +422,7 @@ pub(super) async fn check(app: &mut CliInvocation<'_>, level: TrustLevel) -> Res
     let mut session = SigningSession::open(&app.client()?).await?;
     let services: Vec<Service> = session.remote.connection.all().await?;
     let images: Vec<Image> = session.remote.connection.all().await?;
-    let mut rows = Vec::new();
+    let mut problems = Vec::new();
     for spec in services.iter().map(newest) {
         let mut needed = Vec::new();
         if let Some(image) = images.iter().find(|image| image.id == spec.image_id) {
@@ -449,17 +449,20 @@ pub(super) async fn check(app: &mut CliInvocation<'_>, level: TrustLevel) -> Res
                 }
                 _ => "is not signed",
             };
-            let problem = format!("{what} {problem}");
-            rows.push(OutputTableRow {
-                id: spec.name.clone(),
-                json: to_value(TrustProblemJson {
-                    name: &spec.name,
-                    problem: &problem,
-                }),
-                cells: vec![spec.name.clone(), problem],
-            });
+            problems.push((spec.name.clone(), format!("{what} {problem}")));
         }
     }
+    if level >= TrustLevel::Services {
+        problems.extend(Box::pin(replication_problems(&mut session)).await?);
+    }
+    let rows = Vec::from_iter(problems.into_iter().map(|(name, problem)| OutputTableRow {
+        id: name.clone(),
+        json: to_value(TrustProblemJson {
+            name: &name,
+            problem: &problem,
+        }),
+        cells: vec![name, problem],
+    }));
     if rows.is_empty() {
         app.info(&format!("every service may run at the level {level}"));
     }
@@ -469,12 +472,32 @@ pub(super) async fn check(app: &mut CliInvocation<'_>, level: TrustLevel) -> Res
         Exit::Changes
     };
     let listing = OutputTable {
-        headers: &["SERVICE", "PROBLEM"],
+        headers: &["NAME", "PROBLEM"],
         keys: &["name"],
         rows,
     };
     app.list(listing, &FilterArgs::default())?;
     Ok(exit)
+}
+
+/// Returns the name and the problem of each volume whose signature for replication does not match its number of copies.
+async fn replication_problems(session: &mut SigningSession) -> Result<Vec<(String, String)>, CliError> {
+    let mut volumes: Vec<Volume> = session.remote.connection.all().await?;
+    volumes.retain(|volume| !volume.removing && volume.replaces.is_empty());
+    let mut problems = Vec::new();
+    for volume in volumes {
+        let (path, target, _) = replication_target(&volume.name);
+        let is_revoked = session.policy().revoked.contains(&target.digest.to_string());
+        let is_signed = !is_revoked && session.find(&path).await? == Some(target);
+        let problem = match (volume.replicas > 1, is_signed) {
+            (true, true) | (false, false) => continue,
+            (true, false) if is_revoked => "is revoked".to_owned(),
+            (true, false) => "is not signed".to_owned(),
+            (false, true) => format!("is signed as {}, but it has one copy", target.digest),
+        };
+        problems.push((volume.name, format!("the volume's replication {problem}")));
+    }
+    Ok(problems)
 }
 
 #[cfg(test)]
