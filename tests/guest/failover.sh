@@ -169,6 +169,32 @@ phase_failover_outages() {
     done
 }
 
+phase_failover_reboot() {
+    local guest previous_boot started=$SECONDS
+    guest=$(replication_field server1 primary)
+    previous_boot=$(boot_id "$guest")
+    # The shutdown can close the connection before the command returns.
+    on -n "$guest" reboot || [ $? = 255 ]
+    close_ssh_connections "$guest"
+    wait_for "$guest has rebooted" has_rebooted "$guest" "$previous_boot"
+    echo "the reboot took $((SECONDS - started)) s"
+    wait_for "the volume has two copies" has_two_copies
+    expect_all_entries "after a reboot of the primary"
+}
+
+# Without its worker, the primary is replaced and freezes. The database cannot exit until something ends its writes.
+phase_failover_stop_units() {
+    local guest
+    guest=$(replication_field server1 primary)
+    on -n "$guest" systemctl stop bulkhead-worker
+    wait_for "the volume is frozen" on -n "$guest" "grep 'ro:Primary/.* s.....\$' /proc/drbd"
+    on -n "$guest" timeout 300 systemctl stop bulkhead-tasks || fail "the tasks of a frozen volume do not stop"
+    on -n "$guest" '! pgrep postgres && grep cs:StandAlone /proc/drbd' || fail "the database still runs, or DRBD still listens"
+    expect_all_entries "without the units of $guest"
+    on -n "$guest" systemctl start bulkhead-worker
+    wait_for "the volume has two copies" has_two_copies
+}
+
 phase_failover_purge() {
     for_each_guest purge_package
     rm "$state"/{confirmed,survived}
@@ -177,5 +203,5 @@ phase_failover_purge() {
 
 phase_failover() {
     local step
-    for step in install form failover_{images,hosts,authority,deploy,outages,purge}; do "phase_$step"; done
+    for step in install form failover_{images,hosts,authority,deploy,outages,reboot,stop_units,purge}; do "phase_$step"; done
 }

@@ -75,7 +75,7 @@ pub fn clean_up(data: &Path, worker_uid: u32, delete: bool) -> Result<(), Daemon
     let (data, _lock) = open_data(data)?;
     let state = data.join("launcher");
     detached_proxy::kill(&state).context("could not stop the proxy")?;
-    let replicas = unfreeze_replicas(&data).context("could not disconnect the replicated volumes")?;
+    let replicas = unfreeze_replicas(&data, false).context("could not disconnect the replicated volumes")?;
     remove_tasks(&data)?;
     let release = |store: VolumeStore| {
         store
@@ -100,14 +100,15 @@ pub fn clean_up(data: &Path, worker_uid: u32, delete: bool) -> Result<(), Daemon
     Ok(())
 }
 
-/// Disconnects the copies of replicated volumes. It kills the tasks first, so that they acknowledge no frozen write.
-fn unfreeze_replicas(data: &Path) -> io::Result<Replicas> {
+/// Disconnects all copies of a data directory that the caller has locked, or only the frozen ones. It kills their tasks first, so
+/// that they acknowledge no frozen write.
+pub(crate) fn unfreeze_replicas(data: &Path, only_frozen: bool) -> io::Result<Replicas> {
     let mut replicas = Replicas::open(data)?;
-    if !replicas.is_empty() {
+    for volume in replicas.attached(only_frozen) {
         for record in TaskStore::open(data.join("launcher/tasks"))?.load()? {
-            record.kill()?;
+            record.kill_if_using(&volume)?;
         }
-        replicas.unfreeze_all()?;
+        replicas.unfreeze(&volume)?;
     }
     Ok(replicas)
 }

@@ -30,8 +30,10 @@ use std::{fs, io};
 const STATE_DIR: &str = "/run/bulkhead";
 /// Maximum number of states, including those of detached copies.
 const MAX_STATES: usize = 1_024;
+/// The time into a host shutdown after which the tasks of a frozen volume are killed. Without a quorum, they could never exit.
+pub(crate) const FROZEN_GRACE_PERIOD: Duration = Duration::from_secs(20);
 /// The interval at which a host shutdown looks for frozen volumes.
-const SHUTDOWN_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const SHUTDOWN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The copies on this node, and the processes that work on them.
 #[derive(Debug)]
@@ -230,16 +232,24 @@ impl Replicas {
             .min()
     }
 
-    /// Lets the frozen writes of killed tasks end, so that the tasks can exit. This blocks.
-    pub(crate) fn unfreeze_all(&mut self) -> io::Result<()> {
-        for (volume, mut state) in self.states.clone() {
-            if let Some(minor) = state.minor {
-                state.end_attachment();
-                self.save(&volume, state)?;
-                drbd::Device::new(minor).abandon_peer()?;
-            }
-        }
-        Ok(())
+    /// Returns the copies that may have a DRBD device, or only the frozen ones.
+    pub(crate) fn attached(&self, only_frozen: bool) -> Vec<VolumeId> {
+        let devices = drbd::devices().unwrap_or_default();
+        self.minors()
+            .filter(|(_, minor)| !only_frozen || devices.get(minor).is_some_and(|device| device.is_frozen))
+            .map(|(volume, _)| volume.clone())
+            .collect()
+    }
+
+    /// Disconnects a copy, and lets the frozen writes of its killed tasks end, so that the tasks can exit. This blocks.
+    pub(crate) fn unfreeze(&mut self, volume: &VolumeId) -> io::Result<()> {
+        let mut state = self.state(volume);
+        let Some(minor) = state.minor else {
+            return Ok(());
+        };
+        state.end_attachment();
+        self.save(volume, state)?;
+        drbd::Device::new(minor).abandon_peer()
     }
 
     /// Removes all devices, which must be unused, and all states. This blocks.

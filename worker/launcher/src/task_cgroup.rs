@@ -5,20 +5,22 @@
 
 use crate::DaemonError;
 use crate::child_daemon::detached_proxy;
-use crate::error::HostOperationErrorContext;
+use crate::data_directory::open_data;
+use crate::error::{HostOperationErrorContext, error_chain};
 use crate::own_cgroups::{OWN_CGROUPS, find_cgroups};
+use crate::replicas::{FROZEN_GRACE_PERIOD, Replicas, SHUTDOWN_INTERVAL};
 use crate::rootless::IdMapMode;
 use crate::sandbox::cgroup::prepare_leaves;
 use crate::tasks::read_record;
-use crate::{clock, safe_fs, systemd};
+use crate::{cleanup, clock, safe_fs, systemd};
 use nix::sys::signal::{SigSet, Signal};
 use std::fs;
 use std::io;
 use std::path::Path;
 
 /// Implements `--hold-cgroup`. Writes this process's cgroup to `cgroup_file`, so that a launcher can run
-/// tasks in it, and waits for SIGTERM or SIGINT. Then stops the tasks of the data directory and waits for
-/// them to exit.
+/// tasks in it, and waits for SIGTERM or SIGINT. Then stops the tasks of the data directory, waits for
+/// them to exit, and disconnects the copies of replicated volumes.
 pub fn hold(data: &Path, cgroup_file: &Path) -> Result<(), DaemonError> {
     let signals = SigSet::from_iter([Signal::SIGTERM, Signal::SIGINT]);
     signals.thread_block().context("could not block signals")?;
@@ -30,18 +32,19 @@ pub fn hold(data: &Path, cgroup_file: &Path) -> Result<(), DaemonError> {
     systemd::notify_ready();
 
     signals.wait().context("could not wait for a signal")?;
-    let state = data.join("launcher");
-    stop_tasks(&state).context("could not stop the tasks")?;
+    stop_tasks(data).context("could not stop the tasks")?;
+    // The tunnel ends with this cgroup, which would freeze a volume that is still being unmounted.
+    disconnect_replicas(data, false);
     // The proxy stops last, because tasks use it until they exit.
-    detached_proxy::kill(&state).context("could not stop the proxy")?;
+    detached_proxy::kill(&data.join("launcher")).context("could not stop the proxy")?;
     fs::remove_file(cgroup_file).with_context(|| format!("could not remove {}", cgroup_file.display()))?;
     Ok(())
 }
 
 /// Stops all tasks concurrently. Each supervisor enforces the grace period of its task.
-fn stop_tasks(state: &Path) -> io::Result<()> {
-    // A launcher may still run and own the state directory, so this function only reads it.
-    let directories = safe_fs::ignore_not_found(fs::read_dir(state.join("tasks")))?;
+fn stop_tasks(data: &Path) -> io::Result<()> {
+    // A launcher may still run and own the state directory, so it is only read.
+    let directories = safe_fs::ignore_not_found(fs::read_dir(data.join("launcher/tasks")))?;
     let records = directories
         .into_iter()
         .flatten()
@@ -52,8 +55,32 @@ fn stop_tasks(state: &Path) -> io::Result<()> {
         .filter(|record| record.terminate_supervisor().is_some())
         .collect();
     tracing::info!(tasks = stopping.len(), "stopping all tasks");
+    let mut check_at = clock::monotonic() + FROZEN_GRACE_PERIOD;
     for supervisor in stopping.iter().filter_map(|record| record.supervisor?.open()) {
-        clock::wait_readable(&supervisor.pidfd, None)?;
+        while !clock::wait_readable(&supervisor.pidfd, Some(check_at))? {
+            // Without a worker, nothing else resumes a frozen volume, and not even SIGKILL ends a task that writes to it.
+            disconnect_replicas(data, true);
+            check_at = clock::monotonic() + SHUTDOWN_INTERVAL;
+        }
     }
     Ok(())
+}
+
+/// Disconnects all copies, or only the frozen ones, unless a launcher still manages them. A failure is only logged, because it must
+/// not shorten the grace periods of other tasks.
+fn disconnect_replicas(data: &Path, only_frozen: bool) {
+    let disconnect = || -> Result<(), DaemonError> {
+        if data.exists()
+            && !Replicas::open(&fs::canonicalize(data)?)?
+                .attached(only_frozen)
+                .is_empty()
+        {
+            let (data, _lock) = open_data(data)?;
+            cleanup::unfreeze_replicas(&data, only_frozen)?;
+        }
+        Ok(())
+    };
+    if let Err(error) = disconnect() {
+        tracing::warn!(error = %error_chain(&error), "could not disconnect the replicated volumes");
+    }
 }

@@ -147,6 +147,21 @@ impl TaskRecord {
             .inspect(|main_process| main_process.signal(Signal::KILL));
         Ok(self.groups.kill()? && process.is_none())
     }
+
+    /// Kills the task if it mounts `volume` or a snapshot of it.
+    pub(crate) fn kill_if_using(&self, volume: &VolumeId) -> io::Result<()> {
+        let is_mounted = self.volumes.iter().any(|name| name == volume.as_str());
+        if !is_mounted && self.snapshot_of.as_ref() != Some(volume) {
+            return Ok(());
+        }
+        // The supervisor may be blocked in the mount, and would start the task afterward.
+        if self.process.is_none()
+            && let Some(supervisor) = self.live_supervisor().and_then(ProcessId::open)
+        {
+            supervisor.signal(Signal::KILL);
+        }
+        self.kill().map(drop)
+    }
 }
 
 /// Returns the id of the current boot.

@@ -1,9 +1,9 @@
 //! Requests about the [copies of replicated volumes](crate::replicas), and the results of their jobs.
 
 use super::*;
+use crate::replicas::RunningReplicaJob;
 use crate::replicas::replicator::{ReplicaJob, ReplicaJobRequest, ReplicaJobResult};
 use crate::replicas::state::CopyState;
-use crate::replicas::{RunningReplicaJob, drbd};
 use bulkhead_launcher_protocol::replica::{ReplicaChange, ReplicaOperation, ReplicaStatus};
 use std::mem::discriminant;
 
@@ -195,12 +195,7 @@ impl LauncherServer {
 
     /// Detaches all copies, or only the frozen ones, for a host shutdown.
     pub(super) fn detach_replicas(&mut self, only_frozen: bool) {
-        let devices = drbd::devices().unwrap_or_default();
-        let chosen = self
-            .replicas
-            .minors()
-            .filter(|(_, minor)| !only_frozen || devices.get(minor).is_some_and(|device| device.is_frozen));
-        for volume in Vec::from_iter(chosen.map(|(volume, _)| volume.clone())) {
+        for volume in self.replicas.attached(only_frozen) {
             if self.check_no_change(&volume).is_ok()
                 && let Err(error) =
                     self.detach_replica(&volume, ReplicaJob::Change(ReplicaOperation::Down), None)
@@ -296,18 +291,8 @@ impl LauncherServer {
             process.signal(Signal::KILL);
         }
         for task in self.tasks.values_mut().filter(|task| task.is_alive()) {
-            let is_mounted = task.record.volumes.iter().any(|name| name == volume.as_str());
-            if !is_mounted && task.record.snapshot_of.as_ref() != Some(volume) {
-                continue;
-            }
-            task.lost_volume = is_mounted;
-            // The supervisor may be blocked in the mount, and would start the task afterward.
-            if task.record.process.is_none()
-                && let Some(supervisor) = task.record.live_supervisor().and_then(ProcessId::open)
-            {
-                supervisor.signal(Signal::KILL);
-            }
-            task.record.kill()?;
+            task.lost_volume |= task.record.volumes.iter().any(|name| name == volume.as_str());
+            task.record.kill_if_using(volume)?;
         }
         let uses = |start: &mut PendingTaskStart| {
             start

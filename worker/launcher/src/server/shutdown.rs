@@ -6,6 +6,7 @@
 use super::LauncherServer;
 use crate::child_daemon::ChildDaemonKind;
 use crate::clock;
+use crate::replicas::FROZEN_GRACE_PERIOD;
 use bulkhead_launcher_protocol::message::{LauncherEvent, LauncherMessage, TaskState};
 use rustix::process::Signal;
 use std::time::Duration;
@@ -15,8 +16,6 @@ const WORKER_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Maximum time the worker may take to report the stopped tasks to the managers during a host shutdown. The
 /// worker sends any remaining reports after the next boot.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time into a host shutdown after which the tasks of a frozen volume are killed. Without a quorum, they could never exit.
-const FROZEN_GRACE_PERIOD: Duration = Duration::from_secs(20);
 /// Maximum time for detaching the copies of replicated volumes, which keep the host's file system busy.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(20);
 
