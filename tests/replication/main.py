@@ -17,6 +17,7 @@ PHASES = [
     scenarios.failover,
     scenarios.isolate,
     scenarios.no_quorum,
+    scenarios.guard,
     scenarios.replace,
     scenarios.move,
     scenarios.drain,

@@ -92,6 +92,20 @@ def no_quorum(ledger: Ledger) -> None:
     check_all(ledger)
 
 
+def guard(ledger: Ledger) -> None:
+    """A local user cannot connect to DRBD after the daemons have died, which also removes all nftables rules."""
+    guest = await_pair(VOLUME).secondary
+    guest.run("touch /run/no-launcher; kill -KILL $(pgrep bulkhead) || true")
+    eventually("the daemons have exited", lambda: not guest.run("pgrep --runstates R,S,D bulkhead || true"))
+    address = eventually("DRBD listens", lambda: guest.run("netstat -ltn | grep -o '127[.0-9]*:290'")).replace(":", " ")
+    connect = "start-stop-daemon -S -n none -c {0}:{0} -a /bin/nc -- -w 5 {1} -e /bin/echo 2>&1 && echo connected || true"
+    denied = guest.run(connect.format(1000, address))
+    assert "unreachable" in denied, f"a user got: {denied}"
+    eventually("root connects, as a control", lambda: guest.run(connect.format(0, address)) == "connected")
+    guest.run("rm /run/no-launcher")
+    check_all(ledger)
+
+
 def replace(ledger: Ledger) -> None:
     """The third node replaces a secondary that stays down."""
     pair = await_pair(VOLUME)

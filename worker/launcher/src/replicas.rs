@@ -107,7 +107,7 @@ impl Replicas {
             if !crate::storage::growth::can_grow_mounted() {
                 return Err(io::Error::other("the launcher lacks CAP_SYS_RESOURCE: grant it"));
             }
-            crate::tunnel::guard_loopback()
+            crate::tunnel::check_guards()
         };
         check().map_err(|error| format!("{error}, and restart bulkhead-worker"))
     }

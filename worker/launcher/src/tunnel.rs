@@ -11,7 +11,7 @@ use crate::error::{HostOperationError, HostOperationErrorContext, error_chain};
 use crate::launcher::{TUNNEL_UID, group_name};
 use crate::role::HelperProcessSpawner;
 use crate::sandbox::landlock::{self, LandlockIpcScope};
-use crate::sandbox::network::loopback_guard;
+use crate::sandbox::network::{loopback_guard, routing_guard};
 use crate::sandbox::process::PidfdProcess;
 use crate::sandbox::sys;
 use crate::{clock, safe_fs};
@@ -295,21 +295,30 @@ fn state_directory(data: &Path) -> PathBuf {
 
 /// Closes the loopback addresses of DRBD and the tunnel to local users. Call it before DRBD listens.
 pub(crate) fn guard_loopback() -> io::Result<()> {
-    loopback_guard::install(TUNNEL_UID).map_err(|error| {
-        io::Error::other(format!(
-            "could not add nftables rules (requires the kernel module nf_tables): {error}"
-        ))
-    })
+    routing_guard::install(TUNNEL_UID)
+        .map_err(|error| io::Error::other(format!("could not add routing rules: {error}")))
 }
 
-/// Kills the tunnel of a data directory, and removes its key and its nftables rules. DRBD must be down.
+/// Fails unless the host supports both guards of the loopback addresses.
+pub(crate) fn check_guards() -> io::Result<()> {
+    guard_loopback()?;
+    loopback_guard::install_owned(TUNNEL_UID)
+        .map(drop)
+        .map_err(|error| {
+            io::Error::other(format!(
+                "could not add nftables rules (requires the kernel module nf_tables): {error}"
+            ))
+        })
+}
+
+/// Kills the tunnel of a data directory, and removes its key and its routing rules. DRBD must be down.
 pub(crate) fn remove(data: &Path) -> io::Result<()> {
     let state = state_directory(data);
     if !state.exists() {
         return Ok(());
     }
     detached_proxy::kill(&state)?;
-    let _ = loopback_guard::remove(); // the rules may never have been added
+    let _ = routing_guard::remove(TUNNEL_UID); // the rules may never have been added
     safe_fs::remove_all(&state)
 }
 

@@ -9,6 +9,7 @@ mod bpf;
 mod interface;
 mod netlink;
 mod nftables;
+pub(crate) mod routing_guard;
 mod syn_filter;
 
 pub(crate) use nftables::loopback_guard;

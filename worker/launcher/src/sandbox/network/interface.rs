@@ -23,7 +23,7 @@ const NAME: &CStr = c"eth0";
 const PREFIX_LENGTH: u8 = 13;
 const SUBNET: Ipv4Addr = Ipv4Addr::from_bits(GATEWAY.to_bits() & !(u32::MAX >> PREFIX_LENGTH));
 /// The interface index of the loopback, which is the first interface in every namespace.
-const LOOPBACK_INDEX: u32 = 1;
+pub(super) const LOOPBACK_INDEX: u32 = 1;
 const CURRENT_NAMESPACE: &str = "/proc/self/ns/net";
 
 /// The interface that has a task's IPv4 address.

@@ -133,7 +133,7 @@ pub(super) fn add_route(network: IpAddr, prefix_length: u8, target: RouteTarget)
 }
 
 /// Returns the family and the bytes of an address.
-fn encode(address: IpAddr) -> (u8, Vec<u8>) {
+pub(super) fn encode(address: IpAddr) -> (u8, Vec<u8>) {
     let (family, octets) = match address {
         IpAddr::V4(address) => (libc::AF_INET, address.octets().to_vec()),
         IpAddr::V6(address) => (libc::AF_INET6, address.octets().to_vec()),
@@ -164,7 +164,7 @@ pub(super) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
 }
 
 /// Sends one netlink request and waits for its acknowledgment.
-fn request(kind: u16, flags: u16, parts: &[Vec<u8>]) -> io::Result<()> {
+pub(super) fn request(kind: u16, flags: u16, parts: &[Vec<u8>]) -> io::Result<()> {
     exchange(None, &message(kind, NLM_F_ACK | flags, parts)).map(drop)
 }
 

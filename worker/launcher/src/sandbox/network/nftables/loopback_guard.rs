@@ -1,37 +1,22 @@
 //! The nftables rules that keep local users away from the loopback addresses of DRBD and the replication tunnel.
 //!
-//! DRBD uses only the host's network namespace, and accepts any client. Two tables have the same rules: one stays while
-//! no daemon runs, and one is owned by a socket that the launcher and the tunnel share, which exempts it from
-//! a firewall's `flush ruleset`.
+//! DRBD uses only the host's network namespace, and accepts any client. The table is owned by a socket that the launcher and
+//! the tunnel share, so no other program can remove it. When both have exited, the module `routing_guard` still protects DRBD.
 
 use super::{
-    Expressions, IPPROTO_TCP, NFPROTO_IPV4, NFT_CMP_EQ, NFT_CMP_NEQ, NFT_META_L4PROTO, NFT_MSG_NEWTABLE,
-    NFT_PAYLOAD_TRANSPORT_HEADER, NFTA_TABLE_NAME, NLM_F_ACK, NLM_F_CREATE, accept, attribute, command,
-    commit, compare, destination, load_meta, load_payload, meta, new_table, opens_connection, verdict,
+    Expressions, IPPROTO_TCP, NFPROTO_IPV4, NFT_CMP_EQ, NFT_CMP_NEQ, NFT_META_L4PROTO,
+    NFT_PAYLOAD_TRANSPORT_HEADER, accept, commit, compare, destination, load_meta, load_payload, meta,
+    new_table, opens_connection, verdict,
 };
 use crate::clock;
 use bulkhead_launcher_protocol::tunnel::{DRBD_PORT, LOOPBACK_PREFIX};
 use std::io;
 use std::os::fd::OwnedFd;
 
-const NAME: &[u8] = c"bulkhead-replication".to_bytes_with_nul();
-
-const NFT_MSG_DELTABLE: u8 = 2;
 const NFT_META_SKUID: u32 = 10;
 const NFT_TABLE_F_OWNER: u32 = 2;
 const NF_INET_LOCAL_OUT: u32 = 3;
 const NF_DROP: u32 = 0;
-
-/// Creates the lasting table, or replaces it atomically.
-pub(crate) fn install(tunnel_uid: u32) -> io::Result<()> {
-    let name = attribute(NFTA_TABLE_NAME, NAME);
-    let commands = [
-        command(NFT_MSG_NEWTABLE, NLM_F_CREATE, name.clone()),
-        command(NFT_MSG_DELTABLE, 0, name),
-        new_table(NAME, 0, NF_INET_LOCAL_OUT, &rules(tunnel_uid)),
-    ];
-    commit(commands.concat()).map(drop)
-}
 
 /// Creates a table that exists until the returned socket is closed. Using the socket requires `CAP_NET_ADMIN`.
 pub(crate) fn install_owned(tunnel_uid: u32) -> io::Result<OwnedFd> {
@@ -43,16 +28,6 @@ pub(crate) fn install_owned(tunnel_uid: u32) -> io::Result<OwnedFd> {
         NF_INET_LOCAL_OUT,
         &rules(tunnel_uid),
     ))
-}
-
-/// Removes the lasting table.
-pub(crate) fn remove() -> io::Result<()> {
-    commit(command(
-        NFT_MSG_DELTABLE,
-        NLM_F_ACK,
-        attribute(NFTA_TABLE_NAME, NAME),
-    ))
-    .map(drop)
 }
 
 fn rules(tunnel_uid: u32) -> Vec<Vec<Expressions>> {
@@ -77,12 +52,14 @@ fn rules(tunnel_uid: u32) -> Vec<Vec<Expressions>> {
 mod tests {
     use super::*;
     use crate::safe_fs::FilesystemUidGuard;
-    use crate::sandbox::network::netlink;
+    use crate::sandbox::network::netlink::{self, NLM_F_ACK};
+    use crate::sandbox::network::nftables::command;
     use bulkhead_launcher_protocol::tunnel::{drbd_address, tunnel_address};
     use nix::sched::{CloneFlags, unshare};
     use std::net::{SocketAddr, TcpListener, TcpStream};
     use std::time::Duration;
 
+    const NFT_MSG_DELTABLE: u8 = 2;
     const TUNNEL: u32 = 1_001;
     const USER: u32 = 1_002;
 
@@ -105,15 +82,11 @@ mod tests {
                 addresses
                     .map(|address| TcpStream::connect_timeout(&address, Duration::from_millis(200)).is_ok())
             };
-            install(TUNNEL)?;
-            install(TUNNEL)?;
-            assert_eq!(reached_by(USER), [false, false, true]);
-            assert_eq!(reached_by(TUNNEL), [true; 3]);
-            remove()?;
             assert_eq!(reached_by(USER), [true; 3]);
             let _owner = install_owned(TUNNEL)?;
             commit(command(NFT_MSG_DELTABLE, NLM_F_ACK, Vec::new()))?; // `flush ruleset`
             assert_eq!(reached_by(USER), [false, false, true]);
+            assert_eq!(reached_by(TUNNEL), [true; 3]);
             Ok(())
         };
         std::thread::spawn(in_own_namespace)
