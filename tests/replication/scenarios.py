@@ -79,13 +79,13 @@ def isolate(ledger: Ledger) -> None:
 
 
 def no_quorum(ledger: Ledger) -> None:
-    """Commits continue without any manager, even if the tunnels restart."""
+    """Commits continue without any manager, even if the tunnels crash or hang."""
     pair = check_all(ledger)
     for manager in MANAGERS:
         manager.kill()
     time.sleep(cluster.NODE_TIMEOUT_SECONDS)
-    for guest in pair.primary, pair.secondary:
-        guest.run("kill -KILL $(pgrep -f replication-tunnel)")
+    for guest, signal in (pair.primary, "KILL"), (pair.secondary, "KILL"), (pair.secondary, "STOP"):
+        guest.run(f"kill -{signal} $(pgrep -f replication-tunnel)")
         ledger.await_commit(pair.primary)
     for manager in MANAGERS:
         manager.power_on()

@@ -35,6 +35,8 @@ const STATE_FILE: &str = "state";
 const START_INTERVAL: Duration = Duration::from_secs(1);
 /// The time after which a tunnel that has not responded to a configuration is replaced.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The interval at which an unchanged configuration is repeated, so that a tunnel that hangs is noticed.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The launcher's side of the replication tunnel.
 #[derive(Debug)]
@@ -69,6 +71,7 @@ struct RunningTunnel {
     has_guard: bool,
     sent_routes: Option<Vec<TunnelRoute>>,
     respond_by: Option<Duration>,
+    probe_at: Duration,
     status: TunnelStatus,
 }
 
@@ -139,7 +142,7 @@ impl TunnelSupervisor {
     /// Returns the monotonic time at which [`Self::supervise`] must run again.
     pub(crate) fn deadline(&self) -> Option<Duration> {
         match &self.running {
-            Some(running) => running.respond_by,
+            Some(running) => Some(running.respond_by.unwrap_or(running.probe_at)),
             None => self.routes.is_some().then_some(self.start_at),
         }
     }
@@ -249,8 +252,9 @@ impl TunnelSupervisor {
         let (Some(running), Some(wanted)) = (&mut self.running, &self.routes) else {
             return Ok(());
         };
+        let is_due = running.sent_routes.as_ref() != Some(wanted) || clock::monotonic() >= running.probe_at;
         // One configuration at a time cannot fill the socket.
-        if running.respond_by.is_some() || running.sent_routes.as_ref() == Some(wanted) {
+        if running.respond_by.is_some() || !is_due {
             return Ok(());
         }
         let config = TunnelConfig {
@@ -266,6 +270,7 @@ impl TunnelSupervisor {
             .send(&config, guard.map(AsFd::as_fd).as_slice())?;
         running.sent_routes = Some(wanted.clone());
         running.respond_by = Some(clock::monotonic() + RESPONSE_TIMEOUT);
+        running.probe_at = clock::monotonic() + PROBE_INTERVAL;
         Ok(())
     }
 }
@@ -284,6 +289,7 @@ impl RunningTunnel {
             has_guard,
             sent_routes: None,
             respond_by: None,
+            probe_at: Duration::ZERO,
             status: TunnelStatus::default(),
         }
     }
