@@ -74,7 +74,7 @@ pub enum GatedFeature {
     LostVolumes,
     /// The field `Volume.growth`, and the leader's creation of the volumes of further replicas.
     VolumeSizes,
-    /// The fields `Volume.replicas`, `replication` and `former_copies`, `NodeDescription.can_replicate` and
+    /// The fields `Volume.replicas`, `replication`, `replication_error` and `former_copies`, `NodeDescription.can_replicate` and
     /// `replication_error`, and the message `CopyOrders`.
     ReplicatedVolumes,
     /// Changing the priority of a spec version. The scheduler of release 0.1 relies on it being constant.

@@ -11,7 +11,7 @@ from checks import check_all, check_commits, check_database, different_blocks, r
 from cluster import GUESTS, MANAGERS, WORKER_FLAGS, Partition, await_pair
 from database import SERVICE, VOLUME, Ledger
 from guest import BLOCK_BYTES, DATA_DIRECTORY, USES_QEMU, Guest
-from harness import STATE, Daemon, eventually, run, step
+from harness import STATE, Daemon, Unavailable, eventually, run, step
 
 FAILOVER_LIMIT_SECONDS = cluster.NODE_TIMEOUT_SECONDS + 15
 
@@ -133,12 +133,25 @@ def drain(ledger: Ledger) -> None:
 
 
 def replicas(ledger: Ledger) -> None:
-    """Goes from two copies to one, and back."""
+    """Goes from two copies to one, and back. The first attempt to go back fails, and the database returns by itself."""
     pair = await_pair(VOLUME)
     cluster.deploy("shop", database.stack(replicas=1))
     await_deletion(pair.volume_id, pair.secondary)
     eventually("the primary has left DRBD", lambda: "ds:" not in pair.primary.run("cat /proc/drbd"))
     check_commits(ledger)
+
+    tool = "/lib/drbd/drbdsetup-84"
+    pair.primary.run(f"mount --bind /dev/null {tool}")
+    try:
+        cluster.deploy("shop", database.stack())
+    except Unavailable as error:
+        assert "could not replicate it" in str(error), error
+    else:
+        raise AssertionError("the deployment has succeeded without DRBD")
+    check_commits(ledger)
+    assert not cluster.inspect_volume(VOLUME).get("replication"), "the volume still has a record"
+    eventually("the volume has a condition", lambda: cluster.conditions(VOLUME))
+    pair.primary.run(f"umount {tool}")
     create(ledger)
 
 

@@ -35,6 +35,15 @@ pub fn start(volume: &mut Volume, epoch: u64) {
     }
 }
 
+/// Returns whether `volume` has a record, but has never had a second node. Its primary's file then has all writes.
+pub fn is_starting(volume: &Volume) -> bool {
+    volume.replication.as_deref().is_some_and(|record| {
+        let is_unpaired =
+            record.awaits_first_sync && record.secondary_id.is_empty() && volume.former_copies.is_empty();
+        record.state() == State::Alone && (record.may_adopt || is_unpaired)
+    })
+}
+
 /// Makes or withdraws the request that `situation` calls for: an offer, a failover, a handover, a recovery, or that the
 /// primary continues alone.
 pub fn arbitrate(volume: &mut Volume, situation: Situation) {
@@ -136,9 +145,10 @@ pub fn accept_data_loss(volume: &mut Volume, node_id: &[u8]) {
 /// The tasks must have stopped, and must not start while the request is `Dissolve`, because the primary would kill them.
 pub fn dissolve(volume: &mut Volume) {
     set_secondary(volume, &[]);
+    let is_only_copy = is_starting(volume);
     if let Some(record) = volume.replication.as_deref_mut()
         && (record.state(), record.request()) == (State::Alone, Request::None)
-        && (record.may_adopt || health(record.primary_status.as_ref()) == CopyHealth::UpToDate)
+        && (is_only_copy || health(record.primary_status.as_ref()) == CopyHealth::UpToDate)
     {
         advance(record, Request::Dissolve);
     }

@@ -96,6 +96,7 @@ pub(crate) fn remove_all(state: &State, now_ms: i64) -> Vec<Change> {
             restore,
             r#move: None,
             replication: None,
+            replication_error: String::new(),
             former_copies: Vec::new(),
             replacement: Vec::new(),
             ..volume.clone()

@@ -50,6 +50,9 @@ pub(crate) fn problem(state: &State, volume: &Volume) -> Option<RedundancyProble
 }
 
 fn why_not_started(state: &State, volume: &Volume) -> String {
+    if !volume.replication_error.is_empty() {
+        return format!("{}; deploy it again to retry", volume.replication_error);
+    }
     if volume.node_id.is_empty() {
         return "it waits for a worker that can store the first copy and run its services".to_owned();
     }
@@ -119,7 +122,8 @@ fn node_outage(state: &State, id: &[u8], role: &str) -> Option<String> {
     }
 }
 
-fn copy_failure(status: Option<&CopyStatus>) -> Option<&str> {
+/// Returns why a copy makes no progress.
+pub(crate) fn copy_failure(status: Option<&CopyStatus>) -> Option<&str> {
     let status = status?;
     if status.health() == CopyHealth::DiskFailed {
         return Some("its disk has failed or hangs");

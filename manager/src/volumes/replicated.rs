@@ -174,6 +174,11 @@ pub(crate) fn needs_node(state: &State, volume: &Volume, node_id: &[u8]) -> bool
 
 /// Returns whether `volume` should get a record as soon as it has a node and no tasks.
 pub(crate) fn awaits_record(state: &State, volume: &Volume) -> bool {
+    lacks_record(state, volume) && volume.replication_error.is_empty()
+}
+
+/// Like [`awaits_record`], but also true if the leader has given up.
+pub(crate) fn lacks_record(state: &State, volume: &Volume) -> bool {
     volume.replicas > 1
         && volume.replication.is_none()
         && !(volume.removing || volume.is_lost || restore::holds(volume))

@@ -17,7 +17,8 @@ const MAX_STEPS: usize = 100;
 /// Waits until the volume `name` has `replicas` copies that are up to date, and reports the progress.
 ///
 /// # Errors
-/// [`Code::NotConverged`] after `patience` without progress, and [`Code::Conflict`] if another request changes the number.
+/// [`Code::NotConverged`] after `patience` without progress or if the leader gives up, and
+/// [`Code::Conflict`] if another request changes the number.
 pub async fn wait(
     connection: &mut ApiConnection,
     name: &str,
@@ -41,6 +42,14 @@ pub async fn wait(
                 reason,
                 "'bulkhead volume ls' shows its state",
             ));
+        }
+        if let Some(volume) = item
+            .of::<Volume>()
+            .filter(|volume| !volume.replication_error.is_empty())
+        {
+            let reason = printable(&volume.replication_error);
+            let help = "its tasks continue with one copy; fix the cause, and deploy again";
+            return Err(ClientError::new(Code::NotConverged, subject, reason, help));
         }
         let step = printable(&item.replication_problem);
         if step.is_empty() {

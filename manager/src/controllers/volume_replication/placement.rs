@@ -200,6 +200,7 @@ impl<'a> CopyPlacer<'a> {
                 let can_follow = |volume: &Volume| secondary_id(volume) == id && is_in_sync(volume);
                 (
                     self.accepts_tasks(set, id),
+                    set.count(|volume| is_there(volume) && !volume.replication_error.is_empty()),
                     set.count(|volume| is_there(volume) && volume.has_data) > 0,
                     set.count(|volume| is_there(volume) || can_follow(volume)),
                     set.count(is_there),

@@ -16,8 +16,12 @@ use crate::controllers::orchestrator::task;
 use crate::plan::AtomicChangeSet;
 use crate::queries::node_name;
 use crate::volumes;
-use crate::volumes::replicated::{self, awaits_record, is_serving, is_up, secondary_id};
+use crate::volumes::redundancy::copy_failure;
+use crate::volumes::replicated::{self, is_serving, is_up, lacks_record, secondary_id};
 use crate::wall_clock::ObservedTime;
+
+/// Time for which a node may fail to prepare the first copy of a volume. The volume's tasks do not run meanwhile.
+pub(super) const START_TIMEOUT_MS: i64 = 30_000;
 
 /// Returns whether `volume` is replicated, is about to be, or has copies left.
 pub(super) fn is_managed(volume: &Volume) -> bool {
@@ -36,7 +40,7 @@ pub(super) fn plan(state: &State, time: ObservedTime, actor: &str) -> Vec<Atomic
             continue;
         };
         for volume in set.volumes {
-            steps.push(edit(state, volume, actor, |volume| goal.pursue(volume)));
+            steps.push(edit(state, volume, actor, |volume| goal.pursue(volume, time)));
         }
     }
     for volume in others {
@@ -51,8 +55,14 @@ pub(super) fn plan(state: &State, time: ObservedTime, actor: &str) -> Vec<Atomic
 
 fn needs_pair(state: &State, volume: &Volume) -> bool {
     match volume.replication.as_deref() {
-        Some(record) => volume.replicas > 1 && !volume.removing && record.request() != Request::Dissolve,
-        None => awaits_record(state, volume),
+        Some(record) => {
+            volume.replicas > 1
+                && volume.replication_error.is_empty()
+                && !volume.removing
+                && record.request() != Request::Dissolve
+        }
+        // A volume that was given up keeps the others of its set on its node.
+        None => lacks_record(state, volume),
     }
 }
 
@@ -141,10 +151,17 @@ impl<'a> SetGoal<'a> {
         })
     }
 
-    fn pursue(&self, volume: &mut Volume) {
+    fn pursue(&self, volume: &mut Volume, time: ObservedTime) {
         let state = self.state;
         if volume.replication.is_none() {
             return self.start(volume);
+        }
+        let failure = primary_failure(state, volume, time);
+        if let Some(reason) = failure.filter(|_| volume.has_data && leader::is_starting(volume)) {
+            // It becomes a plain volume again. Each further attempt would stop its tasks, so only a user starts one.
+            let node = node_name(state, &volume.node_id);
+            volume.replication_error = shortened(&format!("node {node} could not replicate it: {reason}"));
+            return;
         }
         self.conclude_move(volume);
         let is_away = volume.node_id != self.pair.primary;
@@ -212,6 +229,17 @@ impl<'a> SetGoal<'a> {
     }
 }
 
+/// Returns why the primary of `volume` accepts no writes, once it has failed for [`START_TIMEOUT_MS`].
+fn primary_failure(state: &State, volume: &Volume, time: ObservedTime) -> Option<String> {
+    let status = volume.replication.as_deref()?.primary_status.as_ref()?;
+    let reason = copy_failure(Some(status))?;
+    let is_lasting = time.has_passed(
+        status.failed_since.saturating_add(START_TIMEOUT_MS),
+        START_TIMEOUT_MS,
+    );
+    (is_lasting && !is_serving(state, volume)).then(|| reason.to_owned())
+}
+
 /// Takes the next step for a volume that needs no pair of nodes: it is removed, or returns to one copy.
 fn wind_down(state: &State, volume: &mut Volume) {
     if volume.removing {
@@ -227,9 +255,8 @@ fn wind_down(state: &State, volume: &mut Volume) {
         return;
     };
     // Until the primary works, a failover may still be needed.
-    let can_dissolve = record.request() == Request::Dissolve
-        || is_serving(state, volume)
-        || (record.may_adopt && is_up(state, &volume.node_id));
+    let can_dissolve =
+        record.request() == Request::Dissolve || is_serving(state, volume) || leader::is_starting(volume);
     if !arbitrate(state, volume, &[], false) && can_dissolve && is_quiet(state, volume) {
         leader::dissolve(volume);
     }

@@ -9,10 +9,11 @@ use proptest::prelude::*;
 
 use self::cluster::{TestCluster, VOLUMES};
 use super::placement::REPLACEMENT_DELAY_MS;
+use super::plan::START_TIMEOUT_MS;
 use crate::controllers::orchestrator::removal;
 use crate::plan::AtomicChangeSet;
 use crate::volumes::replicated::{self, needs_node, secondary_id};
-use crate::volumes::{self, unknown};
+use crate::volumes::{self, redundancy, unknown};
 
 fn request_move(cluster: &mut TestCluster, node: u8, accept_data_loss: bool) {
     cluster.edit_volumes(|volume| {
@@ -204,6 +205,43 @@ fn volume_in_use_gets_and_loses_its_second_copy() {
 }
 
 #[test]
+fn task_returns_to_the_plain_volume_if_its_node_cannot_replicate_it() {
+    let mut cluster = TestCluster::new(3, 1);
+    cluster.settle();
+    let home = cluster.volume("data").node_id[0];
+    cluster.failed_disks.insert(("data", home));
+    cluster.edit_volumes(|volume| volume.replicas = 2);
+    cluster.settle();
+    assert!(cluster.volume("data").replication.is_some());
+    cluster.now_ms += START_TIMEOUT_MS;
+    cluster.settle();
+    let tasks = cluster.running_tasks();
+    assert!(matches!(tasks[..], [(_, node)] if node == home));
+    assert_eq!(cluster.volume("data").replication, None);
+    let problem = redundancy::problem(&cluster.state, cluster.volume("data")).expect("a condition");
+    assert!(
+        problem.cause.contains("could not replicate it: its disk"),
+        "{problem:?}"
+    );
+
+    cluster.now_ms += 100 * START_TIMEOUT_MS;
+    cluster.settle();
+    assert_eq!(cluster.running_tasks(), tasks);
+
+    // The other volume fails over, and must come back.
+    for status in [NodeStatus::Down, NodeStatus::Ready] {
+        cluster.set_status(home, status);
+        cluster.now_ms += REPLACEMENT_DELAY_MS;
+        cluster.settle();
+    }
+    assert!(matches!(cluster.running_tasks()[..], [(_, node)] if node == home));
+
+    cluster.failed_disks.clear();
+    cluster.edit_volumes(|volume| volume.replication_error.clear());
+    cluster.settle_in_sync();
+}
+
+#[test]
 fn removal_waits_for_the_secondary_even_if_the_primary_is_gone() {
     let mut cluster = TestCluster::running(2);
     remove_node(&mut cluster, 1);
@@ -334,6 +372,8 @@ proptest! {
             cluster.set_status(node, NodeStatus::Ready);
             cluster.edit_node(node, |node| node.set_availability(Availability::Active));
         }
+        cluster.settle();
+        cluster.edit_volumes(|volume| volume.replication_error.clear());
         cluster.settle_in_sync();
     }
 }

@@ -385,7 +385,7 @@ fn plan_volume_move(
         ));
     }
     volumes::check_node(state, volume, destination)?;
-    if volume.replicas > 1 {
+    if volume.replicas > 1 && volume.replication_error.is_empty() {
         // The leader stops the tasks, once the destination has the data.
         replicas::check_node(state, volume, destination)?;
     } else if volume.replication.is_some() {

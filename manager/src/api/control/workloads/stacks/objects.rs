@@ -173,7 +173,8 @@ impl PlannedStackObjects<'_> {
             if new.growth.is_some() || stored.is_none_or(|stored| stored.size_bytes != new.size_bytes) {
                 change.size_bytes = new.size_bytes;
             }
-            if stored.map_or(0, |stored| stored.replicas) != new.replicas {
+            let is_retried = stored.is_some_and(|stored| stored.replication_error != new.replication_error);
+            if is_retried || stored.map_or(0, |stored| stored.replicas) != new.replicas {
                 change.replicas = new.replicas.max(1);
             }
         }
@@ -301,7 +302,7 @@ fn plan_volume(
     if let Some(stored) = state.named::<Volume>(&volume.name) {
         let resized = growth::request(state, stored, volume.size_bytes, now_ms)?;
         let resized = PlannedTransaction::about(&stored.id).with_all(resized);
-        if !sets_replicas || stored.replicas == volume.replicas {
+        if !sets_replicas || (stored.replicas == volume.replicas && stored.replication_error.is_empty()) {
             return Ok(resized);
         }
         if stored.r#move.as_ref().is_some_and(VolumeMove::is_active)
@@ -316,6 +317,7 @@ fn plan_volume(
         return Ok(PlannedTransaction::edit(stored, |new| {
             new.clone_from(grown);
             new.replicas = volume.replicas;
+            new.replication_error.clear();
         }));
     }
     let (plan, name) = (PlannedTransaction::about(&volume.id), volume.name.clone());

@@ -90,6 +90,22 @@ fn number_of_copies_changes_only_if_the_file_gives_one() {
 }
 
 #[test]
+fn replication_that_was_given_up_is_retried_or_withdrawn_by_a_deployment() {
+    for (declared, is_cleared) in [(0, false), (1, true), (2, true)] {
+        let mut state = cluster(2, None);
+        commit(&mut state, &with_copies(1, &[2]));
+        let volume = find::<Volume>(&state, "shop_v0").expect("created");
+        let step = crate::plan::AtomicChangeSet::editing(volume, |volume| {
+            volume.replication_error = "no space".into()
+        });
+        crate::testing::objects::apply_changes(&mut state, &[90; 16], step);
+        commit(&mut state, &with_copies(2, &[declared]));
+        let volume = find::<Volume>(&state, "shop_v0").expect("created");
+        assert_eq!(volume.replication_error.is_empty(), is_cleared, "{declared}");
+    }
+}
+
+#[test]
 fn second_copy_counts_toward_the_disk_limit() {
     let stack = Stack {
         id: vec![50; 16],
