@@ -157,6 +157,12 @@ impl<'a> SetGoal<'a> {
             return self.start(volume);
         }
         let failure = primary_failure(state, volume, time);
+        if is_blank(volume) && (failure.is_some() || !is_up(state, &volume.node_id)) {
+            // The next pass chooses another node.
+            leader::delete_copies(volume);
+            volume.node_id.clear();
+            return;
+        }
         if let Some(reason) = failure.filter(|_| volume.has_data && leader::is_starting(volume)) {
             // It becomes a plain volume again. Each further attempt would stop its tasks, so only a user starts one.
             let node = node_name(state, &volume.node_id);
@@ -192,11 +198,17 @@ impl<'a> SetGoal<'a> {
 
     fn start(&self, volume: &mut Volume) {
         let state = self.state;
-        if volume.node_id.is_empty() && is_up(state, self.pair.primary) {
+        let is_empty = volume.node_id.is_empty() && replicated::missing_report(state, volume).is_none();
+        // A node must delete its former copy before it can create the first one.
+        let has_leftover = copy_holders(volume).any(|id| id == self.pair.primary);
+        if volume.node_id.is_empty() && is_up(state, self.pair.primary) && !has_leftover {
             volume.node_id = self.pair.primary.to_vec();
         }
         if is_quiet(state, volume) {
             leader::start(volume, state.index());
+            if let Some(record) = volume.replication.as_deref_mut() {
+                record.started_empty = is_empty;
+            }
             // The cluster was restored from before the volume was replicated, and the other copy may be the newer one.
             if state
                 .nodes()
@@ -227,6 +239,15 @@ impl<'a> SetGoal<'a> {
             );
         }
     }
+}
+
+/// Returns whether nothing can have written to `volume`, and no user has chosen its node. `has_data` alone does not prove
+/// that, because it depends on a worker's report.
+fn is_blank(volume: &Volume) -> bool {
+    let record = volume.replication.as_deref();
+    record.is_some_and(|record| record.started_empty && record.awaits_first_sync)
+        && !volume.has_data
+        && active_move(volume).is_none()
 }
 
 /// Returns why the primary of `volume` accepts no writes, once it has failed for [`START_TIMEOUT_MS`].

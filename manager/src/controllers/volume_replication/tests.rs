@@ -59,6 +59,32 @@ fn first_task_waits_for_the_second_copy() {
 }
 
 #[test]
+fn new_volume_starts_over_if_its_node_fails_before_the_first_sync() {
+    for rounds in 0..6 {
+        let mut cluster = TestCluster::new(3, 2);
+        cluster.is_sync_stalled = true;
+        cluster.plan_volumes();
+        (0..rounds).for_each(|_| cluster.round());
+        cluster.set_status(1, NodeStatus::Down);
+        cluster.is_sync_stalled = false;
+        cluster.settle();
+        assert!(matches!(cluster.running_tasks()[..], [(_, 2 | 3)]), "{rounds}");
+        cluster.set_status(1, NodeStatus::Ready);
+        cluster.settle_in_sync();
+    }
+}
+
+#[test]
+fn volume_that_had_a_node_before_its_record_never_starts_over() {
+    let mut cluster = TestCluster::new(3, 2);
+    cluster.edit_volumes(|volume| volume.node_id = vec![1; 16]);
+    cluster.plan_volumes();
+    cluster.set_status(1, NodeStatus::Down);
+    cluster.settle();
+    assert_eq!(cluster.volume("data").node_id, [1; 16]);
+}
+
+#[test]
 fn failover_takes_no_time_and_the_old_primary_returns_as_the_secondary() {
     let mut cluster = TestCluster::running(3);
     for (old, new) in [(1, 2), (2, 1)] {

@@ -180,8 +180,9 @@ impl TestCluster {
 
     fn check_leaders_change(&self, new: &Volume) {
         let old = self.volume(&new.name);
+        let starts_over = new.node_id.is_empty() && !old.has_data;
         assert!(
-            old.node_id.is_empty() || old.node_id == new.node_id,
+            starts_over || old.node_id.is_empty() || old.node_id == new.node_id,
             "only a claim changes the primary"
         );
         for id in replicated::copy_nodes(old).filter(|id| self.state.by_id::<Node>(id).is_some()) {
