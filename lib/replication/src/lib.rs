@@ -20,4 +20,4 @@ pub use plan::{LocalCopy, Step, next_step};
 pub use record::{
     copy_holders, is_connected, is_in_sync, is_restored, may_be_superseded, may_grow, order_for,
 };
-pub use report::{Reporter, apply_report};
+pub use report::{Reporter, apply_report, recent_disk_failures};

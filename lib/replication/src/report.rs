@@ -19,6 +19,8 @@ const ATTACHMENT_ID_BYTES: usize = 8;
 const KEY_DIGEST_BYTES: usize = 32;
 /// The granularity of the stored progress. Each step is a write to the Raft log.
 const PERCENT_STEP: u32 = 10;
+/// Time without a failure after which the earlier failures of a disk no longer count.
+const DISK_FAILURE_WINDOW_MS: i64 = 3_600_000;
 
 /// The authenticated sender of a report.
 #[derive(Debug, Clone, Copy)]
@@ -259,6 +261,10 @@ fn store_status(record: &mut Replication, role: CopyRole, copy: &CopyObservation
         0 => now_ms,
         since => since,
     };
+    if health == CopyHealth::DiskFailed && status.failed_since == 0 && now_ms > status.disk_failed_at {
+        status.disk_failures = recent_disk_failures(status, now_ms).saturating_add(1);
+        status.disk_failed_at = now_ms;
+    }
     *status = CopyStatus {
         health: health.into(),
         is_serving,
@@ -269,5 +275,12 @@ fn store_status(record: &mut Replication, role: CopyRole, copy: &CopyObservation
             .take(limits::MAX_REASON_CHARS)
             .collect(),
         failed_since,
+        ..*status
     };
+}
+
+/// Returns how often the disk of a copy has failed since it last worked for an hour.
+pub fn recent_disk_failures(status: &CopyStatus, now_ms: i64) -> u32 {
+    let is_recent = now_ms.saturating_sub(status.disk_failed_at) < DISK_FAILURE_WINDOW_MS;
+    if is_recent { status.disk_failures } else { 0 }
 }

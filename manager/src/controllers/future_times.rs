@@ -129,6 +129,7 @@ fn plan(state: &State, now_ms: i64) -> Vec<AtomicChangeSet> {
                 .chain(&mut record.secondary_status)
             {
                 limit(&mut status.failed_since, 0);
+                limit(&mut status.disk_failed_at, 0);
             }
         }
         if let Some(wanted) = volume.r#move.as_mut().filter(|wanted| wanted.is_active()) {

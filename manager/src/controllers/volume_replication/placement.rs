@@ -11,7 +11,7 @@ use bulkhead_proto::wire::{
     Availability, Group, Instance, InstancePhase, Node, NodeStatus, ReplicationRequest, Service, Volume,
 };
 use bulkhead_raft::state::{State, current_spec};
-use bulkhead_replication::is_in_sync;
+use bulkhead_replication::{is_in_sync, recent_disk_failures};
 
 use crate::controllers::groups::retiring_nodes;
 use crate::controllers::scheduler::{SchedulerCache, nodes_without_room};
@@ -21,6 +21,8 @@ use crate::wall_clock::ObservedTime;
 
 /// Time for which a secondary may be down or fail before it is replaced. After a reboot, it needs only the changed blocks.
 pub(super) const REPLACEMENT_DELAY_MS: i64 = 60_000;
+/// Number of recent failures of its disk at which a secondary is replaced, however short they were.
+const MAX_DISK_FAILURES: u32 = 3;
 /// Number of former copies at which only their nodes are tried again, so that one volume cannot fill every disk.
 const MAX_FORMER_COPIES: usize = 4;
 /// Maximum number of nodes whose rejection is explained.
@@ -175,6 +177,9 @@ impl<'a> CopyPlacer<'a> {
             .filter(|volume| secondary_id(volume) == node_id && !is_in_sync(volume));
         incomplete.find_map(|volume| {
             let status = volume.replication.as_deref()?.secondary_status.as_ref()?;
+            if recent_disk_failures(status, self.time.now_ms) >= MAX_DISK_FAILURES {
+                return Some("its disk has failed repeatedly".to_owned());
+            }
             let reason = if status.error.is_empty() {
                 "its disk has failed"
             } else {
@@ -221,8 +226,11 @@ impl<'a> CopyPlacer<'a> {
             })
             .max_by_key(|&id| {
                 let has_copy = |volume: &Volume| volume.node_id == id || secondary_id(volume) == id;
+                // A volume forgets why it has left a node, and must not follow the others back there.
+                let has_left = |volume: &Volume| volume.former_copies.iter().any(|copy| copy.node_id == id);
                 (
                     is_up(self.state, id),
+                    set.count(has_left) == 0,
                     set.count(|volume| has_copy(volume) && is_in_sync(volume)),
                     set.count(has_copy),
                 )

@@ -131,6 +131,26 @@ fn secondary_that_stays_down_is_replaced_without_a_restart() {
 }
 
 #[test]
+fn secondary_whose_disk_fails_briefly_is_replaced_only_if_that_is_frequent() {
+    for (nodes, interval_ms, secondaries) in
+        [(3, 1_000, [2, 2, 3]), (3, 7_200_000, [2; 3]), (2, 1_000, [2; 3])]
+    {
+        let mut cluster = TestCluster::running(nodes);
+        for secondary in secondaries {
+            cluster.now_ms += interval_ms;
+            cluster.failed_disks.insert(("data", 2));
+            for _ in 0..5 {
+                // The leader is faster than the workers.
+                cluster.plan_volumes();
+                cluster.round();
+            }
+            cluster.failed_disks.clear();
+            assert_eq!(cluster.settle_in_sync(), (1, secondary));
+        }
+    }
+}
+
+#[test]
 fn volume_follows_another_that_has_failed_over() {
     let mut cluster = TestCluster::running(3);
     cluster.failed_disks.insert(("logs", 1));
