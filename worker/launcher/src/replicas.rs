@@ -95,21 +95,36 @@ impl Replicas {
                     .to_owned(),
             );
         }
-        let check = || {
-            if !is_allowed {
-                return Err(io::Error::other(
-                    "its allowlist does not permit replication: add the line 'replication' to /etc/bulkhead/allowlist",
-                ));
-            }
-            files::check_file_system(directory)?;
-            files::check_direct_io(directory)?;
-            drbd::prepare_host(|minor| self.minors().any(|(_, own)| own == minor))?;
-            if !crate::storage::growth::can_grow_mounted() {
-                return Err(io::Error::other("the launcher lacks CAP_SYS_RESOURCE: grant it"));
-            }
-            crate::tunnel::check_guards()
+        let require = |is_met: bool, problem: &'static str| {
+            is_met.then_some(()).ok_or_else(|| io::Error::other(problem))
         };
-        check().map_err(|error| format!("{error}, and restart bulkhead-worker"))
+        let mut checks = vec![
+            require(
+                is_allowed,
+                "its allowlist does not permit replication: add the line 'replication' to /etc/bulkhead/allowlist",
+            ),
+            files::check_file_system(directory).and_then(|()| files::check_direct_io(directory)),
+            drbd::check_tools(),
+            drbd::check_module(|minor| self.minors().any(|(_, own)| own == minor)),
+            require(
+                crate::storage::growth::can_grow_mounted(),
+                "the launcher lacks CAP_SYS_RESOURCE: grant it",
+            ),
+        ];
+        // The remaining steps change the host.
+        if checks.iter().all(Result::is_ok) {
+            checks.extend([drbd::disable_handler(), crate::tunnel::check_guards()]);
+        }
+        let problems = Vec::from_iter(
+            checks
+                .into_iter()
+                .filter_map(Result::err)
+                .map(|error| error.to_string()),
+        );
+        if problems.is_empty() {
+            return Ok(());
+        }
+        Err(format!("{}, and restart bulkhead-worker", problems.join("; ")))
     }
 
     pub(crate) fn state(&self, volume: &VolumeId) -> CopyState {
@@ -260,5 +275,47 @@ impl Replicas {
             fs::remove_dir_all(&self.directory)?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bulkhead_test_requirements::{has, has_root, has_tool};
+    use nix::sched::{CloneFlags, unshare};
+    use std::process::Command;
+
+    /// Mounts a disk with sectors of `$1` bytes. Its loop device is detached when the mount namespace ends.
+    const MOUNT_DISK: &str = "mount --make-rprivate /; truncate -s 4M $1.disk; mkdir $1
+        device=$(losetup --find --show --sector-size $1 $1.disk); trap 'losetup -d $device' EXIT
+        mke2fs -q -t ext4 -b 4096 -O ^has_journal $device; mount $device $1";
+
+    #[test]
+    fn disk_with_4_kib_sectors_is_named_together_with_the_other_problems() {
+        if !(has_root() && has_tool("mke2fs") && has("loop devices", Path::new("/dev/loop-control").exists()))
+        {
+            return;
+        }
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().to_owned();
+        let in_own_namespace = move || -> io::Result<()> {
+            unshare(CloneFlags::CLONE_NEWNS)?;
+            for (sector_bytes, is_rejected) in [("512", false), ("4096", true)] {
+                let mut shell = Command::new("sh");
+                shell
+                    .args(["-ec", MOUNT_DISK, "sh", sector_bytes])
+                    .current_dir(&path);
+                assert!(shell.status()?.success());
+                let checked = Replicas::open(&path)?.check_host(false, true, &path.join(sector_bytes));
+                let problems = checked.expect_err("it is not allowed");
+                assert!(problems.contains("allowlist"), "{problems}");
+                assert_eq!(problems.contains("512-byte sectors"), is_rejected, "{problems}");
+            }
+            Ok(())
+        };
+        std::thread::spawn(in_own_namespace)
+            .join()
+            .expect("the assertions hold")
+            .expect("the disks are mounted");
     }
 }

@@ -218,6 +218,9 @@ async fn check_host(daemons: &[DaemonKind], manager_port: u16) -> Vec<HostCheckR
             .any(|line| line.trim() == "replication")
     {
         ports.push(REPLICATION_PORT);
+        let has_tools = Path::new("/lib/drbd/drbdsetup-84").exists();
+        let is_started = DaemonKind::Worker.membership().await.is_some();
+        findings.push(check_drbd(has_tools, is_started, &read("/proc/drbd")));
     }
     findings.extend(Box::pin(firewall::check(&ports)).await);
     findings.push(check_time_sync().await);
@@ -271,6 +274,28 @@ fn check_restic(version: Option<&str>) -> HostCheckResult {
         MIN_RESTIC.0, MIN_RESTIC.1
     );
     HostCheckResult::warning("restic", problem, fix)
+}
+
+/// Checks a host that allows replication. `status` is the content of `/proc/drbd`. The worker's unit loads the module.
+fn check_drbd(has_tools: bool, is_worker_started: bool, status: &str) -> HostCheckResult {
+    let (problem, fix) = if !has_tools {
+        (
+            "drbd-utils is not installed",
+            "run 'apt install --no-install-recommends drbd-utils'",
+        )
+    } else if status.starts_with("version: 8.4.") {
+        return HostCheckResult::ok("drbd", "version 8.4");
+    } else if !status.is_empty() {
+        (
+            "the kernel module is not version 8.4",
+            "load the kernel's own module",
+        )
+    } else if is_worker_started {
+        ("the kernel module is not loaded", "run 'modprobe drbd'")
+    } else {
+        return HostCheckResult::ok("drbd", "drbd-utils is installed");
+    };
+    HostCheckResult::warning("drbd", problem, format!("{fix}, and restart the worker"))
 }
 
 fn check_systemd() -> HostCheckResult {
@@ -512,5 +537,22 @@ mod tests {
             verdict(&[finding]).map_err(|error| error.code()),
             Err(Code::HostCheckFailed)
         );
+    }
+
+    #[test]
+    fn replication_needs_the_tools_and_the_module_of_drbd_8_4() {
+        for (has_tools, is_started, status, expected) in [
+            (true, true, "version: 8.4.11", "ok"),
+            (true, false, "", "ok"),
+            (true, true, "", "warning"),
+            (true, false, "version: 9.2.1", "warning"),
+            (false, true, "version: 8.4.11", "warning"),
+        ] {
+            assert_eq!(
+                check_drbd(has_tools, is_started, status).label(),
+                expected,
+                "{status}"
+            );
+        }
     }
 }

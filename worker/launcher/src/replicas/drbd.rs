@@ -36,11 +36,17 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time that the kernel may take to write and unmount a volume after its last user has exited.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Checks that the host has DRBD and that nothing else uses it, and replaces its handler with one that leaves I/O frozen.
-/// A handler that does not exist has the same effect.
-pub(super) fn prepare_host(is_own: impl Fn(u16) -> bool) -> io::Result<()> {
-    find_tool(DRBDSETUP)?;
-    find_tool(DRBDMETA)?;
+pub(super) fn check_tools() -> io::Result<()> {
+    find_tool(DRBDSETUP).and(find_tool(DRBDMETA)).map(drop)
+}
+
+/// Replaces DRBD's handler with one that leaves I/O frozen. A handler that does not exist has the same effect.
+pub(super) fn disable_handler() -> io::Result<()> {
+    fs::write(HANDLER_PARAMETER, "/bin/true")
+}
+
+/// Checks that the kernel has DRBD, and that nothing else uses it.
+pub(super) fn check_module(is_own: impl Fn(u16) -> bool) -> io::Result<()> {
     let problem = match ignore_not_found(fs::read_to_string(STATUS_FILE))? {
         None => "the kernel module drbd is not loaded: run 'modprobe drbd'",
         Some(text) if !text.starts_with("version: 8.4.") => {
@@ -49,7 +55,7 @@ pub(super) fn prepare_host(is_own: impl Fn(u16) -> bool) -> io::Result<()> {
         Some(text) if !parse_status(&text).into_keys().all(is_own) => {
             "another program uses DRBD on it: remove those devices"
         }
-        Some(_) => return fs::write(HANDLER_PARAMETER, "/bin/true"),
+        Some(_) => return Ok(()),
     };
     Err(io::Error::other(problem))
 }
