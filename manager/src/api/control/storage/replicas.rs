@@ -235,12 +235,18 @@ pub(super) fn plan_forced_move(
     node: Option<&Node>,
 ) -> Result<PlannedTransaction, Status> {
     let node = node.and_then(|node| state.unrestricted().by_id::<Node>(&node.id));
-    let Some(node) = node.filter(|_| volume.replication.is_some()) else {
-        return Err(check::invalid(
-            "accept_data_loss",
-            "it needs a replicated volume, and the node of one of its copies",
-        ));
+    let Some(node) = node else {
+        return Err(check::invalid("node", "name the node of the copy to promote"));
     };
+    if volume.replication.is_none() {
+        return Err(Code::VolumeNotMoved.to_status(
+            format!(
+                "volume {} is not replicated, so it has no other copy to promote",
+                volume.name
+            ),
+            "move it without --accept-data-loss; if its node is lost, see `bulkhead help backup restore`",
+        ));
+    }
     let is_unknown = has_unknown_copy(state.unrestricted(), volume, node);
     if is_unknown {
         // Any worker can claim such a copy, and would get the volume's key.

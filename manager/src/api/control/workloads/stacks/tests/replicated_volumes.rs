@@ -157,6 +157,21 @@ fn data_loss_is_accepted_only_for_a_node_with_a_copy() {
     }
 }
 
+#[test]
+fn data_loss_is_not_accepted_for_a_volume_with_one_copy() {
+    let mut state = cluster(2, None);
+    commit(&mut state, &with_copies(1, &[1]));
+    let forced = MoveVolumeRequest {
+        request_id: vec![7; 16],
+        selector: "shop_v0".into(),
+        node: "w1".into(),
+        accept_data_loss: true,
+        ..Default::default()
+    };
+    let planned = request_move(&state, &UserAccess::admin("root"), &forced);
+    assert!(planned.is_err_and(|error| error.message().contains("is not replicated")));
+}
+
 /// Gives `shop_v0` a record without a secondary, with `w1` as its primary.
 fn start_replication(state: &mut State) {
     let volume = find::<Volume>(state, "shop_v0").expect("created");
