@@ -119,16 +119,19 @@ fn volumes_of_replicas_get_the_size_in_their_stack_file_and_grow_with_it() {
         return;
     }
     cluster.pack("web:1");
-    let deploy = |size: &str, replicas: &str| {
+    let write_stack = |size: &str, replicas: &str| {
         let stack = "
 name: shop
 volumes: {data: {name: 'shop_data{{.Task.Slot}}', x-size: SIZE}}
 services:
-  db: {image: 'web:1', volumes: ['data:/data'], environment: {VERSION: SIZE}, deploy: {replicas: COUNT}}
+  db: {image: 'web:1', volumes: ['data:/data'], environment: {VERSION: SIZE}, deploy: {replicas: COUNT, update_config: {monitor: 1s}}}
 ";
         let file = cluster.directory().join("stack.yml");
         std::fs::write(file, stack.replace("SIZE", size).replace("COUNT", replicas))
             .expect("write the stack file");
+    };
+    let deploy = |size: &str, replicas: &str| {
+        write_stack(size, replicas);
         cluster.run("stack deploy -c stack.yml")
     };
     let stored_mebibytes = || {
@@ -148,6 +151,15 @@ services:
     if !stored_mebibytes().contains(&24) {
         resized.assert_error(4, "BH-E0100");
     }
+    // On such a host, each volume grows during the first restart after its node has got the request.
+    write_stack("28m", "2");
+    cluster.ok("stack deploy -d -c stack.yml");
+    eventually("the volumes of the running replicas grow", || {
+        cluster.ok("service update --force shop_db");
+        let sizes = stored_mebibytes();
+        (sizes == [28, 28]).then_some(()).ok_or(format!("{sizes:?}"))
+    });
+    cluster.until_running("shop_db", 2);
     deploy("32m", "0").success();
     assert_eq!(stored_mebibytes(), [32, 32]);
     cluster.ok("stack rollback -y shop");
