@@ -8,7 +8,6 @@ from typing import Any, NamedTuple
 import cluster
 import database
 from database import Ledger
-from guest import USES_QEMU
 from harness import eventually, run, step
 
 ROUNDS = int(os.environ.get("ROUNDS", 5))
@@ -31,6 +30,7 @@ def stack() -> dict[str, Any]:
     services["standby"] = database.service("standby", 6005) | {"command": ["dash", "-c", f"{copy}; exec postgres -D /data/standby {SETTINGS}"]}
     for name, service in services.items():
         constraint = {"replicated": f"!= {SPARE}", "standby": f"== {SECONDARY}"}.get(name, f"== {PRIMARY}")
+        service["network_mode"] = "host"
         service["deploy"] = {"placement": {"constraints": [f"node.hostname {constraint}"]}}
     sized = {"sized": {"x-size": "128m"}, "replicated": {"x-size": "128m", "x-replicas": 2}}
     return {"services": services, "volumes": {name: sized.get(name, {}) for name in services}}
@@ -47,7 +47,7 @@ def measure(port: int, clients: int) -> Round:
 
 
 def pgbench(_ledger: Ledger) -> None:
-    assert not USES_QEMU, "the standby reaches its primary through the host network, which only the guests in User-mode Linux use"
+    run("bulkhead grant create host-network --stack bench")
     cluster.deploy("bench", stack())
     if cluster.await_pair("bench_replicated").primary != PRIMARY:
         run(f"bulkhead volume move bench_replicated {PRIMARY}")

@@ -51,7 +51,6 @@ def start() -> None:
         token = run("bulkhead cluster join-token create --role manager -q")
         run(f"bulkhead join {manager.flags} --token-file - {MANAGERS[0].address}:7443", token)
     load_image()
-    run("for stack in shop bench; do bulkhead grant create host-network --stack $stack; done")
     for guest in GUESTS:
         token = run("bulkhead cluster join-token create --role worker -q")
         join = f"echo {token} | bulkhead join {WORKER_FLAGS} --token-file - {MANAGERS[0].address}:7443"

@@ -12,7 +12,7 @@ from typing import Any
 import psycopg2
 
 import cluster
-from guest import USES_QEMU, Guest
+from guest import Guest
 from harness import IMAGES, Unavailable, eventually, run
 
 PORT = 5432
@@ -25,19 +25,19 @@ APPEND = "INSERT INTO ledger SELECT coalesce(max(position), 0) + 1, '{token}' FR
 
 
 def service(volume: str, port: int) -> dict[str, Any]:
-    """Returns the definition of a server. Its port is open only on its own node, so a client knows which node responds."""
-    network = {"ports": [{"target": port, "published": port, "mode": "host"}]} if USES_QEMU else {"network_mode": "host"}
+    """Returns the definition of a server."""
     return {
         "image": "postgres:1",
         "volumes": [f"{volume}:/data"],
-        **network,
         # User-mode Linux 6.12 does not save the AVX registers for a signal handler.
         "environment": {"PGPORT": port, "GLIBC_TUNABLES": "glibc.cpu.hwcaps=-AVX,-AVX2,-AVX512F,-AVX512VL,-AVX_Fast_Unaligned_Load"},
     }
 
 
 def stack(replicas: int = 2) -> dict[str, Any]:
-    return {"services": {"db": service("data", PORT)}, "volumes": {"data": {"x-size": "48m", "x-replicas": replicas}}}
+    # The port is open only on the server's own node, so a client knows which node responds.
+    server = service("data", PORT) | {"ports": [{"target": PORT, "published": PORT, "mode": "host"}]}
+    return {"services": {"db": server}, "volumes": {"data": {"x-size": "48m", "x-replicas": replicas}}}
 
 
 @contextmanager

@@ -123,6 +123,8 @@ WEIGHTS: dict[Fault, int] = {
     worker_crash: 1,
     launcher_crash: 1,
 }
+# The faults of a primary after which its secondary must take over.
+FATAL_FAULTS: list[Fault] = [power_cut, power_cut, partition_from_all, disk_error, disk_hang]
 
 
 class Campaign:
@@ -130,9 +132,18 @@ class Campaign:
         self.random = random.Random(seed)
         self.injected: Counter[str] = Counter()
         self.during_resynchronization = 0
+        self.repairs: list[Repair] = []
 
     def run_episode(self, pair: Pair) -> None:
-        self.inject([pair.primary, pair.secondary], self.random.randint(1, 4))
+        nodes = [pair.primary, pair.secondary]
+        if self.random.random() < 0.5:
+            # Most random faults end too early for a failover, or prevent it. Here, they hit the new primary as it starts.
+            self.start(self.random.choice(FATAL_FAULTS), *nodes)
+            eventually(f"{pair.secondary} takes over", lambda: "ro:Primary" in pair.secondary.run("cat /proc/drbd"))
+            time.sleep(self.random.uniform(0, 6))
+            self.inject(nodes, self.random.randint(0, 3))
+        else:
+            self.inject(nodes, self.random.randint(1, 4))
         while self.random.random() < 0.6:
             eventually("the volume resynchronizes or is in sync", lambda: resynchronizing_soon() or cluster.pair_of(database.VOLUME), 0)
             if not (nodes := resynchronizing()):
@@ -140,25 +151,27 @@ class Campaign:
             self.inject(nodes, self.random.randint(1, 3))
 
     def inject(self, nodes: list[Guest], count: int) -> None:
-        """Injects up to `count` faults that overlap, and repairs them in a random order."""
-        repairs = []
+        """Injects up to `count` faults that overlap, and repairs all faults in a random order."""
         for fault in self.random.choices(list(WEIGHTS), list(WEIGHTS.values()), k=count):
             guest, peer = self.random.sample(nodes, 2)
             if not guest.machine.is_started:
                 guest, peer = peer, guest
-            is_resynchronizing = bool(resynchronizing())
-            if not guest.machine.is_started or not (repair := fault(guest, peer)):
-                continue
-            repairs.append(repair)
-            self.injected[fault.__name__] += 1
-            self.during_resynchronization += is_resynchronizing
-            step(f"fault {self.injected.total()}: {fault.__name__}({guest}){' during a resynchronization' * is_resynchronizing}")
+            self.start(fault, guest, peer)
             time.sleep(self.random.uniform(0, 4))
         # Some faults end before anything notices them, and others outlast a failover.
         time.sleep(self.random.uniform(0, 2 * cluster.NODE_TIMEOUT_SECONDS))
         step("repairing")
-        for repair in self.random.sample(repairs, len(repairs)):
-            repair()
+        self.random.shuffle(self.repairs)
+        while self.repairs:
+            self.repairs.pop()()
+
+    def start(self, fault: Fault, guest: Guest, peer: Guest) -> None:
+        is_resynchronizing = bool(resynchronizing())
+        if guest.machine.is_started and (repair := fault(guest, peer)):
+            self.repairs.append(repair)
+            self.injected[fault.__name__] += 1
+            self.during_resynchronization += is_resynchronizing
+            step(f"fault {self.injected.total()}: {fault.__name__}({guest}){' during a resynchronization' * is_resynchronizing}")
 
 
 def resynchronizing() -> list[Guest]:

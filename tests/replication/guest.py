@@ -107,7 +107,7 @@ class Guest:
         with open(self.machine.log, "rb") as log:
             log.seek(max(0, self.machine.log.stat().st_size - 20_000))
             states = re.findall(rb"conn\( \w+ -> (\w+)|guest: booted", log.read())
-        return self.machine.is_started and states[-1:] in ([b"SyncSource"], [b"SyncTarget"])
+        return self.machine.is_started and states[-1:] in ([b"SyncSource"], [b"SyncTarget"], [b"PausedSyncS"], [b"PausedSyncT"])
 
     def files_of(self, volume_id: str) -> list[str]:
         return self.run(f"find {DATA_DIRECTORY} -xdev -maxdepth 4 -type f -path '*{volume_id}*' ! -path '*/worker/*'").split()

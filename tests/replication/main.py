@@ -16,26 +16,29 @@ PHASES = [
     scenarios.controls,
     scenarios.failover,
     scenarios.isolate,
+    scenarios.reboot_without_link,
     scenarios.no_quorum,
     scenarios.guard,
     scenarios.replace,
     scenarios.move,
     scenarios.drain,
+    scenarios.slow_link,
     scenarios.replicas,
     scenarios.accept_data_loss,
     faults,
     scenarios.export,
+    scenarios.backup,
     scenarios.grow,
     scenarios.restore_cluster,
     scenarios.remove,
     pgbench,
 ]
-# QEMU is about ten times slower. A backup job needs the service network, which the kernel for User-mode Linux lacks.
+# QEMU is about ten times slower.
 QEMU_PHASES = [scenarios.create, scenarios.failover, scenarios.backup]
 
 
 def main() -> None:
-    phases = {phase.__name__: phase for phase in PHASES + QEMU_PHASES}
+    phases = {phase.__name__: phase for phase in PHASES}
     names = sys.argv[1:] or [phase.__name__ for phase in (QEMU_PHASES if USES_QEMU else PHASES)]
     if unknown := set(names) - set(phases):
         sys.exit(f"unknown phases: {' '.join(unknown)}; the phases are: {' '.join(phases)}")

@@ -78,6 +78,21 @@ def isolate(ledger: Ledger) -> None:
     check_all(ledger)
 
 
+def reboot_without_link(ledger: Ledger) -> None:
+    """The primary serves again after a power cut, although only the managers reach the secondary."""
+    pair = await_pair(VOLUME)
+    partition = Partition(pair.primary, [*GUESTS])
+    ledger.await_commit(pair.primary)
+    # In such a session, the record does not tell whether the secondary has received anything.
+    eventually("the copies try to connect again", lambda: "cs:WFConnection" in pair.primary.run("cat /proc/drbd"))
+    pair.primary.power_off()
+    pair.primary.power_on()
+    ledger.await_commit(pair.primary)
+    check_commits(ledger)
+    partition.heal()
+    check_all(ledger)
+
+
 def no_quorum(ledger: Ledger) -> None:
     """Commits continue without any manager, even if the tunnels crash or hang."""
     pair = check_all(ledger)
@@ -113,6 +128,27 @@ def replace(ledger: Ledger) -> None:
     assert check_all(ledger).secondary == pair.spare
     pair.secondary.power_on()
     await_deletion(pair.volume_id, pair.secondary)
+
+
+def slow_link(ledger: Ledger) -> None:
+    """Commits continue while a new secondary is filled at 3 Mbit/s. DRBD alone blocks them until it has copied 16 MiB."""
+    pair = await_pair(VOLUME)
+
+    def remaining_kib() -> int:
+        return int(pair.primary.run("cat /proc/drbd").split("oos:")[1].split()[0])
+
+    run(f"tc qdisc add dev {pair.spare} root tbf rate 3mbit burst 16k latency 100ms")
+    run(f"bulkhead node drain {pair.secondary} --detach")
+    eventually("the resynchronization starts", pair.spare.is_resynchronizing, 0.1)
+    remaining, known = [remaining_kib()], len(ledger.commits)
+    while remaining[-1] > 0:
+        ledger.await_commit(pair.primary)
+        remaining.append(eventually("the resynchronization advances", lambda: {remaining_kib()} - {remaining[-1]}).pop())
+        assert 0 < remaining[-2] - remaining[-1] < 8 << 10, f"the remaining KiB after each commit were {remaining}"
+    during = ledger.commits[known:]
+    step(f"{len(during)} commits, of which the slowest took {max(commit.acknowledged_at - commit.sent_at for commit in during):.1f} s")
+    run(f"tc qdisc delete dev {pair.spare} root; bulkhead node activate {pair.secondary}")
+    check_all(ledger)
 
 
 def move(ledger: Ledger) -> None:
