@@ -68,6 +68,12 @@ pub(crate) fn abandon(state: &State, id: &[u8]) -> Option<AtomicChangeSet> {
 pub(crate) fn check_import(state: &State, volume: &Volume) -> Result<(), Status> {
     crate::backups::restore::check_not_held(volume)?;
     check_no_live_tasks(state, volume)?;
+    if volume.replaces.is_empty() && super::replicated::holds(state, volume) {
+        return Err(Code::InUse.to_status(
+            format!("volume {} waits for its copies", volume.name),
+            "repeat the command when `bulkhead volume ls` shows that it has them",
+        ));
+    }
     if let Ok(replacement) = existing(state, &volume.replacement) {
         return Err(Code::InUse.to_status(
             format!("volume {} is being moved or restored", volume.name),

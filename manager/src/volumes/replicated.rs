@@ -195,13 +195,22 @@ pub(crate) fn stops_tasks(state: &State, volume: &Volume) -> bool {
     }
 }
 
-/// Returns whether no new task may use `volume`. A new volume gets no data before it has both copies.
+/// Returns whether no new task or import may use `volume`. A new volume gets no data before it has both copies.
 pub(crate) fn holds(state: &State, volume: &Volume) -> bool {
     let lacks_copy = match volume.replication.as_deref() {
         Some(record) => record.awaits_first_sync,
-        None => volume.replicas > 1,
+        None => volume.replicas > 1 || has_leftover(state, volume),
     };
     (lacks_copy && !volume.has_data) || stops_tasks(state, volume)
+}
+
+/// Returns whether the node of `volume`, or one that it may get, has yet to delete a former copy. That would delete new data too.
+pub(crate) fn has_leftover(state: &State, volume: &Volume) -> bool {
+    volume.former_copies.iter().any(|copy| {
+        let node = state.unrestricted().by_id::<Node>(&copy.node_id);
+        copy.node_id == volume.node_id
+            || (volume.node_id.is_empty() && node.is_some_and(|node| node.status() == NodeStatus::Ready))
+    })
 }
 
 /// Returns whether `task` leaves a drained node together with its volumes. It keeps running until they are ready for that.

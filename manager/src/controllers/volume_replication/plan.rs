@@ -204,7 +204,7 @@ impl<'a> SetGoal<'a> {
         if volume.node_id.is_empty() && is_up(state, self.pair.primary) && !has_leftover {
             volume.node_id = self.pair.primary.to_vec();
         }
-        if is_quiet(state, volume) {
+        if is_quiet(state, volume) && !replicated::has_leftover(state, volume) {
             leader::start(volume, state.index());
             if let Some(record) = volume.replication.as_deref_mut() {
                 record.started_empty = is_empty;

@@ -75,6 +75,24 @@ fn new_volume_starts_over_if_its_node_fails_before_the_first_sync() {
 }
 
 #[test]
+fn volume_that_starts_over_gets_no_data_that_a_node_would_delete() {
+    for (replicas, node_id) in [(2, vec![1; 16]), (0, vec![1; 16]), (0, Vec::new())] {
+        let mut cluster = TestCluster::new(2, 2);
+        cluster.plan_volumes();
+        assert!(volumes::replacement::check_import(&cluster.state, cluster.volume("data")).is_err());
+        cluster.set_status(1, NodeStatus::Down);
+        cluster.plan_volumes();
+        cluster.set_status(1, NodeStatus::Ready);
+        cluster.edit_volumes(|volume| (volume.replicas, volume.node_id) = (replicas, node_id.clone()));
+        cluster.plan_volumes();
+        assert!(replicated::holds(&cluster.state, cluster.volume("data")));
+        cluster.settle();
+        assert_eq!(cluster.running_tasks().len(), 1);
+        assert!(cluster.volume("data").former_copies.is_empty());
+    }
+}
+
+#[test]
 fn volume_that_had_a_node_before_its_record_never_starts_over() {
     let mut cluster = TestCluster::new(3, 2);
     cluster.edit_volumes(|volume| volume.node_id = vec![1; 16]);
