@@ -171,6 +171,27 @@ async fn corrupt_blob_is_reported_and_deleted() {
     assert_eq!(files(&manager), [""; 0]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn worker_is_kept_waiting_during_a_long_transfer_from_a_peer() {
+    let (manager, digest) = (manager(), Digest::of(b"hello"));
+    let transfer = manager.registry.pull_lock(digest).lock_owned().await;
+    let request = FetchBlobRequest {
+        digest: digest.as_bytes().to_vec(),
+        offset: 0,
+    };
+    let patience = Duration::from_secs(10);
+    let response = timeout(patience, manager.registry.fetch(request)).await;
+    let mut chunks = response.expect("in time").expect("opened");
+    for _ in 0..20 {
+        let chunk = timeout(patience, chunks.next()).await.expect("in time");
+        assert!(chunk.expect("not ended").expect("no error").data.is_empty());
+    }
+    stored(&manager.registry, b"hello").await;
+    drop(transfer);
+    let content = chunks.map(|chunk| chunk.expect("no error").data.to_vec());
+    assert_eq!(content.concat().await, b"hello");
+}
+
 #[tokio::test]
 async fn garbage_collection_removes_only_old_blobs_that_no_image_uses() {
     let manager = manager();

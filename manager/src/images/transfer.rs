@@ -7,8 +7,8 @@ use std::time::Duration;
 use bulkhead_proto::wire::push_blob_request::Message as Part;
 use bulkhead_proto::wire::{BlobChunk, BlobHeader, FetchBlobRequest, PushBlobRequest, PushBlobResponse};
 use bulkhead_proto::{Code, Digest};
-use futures::stream::BoxStream;
-use futures::{Stream, StreamExt as _};
+use futures::stream::{self, BoxStream};
+use futures::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _};
 use tokio::time::timeout;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -19,6 +19,9 @@ use crate::status_error::error_status;
 /// Time after which an incoming blob transfer is aborted if no data arrives. Only a few blobs are received at
 /// once, so an idle sender would block others.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The interval of the empty chunks that keep a worker waiting while its blob is fetched from a peer. A worker gives up after
+/// 10 s of silence, which would cancel that transfer each time.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
 fn out_of_order() -> Status {
     let (why, hint) = (
@@ -91,8 +94,22 @@ impl ImageRegistry {
     /// Handles `Dispatcher.FetchBlob`: streams a blob, first fetching it from a peer if needed. The caller
     /// must already be authorized.
     pub(crate) async fn fetch(&self, request: FetchBlobRequest) -> Result<BlobStream, Status> {
-        self.ensure(parse_digest(&request.digest)?).await?;
-        self.pull(request).await
+        let (registry, digest) = (self.clone(), parse_digest(&request.digest)?);
+        let mut opening = async move {
+            registry.ensure(digest).await?;
+            registry.pull(request).await
+        }
+        .boxed();
+        if let Ok(opened) = timeout(KEEPALIVE_INTERVAL, &mut opening).await {
+            return opened;
+        }
+        let chunks: BlobStream = stream::once(opening).try_flatten().boxed();
+        let kept_alive = stream::unfold(chunks, |mut chunks: BlobStream| async move {
+            let next = timeout(KEEPALIVE_INTERVAL, chunks.next()).await;
+            next.unwrap_or_else(|_| Some(Ok(BlobChunk::default())))
+                .map(|chunk| (chunk, chunks))
+        });
+        Ok(kept_alive.boxed())
     }
 }
 

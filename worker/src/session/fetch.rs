@@ -68,7 +68,7 @@ impl ManagerBlobFetcher {
         let mut chunks = self.request(layer.blob, ingest.written()).await?;
         while let Some(chunk) = timeout(READ_TIMEOUT, chunks.message())
             .await?
-            .map_err(io::Error::other)?
+            .map_err(request_error)?
         {
             let written = ingest.write(&chunk.data);
             written.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
