@@ -84,7 +84,7 @@ def await_workers() -> None:
 def deploy(name: str, stack: dict[str, Any]) -> None:
     path = STATE / f"{name}.yml"
     path.write_text(json.dumps(stack))
-    run(f"bulkhead stack deploy -c {path} {name} --wait-timeout {WAIT_SECONDS}s")
+    run(f"bulkhead stack deploy -c {path} {name} --yes --wait-timeout {WAIT_SECONDS}s")
 
 
 def remove(stack: str) -> None:

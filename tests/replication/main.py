@@ -10,6 +10,7 @@ from database import Ledger
 from faults import faults
 from guest import USES_QEMU
 from harness import IMAGES, STATE, step
+from signing import signing
 
 PHASES = [
     scenarios.create,
@@ -32,6 +33,7 @@ PHASES = [
     scenarios.restore_cluster,
     scenarios.remove,
     pgbench,
+    signing,
 ]
 # QEMU is about ten times slower.
 QEMU_PHASES = [scenarios.create, scenarios.failover, scenarios.backup]
