@@ -74,7 +74,7 @@ build_root_disk() {
     cp /etc/mke2fs.conf "$root/etc/"
     install -s "$BULKHEAD_BIN"/bulkhead{,-launcher,-proxy,-worker} "$root/bin/"
     install -D -t "$output/bin" "$BULKHEAD_BIN"/bulkhead{,-manager}
-    echo 'root:x:0:0::/:/bin/sh' >"$root/etc/passwd"
+    printf '%s::/:/bin/sh\n' root:x:0:0 user:x:1000:1000 >"$root/etc/passwd"
     printf '%s\n' network replication >"$root/etc/bulkhead/allowlist"
     install "$suite/guest-init" "$root/init"
     mke2fs -q -t ext4 -O ^has_journal -d "$root" "$work/root.disk" 1G >/dev/null

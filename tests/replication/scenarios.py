@@ -27,7 +27,7 @@ def controls(ledger: Ledger) -> None:
     pair = await_pair(VOLUME)
     write = f"dd if=/dev/urandom of=/var/lib/control bs={BLOCK_BYTES} count=1 oflag=direct"
     # A daemon could flush the disk.
-    pair.spare.run(f"kill -STOP $(pgrep bulkhead); head -c {2 * BLOCK_BYTES} /dev/zero >/var/lib/control; sync")
+    pair.spare.run(f"kill -STOP $(pgrep ^bulkhead); head -c {2 * BLOCK_BYTES} /dev/zero >/var/lib/control; sync")
     flushed, unflushed = pair.spare.blocks_of_file("/var/lib/control")
     pair.spare.run(f"{write} conv=notrunc,fsync; {write} conv=notrunc seek=1")
     pair.spare.power_off()
@@ -110,8 +110,8 @@ def no_quorum(ledger: Ledger) -> None:
 def guard(ledger: Ledger) -> None:
     """A local user cannot connect to DRBD after the daemons have died, which also removes all nftables rules."""
     guest = await_pair(VOLUME).secondary
-    guest.run("touch /run/no-launcher; kill -KILL $(pgrep bulkhead) || true")
-    eventually("the daemons have exited", lambda: not guest.run("pgrep --runstates R,S,D bulkhead || true"))
+    guest.run("touch /run/no-launcher; kill -KILL $(pgrep ^bulkhead) || true")
+    eventually("the daemons have exited", lambda: not guest.run("pgrep --runstates R,S,D ^bulkhead || true"))
     address = eventually("DRBD listens", lambda: guest.run("netstat -ltn | grep -o '127[.0-9]*:290'")).replace(":", " ")
     connect = "start-stop-daemon -S -n none -c {0}:{0} -a /bin/nc -- -w 5 {1} -e /bin/echo 2>&1 && echo connected || true"
     denied = guest.run(connect.format(1000, address))
