@@ -232,8 +232,16 @@ fn unpack(
         )),
     };
     unpacker.reap()?;
-    store.finish_job(&diff_id, &job, outcome)?;
-    Ok(diff_id)
+    match store.finish_job(&diff_id, &job, outcome) {
+        Ok(_) => Ok(diff_id),
+        Err(error) if job == ImageLayerJob::Verify => {
+            tracing::warn!(%error, "unpacking a damaged layer again");
+            store.forget(&diff_id);
+            safe_fs::remove_all(&store.prepare(&diff_id, &ImageLayerJob::Remove)?)?;
+            unpack(store, roles, directory, layer)
+        }
+        Err(error) => Err(error.into()),
+    }
 }
 
 fn apply_config(assignment: &mut SupervisorStartMessage, config: &ContainerConfig) {

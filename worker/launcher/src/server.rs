@@ -352,7 +352,7 @@ impl LauncherServer {
             Request::UnpackLayer(layer) => {
                 self.unpack_layer(requester, layer, descriptors.into_iter().next())
             }
-            Request::RemoveLayer { diff_id } => self.remove_layer(requester, diff_id),
+            Request::RemoveLayer { diff_id } => self.remove_layer(Some(requester), diff_id),
             Request::GrowVolume { volume, bytes } => self.grow_volume(requester, &volume, bytes),
             Request::ObserveReplica { volume } => self.observe_replica(&volume),
             Request::ChangeReplica(change) => self.change_replica(requester, change),

@@ -395,23 +395,23 @@ fn tampered_layer_is_detected_and_not_used() {
         return;
     }
     let mut node = TestLauncher::start();
-    let spec = node.spec(
-        "changed",
-        vec![LayerArchiveBuilder::scratch().file("data", b"good", 0o644)],
-        &["log", "1"],
-    );
+    let layer = || LayerArchiveBuilder::scratch().file("data", b"good", 0o644);
+    let spec = node.spec("changed", vec![layer()], &["log", "1"]);
     let file = node
         .data()
         .join("launcher/layers")
         .join(spec.layers[0].hex())
         .join("root/data");
-    std::fs::write(file, b"evil").unwrap();
+    std::fs::write(&file, b"evil").unwrap();
     // A launcher verifies each layer before its first use.
     node.kill_and_restart();
     assert_eq!(
         node.start_task(&spec).unwrap_err().code,
-        LauncherErrorCode::DigestMismatch
+        LauncherErrorCode::UnknownLayer
     );
+    node.unpack(layer()).unwrap();
+    assert_eq!(std::fs::read(&file).unwrap(), b"good");
+    node.start_task(&spec).unwrap();
 }
 
 #[test]

@@ -704,6 +704,14 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                     self.spawn_action(AgentAction::SendBackup(*task))?;
                 }
             }
+            (Ok(AgentActionOutcome::LayerMissing), AgentAction::Start(task)) => {
+                // A rejected task might never be replaced, so this one is prepared again.
+                if let Some(mut status) = self.world.observed.get(task).cloned() {
+                    status.set_state(State::Preparing);
+                    self.forget_previous_run(*task)?;
+                    self.record_status(*task, status)?;
+                }
+            }
             (Ok(AgentActionOutcome::BackupEnded(outcome)), AgentAction::ReadOutcome(task)) => {
                 self.record_outcome(*task, outcome)?;
             }
@@ -725,6 +733,7 @@ impl<F: BlobFetcher, N: Fn() -> i64> WorkerAgent<F, N> {
                 Ok(
                     AgentActionOutcome::Done
                     | AgentActionOutcome::RetryDue
+                    | AgentActionOutcome::LayerMissing
                     | AgentActionOutcome::Derived(_)
                     | AgentActionOutcome::BackupEnded(_)
                     | AgentActionOutcome::Started { .. }

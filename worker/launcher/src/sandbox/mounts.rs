@@ -586,7 +586,7 @@ fn open_restic() -> io::Result<Vec<PendingMount>> {
 }
 
 fn open_layer(directory: &str, mapping: Option<BorrowedFd<'_>>) -> Result<OwnedFd, LauncherError> {
-    let mount = clone_tree(directory).step_as(LauncherErrorCode::UnknownLayer, "open an image layer")?;
+    let mount = clone_tree(directory).step("open an image layer")?;
     mount_setattr(mount.as_fd(), MOUNT_ATTR_RDONLY | NOSUID_NODEV, mapping)
         .step_as(LauncherErrorCode::Unsupported, "map the ids of a layer")?;
     Ok(mount)

@@ -68,7 +68,11 @@ impl LauncherServer {
         Ok(None)
     }
 
-    pub(super) fn remove_layer(&mut self, requester: RequestReplyAddress, diff_id: DiffId) -> HandlerResult {
+    pub(super) fn remove_layer(
+        &mut self,
+        requester: Option<RequestReplyAddress>,
+        diff_id: DiffId,
+    ) -> HandlerResult {
         let mut tasks = self
             .tasks
             .values()
@@ -88,7 +92,7 @@ impl LauncherServer {
             StorageJobTarget::Layer(diff_id),
             ImageLayerJob::Remove,
             None,
-            Some(requester),
+            requester,
         )
     }
 
@@ -318,7 +322,7 @@ impl LauncherServer {
     }
 
     fn finish_job(&mut self, mut job_request: JobRequest, outcome: JobResult) {
-        let result = match &job_request.target {
+        let mut result = match &job_request.target {
             StorageJobTarget::Layer(diff_id) => self.layers.finish_job(diff_id, &job_request.job, outcome),
             StorageJobTarget::Volume(name)
                 if matches!(
@@ -367,7 +371,7 @@ impl LauncherServer {
         {
             tracing::warn!(%error, "could not remove an unfinished layer");
         }
-        if let Err(error) = &result {
+        if let Err(error) = &mut result {
             tracing::warn!(on = ?job_request.target, reason = ?error.to_string(), "an operation on an image layer or volume failed");
             if let (StorageJobTarget::Layer(diff_id), ImageLayerJob::Verify) =
                 (&job_request.target, &job_request.job)
@@ -376,6 +380,12 @@ impl LauncherServer {
                 let waits = |start: &mut PendingTaskStart| start.spec.layers.contains(diff_id);
                 let starts = self.pending_starts.extract_if(.., waits);
                 job_request.requesters.extend(starts.map(|start| start.requester));
+                // The worker unpacks an unknown layer again. One that a running task uses cannot be removed yet.
+                if error.code == LauncherErrorCode::DigestMismatch
+                    && self.remove_layer(None, diff_id.clone()).is_ok()
+                {
+                    error.code = LauncherErrorCode::UnknownLayer;
+                }
             }
         }
         self.send_reply_to_all(job_request.requesters, &result);

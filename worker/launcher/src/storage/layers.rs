@@ -1,6 +1,7 @@
 //! The store of unpacked layers.
 //!
 //! A layer is used only after its tree has been verified against its record since this launcher started.
+//! Layers are not synced, so a power cut can damage a new one. It then fails that check, and is unpacked again.
 
 use crate::error::LauncherErrorContext;
 use crate::id_range::IMAGE_RANGE;
@@ -151,8 +152,9 @@ impl LayerStore {
                     return Ok(LauncherReply::Layer(record.clone()));
                 }
                 self.verified.remove(diff_id);
-                let message =
-                    format!("the unpacked layer {diff_id} was changed on disk; remove and unpack it again");
+                let message = format!(
+                    "the unpacked layer {diff_id} was changed on disk; it is unpacked again once no task uses it"
+                );
                 Err(LauncherError::new(LauncherErrorCode::DigestMismatch, message))
             }
             ImageLayerJob::Remove => {

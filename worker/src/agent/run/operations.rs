@@ -25,6 +25,8 @@ pub(super) enum AgentActionOutcome {
         pid: u32,
         profile: Vec<u8>,
     },
+    /// The launcher has not started the task, because it no longer has one of its layers.
+    LayerMissing,
     /// The layers and the config that were read from an image's verified manifest.
     Derived(Box<wire::Image>),
     /// The result of a health check.
@@ -153,6 +155,10 @@ pub(super) async fn start_task(
     values: Vec<Zeroizing<Vec<u8>>>,
 ) -> Result<AgentActionOutcome, AgentActionError> {
     let started = runtime.start(spec, &values).await;
+    if matches!(&started, Err(RuntimeError::Rejected(error)) if error.code == LauncherErrorCode::UnknownLayer)
+    {
+        return Ok(AgentActionOutcome::LayerMissing);
+    }
     let started = started.map_err(|error| match error {
         // The task may or may not be running; the next task list shows which.
         RuntimeError::Closed | RuntimeError::UnexpectedResponse => {

@@ -43,8 +43,15 @@ impl BlobFetcher for FakeFetcher {
     }
 }
 
+#[derive(Clone, Copy, PartialEq)]
+enum LayerFault {
+    Hostile,
+    /// The first start finds that the unpacked layer has changed.
+    Damaged,
+}
+
 /// Serves requests as an in-memory launcher. A stopped task exits immediately.
-async fn fake_launcher(launcher: &FakeLauncher, hostile: bool) {
+async fn fake_launcher(launcher: &FakeLauncher, mut fault: Option<LayerFault>) {
     let mut layers: BTreeMap<DiffId, UnpackedLayerMetadata> = BTreeMap::new();
     let mut tasks: BTreeMap<LaunchId, TaskStatus> = BTreeMap::new();
     loop {
@@ -58,7 +65,7 @@ async fn fake_launcher(launcher: &FakeLauncher, hostile: bool) {
                 layers: layers.values().cloned().collect(),
                 more: false,
             }),
-            Request::UnpackLayer(_) if hostile => Err(LauncherError::new(
+            Request::UnpackLayer(_) if fault == Some(LayerFault::Hostile) => Err(LauncherError::new(
                 LauncherErrorCode::HostileLayer,
                 "a link escapes the layer",
             )),
@@ -74,7 +81,16 @@ async fn fake_launcher(launcher: &FakeLauncher, hostile: bool) {
                 layers.insert(diff_id, record.clone());
                 Ok(LauncherReply::Layer(record))
             }
+            Request::Start(_) if fault == Some(LayerFault::Damaged) => {
+                fault = None;
+                layers.clear();
+                Err(LauncherError::new(
+                    LauncherErrorCode::UnknownLayer,
+                    "changed on disk",
+                ))
+            }
             Request::Start(spec) => {
+                assert!(spec.layers.iter().all(|layer| layers.contains_key(layer)));
                 let status = TaskStatus {
                     task: spec.task.clone(),
                     epoch: spec.epoch,
@@ -160,6 +176,7 @@ async fn wait_for_report(
         if status.state() == wanted {
             return status;
         }
+        assert_ne!(status.state(), wire::TaskState::Rejected, "{}", status.message);
     }
 }
 
@@ -168,15 +185,15 @@ fn no_ports() -> watch::Receiver<PortErrors> {
 }
 
 async fn run_scenario(
-    hostile: bool,
+    fault: Option<LayerFault>,
     script: impl AsyncFnOnce(mpsc::Sender<AgentMessage>, mpsc::Receiver<AgentOutput>),
 ) {
-    run_scenario_with(no_ports(), hostile, script).await;
+    run_scenario_with(no_ports(), fault, script).await;
 }
 
 async fn run_scenario_with(
     port_errors: watch::Receiver<PortErrors>,
-    hostile: bool,
+    fault: Option<LayerFault>,
     script: impl AsyncFnOnce(mpsc::Sender<AgentMessage>, mpsc::Receiver<AgentOutput>),
 ) {
     let directory = tempfile::tempdir().expect("directory");
@@ -197,13 +214,13 @@ async fn run_scenario_with(
     let (to_session, outputs) = mpsc::channel(16);
     tokio::select! {
         ended = async { tokio::join!(agent.run(from_session, to_session, events), script(inputs, outputs)).0 } => ended.expect("agent"),
-        () = fake_launcher(&launcher, hostile) => unreachable!("the fake launcher never returns"),
+        () = fake_launcher(&launcher, fault) => unreachable!("the fake launcher never returns"),
     }
 }
 
 #[tokio::test]
 async fn assigned_task_runs_and_shuts_down() {
-    run_scenario(false, async |inputs, mut outputs| {
+    run_scenario(None, async |inputs, mut outputs| {
         let send = async |input| inputs.send(input).await.expect("the agent runs");
         send(AgentMessage::Welcome(EpochAndCommitIndex { epoch: 1, index: 1 })).await;
         send(AgentMessage::Assignments(Box::new(update(
@@ -227,7 +244,7 @@ async fn assigned_task_runs_and_shuts_down() {
 
 #[tokio::test]
 async fn worker_resends_task_statuses_after_the_cluster_is_recovered_or_restored() {
-    run_scenario(false, async |inputs, mut outputs| {
+    run_scenario(None, async |inputs, mut outputs| {
         let send = async |input| inputs.send(input).await.expect("the agent runs");
         send(AgentMessage::Welcome(EpochAndCommitIndex { epoch: 1, index: 1 })).await;
         let running = update(1, wire::DesiredState::Running);
@@ -243,7 +260,7 @@ async fn worker_resends_task_statuses_after_the_cluster_is_recovered_or_restored
 
 #[tokio::test]
 async fn task_with_malicious_image_layer_is_rejected_with_a_reason() {
-    run_scenario(true, async |inputs, mut outputs| {
+    run_scenario(Some(LayerFault::Hostile), async |inputs, mut outputs| {
         inputs
             .send(AgentMessage::Assignments(Box::new(update(
                 1,
@@ -258,8 +275,18 @@ async fn task_with_malicious_image_layer_is_rejected_with_a_reason() {
 }
 
 #[tokio::test]
+async fn task_starts_after_its_damaged_layer_is_unpacked_again() {
+    run_scenario(Some(LayerFault::Damaged), async |inputs, mut outputs| {
+        let assignments = AgentMessage::Assignments(Box::new(update(1, wire::DesiredState::Running)));
+        inputs.send(assignments).await.expect("the agent runs");
+        wait_for_report(&mut outputs, &inputs, wire::TaskState::Running).await;
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn denied_task_keeps_its_reason_while_the_worker_switches_managers() {
-    run_scenario(false, async |inputs, mut outputs| {
+    run_scenario(None, async |inputs, mut outputs| {
         let send = async |input| inputs.send(input).await.expect("the agent runs");
         let mut invalid = update(1, wire::DesiredState::Running);
         invalid.trust_files.retain(|file| file.name != "timestamp");
@@ -277,7 +304,7 @@ async fn denied_task_keeps_its_reason_while_the_worker_switches_managers() {
 
 #[tokio::test]
 async fn worker_closes_its_session_with_a_manager_whose_state_is_outdated() {
-    run_scenario(false, async |inputs, mut outputs| {
+    run_scenario(None, async |inputs, mut outputs| {
         for index in [9, 8] {
             inputs
                 .send(AgentMessage::Welcome(EpochAndCommitIndex { epoch: 1, index }))
@@ -295,7 +322,7 @@ async fn worker_closes_its_session_with_a_manager_whose_state_is_outdated() {
 #[tokio::test]
 async fn port_bind_error_is_reported_in_task_status() {
     let (proxy, port_errors) = watch::channel(PortErrors::new());
-    run_scenario_with(port_errors, false, async |inputs, mut outputs| {
+    run_scenario_with(port_errors, None, async |inputs, mut outputs| {
         let mut update = update(1, wire::DesiredState::Running);
         let spec = update.put[0].spec.as_mut().expect("spec");
         spec.ports = vec![wire::PublishedPort {
@@ -351,7 +378,7 @@ async fn stored_task_statuses_are_reported_after_the_worker_restarts() {
     let (to_session, mut outputs) = mpsc::channel(16);
     tokio::select! {
         ended = agent.run(from_session, to_session, events) => panic!("{ended:?}"),
-        () = fake_launcher(&launcher, false) => unreachable!("the fake launcher never returns"),
+        () = fake_launcher(&launcher, None) => unreachable!("the fake launcher never returns"),
         status = wait_for_report(&mut outputs, &inputs, wire::TaskState::Running) => assert_eq!(status.at, 5),
     }
 }
@@ -446,7 +473,7 @@ async fn unused_blobs_and_layers_are_deleted_after_grace_period() {
     };
     tokio::select! {
         ended = agent.run(from_session, to_session, events) => panic!("{ended:?}"),
-        () = fake_launcher(&launcher, false) => unreachable!("the fake launcher never returns"),
+        () = fake_launcher(&launcher, None) => unreachable!("the fake launcher never returns"),
         () = script => {}
     }
 }
