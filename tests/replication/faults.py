@@ -141,14 +141,14 @@ class Campaign:
             self.start(self.random.choice(FATAL_FAULTS), *nodes)
             eventually(f"{pair.secondary} takes over", lambda: "ro:Primary" in pair.secondary.run("cat /proc/drbd"))
             time.sleep(self.random.uniform(0, 6))
-            self.inject(nodes, self.random.randint(0, 3))
+            self.inject(nodes, self.random.randint(1, 5))
         else:
-            self.inject(nodes, self.random.randint(1, 4))
+            self.inject(nodes, self.random.randint(2, 6))
         while self.random.random() < 0.6:
             eventually("the volume resynchronizes or is in sync", lambda: resynchronizing_soon() or cluster.pair_of(database.VOLUME), 0)
             if not (nodes := resynchronizing()):
                 return
-            self.inject(nodes, self.random.randint(1, 3))
+            self.inject(nodes, self.random.randint(1, 5))
 
     def inject(self, nodes: list[Guest], count: int) -> None:
         """Injects up to `count` faults that overlap, and repairs all faults in a random order."""
