@@ -82,13 +82,17 @@ impl CopyChannel {
     }
 }
 
-/// Returns a node's order. A record stays `InSync` when both of its nodes die, and a former copy is then the last one.
+/// Returns a node's order. With the role `Former`, it detaches its copy and keeps it.
 fn order(state: &State, volume: &Volume, node_id: &[u8]) -> Option<CopyOrder> {
     let mut order = order_for(volume, node_id)?;
-    if order.role() == CopyRole::Obsolete
-        && volume.replication.is_some()
-        && !replicated::is_serving(state, volume)
-    {
+    let is_set_aside = match order.role() {
+        // A record stays `InSync` when both of its nodes die, and a former copy is then the last one.
+        CopyRole::Obsolete => volume.replication.is_some() && !replicated::is_serving(state, volume),
+        // The tunnel does not use the revoked key, so the primary could keep writing to this node.
+        CopyRole::Secondary => replicated::is_quarantined(state, &volume.node_id),
+        CopyRole::Primary | CopyRole::Former => false,
+    };
+    if is_set_aside {
         order.set_role(CopyRole::Former);
     }
     Some(order)
@@ -262,6 +266,24 @@ mod tests {
                 new.replication.expect("a record").primary_member.is_some(),
                 expected
             );
+        }
+    }
+
+    #[test]
+    fn secondary_detaches_from_a_quarantined_primary() {
+        for (quarantined_at, expected) in [(0, CopyRole::Secondary), (1, CopyRole::Former)] {
+            let mut state = state([node(1, "a", Role::Worker), volume(9, "data", 1)]);
+            let primary = state.by_id::<Node>(&[1; 16]).expect("created");
+            let step = AtomicChangeSet::editing(primary, |node| {
+                node.set_status(NodeStatus::Down);
+                node.quarantined_at = quarantined_at;
+            });
+            if let Some(step) = step.if_any() {
+                apply_changes(&mut state, &[1; 16], step);
+            }
+            let mut data = state.named::<Volume>("data").expect("created").clone();
+            data.replication.get_or_insert_default().secondary_id = vec![2; 16];
+            assert_eq!(order(&state, &data, &[2; 16]).expect("an order").role(), expected);
         }
     }
 

@@ -145,6 +145,13 @@ pub(crate) fn is_up(state: &State, node_id: &[u8]) -> bool {
     })
 }
 
+/// Returns whether the node with this id is quarantined.
+pub(crate) fn is_quarantined(state: &State, node_id: &[u8]) -> bool {
+    state
+        .by_id::<Node>(node_id)
+        .is_some_and(|node| node.quarantined_at != 0)
+}
+
 /// Returns whether the primary of `volume` is up and accepts writes.
 pub(crate) fn is_serving(state: &State, volume: &Volume) -> bool {
     volume.replication.as_deref().is_some_and(|record| {

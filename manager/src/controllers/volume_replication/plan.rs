@@ -17,7 +17,7 @@ use crate::plan::AtomicChangeSet;
 use crate::queries::node_name;
 use crate::volumes;
 use crate::volumes::redundancy::copy_failure;
-use crate::volumes::replicated::{self, is_serving, is_up, lacks_record, secondary_id};
+use crate::volumes::replicated::{self, is_quarantined, is_serving, is_up, lacks_record, secondary_id};
 use crate::wall_clock::ObservedTime;
 
 /// Time for which a node may fail to prepare the first copy of a volume. The volume's tasks do not run meanwhile.
@@ -336,12 +336,6 @@ fn failover_obstacle(state: &State, volume: &Volume) -> Option<&'static str> {
         let is_current = record.secondary_status.as_ref()?.health() == CopyHealth::UpToDate;
         (!is_current).then_some("the secondary has restarted or lost its disk, so it may lack writes")
     }
-}
-
-fn is_quarantined(state: &State, node_id: &[u8]) -> bool {
-    state
-        .by_id::<Node>(node_id)
-        .is_some_and(|node| node.quarantined_at != 0)
 }
 
 /// Returns whether the node with this id must get no more data.
