@@ -221,7 +221,7 @@ impl Placement {
     pub fn describe(&self) -> Vec<String> {
         if self.fitting == 0 {
             let first = if self.schedulable_when_empty {
-                "no node has capacity now"
+                "its tasks would wait"
             } else {
                 "no current node can ever run it"
             };
@@ -307,6 +307,22 @@ mod tests {
             replaces_tasks: true,
             ..StackChange::default()
         })
+    }
+
+    #[test]
+    fn placement_that_waits_for_a_volume_reports_no_lack_of_capacity() {
+        let placement = Placement::of(&wire::Placement {
+            pending_reasons: vec!["3 nodes: volume data waits for its copies".to_owned()],
+            schedulable_when_empty: true,
+            ..wire::Placement::default()
+        });
+        assert_eq!(
+            placement.describe(),
+            [
+                "its tasks would wait",
+                "  3 nodes: volume data waits for its copies"
+            ]
+        );
     }
 
     #[test]
