@@ -140,7 +140,7 @@ fn backup_error(status: tonic::Status) -> io::Error {
 /// Converts a manager's rejection of a download to the reason that the waiting tasks report.
 fn request_error(status: tonic::Status) -> io::Error {
     if status.code() != tonic::Code::NotFound {
-        return io::Error::other(status);
+        return io::Error::other(format!("the image download has failed: {}", status.message()));
     }
     // With the digest in the reason, the status of a task that lacks two blobs would change at each retry.
     io::Error::other(
@@ -179,6 +179,12 @@ mod tests {
         let [first, second] = ["a", "b"].map(|blob| request_error(tonic::Status::not_found(blob)));
         assert_eq!(first.to_string(), second.to_string());
         assert!(first.to_string().contains("push the image again"), "{first}");
+    }
+
+    #[test]
+    fn failed_download_reports_the_message_without_debug_output() {
+        let error = request_error(tonic::Status::unavailable("no quorum"));
+        assert_eq!(error.to_string(), "the image download has failed: no quorum");
     }
 
     #[tokio::test(start_paused = true)]
