@@ -95,7 +95,13 @@ expect_all_entries() {
 }
 
 # Prints a field of the volume's replication state, as a guest sees it: replication_field GUEST FIELD
-replication_field() { on -n "$1" bulkhead volume inspect book_data --format json | jq -ers "flatten | .[0].replication.$2"; }
+# A manager briefly rejects requests while it applies a new election timeout.
+replication_field() {
+    wait_for "$1 describes the volume" save_volume "$1" >&2
+    jq -ers "flatten | .[0].replication.$2" "$state/volume.json"
+}
+
+save_volume() { on -n "$1" bulkhead volume inspect book_data --format json >"$state/volume.json"; }
 
 has_two_copies() { nodes_are_ready 3 && follow_site "Wait for two copies" server1 | grep 'book_data .*in sync'; }
 
@@ -148,9 +154,20 @@ phase_failover_authority() {
     wait_for "the account is registered" run_as_admin server1 "${block/letsencrypt/https://$SUBNET.1:14000/dir --acme-ca authority.crt}"
 }
 
+set_timeouts() { wait_for "the timeouts are set" on -n server1 bulkhead cluster update --election-timeout "$1" --node-timeout "$2"; }
+
+# Emulated guests stall for many seconds while they copy the image and the volume. The command is repeated only if it has lost the managers.
+deploy_site() {
+    local status=0
+    follow_site "Deploy it" server1 >&3 2>&3 || status=$?
+    [[ $status == [09] ]] || fail "the deployment has exited with $status" 2>&3
+    return "$status"
+}
+
 phase_failover_deploy() {
+    set_timeouts 10s 2m
     wait_for "the stack can be deployed" on -n admin@server1 'sudo bulkhead stack plan -c book/compose.yaml book 2>&1 | grep -E "if-index|nothing would change"'
-    follow_site "Deploy it" server1
+    WAIT_TIMEOUT=$((3 * WAIT_TIMEOUT)) wait_for "the stack is deployed" deploy_site 3>&1
     [ "$(replication_field server1 state)" = in-sync ] || fail "the deployment has ended before the copies were in sync"
     wait_for "the site accepts an entry" sign_book
     pass "the site has a certificate from the authority, and its volume has two copies"
@@ -159,6 +176,8 @@ phase_failover_deploy() {
 # The current primary goes first if it has not had its turn, so the volume fails over at least twice.
 phase_failover_outages() {
     local guest remaining
+    # This node timeout is the default.
+    set_timeouts 5s 15s
     touch "$state/survived"
     while remaining=$(printf '%s\n' "${GUESTS[@]}" | grep -vxFf "$state/survived"); do
         guest=$(replication_field server1 primary)
@@ -184,13 +203,16 @@ phase_failover_reboot() {
 
 # Without its worker, the primary is replaced and freezes. The database cannot exit until something ends its writes.
 phase_failover_stop_units() {
-    local guest
+    local guest routing show_routing='ip rule && ip route show table 127147 | grep .'
     guest=$(replication_field server1 primary)
+    routing=$(on -n "$guest" "$show_routing")
     on -n "$guest" systemctl stop bulkhead-worker
     wait_for "the volume is frozen" on -n "$guest" "grep 'ro:Primary/.* s.....\$' /proc/drbd"
     on -n "$guest" timeout 300 systemctl stop bulkhead-tasks || fail "the tasks of a frozen volume do not stop"
     on -n "$guest" '! pgrep postgres && grep cs:StandAlone /proc/drbd' || fail "the database still runs, or DRBD still listens"
     expect_all_entries "without the units of $guest"
+    on -n "$guest" 'systemctl restart systemd-networkd && /lib/systemd/systemd-networkd-wait-online'
+    [ "$(on -n "$guest" "$show_routing")" = "$routing" ] || fail "the routing rules that protect DRBD have changed"
     on -n "$guest" systemctl start bulkhead-worker
     wait_for "the volume has two copies" has_two_copies
 }
