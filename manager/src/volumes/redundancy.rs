@@ -35,7 +35,7 @@ pub(crate) fn problem(state: &State, volume: &Volume) -> Option<RedundancyProble
     }
     let Some(record) = volume.replication.as_deref() else {
         return (volume.replicas > 1).then(|| RedundancyProblem {
-            impact: Impact::Degraded,
+            impact: impact_of_single_copy(state.unrestricted(), volume),
             cause: printable(&why_not_started(state.unrestricted(), volume)),
         });
     };
@@ -47,6 +47,15 @@ pub(crate) fn problem(state: &State, volume: &Volume) -> Option<RedundancyProble
         impact,
         cause: printable(&cause),
     })
+}
+
+fn impact_of_single_copy(state: &State, volume: &Volume) -> Impact {
+    let node = state.by_id::<Node>(&volume.node_id);
+    if volume.node_id.is_empty() || node.is_some_and(|node| node.status() != NodeStatus::Down) {
+        Impact::Degraded
+    } else {
+        Impact::Unavailable
+    }
 }
 
 fn why_not_started(state: &State, volume: &Volume) -> String {

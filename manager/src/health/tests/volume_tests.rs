@@ -125,3 +125,21 @@ fn replicated_volume_on_a_dead_node_is_reported_although_its_record_is_in_sync()
         assert_eq!(found.map(|found| found.code.as_str()), expected);
     }
 }
+
+#[test]
+fn volume_that_is_not_replicated_yet_is_unavailable_without_its_node() {
+    for (node, expected) in [
+        ("w1", "VolumeDegraded"),
+        ("w2", "VolumeUnavailable"),
+        ("gone", "VolumeUnavailable"),
+    ] {
+        let mut cluster = with_replicated_volume(&["w2"]);
+        cluster.edit(&id("data"), |volume: &mut Volume| {
+            volume.replication = None;
+            volume.node_id = id(node);
+        });
+        let conditions = cluster.conditions();
+        let found = conditions.iter().find(|found| found.name == "shop_data");
+        assert_eq!(found.map(|found| found.code.as_str()), Some(expected), "{node}");
+    }
+}
