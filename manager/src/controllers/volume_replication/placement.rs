@@ -202,9 +202,12 @@ impl<'a> CopyPlacer<'a> {
             .filter(|id| !id.is_empty())
             .max_by_key(|&id| {
                 let is_there = |volume: &Volume| next_primary(volume) == id;
-                let can_follow = |volume: &Volume| secondary_id(volume) == id && is_in_sync(volume);
+                let accepts_tasks = self.accepts_tasks(set, id);
+                // Leaving a node replaces the copies that could follow to it, and that must not change this choice.
+                let can_follow =
+                    |volume: &Volume| accepts_tasks && secondary_id(volume) == id && is_in_sync(volume);
                 (
-                    self.accepts_tasks(set, id),
+                    accepts_tasks,
                     set.count(|volume| is_there(volume) && !volume.replication_error.is_empty()),
                     set.count(|volume| is_there(volume) && volume.has_data) > 0,
                     set.count(|volume| is_there(volume) || can_follow(volume)),

@@ -3,7 +3,7 @@
 mod cluster;
 
 use bulkhead_proto::NodeId;
-use bulkhead_proto::wire::{Availability, HeldVolume, NodeStatus, VolumeMove};
+use bulkhead_proto::wire::{Availability, HeldVolume, NodeStatus, ReplicationRequest, VolumeMove};
 use bulkhead_replication::is_in_sync;
 use proptest::prelude::*;
 
@@ -17,7 +17,10 @@ use crate::volumes::{self, redundancy, unknown};
 
 fn request_move(cluster: &mut TestCluster, node: u8, accept_data_loss: bool) {
     cluster.edit_volumes(|volume| {
-        volume.r#move = volume.replication.is_some().then(|| VolumeMove {
+        // Another controller moves plain volumes.
+        let record = volume.replication.as_deref();
+        let stays_replicated = record.is_some_and(|record| record.request() != ReplicationRequest::Dissolve);
+        volume.r#move = stays_replicated.then(|| VolumeMove {
             node_id: vec![node; 16],
             accept_data_loss,
             ..Default::default()
@@ -368,6 +371,21 @@ fn leaving_secondary_does_not_join_again() {
     cluster.edit_volumes(|volume| volume.replicas = 1);
     cluster.settle();
     assert_eq!(cluster.volume("data").replication, None);
+}
+
+#[test]
+fn split_volumes_come_to_rest_if_neither_primary_accepts_tasks() {
+    let mut cluster = TestCluster::running(NODES);
+    cluster.failed_disks.insert(("logs", 2));
+    cluster.set_status(1, NodeStatus::Down);
+    cluster.settle();
+    assert_eq!(VOLUMES.map(|name| cluster.volume(name).node_id[0]), [2, 1]);
+    for node in [1, 2] {
+        cluster.set_status(node, NodeStatus::NotReady);
+    }
+    cluster.settle();
+    cluster.now_ms += REPLACEMENT_DELAY_MS;
+    cluster.settle();
 }
 
 const NODES: u8 = 4;
