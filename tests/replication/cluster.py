@@ -42,20 +42,39 @@ def start() -> None:
     run(f"mknod -m 666 {STATE}/tun c 10 200; mount --bind {STATE}/tun /dev/net/tun")
     for guest in GUESTS:
         guest.create()
-        guest.power_on()
+        guest.install()
     for manager in MANAGERS:
         run(f"ip address add {manager.address} dev lo")
         manager.install()
     run(f"bulkhead init {MANAGERS[0].flags} --node-timeout {NODE_TIMEOUT_SECONDS}s")
+    join_managers()
+    load_image()
+    for guest in GUESTS:
+        join_worker(guest)
+    await_workers()
+
+
+def reinstall() -> None:
+    """Gives all nodes empty disks, and deletes the CLI's contexts."""
+    for manager in MANAGERS:
+        manager.kill()
+    for guest in GUESTS:
+        guest.power_off()
+    run(f"rm -r {STATE}/config")
+    for node in *MANAGERS, *GUESTS:
+        node.install()
+
+
+def join_managers() -> None:
     for manager in MANAGERS[1:]:
         token = run("bulkhead cluster join-token create --role manager -q")
         run(f"bulkhead join {manager.flags} --token-file - {MANAGERS[0].address}:7443", token)
-    load_image()
-    for guest in GUESTS:
-        token = run("bulkhead cluster join-token create --role worker -q")
-        join = f"echo {token} | bulkhead join {WORKER_FLAGS} --token-file - {MANAGERS[0].address}:7443"
-        eventually(f"{guest} has joined", lambda: guest.run(join))
-    await_workers()
+
+
+def join_worker(guest: Guest, token_flags: str = "") -> None:
+    token = run(f"bulkhead cluster join-token create --role worker -q {token_flags}")
+    join = f"echo {token} | bulkhead join {WORKER_FLAGS} --token-file - {MANAGERS[0].address}:7443"
+    eventually(f"{guest} has joined", lambda: guest.run(join))
 
 
 def load_image() -> None:

@@ -36,8 +36,13 @@ class Guest:
             ip tuntap add {self.name} mode tap user {UML_USER}
             ip address add 192.0.2.1 peer {self.address} dev {self.name}
             ip link set {self.name} up
-            install -d -o {UML_USER} {STATE}/{self.name}
-            mke2fs -q -t ext4 -b {BLOCK_BYTES} -N 16384 -J size=16 -E assume_storage_prezeroed=1 {self.disk} 2G""")
+            install -d -o {UML_USER} {STATE}/{self.name}""")
+
+    def install(self) -> None:
+        """Boots the machine with an empty disk."""
+        self.disk.unlink(missing_ok=True)
+        run(f"mke2fs -q -t ext4 -b {BLOCK_BYTES} -N 16384 -J size=16 -E assume_storage_prezeroed=1 {self.disk} 2G")
+        self.power_on()
 
     def power_on(self) -> None:
         """Boots the machine with a working disk, unless it is on."""

@@ -29,6 +29,7 @@ PHASES = [
     faults,
     scenarios.export,
     scenarios.backup,
+    scenarios.disaster,
     scenarios.grow,
     scenarios.restore_cluster,
     scenarios.remove,

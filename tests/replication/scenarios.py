@@ -1,9 +1,11 @@
 """The life of a replicated volume. Each scenario between `create` and `remove` starts and ends with a volume that is in sync."""
 
 import os
+import subprocess
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 import cluster
 import database
@@ -11,9 +13,12 @@ from checks import check_all, check_commits, check_database, different_blocks, r
 from cluster import GUESTS, MANAGERS, WORKER_FLAGS, Partition, await_pair
 from database import SERVICE, VOLUME, Ledger
 from guest import BLOCK_BYTES, DATA_DIRECTORY, USES_QEMU, Guest
-from harness import STATE, Daemon, Unavailable, eventually, run, step
+from harness import STATE, WAIT_SECONDS, Daemon, Unavailable, eventually, run, step
 
 FAILOVER_LIMIT_SECONDS = cluster.NODE_TIMEOUT_SECONDS + 15
+REPOSITORY_SERVER = "192.0.2.1:8000"
+CREDENTIALS = STATE / "backup.env"
+YEARLY = "0 3 1 7 *"
 
 
 def create(ledger: Ledger) -> None:
@@ -223,17 +228,40 @@ def export(ledger: Ledger) -> None:
 
 def backup(ledger: Ledger) -> None:
     """Backs the volume up while it is in use, and restores the snapshot."""
-    server = Daemon("repository")
-    server.start(f"rclone serve restic --addr 192.0.2.1:8000 {STATE}/repository")
-    (STATE / "backup.env").write_text("RESTIC_PASSWORD=example\n")
-    stack = database.stack() | {"secrets": {"backup": {"file": "backup.env"}}}
-    stack["volumes"]["data"]["x-backup"] = {"repository": "rest:http://192.0.2.1:8000/db", "secret": "backup", "schedule": "0 3 1 7 *"}
-    cluster.deploy("shop", stack)
-    saved = ledger.await_commit()
-    run(f"bulkhead backup create --volume {VOLUME}")
-    with rolled_back(ledger, saved):
+    with backed_up(ledger) as saved, rolled_back(ledger, saved):
         run(f"bulkhead backup restore --volume {VOLUME} --yes")
-    server.kill()
+
+
+def disaster(ledger: Ledger) -> None:
+    """Destroys all nodes, and recovers from the repositories and the recovery key. The volume then survives its primary again."""
+    repository = f"--repository rest:http://{REPOSITORY_SERVER}/cluster"
+    with backed_up(ledger) as saved:
+        key = recovery_key()
+        run(f"""
+            bulkhead secret create repository {CREDENTIALS}
+            bulkhead backup schedule {repository} --secret repository --schedule '{YEARLY}'
+            bulkhead backup create --cluster""")
+        unsaved = ledger.await_commit()
+        step("destroying all nodes")
+        cluster.reinstall()
+        restore = f"bulkhead backup restore --all-lost {repository} --credentials {CREDENTIALS} --recovery-key {key} {MANAGERS[0].flags} --yes"
+        with subprocess.Popen(["timeout", str(2 * WAIT_SECONDS), *restore.split()], stderr=subprocess.PIPE, text=True) as command:
+            assert command.stderr
+            for line in command.stderr:
+                step(line.strip())
+                if "join the other servers now" in line:
+                    cluster.join_managers()
+                    for guest in GUESTS:
+                        cluster.join_worker(guest, f"--for-node {guest}")
+        assert command.returncode == 0, f"the recovery has exited with {command.returncode}"
+    pair = cluster.pair_of(VOLUME)
+    assert pair, "the recovery has ended before the volume was in sync"
+    run("bulkhead backup schedule --remove --yes")
+    check_rollback(ledger, saved, unsaved)
+    pair.primary.power_off()
+    ledger.await_commit(pair.secondary)
+    pair.primary.power_on()
+    check_all(ledger)
 
 
 def grow(ledger: Ledger) -> None:
@@ -251,7 +279,8 @@ def grow(ledger: Ledger) -> None:
 def restore_cluster(ledger: Ledger) -> None:
     """Restores the managers from a backup whose primary has the older data by now."""
     pair, first = await_pair(VOLUME), MANAGERS[0]
-    run(f"bulkhead --socket {first.socket} backup key create -o {STATE}/recovery.key; bulkhead backup create -o {STATE}/cluster.backup")
+    key = recovery_key()
+    run(f"bulkhead backup create -o {STATE}/cluster.backup")
     pair.primary.power_off()
     ledger.await_commit(pair.secondary)
     for manager in MANAGERS:
@@ -259,7 +288,7 @@ def restore_cluster(ledger: Ledger) -> None:
     for manager in MANAGERS:
         manager.install()
     pair.primary.power_on()
-    run(f"bulkhead backup restore {STATE}/cluster.backup --recovery-key {STATE}/recovery.key {first.flags} --context restored")
+    run(f"bulkhead backup restore {STATE}/cluster.backup --recovery-key {key} {first.flags} --context restored")
     run("bulkhead context use restored")
     cluster.load_image()
     # A worker that has restarted since it lost its managers must be told about the new one.
@@ -280,6 +309,29 @@ def await_deletion(volume_id: str, guest: Guest) -> None:
     eventually(f"{guest} has deleted its copy", lambda: not guest.files_of(volume_id))
 
 
+def recovery_key() -> Path:
+    """Returns the cluster's recovery key, which the first call creates."""
+    path = STATE / "recovery.key"
+    if not path.exists():
+        run(f"bulkhead --socket {MANAGERS[0].socket} backup key create -o {path}")
+    return path
+
+
+@contextmanager
+def backed_up(ledger: Ledger) -> Iterator[database.Commit]:
+    """Serves the repositories, backs the volume up, and yields a commit that the snapshot must have."""
+    server = Daemon("repository")
+    server.start(f"rclone serve restic --addr {REPOSITORY_SERVER} {STATE}/repository")
+    CREDENTIALS.write_text("RESTIC_PASSWORD=example\n")
+    stack = database.stack() | {"secrets": {"backup": {"file": CREDENTIALS.name}}}
+    stack["volumes"]["data"]["x-backup"] = {"repository": f"rest:http://{REPOSITORY_SERVER}/db", "secret": "backup", "schedule": YEARLY}
+    cluster.deploy("shop", stack)
+    saved = ledger.await_commit()
+    run(f"bulkhead backup create --volume {VOLUME}")
+    yield saved
+    server.kill()
+
+
 @contextmanager
 def rolled_back(ledger: Ledger, saved: database.Commit) -> Iterator[None]:
     """Stops the database while the caller replaces the volume's content, which must have all commits up to `saved`."""
@@ -287,6 +339,10 @@ def rolled_back(ledger: Ledger, saved: database.Commit) -> Iterator[None]:
     run(f"bulkhead service scale {SERVICE}=0")
     yield
     run(f"bulkhead service scale {SERVICE}=1")
+    check_rollback(ledger, saved, unsaved)
+
+
+def check_rollback(ledger: Ledger, saved: database.Commit, unsaved: database.Commit) -> None:
     lost = ledger.lost()
     assert unsaved in lost and lost[0].position > saved.position, f"saved {saved}, but the lost commits start with {lost[:1]}"
     ledger.forget(lost)
