@@ -25,7 +25,7 @@ build_site_image() {
     fi
     rm -rf "$image"
     install -D "$root/bin/busybox" "$image/bin/busybox"
-    for file in sh mkdir chmod chown id; do ln -s busybox "$image/bin/$file"; done
+    for file in sh mkdir chmod chown id sync; do ln -s busybox "$image/bin/$file"; done
     for file in "$root"/usr/{bin/{php8.2,setpriv},lib/php/*/pdo{,_pgsql}.so} \
         "$root"/usr/lib/postgresql/15/{bin/{postgres,initdb,pg_isready},lib/{plpgsql,dict_snowball}.so}; do
         file=${file#"$root"}
