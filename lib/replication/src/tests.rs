@@ -5,7 +5,8 @@ mod drbd;
 mod model;
 
 use bulkhead_proto::wire::{
-    CopyLink, CopyRole, CopyTransition, ReplicationRequest, ReplicationState, VolumeGrowth, VolumeMove,
+    CopyDisk, CopyLink, CopyRole, CopyTransition, ReplicationRequest, ReplicationState, VolumeGrowth,
+    VolumeMove,
 };
 
 use crate::leader::{self, Situation};
@@ -233,6 +234,7 @@ fn stale_copy_is_kept_and_promoted_only_with_consent() {
         }
         run(&mut cluster, &[1, 2]);
         assert_eq!(writers(&cluster), [false; 3]);
+        assert_ne!(cluster.hosts.0[1].disk, CopyDisk::Inconsistent);
         cluster.edit(|volume| leader::accept_data_loss(volume, IDS[1]));
         run(&mut cluster, &[1, 2]);
         assert_eq!(writers(&cluster), [false, true, false]);
