@@ -127,7 +127,8 @@ expect_no_traces() {
 find /etc /run /usr /var /sys/fs/cgroup -path /run/udev -prune -o -iname '*bulkhead*' -prune -print 2>/dev/null
 grep -hs bulkhead /sys/block/dm-*/dm/name
 grep -h bulkhead /etc/passwd /etc/group /proc/mounts
-ps -eo comm | grep -E 'bulkhead|redis-server|httpd'
+# An idle worker thread of the kernel keeps the name of its last queue.
+ps -eo comm | grep -E 'bulkhead|redis-server|httpd' | grep -v '^kworker/'
 systemctl list-units --all --no-legend 'bulkhead*'
 END
     )
